@@ -19,9 +19,9 @@ use berth_model::view::bounds;
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use berth_model::{
     Bytes, ContainerVm, Credential, DatastoreId, Demand, EndpointId, Grant, HostFacts, HostState,
-    MilliCpus, PlacementWish, RequestId, ReservationId,
+    MilliCpus, PlacementSpec, RequestId, ReservationId,
 };
-use berth_scheduler::{PlaceMode, PlaceRequest, PlaceWish, Request};
+use berth_scheduler::{PlaceItemRequest, PlaceMode, PlaceRequest, Request};
 use cell::{Cell, Size, http, node};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -199,14 +199,18 @@ async fn hold(cell: &Cell) {
     let items = (1..=3).map(|number| {
         let mut id = [0; 16];
         id[15] = number;
-        PlaceWish { wish: 0, endpoint: EndpointId::SYSTEM, id: ReservationId::from_bytes(id) }
+        PlaceItemRequest {
+            wish: 0,
+            endpoint: EndpointId::SYSTEM,
+            id: ReservationId::from_bytes(id),
+        }
     });
     let request = PlaceRequest {
         principal: Principal::Local,
         request_id: RequestId::random(&mut rand::rng()),
         traceparent: None,
         deadline: Duration::from_secs(10),
-        wishes: vec![Arc::new(PlacementWish { demand, ..PlacementWish::default() })],
+        wishes: vec![Arc::new(PlacementSpec { demand, ..PlacementSpec::default() })],
         items: items.collect(),
         gang: None,
         mode: PlaceMode::Hold { hold_ms: None },

@@ -12,13 +12,13 @@
 //! | `controllers` | the leader's background loops |
 //! | `outcome` | waits for the result of a request |
 //! | `streams` | connects to nodes |
-//! | `bringing` | copies images to the datastores that need them |
+//! | `image_prefetch` | copies images to the datastores that need them |
 
 mod access;
-mod bringing;
 mod clock;
 pub mod controllers;
 pub mod docker;
+mod image_prefetch;
 pub mod listener;
 mod outcome;
 mod streams;

@@ -16,8 +16,10 @@ pub struct Listener {
 /// Why an API does not serve.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("{0} is not a loopback address, and plain HTTP is allowed on loopback only; enable \
-         TLS")]
+    #[error(
+        "{0} is not a loopback address, and plain HTTP is allowed on loopback only; enable \
+         TLS"
+    )]
     PlainBeyondLoopback(SocketAddr),
     #[error("cannot listen on {address}; check whether the port is in use")]
     Bind {

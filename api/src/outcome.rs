@@ -5,7 +5,8 @@
 //! from the records that it left (epoch, last exit, removed containers), or is reported as unseen.
 
 use berth_model::{
-    ContainerId, ContainerVm, Epoch, Event, Exit, Explanation, HostState, Subject, VmState, What,
+    ContainerId, ContainerVm, Epoch, Event, Exit, Explanation, FleetEventKind, HostState, Subject,
+    VmState,
 };
 use berth_scheduler::Fleet;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 /// The scheduler is shutting down, so no further fleet will be published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this scheduler is shutting down; retry on another scheduler")]
-pub struct Ending;
+pub struct SchedulerStopping;
 
 /// Asks `question` of the newest fleet and of each that comes, until it is answered. Fleets older
 /// than `index` are passed over: a replica that lags would answer for a time before the request.
@@ -22,7 +23,7 @@ pub async fn settled<T>(
     fleets: &mut watch::Receiver<Arc<Fleet>>,
     index: u64,
     mut question: impl FnMut(&Fleet) -> Option<T>,
-) -> Result<T, Ending> {
+) -> Result<T, SchedulerStopping> {
     loop {
         let fleet = fleets.borrow_and_update().clone();
         if fleet.index() >= index
@@ -30,38 +31,38 @@ pub async fn settled<T>(
         {
             return Ok(answer);
         }
-        fleets.changed().await.map_err(|_| Ending)?;
+        fleets.changed().await.map_err(|_| SchedulerStopping)?;
     }
 }
 
 /// The outcome of a container create.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Created {
+pub enum CreateOutcome {
     Placed,
     Refused(Explanation),
     /// Somebody removed it meanwhile.
     Removed,
 }
 
-pub fn created(fleet: &Fleet, id: ContainerId) -> Option<Created> {
-    let Some(vm) = fleet.container(id) else { return Some(Created::Removed) };
+pub fn created(fleet: &Fleet, id: ContainerId) -> Option<CreateOutcome> {
+    let Some(vm) = fleet.container(id) else { return Some(CreateOutcome::Removed) };
     match &vm.state {
         VmState::Pending { refused: None } => None,
         VmState::Pending { refused: Some(explanation) } => {
-            Some(Created::Refused(explanation.clone()))
+            Some(CreateOutcome::Refused(explanation.clone()))
         }
-        VmState::Removing { .. } => Some(Created::Removed),
+        VmState::Removing { .. } => Some(CreateOutcome::Removed),
         VmState::Created
         | VmState::Waiting { .. }
         | VmState::Starting { .. }
         | VmState::Running { .. }
-        | VmState::Exited { .. } => Some(Created::Placed),
+        | VmState::Exited { .. } => Some(CreateOutcome::Placed),
     }
 }
 
 /// The outcome of a container start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Started {
+pub enum StartOutcome {
     /// The process runs, or has run.
     Ran,
     Refused(Explanation),
@@ -79,32 +80,34 @@ pub fn started(
     id: ContainerId,
     index: u64,
     before: Option<Epoch>,
-) -> Option<Started> {
+) -> Option<StartOutcome> {
     // An error does not tell: a process that ran may have one, too, such as of its disk.
     let by_exit = |exit: &Exit| {
         let ran = exit.error.is_empty() || has_run_since(fleet, id, index);
-        if ran { Started::Ran } else { Started::Failed(exit.clone()) }
+        if ran { StartOutcome::Ran } else { StartOutcome::Failed(exit.clone()) }
     };
     let Some(vm) = fleet.container(id) else {
         let exit = fleet.departed(id).and_then(|departed| departed.exit.as_ref());
-        return Some(exit.map_or(Started::Removed, by_exit));
+        return Some(exit.map_or(StartOutcome::Removed, by_exit));
     };
     // It has run, and its restart policy brought more.
     if vm.restarts.count > 0 {
-        return Some(Started::Ran);
+        return Some(StartOutcome::Ran);
     }
     match &vm.state {
         VmState::Pending { .. } | VmState::Waiting { refused: None, .. } => None,
         VmState::Waiting { refused: Some(explanation), .. } => {
-            Some(Started::Refused(explanation.clone()))
+            Some(StartOutcome::Refused(explanation.clone()))
         }
-        VmState::Created => Some(Started::TakenBack),
+        VmState::Created => Some(StartOutcome::TakenBack),
         VmState::Starting { .. } => None,
-        VmState::Running { .. } => Some(Started::Ran),
-        VmState::Exited { .. } if Some(vm.epoch) == before => Some(Started::TakenBack),
-        VmState::Exited { started_at: Some(_), .. } => Some(Started::Ran),
-        VmState::Exited { started_at: None, exit, .. } => Some(Started::Failed(exit.clone())),
-        VmState::Removing { exit, .. } => Some(exit.as_ref().map_or(Started::Removed, by_exit)),
+        VmState::Running { .. } => Some(StartOutcome::Ran),
+        VmState::Exited { .. } if Some(vm.epoch) == before => Some(StartOutcome::TakenBack),
+        VmState::Exited { started_at: Some(_), .. } => Some(StartOutcome::Ran),
+        VmState::Exited { started_at: None, exit, .. } => Some(StartOutcome::Failed(exit.clone())),
+        VmState::Removing { exit, .. } => {
+            Some(exit.as_ref().map_or(StartOutcome::Removed, by_exit))
+        }
     }
 }
 
@@ -113,7 +116,7 @@ fn has_run_since(fleet: &Fleet, id: ContainerId, index: u64) -> bool {
     let is_running = |state: u8| VmState::NAMES.get(usize::from(state)) == Some(&"running");
     let began = |event: &Event| {
         event.subject == Subject::ContainerVm(id)
-            && matches!(event.what, What::State(state) if is_running(state))
+            && matches!(event.what, FleetEventKind::State(state) if is_running(state))
     };
     fleet.events_after(index).is_ok_and(|mut events| events.any(began))
 }
@@ -155,7 +158,7 @@ pub fn released(fleet: &Fleet, id: ContainerId) -> Option<()> {
 
 /// The condition that a wait is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Awaited {
+pub enum WaitCondition {
     /// The end of this run.
     Run(Epoch),
     /// The end of this run, which a restart policy is to bring, or that it does not come.
@@ -165,7 +168,7 @@ pub enum Awaited {
 
 /// The result of a wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum WaitResult {
     Exit(Exit),
     /// It went without a run.
     NeverRan,
@@ -173,31 +176,37 @@ pub enum End {
     Unseen,
 }
 
-pub fn ended(fleet: &Fleet, id: ContainerId, awaited: Awaited) -> Option<End> {
+pub fn ended(fleet: &Fleet, id: ContainerId, awaited: WaitCondition) -> Option<WaitResult> {
     let Some(vm) = fleet.container(id) else {
         return Some(match fleet.departed(id) {
-            None => End::Unseen,
-            Some(departed) => departed.exit.clone().map_or(End::NeverRan, End::Exit),
+            None => WaitResult::Unseen,
+            Some(departed) => departed.exit.clone().map_or(WaitResult::NeverRan, WaitResult::Exit),
         });
     };
     if let VmState::Removing { exit, charge, .. } = &vm.state {
         return match (exit, charge) {
-            (Some(exit), _) => Some(End::Exit(exit.clone())),
+            (Some(exit), _) => Some(WaitResult::Exit(exit.clone())),
             (None, Some(_)) => None,
-            (None, None) => Some(End::NeverRan),
+            (None, None) => Some(WaitResult::NeverRan),
         };
     }
     match awaited {
-        Awaited::Removal => None,
-        Awaited::Restart(epoch) if vm.epoch < epoch && !vm.is_restarting() => {
-            Some(last_exit(vm).map_or(End::NeverRan, |exit| End::Exit(exit.clone())))
+        WaitCondition::Removal => None,
+        WaitCondition::Restart(epoch) if vm.epoch < epoch && !vm.is_restarting() => {
+            Some(last_exit(vm).map_or(WaitResult::NeverRan, |exit| WaitResult::Exit(exit.clone())))
         }
-        Awaited::Run(epoch) | Awaited::Restart(epoch) if vm.epoch < epoch => None,
-        Awaited::Run(epoch) | Awaited::Restart(epoch) if vm.epoch > epoch => {
+        WaitCondition::Run(epoch) | WaitCondition::Restart(epoch) if vm.epoch < epoch => None,
+        WaitCondition::Run(epoch) | WaitCondition::Restart(epoch) if vm.epoch > epoch => {
             let exit = |code| Exit { code, oom_killed: false, error: String::new() };
-            Some(fleet.end_of_run(id, epoch).map_or(End::Unseen, |code| End::Exit(exit(code))))
+            Some(
+                fleet
+                    .end_of_run(id, epoch)
+                    .map_or(WaitResult::Unseen, |code| WaitResult::Exit(exit(code))),
+            )
         }
-        Awaited::Run(_) | Awaited::Restart(_) => last_exit(vm).map(|exit| End::Exit(exit.clone())),
+        WaitCondition::Run(_) | WaitCondition::Restart(_) => {
+            last_exit(vm).map(|exit| WaitResult::Exit(exit.clone()))
+        }
     }
 }
 

@@ -141,8 +141,17 @@ fn what_a_client_cannot_have_on_one_is_refused_by_name() {
         assert_eq!((status, text.contains("leave 192.0.2.11 out")), (400, true), "{text}");
         let options = json!({"DriverOpts": {"parent": "eth0"}});
         let (status, text) = create(json!({}), options).await;
-        assert_eq!((status, text.contains("supported options: \
-             berth.rate.out")), (400, true), "{text}");
+        assert_eq!(
+            (
+                status,
+                text.contains(
+                    "supported options: \
+             berth.rate.out"
+                )
+            ),
+            (400, true),
+            "{text}"
+        );
     });
 }
 

@@ -139,8 +139,14 @@ fn an_update_shows_and_prune_takes_what_is_down() {
         let host = &shown["HostConfig"];
         assert_eq!((&host["NanoCpus"], &host["PidsLimit"]), (&json!(500_000_000), &json!(50)));
         assert_eq!(host["CpuShares"], 512);
-        for (shares, warning) in [(2, "CpuShares 2 is rounded to 10"), (3, "CpuShares 3 is rounded to \
-             10")] {
+        for (shares, warning) in [
+            (2, "CpuShares 2 is rounded to 10"),
+            (
+                3,
+                "CpuShares 3 is rounded to \
+             10",
+            ),
+        ] {
             let done = update(json!({"CpuShares": shares})).await.json();
             assert!(done["Warnings"][0].as_str().unwrap().starts_with(warning), "{done}");
             let shown = cell.get("/containers/up/json").await.json();

@@ -39,7 +39,8 @@ pub enum ClientError {
     #[error("the response is larger than {} MiB; is this a scheduler?", MAX_LENGTH >> 20)]
     TooLong,
     #[error(
-        "cannot parse the response; check that the client and the scheduler have the same version")]
+        "cannot parse the response; check that the client and the scheduler have the same version"
+    )]
     Content(#[source] serde_json::Error),
     #[error("the event stream ended; open it again")]
     StreamEnded,

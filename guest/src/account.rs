@@ -31,12 +31,12 @@ fn read(path: &str) -> Result<String, String> {
     let file = match opened {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(String::new()),
-        Err(error) => return Err(format!("open {path}: {}", crate::trouble::plain(&error))),
+        Err(error) => return Err(format!("open {path}: {}", crate::error::plain(&error))),
     };
     let mut bytes = Vec::new();
     file.take(FILE_MAX)
         .read_to_end(&mut bytes)
-        .map_err(|error| format!("read {path}: {}", crate::trouble::plain(&error)))?;
+        .map_err(|error| format!("read {path}: {}", crate::error::plain(&error)))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 

@@ -1,9 +1,9 @@
 //! Early boot: mounts file systems, loads drivers and opens the agent's port.
 
 use crate::devices::{Port, Uevents};
+use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
-use crate::trouble::{Trouble, While as _};
-use crate::{calls, devices, kernel_limits, modules, network, resolver};
+use crate::{devices, kernel_limits, modules, network, resolver, syscalls};
 use berth_model::guest::AGENT_PORT;
 use rustix::mount::{MountFlags, mount};
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -22,9 +22,9 @@ pub struct Machine {
     pub signals: rustix::fd::OwnedFd,
 }
 
-pub fn boot() -> Result<Machine, Trouble> {
+pub fn boot() -> Result<Machine, AgentError> {
     mount_kernel_file_systems()?;
-    let signals = calls::child_signals().during(|| "open a signal descriptor")?;
+    let signals = syscalls::child_signals().during(|| "open a signal descriptor")?;
     let mut uevents = Uevents::open()?;
     modules::load(modules::BOOT)?;
     report_smaller_blocks();
@@ -42,7 +42,7 @@ pub fn boot() -> Result<Machine, Trouble> {
     Ok(Machine { agent, uevents, signals })
 }
 
-fn mount_kernel_file_systems() -> Result<(), Trouble> {
+fn mount_kernel_file_systems() -> Result<(), AgentError> {
     const PLAIN: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
     let mounts: [(&str, &str, MountFlags, &CStr); 4] = [
         ("proc", "/proc", PLAIN, c""),

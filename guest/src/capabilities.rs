@@ -1,6 +1,6 @@
 //! Restricts the capabilities of the container's processes.
 
-use crate::trouble::{Trouble, While as _};
+use crate::error::{AgentError, ErrorContext as _};
 use berth_model::guest::{CAPABILITY_NAMES, Capabilities};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, remove_capability_from_bounding_set, set_capabilities,
@@ -8,7 +8,7 @@ use rustix::thread::{
 
 /// Takes everything but `allowed` from the bounding set: no later exec can regain it. Needs
 /// SETPCAP, so it comes before [`restrict`].
-pub fn bound(allowed: Capabilities) -> Result<(), Trouble> {
+pub fn bound(allowed: Capabilities) -> Result<(), AgentError> {
     for (number, name) in CAPABILITY_NAMES.iter().enumerate() {
         let one = Capabilities(1 << number);
         if !allowed.contains(one) {
@@ -21,7 +21,7 @@ pub fn bound(allowed: Capabilities) -> Result<(), Trouble> {
 
 /// Leaves the present process only `allowed`. For a process that stays root; another user's are
 /// gone when it is set.
-pub fn restrict(allowed: Capabilities) -> Result<(), Trouble> {
+pub fn restrict(allowed: Capabilities) -> Result<(), AgentError> {
     let allowed = CapabilitySet::from_bits_retain(allowed.0);
     let sets = CapabilitySets {
         effective: allowed,

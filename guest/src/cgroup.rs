@@ -1,8 +1,8 @@
 //! The container's control group: its limits, its device filter, and what it uses.
 
-use crate::calls::bpf;
 use crate::device_rules;
-use crate::trouble::{Trouble, While as _};
+use crate::error::{AgentError, ErrorContext as _};
+use crate::syscalls::bpf;
 use berth_model::container::confinement::Limits;
 use berth_model::guest::GuestSpec;
 use berth_model::stream::Sample;
@@ -15,7 +15,7 @@ const ROOT: &str = "/sys/fs/cgroup";
 pub const CONTAINER: &str = "/sys/fs/cgroup/container";
 
 /// Makes the group with the spec's limits.
-pub fn make(spec: &GuestSpec) -> Result<(), Trouble> {
+pub fn make(spec: &GuestSpec) -> Result<(), AgentError> {
     set(&format!("{ROOT}/cgroup.subtree_control"), "+cpu +cpuset +io +memory +pids")?;
     fs::create_dir_all(CONTAINER).during(|| "create the container's cgroup")?;
     limit(&spec.limits)?;
@@ -25,12 +25,12 @@ pub fn make(spec: &GuestSpec) -> Result<(), Trouble> {
 }
 
 /// Removes the group, which holds no process any more.
-pub fn remove() -> Result<(), Trouble> {
+pub fn remove() -> Result<(), AgentError> {
     fs::remove_dir(CONTAINER).during(|| "remove the container's cgroup")
 }
 
 /// Sets the group's limits; they may be others than before.
-pub fn limit(limits: &Limits) -> Result<(), Trouble> {
+pub fn limit(limits: &Limits) -> Result<(), AgentError> {
     const NONE: &str = "max";
     let or_none = |limit: Option<u64>| limit.map_or(NONE.to_string(), |limit| limit.to_string());
     let cpu = match limits.cpu {
@@ -46,17 +46,17 @@ pub fn limit(limits: &Limits) -> Result<(), Trouble> {
 }
 
 /// Moves the calling process into the group.
-pub fn join() -> Result<(), Trouble> {
+pub fn join() -> Result<(), AgentError> {
     set(&format!("{CONTAINER}/cgroup.procs"), "0")
 }
 
 /// Halts all processes of the group, or lets them go on; [`frozen`] tells when it is so.
-pub fn freeze(frozen: bool) -> Result<(), Trouble> {
+pub fn freeze(frozen: bool) -> Result<(), AgentError> {
     set(&format!("{CONTAINER}/cgroup.freeze"), if frozen { "1" } else { "0" })
 }
 
 /// A descriptor that gives notice when [`frozen`] may answer otherwise.
-pub fn events() -> Result<OwnedFd, Trouble> {
+pub fn events() -> Result<OwnedFd, AgentError> {
     let path = format!("{CONTAINER}/cgroup.events");
     fs::File::open(&path).map(OwnedFd::from).during(|| format!("open {path}"))
 }
@@ -77,12 +77,12 @@ pub fn oom_killed() -> bool {
 }
 
 /// Whether next to nothing of the container's memory could be freed: its processes hold the rest.
-pub fn memory_spent() -> bool {
-    spent(&read("memory.stat"), number(&read("memory.max")))
+pub fn memory_exhausted() -> bool {
+    is_exhausted(&read("memory.stat"), number(&read("memory.max")))
 }
 
 /// Less than a thirty-second part of the limit is in files and other caches. There is no swap.
-fn spent(stat: &str, limit: u64) -> bool {
+fn is_exhausted(stat: &str, limit: u64) -> bool {
     let caches = ["inactive_file", "active_file", "slab_reclaimable"];
     let freeable = caches.iter().filter_map(|name| field(stat, name)).fold(0, u64::saturating_add);
     freeable < limit / 32
@@ -142,7 +142,7 @@ fn machine(stat: &str) -> (u64, u32) {
     (ticks.saturating_mul(TICK), u32::try_from(cpus).unwrap_or(u32::MAX))
 }
 
-fn set(path: &str, value: &str) -> Result<(), Trouble> {
+fn set(path: &str, value: &str) -> Result<(), AgentError> {
     fs::write(path, value).during(|| format!("write {value} to {path}"))
 }
 
@@ -178,9 +178,9 @@ mod tests {
         let stat = |file: u64| {
             format!("anon 33173504\nfile {file}\ninactive_file {file}\nactive_file 4096\n")
         };
-        assert!(spent(&stat(49_152), 32 << 20));
-        assert!(!spent(&stat(8 << 20), 32 << 20));
-        assert!(!spent("", 0), "without a limit");
+        assert!(is_exhausted(&stat(49_152), 32 << 20));
+        assert!(!is_exhausted(&stat(8 << 20), 32 << 20));
+        assert!(!is_exhausted("", 0), "without a limit");
     }
 
     #[test]

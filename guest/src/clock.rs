@@ -1,7 +1,7 @@
 //! The guest's clocks and the kernel's random pool: the one place that reads or sets them.
 
-use crate::calls;
-use crate::trouble::{Trouble, While as _};
+use crate::error::{AgentError, ErrorContext as _};
+use crate::syscalls;
 use rustix::time::{ClockId, Timespec};
 
 const SECOND: u64 = 1_000_000_000;
@@ -19,7 +19,7 @@ pub fn uptime_ns() -> u64 {
 }
 
 /// Sets the wall clock.
-pub fn set_wall_ns(unix_ns: u64) -> Result<(), Trouble> {
+pub fn set_wall_ns(unix_ns: u64) -> Result<(), AgentError> {
     let time = Timespec {
         tv_sec: i64::try_from(unix_ns / SECOND).unwrap_or(i64::MAX),
         tv_nsec: (unix_ns % SECOND) as i64,
@@ -49,8 +49,8 @@ enum Correction {
 
 impl WallClock {
     /// Takes the host's word, nanoseconds since 1970 UTC.
-    pub fn follow(&mut self, unix_ns: u64) -> Result<(), Trouble> {
-        let slew = |microseconds| calls::slew_clock(microseconds).during(|| "slew the clock");
+    pub fn follow(&mut self, unix_ns: u64) -> Result<(), AgentError> {
+        let slew = |microseconds| syscalls::slew_clock(microseconds).during(|| "slew the clock");
         match self.correct(unix_ns, wall_ns()) {
             Correction::Set => set_wall_ns(unix_ns),
             Correction::Gain(ns) => slew((ns / 1000) as i64),
@@ -81,9 +81,9 @@ impl WallClock {
 }
 
 /// Credits the host's random bytes to the kernel's pool and reseeds from it at once.
-pub fn add_entropy(bytes: &[u8]) -> Result<(), Trouble> {
+pub fn add_entropy(bytes: &[u8]) -> Result<(), AgentError> {
     let device = std::fs::File::open("/dev/urandom").during(|| "open /dev/urandom")?;
-    calls::add_entropy(&device, bytes).during(|| "add entropy")
+    syscalls::add_entropy(&device, bytes).during(|| "add entropy")
 }
 
 fn nanoseconds(time: Timespec) -> u64 {

@@ -2,7 +2,7 @@
 //!
 //! By default it may create any device node, but the agent's port and the disks cannot be opened.
 
-use crate::calls::bpf::{
+use crate::syscalls::bpf::{
     AND, COPY, EXIT, JUMP_ANY_BIT, JUMP_UNEQUAL, LOAD_32, SET, SHIFT_RIGHT, instruction,
 };
 use berth_model::container::device::{Device, DeviceKind};

@@ -5,7 +5,7 @@
 //! uevents.
 
 use crate::clock;
-use crate::trouble::{Trouble, While as _};
+use crate::error::{AgentError, ErrorContext as _};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -24,7 +24,7 @@ pub type Port = OwnedFd;
 pub struct Uevents(OwnedFd);
 
 impl Uevents {
-    pub fn open() -> Result<Uevents, Trouble> {
+    pub fn open() -> Result<Uevents, AgentError> {
         let socket = rustix::net::socket_with(
             AddressFamily::NETLINK,
             SocketType::DGRAM,
@@ -41,8 +41,8 @@ impl Uevents {
     pub fn wait_for<T>(
         &mut self,
         what: &str,
-        mut find: impl FnMut() -> Result<Option<T>, Trouble>,
-    ) -> Result<T, Trouble> {
+        mut find: impl FnMut() -> Result<Option<T>, AgentError>,
+    ) -> Result<T, AgentError> {
         let deadline = clock::uptime_ns() + APPEAR_NS;
         loop {
             if let Some(found) = find()? {
@@ -50,7 +50,7 @@ impl Uevents {
             }
             let left = deadline.saturating_sub(clock::uptime_ns());
             if left == 0 {
-                return Err(Trouble::new(format!("{what} did not appear")));
+                return Err(AgentError::new(format!("{what} did not appear")));
             }
             let timeout = Timespec {
                 tv_sec: (left / 1_000_000_000) as i64,
@@ -71,7 +71,7 @@ impl Uevents {
 }
 
 /// Opens the virtio-serial port called `name`, without blocking reads and writes.
-pub fn open_port(name: &str, uevents: &mut Uevents) -> Result<Port, Trouble> {
+pub fn open_port(name: &str, uevents: &mut Uevents) -> Result<Port, AgentError> {
     use rustix::fs::{Mode, OFlags, open};
     let device = uevents.wait_for(&format!("virtio-serial port {name}"), || {
         Ok(named("/sys/class/virtio-ports", "name", name).filter(|device| device.exists()))
@@ -81,7 +81,7 @@ pub fn open_port(name: &str, uevents: &mut Uevents) -> Result<Port, Trouble> {
 }
 
 /// The block device with this virtio-blk serial.
-pub fn disk(serial: &str, uevents: &mut Uevents) -> Result<PathBuf, Trouble> {
+pub fn disk(serial: &str, uevents: &mut Uevents) -> Result<PathBuf, AgentError> {
     uevents.wait_for(&format!("disk with serial {serial}"), || {
         Ok(named("/sys/block", "serial", serial).filter(|device| has_appeared(device)))
     })
@@ -99,7 +99,7 @@ fn has_appeared(device: &Path) -> bool {
 }
 
 /// The network interface with one of these MACs, the first of them that there is.
-pub fn interface(macs: &[[u8; 6]], uevents: &mut Uevents) -> Result<String, Trouble> {
+pub fn interface(macs: &[[u8; 6]], uevents: &mut Uevents) -> Result<String, AgentError> {
     let texts: Vec<String> =
         macs.iter().map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":")).collect();
     let text = texts.join(" or ");
@@ -110,7 +110,7 @@ pub fn interface(macs: &[[u8; 6]], uevents: &mut Uevents) -> Result<String, Trou
         .file_name()
         .and_then(|name| name.to_str())
         .map(str::to_string)
-        .ok_or_else(|| Trouble::new(format!("network interface {text} has no name")))
+        .ok_or_else(|| AgentError::new(format!("network interface {text} has no name")))
 }
 
 /// `/dev/<entry>` for the entry of `class` whose attribute has this value.

@@ -6,15 +6,15 @@ use berth_model::container::health::{CheckResult, Health, HealthCheck, HealthRep
 const MS: u64 = 1_000_000;
 
 /// The health state of one container. Times are nanoseconds since the guest booted.
-pub struct Watch {
+pub struct HealthMonitor {
     check: HealthCheck,
     started: u64,
     report: HealthReport,
 }
 
-impl Watch {
-    pub fn new(check: HealthCheck, started: u64) -> Watch {
-        Watch { check, started, report: HealthReport::default() }
+impl HealthMonitor {
+    pub fn new(check: HealthCheck, started: u64) -> HealthMonitor {
+        HealthMonitor { check, started, report: HealthReport::default() }
     }
 
     pub fn report(&self) -> &HealthReport {
@@ -67,7 +67,7 @@ mod tests {
 
     const SECOND: u64 = 1000 * MS;
 
-    fn watch(start_period_ms: u64) -> Watch {
+    fn watch(start_period_ms: u64) -> HealthMonitor {
         let check = HealthCheck {
             command: vec!["true".to_string()],
             interval_ms: 10_000,
@@ -76,11 +76,11 @@ mod tests {
             start_interval_ms: 2_000,
             retries: 2,
         };
-        Watch::new(check, 0)
+        HealthMonitor::new(check, 0)
     }
 
     /// Notes codes of checks that begin each second, and tells what came of each.
-    fn check(watch: &mut Watch, codes: &[i32]) -> String {
+    fn check(watch: &mut HealthMonitor, codes: &[i32]) -> String {
         let mut said = Vec::new();
         for (code, second) in codes.iter().zip(1..) {
             let result =

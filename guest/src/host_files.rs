@@ -1,8 +1,8 @@
 //! The files that Docker mounts over a container's own: /etc/hostname, /etc/hosts,
 //! /etc/resolv.conf.
 
+use crate::error::{AgentError, ErrorContext as _};
 use crate::root::HOST_FILES;
-use crate::trouble::{Trouble, While as _};
 use berth_model::guest::{GuestNics, GuestSpec};
 use std::fmt::Write as _;
 use std::fs;
@@ -24,7 +24,7 @@ pub struct HostFiles {
 
 impl HostFiles {
     /// Writes the files where [`crate::container`] mounts them from.
-    pub fn write(spec: &GuestSpec, nics: Option<&GuestNics>) -> Result<HostFiles, Trouble> {
+    pub fn write(spec: &GuestSpec, nics: Option<&GuestNics>) -> Result<HostFiles, AgentError> {
         let names = if spec.domain_name.is_empty() {
             spec.hostname.clone()
         } else {
@@ -41,7 +41,7 @@ impl HostFiles {
     }
 
     /// The container has other NICs.
-    pub fn follow(&mut self, nics: &GuestNics) -> Result<(), Trouble> {
+    pub fn follow(&mut self, nics: &GuestNics) -> Result<(), AgentError> {
         crate::resolver::forward_to(&nics.dns)?;
         let hosts = hosts(&self.others, &self.names, nics);
         rewrite(HOSTS, &mut self.hosts, hosts)?;
@@ -50,7 +50,7 @@ impl HostFiles {
 }
 
 /// In place, for it is mounted. What the container wrote there itself stays.
-fn rewrite(name: &str, known: &mut String, now: String) -> Result<(), Trouble> {
+fn rewrite(name: &str, known: &mut String, now: String) -> Result<(), AgentError> {
     let path = format!("{HOST_FILES}/{name}");
     // It may have made it larger than this agent could hold.
     let is_as_long = fs::metadata(&path).is_ok_and(|there| there.len() == known.len() as u64);
@@ -62,7 +62,7 @@ fn rewrite(name: &str, known: &mut String, now: String) -> Result<(), Trouble> {
     Ok(())
 }
 
-fn write(name: &str, content: &str) -> Result<(), Trouble> {
+fn write(name: &str, content: &str) -> Result<(), AgentError> {
     let path = format!("{HOST_FILES}/{name}");
     fs::write(&path, content).during(|| format!("write {path}"))
 }

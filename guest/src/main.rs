@@ -15,22 +15,22 @@
 mod account;
 mod agent;
 mod boot;
-mod calls;
 mod capabilities;
 mod cgroup;
 mod clock;
 mod container;
 mod device_rules;
 mod devices;
+mod dhcp;
 mod environment;
-mod errand;
+mod error;
 mod health;
 mod host_files;
 mod kernel_limits;
-mod lease;
 mod modprobe;
 mod modules;
 mod network;
+mod operation;
 mod output;
 mod power;
 mod program;
@@ -39,11 +39,11 @@ mod root;
 mod source;
 mod stall;
 mod stdin;
-mod trouble;
+mod syscalls;
 mod volumes;
 
 fn main() {
-    if std::env::args_os().nth(1).is_some_and(|word| word == berth_model::guest::REHEARSAL) {
+    if std::env::args_os().nth(1).is_some_and(|word| word == berth_model::guest::WARM_UP_ARGUMENT) {
         // The container of a rehearsal: it says something and ends.
         let _nobody_may_listen = rustix::io::write(rustix::stdio::stdout(), b"rehearsed\n");
         return;

@@ -9,8 +9,8 @@
 //! the container's reach.
 
 use crate::clock;
+use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
-use crate::trouble::{Trouble, While as _};
 use berth_model::guest::{MODULE_CHUNK_MAX, ModuleChunk, ModuleRequest};
 use berth_wire::codec;
 use rustix::io::Errno;
@@ -30,7 +30,7 @@ const RETRY: Duration = Duration::from_secs(3);
 const TIMEOUT_NS: u64 = 30_000_000_000;
 
 /// From now on the kernel can load modules.
-pub fn install() -> Result<(), Trouble> {
+pub fn install() -> Result<(), AgentError> {
     fs::create_dir_all("/sbin")
         .and_then(|()| std::os::unix::fs::symlink("/init", PROGRAM))
         .during(|| format!("link {PROGRAM}"))
@@ -78,7 +78,7 @@ fn load_order<'a>(index: &'a str, module: &'a str) -> Vec<&'a str> {
     dependencies.unwrap_or_default().split_whitespace().chain([module]).collect()
 }
 
-fn insert(module: &str) -> Result<(), Trouble> {
+fn insert(module: &str) -> Result<(), AgentError> {
     let state = fs::read_to_string(format!("/sys/module/{module}/initstate"));
     if state.is_ok_and(|state| state.trim() == "live") {
         return Ok(());
@@ -92,7 +92,7 @@ fn insert(module: &str) -> Result<(), Trouble> {
     }
 }
 
-fn fetch(module: &str) -> Result<Vec<u8>, Trouble> {
+fn fetch(module: &str) -> Result<Vec<u8>, AgentError> {
     let pid = std::process::id();
     let path = socket_of(pid);
     let socket = UnixDatagram::bind(Path::new(&path)).during(|| format!("bind {path}"))?;
@@ -103,7 +103,7 @@ fn fetch(module: &str) -> Result<Vec<u8>, Trouble> {
     fetched
 }
 
-fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u8>, Trouble> {
+fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u8>, AgentError> {
     let doing = format!("fetch module {} of kernel {}", request.name, request.kernel);
     socket.set_read_timeout(Some(RETRY)).during(|| &doing)?;
     socket.set_write_timeout(Some(RETRY)).during(|| &doing)?;
@@ -118,7 +118,7 @@ fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u
         });
         let Some(chunk) = answers.find(|chunk| chunk.request == request) else { continue };
         if chunk.bytes.is_empty() {
-            return Err(Trouble::new(format!("{doing}: the host does not have it")));
+            return Err(AgentError::new(format!("{doing}: the host does not have it")));
         }
         file.extend(chunk.bytes);
         request.offset = file.len() as u64;
@@ -127,7 +127,7 @@ fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u
         }
         deadline = clock::uptime_ns() + TIMEOUT_NS;
     }
-    Err(Trouble::new(format!("{doing}: the node does not respond")))
+    Err(AgentError::new(format!("{doing}: the node does not respond")))
 }
 
 #[cfg(test)]

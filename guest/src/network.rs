@@ -5,13 +5,13 @@
 //! container shares the agent's network namespace, so a container with the necessary capability may
 //! have changed the configuration.
 
-use crate::calls::interfaces::{self as calls, InterfaceRequest};
 use crate::clock;
 use crate::devices::{self, Uevents};
-use crate::lease::{Fate, Renewal};
+use crate::dhcp::{Renewal, RenewalOutcome};
+use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
-use crate::trouble::{Trouble, While as _};
-use berth_model::guest::{GuestNetwork, GuestNic, GuestNics, NOBODYS_MAC};
+use crate::syscalls::interfaces::{self as calls, InterfaceRequest};
+use berth_model::guest::{GuestNetwork, GuestNic, GuestNics, UNASSIGNED_MAC};
 use rustix::fd::OwnedFd;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
 use smoltcp::wire::{
@@ -37,9 +37,9 @@ pub struct Interfaces {
 }
 
 /// Brings the loopback interface up.
-pub fn begin() -> Result<(), Trouble> {
+pub fn begin() -> Result<(), AgentError> {
     set(&socket()?, "lo", libc::SIOCSIFFLAGS as c_ulong, "up", |request| request.number(UP))?;
-    as_docker_has_it();
+    set_docker_sysctls();
     Ok(())
 }
 
@@ -76,13 +76,13 @@ impl Interfaces {
     }
 
     /// There are these from now on, and no others. What stays as it is goes on undisturbed.
-    pub fn follow(&mut self, wanted: &[GuestNic], uevents: &mut Uevents) -> Result<(), Trouble> {
+    pub fn follow(&mut self, wanted: &[GuestNic], uevents: &mut Uevents) -> Result<(), AgentError> {
         let socket = socket()?;
         let device = match &self.device {
             Some(device) => device.clone(),
             None => self.device.insert(find(&socket, wanted, uevents)?).clone(),
         };
-        let (before, after) = (way_out(&self.nics), way_out(wanted));
+        let (before, after) = (default_route_nic(&self.nics), default_route_nic(wanted));
         if before != after {
             if let Some(nic) = before {
                 // It may be gone already.
@@ -143,8 +143,8 @@ impl Interfaces {
         for (slot, renewal) in self.renewals.iter_mut().filter(|(_, renewal)| is_due(renewal)) {
             has_renewed = true;
             let outcome = renewal.go_on(now).and_then(|fate| match fate {
-                Fate::Held => Ok(()),
-                Fate::Over => {
+                RenewalOutcome::Held => Ok(()),
+                RenewalOutcome::Over => {
                     let interface = name(self.device.as_deref().unwrap_or_default(), *slot);
                     say(&format!("the DHCP lease of {interface} was lost"));
                     take_address(&socket()?, &interface)
@@ -158,7 +158,7 @@ impl Interfaces {
     }
 
     /// Leaves the device to whoever sets it up next: down, and without an address.
-    pub fn take_down(&mut self) -> Result<(), Trouble> {
+    pub fn take_down(&mut self) -> Result<(), AgentError> {
         let Some(device) = std::mem::take(self).device else { return Ok(()) };
         let socket = socket()?;
         remove(&socket, &device, 0)?;
@@ -167,9 +167,13 @@ impl Interfaces {
 }
 
 /// Finds the device and brings it up, for VLANs cannot be up without it.
-fn find(socket: &OwnedFd, wanted: &[GuestNic], uevents: &mut Uevents) -> Result<String, Trouble> {
+fn find(
+    socket: &OwnedFd,
+    wanted: &[GuestNic],
+    uevents: &mut Uevents,
+) -> Result<String, AgentError> {
     let own = wanted.iter().find(|nic| nic.slot == 0).map(|nic| nic.mac);
-    let macs: Vec<[u8; 6]> = own.into_iter().chain([NOBODYS_MAC]).collect();
+    let macs: Vec<[u8; 6]> = own.into_iter().chain([UNASSIGNED_MAC]).collect();
     let device = devices::interface(&macs, uevents)?;
     without_ipv6(&device);
     set(socket, &device, libc::SIOCSIFFLAGS as c_ulong, "up", |request| request.number(UP))?;
@@ -177,7 +181,7 @@ fn find(socket: &OwnedFd, wanted: &[GuestNic], uevents: &mut Uevents) -> Result<
 }
 
 /// The NIC of the default routes.
-fn way_out(nics: &[GuestNic]) -> Option<GuestNic> {
+fn default_route_nic(nics: &[GuestNic]) -> Option<GuestNic> {
     let found = nics.iter().find(|nic| nic.gateway.is_some() || nic.gateway6.is_some());
     found.map(|nic| GuestNic { lease: None, ..*nic })
 }
@@ -204,7 +208,7 @@ fn name(device: &str, slot: u8) -> String {
     if slot == 0 { device.to_owned() } else { format!("eth{slot}") }
 }
 
-fn add_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
+fn add_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), AgentError> {
     if let Some(gateway) = nic.gateway {
         calls::add_default_route(socket, gateway)
             .during(|| format!("add the route via {gateway}"))?;
@@ -217,7 +221,7 @@ fn add_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trou
     Ok(())
 }
 
-fn remove_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
+fn remove_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), AgentError> {
     let removed = nic.gateway.map(|gateway| calls::remove_default_route(socket, gateway));
     if let Some(gateway) = nic.gateway6 {
         let interface = number(socket, &name(device, nic.slot))?;
@@ -227,7 +231,7 @@ fn remove_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), T
     removed.unwrap_or(Ok(())).during(|| "remove a route")
 }
 
-fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
+fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), AgentError> {
     if nic.slot == 0 {
         return configure(socket, device, nic);
     }
@@ -249,7 +253,7 @@ fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
     added
 }
 
-fn configure(socket: &OwnedFd, interface: &str, nic: &GuestNic) -> Result<(), Trouble> {
+fn configure(socket: &OwnedFd, interface: &str, nic: &GuestNic) -> Result<(), AgentError> {
     let call = libc::SIOCSIFHWADDR as c_ulong;
     set(socket, interface, call, "MAC", |request| request.hardware_address(nic.mac))?;
     let call = libc::SIOCSIFADDR as c_ulong;
@@ -292,7 +296,7 @@ fn announcement(nic: &GuestNic) -> Vec<u8> {
 }
 
 /// The device stays, for others may be on it, and only loses its addresses.
-fn remove(socket: &OwnedFd, device: &str, slot: u8) -> Result<(), Trouble> {
+fn remove(socket: &OwnedFd, device: &str, slot: u8) -> Result<(), AgentError> {
     if slot == 0 {
         without_ipv6(device);
         return take_address(socket, device);
@@ -301,27 +305,27 @@ fn remove(socket: &OwnedFd, device: &str, slot: u8) -> Result<(), Trouble> {
     calls::remove_vlan(socket, &name).during(|| format!("remove interface {name}"))
 }
 
-fn take_address(socket: &OwnedFd, interface: &str) -> Result<(), Trouble> {
+fn take_address(socket: &OwnedFd, interface: &str) -> Result<(), AgentError> {
     let (call, none) = (libc::SIOCSIFADDR as c_ulong, Ipv4Addr::UNSPECIFIED);
     set(socket, interface, call, "no address", |request| request.address(none))
 }
 
 /// What the kernel calls the interface.
-fn number(socket: &OwnedFd, interface: &str) -> Result<u32, Trouble> {
+fn number(socket: &OwnedFd, interface: &str) -> Result<u32, AgentError> {
     netdevice::name_to_index(socket, interface).during(|| format!("find interface {interface}"))
 }
 
-fn set_mtu(socket: &OwnedFd, interface: &str, mtu: u16) -> Result<(), Trouble> {
+fn set_mtu(socket: &OwnedFd, interface: &str, mtu: u16) -> Result<(), AgentError> {
     let call = libc::SIOCSIFMTU as c_ulong;
     set(socket, interface, call, "MTU", |request| request.number(mtu.into()))
 }
 
-fn socket() -> Result<OwnedFd, Trouble> {
+fn socket() -> Result<OwnedFd, AgentError> {
     socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)
         .during(|| "open a socket to set up the network")
 }
 
-fn socket6() -> Result<OwnedFd, Trouble> {
+fn socket6() -> Result<OwnedFd, AgentError> {
     socket_with(AddressFamily::INET6, SocketType::DGRAM, SocketFlags::CLOEXEC, None)
         .during(|| "open a socket to set up IPv6")
 }
@@ -332,15 +336,15 @@ fn set(
     call: c_ulong,
     what: &str,
     fill: impl FnOnce(InterfaceRequest) -> InterfaceRequest,
-) -> Result<(), Trouble> {
+) -> Result<(), AgentError> {
     let request = InterfaceRequest::new(interface)
-        .ok_or_else(|| Trouble::new(format!("interface name {interface} is too long")))?;
+        .ok_or_else(|| AgentError::new(format!("interface name {interface} is too long")))?;
     calls::set_interface(socket, call, &fill(request))
         .during(|| format!("set {what} of interface {interface}"))
 }
 
 /// Docker lets any user of a container bind low ports and send echo requests.
-fn as_docker_has_it() {
+fn set_docker_sysctls() {
     write_if_there("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
     write_if_there("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
 }
@@ -410,9 +414,13 @@ mod tests {
         let lease = Some(GuestLease { server: Ipv4Addr::new(10, 7, 0, 1), seconds: 600 });
         assert!(is_same(&one, &GuestNic { gateway, lease, ..one }));
         assert!(!is_same(&one, &GuestNic { prefix: 16, ..one }));
-        assert_eq!(way_out(&[one]), None);
+        assert_eq!(default_route_nic(&[one]), None);
         let out = GuestNic { gateway, ..one };
-        assert_eq!(way_out(&[GuestNic { lease, ..out }]), Some(out), "the route stays, too");
+        assert_eq!(
+            default_route_nic(&[GuestNic { lease, ..out }]),
+            Some(out),
+            "the route stays, too"
+        );
     }
 
     #[test]

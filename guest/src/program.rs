@@ -2,7 +2,7 @@
 //! be executed.
 
 use crate::environment;
-use crate::trouble::plain;
+use crate::error::plain;
 use berth_model::guest::StartFailure;
 use rustix::fs::{Access, FileType, access, stat};
 use rustix::io::Errno;
@@ -14,9 +14,9 @@ pub fn find(name: &str, environment: &[String]) -> Result<String, StartFailure> 
         return match executable(name) {
             Ok(()) => Ok(name.to_string()),
             Err((errno, true)) => {
-                Err(failure(name, &format!("stat {name}: {}", say(errno)), errno))
+                Err(failure(name, &format!("stat {name}: {}", errno_text(errno)), errno))
             }
-            Err((errno, false)) => Err(failure(name, &say(errno), errno)),
+            Err((errno, false)) => Err(failure(name, &errno_text(errno), errno)),
         };
     }
     let path = environment::value(environment, "PATH").unwrap_or_default();
@@ -51,7 +51,7 @@ fn failure(name: &str, text: &str, errno: Errno) -> StartFailure {
     StartFailure { code, text: format!("exec: {name:?}: {text}") }
 }
 
-fn say(errno: Errno) -> String {
+fn errno_text(errno: Errno) -> String {
     plain(&errno.into())
 }
 

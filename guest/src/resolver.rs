@@ -4,8 +4,8 @@
 //! Its sockets have other ports than 53, so a DNS server in the container can still bind 0.0.0.0:53. A socket
 //! lookup program hands them what is sent to 127.0.0.11:53, which needs no netfilter module.
 
-use crate::calls::{self, bpf};
-use crate::trouble::{Trouble, While as _};
+use crate::error::{AgentError, ErrorContext as _};
+use crate::syscalls::{self, bpf};
 use rustix::fd::{AsRawFd as _, OwnedFd};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto, sendto};
 use std::fs::{self, File};
@@ -32,7 +32,7 @@ const SERVFAIL: u8 = 2;
 const REFUSED: u8 = 5;
 
 /// Starts the process. The loopback interface must be up.
-pub fn start() -> Result<(), Trouble> {
+pub fn start() -> Result<(), AgentError> {
     let doing = || "start the resolver at 127.0.0.11";
     let udp = UdpSocket::bind((ADDRESS, 0)).during(doing)?;
     let tcp = TcpListener::bind((ADDRESS, 0)).during(doing)?;
@@ -41,19 +41,19 @@ pub fn start() -> Result<(), Trouble> {
     let sockets = bpf::socket_map(&[(UDP, &udp), (TCP, &tcp)]).during(doing)?;
     let namespace = File::open("/proc/self/ns/net").during(doing)?;
     let link = bpf::attach_socket_lookup(&namespace, &lookup_program(&sockets)).during(doing)?;
-    if calls::fork().during(doing)? != 0 {
+    if syscalls::fork().during(doing)? != 0 {
         return Ok(());
     }
     let kept = [udp.as_raw_fd(), tcp.as_raw_fd(), raw.as_raw_fd(), link.as_raw_fd()];
-    if calls::close_all_but(&kept).is_ok() {
+    if syscalls::close_all_but(&kept).is_ok() {
         let raw: &'static OwnedFd = Box::leak(Box::new(raw));
         spawn(move || tcp.incoming().flatten().for_each(|it| spawn(|| drop(serve_tcp(it)))));
         serve_udp(&udp, raw);
     }
-    calls::exit_now(1)
+    syscalls::exit_now(1)
 }
 
-pub fn forward_to(servers: &[IpAddr]) -> Result<(), Trouble> {
+pub fn forward_to(servers: &[IpAddr]) -> Result<(), AgentError> {
     let others = servers.iter().filter(|server| **server != ADDRESS);
     let lines: String = others.flat_map(|server| [server.to_string(), "\n".into()]).collect();
     let next = format!("{SERVERS}.next");

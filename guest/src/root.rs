@@ -5,8 +5,8 @@
 //! marks that the volumes were populated from the image.
 
 use crate::devices::{self, Uevents};
+use crate::error::{AgentError, ErrorContext as _};
 use crate::power;
-use crate::trouble::{Trouble, While as _};
 use crate::volumes::Volumes;
 use berth_model::guest::{ExitCause, ExitStatus, GuestSpec};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
@@ -30,7 +30,7 @@ pub struct Root {
 }
 
 impl Root {
-    pub fn mount(spec: &GuestSpec, uevents: &mut Uevents) -> Result<Root, Trouble> {
+    pub fn mount(spec: &GuestSpec, uevents: &mut Uevents) -> Result<Root, AgentError> {
         let base = devices::disk(&spec.base_serial, uevents)?;
         let delta = devices::disk(&spec.delta_serial, uevents)?;
         for directory in [BASE, DELTA, ROOT] {
@@ -47,7 +47,9 @@ impl Root {
         match fs::remove_file(EXIT) {
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).during(|| "remove the exit status of the previous run"),
+            Err(error) => {
+                return Err(error).during(|| "remove the exit status of the previous run");
+            }
         }
         let options = c"lowerdir=/base,upperdir=/delta/upper,workdir=/delta/work";
         mount("overlay", ROOT, "overlay", MountFlags::empty(), options)
@@ -56,19 +58,20 @@ impl Root {
     }
 
     /// Writes down how the run ended, so that it is known even if no node ever hears it.
-    pub fn record_exit(&self, exit: &ExitStatus) -> Result<(), Trouble> {
+    pub fn record_exit(&self, exit: &ExitStatus) -> Result<(), AgentError> {
         let cause = match exit.cause {
             ExitCause::Code(code) => format!("code={code}"),
             ExitCause::Signal(signal) => format!("signal={signal}"),
         };
         let text = format!("{cause}\noom={}\ntime_ns={}\n", exit.oom_killed, exit.time_ns);
-        let mut file = fs::File::create(EXIT).during(|| "write the exit status to the delta disk")?;
+        let mut file =
+            fs::File::create(EXIT).during(|| "write the exit status to the delta disk")?;
         file.write_all(text.as_bytes()).during(|| "write the exit status to the delta disk")?;
         file.sync_all().during(|| "write the exit status to the delta disk")
     }
 
     /// Unmounts the disks; what is written is on them afterwards. Says what could not be unmounted.
-    pub fn unmount(self) -> Result<(), Trouble> {
+    pub fn unmount(self) -> Result<(), AgentError> {
         // Before, for a process that hangs at an NFS server keeps the container's own mounts of these.
         power::sync_disks();
         let volumes = self.volumes.unmount();

@@ -4,7 +4,7 @@
 //! and a call that would block clears it. A port whose host end is disconnected therefore costs
 //! nothing, whereas a level-triggered poll would report it forever.
 
-use crate::trouble::{Trouble, While as _};
+use crate::error::{AgentError, ErrorContext as _};
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::io::Errno;
@@ -79,7 +79,7 @@ pub struct Source {
 impl Source {
     /// Registers the descriptor, which must not block. It counts as ready until a call says
     /// otherwise.
-    pub fn register(poller: &Poller, token: Token, fd: OwnedFd) -> Result<Source, Trouble> {
+    pub fn register(poller: &Poller, token: Token, fd: OwnedFd) -> Result<Source, AgentError> {
         let flags = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
         epoll::add(&poller.0, &fd, EventData::new_u64(token.number()), flags)
             .during(|| format!("watch {token:?}"))?;
@@ -88,7 +88,11 @@ impl Source {
 
     /// As [`Self::register`], but silent until [`Self::rearm`]: the log port has news after every
     /// write, and each would wake the agent for nothing.
-    pub fn register_quiet(poller: &Poller, token: Token, fd: OwnedFd) -> Result<Source, Trouble> {
+    pub fn register_quiet(
+        poller: &Poller,
+        token: Token,
+        fd: OwnedFd,
+    ) -> Result<Source, AgentError> {
         let flags = EventFlags::ONESHOT;
         epoll::add(&poller.0, &fd, EventData::new_u64(token.number()), flags)
             .during(|| format!("watch {token:?}"))?;
@@ -96,7 +100,7 @@ impl Source {
     }
 
     /// Asks for one event when a quiet source that could not be written to can be again.
-    pub fn rearm(&self, poller: &Poller, token: Token) -> Result<(), Trouble> {
+    pub fn rearm(&self, poller: &Poller, token: Token) -> Result<(), AgentError> {
         if !self.quiet || self.writable {
             return Ok(());
         }
@@ -172,19 +176,19 @@ const EVENTS: usize = 64;
 pub struct Poller(OwnedFd);
 
 impl Poller {
-    pub fn new() -> Result<Poller, Trouble> {
+    pub fn new() -> Result<Poller, AgentError> {
         epoll::create(epoll::CreateFlags::CLOEXEC).map(Poller).during(|| "create an epoll instance")
     }
 
     /// Watches a descriptor that only ever gives notice: nothing is read from or written to it.
-    pub fn add_notice(&self, token: Token, fd: &OwnedFd) -> Result<(), Trouble> {
+    pub fn add_notice(&self, token: Token, fd: &OwnedFd) -> Result<(), AgentError> {
         let flags = EventFlags::PRI | EventFlags::ET;
         epoll::add(&self.0, fd, EventData::new_u64(token.number()), flags)
             .during(|| format!("watch {token:?}"))
     }
 
     /// Tokens of what became ready, after at most `timeout_ns`; `None` waits for ever.
-    pub fn wait(&self, timeout_ns: Option<u64>) -> Result<Vec<Token>, Trouble> {
+    pub fn wait(&self, timeout_ns: Option<u64>) -> Result<Vec<Token>, AgentError> {
         let timeout = timeout_ns.map(|ns| rustix::event::Timespec {
             tv_sec: (ns / 1_000_000_000) as i64,
             tv_nsec: (ns % 1_000_000_000) as i64,

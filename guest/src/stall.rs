@@ -15,9 +15,9 @@
 //! this on the console.
 
 use crate::cgroup;
+use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
 use crate::source::{Poller, Token};
-use crate::trouble::{Trouble, While as _};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
 
@@ -56,7 +56,7 @@ pub struct StallWatch {
 }
 
 impl StallWatch {
-    pub fn set(poller: &Poller) -> Result<StallWatch, Trouble> {
+    pub fn set(poller: &Poller) -> Result<StallWatch, AgentError> {
         let path = format!("{}/memory.pressure", cgroup::CONTAINER);
         let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let trigger = rustix::fs::open(&path, flags, Mode::empty())
@@ -68,7 +68,7 @@ impl StallWatch {
 
     /// The kernel told of a window of stall.
     pub fn woken(&mut self, now_ns: u64) {
-        if !cgroup::memory_spent() {
+        if !cgroup::memory_exhausted() {
             self.streak = Streak::default();
             return;
         }
@@ -79,8 +79,10 @@ impl StallWatch {
         let Some(pid) = cgroup::largest_process() else { return };
         let seconds = u64::from(ROUNDS) * WINDOW_NS / SECOND;
         let number = shown(pid);
-        say(&format!("killing process {number}: the container has been stalled on memory for \
-             {seconds} s"));
+        say(&format!(
+            "killing process {number}: the container has been stalled on memory for \
+             {seconds} s"
+        ));
         match rustix::process::kill_process(pid, Signal::KILL) {
             Ok(()) => self.killed = true,
             // It ended meanwhile.

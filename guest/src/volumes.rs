@@ -6,11 +6,11 @@
 //! Does not: mount NFS volumes. An unreachable server blocks the mounting process, which must not
 //! be the agent.
 
-use crate::calls;
 use crate::devices::{self, Uevents};
+use crate::error::{AgentError, ErrorContext as _};
 use crate::modules;
 use crate::power::say;
-use crate::trouble::{Trouble, While as _};
+use crate::syscalls;
 use berth_model::guest::GuestSpec;
 use berth_model::ids::VolumeId;
 use berth_model::units::Bytes;
@@ -35,7 +35,7 @@ pub fn home(volume: VolumeId) -> PathBuf {
 }
 
 /// Where and how the container mounts volumes, and what the fleet has of each.
-pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, Trouble> {
+pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, AgentError> {
     let mounts = spec.volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Own(_) | Mount::Device(_) => None,
         Mount::Volume(mount) => Some(mount),
@@ -43,7 +43,7 @@ pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, Troub
     mounts
         .map(|mut mount| {
             let volume = mount.found.take().ok_or_else(|| {
-                Trouble::new(format!("the node sent no description of {}", mount.volume))
+                AgentError::new(format!("the node sent no description of {}", mount.volume))
             })?;
             Ok((mount, volume))
         })
@@ -77,7 +77,7 @@ struct Disk {
 
 impl Volumes {
     /// If one fails, those before it are mounted all the same.
-    pub fn mount(&mut self, spec: &GuestSpec, uevents: &mut Uevents) -> Result<(), Trouble> {
+    pub fn mount(&mut self, spec: &GuestSpec, uevents: &mut Uevents) -> Result<(), AgentError> {
         for (volume, writes) in mounted(&mounts(spec)?).into_values() {
             match &volume.place {
                 VolumePlace::Disk { .. } => {
@@ -91,18 +91,18 @@ impl Volumes {
 
     /// The volume's disk has this size now, or will in a moment: its file system is to fill it. That may
     /// take a while, so a process of its own sees to it.
-    pub fn grow(&mut self, volume: VolumeId, size: Bytes) -> Result<(), Trouble> {
+    pub fn grow(&mut self, volume: VolumeId, size: Bytes) -> Result<(), AgentError> {
         // Whoever mounts a volume to write it has it grow, so one that is only read may wait.
         let Some(disk) = self.disks.iter().find(|disk| disk.volume == volume && disk.writes) else {
             return Ok(());
         };
         let forking = || format!("fork to grow volume {}", disk.name);
-        let child = calls::fork().during(forking)?;
+        let child = syscalls::fork().during(forking)?;
         if child == 0 {
             if let Err(trouble) = disk.grow_to(size, &self.growing) {
                 say(&trouble.text());
             }
-            calls::exit_now(0);
+            syscalls::exit_now(0);
         }
         let child = i32::try_from(child).ok().and_then(Pid::from_raw);
         let child = child.ok_or(Errno::SRCH).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()));
@@ -116,7 +116,7 @@ impl Volumes {
     }
 
     /// What was written is on the disks afterwards. Says what could not be unmounted.
-    pub fn unmount(self) -> Result<(), Trouble> {
+    pub fn unmount(self) -> Result<(), AgentError> {
         let stopped = self.growing.iter().try_for_each(|process| {
             // The kernel ends the step that it is at; the next start goes on.
             let _it_may_have_ended = pidfd_send_signal(process, Signal::KILL);
@@ -135,7 +135,7 @@ impl Volumes {
 }
 
 impl Disk {
-    fn mount(volume: &Volume, writes: bool, uevents: &mut Uevents) -> Result<Disk, Trouble> {
+    fn mount(volume: &Volume, writes: bool, uevents: &mut Uevents) -> Result<Disk, AgentError> {
         let device = devices::disk(&volume.id.serial(), uevents)?;
         let disk = Disk { volume: volume.id, name: volume.name.clone(), device, writes };
         let home = home(disk.volume);
@@ -164,10 +164,10 @@ impl Disk {
     }
 
     /// For the child of a fork: once the disk has the size, and after all who grow something already.
-    fn grow_to(&self, size: Bytes, earlier: &[OwnedFd]) -> Result<(), Trouble> {
+    fn grow_to(&self, size: Bytes, earlier: &[OwnedFd]) -> Result<(), AgentError> {
         let kept: Vec<_> = earlier.iter().map(|process| process.as_raw_fd()).collect();
         // Of a pipe that is open here too, the container would not see the end.
-        calls::close_all_but(&kept).during(|| "close the agent's descriptors")?;
+        syscalls::close_all_but(&kept).during(|| "close the agent's descriptors")?;
         earlier.iter().try_for_each(await_end)?;
         let what = format!("the new size of volume {}", self.name);
         Uevents::open()?.wait_for(&what, || Ok((self.size()? >= size.0).then_some(())))?;
@@ -175,7 +175,7 @@ impl Disk {
     }
 
     /// Has the file system fill its disk.
-    fn grow(&self) -> Result<(), Trouble> {
+    fn grow(&self) -> Result<(), AgentError> {
         let growing = || format!("grow volume {}", self.name);
         let mut superblock = [0; SUPERBLOCK];
         File::open(&self.device)
@@ -187,11 +187,11 @@ impl Disk {
             return Ok(());
         }
         let mounted = File::open(home(self.volume)).during(growing)?;
-        calls::grow_file_system(&mounted, room).during(growing)
+        syscalls::grow_file_system(&mounted, room).during(growing)
     }
 
     /// Of the device, in bytes.
-    fn size(&self) -> Result<u64, Trouble> {
+    fn size(&self) -> Result<u64, AgentError> {
         const SECTOR: u64 = 512;
         let name = self.device.file_name().unwrap_or_default();
         let path = Path::new("/sys/class/block").join(name).join("size");
@@ -200,7 +200,7 @@ impl Disk {
     }
 }
 
-fn await_end(process: &OwnedFd) -> Result<(), Trouble> {
+fn await_end(process: &OwnedFd) -> Result<(), AgentError> {
     poll(&mut [PollFd::new(process, PollFlags::IN)], None)
         .map(drop)
         .during(|| "wait for a volume to grow")

@@ -97,10 +97,13 @@ impl ApiMetrics {
                 "Open Docker connections that were hijacked from HTTP for attached streams.",
             )?,
             streams_open: IntGaugeVec::new(
-                Opts::new("berth_api_streams_open", "Open streams from this scheduler to nodes, by \
+                Opts::new(
+                    "berth_api_streams_open",
+                    "Open streams from this scheduler to nodes, by \
                      kind. `errand` is a guest operation such as `docker cp`, `make` is an image \
                      import or commit, `bring` is an image transfer, and `collect` is image \
-                     garbage collection."),
+                     garbage collection.",
+                ),
                 &["kind"],
             )?,
             streams_failed: IntCounterVec::new(
@@ -110,10 +113,7 @@ impl ApiMetrics {
                 ),
                 &["kind"],
             )?,
-            event_streams: IntGauge::new(
-                "berth_api_event_streams",
-                "Open /v1 event streams.",
-            )?,
+            event_streams: IntGauge::new("berth_api_event_streams", "Open /v1 event streams.")?,
             event_streams_cut: IntCounter::new(
                 "berth_api_event_streams_cut_total",
                 "/v1 event streams that were closed because the client read too slowly.",

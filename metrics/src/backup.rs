@@ -22,8 +22,11 @@ impl BackupMetrics {
     /// Makes the metrics and registers them; fails when the registry has them already.
     pub fn register(registry: &Registry) -> Result<Self> {
         let metrics = Self {
-            written: IntCounter::new("berth_backup_written_total", "Automatic backups of the \
-                 cell's state that this replica wrote.")?,
+            written: IntCounter::new(
+                "berth_backup_written_total",
+                "Automatic backups of the \
+                 cell's state that this replica wrote.",
+            )?,
             failed: IntCounter::new(
                 "berth_backup_failed_total",
                 "Automatic backups that this replica failed to write.",
@@ -32,8 +35,11 @@ impl BackupMetrics {
                 "berth_backup_removed_total",
                 "Old backups that this replica removed.",
             )?,
-            bytes: IntGauge::new("berth_backup_bytes", "Size in bytes of the newest backup that \
-                 this replica wrote.")?,
+            bytes: IntGauge::new(
+                "berth_backup_bytes",
+                "Size in bytes of the newest backup that \
+                 this replica wrote.",
+            )?,
             age_seconds: IntGauge::new(
                 "berth_backup_age_seconds",
                 "Age in seconds of the newest backup in the backup directory, from any replica, or \

@@ -7,7 +7,7 @@ use crate::node::{counter, gauge, gauges};
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 
 /// How a host stands, as the label `standing` names it; exactly one is 1.
-pub const STANDINGS: [&str; 3] = ["connected", "partitioned", "isolated"];
+pub const CONNECTIVITY_STATES: [&str; 3] = ["connected", "partitioned", "isolated"];
 
 #[derive(Clone)]
 pub struct FencingMetrics {
@@ -87,13 +87,13 @@ impl FencingMetrics {
                 "Probes of another host's lock on a datastore.",
             )?,
         };
-        metrics.standing_is(STANDINGS[0]);
+        metrics.standing_is(CONNECTIVITY_STATES[0]);
         Ok(metrics)
     }
 
     /// `standing` is one of [`STANDINGS`].
     pub fn standing_is(&self, standing: &str) {
-        for each in STANDINGS {
+        for each in CONNECTIVITY_STATES {
             self.standing.with_label_values(&[each]).set(i64::from(each == standing));
         }
     }

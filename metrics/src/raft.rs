@@ -84,8 +84,11 @@ impl RaftMetrics {
             "event",
         )?;
         let role = IntGaugeVec::new(
-            Opts::new("berth_raft_role", "1 for this replica's current role, 0 for the other \
-                 roles."),
+            Opts::new(
+                "berth_raft_role",
+                "1 for this replica's current role, 0 for the other \
+                 roles.",
+            ),
             &["role"],
         )?;
         registry.register(Box::new(role.clone()))?;
@@ -97,10 +100,18 @@ impl RaftMetrics {
                 "berth_raft_leader_changes_total",
                 "Leader changes that this replica observed.",
             )?,
-            commit_index: gauge(registry, "berth_raft_commit_index", "Highest committed log \
-                 index.")?,
-            applied_index: gauge(registry, "berth_raft_applied_index", "Highest applied log \
-                 index.")?,
+            commit_index: gauge(
+                registry,
+                "berth_raft_commit_index",
+                "Highest committed log \
+                 index.",
+            )?,
+            applied_index: gauge(
+                registry,
+                "berth_raft_applied_index",
+                "Highest applied log \
+                 index.",
+            )?,
             last_index: gauge(registry, "berth_raft_last_index", "Index of the last log entry.")?,
             in_flight: gauge(
                 registry,

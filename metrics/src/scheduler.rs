@@ -13,7 +13,7 @@ mod placer;
 pub use availability::AvailabilityMetrics;
 pub use datastores::DatastoreMetrics;
 pub use migrations::MigrationMetrics;
-use placer::Part;
+use placer::GaugeShare;
 pub use placer::{PlacementOutcomes, PlacerMetrics};
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
@@ -340,8 +340,8 @@ impl SchedulerMetrics {
             seconds: self.placement_seconds.clone(),
             turn_seconds: self.placement_turn_seconds.clone(),
             sync_seconds: self.sync_seconds.clone(),
-            queue: Part::of(&self.placement_queue),
-            commands: Part::of(&self.placement_commands),
+            queue: GaugeShare::of(&self.placement_queue),
+            commands: GaugeShare::of(&self.placement_commands),
         }
     }
 

@@ -27,7 +27,7 @@ pub const MIGRATION_OUTCOMES: [&str; 2] = ["moved", "stayed"];
 pub const MIGRATION_PHASES: [&str; 2] = ["downtime", "total"];
 
 /// Labels of every series of one container VM.
-const EACH: [&str; 2] = ["container", "name"];
+const PER_VM_LABELS: [&str; 2] = ["container", "name"];
 
 #[derive(Clone)]
 pub struct VmMetrics {
@@ -41,12 +41,12 @@ pub struct VmMetrics {
     silent: prometheus::IntCounter,
     stalls: prometheus::IntCounter,
     hypervisors: prometheus::IntGauge,
-    each: Each,
+    each: PerVmMetrics,
 }
 
 /// The metrics that have one series per container VM.
 #[derive(Clone)]
-struct Each {
+struct PerVmMetrics {
     cpu: CounterVec,
     memory: GaugeVec,
     memory_limit: GaugeVec,
@@ -154,7 +154,7 @@ impl VmMetrics {
             silent,
             stalls,
             hypervisors,
-            each: Each::register(registry)?,
+            each: PerVmMetrics::register(registry)?,
         };
         metrics.start_at_zero();
         Ok(metrics)
@@ -242,14 +242,22 @@ impl VmMetrics {
 
     pub fn sampled(&self, container: &str, name: &str, sample: &VmSample) {
         let (each, labels) = (&self.each, [container, name]);
-        rise(&each.cpu, &labels, sample.cpu_seconds);
+        advance_counter(&each.cpu, &labels, sample.cpu_seconds);
         each.memory.with_label_values(&labels).set(sample.memory_bytes as f64);
         each.memory_limit.with_label_values(&labels).set(sample.memory_limit_bytes as f64);
         each.processes.with_label_values(&labels).set(sample.processes as f64);
-        rise(&each.disk, &[container, name, "read"], sample.disk_read_bytes as f64);
-        rise(&each.disk, &[container, name, "written"], sample.disk_written_bytes as f64);
-        rise(&each.network, &[container, name, "received"], sample.received_bytes as f64);
-        rise(&each.network, &[container, name, "sent"], sample.sent_bytes as f64);
+        advance_counter(&each.disk, &[container, name, "read"], sample.disk_read_bytes as f64);
+        advance_counter(
+            &each.disk,
+            &[container, name, "written"],
+            sample.disk_written_bytes as f64,
+        );
+        advance_counter(
+            &each.network,
+            &[container, name, "received"],
+            sample.received_bytes as f64,
+        );
+        advance_counter(&each.network, &[container, name, "sent"], sample.sent_bytes as f64);
     }
 
     pub fn log_size(&self, container: &str, name: &str, bytes: u64) {
@@ -258,7 +266,7 @@ impl VmMetrics {
 
     pub fn hypervisor_used(&self, container: &str, name: &str, cpu_seconds: f64, resident: u64) {
         let labels = [container, name];
-        rise(&self.each.hypervisor_cpu, &labels, cpu_seconds);
+        advance_counter(&self.each.hypervisor_cpu, &labels, cpu_seconds);
         self.each.hypervisor_memory.with_label_values(&labels).set(resident as f64);
     }
 
@@ -269,7 +277,7 @@ impl VmMetrics {
 }
 
 /// Brings a counter to what was counted elsewhere. One that fell belongs to a new run.
-fn rise(counters: &CounterVec, labels: &[&str], to: f64) {
+fn advance_counter(counters: &CounterVec, labels: &[&str], to: f64) {
     let counter = counters.with_label_values(labels);
     let by = to - counter.get();
     if by < 0.0 {
@@ -280,21 +288,21 @@ fn rise(counters: &CounterVec, labels: &[&str], to: f64) {
     }
 }
 
-impl Each {
-    fn register(registry: &Registry) -> Result<Each, prometheus::Error> {
+impl PerVmMetrics {
+    fn register(registry: &Registry) -> Result<PerVmMetrics, prometheus::Error> {
         let gauges = |name: &str, help: &str, more: &[&str]| {
-            let labels = [&EACH[..], more].concat();
+            let labels = [&PER_VM_LABELS[..], more].concat();
             let gauges = GaugeVec::new(Opts::new(name, help), &labels)?;
             registry.register(Box::new(gauges.clone()))?;
             Ok::<_, prometheus::Error>(gauges)
         };
         let counters = |name: &str, help: &str, more: &[&str]| {
-            let labels = [&EACH[..], more].concat();
+            let labels = [&PER_VM_LABELS[..], more].concat();
             let counters = CounterVec::new(Opts::new(name, help), &labels)?;
             registry.register(Box::new(counters.clone()))?;
             Ok::<_, prometheus::Error>(counters)
         };
-        Ok(Each {
+        Ok(PerVmMetrics {
             cpu: counters(
                 "berth_node_vm_cpu_seconds_total",
                 "CPU seconds used by the container's processes in this run. `container` is the \

@@ -16,7 +16,7 @@ pub struct Event {
     /// Whose object it is; `SYSTEM` for the cell's own.
     pub endpoint: EndpointId,
     pub subject: Subject,
-    pub what: What,
+    pub what: FleetEventKind,
 }
 
 /// An object of the fleet.
@@ -53,7 +53,7 @@ impl Subject {
 
 /// The kind of a fleet event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum What {
+pub enum FleetEventKind {
     Created,
     Changed,
     Removed,

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
-    Offer(Box<Offer>),
+    Offer(Box<HandoverOffer>),
     /// A machine of that shape waits.
     Ready,
     /// The next piece of what one hypervisor tells the other.
@@ -92,8 +92,8 @@ impl MachineModel {
 
 /// The details of a run that the target needs in addition to its order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
-    pub shape: Shape,
+pub struct HandoverOffer {
+    pub shape: VmShape,
     pub started_at: Timestamp,
     /// Up to where the guest may write its log.
     pub log_credit: u64,
@@ -101,7 +101,7 @@ pub struct Offer {
 
 /// The virtual hardware that a VM was started with. The order of its run may have changed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shape {
+pub struct VmShape {
     pub vcpus: u64,
     pub memory: Bytes,
     pub cpu_model: String,
@@ -132,12 +132,12 @@ pub struct AgentLink {
     #[serde(with = "bytes")]
     pub stdin_rest: Vec<u8>,
     pub stdin_ends: bool,
-    pub beside: Vec<Conversation>,
+    pub beside: Vec<ExecChannelState>,
 }
 
 /// The channel state of one exec process between node and agent, see [`crate::container::exec`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Conversation {
+pub struct ExecChannelState {
     /// As the agent knows it.
     pub number: u32,
     /// An errand has none.

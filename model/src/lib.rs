@@ -12,12 +12,12 @@ pub mod change;
 pub mod cluster;
 pub mod command;
 pub mod container;
+pub mod docker_event;
 pub mod endpoint;
 pub mod event;
 pub mod feature_level;
 pub mod guest;
 pub mod handover;
-pub mod happening;
 pub mod ids;
 pub mod image;
 pub mod meta;
@@ -38,20 +38,20 @@ pub mod volume;
 pub use assignment::{Assignment, AssignmentUpdate, RunOrder, VmOrder, Want};
 pub use auth::token::{Access, Credential, Grant, Token};
 pub use change::Change;
-pub use cluster::datastore::{Datastore, DatastoreTrouble};
-pub use cluster::host::{Held, Host, HostFacts, HostState, NumaNodes, Supply};
+pub use cluster::datastore::{Datastore, DatastoreFault};
+pub use cluster::host::{Host, HostAllocations, HostFacts, HostState, NumaNodes, Supply};
 pub use cluster::{Admission, Cluster, ClusterPolicy, Strategy};
 pub use command::{Command, CommandBody};
 pub use container::confinement::{Confinement, Limits};
-pub use container::exec::{ExecSpec, ExecStanding, ExecState};
+pub use container::exec::{ExecSpec, ExecState, ExecStatus};
 pub use container::health::{Health, HealthCheck, HealthReport};
 pub use container::log_driver::LogDriver;
 pub use container::restart::{RestartPolicy, Restarts};
 pub use container::{ContainerSpec, ContainerVm, Exit, VmState};
+pub use docker_event::{DockerAction, DockerEvent, DockerEventBody, DockerEventSubject};
 pub use endpoint::{Endpoint, Quota, Usage};
-pub use event::{Event, Subject, What};
+pub use event::{Event, FleetEventKind, Subject};
 pub use feature_level::FeatureLevel;
-pub use happening::{Deed, Happening, Named, Told};
 pub use ids::{
     BlobDigest, CellId, ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, ExecId, GangId,
     Generation, HostId, IdempotencyKey, ImageId, LayerId, NetworkId, RequestId, ReservationId,
@@ -64,8 +64,8 @@ pub use network::{
     SwitchAddress, Trust,
 };
 pub use placement::demand::{Demand, DiskDemand, Shares};
-pub use placement::explanation::{Explanation, Filter, Refusal};
-pub use placement::reservation::{Place, PlacementWish, Reservation, Victim};
+pub use placement::explanation::{Explanation, Filter, PlacementRefusal};
+pub use placement::reservation::{Placement, PlacementSpec, Reservation, Victim};
 pub use placement::rule::{Rule, RuleKind, RuleSpec, Scope, Selector, Strength};
 pub use rejection::Rejection;
 pub use report::{Fact, FoundVm, Report};

@@ -14,7 +14,7 @@
 
 use crate::ids::{DatastoreId, HostId, VolumeId};
 use crate::revision::Incarnation;
-use crate::stream::BringOrder;
+use crate::stream::ImageTransferOrder;
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -72,7 +72,7 @@ pub struct Copies {
     pub delta: Option<DatastoreId>,
     pub volumes: Vec<(VolumeId, DatastoreId)>,
     /// For later starts; only along with a disk.
-    pub image: Option<BringOrder>,
+    pub image: Option<ImageTransferOrder>,
 }
 
 /// Of memory and disks, as far as the source knows: what is written meanwhile adds to both.

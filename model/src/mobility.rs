@@ -5,7 +5,7 @@
 use crate::availability::ShutdownPolicy;
 use crate::ids::{ClusterId, ContainerId, EndpointId, Epoch, HostId};
 use crate::migration::{Copies, MigrationCost, MigrationNumber, MigrationOrder, Progress};
-use crate::placement::explanation::{Explanation, Refusal};
+use crate::placement::explanation::{Explanation, PlacementRefusal};
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -28,9 +28,9 @@ pub enum Manner {
 
 /// Why a migration was started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reason {
+pub struct MigrationReason {
     pub cause: Cause,
-    /// For people; the first [`Reason::TEXT_MAX`] characters are kept.
+    /// For people; the first [`MigrationReason::TEXT_MAX`] characters are kept.
     pub text: String,
 }
 
@@ -63,7 +63,7 @@ pub struct Migration {
     pub from: HostId,
     pub to: HostId,
     pub manner: Manner,
-    pub reason: Reason,
+    pub reason: MigrationReason,
     pub since: Timestamp,
     /// These three as they were when it began, see [`MigrationOrder`].
     pub address: String,
@@ -75,12 +75,12 @@ pub struct Migration {
     /// Why it is to be given up. A live one may be decided already, and then moves all the same.
     pub cancelled: Option<String>,
     /// `None` while it is open.
-    pub ended: Option<(Timestamp, Outcome)>,
+    pub ended: Option<(Timestamp, MigrationOutcome)>,
 }
 
 /// How a migration ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum MigrationOutcome {
     /// Of a cold one only the time is known, from its beginning until it was placed on the target.
     Moved(MigrationCost),
     Failed {
@@ -111,7 +111,7 @@ pub struct Shutdown {
 
 /// Why a container VM cannot be migrated, and what to do instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Obstacle {
+pub enum MigrationBlocker {
     #[error("it is not running; a host is chosen again at its next start")]
     NotRunning,
     #[error("it is starting; wait until it is running")]
@@ -143,7 +143,7 @@ pub enum Obstacle {
     #[error("{host} cannot reach {datastore}, and {why}")]
     DiskStays { host: String, datastore: String, why: String },
     #[error("{host} cannot run it: {refusal}; choose another host, or let berth choose")]
-    Refused { host: String, refusal: Refusal },
+    Refused { host: String, refusal: PlacementRefusal },
     #[error(
         "rule {rule} would be violated for the containers that stay; migrate them too, or change \
          the rule"
@@ -158,8 +158,10 @@ pub enum Obstacle {
     Limit { what: String, most: u32 },
     #[error("its cluster is disarmed or braked, so only an operator can start a migration")]
     Disarmed,
-    #[error("an earlier copy of its delta disk is still being deleted from a datastore of {host}; \
-             wait for the deletion to finish")]
+    #[error(
+        "an earlier copy of its delta disk is still being deleted from a datastore of {host}; \
+             wait for the deletion to finish"
+    )]
     Clearing { host: String },
 }
 
@@ -173,11 +175,11 @@ impl Manner {
     }
 }
 
-impl Reason {
+impl MigrationReason {
     pub const TEXT_MAX: usize = 500;
 
-    pub fn new(cause: Cause, text: impl Into<String>) -> Reason {
-        Reason { cause, text: text.into() }
+    pub fn new(cause: Cause, text: impl Into<String>) -> MigrationReason {
+        MigrationReason { cause, text: text.into() }
     }
 }
 
@@ -213,26 +215,26 @@ impl Migration {
         }
     }
 
-    pub fn outcome(&self) -> Option<&Outcome> {
+    pub fn outcome(&self) -> Option<&MigrationOutcome> {
         self.ended.as_ref().map(|(_, outcome)| outcome)
     }
 }
 
-impl Outcome {
+impl MigrationOutcome {
     /// As the API, metrics and logs name it.
     pub const fn name(&self) -> &'static str {
         match self {
-            Outcome::Moved(_) => "moved",
-            Outcome::Failed { .. } => "failed",
-            Outcome::Cancelled { .. } => "cancelled",
+            MigrationOutcome::Moved(_) => "moved",
+            MigrationOutcome::Failed { .. } => "failed",
+            MigrationOutcome::Cancelled { .. } => "cancelled",
         }
     }
 
     /// Of one that did not move.
     pub fn why(&self) -> Option<&str> {
         match self {
-            Outcome::Moved(_) => None,
-            Outcome::Failed { why } | Outcome::Cancelled { why } => Some(why),
+            MigrationOutcome::Moved(_) => None,
+            MigrationOutcome::Failed { why } | MigrationOutcome::Cancelled { why } => Some(why),
         }
     }
 }

@@ -4,7 +4,7 @@
 //! A container VM's NICs and ports are in its spec, as [`Attachments`], and the fleet allocates
 //! their addresses. Hosts learn about all other members from a [`Directory`].
 //!
-//! A network with [`Outer`] is a container network: an external network that hosts reach and on
+//! A network with [`ExternalNetwork`] is a container network: an external network that hosts reach and on
 //! which container VMs have their own addresses. All other networks exist only inside berth.
 //!
 //! For the networks that each host reaches, see [`crate::Supply`].
@@ -48,7 +48,7 @@ pub const DEFAULT_NETWORK: &str = "bridge";
 /// most that a network may have. Over IPv6 20 bytes less fit, and a full frame goes in two pieces.
 pub const MTU: u16 = 1400;
 /// The MTU of container networks, whose frames are not encapsulated.
-pub const OUTER_MTU: u16 = 1500;
+pub const EXTERNAL_MTU: u16 = 1500;
 /// Numbers of networks lie below it: a vxlan has 24 bits for them. 0 is none.
 pub const NUMBERS: u32 = 1 << 24;
 /// Most of one container VM.
@@ -88,7 +88,7 @@ pub struct Network {
     /// Each NIC's IPv6 address ends with its IPv4 address.
     pub subnet6: Option<Subnet6>,
     /// `Some` makes it a container network.
-    pub outer: Option<Outer>,
+    pub outer: Option<ExternalNetwork>,
 }
 
 /// Trust level: which connections a network allows. Enforced on the host side of the NIC. Replies
@@ -123,7 +123,7 @@ pub enum Trust {
 
 /// The settings of an external network on which container VMs have their own addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outer {
+pub struct ExternalNetwork {
     /// As configurations of hosts name it, see [`crate::Supply`].
     pub uplink: String,
     /// Addresses come from a server there; else from the network's range.
@@ -164,7 +164,7 @@ pub struct Nic {
     pub slot: u8,
     pub aliases: Vec<String>,
     /// What this container alone calls others.
-    pub links: Vec<(String, Linked)>,
+    pub links: Vec<(String, LinkTarget)>,
     /// The highest has the default route; then the least name of network.
     pub priority: i32,
     /// Only in what nodes are told.
@@ -176,7 +176,7 @@ pub struct Nic {
 
 /// The target of a container link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Linked {
+pub enum LinkTarget {
     /// This one and no successor, as on networks where nobody has a name.
     Container(ContainerId),
     /// Whoever has this name on the network when it is asked for.
@@ -261,8 +261,8 @@ impl Nic {
     pub fn text_bytes(&self) -> usize {
         let aliases = self.aliases.iter().map(|alias| alias.len() + 8);
         let links = self.links.iter().map(|(alias, linked)| match linked {
-            Linked::Container(_) => alias.len() + 40,
-            Linked::Named(name) => alias.len() + name.len() + 16,
+            LinkTarget::Container(_) => alias.len() + 40,
+            LinkTarget::Named(name) => alias.len() + name.len() + 16,
         });
         aliases.chain(links).sum()
     }

@@ -6,8 +6,8 @@ use crate::ids::{
     ClusterId, ContainerId, DatastoreId, Epoch, HostId, ImageId, ReservationId, RuleId, TokenId,
     VolumeId,
 };
-use crate::mobility::Obstacle;
-use crate::placement::explanation::Refusal;
+use crate::mobility::MigrationBlocker;
+use crate::placement::explanation::PlacementRefusal;
 use crate::units::{Bytes, MilliCpus};
 use serde::{Deserialize, Serialize};
 
@@ -46,9 +46,9 @@ pub enum Rejection {
     #[error("epoch {offered} does not follow the current epoch {held}")]
     StaleEpoch { held: Epoch, offered: Epoch },
     #[error("host {host} became unsuitable after it was chosen: {refusal}")]
-    HostRefuses { host: HostId, refusal: Refusal },
+    HostRefuses { host: HostId, refusal: PlacementRefusal },
     #[error("the datastore became unsuitable after it was chosen: {0}")]
-    DatastoreRefuses(Refusal),
+    DatastoreRefuses(PlacementRefusal),
     #[error("the request timed out before it was applied; retry")]
     DeadlinePassed,
     #[error("no such reservation: {0}; it was released or has expired, so request a new one")]
@@ -70,13 +70,12 @@ pub enum Rejection {
     #[error("{0} cannot be preempted for this request")]
     NotDisplaceable(String),
     #[error(
-        "the reservation has another owner or was made for a different request; request a new one")]
+        "the reservation has another owner or was made for a different request; request a new one"
+    )]
     OtherReservation(ReservationId),
     #[error("the idempotency key was used for a different request; use a new key")]
     KeyReused,
-    #[error(
-        "a concurrent placement invalidated the failover capacity check in {cluster}; retry"
-    )]
+    #[error("a concurrent placement invalidated the failover capacity check in {cluster}; retry")]
     Overtaken { cluster: ClusterId },
     #[error(
         "the cell was restored, and {awaited} of its hosts must still answer the roll call; list \
@@ -118,7 +117,8 @@ pub enum Rejection {
     #[error("Pool overlaps with other one on this address space: {subnet} with network {network}")]
     SubnetTaken { subnet: String, network: String },
     #[error(
-        "Address already in use: {address} on network {network} is assigned to container {holder}")]
+        "Address already in use: {address} on network {network} is assigned to container {holder}"
+    )]
     AddressTaken { address: String, network: String, holder: String },
     #[error(
         "no available IPv4 addresses on network {network}: all of {range} are allocated, including \
@@ -128,7 +128,7 @@ pub enum Rejection {
     #[error("Bind for {port} failed: port is already allocated to {holder}")]
     PortTaken { port: String, holder: String },
     #[error("container {container} cannot be moved: {why}")]
-    Immovable { container: String, why: Box<Obstacle> },
+    Immovable { container: String, why: Box<MigrationBlocker> },
     #[error(
         "container {container} cannot {what} while it is being migrated; wait for the migration to \
          finish, or cancel it"

@@ -7,7 +7,7 @@
 
 use crate::assignment::AssignmentUpdate;
 use crate::auth::certificate::Revocations;
-use crate::availability::witness::{Sighting, Watch};
+use crate::availability::witness::{LeaseObservation, LeaseWatch};
 use crate::cluster::host::HostFacts;
 use crate::ids::{CellId, ContainerId, Generation};
 use crate::network::DirectoryUpdate;
@@ -49,7 +49,7 @@ pub enum FromNode {
         reason: String,
     },
     /// What it reads in the leases that it watches. Only to a leader that has sent a `Watch`.
-    Sightings(Vec<Sighting>),
+    Sightings(Vec<LeaseObservation>),
     /// What each container VM that runs was measured to use. Only to a leader that has sent a `Watch`.
     Usage(Vec<(ContainerId, Resources)>),
 }
@@ -86,7 +86,7 @@ pub enum FromScheduler {
     /// hosts with [`crate::network::NETWORKS_LABEL`].
     Directory(Box<DirectoryUpdate>),
     /// Only to hosts with [`crate::availability::FENCES_LABEL`].
-    Watch(Box<Watch>),
+    Watch(Box<LeaseWatch>),
 }
 
 /// Where nodes reach the schedulers of a cell, and whom they let in no longer, as one state of it has

@@ -265,7 +265,7 @@ pub fn series(name: &str) -> Option<&str> {
 }
 
 /// Whether people made this backup, `volume/name`, and not a schedule.
-pub fn is_by_hand(backup: &str) -> bool {
+pub fn is_manual_backup(backup: &str) -> bool {
     backup.split_once('/').is_some_and(|(_, name)| series(name) == Some(MANUAL))
 }
 

@@ -7,7 +7,7 @@
 //! - Steps are not repeated, so a call with unchanged input returns none.
 //! - Without an assignment there are no steps.
 //!
-//! Datastores are not read here. [`Step::Start`] means "start this run unless it was started
+//! Datastores are not read here. [`DiffStep::Start`] means "start this run unless it was started
 //! before". The files that a run left show whether it ended while the node was down.
 
 pub mod migrations;
@@ -20,9 +20,9 @@ use std::collections::BTreeMap;
 
 /// The agent's state for one container VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Local {
+pub enum LocalVm {
     /// The agent is finding out whether to start it, or it starts, runs or ends.
-    Run { epoch: Epoch, ending: Ending },
+    Run { epoch: Epoch, ending: StopSent },
     /// The run is over. `told`: its exit was reported to this session or waits to be.
     Ended { epoch: Epoch, told: bool },
     /// Its directory is being deleted, or could not be yet.
@@ -33,7 +33,7 @@ pub enum Local {
 
 /// The stop order already sent to a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum StopSent {
     NotAsked,
     /// It runs on from an earlier node, which may have left it frozen or not.
     Adopted,
@@ -44,7 +44,7 @@ pub enum Ending {
 
 /// An action for the agent to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum DiffStep {
     Start {
         container: ContainerId,
         epoch: Epoch,
@@ -83,25 +83,28 @@ pub enum Step {
     },
 }
 
-impl Step {
+impl DiffStep {
     /// One word for logs and metrics; `None` where nothing happens in the world.
     pub const fn name(&self) -> Option<&'static str> {
         match self {
-            Step::Start { .. } => Some("start"),
-            Step::Stop { .. } => Some("stop"),
-            Step::Freeze { .. } => Some("freeze"),
-            Step::Kill { .. } => Some("kill"),
-            Step::Discard { .. } => Some("discard"),
-            Step::ReportExit { .. } => Some("report_exit"),
-            Step::ReportDiscarded { .. } => Some("report_discarded"),
-            Step::Forget { .. } => None,
+            DiffStep::Start { .. } => Some("start"),
+            DiffStep::Stop { .. } => Some("stop"),
+            DiffStep::Freeze { .. } => Some("freeze"),
+            DiffStep::Kill { .. } => Some("kill"),
+            DiffStep::Discard { .. } => Some("discard"),
+            DiffStep::ReportExit { .. } => Some("report_exit"),
+            DiffStep::ReportDiscarded { .. } => Some("report_discarded"),
+            DiffStep::Forget { .. } => None,
         }
     }
 }
 
 /// The steps from `local` towards `assignment`, in the order of ids. `None` means that no
 /// assignment came yet in this session: whatever was held before may be out of date.
-pub fn diff(local: &BTreeMap<ContainerId, Local>, assignment: Option<&Assignment>) -> Vec<Step> {
+pub fn diff(
+    local: &BTreeMap<ContainerId, LocalVm>,
+    assignment: Option<&Assignment>,
+) -> Vec<DiffStep> {
     let Some(assignment) = assignment else {
         return Vec::new();
     };
@@ -116,17 +119,17 @@ pub fn diff(local: &BTreeMap<ContainerId, Local>, assignment: Option<&Assignment
     ordered.chain(unwanted).collect()
 }
 
-fn follow(container: ContainerId, local: Option<&Local>, order: &VmOrder) -> Option<Step> {
+fn follow(container: ContainerId, local: Option<&LocalVm>, order: &VmOrder) -> Option<DiffStep> {
     match &order.want {
-        Want::Run(run) => keep_running(container, local, order, run, Wish::Run),
-        Want::Pause(run) => keep_running(container, local, order, run, Wish::Freeze),
+        Want::Run(run) => keep_running(container, local, order, run, RunIntent::Run),
+        Want::Pause(run) => keep_running(container, local, order, run, RunIntent::Freeze),
         Want::Stop { run, order: stop } => {
-            keep_running(container, local, order, run, Wish::Stop(*stop))
+            keep_running(container, local, order, run, RunIntent::Stop(*stop))
         }
         // The run may be the other host's; see `migrations` for the rest.
         Want::Send { run, .. } | Want::Receive { run, .. } => {
-            let step = keep_running(container, local, order, run, Wish::Run);
-            step.filter(|step| !matches!(step, Step::Start { .. }))
+            let step = keep_running(container, local, order, run, RunIntent::Run);
+            step.filter(|step| !matches!(step, DiffStep::Start { .. }))
         }
         Want::Discard => discard(container, local, order.datastore),
     }
@@ -134,7 +137,7 @@ fn follow(container: ContainerId, local: Option<&Local>, order: &VmOrder) -> Opt
 
 /// The desired state of a run.
 #[derive(Clone, Copy)]
-enum Wish {
+enum RunIntent {
     Run,
     Freeze,
     Stop(StopOrder),
@@ -142,76 +145,84 @@ enum Wish {
 
 fn keep_running(
     container: ContainerId,
-    local: Option<&Local>,
+    local: Option<&LocalVm>,
     order: &VmOrder,
     run: &RunOrder,
-    wish: Wish,
-) -> Option<Step> {
-    let start = || Step::Start {
+    wish: RunIntent,
+) -> Option<DiffStep> {
+    let start = || DiffStep::Start {
         container,
         epoch: order.epoch,
         datastore: order.datastore,
         order: Box::new(run.clone()),
     };
     match local {
-        None | Some(Local::Discarded { .. }) => Some(start()),
-        Some(Local::Run { epoch, ending }) if *epoch == order.epoch => match (wish, ending) {
-            (Wish::Stop(stop), Ending::NotAsked | Ending::Adopted | Ending::Frozen) => {
-                Some(Step::Stop { container, order: stop })
+        None | Some(LocalVm::Discarded { .. }) => Some(start()),
+        Some(LocalVm::Run { epoch, ending }) if *epoch == order.epoch => match (wish, ending) {
+            (RunIntent::Stop(stop), StopSent::NotAsked | StopSent::Adopted | StopSent::Frozen) => {
+                Some(DiffStep::Stop { container, order: stop })
             }
-            (Wish::Stop(stop), Ending::Stopping(told)) if stop != *told => {
-                Some(Step::Stop { container, order: stop })
+            (RunIntent::Stop(stop), StopSent::Stopping(told)) if stop != *told => {
+                Some(DiffStep::Stop { container, order: stop })
             }
-            (Wish::Run, Ending::Adopted | Ending::Frozen) => {
-                Some(Step::Freeze { container, frozen: false })
+            (RunIntent::Run, StopSent::Adopted | StopSent::Frozen) => {
+                Some(DiffStep::Freeze { container, frozen: false })
             }
-            (Wish::Freeze, Ending::Adopted | Ending::NotAsked) => {
-                Some(Step::Freeze { container, frozen: true })
+            (RunIntent::Freeze, StopSent::Adopted | StopSent::NotAsked) => {
+                Some(DiffStep::Freeze { container, frozen: true })
             }
-            (Wish::Run, Ending::NotAsked)
-            | (Wish::Freeze, Ending::Frozen)
-            | (_, Ending::Stopping(_) | Ending::Killed) => None,
+            (RunIntent::Run, StopSent::NotAsked)
+            | (RunIntent::Freeze, StopSent::Frozen)
+            | (_, StopSent::Stopping(_) | StopSent::Killed) => None,
         },
-        Some(Local::Run { epoch, ending }) if *epoch < order.epoch => match ending {
-            Ending::NotAsked | Ending::Adopted | Ending::Frozen | Ending::Stopping(_) => {
-                Some(Step::Kill { container })
+        Some(LocalVm::Run { epoch, ending }) if *epoch < order.epoch => match ending {
+            StopSent::NotAsked | StopSent::Adopted | StopSent::Frozen | StopSent::Stopping(_) => {
+                Some(DiffStep::Kill { container })
             }
-            Ending::Killed => None,
+            StopSent::Killed => None,
         },
-        Some(Local::Ended { epoch, told }) if *epoch == order.epoch => {
-            (!told).then_some(Step::ReportExit { container, epoch: *epoch })
+        Some(LocalVm::Ended { epoch, told }) if *epoch == order.epoch => {
+            (!told).then_some(DiffStep::ReportExit { container, epoch: *epoch })
         }
-        Some(Local::Ended { epoch, .. }) if *epoch < order.epoch => Some(start()),
+        Some(LocalVm::Ended { epoch, .. }) if *epoch < order.epoch => Some(start()),
         // An order of an epoch that this host is past comes from a state that forgot a start. What
         // runs cannot be got back once it is ended, so it is left for people to look at.
-        Some(Local::Run { .. } | Local::Ended { .. }) => None,
-        Some(Local::Discarding) => None,
+        Some(LocalVm::Run { .. } | LocalVm::Ended { .. }) => None,
+        Some(LocalVm::Discarding) => None,
     }
 }
 
-fn discard(container: ContainerId, local: Option<&Local>, datastore: DatastoreId) -> Option<Step> {
+fn discard(
+    container: ContainerId,
+    local: Option<&LocalVm>,
+    datastore: DatastoreId,
+) -> Option<DiffStep> {
     match local {
-        None | Some(Local::Ended { .. }) => Some(Step::Discard { container, datastore }),
-        Some(Local::Run { .. }) if planted::is(Bug::DiscardedRunning) => {
-            Some(Step::Discard { container, datastore })
+        None | Some(LocalVm::Ended { .. }) => Some(DiffStep::Discard { container, datastore }),
+        Some(LocalVm::Run { .. }) if planted::is(Bug::DiscardedRunning) => {
+            Some(DiffStep::Discard { container, datastore })
         }
-        Some(Local::Run {
-            ending: Ending::NotAsked | Ending::Adopted | Ending::Frozen | Ending::Stopping(_),
+        Some(LocalVm::Run {
+            ending:
+                StopSent::NotAsked | StopSent::Adopted | StopSent::Frozen | StopSent::Stopping(_),
             ..
-        }) => Some(Step::Kill { container }),
-        Some(Local::Run { ending: Ending::Killed, .. } | Local::Discarding) => None,
-        Some(Local::Discarded { told }) => (!told).then_some(Step::ReportDiscarded { container }),
+        }) => Some(DiffStep::Kill { container }),
+        Some(LocalVm::Run { ending: StopSent::Killed, .. } | LocalVm::Discarding) => None,
+        Some(LocalVm::Discarded { told }) => {
+            (!told).then_some(DiffStep::ReportDiscarded { container })
+        }
     }
 }
 
-fn abandon(container: ContainerId, local: &Local) -> Option<Step> {
+fn abandon(container: ContainerId, local: &LocalVm) -> Option<DiffStep> {
     match local {
-        Local::Run {
-            ending: Ending::NotAsked | Ending::Adopted | Ending::Frozen | Ending::Stopping(_),
+        LocalVm::Run {
+            ending:
+                StopSent::NotAsked | StopSent::Adopted | StopSent::Frozen | StopSent::Stopping(_),
             ..
-        } => Some(Step::Kill { container }),
-        Local::Run { ending: Ending::Killed, .. } | Local::Discarding => None,
-        Local::Ended { .. } | Local::Discarded { .. } => Some(Step::Forget { container }),
+        } => Some(DiffStep::Kill { container }),
+        LocalVm::Run { ending: StopSent::Killed, .. } | LocalVm::Discarding => None,
+        LocalVm::Ended { .. } | LocalVm::Discarded { .. } => Some(DiffStep::Forget { container }),
     }
 }
 

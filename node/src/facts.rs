@@ -23,9 +23,9 @@ use berth_model::network::{
 use berth_model::volume::{BACKUPS_LABEL, KNOWN, VOLUMES_LABEL};
 use berth_model::{Bytes, MilliCpus, Resources};
 use berth_node_base::topology::Topology;
-use berth_node_datastore::{Look, Registrar, locks};
+use berth_node_datastore::{DatastoreCheck, Registrar, locks};
 use berth_node_hypervisor::{GuestCpu, overhead};
-use berth_node_switch::Introduction;
+use berth_node_switch::SwitchInfo;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -33,7 +33,7 @@ use std::path::Path;
 use tokio::sync::watch;
 
 /// Facts that do not change while the node runs.
-pub struct Machine {
+pub struct StaticHostFacts {
     pub accelerator: Accelerator,
     pub cpu: Option<GuestCpu>,
     /// Name and version of the hypervisor.
@@ -45,27 +45,27 @@ pub struct Machine {
     /// Whether container VMs are weighed against each other here.
     pub shares: bool,
     pub networks: Networks,
-    pub guard: Guard,
+    pub guard: FencingSafeguards,
 }
 
 /// The status of the safeguards that keep this host from becoming a second writer.
 #[derive(Clone)]
-pub struct Guard {
+pub struct FencingSafeguards {
     /// Whether the keeper says that a watchdog stands behind it.
     pub is_strong: watch::Receiver<bool>,
     /// The keeper's leases that are late or gone, by the name of their datastore.
     pub late: watch::Receiver<BTreeMap<String, LeaseState>>,
-    pub locks: watch::Receiver<locks::Found>,
+    pub locks: watch::Receiver<locks::LockProbeResults>,
 }
 
 /// Collects the facts of this host.
-pub struct Gatherer {
+pub struct FactsCollector {
     settings: Settings,
-    machine: Machine,
+    machine: StaticHostFacts,
     registrar: Registrar,
     metrics: NodeMetrics,
     /// What its switch said last. It goes on without this node, which may lose it for a moment.
-    switch: Option<Introduction>,
+    switch: Option<SwitchInfo>,
 }
 
 /// The kernel does not say what every machine has.
@@ -77,7 +77,7 @@ pub struct FactsError {
     source: io::Error,
 }
 
-impl Guard {
+impl FencingSafeguards {
     /// Answers when any of it has changed.
     pub async fn changed(&mut self) {
         tokio::select! {
@@ -92,7 +92,7 @@ impl Guard {
         self.late.borrow().get(datastore) == Some(&LeaseState::Gone)
     }
 
-    fn tell(&self, labels: &mut BTreeMap<String, String>) {
+    fn add_labels(&self, labels: &mut BTreeMap<String, String>) {
         let locks = self.locks.borrow().clone();
         locks.iter().for_each(|(datastore, found)| found.tell(labels, datastore));
         let is_strong = *self.is_strong.borrow() && !locks.values().any(|found| found.are_broken());
@@ -101,21 +101,21 @@ impl Guard {
     }
 }
 
-impl Gatherer {
+impl FactsCollector {
     pub fn new(
         settings: Settings,
-        machine: Machine,
+        machine: StaticHostFacts,
         registrar: Registrar,
         metrics: NodeMetrics,
-    ) -> Gatherer {
-        Gatherer { settings, machine, registrar, metrics, switch: None }
+    ) -> FactsCollector {
+        FactsCollector { settings, machine, registrar, metrics, switch: None }
     }
 
     pub fn gather(&mut self) -> Result<HostFacts, FactsError> {
         let survey = self.registrar.survey_with(|name| self.machine.guard.has_lapsed(name));
         let settings = &self.settings;
         let mut labels = settings.labels.clone();
-        for Look { datastore, took, space, trouble } in &survey.looks {
+        for DatastoreCheck { datastore, took, space, trouble } in &survey.looks {
             self.metrics.datastore_is(datastore, took.as_secs_f64(), *space);
             if let Some(trouble) = trouble {
                 labels.insert(format!("{DATASTORE_LABEL}{datastore}"), trouble.name().to_owned());
@@ -132,9 +132,9 @@ impl Gatherer {
         if self.machine.accelerator != Accelerator::Simulated {
             labels.insert(MIRRORS_LABEL.to_owned(), KNOWN.to_owned());
         }
-        self.machine.guard.tell(&mut labels);
+        self.machine.guard.add_labels(&mut labels);
         self.switch = self.machine.networks.introduction().or(self.switch.take());
-        self.tell_networks(&mut labels);
+        self.add_network_labels(&mut labels);
         for store in &settings.backup_stores {
             labels.insert(format!("{BACKUPS_LABEL}{}", store.name), KNOWN.to_owned());
         }
@@ -156,11 +156,11 @@ impl Gatherer {
     }
 
     /// What others have to know of this host to reach its containers, and to keep theirs off it.
-    fn tell_networks(&self, labels: &mut BTreeMap<String, String>) {
+    fn add_network_labels(&self, labels: &mut BTreeMap<String, String>) {
         let mut own_ports = self.machine.networks.reserved();
         let mut publishing = None;
         if let Some(introduction) = &self.switch {
-            let Introduction { switch, vxlan, own_ports: told, publish_namespace } = introduction;
+            let SwitchInfo { switch, vxlan, own_ports: told, publish_namespace } = introduction;
             own_ports.extend(told);
             publishing = publish_namespace.as_deref();
             if let Some(address) = switch {

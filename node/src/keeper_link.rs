@@ -8,13 +8,13 @@
 
 use crate::agent::ListRuns;
 use crate::keeper::decide::{LeaseState, RunId};
-use crate::keeper::{FromKeeper, Status, ToKeeper, Word, socket};
+use crate::keeper::{FromKeeper, KeeperStatus, NodeHeartbeat, ToKeeper, socket};
 use crate::mailbox::Mailbox;
 use berth_metrics::node::NodeMetrics;
 use berth_model::availability::witness::FencedRun;
 use berth_model::container::StopOrder;
-use berth_node_base::causes::with_causes;
 use berth_node_base::control::{self, ControlError, ControlLink};
+use berth_node_base::error_chain::with_causes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -24,10 +24,10 @@ use tokio::sync::watch;
 const PERIOD: Duration = Duration::from_millis(500);
 
 /// The state of the node's connection to the keeper.
-pub struct Attendant {
+pub struct KeeperClient {
     pub run_directory: PathBuf,
     /// What the keeper is told.
-    pub word: watch::Receiver<Word>,
+    pub word: watch::Receiver<NodeHeartbeat>,
     /// Whether a watchdog stands behind it.
     pub is_strong: watch::Sender<bool>,
     /// Leases that are late or gone, by the name of their datastore.
@@ -37,29 +37,31 @@ pub struct Attendant {
 }
 
 /// Beats for as long as the node runs; a keeper that is not there is looked for again and again.
-pub async fn attend(attendant: Attendant) {
+pub async fn run_keeper_client(attendant: KeeperClient) {
     let mut clock = tokio::time::interval(PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     let (mut missed, mut asked) = (None, BTreeSet::new());
     loop {
         clock.tick().await;
-        let error = match attendant.converse(&mut clock, &mut missed, &mut asked).await {
+        let error = match attendant.run_connection(&mut clock, &mut missed, &mut asked).await {
             Ok(never) => match never {},
             Err(error) => with_causes(&error),
         };
         attendant.metrics.keeper_connected.set(0);
-        attendant.hold_for_strong(false);
-        attendant.hold_for_late(BTreeMap::new());
+        attendant.set_strong(false);
+        attendant.set_late(BTreeMap::new());
         if missed.as_ref() != Some(&error) {
-            tracing::warn!(error,
-                "cannot connect to the keeper; this host's leases are not being renewed");
+            tracing::warn!(
+                error,
+                "cannot connect to the keeper; this host's leases are not being renewed"
+            );
             missed = Some(error);
         }
     }
 }
 
-impl Attendant {
-    async fn converse(
+impl KeeperClient {
+    async fn run_connection(
         &self,
         clock: &mut tokio::time::Interval,
         missed: &mut Option<String>,
@@ -71,7 +73,9 @@ impl Attendant {
             let word = *self.word.borrow();
             let status = match link.ask(&ToKeeper::Word(word)).await? {
                 FromKeeper::Status(status) => status,
-                FromKeeper::Judged(judgement) => Status { judgement, ..Status::default() },
+                FromKeeper::Judged(judgement) => {
+                    KeeperStatus { judgement, ..KeeperStatus::default() }
+                }
             };
             // Not before it answers: one of an earlier release says hello, and then hangs up.
             if self.metrics.keeper_connected.get() == 0 {
@@ -85,7 +89,7 @@ impl Attendant {
         }
     }
 
-    fn show(&self, status: &Status) {
+    fn show(&self, status: &KeeperStatus) {
         for (datastore, state) in &status.judgement.leases {
             let kept = match state {
                 LeaseState::Kept | LeaseState::Slow => true,
@@ -93,21 +97,21 @@ impl Attendant {
             };
             self.metrics.lease_is(datastore, kept);
         }
-        self.hold_for_strong(status.is_strong);
+        self.set_strong(status.is_strong);
         let mut late = status.judgement.leases.clone();
         late.retain(|_, state| matches!(state, LeaseState::Slow | LeaseState::Gone));
-        self.hold_for_late(late);
+        self.set_late(late);
         let fencing = &self.metrics.fencing;
         fencing.frozen.set(i64::try_from(status.frozen).unwrap_or(i64::MAX));
         fencing.keeper_counted(status.freezes, status.kills, status.obeyed);
     }
 
-    fn hold_for_strong(&self, is_strong: bool) {
+    fn set_strong(&self, is_strong: bool) {
         self.metrics.fencing.strong.set(i64::from(is_strong));
         self.is_strong.send_if_modified(|held| std::mem::replace(held, is_strong) != is_strong);
     }
 
-    fn hold_for_late(&self, late: BTreeMap<String, LeaseState>) {
+    fn set_late(&self, late: BTreeMap<String, LeaseState>) {
         self.late.send_if_modified(|held| std::mem::replace(held, late) != *held);
     }
 

@@ -10,6 +10,7 @@
 
 pub mod agent;
 pub mod assignment_diff;
+mod connectivity;
 pub mod facts;
 pub mod keeper;
 pub mod keeper_link;
@@ -22,7 +23,6 @@ mod run;
 pub mod session;
 #[cfg(test)]
 mod stage;
-mod standing;
 pub mod streams;
 mod usage;
 pub mod vm;

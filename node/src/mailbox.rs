@@ -10,13 +10,13 @@ use berth_metrics::IntGauge;
 /// A message that counts as waiting until it is taken or its mailbox is gone.
 pub struct Posted<M> {
     message: M,
-    waiting: Waiting,
+    waiting: QueuedGuard,
 }
 
 /// Counts a message as queued until it is dropped.
-struct Waiting(IntGauge);
+struct QueuedGuard(IntGauge);
 
-impl Drop for Waiting {
+impl Drop for QueuedGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -82,6 +82,6 @@ where
 
     fn posted(&self, message: M) -> Posted<M> {
         self.depth.inc();
-        Posted { message, waiting: Waiting(self.depth.clone()) }
+        Posted { message, waiting: QueuedGuard(self.depth.clone()) }
     }
 }

@@ -12,12 +12,14 @@
 //!
 //! Forwarding and address allocation happen elsewhere.
 
-use crate::options::Closed;
+use crate::options::BlockedDestinations;
 use berth_metrics::node::NodeMetrics;
 use berth_model::network::{DirectoryUpdate, SwitchAddress};
 use berth_node_base::nic;
-use berth_node_hypervisor::qemu::cable;
-use berth_node_switch::{self as switch, Cable, Introduction, Lease, NetworkState, Seen, Wish};
+use berth_node_hypervisor::qemu::nic_socket;
+use berth_node_switch::{
+    self as switch, DhcpLease, LeaseRequest, NetworkState, NicSocketSpec, SwitchInfo, SwitchStatus,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -33,18 +35,18 @@ const LEASE_LIMIT: Duration = Duration::from_secs(12);
 
 /// Clones share it.
 #[derive(Clone)]
-pub struct Networks(Arc<Shared>);
+pub struct Networks(Arc<SharedNetworks>);
 
-struct Shared {
+struct SharedNetworks {
     run_directory: PathBuf,
-    held: Mutex<Held>,
+    held: Mutex<NetworksState>,
     wanted: watch::Sender<Option<Arc<NetworkState>>>,
-    seen: watch::Sender<Seen>,
+    seen: watch::Sender<SwitchStatus>,
     /// Once somebody attends to the switch.
-    wishes: OnceLock<mpsc::UnboundedSender<Wish>>,
+    wishes: OnceLock<mpsc::UnboundedSender<LeaseRequest>>,
 }
 
-struct Held {
+struct NetworksState {
     state: NetworkState,
     /// What the operator closes, beside schedulers.
     closed: BTreeSet<IpAddr>,
@@ -59,13 +61,18 @@ impl Networks {
     /// Of the host with this run directory. Blocks while it removes what machines left that are gone.
     pub fn open(run_directory: &Path, way_out: bool) -> Networks {
         let left = words(run_directory);
-        cable::sweep(&nic::cables(run_directory), &left);
+        nic_socket::sweep(&nic::cables(run_directory), &left);
         let state = NetworkState { way_out, ..NetworkState::default() };
-        Networks(Arc::new(Shared {
+        Networks(Arc::new(SharedNetworks {
             run_directory: run_directory.to_owned(),
-            held: Mutex::new(Held { state, closed: [].into(), left: Some(left), told: false }),
+            held: Mutex::new(NetworksState {
+                state,
+                closed: [].into(),
+                left: Some(left),
+                told: false,
+            }),
             wanted: watch::Sender::new(None),
-            seen: watch::Sender::new(Seen::default()),
+            seen: watch::Sender::new(SwitchStatus::default()),
             wishes: OnceLock::new(),
         }))
     }
@@ -76,7 +83,8 @@ impl Networks {
         let (wish, wishes) = mpsc::unbounded_channel();
         let first = self.0.wishes.set(wish);
         assert!(first.is_ok(), "a host has one switch");
-        let attending = switch::attend(self.0.run_directory.clone(), wanted, seen, wishes, metrics);
+        let attending =
+            switch::run_switch_client(self.0.run_directory.clone(), wanted, seen, wishes, metrics);
         tokio::join!(self.begin(), attending);
     }
 
@@ -104,7 +112,7 @@ impl Networks {
     }
 
     /// What the switch says of itself; `None` while this node does not reach it.
-    pub fn introduction(&self) -> Option<Introduction> {
+    pub fn introduction(&self) -> Option<SwitchInfo> {
         self.0.seen.borrow().introduction.clone()
     }
 
@@ -122,9 +130,9 @@ impl Networks {
 
     /// The address that a server of the building gives this NIC of the machine; `None` if none does
     /// in time. The machine has to be plugged.
-    pub async fn lease(&self, word: &str, slot: u8) -> Option<Lease> {
+    pub async fn lease(&self, word: &str, slot: u8) -> Option<DhcpLease> {
         let (answer, leased) = oneshot::channel();
-        let wish = Wish { word: word.to_owned(), slot, answer };
+        let wish = LeaseRequest { word: word.to_owned(), slot, answer };
         self.0.wishes.get()?.send(wish).ok()?;
         tokio::time::timeout(LEASE_LIMIT, leased).await.ok()?.ok()
     }
@@ -144,8 +152,8 @@ impl Networks {
     }
 
     /// Nor what the operator closes.
-    pub fn close_off(&self, closed: &Closed) {
-        let Closed { addresses, subnets } = closed.clone();
+    pub fn close_off(&self, closed: &BlockedDestinations) {
+        let BlockedDestinations { addresses, subnets } = closed.clone();
         self.change(|held| {
             held.state.closed.extend(&addresses);
             held.state.closed_subnets = subnets;
@@ -159,7 +167,7 @@ impl Networks {
     }
 
     /// A machine is on other networks than before.
-    pub fn plug(&self, word: &str, cable: Cable) {
+    pub fn plug(&self, word: &str, cable: NicSocketSpec) {
         self.change(|held| {
             held.forget(word);
             held.state.cables.insert(word.to_owned(), cable);
@@ -178,12 +186,12 @@ impl Networks {
 
     /// The machine of this run directory is gone, if it ever was.
     pub fn unplug(&self, run_directory: &Path) {
-        let Some(word) = cable::word_in(run_directory) else { return };
+        let Some(word) = nic_socket::socket_id_in(run_directory) else { return };
         self.change(|held| {
             held.forget(&word);
             held.state.cables.remove(&word);
         });
-        cable::discard(&nic::cables(&self.0.run_directory), &word);
+        nic_socket::discard(&nic::cables(&self.0.run_directory), &word);
     }
 
     /// Who is where, as this node knows it.
@@ -192,7 +200,7 @@ impl Networks {
         self.held().state.directory.clone()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Held)) {
+    fn change(&self, change: impl FnOnce(&mut NetworksState)) {
         let mut held = self.held();
         change(&mut held);
         if held.left.is_some() {
@@ -207,12 +215,12 @@ impl Networks {
         });
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn held(&self) -> MutexGuard<'_, NetworksState> {
         self.0.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Held {
+impl NetworksState {
     fn begin(&mut self, uses: &NetworkState) {
         for word in self.left.take().into_iter().flatten() {
             if let Some(cable) = uses.cables.get(&word) {
@@ -236,7 +244,7 @@ impl Held {
 fn words(run_directory: &Path) -> BTreeSet<String> {
     let below = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
     let runs = below(run_directory.to_owned()).flat_map(|container| below(container.path()));
-    runs.filter_map(|run| cable::word_in(&run.path())).collect()
+    runs.filter_map(|run| nic_socket::socket_id_in(&run.path())).collect()
 }
 
 #[cfg(test)]
@@ -251,8 +259,8 @@ mod tests {
     const LEFT: &str = "00000000000000aa";
     const GONE: &str = "00000000000000bb";
 
-    fn cable_of(number: u8) -> Cable {
-        Cable { container: container(number), nics: vec![], dns: vec![], ports: vec![] }
+    fn cable_of(number: u8) -> NicSocketSpec {
+        NicSocketSpec { container: container(number), nics: vec![], dns: vec![], ports: vec![] }
     }
 
     fn port(number: u16) -> (HostPort, PortTarget) {
@@ -275,7 +283,7 @@ mod tests {
     fn before(run_directory: &Path) -> Arc<NetworkState> {
         let run = run_directory.join("container/1");
         fs::create_dir_all(&run).unwrap();
-        fs::write(run.join(cable::FILE), LEFT).unwrap();
+        fs::write(run.join(nic_socket::FILE), LEFT).unwrap();
         let directory = Directory { ports: [port(80)].into(), ..Directory::default() };
         let cables = [(LEFT.to_owned(), cable_of(1))].into();
         Arc::new(NetworkState { cables, directory, way_out: true, ..NetworkState::default() })
@@ -330,7 +338,10 @@ mod tests {
         let run = tempfile::tempdir().unwrap();
         let networks = Networks::open(run.path(), true);
         let subnet = "192.0.2.16/28".parse().unwrap();
-        let closed = Closed { addresses: [[192, 0, 2, 9].into()].into(), subnets: [subnet].into() };
+        let closed = BlockedDestinations {
+            addresses: [[192, 0, 2, 9].into()].into(),
+            subnets: [subnet].into(),
+        };
         networks.close_off(&closed);
         for last in [1, 2] {
             networks.close(&[(1, ([192, 0, 2, last], 7131).into())].into());

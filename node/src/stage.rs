@@ -1,10 +1,10 @@
 //! For tests: a host with a simulated hypervisor, a datastore and an agent, but no schedulers.
 
-use crate::agent::{Agent, Introduce, Locate, Surroundings, Visit};
+use crate::agent::{Agent, AgentContext, InspectVm, Locate, SetReportSink};
 use crate::mailbox::{Mailbox, Posted};
 use crate::networks::Networks;
-use crate::session::{Orders, Report};
-use crate::vm::migration::Passages;
+use crate::session::{AgentOrders, Report};
+use crate::vm::migration::MigrationChannels;
 use crate::vm::saved_settings;
 use actix::{Actor, Addr, Context, Handler};
 use berth_metrics::Registry;
@@ -39,9 +39,9 @@ pub struct Stage {
     pub changes: watch::Receiver<u64>,
     pub datastores: watch::Sender<Arc<Reached>>,
     pub metrics: NodeMetrics,
-    pub passages: Passages,
+    pub passages: MigrationChannels,
     facts: mpsc::UnboundedReceiver<Fact>,
-    orders: Mailbox<Orders>,
+    orders: Mailbox<AgentOrders>,
     datastore: DatastoreId,
     generation: u64,
 }
@@ -119,8 +119,8 @@ impl Machine {
         let metrics = NodeMetrics::register(&registry).unwrap();
         let reached = Reached::from([(self.datastore.id, self.datastore.clone())]);
         let (datastores, reader) = watch::channel(Arc::new(reached));
-        let passages = Passages::default();
-        let around = Surroundings {
+        let passages = MigrationChannels::default();
+        let around = AgentContext {
             passages: passages.clone(),
             run_directory: self.run_directory(),
             datastores: reader,
@@ -134,7 +134,7 @@ impl Machine {
         let (sender, facts) = mpsc::unbounded_channel();
         let listener = Listener(sender).start();
         let reports = Mailbox::new(&listener, metrics.mailbox("session"));
-        Mailbox::new(&agent, metrics.mailbox("agent")).ask(Introduce(reports)).await.unwrap();
+        Mailbox::new(&agent, metrics.mailbox("agent")).ask(SetReportSink(reports)).await.unwrap();
         let orders = Mailbox::new(&agent, metrics.mailbox("agent"));
         let datastore = self.datastore.id;
         Stage {
@@ -161,16 +161,16 @@ impl Stage {
         };
         let vms = orders.iter().map(order).collect();
         let assignment = Assignment { generation: Generation(self.generation), vms };
-        let orders = Orders::Obey { assignment: Arc::new(assignment), first };
+        let orders = AgentOrders::Obey { assignment: Arc::new(assignment), first };
         self.orders.ask(orders).await.unwrap();
     }
 
     pub async fn lose_session(&self) {
-        self.orders.ask(Orders::SessionLost).await.unwrap();
+        self.orders.ask(AgentOrders::SessionLost).await.unwrap();
     }
 
     pub async fn call_roll(&self) {
-        self.orders.ask(Orders::AnswerRoll).await.unwrap();
+        self.orders.ask(AgentOrders::AnswerRoll).await.unwrap();
     }
 
     pub fn run(&self, script: &str) -> Want {
@@ -202,7 +202,7 @@ impl Stage {
         Mailbox::new(&self.agent, self.metrics.mailbox("agent"))
     }
 
-    pub fn visits(&self) -> Mailbox<Visit> {
+    pub fn visits(&self) -> Mailbox<InspectVm> {
         Mailbox::new(&self.agent, self.metrics.mailbox("agent"))
     }
 }

@@ -6,7 +6,7 @@
 use crate::agent::ListRuns;
 use crate::keeper::decide::RunId;
 use crate::mailbox::Mailbox;
-use crate::session::{Contact, Testify};
+use crate::session::{LeaderContact, SendObservations};
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::session::FromNode;
 use berth_model::{ContainerId, MilliCpus, Resources};
@@ -20,21 +20,21 @@ const PERIOD: Duration = Duration::from_secs(10);
 
 /// One usage sample.
 #[derive(Default)]
-struct Measured {
+struct UsageSample {
     at: Millis,
     runs: BTreeMap<RunId, ProcessUsage>,
 }
 
 /// Measures for as long as the agent runs, so that a new leader need not wait for a second measurement.
 pub async fn run(
-    contact: watch::Receiver<Contact>,
+    contact: watch::Receiver<LeaderContact>,
     agent: Mailbox<ListRuns>,
-    session: Mailbox<Testify>,
+    session: Mailbox<SendObservations>,
     metrics: FencingMetrics,
 ) {
     let mut clock = tokio::time::interval(PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut before = Measured::default();
+    let mut before = UsageSample::default();
     loop {
         clock.tick().await;
         let Some(handles) = agent.ask(ListRuns).await else { return };
@@ -42,10 +42,11 @@ pub async fn run(
             let (container, epoch) = (run.settings().container, run.settings().epoch);
             Some((RunId { container, epoch }, run.usage()?))
         });
-        let now = Measured { at: since_boot_ms(), runs: runs.collect() };
+        let now = UsageSample { at: since_boot_ms(), runs: runs.collect() };
         let used = between(&before, &now);
         let runs = used.len();
-        if contact.borrow().watch.is_some() && session.post(Testify(FromNode::Usage(used))) {
+        if contact.borrow().watch.is_some() && session.post(SendObservations(FromNode::Usage(used)))
+        {
             tracing::debug!(runs, "usage reported");
             metrics.usage_told.inc();
         }
@@ -53,7 +54,7 @@ pub async fn run(
     }
 }
 
-fn between(before: &Measured, now: &Measured) -> Vec<(ContainerId, Resources)> {
+fn between(before: &UsageSample, now: &UsageSample) -> Vec<(ContainerId, Resources)> {
     let period_ms = u128::from(now.at.saturating_sub(before.at).max(1));
     let used = |(id, usage): (&RunId, &ProcessUsage)| {
         let spent = usage.cpu.checked_sub(before.runs.get(id)?.cpu)?;
@@ -77,7 +78,7 @@ mod tests {
                 let id = RunId { container: container(number), epoch: Epoch(epoch) };
                 (id, ProcessUsage { cpu, resident })
             };
-            Measured { at, runs: runs.map(run).into() }
+            UsageSample { at, runs: runs.map(run).into() }
         };
         let before = measured(5_000, [(1, 1, 100), (2, 1, 1)]);
         let now = measured(15_000, [(1, 1, 115), (2, 2, 3)]);

@@ -2,11 +2,11 @@
 //! from those who want a stream.
 
 use berth_fuzz::Fuzz;
-use berth_model::auth::certificate::{Holder, Revocation};
-use berth_model::container::errand::Errand;
+use berth_model::auth::certificate::{CertificateSubject, Revocation};
 use berth_model::container::exec::{FromExec, ToExec};
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::guest::{
-    Capabilities, ExitCause, ExitStatus, GuestToHost, HostToGuest, ProcessSpec, Standing,
+    Capabilities, ExitCause, ExitStatus, GuestStatus, GuestToHost, HostToGuest, ProcessSpec,
     StartFailure, Stdio,
 };
 use berth_model::session::{self, FromScheduler, Schedulers};
@@ -34,7 +34,7 @@ fn what_a_guest_says() {
         time_ns: 1 << 60,
         log_bytes: 300,
     };
-    let running = Standing::Running { pid: 2, stdin_received: 0, stdin_upto: 65_536 };
+    let running = GuestStatus::Running { pid: 2, stdin_received: 0, stdin_upto: 65_536 };
     let (kernel, agent) = ("6.1.0-cloud-amd64".to_owned(), "0.1.0".to_owned());
     let failure = StartFailure { code: 127, text: "no such file".to_owned() };
     let beside = |said| GuestToHost::Exec { exec: 1 << 30, said };
@@ -71,8 +71,12 @@ fn shell() -> ProcessSpec {
     }
 }
 
-fn unpack() -> Errand {
-    Errand::Unpack { path: "/etc".to_owned(), keep_kinds: true, owner: Some("root".to_owned()) }
+fn unpack() -> GuestOperation {
+    GuestOperation::Unpack {
+        path: "/etc".to_owned(),
+        keep_kinds: true,
+        owner: Some("root".to_owned()),
+    }
 }
 
 #[test]
@@ -87,8 +91,8 @@ fn what_a_guest_hears() {
         HostToGuest::Halt { seconds: 10 },
         HostToGuest::FreezeVolume { volume: VolumeId::from_bytes([4; 16]), seconds: 10 },
         beside(ToExec::Start(Box::new(shell()))),
-        beside(ToExec::Errand(Errand::Processes)),
-        beside(ToExec::Errand(Errand::Pack { path: "/etc/passwd".to_owned() })),
+        beside(ToExec::Errand(GuestOperation::Processes)),
+        beside(ToExec::Errand(GuestOperation::Pack { path: "/etc/passwd".to_owned() })),
         beside(ToExec::Errand(unpack())),
         beside(ToExec::Stdin(vec![7; 300])),
         beside(ToExec::Resize { rows: 24, columns: 80 }),
@@ -102,7 +106,7 @@ fn what_a_scheduler_says() {
     let (cell, incarnation) = (CellId::from_bytes([1; 16]), Incarnation(0));
     let addresses = [(1, "192.0.2.1:7131"), (2, "[2001:db8::2]:7131")]
         .map(|(replica, address)| (replica, address.parse().unwrap()));
-    let alice = Holder::new("client", "alice");
+    let alice = CertificateSubject::new("client", "alice");
     let revocation = Revocation { at: Timestamp(1 << 40), ends: Timestamp(1 << 41) };
     let schedulers = Schedulers {
         cell,

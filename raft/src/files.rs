@@ -15,16 +15,16 @@ use crate::log::SimulatedFiles;
 
 /// The file operations that snapshots need.
 #[derive(Clone, Debug)]
-pub(crate) enum Files {
+pub(crate) enum SnapshotFiles {
     Disk,
     Simulated(SimulatedFiles),
 }
 
-impl Files {
+impl SnapshotFiles {
     pub(crate) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         match self {
-            Files::Disk => fs::read(path),
-            Files::Simulated(files) => {
+            SnapshotFiles::Disk => fs::read(path),
+            SnapshotFiles::Simulated(files) => {
                 let mut bytes = Vec::new();
                 files.look(path)?.read_to_end(&mut bytes)?;
                 Ok(bytes)
@@ -34,12 +34,12 @@ impl Files {
 
     pub(crate) fn write(&self, path: &Path, parts: &[&[u8]]) -> io::Result<()> {
         match self {
-            Files::Disk => {
+            SnapshotFiles::Disk => {
                 let mut file = File::create(path)?;
                 parts.iter().try_for_each(|part| file.write_all(part))?;
                 file.sync_all()
             }
-            Files::Simulated(files) => {
+            SnapshotFiles::Simulated(files) => {
                 let file = Arc::new(files.create(path)?);
                 file.truncate(0)?;
                 let mut writer = files.new_writer(file.clone())?;
@@ -52,11 +52,11 @@ impl Files {
     /// Within one directory.
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         match self {
-            Files::Disk => {
+            SnapshotFiles::Disk => {
                 fs::rename(from, to)?;
                 to.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
             }
-            Files::Simulated(files) => {
+            SnapshotFiles::Simulated(files) => {
                 files.rename(from, to)?;
                 files.sync_names()
             }
@@ -65,15 +65,17 @@ impl Files {
 
     pub(crate) fn remove(&self, path: &Path) -> io::Result<()> {
         match self {
-            Files::Disk => fs::remove_file(path),
-            Files::Simulated(files) => files.delete(path),
+            SnapshotFiles::Disk => fs::remove_file(path),
+            SnapshotFiles::Simulated(files) => files.delete(path),
         }
     }
 
     pub(crate) fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         match self {
-            Files::Disk => fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect(),
-            Files::Simulated(files) => Ok(files.list(directory)),
+            SnapshotFiles::Disk => {
+                fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
+            }
+            SnapshotFiles::Simulated(files) => Ok(files.list(directory)),
         }
     }
 }

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::core::Input;
-use crate::core::members::Asked;
+use crate::core::CoreInput;
+use crate::core::members::GroupRequest;
 use crate::handle::ReplicaHandle;
-use crate::members::{Change, Members, Refusal};
+use crate::members::{Members, MembershipChange, MembershipRefusal};
 use crate::message::Granted;
 use crate::options::ReplicaId;
 use crate::status::StopReason;
@@ -30,12 +30,12 @@ pub struct Group {
     pub commit: u64,
     pub members: Members,
     /// What the leader sees of each; empty when no leader could be asked.
-    pub seen: BTreeMap<ReplicaId, Seen>,
+    pub seen: BTreeMap<ReplicaId, PeerProgress>,
 }
 
 /// The leader's view of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct PeerProgress {
     /// There is a link to it.
     pub runs: bool,
     /// Index up to which it has the leader's log.
@@ -46,7 +46,7 @@ pub struct Seen {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] MembershipRefusal),
     #[error("the group has no leader at the moment; try again")]
     NoLeader,
     #[error(
@@ -61,7 +61,7 @@ pub enum GroupError {
 impl GroupError {
     /// Whether the same question may soon have another answer.
     pub fn passes(&self) -> bool {
-        matches!(self, GroupError::NoLeader | GroupError::Refused(Refusal::Underway))
+        matches!(self, GroupError::NoLeader | GroupError::Refused(MembershipRefusal::Underway))
     }
 }
 
@@ -90,12 +90,20 @@ impl ReplicaHandle {
     }
 
     /// Begins a change; answers the group once the leader has taken it on.
-    pub async fn begin(&self, change: Change, patience: Duration) -> Result<Group, GroupError> {
+    pub async fn begin(
+        &self,
+        change: MembershipChange,
+        patience: Duration,
+    ) -> Result<Group, GroupError> {
         self.ask(Some(change), Instant::now() + patience).await
     }
 
     /// Begins a change and waits until it is complete.
-    pub async fn change(&self, change: Change, patience: Duration) -> Result<(), GroupError> {
+    pub async fn change(
+        &self,
+        change: MembershipChange,
+        patience: Duration,
+    ) -> Result<(), GroupError> {
         let deadline = Instant::now() + patience;
         loop {
             // A change may be lost with the leader that began it: the next one is asked as well.
@@ -110,7 +118,7 @@ impl ReplicaHandle {
         }
     }
 
-    async fn completed(&self, change: Change, patience: Duration) -> bool {
+    async fn completed(&self, change: MembershipChange, patience: Duration) -> bool {
         let (mut members, mut status) = (self.members.clone(), self.status.clone());
         let complete = async {
             loop {
@@ -132,11 +140,15 @@ impl ReplicaHandle {
     }
 
     /// Asks about the group, or to change it, until a leader answers something that lasts.
-    async fn ask(&self, change: Option<Change>, deadline: Instant) -> Result<Group, GroupError> {
+    async fn ask(
+        &self,
+        change: Option<MembershipChange>,
+        deadline: Instant,
+    ) -> Result<Group, GroupError> {
         loop {
             let (reply, answer) = oneshot::channel();
-            let asked = Asked { change, reply };
-            self.inbox.offer(Input::Group(asked)).map_err(|_| GroupError::Stopped)?;
+            let asked = GroupRequest { change, reply };
+            self.inbox.offer(CoreInput::Group(asked)).map_err(|_| GroupError::Stopped)?;
             let left = deadline.saturating_duration_since(Instant::now());
             let outcome = match timeout(left.min(TRY), answer).await {
                 Ok(Ok(granted)) => granted.outcome(),

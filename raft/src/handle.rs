@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use crate::clock;
-use crate::core::Input;
-use crate::core::proposals::Proposal;
-use crate::core::reads::Read;
+use crate::core::CoreInput;
+use crate::core::proposals::PendingProposal;
+use crate::core::reads::PendingRead;
 use crate::members::Members;
 use crate::options::ReplicaId;
 use crate::status::{Role, Status, StopReason};
@@ -78,7 +78,7 @@ pub enum ReadError {
 /// only.
 #[derive(Clone)]
 pub(crate) struct Inbox {
-    queue: Sender<Input>,
+    queue: Sender<CoreInput>,
     depth: Arc<AtomicUsize>,
 }
 
@@ -86,20 +86,20 @@ pub(crate) struct Inbox {
 const INBOX: usize = 16_384;
 
 impl Inbox {
-    pub(crate) fn new(queue: Sender<Input>) -> Self {
+    pub(crate) fn new(queue: Sender<CoreInput>) -> Self {
         Self { queue, depth: Arc::new(AtomicUsize::new(0)) }
     }
 
     /// For what must not be lost and is bounded by its nature.
-    pub(crate) fn push(&self, input: Input) -> Result<(), Refused> {
+    pub(crate) fn push(&self, input: CoreInput) -> Result<(), InboxRefusal> {
         self.depth.fetch_add(1, Ordering::Relaxed);
-        self.queue.send(input).map_err(|_| Refused::Gone)
+        self.queue.send(input).map_err(|_| InboxRefusal::Gone)
     }
 
     /// For what others send as they like.
-    pub(crate) fn offer(&self, input: Input) -> Result<(), Refused> {
+    pub(crate) fn offer(&self, input: CoreInput) -> Result<(), InboxRefusal> {
         if self.depth.load(Ordering::Relaxed) >= INBOX {
-            return Err(Refused::Full);
+            return Err(InboxRefusal::Full);
         }
         self.push(input)
     }
@@ -112,7 +112,7 @@ impl Inbox {
 
 /// The reason why the inbox did not accept an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
+pub(crate) enum InboxRefusal {
     Full,
     Gone,
 }
@@ -121,7 +121,7 @@ pub(crate) enum Refused {
 pub(crate) type ReplyTo<T> = oneshot::Sender<T>;
 
 /// The recipient of a command's outcome.
-pub(crate) enum Reply {
+pub(crate) enum ProposalReply {
     Local(ReplyTo<Result<Applied, ProposeError>>),
     Remote { peer: ReplicaId, request: u64 },
 }
@@ -151,17 +151,17 @@ impl ReplicaHandle {
     /// here; on every replica if this one leads, or if the rest of the group could not go on alone.
     pub fn set_low_space(&self, low: bool) {
         // A replica that ended takes no wishes anyway.
-        let _ = self.inbox.push(Input::LowSpace(low));
+        let _ = self.inbox.push(CoreInput::LowSpace(low));
     }
 
     /// Waits until this replica has applied everything that any replica had acknowledged when this
     /// was called; answers that index.
     pub async fn read_index(&self, deadline: Duration) -> Result<u64, ReadError> {
         let (reply, answer) = oneshot::channel();
-        let read = Read { deadline: clock::now() + deadline, reply };
-        self.inbox.offer(Input::Read(read)).map_err(|refused| match refused {
-            Refused::Full => ReadError::Full,
-            Refused::Gone => ReadError::Stopped,
+        let read = PendingRead { deadline: clock::now() + deadline, reply };
+        self.inbox.offer(CoreInput::Read(read)).map_err(|refused| match refused {
+            InboxRefusal::Full => ReadError::Full,
+            InboxRefusal::Gone => ReadError::Stopped,
         })?;
         let outcome = match tokio::time::timeout(deadline + GRACE, answer).await {
             Ok(Ok(outcome)) => outcome,
@@ -187,7 +187,7 @@ impl ReplicaHandle {
         if status.borrow_and_update().role != Role::Leader {
             return;
         }
-        if self.inbox.push(Input::Transfer(to)).is_err() {
+        if self.inbox.push(CoreInput::Transfer(to)).is_err() {
             return;
         }
         let changed =
@@ -198,7 +198,7 @@ impl ReplicaHandle {
 
     /// Hands leadership over if it leads, writes what is left and ends.
     pub async fn shutdown(self) {
-        if self.inbox.push(Input::Stop).is_ok() {
+        if self.inbox.push(CoreInput::Stop).is_ok() {
             self.stopped().await;
         }
     }
@@ -215,7 +215,7 @@ impl ReplicaHandle {
     /// Ends without handing over or writing what is left, as a crash would.
     #[doc(hidden)]
     pub async fn crash(self) {
-        if self.inbox.push(Input::Crash).is_ok() {
+        if self.inbox.push(CoreInput::Crash).is_ok() {
             self.stopped().await;
         }
     }
@@ -250,15 +250,15 @@ impl ReplicaHandle {
             return Err(ProposeError::TooLarge);
         }
         let (reply, answer) = oneshot::channel();
-        let proposal = Proposal {
+        let proposal = PendingProposal {
             command: Bytes::from(command),
             deadline: clock::now() + deadline,
             urgency,
-            reply: Reply::Local(reply),
+            reply: ProposalReply::Local(reply),
         };
-        self.inbox.offer(Input::Propose(proposal)).map_err(|refused| match refused {
-            Refused::Full => ProposeError::Full,
-            Refused::Gone => ProposeError::Stopped,
+        self.inbox.offer(CoreInput::Propose(proposal)).map_err(|refused| match refused {
+            InboxRefusal::Full => ProposeError::Full,
+            InboxRefusal::Gone => ProposeError::Stopped,
         })?;
         match tokio::time::timeout(deadline + GRACE, answer).await {
             Ok(Ok(outcome)) => outcome,

@@ -16,12 +16,12 @@
 //! its directory must not return under the same id, because it may have acknowledged entries that
 //! it has lost.
 
-mod aside;
+mod background;
 mod batch;
+pub mod bootstrap;
 mod clock;
 mod core;
 mod files;
-pub mod founding;
 mod group;
 mod handle;
 pub mod log;
@@ -38,10 +38,10 @@ mod status;
 pub mod stepped;
 
 pub use clock::Moment;
-pub use group::{Group, GroupError, Seen};
+pub use group::{Group, GroupError, PeerProgress};
 pub use handle::{Applied, ProposeError, ReadError, ReplicaHandle, Urgency};
 pub use machine::StateMachine;
-pub use members::{Change, Joining, Members, Past, Refusal};
+pub use members::{FormerRole, Joining, Members, MembershipChange, MembershipRefusal};
 pub use options::{Options, OptionsError, ReplicaId};
 pub use replica::{Replica, StartError};
 pub use snapshots::SnapshotError;

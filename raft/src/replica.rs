@@ -22,24 +22,24 @@ use raft::{Config, RawNode, ReadOnlyOption};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;
 
-use crate::aside::Aside;
+use crate::background::BackgroundRunner;
 use crate::batch::Batch;
 use crate::clock::{self, Moment};
 use crate::core::clocks::Clocks;
+use crate::core::disk_space::DiskSpaceReports;
+use crate::core::election_timeout::ElectionTimeout;
 use crate::core::hashes::Hashes;
 use crate::core::members::Membership;
-use crate::core::patience::Patience;
 use crate::core::proposals::Proposals;
 use crate::core::reads::Reads;
-use crate::core::room::Room;
-use crate::core::{Core, Input, Progress};
+use crate::core::{Core, CoreInput, LoopProgress};
 use crate::handle::{Inbox, ReplicaHandle};
 use crate::log::storage::RaftStorage;
-use crate::log::writer::{self, Fatal, Writer};
+use crate::log::writer::{self, Fatal, LogWriter};
 use crate::log::{Durable, EngineLog, FOUNDING, LogError, LogStore, Position};
 use crate::machine::StateMachine;
 use crate::members::Members;
-use crate::net::{Context, Net, SendSnapshot};
+use crate::net::{Net, NetContext, SendSnapshot};
 use crate::options::{Options, OptionsError, ReplicaId};
 use crate::outbox::{Outbox, PeerQueue};
 use crate::slog_bridge;
@@ -122,8 +122,8 @@ impl Replica {
             };
             let snapshots = Snapshots::open(options.directory.join("snapshots"))?;
             let cell = tls.identity().cell.clone();
-            let files = Files { cell, log, snapshots };
-            launch(Opened::open(options, files, machine, metrics)?, tls, fatal)
+            let files = ReplicaFiles { cell, log, snapshots };
+            launch(OpenedReplica::open(options, files, machine, metrics)?, tls, fatal)
         };
         // Reading the log and a snapshot takes a while; the caller's runtime goes on meanwhile.
         match tokio::task::spawn_blocking(start).await {
@@ -162,26 +162,26 @@ pub(crate) fn open_log(options: &Options) -> Result<EngineLog, StartError> {
 }
 
 /// The stored state from which a replica starts.
-pub(crate) struct Files {
+pub(crate) struct ReplicaFiles {
     pub(crate) cell: String,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Snapshots,
 }
 
 /// A replica that has read its files but is not running yet.
-pub(crate) struct Opened<M> {
+pub(crate) struct OpenedReplica<M> {
     options: Options,
     machine: M,
     metrics: RaftMetrics,
-    files: Files,
+    files: ReplicaFiles,
     node: RawNode<RaftStorage>,
     durable: Durable,
-    progress: Progress,
+    progress: LoopProgress,
 }
 
 /// The loop's ends of its channels.
-pub(crate) struct Ends {
-    pub(crate) inbox: Receiver<Input>,
+pub(crate) struct CoreChannels {
+    pub(crate) inbox: Receiver<CoreInput>,
     pub(crate) queues: UnboundedReceiver<PeerQueue>,
     pub(crate) to_send: UnboundedReceiver<SendSnapshot>,
     pub(crate) status: watch::Receiver<Status>,
@@ -189,18 +189,18 @@ pub(crate) struct Ends {
 }
 
 /// The workers to which the loop delegates.
-pub(crate) struct Hands {
-    pub(crate) aside: Aside,
+pub(crate) struct CoreWorkers {
+    pub(crate) aside: BackgroundRunner,
     pub(crate) fatal: Fatal,
     /// Makes requests of this start differ from those of all others.
     pub(crate) nonce: u64,
     pub(crate) now: Moment,
 }
 
-impl<M: StateMachine> Opened<M> {
+impl<M: StateMachine> OpenedReplica<M> {
     pub(crate) fn open(
         options: Options,
-        files: Files,
+        files: ReplicaFiles,
         mut machine: M,
         metrics: RaftMetrics,
     ) -> Result<Self, StartError> {
@@ -217,19 +217,19 @@ impl<M: StateMachine> Opened<M> {
         let again = u64::from(planted::is(Bug::AppliedTwice) && applied > durable.truncated.index);
         let node =
             RawNode::new(&config(&options, applied - again), storage, &slog_bridge::logger())?;
-        let progress = Progress::new(applied, applied_ms, newest);
+        let progress = LoopProgress::new(applied, applied_ms, newest);
         Ok(Self { options, machine, metrics, files, node, durable, progress })
     }
 
     /// The loop, ready to turn. `write` starts who writes the log.
     pub(crate) fn core<W>(
         self,
-        hands: Hands,
-        write: impl FnOnce(writer::Desk, &Fatal) -> Result<(Writer, W), StartError>,
-    ) -> Result<(Core<M>, Ends, W), StartError> {
+        hands: CoreWorkers,
+        write: impl FnOnce(writer::WriterContext, &Fatal) -> Result<(LogWriter, W), StartError>,
+    ) -> Result<(Core<M>, CoreChannels, W), StartError> {
         let Self { options, machine, metrics, files, node, durable, progress } = self;
-        let Hands { aside, fatal, nonce, now } = hands;
-        let Files { cell: _, log, snapshots } = files;
+        let CoreWorkers { aside, fatal, nonce, now } = hands;
+        let ReplicaFiles { cell: _, log, snapshots } = files;
         let (queue, inbox) = channel();
         let own = Inbox::new(queue);
         let members = durable.members.clone();
@@ -242,10 +242,10 @@ impl<M: StateMachine> Opened<M> {
             let own = own.clone();
             Box::new(move |number| {
                 // The loop may have ended.
-                let _ = own.push(Input::Persisted(number));
+                let _ = own.push(CoreInput::Persisted(number));
             })
         };
-        let desk = writer::Desk {
+        let desk = writer::WriterContext {
             log,
             snapshots: snapshots.clone(),
             outbox: outbox.clone(),
@@ -266,9 +266,9 @@ impl<M: StateMachine> Opened<M> {
             proposals: Proposals::new(options.in_flight_limit, nonce),
             reads: Reads::new(options.in_flight_limit, options.id, nonce),
             hashes: Hashes::default(),
-            patience: Patience::new(nonce ^ options.id.rotate_left(32)),
+            patience: ElectionTimeout::new(nonce ^ options.id.rotate_left(32)),
             clocks: Clocks::new(progress.stamped_ms, now.at),
-            room: Room::default(),
+            room: DiskSpaceReports::default(),
             members: Membership::new(members, seen, nonce),
             options,
             node,
@@ -286,7 +286,8 @@ impl<M: StateMachine> Opened<M> {
             aside,
             now,
         };
-        let ends = Ends { inbox, queues, to_send, status: status_seen, members: members_seen };
+        let ends =
+            CoreChannels { inbox, queues, to_send, status: status_seen, members: members_seen };
         Ok((core, ends, written_by))
     }
 }
@@ -294,7 +295,7 @@ impl<M: StateMachine> Opened<M> {
 /// What the log says, or the beginning that the founders of a group share: it lies behind a first
 /// entry that nobody has, so that whoever joins later must begin with a snapshot, which says who is
 /// in the group. Who is to join begins with nothing.
-fn load(options: &Options, files: &Files) -> Result<(Durable, u64), StartError> {
+fn load(options: &Options, files: &ReplicaFiles) -> Result<(Durable, u64), StartError> {
     let (id, cell) = (options.id, files.cell.clone());
     let Some((durable, last)) = files.log.load()? else {
         let joins = options.peers.is_empty();
@@ -302,7 +303,7 @@ fn load(options: &Options, files: &Files) -> Result<(Durable, u64), StartError> 
         let durable = Durable {
             cell,
             replica: id,
-            members: Members::founding(&options.peers),
+            members: Members::initial(&options.peers),
             term: first.term,
             vote: 0,
             commit: first.index,
@@ -363,20 +364,24 @@ pub(crate) fn config(options: &Options, applied: u64) -> Config {
 
 /// Starts the threads of a replica.
 fn launch<M: StateMachine>(
-    opened: Opened<M>,
+    opened: OpenedReplica<M>,
     tls: Tls,
     fatal: Fatal,
 ) -> Result<ReplicaHandle, StartError> {
     let address = opened.options.listen;
     let listener =
         TcpListener::bind(address).map_err(|source| StartError::Listen { address, source })?;
-    let hands =
-        Hands { aside: Aside::Threads, fatal, nonce: clock::start_nonce(), now: clock::moment() };
+    let hands = CoreWorkers {
+        aside: BackgroundRunner::Threads,
+        fatal,
+        nonce: clock::start_nonce(),
+        now: clock::moment(),
+    };
     let (core, ends, ()) = opened.core(hands, |desk, fatal| {
-        Ok((Writer::start(desk, fatal.clone()).map_err(StartError::Thread)?, ()))
+        Ok((LogWriter::start(desk, fatal.clone()).map_err(StartError::Thread)?, ()))
     })?;
-    let Ends { inbox, queues, to_send, status, members } = ends;
-    let context = Context {
+    let CoreChannels { inbox, queues, to_send, status, members } = ends;
+    let context = NetContext {
         id: core.options.id,
         tls,
         members: members.clone(),

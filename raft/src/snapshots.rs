@@ -16,7 +16,7 @@ use berth_wire::codec::{self, CodecError};
 use berth_wire::envelope::{self, EnvelopeError, Format};
 use serde::{Deserialize, Serialize};
 
-use crate::files::Files;
+use crate::files::SnapshotFiles;
 use crate::log::{Durable, Position, SimulatedFiles};
 use crate::members::Members;
 
@@ -26,7 +26,7 @@ const HEADER_LIMIT: usize = 64 << 10;
 
 /// The header before a snapshot's bytes. Version 2, frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Header {
+pub(crate) struct SnapshotHeader {
     pub(crate) position: Position,
     /// The group after `position`.
     pub(crate) members: Members,
@@ -61,24 +61,24 @@ pub enum SnapshotError {
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshots {
     directory: PathBuf,
-    files: Files,
+    files: SnapshotFiles,
 }
 
 impl Snapshots {
     pub(crate) fn open(directory: PathBuf) -> Result<Self, SnapshotError> {
         fs::create_dir_all(&directory).map_err(failed("create", &directory))?;
-        Ok(Self { directory, files: Files::Disk })
+        Ok(Self { directory, files: SnapshotFiles::Disk })
     }
 
     pub(crate) fn simulated(files: SimulatedFiles) -> Self {
-        Self { directory: PathBuf::new(), files: Files::Simulated(files) }
+        Self { directory: PathBuf::new(), files: SnapshotFiles::Simulated(files) }
     }
 
     /// Reads a whole snapshot and checks it.
-    pub(crate) fn read(&self, path: &Path) -> Result<(Header, Vec<u8>), SnapshotError> {
+    pub(crate) fn read(&self, path: &Path) -> Result<(SnapshotHeader, Vec<u8>), SnapshotError> {
         match &self.files {
-            Files::Disk => read(path),
-            Files::Simulated(_) => {
+            SnapshotFiles::Disk => read(path),
+            SnapshotFiles::Simulated(_) => {
                 let bytes = self.whole(path)?;
                 read_from(&bytes[..], bytes.len() as u64, path)
             }
@@ -143,7 +143,7 @@ impl Snapshots {
         let crc32 = crc32fast::hash(bytes);
         let length = bytes.len() as u64;
         let members = members.clone();
-        let header = Header { position, members, time_ms, length, crc32 };
+        let header = SnapshotHeader { position, members, time_ms, length, crc32 };
         let header = envelope::seal(FORMAT, VERSION, &codec::encode(&header));
         let path = self.path(position);
         let aside = path.with_extension("partial");
@@ -196,7 +196,7 @@ impl Snapshots {
 }
 
 /// Reads a whole snapshot and checks it.
-pub(crate) fn read(path: &Path) -> Result<(Header, Vec<u8>), SnapshotError> {
+pub(crate) fn read(path: &Path) -> Result<(SnapshotHeader, Vec<u8>), SnapshotError> {
     let file = File::open(path).map_err(failed("open", path))?;
     let size = file.metadata().map_err(failed("read", path))?.len();
     read_from(file, size, path)
@@ -206,7 +206,7 @@ fn read_from(
     mut file: impl Read,
     size: u64,
     path: &Path,
-) -> Result<(Header, Vec<u8>), SnapshotError> {
+) -> Result<(SnapshotHeader, Vec<u8>), SnapshotError> {
     let damaged = || SnapshotError::Damaged(path.to_owned());
     let left = size.checked_sub(4).ok_or_else(damaged)?;
     let mut length = [0; 4];
@@ -224,7 +224,7 @@ fn read_from(
         | EnvelopeError::WrongFormat { .. }
         | EnvelopeError::Damaged(_) => damaged(),
     })?;
-    let header: Header = codec::decode(payload, HEADER_LIMIT)?;
+    let header: SnapshotHeader = codec::decode(payload, HEADER_LIMIT)?;
     // The header's length is believed only as far as the file goes.
     if header.length.checked_add(length as u64) != Some(left) {
         return Err(damaged());

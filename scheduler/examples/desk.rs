@@ -12,7 +12,7 @@ use berth_model::cluster::ClusterPolicy;
 use berth_model::cluster::host::{Accelerator, Supply};
 use berth_model::command::{Bootstrap, Command, CommandBody, Principal};
 use berth_model::endpoint::EndpointDefaults;
-use berth_model::placement::reservation::PlacementWish;
+use berth_model::placement::reservation::PlacementSpec;
 use berth_model::{
     Bytes, CellId, ClusterId, Demand, EndpointId, HostFacts, HostId, MilliCpus, Permille,
     RequestId, ReservationId, Resources, Timestamp,
@@ -20,7 +20,7 @@ use berth_model::{
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::format;
 use berth_scheduler_core::planner::placing::{
-    Desk, Limits, Now, Outcome, PlaceMode, PlaceWish, Wanted,
+    Now, PlaceBatch, PlaceItemRequest, PlaceMode, PlacementWorker, ReserveOutcome, WorkerLimits,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -78,8 +78,8 @@ struct Times {
 struct World {
     fleet: Fleet,
     shown: Arc<Fleet>,
-    desk: Desk<usize>,
-    wishes: Vec<Arc<PlacementWish>>,
+    desk: PlacementWorker<usize>,
+    wishes: Vec<Arc<PlacementSpec>>,
     items: usize,
     requests: usize,
     last: u64,
@@ -112,12 +112,12 @@ impl World {
                 machine_memory: Some(Bytes::gib(4 * cpus)),
                 ..Demand::default()
             };
-            Arc::new(PlacementWish { demand, labels: BTreeMap::new() })
+            Arc::new(PlacementSpec { demand, labels: BTreeMap::new() })
         };
         World {
             shown: Arc::new(fleet.clone()),
             fleet,
-            desk: Desk::new(Limits::new(1, 1 << 20, None)),
+            desk: PlacementWorker::new(WorkerLimits::new(1, 1 << 20, None)),
             wishes: [4, 8, 12].map(shape).into(),
             items,
             requests,
@@ -130,7 +130,7 @@ impl World {
 
     /// Requests, decisions, commits, answers; then as many leave as there are over `keep`.
     fn round(&mut self, keep: usize) -> usize {
-        let wanted: Vec<Wanted> = (0..self.requests).map(|_| self.wanted()).collect();
+        let wanted: Vec<PlaceBatch> = (0..self.requests).map(|_| self.wanted()).collect();
         let now = Now { ms: 0, leader: Timestamp(1) };
         let times = &mut self.times;
         let began = Instant::now();
@@ -154,7 +154,10 @@ impl World {
                 let answer = self.fleet.apply(self.index, Timestamp(1), command);
                 times.decode += decoded - began;
                 times.apply += decoded.elapsed();
-                answers.push((proposal.number, Outcome::Answered { index: self.index, answer }));
+                answers.push((
+                    proposal.number,
+                    ReserveOutcome::Answered { index: self.index, answer },
+                ));
             }
             let began = Instant::now();
             self.shown = Arc::new(self.fleet.clone());
@@ -184,13 +187,17 @@ impl World {
         held
     }
 
-    fn wanted(&mut self) -> Wanted {
+    fn wanted(&mut self) -> PlaceBatch {
         let shape = self.wishes[(self.last % 3) as usize].clone();
         let items = (0..self.items).map(|_| {
             self.last += 1;
-            PlaceWish { wish: 0, endpoint: ENDPOINT, id: ReservationId::from_bytes(id(self.last)) }
+            PlaceItemRequest {
+                wish: 0,
+                endpoint: ENDPOINT,
+                id: ReservationId::from_bytes(id(self.last)),
+            }
         });
-        Wanted {
+        PlaceBatch {
             principal: Principal::Local,
             request_id: RequestId::from_bytes([1; 16]),
             traceparent: None,

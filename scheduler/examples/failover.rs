@@ -10,7 +10,9 @@
 
 use std::time::{Duration, Instant};
 
-use berth_scheduler_solvers::failover::{ANY_HOST, Cluster, Failover, Host, Room, Tolerance, Vm};
+use berth_scheduler_solvers::failover::{
+    ANY_HOST, Cluster, CpuMemory, Failover, Host, Tolerance, Vm,
+};
 
 const GIB: u64 = 1 << 30;
 
@@ -100,8 +102,8 @@ fn resident_bytes() -> u64 {
 /// Hosts, and a mix of VMs that come and go.
 struct Scene {
     cluster: Cluster,
-    charged: Vec<Room>,
-    limit: Room,
+    charged: Vec<CpuMemory>,
+    limit: CpuMemory,
     running: Vec<u32>,
     packed: bool,
     groups: u32,
@@ -112,10 +114,10 @@ struct Scene {
 impl Scene {
     fn new(hosts: u32, vms: u32, packed: bool, groups: u32) -> Self {
         let mut random = Random(1);
-        let shapes: Vec<Room> = (0..vms).map(|_| shape(&mut random)).collect();
-        let total = shapes.iter().fold(Room::NONE, |sum, shape| sum.plus(*shape));
+        let shapes: Vec<CpuMemory> = (0..vms).map(|_| shape(&mut random)).collect();
+        let total = shapes.iter().fold(CpuMemory::NONE, |sum, shape| sum.plus(*shape));
         let each = |total: u64| total * 10 / 8 / u64::from(hosts);
-        let limit = Room::new(each(total.cpu), each(total.memory));
+        let limit = CpuMemory::new(each(total.cpu), each(total.memory));
         let host = Host { limit, receives: true, counted: true, standby: false };
         let mut cluster = Cluster::new(&vec![host; hosts as usize]);
         cluster.set_scope(0, Some);
@@ -124,7 +126,7 @@ impl Scene {
         }
         let mut scene = Self {
             cluster,
-            charged: vec![Room::NONE; hosts as usize],
+            charged: vec![CpuMemory::NONE; hosts as usize],
             limit,
             running: Vec::new(),
             packed,
@@ -144,7 +146,7 @@ impl Scene {
         self.offer(demand)
     }
 
-    fn offer(&mut self, demand: Room) -> (u32, Vm, u32) {
+    fn offer(&mut self, demand: CpuMemory) -> (u32, Vm, u32) {
         let grouped = self.groups > 0 && self.random.below(10) == 0;
         let group = grouped.then(|| self.random.below(u64::from(self.groups)) as u32);
         let vm = Vm {
@@ -160,7 +162,7 @@ impl Scene {
     }
 
     /// Packed: the first host that fits. Spread: the emptier of a few random ones.
-    fn choose(&mut self, demand: Room) -> u32 {
+    fn choose(&mut self, demand: CpuMemory) -> u32 {
         let hosts = self.charged.len() as u64;
         let fits = |slot: &u32| {
             let free = self.limit.less(self.charged[*slot as usize]);
@@ -192,10 +194,10 @@ impl Scene {
 }
 
 /// Mostly small, some large, memory from 1 to 4 GiB a core.
-fn shape(random: &mut Random) -> Room {
+fn shape(random: &mut Random) -> CpuMemory {
     let cores = [1, 1, 1, 2, 2, 4, 8][random.below(7) as usize];
     let gib_per_core = [1, 2, 2, 4][random.below(4) as usize];
-    Room::new(cores * 1_000, cores * gib_per_core * GIB)
+    CpuMemory::new(cores * 1_000, cores * gib_per_core * GIB)
 }
 
 /// SplitMix64, so that each run measures the same.

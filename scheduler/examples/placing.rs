@@ -13,14 +13,14 @@ use berth_model::command::{
     Bootstrap, Command, CommandBody, NewRule, Planned, Principal, Reserve, ReserveItem,
 };
 use berth_model::endpoint::EndpointDefaults;
-use berth_model::placement::reservation::PlacementWish;
+use berth_model::placement::reservation::PlacementSpec;
 use berth_model::placement::rule::{RuleKind, RuleSpec, Scope, Selector, Strength, Term};
 use berth_model::{
     Bytes, CellId, ClusterId, DatastoreId, Demand, EndpointId, HostFacts, HostId, MilliCpus,
     Permille, RequestId, ReservationId, Resources, RuleId, Timestamp,
 };
 use berth_scheduler::Fleet;
-use berth_scheduler_core::placement::{Ask, Mirror};
+use berth_scheduler_core::placement::{PlacementIndex, PlacementQuery};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::collections::BTreeMap;
@@ -61,8 +61,8 @@ fn main() {
 struct World {
     fleet: Arc<Fleet>,
     index: u64,
-    mirror: Mirror,
-    wishes: Vec<PlacementWish>,
+    mirror: PlacementIndex,
+    wishes: Vec<PlacementSpec>,
     next: u64,
     alive: Vec<ReservationId>,
     random: StdRng,
@@ -142,7 +142,7 @@ impl World {
         }
         let fleet = Arc::new(fleet);
         World {
-            mirror: Mirror::new(Arc::clone(&fleet)),
+            mirror: PlacementIndex::new(Arc::clone(&fleet)),
             fleet,
             index,
             wishes: shapes(),
@@ -204,7 +204,7 @@ impl World {
     fn batch(&mut self) -> usize {
         let mut items = Vec::new();
         let mut tickets = Vec::new();
-        let mut wishes: Vec<Arc<PlacementWish>> = Vec::new();
+        let mut wishes: Vec<Arc<PlacementSpec>> = Vec::new();
         // Whoever holds a fleet last frees it; that is not the mirror's work.
         let before = Arc::clone(self.mirror.fleet());
         let started = cpu();
@@ -226,7 +226,7 @@ impl World {
             for _ in 0..run {
                 let id = ReservationId::from_bytes(id(self.next));
                 self.next += 1;
-                let ask = Ask::hold(ENDPOINT, &wish);
+                let ask = PlacementQuery::hold(ENDPOINT, &wish);
                 let Some(place) = self.mirror.decide(&ask) else {
                     self.refused += 1;
                     continue;
@@ -304,7 +304,7 @@ fn facts(n: usize) -> HostFacts {
     }
 }
 
-fn shapes() -> Vec<PlacementWish> {
+fn shapes() -> Vec<PlacementSpec> {
     let mut shapes = Vec::new();
     for cpus in [1, 2, 4, 8] {
         for gib in [2, 4, 8, 16] {
@@ -315,7 +315,7 @@ fn shapes() -> Vec<PlacementWish> {
                 disk: Bytes::gib(8),
                 ..Demand::default()
             };
-            shapes.push(PlacementWish { demand, labels: BTreeMap::new() });
+            shapes.push(PlacementSpec { demand, labels: BTreeMap::new() });
         }
     }
     shapes

@@ -18,13 +18,15 @@ pub use actor::handle::{
 };
 pub use actor::placer::PlaceRequest;
 pub use actor::start::{StartError, start};
-pub use actor::watching::Fleets;
+pub use actor::watchers::Fleets;
 pub use berth_scheduler_core::fleet::Fleet;
-pub use berth_scheduler_core::planner::placing::{PlaceAnswer, PlaceMode, PlaceWish, Placed};
-pub use berth_scheduler_core::whatif::{Answer, Question};
+pub use berth_scheduler_core::planner::placing::{
+    PlaceAnswer, PlaceItemRequest, PlaceMode, PlacedItem,
+};
+pub use berth_scheduler_core::whatif::{WhatIfQuery, WhatIfResult};
 pub use options::{BootstrapOptions, Options, OptionsError, SpaceOptions};
 
 /// What a cell's replicas are, and how they may change.
 pub mod replicas {
-    pub use berth_raft::{Change, Group, GroupError, Members, Refusal};
+    pub use berth_raft::{Group, GroupError, Members, MembershipChange, MembershipRefusal};
 }

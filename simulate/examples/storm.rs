@@ -2,7 +2,7 @@
 //!
 //! `cargo run -p berth-simulate --example storm -- 52 10000 PromiseBeforeSync > trace`
 
-use berth_simulate::storm::{Options, Trace, run};
+use berth_simulate::simulation::{Options, Trace, run};
 use berth_wire::planted::{Bug, plant};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -4,7 +4,7 @@
 //! `cargo run --release -p berth-simulate --example storms -- 1 1000 10000 PromiseBeforeSync`:
 //! first seed, how many, steps of each.
 
-use berth_simulate::storm::{Verdict, run_many};
+use berth_simulate::simulation::{SimulationVerdict, run_many};
 use berth_wire::planted::{Bug, plant};
 use std::io::Write as _;
 
@@ -19,7 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (mut seeds, mut done, mut failed) = (0, 0, None);
     let took = run_many(first..first + count, steps, |report| {
         (seeds, done) = (seeds + 1, done + report.steps);
-        if report.verdict == Verdict::Fail {
+        if report.verdict == SimulationVerdict::Fail {
             failed = Some(report);
         }
         failed.is_none()

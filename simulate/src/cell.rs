@@ -1,7 +1,7 @@
 //! Cells of benchmarks that hold no containers: hosts and policies, ready to be set up.
 //!
 //! Guarantees: the same for the same arguments; ids of hosts are in the order of their numbers.
-//! Does not: choose sizes; `made_up` and the traces do.
+//! Does not: choose sizes; `synthetic` and the traces do.
 
 use berth_model::cluster::host::Accelerator;
 use berth_model::command::{Bootstrap, CommandBody};

@@ -5,19 +5,19 @@
 
 use berth_model::{Bytes, ContainerVm, Host, HostId, NumaNodes, Resources};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::placement::{Ask, Guides, scan};
+use berth_scheduler_core::placement::{Guides, PlacementQuery, scan};
 use std::collections::BTreeMap;
 
 /// The recounted allocations of one host.
 #[derive(Debug, Default)]
-struct Taken {
+struct HostAllocated {
     charge: Resources,
     reserved: Bytes,
     numa: BTreeMap<usize, Resources>,
     resources: BTreeMap<String, u64>,
 }
 
-impl Taken {
+impl HostAllocated {
     fn take(&mut self, charge: Resources, numa: NumaNodes, demand: &berth_model::Demand) {
         self.charge = self.charge + charge;
         self.reserved += demand.memory_reservation;
@@ -56,7 +56,7 @@ impl Taken {
 
 /// Names the hosts and datastores that hold more than they may.
 pub fn over_capacity(fleet: &Fleet) -> Vec<String> {
-    let mut hosts: BTreeMap<HostId, Taken> = BTreeMap::new();
+    let mut hosts: BTreeMap<HostId, HostAllocated> = BTreeMap::new();
     let mut disks: BTreeMap<berth_model::DatastoreId, Bytes> = BTreeMap::new();
     for held in fleet.reservations() {
         let demand = &held.wish.demand;
@@ -89,7 +89,7 @@ pub fn over_capacity(fleet: &Fleet) -> Vec<String> {
 
 fn count_container(
     vm: &ContainerVm,
-    hosts: &mut BTreeMap<HostId, Taken>,
+    hosts: &mut BTreeMap<HostId, HostAllocated>,
     disks: &mut BTreeMap<berth_model::DatastoreId, Bytes>,
 ) {
     if let Some((host, charge)) = vm.state.charged() {
@@ -102,7 +102,7 @@ fn count_container(
 
 /// Whether a plain scan finds a place for one that waits for it.
 pub fn has_place(fleet: &Fleet, vm: &ContainerVm) -> bool {
-    let ask = Ask::of_container(fleet, vm);
+    let ask = PlacementQuery::of_container(fleet, vm);
     match vm.datastore {
         None => scan::decide_datastore(fleet, &ask).is_some(),
         // Which host is the best does not matter here.

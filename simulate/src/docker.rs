@@ -1,9 +1,9 @@
 //! What benchmarks make at Docker endpoints, by the program `docker`.
 //!
-//! Guarantees: every container, volume and network whose name a [`Docker`] gave is removed by [`tidily`], also if
+//! Guarantees: every container, volume and network whose name a [`Docker`] gave is removed by [`with_cleanup`], also if
 //! SIGINT or SIGTERM ends the benchmark.
 
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use std::process::Stdio;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
@@ -42,7 +42,7 @@ impl Docker {
         if let Some(host) = &self.host {
             command.env("DOCKER_HOST", host).env_remove("DOCKER_CONTEXT");
         }
-        told(command.args(arguments)).await
+        stdout_of(command.args(arguments)).await
     }
 
     async fn clean(&self) -> Result<(), DockerError> {
@@ -68,10 +68,10 @@ impl Docker {
 }
 
 /// Does `work` until a signal comes, and removes what it made at `endpoints`.
-pub async fn tidily<'a, E: From<DockerError>>(
+pub async fn with_cleanup<'a, E: From<DockerError>>(
     endpoints: impl Iterator<Item = &'a Docker>,
-    work: impl Future<Output = Result<Sheet, E>>,
-) -> Result<Sheet, E> {
+    work: impl Future<Output = Result<BenchReport, E>>,
+) -> Result<BenchReport, E> {
     let listen = |kind| signal(kind).map_err(DockerError::Signals);
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
@@ -92,7 +92,7 @@ pub async fn tidily<'a, E: From<DockerError>>(
 }
 
 /// Runs to its end, and gives the standard output.
-pub async fn told(command: &mut Command) -> Result<String, DockerError> {
+pub async fn stdout_of(command: &mut Command) -> Result<String, DockerError> {
     let line = command.as_std();
     let words = std::iter::once(line.get_program()).chain(line.get_args().take(2));
     let name = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
@@ -111,9 +111,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_program_that_fails_or_is_not_there_is_named() {
-        let failed = told(Command::new("sh").args(["-c", "echo no room >&2; exit 1"])).await;
+        let failed = stdout_of(Command::new("sh").args(["-c", "echo no room >&2; exit 1"])).await;
         assert!(failed.unwrap_err().to_string().ends_with("failed: no room"));
-        let missing = told(&mut Command::new("no-such-program-of-berth")).await.unwrap_err();
+        let missing = stdout_of(&mut Command::new("no-such-program-of-berth")).await.unwrap_err();
         assert_eq!(missing.to_string(), "cannot run `no-such-program-of-berth`");
     }
 }

@@ -8,8 +8,8 @@
 
 use crate::checks::none_of;
 use crate::clock;
-use crate::made_up::{self, MadeUp, VM_OVERHEAD};
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
+use crate::synthetic::{self, SyntheticCell, VM_OVERHEAD};
 use berth_model::{Bytes, MilliCpus, Permille, Resources};
 use berth_scheduler_solvers::balancing::{self, HostRow, Plan, Settings, VmRow};
 use rand::rngs::StdRng;
@@ -31,9 +31,9 @@ pub struct Options {
     pub seed: u64,
 }
 
-pub fn run(options: Options) -> Sheet {
+pub fn run(options: Options) -> BenchReport {
     let Options { hosts, vms, .. } = options;
-    let ground = Ground::new(options);
+    let ground = DrsFixture::new(options);
     let began = clock::process_cpu();
     let settings = Settings::default();
     let plan = ground.plan(&settings);
@@ -43,7 +43,7 @@ pub fn run(options: Options) -> Sheet {
         "{hosts} hosts, {vms} container VMs concentrated on the first hosts, anti-affinity groups \
          of {GROUP}; the production balancer in memory, no real migrations"
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     sheet.figure(CASE, "cpu_seconds", cpu.as_secs_f64(), "s");
     sheet.figure(CASE, "moves", plan.moves.len() as f64, "count");
     sheet.figure(CASE, "imbalance_before", plan.before.sum() as f64, "millionths");
@@ -75,16 +75,16 @@ pub fn run(options: Options) -> Sheet {
 
 /// The hosts and container VMs of the benchmark.
 #[derive(Clone, Debug)]
-struct Ground {
+struct DrsFixture {
     hosts: Vec<HostRow>,
     vms: Vec<VmRow>,
 }
 
-impl Ground {
-    fn new(options: Options) -> Ground {
+impl DrsFixture {
+    fn new(options: Options) -> DrsFixture {
         let Options { hosts, vms, seed } = options;
         let mut source = StdRng::seed_from_u64(seed);
-        let size = MadeUp::new(hosts, vms, FILL, seed).capacity();
+        let size = SyntheticCell::new(hosts, vms, FILL, seed).capacity();
         let row = HostRow {
             size,
             limit: size,
@@ -94,10 +94,10 @@ impl Ground {
             may_receive: true,
         };
         let many = usize::try_from(hosts).unwrap_or(usize::MAX);
-        let mut ground = Ground { hosts: vec![row; many], vms: Vec::new() };
+        let mut ground = DrsFixture { hosts: vec![row; many], vms: Vec::new() };
         let mut charged = vec![Resources::default(); many];
         for number in 0..vms {
-            let charge = made_up::demand(number).charge(VM_OVERHEAD);
+            let charge = synthetic::demand(number).charge(VM_OVERHEAD);
             let used = source.random_range(USE_MIN..=1000);
             let load = Resources {
                 cpu: MilliCpus(charge.cpu.0 * used / 1000),
@@ -116,7 +116,7 @@ impl Ground {
                 continue;
             };
             charged[host] = charged[host] + charge;
-            let memory = made_up::demand(number).memory_class();
+            let memory = synthetic::demand(number).memory_class();
             ground.vms.push(VmRow { host, load, charge, memory, movable: true });
         }
         ground

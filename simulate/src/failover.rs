@@ -10,13 +10,13 @@
 //! and many hosts the pairs are too many: some are drawn.
 
 use crate::checks::none_of;
-use crate::made_up::{self, MadeUp, VM_OVERHEAD};
-use crate::sheet::Sheet;
-use crate::spread::quantile;
+use crate::percentiles::quantile;
+use crate::report::BenchReport;
+use crate::synthetic::{self, SyntheticCell, VM_OVERHEAD};
 use crate::{clock, lost_rack};
 use berth_model::{Permille, Resources};
 use berth_scheduler_solvers::failover::{
-    ANY_HOST, Cluster, Failover, Handle, Host, Room, Shortfall, Slot, Tolerance, Vm,
+    ANY_HOST, Cluster, CpuMemory, Failover, Handle, Host, Shortfall, Slot, Tolerance, Vm,
 };
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -42,13 +42,13 @@ pub struct Options {
     pub seed: u64,
 }
 
-pub fn run(options: Options) -> Sheet {
+pub fn run(options: Options) -> BenchReport {
     let Options { hosts, vms, .. } = options;
     let about = format!(
         "{hosts} hosts, {vms} container VMs, 85 % or completely full, with churn; the production \
          admission control in memory"
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     for (case, tolerance, fill, apart) in [
         ("n+1", Tolerance::One, FILL, false),
         ("n+1-brim", Tolerance::One, BRIM, false),
@@ -60,11 +60,11 @@ pub fn run(options: Options) -> Sheet {
             continue;
         }
         let began = clock::process_cpu();
-        let mut bench = Bench::fill(options, tolerance, fill, apart);
+        let mut bench = FailoverBench::fill(options, tolerance, fill, apart);
         let holds = bench.failover.holds().is_ok();
         let filling = clock::process_cpu().saturating_sub(began);
         bench.churn();
-        bench.tell(&mut sheet, case, filling, holds);
+        bench.report(&mut sheet, case, filling, holds);
     }
     if let Err(error) = lost_rack::run(&mut sheet, options) {
         sheet.check("rack", "all_run_again", Err(format!("{error:?}")));
@@ -73,26 +73,26 @@ pub fn run(options: Options) -> Sheet {
 }
 
 /// The state of one benchmark case.
-struct Bench {
+struct FailoverBench {
     failover: Failover,
     tolerance: Tolerance,
     apart: bool,
     hosts: u32,
-    limit: Room,
-    free: Vec<Room>,
+    limit: CpuMemory,
+    free: Vec<CpuMemory>,
     /// By handle.
-    placed: Vec<(Slot, Room)>,
+    placed: Vec<(Slot, CpuMemory)>,
     /// Number of the next container VM.
     next: u32,
     /// Where the search for room begins.
     slot: Slot,
     source: StdRng,
-    found: Found,
+    found: FailoverResults,
 }
 
 /// The results of one benchmark case.
 #[derive(Debug, Default)]
-struct Found {
+struct FailoverResults {
     cpu: Duration,
     each: Vec<f64>,
     held: u64,
@@ -102,16 +102,16 @@ struct Found {
     wrong: Vec<String>,
 }
 
-impl Bench {
-    fn fill(options: Options, tolerance: Tolerance, fill: Permille, apart: bool) -> Bench {
+impl FailoverBench {
+    fn fill(options: Options, tolerance: Tolerance, fill: Permille, apart: bool) -> FailoverBench {
         let Options { hosts, vms, seed } = options;
-        let capacity = MadeUp::new(hosts, vms, fill, seed).capacity();
+        let capacity = SyntheticCell::new(hosts, vms, fill, seed).capacity();
         let limit = room(capacity);
         let host = Host { limit, receives: true, counted: true, standby: false };
         let many = usize::try_from(hosts).unwrap_or(usize::MAX);
         let mut failover = Failover::new(&vec![host; many], tolerance);
         failover.set_scope(HOST_SCOPE, Some);
-        let mut bench = Bench {
+        let mut bench = FailoverBench {
             failover,
             tolerance,
             apart,
@@ -122,7 +122,7 @@ impl Bench {
             next: 0,
             slot: 0,
             source: StdRng::seed_from_u64(seed),
-            found: Found::default(),
+            found: FailoverResults::default(),
         };
         for handle in 0..vms {
             let vm = bench.fresh();
@@ -142,7 +142,7 @@ impl Bench {
             self.failover.set_group(group, HOST_SCOPE, 1);
         }
         Vm {
-            demand: room(made_up::demand(number).charge(VM_OVERHEAD)),
+            demand: room(synthetic::demand(number).charge(VM_OVERHEAD)),
             priority: 0,
             hash: self.source.next_u64(),
             class: ANY_HOST,
@@ -151,7 +151,7 @@ impl Bench {
     }
 
     /// The next host in turn with room: those that follow each other are on different hosts.
-    fn slot_for(&mut self, demand: Room) -> Option<Slot> {
+    fn slot_for(&mut self, demand: CpuMemory) -> Option<Slot> {
         let hosts = self.hosts;
         let turn = (0..hosts).map(|step| (self.slot + step) % hosts);
         let slot = turn.into_iter().find(|slot| self.free[*slot as usize].covers(demand))?;
@@ -159,7 +159,7 @@ impl Bench {
         Some(slot)
     }
 
-    fn keep(&mut self, handle: Handle, slot: Slot, demand: Room) {
+    fn keep(&mut self, handle: Handle, slot: Slot, demand: CpuMemory) {
         let free = &mut self.free[slot as usize];
         *free = free.less(demand);
         let handle = handle as usize;
@@ -267,8 +267,8 @@ impl Bench {
         losses
     }
 
-    fn tell(self, sheet: &mut Sheet, case: &str, filling: Duration, holds: bool) {
-        let Found { cpu, each, held, refused, reruns, plans_rerun, wrong } = self.found;
+    fn report(self, sheet: &mut BenchReport, case: &str, filling: Duration, holds: bool) {
+        let FailoverResults { cpu, each, held, refused, reruns, plans_rerun, wrong } = self.found;
         let checks = held + refused;
         let mean = cpu.as_secs_f64() * 1e6 / checks.max(1) as f64;
         sheet.figure(case, "us_per_check", mean, "us");
@@ -296,8 +296,8 @@ fn covered(cluster: &Cluster, lost: &[Slot]) -> bool {
     cluster.restart_plan(lost).iter().all(|(_, target)| target.is_some())
 }
 
-fn room(resources: Resources) -> Room {
-    Room::new(resources.cpu.0, resources.memory.0)
+fn room(resources: Resources) -> CpuMemory {
+    CpuMemory::new(resources.cpu.0, resources.memory.0)
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@
 //! - With replicas in separate processes, fsync, mutual TLS and simulated nodes: `place`.
 //! - On a running cell: `storage` and `network`.
 //!
-//! Each benchmark returns a [`Sheet`]: figures, and checks that must pass for the figures to be
+//! Each benchmark returns a [`BenchReport`]: figures, and checks that must pass for the figures to be
 //! valid.
 //!
-//! There are two simulators. `storm` runs a whole cell under faults in virtual time, determined by
+//! There are two simulators. `simulation` runs a whole cell under faults in virtual time, determined by
 //! a seed. `ha` runs high availability scenarios with expected outcomes. [`history`] checks whether
 //! the operations that clients saw, simulated or real, are linearizable.
 //!
@@ -26,20 +26,20 @@ pub mod failover;
 pub mod ha;
 pub mod history;
 mod lost_rack;
-mod made_up;
 mod memory;
 mod mix;
 pub mod network;
+mod observer;
 pub mod pack;
+mod percentiles;
 pub mod place;
 pub mod plan;
+mod report;
 pub mod rules;
-mod sheet;
-mod spread;
+pub mod simulation;
 pub mod storage;
-pub mod storm;
+mod synthetic;
 pub mod trace;
-mod watch;
 
 pub use mix::host_size;
-pub use sheet::{Check, Figure, Line, Sheet};
+pub use report::{BenchReport, Check, Figure, Line};

@@ -7,18 +7,21 @@ use crate::cell::{self, Cell};
 use crate::clock;
 use crate::engine::{Commits, EngineError};
 use crate::failover::{FILL, Options};
-use crate::made_up::{MadeUp, RACK_HOSTS};
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
+use crate::synthetic::{RACK_HOSTS, SyntheticCell};
 use berth_model::availability::{Finding, Proof};
 use berth_model::command::{CommandBody, Planned};
 use berth_model::{Change, Fact, HostFacts, HostId, Strategy, VmState};
-use berth_scheduler_core::planner::{Outcome, Planner};
+use berth_scheduler_core::planner::{PlanOutcome, Planner};
 use std::collections::BTreeMap;
 
 const CASE: &str = "rack";
 
-pub fn run(sheet: &mut Sheet, Options { hosts, vms, seed }: Options) -> Result<(), EngineError> {
-    let made_up = MadeUp::new(hosts, vms, FILL, seed);
+pub fn run(
+    sheet: &mut BenchReport,
+    Options { hosts, vms, seed }: Options,
+) -> Result<(), EngineError> {
+    let made_up = SyntheticCell::new(hosts, vms, FILL, seed);
     let Some((_, first)) = made_up.hosts().next() else { return Ok(()) };
     let (cluster, datastores) = (first.cluster, first.datastores);
     let join = |(_, facts)| HostFacts {
@@ -98,7 +101,7 @@ fn settle(commits: &mut Commits, planner: &mut Planner) -> Result<u32, EngineErr
             return Err(EngineError::OddAnswer(Box::new(change)));
         };
         let fleet = commits.snapshot();
-        planner.settle(plan.number, &Outcome::Applied(&items), &fleet, 0);
+        planner.settle(plan.number, &PlanOutcome::Applied(&items), &fleet, 0);
         let mut reports: BTreeMap<HostId, Vec<Fact>> = BTreeMap::new();
         for vm in items.iter().flatten().filter_map(|id| fleet.container(*id)) {
             if let VmState::Starting { host, .. } = vm.state {

@@ -4,10 +4,10 @@
 //! labels are those that the caller gives.
 
 use crate::cell::{self, Cell};
-use crate::made_up::{self, MadeUp};
+use crate::synthetic::{self, SyntheticCell};
 use crate::trace::Trace;
 use berth_model::{
-    Bytes, Demand, HostFacts, MilliCpus, Permille, PlacementWish, Resources, Strategy, Supply,
+    Bytes, Demand, HostFacts, MilliCpus, Permille, PlacementSpec, Resources, Strategy, Supply,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,22 +18,22 @@ const RACK_HOSTS: usize = 40;
 /// Wishes in an order that begins again at its end.
 #[derive(Clone, Debug)]
 pub struct Mix {
-    wishes: Vec<Arc<PlacementWish>>,
+    wishes: Vec<Arc<PlacementSpec>>,
     labels: Option<fn(u64) -> BTreeMap<String, String>>,
 }
 
 impl Mix {
     /// The made-up one, of six shapes.
     pub fn made_up() -> Mix {
-        Mix::of((0..made_up::SHAPES).map(made_up::demand))
+        Mix::of((0..synthetic::SHAPES).map(synthetic::demand))
     }
 
     pub fn of(demands: impl IntoIterator<Item = Demand>) -> Mix {
-        let mut known: BTreeMap<Demand, Arc<PlacementWish>> = BTreeMap::new();
+        let mut known: BTreeMap<Demand, Arc<PlacementSpec>> = BTreeMap::new();
         let wish = |demand: Demand| {
             let wish = known.entry(demand).or_insert_with_key(|demand| {
                 let labels = BTreeMap::new();
-                Arc::new(PlacementWish { demand: demand.clone(), labels })
+                Arc::new(PlacementSpec { demand: demand.clone(), labels })
             });
             Arc::clone(wish)
         };
@@ -51,19 +51,19 @@ impl Mix {
     }
 
     /// The wish with this number.
-    pub fn wish(&self, number: u64) -> Arc<PlacementWish> {
+    pub fn wish(&self, number: u64) -> Arc<PlacementSpec> {
         let many = self.wishes.len().max(1) as u64;
         let position = usize::try_from(number % many).unwrap_or(0);
         let wish = self.wishes.get(position).cloned().unwrap_or_default();
         match self.labels {
             None => wish,
             Some(labels) => {
-                Arc::new(PlacementWish { demand: wish.demand.clone(), labels: labels(number) })
+                Arc::new(PlacementSpec { demand: wish.demand.clone(), labels: labels(number) })
             }
         }
     }
 
-    pub fn batch(&self, from: u64, count: u64) -> Vec<Arc<PlacementWish>> {
+    pub fn batch(&self, from: u64, count: u64) -> Vec<Arc<PlacementSpec>> {
         (from..from + count).map(|number| self.wish(number)).collect()
     }
 
@@ -100,7 +100,7 @@ impl Workload {
         strategy: Strategy,
     ) -> Workload {
         let Some(trace) = trace else {
-            let cell = MadeUp::new(hosts, vms, fill, 0).cell(strategy);
+            let cell = SyntheticCell::new(hosts, vms, fill, 0).cell(strategy);
             let about =
                 "synthetic mix of six shapes, identical hosts with shared datastores".to_owned();
             return Workload { mix: Mix::made_up(), cell, about };
@@ -133,7 +133,7 @@ impl Workload {
 /// A host of this size in a rack of forty.
 pub fn sized(number: usize, size: Resources) -> HostFacts {
     let rack = format!("rack-{}", number / RACK_HOSTS);
-    let domain = vec![(made_up::RACK.to_owned(), rack)];
+    let domain = vec![(synthetic::RACK.to_owned(), rack)];
     let supply = Supply { domain, ..Supply::default() };
     HostFacts { supply, ..cell::facts("host".to_owned(), size, Bytes::ZERO) }
 }
@@ -163,7 +163,7 @@ mod tests {
         let mix = Mix::made_up();
         assert!(Arc::ptr_eq(&mix.wish(0), &mix.wish(6)));
         assert_eq!(mix.batch(5, 2)[1], mix.wish(0));
-        let twice = Mix::of([made_up::demand(0), made_up::demand(6)]);
+        let twice = Mix::of([synthetic::demand(0), synthetic::demand(6)]);
         assert!(Arc::ptr_eq(&twice.wish(0), &twice.wish(1)));
     }
 

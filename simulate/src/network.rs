@@ -9,9 +9,9 @@
 //! it.
 
 use crate::clock;
-use crate::docker::{Docker, DockerError, tidily, told};
-use crate::sheet::Sheet;
-use crate::spread::quantile;
+use crate::docker::{Docker, DockerError, stdout_of, with_cleanup};
+use crate::percentiles::quantile;
+use crate::report::BenchReport;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use tokio::process::Command;
@@ -68,12 +68,12 @@ pub enum NetworkError {
 }
 
 /// Runs the benchmark. `berth` is that program, and reaches the cell as its environment says.
-pub async fn run(options: &Options, berth: &Path) -> Result<Sheet, NetworkError> {
+pub async fn run(options: &Options, berth: &Path) -> Result<BenchReport, NetworkError> {
     let cell = Docker::new(options.docker.clone());
     let engine = options.engine.clone().map(|host| Docker::new(Some(host)));
     let rules = Rules { berth, made: Mutex::default() };
     let work = measure(options, &rules, &cell, engine.as_ref());
-    let outcome = tidily(std::iter::once(&cell).chain(&engine), work).await;
+    let outcome = with_cleanup(std::iter::once(&cell).chain(&engine), work).await;
     if let Err(error) = rules.remove().await {
         tracing::warn!(%error, "cannot remove the benchmark's placement rules");
     }
@@ -85,18 +85,18 @@ async fn measure(
     rules: &Rules<'_>,
     cell: &Docker,
     engine: Option<&Docker>,
-) -> Result<Sheet, NetworkError> {
+) -> Result<BenchReport, NetworkError> {
     let Options { at, engine_at, outside, seconds, networks, .. } = options;
     let about = format!(
         "qperf, {seconds} s per test, run sequentially; UDP datagrams of {DATAGRAM} bytes; ports \
          at {at}; times include starting the `docker` client"
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     let mut cases = Vec::new();
     let engine = match engine {
         Some(docker) => {
             let server = Server::start(docker, ENGINE_PORT, &[], *seconds).await?;
-            let found = Found {
+            let found = NetworkResults {
                 bridge: server.asked_within(&[]).await?,
                 outside: server.outside(&[], outside.as_deref()).await?,
                 published: server.asked_at(engine_at).await?,
@@ -106,7 +106,7 @@ async fn measure(
         }
         None => None,
     };
-    if let Some(Found { bridge, outside, published }) = &engine {
+    if let Some(NetworkResults { bridge, outside, published }) = &engine {
         cases.push(("engine-bridge".to_owned(), *bridge, None));
         cases.extend(outside.map(|speeds| ("engine-outside".to_owned(), speeds, None)));
         cases.push(("engine-published".to_owned(), *published, None));
@@ -138,13 +138,13 @@ async fn measure(
 }
 
 /// The results of one engine.
-struct Found {
+struct NetworkResults {
     bridge: Speeds,
     outside: Option<Speeds>,
     published: Speeds,
 }
 
-fn show(sheet: &mut Sheet, case: &str, speeds: &Speeds, beside: Option<&Speeds>) {
+fn show(sheet: &mut BenchReport, case: &str, speeds: &Speeds, beside: Option<&Speeds>) {
     for (at, (figure, unit, ..)) in TESTS.into_iter().enumerate() {
         sheet.figure(case, figure, speeds[at], unit);
         if let Some(beside) = beside {
@@ -154,7 +154,11 @@ fn show(sheet: &mut Sheet, case: &str, speeds: &Speeds, beside: Option<&Speeds>)
     }
 }
 
-async fn come_and_go(sheet: &mut Sheet, cell: &Docker, count: u32) -> Result<(), DockerError> {
+async fn come_and_go(
+    sheet: &mut BenchReport,
+    cell: &Docker,
+    count: u32,
+) -> Result<(), DockerError> {
     let names: Vec<String> = (1..=count).map(|number| cell.name(&number.to_string())).collect();
     for (verb, figure) in [("create", "create_p50_ms"), ("rm", "remove_p50_ms")] {
         let mut each = Vec::new();
@@ -203,7 +207,7 @@ impl<'a> Server<'a> {
 
     /// By this machine, through its published ports.
     async fn asked_at(&self, address: &str) -> Result<Speeds, NetworkError> {
-        speeds(&told(Command::new("qperf").args(self.question(address, self.port))).await?)
+        speeds(&stdout_of(Command::new("qperf").args(self.question(address, self.port))).await?)
     }
 
     /// Not the server is asked, but one beyond the hosts, by a container as its.
@@ -262,14 +266,14 @@ impl Rules<'_> {
         };
         if is_new {
             let create = ["rule", "create", &rule, "--select", &label, "hosts", host];
-            told(Command::new(self.berth).args(create)).await?;
+            stdout_of(Command::new(self.berth).args(create)).await?;
         }
         Ok(label)
     }
 
     async fn remove(self) -> Result<(), DockerError> {
         for rule in self.made.into_inner().unwrap_or_else(PoisonError::into_inner) {
-            told(Command::new(self.berth).args(["rule", "delete", &rule])).await?;
+            stdout_of(Command::new(self.berth).args(["rule", "delete", &rule])).await?;
         }
         Ok(())
     }
@@ -319,7 +323,7 @@ mod tests {
 
     #[test]
     fn an_engine_beside_it_is_one_hundred_percent() {
-        let mut sheet = Sheet::new(BENCH, String::new());
+        let mut sheet = BenchReport::new(BENCH, String::new());
         show(&mut sheet, "alone", &[1.0; 4], None);
         show(&mut sheet, "beside", &[3.0; 4], Some(&[2.0; 4]));
         assert_eq!(sheet.value("alone", "tcp_latency_us_of_engine"), None);

@@ -14,7 +14,7 @@ use crate::clock;
 use crate::engine::{Engine, EngineError};
 use crate::mix::{Mix, sized};
 use crate::plan::hosts_used;
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use crate::trace::{Source, Trace, TraceError};
 use berth_model::{Bytes, Demand, HostId, Permille, Resources, Strategy};
 use berth_scheduler_solvers::packing::{
@@ -51,7 +51,7 @@ pub enum PackError {
     TooLarge(berth_model::MilliCpus, Bytes),
 }
 
-pub fn run(options: &Options) -> Result<Sheet, PackError> {
+pub fn run(options: &Options) -> Result<BenchReport, PackError> {
     let (case, demands) = demands(options)?;
     let size = options.host;
     let charges: Vec<Resources> = demands.iter().map(|demand| demand.charge(Bytes::ZERO)).collect();
@@ -67,7 +67,7 @@ pub fn run(options: &Options) -> Result<Sheet, PackError> {
         size.memory,
         options.batch
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     let bound = lower_bound(size, &charges);
     let best_fit = greedy(size, &charges, |after| {
         after.cpu.0 * size.memory.0 / 1000 + after.memory.0 / 1000 * size.cpu.0

@@ -8,9 +8,9 @@
 //! Guarantees: every container and volume that it made is removed at the end, also if SIGINT or SIGTERM ends it.
 
 use crate::clock;
-use crate::docker::{Docker, DockerError, tidily, told};
-use crate::sheet::Sheet;
-use crate::spread::quantile;
+use crate::docker::{Docker, DockerError, stdout_of, with_cleanup};
+use crate::percentiles::quantile;
+use crate::report::BenchReport;
 use berth_model::Demand;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
@@ -58,11 +58,11 @@ pub enum StorageError {
 }
 
 /// Runs the benchmark. `berth` is that program, and reaches the cell as its environment says.
-pub async fn run(options: &Options, berth: &Path) -> Result<Sheet, StorageError> {
+pub async fn run(options: &Options, berth: &Path) -> Result<BenchReport, StorageError> {
     let cell = Docker::new(options.docker.clone());
     let engine = options.engine.clone().map(|host| Docker::new(Some(host)));
     let work = measure(options, berth, &cell, engine.as_ref());
-    tidily(std::iter::once(&cell).chain(&engine), work).await
+    with_cleanup(std::iter::once(&cell).chain(&engine), work).await
 }
 
 async fn measure(
@@ -70,14 +70,14 @@ async fn measure(
     berth: &Path,
     cell: &Docker,
     engine: Option<&Docker>,
-) -> Result<Sheet, StorageError> {
+) -> Result<BenchReport, StorageError> {
     let about = format!(
         "fio with direct IO on 256 MiB, {} s per job, run sequentially; times include starting \
          the `docker` and `berth` clients; host jobs run in {}",
         options.seconds,
         options.directory.display()
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     disks(&mut sheet, options, cell, engine).await?;
     volumes(&mut sheet, cell, options.volumes).await?;
     starts(&mut sheet, cell).await?;
@@ -86,7 +86,7 @@ async fn measure(
 }
 
 async fn disks(
-    sheet: &mut Sheet,
+    sheet: &mut BenchReport,
     options: &Options,
     cell: &Docker,
     engine: Option<&Docker>,
@@ -94,7 +94,7 @@ async fn disks(
     let Options { directory, seconds, .. } = options;
     let folder = tempfile::Builder::new().prefix("berth-bench-").tempdir_in(directory);
     let folder = folder.map_err(|error| StorageError::Directory(directory.clone(), error))?;
-    let said = told(Command::new("fio").args(jobs(folder.path(), *seconds))).await?;
+    let said = stdout_of(Command::new("fio").args(jobs(folder.path(), *seconds))).await?;
     let host = speeds(&said)?;
     let mut found = vec![(HOST, host)];
     let ours = (cell, ["own-disk", "volume"]);
@@ -118,7 +118,7 @@ async fn disks(
     Ok(())
 }
 
-async fn volumes(sheet: &mut Sheet, cell: &Docker, count: u32) -> Result<(), StorageError> {
+async fn volumes(sheet: &mut BenchReport, cell: &Docker, count: u32) -> Result<(), StorageError> {
     let (mut names, mut each) = (Vec::new(), Vec::new());
     for number in 1..=count {
         let name = cell.name(&number.to_string());
@@ -134,7 +134,7 @@ async fn volumes(sheet: &mut Sheet, cell: &Docker, count: u32) -> Result<(), Sto
 /// What a volume costs the first container that has it, whose host makes the disk. Turn by turn with one that
 /// has none.
 async fn first_starts(
-    sheet: &mut Sheet,
+    sheet: &mut BenchReport,
     cell: &Docker,
     volumes: &[String],
 ) -> Result<(), StorageError> {
@@ -150,7 +150,7 @@ async fn first_starts(
 }
 
 /// Turn by turn, so that what else the machine does slows down both.
-async fn starts(sheet: &mut Sheet, cell: &Docker) -> Result<(), StorageError> {
+async fn starts(sheet: &mut BenchReport, cell: &Docker) -> Result<(), StorageError> {
     let volume = cell.mount();
     let with: [&str; 2] = ["-v", &volume];
     let mut each = [Vec::new(), Vec::new()];
@@ -166,7 +166,11 @@ async fn starts(sheet: &mut Sheet, cell: &Docker) -> Result<(), StorageError> {
     Ok(())
 }
 
-async fn snapshots(sheet: &mut Sheet, cell: &Docker, berth: &Path) -> Result<(), StorageError> {
+async fn snapshots(
+    sheet: &mut BenchReport,
+    cell: &Docker,
+    berth: &Path,
+) -> Result<(), StorageError> {
     let (volume, user) = (cell.name("kept"), cell.name("user"));
     let mount = format!("{volume}:{MOUNTED}");
     cell.ask(&["volume", "create", "-o", "Capacity=64MB", &volume]).await?;
@@ -176,7 +180,7 @@ async fn snapshots(sheet: &mut Sheet, cell: &Docker, berth: &Path) -> Result<(),
         for number in 1..=SNAPSHOTS {
             let name = format!("{state}-{number}");
             let began = clock::now();
-            told(Command::new(berth).args(["volume", "snapshot", &volume, &name])).await?;
+            stdout_of(Command::new(berth).args(["volume", "snapshot", &volume, &name])).await?;
             each.push(since(began));
         }
         spread(sheet, &format!("snapshot-{state}"), &each);
@@ -191,7 +195,7 @@ fn since(began: Instant) -> f64 {
     clock::milliseconds(began.elapsed())
 }
 
-fn spread(sheet: &mut Sheet, case: &str, each: &[f64]) {
+fn spread(sheet: &mut BenchReport, case: &str, each: &[f64]) {
     for (figure, permille) in [("p50_ms", 500), ("p99_ms", 990)] {
         if let Some(value) = quantile(each, permille) {
             sheet.figure(case, figure, value, "ms");

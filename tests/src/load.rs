@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use berth_client::view::{EndpointRequest, EndpointSettings, EndpointView, bounds};
 use berth_client::{ClientError, ListQuery, WriteOptions};
 use berth_model::IdempotencyKey;
-use berth_simulate::history::{Deed, History, Span};
+use berth_simulate::history::{History, RegisterAction, Span};
 
 use crate::islands::Door;
 use crate::schedulers::{API, READY, Schedulers};
@@ -223,7 +223,7 @@ impl Client {
         };
         let span = Span { called, answered: Some(self.common.now()) };
         let value = found.as_ref().map(|found| found.default_memory_bytes);
-        self.told.record(name.to_owned(), span, Deed::Read(value));
+        self.told.record(name.to_owned(), span, RegisterAction::Read(value));
         Some(found)
     }
 
@@ -234,8 +234,8 @@ impl Client {
             default_memory_bytes: Some(value),
             ..EndpointRequest::default()
         };
-        let refused = |code: &str| (code == "name-taken").then_some(Deed::Occupied);
-        self.change(name, Deed::Create(value), refused, |api, options| {
+        let refused = |code: &str| (code == "name-taken").then_some(RegisterAction::Occupied);
+        self.change(name, RegisterAction::Create(value), refused, |api, options| {
             let wanted = wanted.clone();
             async move { api.create_endpoint(&wanted, &options).await }
         });
@@ -243,7 +243,7 @@ impl Client {
 
     fn write(&mut self, name: String) {
         let value = self.value();
-        self.put(name, value, Deed::Write(value), WriteOptions::default(), |_| None);
+        self.put(name, value, RegisterAction::Write(value), WriteOptions::default(), |_| None);
     }
 
     /// Only if it is still what was found.
@@ -251,17 +251,18 @@ impl Client {
         let (from, to) = (found.default_memory_bytes, self.value());
         let options =
             WriteOptions { if_match: Some(found.meta.modified), ..WriteOptions::default() };
-        let refused = |code: &str| (code == "condition-failed").then_some(Deed::Differs(from));
-        self.put(name, to, Deed::Replace { from, to }, options, refused);
+        let refused =
+            |code: &str| (code == "condition-failed").then_some(RegisterAction::Differs(from));
+        self.put(name, to, RegisterAction::Replace { from, to }, options, refused);
     }
 
     fn put(
         &mut self,
         name: String,
         value: u64,
-        deed: Deed<u64>,
+        deed: RegisterAction<u64>,
         options: WriteOptions,
-        refused: impl Fn(&str) -> Option<Deed<u64>>,
+        refused: impl Fn(&str) -> Option<RegisterAction<u64>>,
     ) {
         let endpoint = name.clone();
         self.change(name, deed, refused, |api, with_key| {
@@ -279,8 +280,8 @@ impl Client {
     fn change<F: Future<Output = Result<EndpointView, ClientError>>>(
         &mut self,
         name: String,
-        deed: Deed<u64>,
-        refused: impl Fn(&str) -> Option<Deed<u64>>,
+        deed: RegisterAction<u64>,
+        refused: impl Fn(&str) -> Option<RegisterAction<u64>>,
         call: impl Fn(berth_client::Client, WriteOptions) -> F,
     ) {
         let called = self.common.now();
@@ -350,7 +351,7 @@ impl Client {
         let names: Vec<String> = told.keys().cloned().collect();
         for name in names {
             let value = found.get(&name).copied();
-            told.record(name, span, Deed::Read(value));
+            told.record(name, span, RegisterAction::Read(value));
         }
     }
 }

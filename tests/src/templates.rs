@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, Demand};
-use berth_node_hypervisor::qemu::clones::{Kind, Uplink};
+use berth_node_hypervisor::qemu::clones::{NetworkBackend, TemplateKind};
 
 /// The shared templates of cells whose hosts have one network driver.
 pub struct Templates(PathBuf);
@@ -49,8 +49,8 @@ fn is_common(template: &Path) -> bool {
     let sizes = [EndpointDefaults::default().memory, Bytes::mib(64)];
     let classes = sizes.map(|memory| Demand { memory, ..Demand::default() }.memory_class());
     let kind = fs::read(template.join("kind.json")).ok().filter(|_| !is_hidden);
-    kind.and_then(|kind| serde_json::from_slice::<Kind>(&kind).ok()).is_some_and(|kind| {
-        kind.vcpus == 1 && kind.network == Uplink::Switch && classes.contains(&kind.memory)
+    kind.and_then(|kind| serde_json::from_slice::<TemplateKind>(&kind).ok()).is_some_and(|kind| {
+        kind.vcpus == 1 && kind.network == NetworkBackend::Switch && classes.contains(&kind.memory)
     })
 }
 

@@ -264,7 +264,8 @@ fn a_drain_leaves_nothing_without_a_word(cell: &Cell, docker: &Docker) {
 
     let drain = ["datastore", "drain", "h1-local", "--to", "shared"];
     let left = command_line::run(cell, 1, &drain);
-    let reason = "its snapshots two can move only while no container uses it; stop user and drain again";
+    let reason =
+        "its snapshots two can move only while no container uses it; stop user and drain again";
     let said = format!("{}{}", left.stdout, left.stderr);
     assert!(left.code != Some(0) && said.contains(reason), "{left:?}");
     assert_eq!(volume(cell, "held")["datastore"], "h1-local");

@@ -6,7 +6,7 @@
 //! - `tls` and `link`: mutual TLS with typed messages.
 //! - `identity`: the identity in a certificate.
 //! - `pki`: the cell's certificate authority.
-//! - `strangers`: limits on unauthenticated connections.
+//! - `unauthenticated`: limits on unauthenticated connections.
 //! - `keepalive` and `presence`: detecting and reporting dead peers.
 //!
 //! `planted` injects bugs to test the simulator. `nfs` checks whether an external NFS server
@@ -32,6 +32,6 @@ pub mod pki;
 #[cfg(feature = "tls")]
 pub mod presence;
 #[cfg(feature = "tls")]
-pub mod strangers;
-#[cfg(feature = "tls")]
 pub mod tls;
+#[cfg(feature = "tls")]
+pub mod unauthenticated;

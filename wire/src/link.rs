@@ -21,7 +21,7 @@ use crate::frame::{self, FrameDecoder, FrameError};
 use crate::hello::{self, Hello, HelloError};
 use crate::identity::IdentityError;
 use crate::presence::Presence;
-use crate::tls::Standing;
+use crate::tls::RevocationCheck;
 
 /// Bound of one message in bytes until [`Link::set_limit`] says otherwise.
 pub const DEFAULT_LIMIT: usize = 16 << 20;
@@ -78,12 +78,12 @@ pub struct LinkReceiver {
     stream: ReadHalf<TlsStream<TcpStream>>,
     decoder: FrameDecoder,
     limit: usize,
-    standing: Standing,
+    standing: RevocationCheck,
     presence: Presence,
 }
 
 impl Link {
-    pub(crate) fn new(stream: TlsStream<TcpStream>, standing: Standing) -> Self {
+    pub(crate) fn new(stream: TlsStream<TcpStream>, standing: RevocationCheck) -> Self {
         let (read, write) = tokio::io::split(stream);
         Self {
             sender: LinkSender { stream: write, limit: DEFAULT_LIMIT },

@@ -13,7 +13,7 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 
 /// Work that takes longer is given up once nobody is there who wants it.
-const PATIENCE: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A second handle of a connection's socket, which holds it open. Without one, nothing is heard.
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ pub async fn unless_gone<T>(
     gone: impl Future<Output = ()>,
 ) -> Option<T> {
     let given_up = async {
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(GRACE_PERIOD).await;
         gone.await;
     };
     tokio::select! {

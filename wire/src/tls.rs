@@ -35,10 +35,10 @@ pub use crate::identity::{Identity, IdentityError, Peer, Role};
 use crate::keepalive;
 use crate::link::{Link, LinkError};
 use own::OwnCertificate;
+pub(crate) use revoked::RevocationCheck;
 pub use revoked::Revoked;
-pub(crate) use revoked::Standing;
 pub use trust::{Pin, Trust};
-use verifier::{Clients, PeerVerifier};
+use verifier::{ClientVerifier, PeerVerifier};
 
 /// A peer that does not finish its handshake in this time is cut.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -129,7 +129,7 @@ impl Tls {
         let material = Material::load(files)?;
         let identity = material.identity.clone();
         let refused = |source| TlsError::Refused { path: files.certificate.clone(), source };
-        let server_any = material.server_config(&Role::OF_THE_CELL, Clients::Certified);
+        let server_any = material.server_config(&Role::OF_THE_CELL, ClientVerifier::Certified);
         let server_any = Arc::new(server_any.map_err(refused)?);
         let client_any = Arc::new(material.client_config(&Role::OF_THE_CELL).map_err(refused)?);
         let one = |role: Role| material.client_config(&[role]).map(Arc::new).map_err(refused);
@@ -199,7 +199,7 @@ impl Tls {
         &self,
         allow: &[Role],
     ) -> Result<Arc<rustls::ServerConfig>, LinkError> {
-        let config = self.inner.material.server_config(allow, Clients::Any);
+        let config = self.inner.material.server_config(allow, ClientVerifier::Any);
         config.map(Arc::new).map_err(LinkError::Tls)
     }
 
@@ -271,7 +271,7 @@ impl Tls {
         let peer = Peer::of_handshake(session.peer_certificates())?;
         peer.identity.admit(&self.inner.identity.cell, allow)?;
         let identity = peer.identity.clone();
-        let standing = Standing { peer, revoked: self.inner.material.revoked.subscribe() };
+        let standing = RevocationCheck { peer, revoked: self.inner.material.revoked.subscribe() };
         // Since the handshake looked, it may have been.
         if standing.is_revoked() {
             return Err(LinkError::Revoked);
@@ -342,7 +342,7 @@ impl Material {
         })
     }
 
-    fn verifier(&self, allow: &[Role], clients: Clients) -> Arc<PeerVerifier> {
+    fn verifier(&self, allow: &[Role], clients: ClientVerifier) -> Arc<PeerVerifier> {
         Arc::new(PeerVerifier {
             cell: self.identity.cell.clone(),
             allow: allow.to_vec(),
@@ -357,7 +357,7 @@ impl Material {
     fn server_config(
         &self,
         allow: &[Role],
-        clients: Clients,
+        clients: ClientVerifier,
     ) -> Result<rustls::ServerConfig, rustls::Error> {
         let mut config = rustls::ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -372,7 +372,7 @@ impl Material {
         let mut config = rustls::ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(self.verifier(allow, Clients::Certified))
+            .with_custom_certificate_verifier(self.verifier(allow, ClientVerifier::Certified))
             .with_client_cert_resolver(self.own.clone());
         config.resumption = Resumption::disabled();
         Ok(config)

@@ -71,9 +71,8 @@ impl Workspace {
     pub fn tell_of_little_room(&self) -> Result<()> {
         let built = self.target.join("debug/deps").is_dir();
         let needed = if built { BUILT_GIB } else { FRESH_GIB };
-        let disk = rustix::fs::statvfs(&self.root).with_context(|| {
-            format!("cannot get the free space of {}", self.root.display())
-        })?;
+        let disk = rustix::fs::statvfs(&self.root)
+            .with_context(|| format!("cannot get the free space of {}", self.root.display()))?;
         let free = (disk.f_bavail * disk.f_frsize) >> 30;
         if free < needed {
             say(&format!(

@@ -59,8 +59,7 @@ pub fn run(install: bool, dev: bool) -> Result<()> {
             for _ in (0..BOOTS).take_while(|_| !status.exists()) {
                 boot(&image, &work)?;
             }
-            let status =
-                fs::read_to_string(&status).context("the scenario did not finish")?;
+            let status = fs::read_to_string(&status).context("the scenario did not finish")?;
             ensure!(status.trim() == "0", "the scenario failed");
             fs::remove_file(work.join("root.qcow2"))?;
             Ok(())

@@ -34,8 +34,11 @@ impl Program {
             say(&format!("fetching {name} {version} (into the cache, not installed)"));
             // Not published under another name: such an environment holds its own path.
             self.install(&environment).with_context(|| {
-                format!("cannot create {}; check that the Python package index is \
-                     reachable", environment.display())
+                format!(
+                    "cannot create {}; check that the Python package index is \
+                     reachable",
+                    environment.display()
+                )
             })?;
         }
         Ok(program)

@@ -8,10 +8,10 @@ pub use berth_assets::say;
 /// The steps taken so far, in order.
 pub struct Steps {
     began: Instant,
-    taken: Vec<Taken>,
+    taken: Vec<FinishedStep>,
 }
 
-struct Taken {
+struct FinishedStep {
     name: String,
     took: Duration,
     failed: bool,
@@ -35,7 +35,7 @@ impl Steps {
         let took = start.elapsed();
         let failed = outcome.is_err();
         say(&format!("{name}: {} after {}", if failed { "FAILED" } else { "done" }, seconds(took)));
-        self.taken.push(Taken { name: name.to_owned(), took, failed });
+        self.taken.push(FinishedStep { name: name.to_owned(), took, failed });
         outcome.with_context(|| format!("{name} failed; {advice}"))
     }
 
@@ -50,8 +50,10 @@ impl Steps {
             let second = scope.spawn(|| second(&mut other));
             (first(self), second.join())
         });
-        let marked =
-            |taken: Taken| Taken { name: format!("{} (in parallel)", taken.name), ..taken };
+        let marked = |taken: FinishedStep| FinishedStep {
+            name: format!("{} (in parallel)", taken.name),
+            ..taken
+        };
         self.taken.extend(other.taken.into_iter().map(marked));
         Ok((first?, second.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
     }

@@ -8,12 +8,20 @@ pub fn to_run() -> Vec<Tool> {
     let mut tools = vec![
         tool(QEMU, "qemu-system-x86", "runs each container as a virtual machine"),
         tool("qemu-img", "qemu-utils", "creates the delta disk of a container VM"),
-        tool("qemu-storage-daemon", "qemu-system-common", "opens volumes that no container is \
-             using"),
+        tool(
+            "qemu-storage-daemon",
+            "qemu-system-common",
+            "opens volumes that no container is \
+             using",
+        ),
         tool("mkfs.ext4", "e2fsprogs", "formats delta disks and volumes"),
         tool("ip", "iproute2", "gives every host of `berth up` a network namespace"),
-        tool("nft", "nftables", "lets guests connect out of these namespaces, and blocks inbound \
-             connections"),
+        tool(
+            "nft",
+            "nftables",
+            "lets guests connect out of these namespaces, and blocks inbound \
+             connections",
+        ),
     ];
     tools.extend(to_make_assets());
     tools
@@ -42,11 +50,19 @@ pub fn to_make_images() -> Vec<Tool> {
 /// What `cargo xtask test --quick` needs.
 pub fn to_test_without_guests() -> Vec<Tool> {
     let mut tools = to_run();
-    tools.push(tool("unsquashfs", "squashfs-tools", "reads the base disks that berth builds from \
-         images"));
+    tools.push(tool(
+        "unsquashfs",
+        "squashfs-tools",
+        "reads the base disks that berth builds from \
+         images",
+    ));
     tools.push(tool("curl", "curl", "queries the API and reads metrics"));
-    tools.push(tool("virtualenv", "virtualenv", "creates virtual environments for ruff and \
-         schemathesis"));
+    tools.push(tool(
+        "virtualenv",
+        "virtualenv",
+        "creates virtual environments for ruff and \
+         schemathesis",
+    ));
     tools
 }
 
@@ -57,8 +73,12 @@ pub fn to_test() -> Vec<Tool> {
     tools.extend(to_build_release());
     tools.push(tool("git", "git", "provides the sources of the previous release"));
     tools.push(tool("perl", "perl-base", "connects to containers from outside"));
-    tools.push(tool("docker-compose", "docker-compose", "is the standalone Compose that preceded \
-         the plugin"));
+    tools.push(tool(
+        "docker-compose",
+        "docker-compose",
+        "is the standalone Compose that preceded \
+         the plugin",
+    ));
     tools
 }
 

@@ -6,7 +6,7 @@
 //! `Origin` when they open a websocket, and its value distinguishes them from web pages.
 
 use super::Denied;
-use berth_model::auth::certificate::{Certificate, Holder};
+use berth_model::auth::certificate::{Certificate, CertificateSubject};
 use berth_model::{Credential, Timestamp};
 use berth_wire::tls::{Peer, Role};
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ pub enum Claim {
 }
 
 /// Set by proxies.
-const PASSED_ON: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];
+const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];
 
 impl Claim {
     /// `header` gives the value of a header. A token counts before all else: whoever shows one wants
@@ -52,7 +52,7 @@ impl Claim {
             Connection::Certified(peer) if peer.identity.role == Role::Endpoint => {
                 Ok(Claim::Tenant(certificate(peer)))
             }
-            Connection::Local if is_of_a_program_here(&header) => Ok(Claim::Local),
+            Connection::Local if is_from_local_program(&header) => Ok(Claim::Local),
             Connection::Certified(_) | Connection::Local | Connection::Anonymous => {
                 Err(Denied::Nobody)
             }
@@ -61,7 +61,7 @@ impl Claim {
 }
 
 fn certificate(peer: &Peer) -> Certificate {
-    let holder = Holder::new(peer.identity.role.as_str(), peer.identity.id.as_str());
+    let holder = CertificateSubject::new(peer.identity.role.as_str(), peer.identity.id.as_str());
     Certificate { holder, issued_at: Timestamp(peer.issued_at_ms) }
 }
 
@@ -70,10 +70,10 @@ fn bearer(authorization: &str) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-fn is_of_a_program_here<'a>(header: impl Fn(&str) -> Option<&'a str>) -> bool {
+fn is_from_local_program<'a>(header: impl Fn(&str) -> Option<&'a str>) -> bool {
     header("origin").is_none_or(|origin| is_own_websocket(origin, &header))
         && header("host").is_none_or(is_name_of_this_machine)
-        && PASSED_ON.iter().all(|name| header(name).is_none())
+        && PROXY_HEADERS.iter().all(|name| header(name).is_none())
 }
 
 /// Whether it comes from where it goes to. Of pages, only one that was loaded from this listener

@@ -31,7 +31,7 @@ use std::time::Duration;
 pub const ROLES: [Role; 2] = [Role::Client, Role::Endpoint];
 
 /// Maximum time that a stream may outlive an expired token.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct Caller {
 
 /// The access that an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum RequiredAccess {
     /// No authentication, as for load balancer probes.
     Nothing,
     /// This role on the whole cell.
@@ -57,7 +57,8 @@ pub enum Need {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
     #[error(
-        "authentication required: send a token (Authorization: Bearer …) or a client certificate")]
+        "authentication required: send a token (Authorization: Bearer …) or a client certificate"
+    )]
     Nobody,
     #[error("unknown token: it was revoked, has expired, or was never issued")]
     UnknownToken,
@@ -66,7 +67,8 @@ pub enum Denied {
     #[error("the certificate belongs to an endpoint that does not exist")]
     UnknownEndpoint,
     #[error(
-        "this operation requires {need} of the cell, and you are {held}; ask an admin for a token")]
+        "this operation requires {need} of the cell, and you are {held}; ask an admin for a token"
+    )]
     TooLittle { need: &'static str, held: &'static str },
     #[error("your access is limited to the objects of your own endpoint")]
     OtherEndpoint,
@@ -86,11 +88,11 @@ impl Caller {
         Self { principal: Principal::Local, access: Access::Viewer, endpoint }
     }
 
-    pub fn may(&self, need: Need) -> Result<(), Denied> {
+    pub fn may(&self, need: RequiredAccess) -> Result<(), Denied> {
         let (access, everywhere) = match need {
-            Need::Nothing => return Ok(()),
-            Need::Cell(access) => (access, true),
-            Need::Endpoint(access) => (access, false),
+            RequiredAccess::Nothing => return Ok(()),
+            RequiredAccess::Cell(access) => (access, true),
+            RequiredAccess::Endpoint(access) => (access, false),
         };
         if self.access < access {
             return Err(Denied::TooLittle { need: title(access), held: title(self.access) });
@@ -127,7 +129,7 @@ impl Caller {
                 return;
             }
             // Time alone ends a token too, and then no fleet may come.
-            if let Ok(Err(_)) = tokio::time::timeout(LOOK_AGAIN, fleets.changed()).await {
+            if let Ok(Err(_)) = tokio::time::timeout(RECHECK_INTERVAL, fleets.changed()).await {
                 // The scheduler ends, and its streams with it.
                 return std::future::pending().await;
             }
@@ -159,11 +161,11 @@ pub async fn identify(
         return Ok(Caller::admin(Principal::Local));
     }
     let fleet = newest(scheduler, wanted).await?;
-    known(&claim, &fleet)
+    resolve_claim(&claim, &fleet)
 }
 
 /// What the fleet knows of a claim.
-fn known(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
+fn resolve_claim(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
     match claim {
         Claim::Local => Ok(Caller::admin(Principal::Local)),
         Claim::Admin(shown) | Claim::Tenant(shown) if fleet.revokes(shown) => Err(Denied::Revoked),
@@ -201,7 +203,7 @@ async fn newest(scheduler: &Scheduler, wanted: Consistency) -> Result<Arc<Fleet>
 mod tests {
     use super::*;
     use berth_metrics::Registry;
-    use berth_model::auth::certificate::{Certificate, Holder};
+    use berth_model::auth::certificate::{Certificate, CertificateSubject};
     use berth_model::cluster::ClusterPolicy;
     use berth_model::{CellId, Timestamp};
     use berth_scheduler::{BootstrapOptions, Options};
@@ -232,7 +234,10 @@ mod tests {
         actix_rt::System::new().block_on(async {
             let directory = tempfile::tempdir().unwrap();
             let scheduler = cut_off(directory.path()).await;
-            let shown = Certificate { holder: Holder::new("client", "a"), issued_at: Timestamp(1) };
+            let shown = Certificate {
+                holder: CertificateSubject::new("client", "a"),
+                issued_at: Timestamp(1),
+            };
             let known = identify(&scheduler, Claim::Admin(shown), Consistency::Stale);
             assert!(known.now_or_never().expect("an answer at once").is_ok());
             scheduler.shutdown().await;
@@ -247,13 +252,13 @@ mod tests {
             for needed in Access::ALL {
                 let enough = held >= needed;
                 let (cell, tenant) = (of(held, None), of(held, Some(own)));
-                assert_eq!(cell.may(Need::Cell(needed)).is_ok(), enough);
-                assert_eq!(cell.may(Need::Endpoint(needed)).is_ok(), enough);
-                assert_eq!(tenant.may(Need::Endpoint(needed)).is_ok(), enough);
-                assert!(tenant.may(Need::Cell(needed)).is_err());
+                assert_eq!(cell.may(RequiredAccess::Cell(needed)).is_ok(), enough);
+                assert_eq!(cell.may(RequiredAccess::Endpoint(needed)).is_ok(), enough);
+                assert_eq!(tenant.may(RequiredAccess::Endpoint(needed)).is_ok(), enough);
+                assert!(tenant.may(RequiredAccess::Cell(needed)).is_err());
             }
         }
-        assert!(of(Access::Viewer, Some(own)).may(Need::Nothing).is_ok());
+        assert!(of(Access::Viewer, Some(own)).may(RequiredAccess::Nothing).is_ok());
     }
 
     #[test]

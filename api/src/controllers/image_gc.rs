@@ -10,7 +10,7 @@
 
 use super::Controllers;
 use crate::listener::stopped;
-use crate::streams::{Piece, StreamError};
+use crate::streams::{StreamChunk, StreamError};
 use berth_model::stream::StreamRequest;
 use berth_model::{DatastoreId, Host};
 use berth_scheduler::Consistency;
@@ -54,7 +54,7 @@ fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc
         loop {
             let collecting = async {
                 hears.notified().await;
-                make_room(&controllers, datastore).await;
+                free_space(&controllers, datastore).await;
             };
             tokio::select! {
                 () = stopped(controllers.stop.clone()) => return,
@@ -71,14 +71,14 @@ pub fn is_full(reason: &str) -> bool {
 }
 
 /// Has room made for the next try, if a node failed for want of it.
-pub fn heed(controllers: &Controllers, reason: &str) {
+pub fn collect_if_full(controllers: &Controllers, reason: &str) {
     if is_full(reason) {
         controllers.unneeded.notify_one();
     }
 }
 
 /// Returns once there is as much room on a datastore as can be made.
-pub async fn make_room(controllers: &Controllers, datastore: DatastoreId) {
+pub async fn free_space(controllers: &Controllers, datastore: DatastoreId) {
     let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
         Ok(reading) => reading,
         Err(error) => {
@@ -92,16 +92,16 @@ pub async fn make_room(controllers: &Controllers, datastore: DatastoreId) {
     }
     let Some(datastore) = fleet.datastore(datastore) else { return };
     let reaches = |host: &Host| host.facts.datastores.contains_key(&datastore.id);
-    let Some(host) = super::host_that(fleet, "collect", reaches) else { return };
+    let Some(host) = super::host_matching(fleet, "collect", reaches) else { return };
     let needed = fleet.needed_images(datastore.id).into_iter().collect();
     let request = StreamRequest::CollectImages { datastore: datastore.id, needed };
-    if let Err(error) = ask(controllers, host, request, datastore.id).await {
+    if let Err(error) = request_collection(controllers, host, request, datastore.id).await {
         let datastore = &datastore.name;
         tracing::warn!(%error, datastore, "cannot delete unused images");
     }
 }
 
-async fn ask(
+async fn request_collection(
     controllers: &Controllers,
     host: &Host,
     request: StreamRequest,
@@ -109,7 +109,7 @@ async fn ask(
 ) -> Result<(), StreamError> {
     let (_open, mut receiver) = controllers.streams.open(host, request).await?.split();
     while let Some(piece) = receiver.next().await? {
-        if let Piece::Collected { images, bytes } = piece
+        if let StreamChunk::Collected { images, bytes } = piece
             && images > 0
         {
             tracing::info!(%datastore, images, %bytes, "deleted unused images");

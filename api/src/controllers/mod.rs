@@ -99,7 +99,7 @@ async fn submit_once(
 }
 
 /// A connected host that fits. The same `purpose` picks the same host while the set of hosts is unchanged.
-pub fn host_that<'a>(
+pub fn host_matching<'a>(
     fleet: &'a Fleet,
     purpose: &str,
     fits: impl Fn(&Host) -> bool,

@@ -1,6 +1,6 @@
 //! A test fixture: a fleet with volumes, and container VMs that mount them.
 
-use crate::translate::container::spec::{self, Wanted, Within};
+use crate::translate::container::spec::{self, ContainerOptions, PlacementScope};
 use berth_model::cluster::host::{Accelerator, DatastoreFacts, Supply};
 use berth_model::command::{
     Bootstrap, Command, CommandBody, Decision, NewContainer, NewImage, NewVolume, PlaceItem,
@@ -134,8 +134,9 @@ impl Cell {
     /// A container VM that mounts volume 1 and waits for a host.
     pub fn wait_with_volume(&mut self, n: u8, writes: bool) {
         let (image, defaults) = (self.fleet.image(ENDPOINT, IMAGE), EndpointDefaults::default());
-        let wanted = Wanted { command: vec!["true".to_owned()], ..Wanted::default() };
-        let within = Within::default();
+        let wanted =
+            ContainerOptions { command: vec!["true".to_owned()], ..ContainerOptions::default() };
+        let within = PlacementScope::default();
         let merged =
             spec::merge(vm_id(n), wanted, image.unwrap(), "busybox", &defaults, within, "".into());
         let mut spec = merged.unwrap().spec;

@@ -13,9 +13,9 @@
 
 use super::{Controllers, leads, submit_once, submit_own};
 use crate::listener::stopped;
-use crate::streams::{Piece, StreamError};
+use crate::streams::{StreamChunk, StreamError};
 use berth_model::command::CommandBody;
-use berth_model::stream::{StreamRequest, VolumeAsk};
+use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::{
     Bytes, ContainerId, DatastoreId, Epoch, Host, HostId, HostState, IdempotencyKey, JobReport,
     JobState, Timestamp, VmState, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
@@ -35,21 +35,21 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Before each look: commands may come in thousands a second, and who told of an end is to end by itself.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Until a job is asked for again. Nodes need a moment to put away what was cut.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The same for what only takes space.
-const CLEAR_AGAIN: Duration = Duration::from_secs(60);
+const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Jobs that read or write whole disks, of one host at once.
-const TURNS: usize = 2;
+const JOBS_PER_HOST_MAX: usize = 2;
 /// Progress is recorded at most so often, and if there is so much more of it.
-const TELL_EVERY: Duration = Duration::from_secs(10);
-const TELL_PERMILLE: u16 = 50;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+const PROGRESS_STEP_PERMILLE: u16 = 50;
 /// Longest report, in bytes.
 const REPORT_MAX: usize = 1 << 20;
 
 /// How a job must currently be run. When this changes, the job's stream is closed and the job
 /// restarts 10 s later.
 #[derive(Clone, Debug, PartialEq)]
-struct Order {
+struct JobOrder {
     since: Timestamp,
     work: VolumeWork,
     cancelled: bool,
@@ -59,12 +59,12 @@ struct Order {
 }
 
 /// A job in progress. Dropping this cancels it.
-struct Errand {
-    order: Order,
+struct RunningJob {
+    order: JobOrder,
     task: JoinHandle<()>,
 }
 
-impl Drop for Errand {
+impl Drop for RunningJob {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -72,8 +72,8 @@ impl Drop for Errand {
 
 /// The jobs that this replica runs while it is the leader.
 #[derive(Default)]
-struct Desk {
-    errands: BTreeMap<VolumeId, Errand>,
+struct JobRunner {
+    errands: BTreeMap<VolumeId, RunningJob>,
     /// Until when nothing is begun.
     rests: BTreeMap<VolumeId, Instant>,
     turns: BTreeMap<HostId, Arc<Semaphore>>,
@@ -83,11 +83,11 @@ struct Desk {
 pub async fn run(controllers: Arc<Controllers>) {
     tokio::select! {
         () = stopped(controllers.stop.clone()) => {}
-        () = reign(&controllers) => {}
+        () = run_when_leader(&controllers) => {}
     }
 }
 
-async fn reign(controllers: &Arc<Controllers>) {
+async fn run_when_leader(controllers: &Arc<Controllers>) {
     loop {
         if leads(controllers) {
             lead(controllers).await;
@@ -99,7 +99,7 @@ async fn reign(controllers: &Arc<Controllers>) {
 /// As long as this replica leads; then all that it began is cut.
 async fn lead(controllers: &Arc<Controllers>) {
     let mut fleets = controllers.scheduler.watch();
-    let mut desk = Desk::default();
+    let mut desk = JobRunner::default();
     while leads(controllers) {
         let fleet = fleets.borrow_and_update().clone();
         desk.follow(controllers, &fleet);
@@ -109,7 +109,7 @@ async fn lead(controllers: &Arc<Controllers>) {
     }
 }
 
-impl Desk {
+impl JobRunner {
     fn follow(&mut self, controllers: &Arc<Controllers>, fleet: &Fleet) {
         let now = Instant::now();
         self.rests.retain(|_, until| *until > now);
@@ -126,7 +126,7 @@ impl Desk {
                     errands.insert(id, errand);
                 }
                 (Some(_cut), _) => {
-                    self.rests.insert(id, now + AGAIN);
+                    self.rests.insert(id, now + RETRY_INTERVAL);
                 }
                 (None, Some(order)) => {
                     errands.insert(id, self.begin(controllers, id, order));
@@ -139,12 +139,17 @@ impl Desk {
         self.errands = errands;
     }
 
-    fn begin(&mut self, controllers: &Arc<Controllers>, id: VolumeId, order: Order) -> Errand {
+    fn begin(
+        &mut self,
+        controllers: &Arc<Controllers>,
+        id: VolumeId,
+        order: JobOrder,
+    ) -> RunningJob {
         let turns = self.turns.entry(order.host);
-        let turns = turns.or_insert_with(|| Arc::new(Semaphore::new(TURNS))).clone();
-        let turns = waits_for_turn(&order).then_some(turns);
-        let task = tokio::spawn(carry_out(Arc::clone(controllers), id, order.clone(), turns));
-        Errand { order, task }
+        let turns = turns.or_insert_with(|| Arc::new(Semaphore::new(JOBS_PER_HOST_MAX))).clone();
+        let turns = needs_slot(&order).then_some(turns);
+        let task = tokio::spawn(run_job(Arc::clone(controllers), id, order.clone(), turns));
+        RunningJob { order, task }
     }
 }
 
@@ -156,13 +161,13 @@ pub(crate) fn is_possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> 
 }
 
 /// `None`: not now. `before` did it until now.
-fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<Order> {
+fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOrder> {
     let job = volume.job.as_ref().filter(|job| job.state.goes_on())?;
     if fleet.roll_call().is_some() {
         return None;
     }
     let cancelled = job.state == JobState::Cancelled;
-    let needs = Needs::of(volume.datastore()?, &job.work);
+    let needs = HostRequirements::of(volume.datastore()?, &job.work);
     // These open no disk that anybody can have.
     let apart = matches!(
         job.work,
@@ -192,7 +197,7 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<Order
             (host.or_else(|| cancelled.then(any).flatten())?, None)
         }
     };
-    Some(Order {
+    Some(JobOrder {
         since: job.since,
         work: job.work.clone(),
         cancelled,
@@ -203,14 +208,14 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<Order
 }
 
 /// The requirements on a host for the job of a volume that no VM is writing.
-struct Needs<'a> {
+struct HostRequirements<'a> {
     /// The volume's own first, if its disk is needed.
     datastores: Vec<DatastoreId>,
     store: Option<&'a str>,
 }
 
-impl<'a> Needs<'a> {
-    fn of(place: DatastoreId, work: &'a VolumeWork) -> Needs<'a> {
+impl<'a> HostRequirements<'a> {
+    fn of(place: DatastoreId, work: &'a VolumeWork) -> HostRequirements<'a> {
         let (datastores, store) = match work {
             VolumeWork::Snapshot { .. }
             | VolumeWork::DropSnapshot { .. }
@@ -223,12 +228,15 @@ impl<'a> Needs<'a> {
             VolumeWork::Move { to } => (vec![place, *to], None),
             VolumeWork::Clear { datastore, end: _ } => (vec![*datastore], None),
         };
-        Needs { datastores, store }
+        HostRequirements { datastores, store }
     }
 
     /// Whoever reaches the disk can say that nothing more is done to it.
-    fn of_an_end(&self) -> Needs<'a> {
-        Needs { datastores: self.datastores.iter().copied().take(1).collect(), store: None }
+    fn of_an_end(&self) -> HostRequirements<'a> {
+        HostRequirements {
+            datastores: self.datastores.iter().copied().take(1).collect(),
+            store: None,
+        }
     }
 
     /// The one of before if it will do; else volumes are spread over all that will.
@@ -249,7 +257,7 @@ impl<'a> Needs<'a> {
 }
 
 /// What reads or writes whole disks does; to end it takes no time.
-fn waits_for_turn(order: &Order) -> bool {
+fn needs_slot(order: &JobOrder) -> bool {
     match order.work {
         VolumeWork::BackUp { .. }
         | VolumeWork::Restore { .. }
@@ -279,20 +287,24 @@ enum JobError {
 }
 
 /// Until the job's end is recorded, or it is not to be done like this any more.
-async fn carry_out(
+async fn run_job(
     controllers: Arc<Controllers>,
     id: VolumeId,
-    order: Order,
+    order: JobOrder,
     turns: Option<Arc<Semaphore>>,
 ) {
     let work = order.work.name();
-    let pause = if matches!(order.work, VolumeWork::Clear { .. }) { CLEAR_AGAIN } else { AGAIN };
+    let pause = if matches!(order.work, VolumeWork::Clear { .. }) {
+        CLEANUP_RETRY_INTERVAL
+    } else {
+        RETRY_INTERVAL
+    };
     loop {
         let turn = match &turns {
             Some(turns) => turns.acquire().await.ok(),
             None => None,
         };
-        let Err(error) = have_done(&controllers, id, &order).await else { return };
+        let Err(error) = run_on_node(&controllers, id, &order).await else { return };
         drop(turn);
         controllers.metrics.volume_job(work, "again");
         tracing::warn!(%error, volume = %id, work, "volume job did not finish; retrying");
@@ -300,7 +312,11 @@ async fn carry_out(
     }
 }
 
-async fn have_done(controllers: &Controllers, id: VolumeId, order: &Order) -> Result<(), JobError> {
+async fn run_on_node(
+    controllers: &Controllers,
+    id: VolumeId,
+    order: &JobOrder,
+) -> Result<(), JobError> {
     let fleet = controllers.scheduler.read(Consistency::Linearizable).await?.fleet;
     let volume = fleet
         .volume(id)
@@ -311,7 +327,7 @@ async fn have_done(controllers: &Controllers, id: VolumeId, order: &Order) -> Re
     let confused = || StreamError::Confused(host.facts.name.clone());
     let (mut report, mut told) = (Vec::new(), Progress::begin());
     while let Some(piece) = receiver.next().await? {
-        if let Piece::Progress { current, total, .. } = piece {
+        if let StreamChunk::Progress { current, total, .. } = piece {
             if let Some(permille) = told.next(current, total, Instant::now()) {
                 let state = JobState::Going { permille };
                 let report = Box::new(JobReport { state, snapshots: None });
@@ -322,7 +338,7 @@ async fn have_done(controllers: &Controllers, id: VolumeId, order: &Order) -> Re
                          job");
                 }
             }
-        } else if let Piece::Output { data, .. } = piece
+        } else if let StreamChunk::Output { data, .. } = piece
             && report.len() + data.len() <= REPORT_MAX
         {
             report.extend_from_slice(&data);
@@ -344,7 +360,7 @@ async fn have_done(controllers: &Controllers, id: VolumeId, order: &Order) -> Re
 
 /// A move and the clean-up that follows it are one job to the fleet. The move's end, told twice by two leaders,
 /// is not to be taken for that of the other.
-fn key_of_end(id: VolumeId, order: &Order) -> IdempotencyKey {
+fn key_of_end(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
     let end = Sha256::new()
         .chain_update(id.as_bytes())
         .chain_update(order.since.0.to_be_bytes())
@@ -355,12 +371,12 @@ fn key_of_end(id: VolumeId, order: &Order) -> IdempotencyKey {
     IdempotencyKey::from_bytes(key)
 }
 
-fn request(volume: &Volume, order: &Order) -> Option<StreamRequest> {
+fn request(volume: &Volume, order: &JobOrder) -> Option<StreamRequest> {
     let VolumePlace::Disk { datastore: place, folder } = &volume.place else { return None };
     // The host need not reach any other than the one that is cleared.
     let datastore =
         if let VolumeWork::Clear { datastore, .. } = order.work { datastore } else { *place };
-    let ask = VolumeAsk::Work { volume: Box::new(volume.clone()), holder: order.holder };
+    let ask = VolumeStreamRequest::Work { volume: Box::new(volume.clone()), holder: order.holder };
     Some(StreamRequest::Volumes { datastore, folder: folder.clone(), ask })
 }
 
@@ -378,7 +394,7 @@ impl Progress {
     fn next(&mut self, current: Bytes, total: Bytes, now: Instant) -> Option<u16> {
         let permille = (u128::from(current.0) * 1000).checked_div(u128::from(total.0))?;
         let permille = u16::try_from(permille.min(1000)).ok()?;
-        if permille < self.told + TELL_PERMILLE || now < self.at + TELL_EVERY {
+        if permille < self.told + PROGRESS_STEP_PERMILLE || now < self.at + PROGRESS_INTERVAL {
             return None;
         }
         *self = Progress { told: permille, at: now };

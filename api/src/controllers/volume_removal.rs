@@ -10,7 +10,7 @@ use super::{Controllers, host_on, leads, submit_own};
 use crate::listener::stopped;
 use crate::streams::StreamError;
 use berth_model::command::CommandBody;
-use berth_model::stream::{StreamRequest, VolumeAsk};
+use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::{DatastoreId, Host, Volume, VolumePlace, VolumeState};
 use berth_scheduler::Consistency;
 use futures_util::future::join_all;
@@ -76,7 +76,7 @@ async fn remove_on(
 ) {
     for (volume, folder) in volumes {
         let (folder, id) = (folder.to_owned(), volume.id);
-        let ask = VolumeAsk::Remove { volume: id, epoch: volume.epoch };
+        let ask = VolumeStreamRequest::Remove { volume: id, epoch: volume.epoch };
         let request = StreamRequest::Volumes { datastore, folder, ask };
         match controllers.streams.carry_out(host, request).await {
             Ok(()) => forget(controllers, volume).await,

@@ -28,11 +28,11 @@ const MINUTE_MS: u64 = 60_000;
 const AFTER_FAILURE_MS: u64 = 15 * MINUTE_MS;
 
 /// When this replica last tried to start each schedule's job on each volume.
-type Asked = BTreeMap<(VolumeId, String), Timestamp>;
+type LastAttempts = BTreeMap<(VolumeId, String), Timestamp>;
 
 /// Runs until the endpoint stops.
 pub(in crate::controllers) async fn run(controllers: Arc<Controllers>) {
-    let mut asked = Asked::new();
+    let mut asked = LastAttempts::new();
     loop {
         tokio::select! {
             () = stopped(controllers.stop.clone()) => return,
@@ -52,7 +52,7 @@ pub(crate) fn name_at(series: &str, now: Timestamp) -> String {
     format!("{series}-{}", time.unwrap_or_default().format("%Y%m%dT%H%M%SZ"))
 }
 
-async fn start_due(controllers: &Controllers, asked: &mut Asked) {
+async fn start_due(controllers: &Controllers, asked: &mut LastAttempts) {
     let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
         Ok(reading) => reading,
         Err(error) => {
@@ -86,13 +86,17 @@ async fn start_due(controllers: &Controllers, asked: &mut Asked) {
 }
 
 /// What schedules want done now, each with its name.
-fn due(fleet: &Fleet, asked: &Asked, now: Timestamp) -> Vec<((VolumeId, String), VolumeWork)> {
+fn due(
+    fleet: &Fleet,
+    asked: &LastAttempts,
+    now: Timestamp,
+) -> Vec<((VolumeId, String), VolumeWork)> {
     let mut due: BTreeMap<VolumeId, (Timestamp, &str, VolumeWork)> = BTreeMap::new();
     if fleet.roll_call().is_some() {
         return Vec::new();
     }
     for (volume, name, schedule) in scheduled(fleet) {
-        let turn = turn(volume, name, schedule, asked);
+        let turn = next_attempt(volume, name, schedule, asked);
         let waits_longer = due.get(&volume.id).is_none_or(|(other, _, _)| turn < *other);
         if turn <= now && volume.work().is_none() && !failed_lately(volume, now) && waits_longer {
             let work = work(schedule, name_at(name, now));
@@ -105,7 +109,12 @@ fn due(fleet: &Fleet, asked: &Asked, now: Timestamp) -> Vec<((VolumeId, String),
 }
 
 /// From when on it may be asked for. Where it was asked for in vain, others come first.
-fn turn(volume: &Volume, name: &str, schedule: &VolumeSchedule, asked: &Asked) -> Timestamp {
+fn next_attempt(
+    volume: &Volume,
+    name: &str,
+    schedule: &VolumeSchedule,
+    asked: &LastAttempts,
+) -> Timestamp {
     let since = due_since(volume, name, schedule);
     match asked.get(&(volume.id, name.to_owned())) {
         Some(asked) if since <= *asked => Timestamp(asked.0.saturating_add(AFTER_FAILURE_MS)),

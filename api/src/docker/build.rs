@@ -9,7 +9,7 @@ use super::call::Call;
 use super::containers::hijack::cut_off;
 use super::error::DockerError;
 use super::routes::BUILD;
-use super::takeover::{self, Taken};
+use super::takeover::{self, RawConnection};
 use bytes::Bytes;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue, UPGRADE};
@@ -28,7 +28,7 @@ pub(super) fn grpc(call: Call) -> Result<Answer, DockerError> {
     if call.request.headers().get(UPGRADE).is_none_or(|protocol| protocol != "h2c") {
         return Err(DockerError::not_yet(BUILD));
     }
-    let taking = takeover::ask(&call.request);
+    let taking = takeover::request_takeover(&call.request);
     tokio::spawn(async move {
         let Some(taken) = taking.done().await else { return };
         tokio::select! {
@@ -43,7 +43,7 @@ pub(super) fn grpc(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::switching("h2c", None))
 }
 
-async fn answer_calls(taken: Taken) -> Result<(), h2::Error> {
+async fn answer_calls(taken: RawConnection) -> Result<(), h2::Error> {
     let (reader, writer) = taken.split();
     let mut connection = h2::server::Builder::new()
         .max_concurrent_streams(STREAMS_MAX)

@@ -7,15 +7,15 @@ use super::query::Query;
 use super::routes::{self, Endpoint, Served};
 use super::upload::Upload;
 use super::{
-    Docker, build, containers, disk_use, events, images, networks, system, telling, volumes,
+    Docker, build, containers, disk_use, event_publisher, events, images, networks, system, volumes,
 };
-use crate::access::{self, Caller, Claim, Denied, Need};
-use crate::bringing::Bringing;
+use crate::access::{self, Caller, Claim, Denied, RequiredAccess};
 use crate::controllers::SUBMIT_DEADLINE;
+use crate::image_prefetch::ImagePrefetcher;
 use crate::translate::version::ApiVersion;
 use berth_metrics::api::{DOCKER, NO_ROUTE};
 use berth_model::command::CommandBody;
-use berth_model::{ContainerVm, Deed, EndpointId, RequestId};
+use berth_model::{ContainerVm, DockerAction, EndpointId, RequestId};
 use berth_scheduler::{Accepted, Consistency, Fleet, Request as Wish, Scheduler, SubmitError};
 use bytes::Bytes;
 use hyper::{Method, Request, StatusCode};
@@ -132,7 +132,7 @@ fn claim(peer: &Peer, request: &Request<Upload>) -> Result<Claim, Denied> {
 
 /// Who asks, if they may do that at this endpoint.
 fn admit(docker: &Docker, caller: Caller, asked: Endpoint) -> Result<Caller, Denied> {
-    caller.may(Need::Endpoint(asked.access()))?;
+    caller.may(RequiredAccess::Endpoint(asked.access()))?;
     if caller.endpoint.is_some() {
         let fleet = docker.scheduler.watch().borrow().clone();
         let served = fleet.endpoint_named(&docker.endpoint);
@@ -163,8 +163,8 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::Login => images::registry::login(call).await,
         Endpoint::Distribution => images::registry::distribution(&call).await,
         Endpoint::ImageSearch => images::registry::search(&call).await,
-        Endpoint::Commit => images::make::commit(call).await,
-        Endpoint::ContainerExport => containers::errand::export(call).await,
+        Endpoint::Commit => images::import_commit::commit(call).await,
+        Endpoint::ContainerExport => containers::guest_operations::export(call).await,
         Endpoint::ContainerList => containers::show::list(&call).await,
         Endpoint::ContainerCreate => containers::create::create(call).await,
         Endpoint::ContainerInspect => containers::show::inspect(&call).await,
@@ -178,8 +178,8 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::ContainerAttachWebsocket => containers::attach::attach_websocket(call).await,
         Endpoint::ContainerWait => containers::wait::wait(call).await,
         Endpoint::ContainerDelete => containers::run::delete(&call).await,
-        Endpoint::ContainerTop => containers::errand::top(&call).await,
-        Endpoint::ContainerChanges => containers::errand::changes(&call).await,
+        Endpoint::ContainerTop => containers::guest_operations::top(&call).await,
+        Endpoint::ContainerChanges => containers::guest_operations::changes(&call).await,
         Endpoint::ContainerStats => containers::stats::stats(call).await,
         Endpoint::ContainerPause => containers::change::pause(&call, true).await,
         Endpoint::ContainerUnpause => containers::change::pause(&call, false).await,
@@ -202,9 +202,9 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::NetworkConnect => networks::connect::connect(call).await,
         Endpoint::NetworkDisconnect => networks::connect::disconnect(call).await,
         Endpoint::ContainerArchiveInfo | Endpoint::ContainerArchiveRead => {
-            containers::errand::read_archive(call).await
+            containers::guest_operations::read_archive(call).await
         }
-        Endpoint::ContainerArchiveWrite => containers::errand::write_archive(call).await,
+        Endpoint::ContainerArchiveWrite => containers::guest_operations::write_archive(call).await,
         Endpoint::ExecCreate => containers::exec::create(call).await,
         Endpoint::ExecStart => containers::exec::start(call).await,
         Endpoint::ExecResize => containers::exec::resize(&call).await,
@@ -244,14 +244,14 @@ impl Call {
     }
 
     /// Has images copied to where this call needs them.
-    pub fn bringing(&self) -> Bringing<'_> {
+    pub fn bringing(&self) -> ImagePrefetcher<'_> {
         let (scheduler, streams) = (&self.docker.scheduler, &self.docker.streams);
-        Bringing { scheduler, streams, principal: &self.caller.principal }
+        ImagePrefetcher { scheduler, streams, principal: &self.caller.principal }
     }
 
     /// Tells those who follow events what was done with a container.
-    pub async fn tell(&self, vm: &ContainerVm, deed: Deed) {
-        let told = telling::of_container(vm, deed);
+    pub async fn tell(&self, vm: &ContainerVm, deed: DockerAction) {
+        let told = event_publisher::of_container(vm, deed);
         self.docker.teller.tell(&self.caller, vm.endpoint(), told).await;
     }
 

@@ -7,7 +7,7 @@ use super::containers::logs;
 use super::error::DockerError;
 use super::volumes;
 use crate::clock;
-use crate::streams::Piece;
+use crate::streams::StreamChunk;
 use crate::translate::container::listing;
 use crate::translate::filter::Filters;
 use crate::translate::image;
@@ -34,7 +34,7 @@ const BUILD_FILTERS: &[&str] = &[
     "until",
 ];
 /// Asked of one host at once.
-const TOGETHER: usize = 4096;
+const BATCH_MAX: usize = 4096;
 
 /// By container; what no host could tell is missing.
 pub(super) type Sizes = BTreeMap<ContainerId, Bytes>;
@@ -55,14 +55,14 @@ pub(super) async fn sizes<'a>(
     }
     let asked = by_host.into_iter().flat_map(|((host, datastore), containers)| {
         let pieces: Vec<Vec<ContainerId>> =
-            containers.chunks(TOGETHER).map(<[_]>::to_vec).collect();
+            containers.chunks(BATCH_MAX).map(<[_]>::to_vec).collect();
         pieces.into_iter().map(move |containers| (host, datastore, containers))
     });
     let answers = asked.map(|(host, datastore, containers)| async move {
         let host = view.fleet.host(host)?;
         let request = StreamRequest::DiskUse { datastore, containers: containers.clone() };
         match call.docker.streams.ask(host, request).await {
-            Ok(Some(Piece::DiskUse(sizes))) => Some((containers, sizes)),
+            Ok(Some(StreamChunk::DiskUse(sizes))) => Some((containers, sizes)),
             Ok(_) => None,
             Err(error) => {
                 tracing::warn!(%error, "cannot get the disk usage of containers from a host");

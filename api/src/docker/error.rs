@@ -2,10 +2,10 @@
 
 use super::fields::Refused;
 use crate::access::Denied;
-use crate::outcome::Ending;
+use crate::outcome::SchedulerStopping;
 use crate::streams::StreamError;
 use crate::translate::Invalid;
-use berth_model::image::registry::RegistryTrouble;
+use berth_model::image::registry::RegistryErrorKind;
 use berth_model::stream::StreamRefusal;
 use berth_model::{ContainerId, Explanation, Rejection};
 use berth_scheduler::{ReadError, SubmitError};
@@ -205,8 +205,8 @@ impl From<ReadError> for DockerError {
     }
 }
 
-impl From<Ending> for DockerError {
-    fn from(ending: Ending) -> Self {
+impl From<SchedulerStopping> for DockerError {
+    fn from(ending: SchedulerStopping) -> Self {
         Self::unavailable(ending.to_string())
     }
 }
@@ -229,14 +229,14 @@ impl From<StreamError> for DockerError {
             StreamError::Refused(StreamRefusal::UnknownScheduler(_))
             | StreamError::Older(_)
             | StreamError::Moved { .. } => Self::unavailable(error.to_string()),
-            StreamError::Registry { trouble: RegistryTrouble::Missing, .. } => {
+            StreamError::Registry { trouble: RegistryErrorKind::Missing, .. } => {
                 Self::not_found(error.to_string())
             }
-            StreamError::Registry { trouble: RegistryTrouble::Unauthorized, .. } => {
+            StreamError::Registry { trouble: RegistryErrorKind::Unauthorized, .. } => {
                 Self::new(StatusCode::UNAUTHORIZED, error.to_string())
             }
             StreamError::Registry {
-                trouble: RegistryTrouble::Other | RegistryTrouble::Unreachable,
+                trouble: RegistryErrorKind::Other | RegistryErrorKind::Unreachable,
                 ..
             }
             | StreamError::Refused(
@@ -262,7 +262,10 @@ mod tests {
     fn who_has_no_key_is_not_told_to_ask_again_with_it() {
         let told = DockerError::from(SubmitError::Unknown);
         assert_eq!(told.status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(told.message.contains("outcome is unknown") && !told.message.contains("key"), "{told}");
+        assert!(
+            told.message.contains("outcome is unknown") && !told.message.contains("key"),
+            "{told}"
+        );
     }
 
     #[test]

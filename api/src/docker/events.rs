@@ -11,7 +11,7 @@ use crate::listener::stopped;
 use crate::translate::event::{self, Message};
 use crate::translate::filter::Filters;
 use crate::translate::time;
-use berth_model::{EndpointId, Happening};
+use berth_model::{DockerEvent, EndpointId};
 use berth_scheduler::{Fleet, Scheduler};
 use bytes::Bytes;
 use std::io;
@@ -19,12 +19,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How often it is looked whether the cell has a leader.
-const LOOK: Duration = Duration::from_secs(1);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// In so many looks in a row there may be none: an election is over sooner.
-const LOOKS_MAX: u32 = 5;
+const LEADERLESS_CHECKS_MAX: u32 = 5;
 
 /// The events that a client requested. Times are in nanoseconds since 1970.
-struct Wanted {
+struct EventQuery {
     endpoint: EndpointId,
     since: Option<u64>,
     until: Option<u64>,
@@ -32,7 +32,7 @@ struct Wanted {
 }
 
 /// The client has disconnected, or has received all requested events.
-struct Over;
+struct StreamDone;
 
 pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), event::FILTERS)?;
@@ -46,12 +46,12 @@ pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
         )));
     }
     let view = call.view().await?;
-    let wanted = Wanted { endpoint: view.endpoint, since, until, filters };
+    let wanted = EventQuery { endpoint: view.endpoint, since, until, filters };
     let (answer, sender) = answer::stream("application/json");
     tokio::spawn(async move {
         let cut = tokio::select! {
             biased;
-            cut = wanted.tell_all(&call, &view.fleet, &sender) => cut,
+            cut = wanted.send_events(&call, &view.fleet, &sender) => cut,
             () = sender.closed() => None,
             () = call.peer.hung_up() => None,
             () = call.dismissed() => None,
@@ -80,14 +80,18 @@ fn moment(call: &Call, name: &str) -> Result<Option<u64>, DockerError> {
 /// Resolves once this replica has known no leader for some seconds.
 async fn leaderless(scheduler: &Scheduler) {
     let mut looks = 0;
-    while looks < LOOKS_MAX {
-        tokio::time::sleep(LOOK).await;
+    while looks < LEADERLESS_CHECKS_MAX {
+        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         looks = if scheduler.replica().leader.is_some() { 0 } else { looks + 1 };
     }
 }
 
-impl Wanted {
-    async fn tell(&self, happening: &Happening, sender: &BodySender) -> Result<(), Over> {
+impl EventQuery {
+    async fn send_event(
+        &self,
+        happening: &DockerEvent,
+        sender: &BodySender,
+    ) -> Result<(), StreamDone> {
         if happening.endpoint != self.endpoint {
             return Ok(());
         }
@@ -97,14 +101,14 @@ impl Wanted {
         };
         for message in event::messages(happening).into_iter().filter(wanted) {
             let line = format!("{}\n", event::show(&message));
-            sender.send(Ok(Bytes::from(line))).await.map_err(|_| Over)?;
+            sender.send(Ok(Bytes::from(line))).await.map_err(|_| StreamDone)?;
         }
         Ok(())
     }
 
     /// Sends past events if a time was given, then new ones. `until` only ends the wait for new events: those
     /// before it are all sent, however slowly the client reads. Resolves with the reason if the stream is cut.
-    async fn tell_all(
+    async fn send_events(
         &self,
         call: &Call,
         first: &Fleet,
@@ -116,7 +120,7 @@ impl Wanted {
         });
         if self.since.is_some() || self.until.is_some() {
             for happening in first.happenings() {
-                self.tell(happening, sender).await.ok()?;
+                self.send_event(happening, sender).await.ok()?;
             }
         }
         let mut index = first.index();
@@ -125,11 +129,13 @@ impl Wanted {
             let is_last = end.is_some_and(|end| end <= Instant::now());
             let fleet = fleets.borrow_and_update().clone();
             let Ok(happenings) = fleet.happenings_after(index) else {
-                return Some("the event stream fell behind, and the missed events are no longer \
-                     stored");
+                return Some(
+                    "the event stream fell behind, and the missed events are no longer \
+                     stored",
+                );
             };
             for happening in happenings {
-                self.tell(happening, sender).await.ok()?;
+                self.send_event(happening, sender).await.ok()?;
             }
             index = index.max(fleet.index());
             if is_last {

@@ -4,10 +4,10 @@
 use super::call::View;
 use super::error::DockerError;
 use super::volumes::show;
-use crate::translate::container::Surroundings;
+use crate::translate::container::InspectContext;
 use crate::translate::image::reference::{self, Reference};
 use crate::translate::network::{self, Listed};
-use berth_model::network::Linked;
+use berth_model::network::LinkTarget;
 use berth_model::{ContainerVm, Host, Image, VmState};
 use berth_scheduler_core::fleet::Prefixed;
 
@@ -88,7 +88,7 @@ impl View {
     }
 
     /// What is shown beside a container VM.
-    pub fn around<'a>(&'a self, vm: &ContainerVm) -> Surroundings<'a> {
+    pub fn around<'a>(&'a self, vm: &ContainerVm) -> InspectContext<'a> {
         let host: Option<&Host> = vm
             .state
             .charged()
@@ -102,10 +102,10 @@ impl View {
             vm.spec.network.attachments().map_or(&[][..], |attached| attached.nics.as_slice());
         let linked = nics.iter().flat_map(|nic| &nic.links);
         let linked = linked.filter_map(|(_, linked)| match linked {
-            Linked::Container(id) => self.fleet.container(*id),
-            Linked::Named(_) => None,
+            LinkTarget::Container(id) => self.fleet.container(*id),
+            LinkTarget::Named(_) => None,
         });
-        Surroundings {
+        InspectContext {
             host,
             cluster: host.and_then(|h| self.fleet.cluster(h.cluster)).map(|c| c.name.as_str()),
             datastore: datastore.map(|datastore| datastore.name.as_str()),

@@ -20,6 +20,7 @@ mod disk_use;
 mod error;
 mod events;
 // Public for the tests and the example `check_api_document`, as is `routes`.
+mod event_publisher;
 #[doc(hidden)]
 pub mod fields;
 mod images;
@@ -35,7 +36,6 @@ pub mod routes;
 mod server;
 mod system;
 mod takeover;
-mod telling;
 mod upload;
 mod volumes;
 
@@ -45,8 +45,8 @@ use crate::streams::Streams;
 use berth_metrics::api::ApiMetrics;
 use berth_scheduler::Scheduler;
 use berth_wire::tls::Tls;
+use event_publisher::EventPublisher;
 use std::sync::Arc;
-use telling::Teller;
 use tokio::sync::watch;
 
 /// What a Docker endpoint is to be.
@@ -66,7 +66,7 @@ struct Docker {
     endpoint: String,
     registries: Vec<String>,
     metrics: ApiMetrics,
-    teller: Teller,
+    teller: EventPublisher,
     controllers: Arc<Controllers>,
     /// True once the endpoint is to stop.
     stop: watch::Receiver<bool>,
@@ -88,7 +88,7 @@ pub async fn serve(
         scheduler: scheduler.clone(),
         streams,
         endpoint: options.endpoint,
-        teller: Teller::start(scheduler),
+        teller: EventPublisher::start(scheduler),
         registries: options.registries,
         metrics,
         controllers: controllers.clone(),

@@ -1,26 +1,26 @@
 //! Fuzz tests for input from Docker clients (bodies, queries and paths), and for responses from
 //! nodes and guests.
 
-use super::containers::answers::{Answer, Changes, Processes};
-use super::containers::packed::Packing;
+use super::containers::compression::ArchiveCompression;
+use super::containers::guest_replies::{Changes, GuestReply, Processes};
 use super::query::Query;
-use super::request_line::Place;
+use super::request_line::ParseState;
 use super::{fields, routes};
 use crate::translate::container::detach::DetachKeys;
 use crate::translate::container::request::CreateRequest;
-use crate::translate::container::spec::Wanted;
+use crate::translate::container::spec::ContainerOptions;
 use crate::translate::container::spec::tests::image;
 use crate::translate::container::tests::{running, vm};
 use crate::translate::container::{archive, exec, signal, top, update};
 use crate::translate::filter::Filters;
-use crate::translate::image::making::{self, Words};
+use crate::translate::image::image_config::{self, ImageMetadata};
 use crate::translate::image::reference;
 use crate::translate::version::ApiVersion;
 use crate::translate::volume::{VolumeRequest, mounts};
 use crate::translate::{Invalid, time};
 use berth_fuzz::Fuzz;
-use berth_model::container::errand::{ChangeKind, FileChange, PathInfo, ProcessInfo};
-use berth_model::container::exec::{ExecSpec, ExecStanding, ExecState};
+use berth_model::container::exec::{ExecSpec, ExecState, ExecStatus};
+use berth_model::container::guest_operation::{ChangeKind, FileChange, PathInfo, ProcessInfo};
 use berth_model::guest::{Capabilities, ProcessSpec, StartFailure, Stdio};
 use berth_model::image::{ImageConfig, ImageLayer};
 use berth_model::stream::{self, FromNode, LoadedImage, OutputStream, StreamRefusal};
@@ -81,7 +81,7 @@ fn bodies_of_update() {
         "NanoCpus": 500000000, "CpusetCpus": "0", "CpuShares": 512, "PidsLimit": -1,
         "RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3}}"#;
     let words = ["null", "-1", "0-4294967295", "1e999", "9223372036854775807", "[[[[", "{\"\":"];
-    let vm = vm(running(), Wanted::default());
+    let vm = vm(running(), ContainerOptions::default());
     Fuzz::new([body.as_bytes().to_vec()]).with_words(&words).run(|input| {
         let body = serde_json::from_slice(input).map_err(|error| error.to_string())?;
         let checked = fields::check_container_update(body).map_err(|error| error.to_string())?;
@@ -112,8 +112,9 @@ fn bodies_of_commit() {
         let body: Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
         let given = fields::check_commit(body).map_err(|error| error.to_string())?;
         let changes = [change.to_owned()];
-        let words = Words { changes: &changes, author: "", comment: "", now: Timestamp(0) };
-        making::committed(&image, (id, &config), &given, &words).map_err(|error| error.to_string())
+        let words = ImageMetadata { changes: &changes, author: "", comment: "", now: Timestamp(0) };
+        image_config::committed(&image, (id, &config), &given, &words)
+            .map_err(|error| error.to_string())
     });
 }
 
@@ -151,7 +152,7 @@ fn request_lines() {
     let words = ["\"", "<", "\r", "\n", "\r\n\r\n"];
     Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), String> {
         let read = |pieces: std::slice::Chunks<'_, u8>| {
-            let (mut place, mut read) = (Place::Before(0), Vec::new());
+            let (mut place, mut read) = (ParseState::Before(0), Vec::new());
             for piece in pieces {
                 read.extend(place.pass(piece).unwrap_or_else(|| piece.to_vec()));
             }
@@ -202,7 +203,7 @@ fn process() -> ProcessInfo {
 
 #[test]
 fn arguments_of_top() {
-    let around = top::Around { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
+    let around = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
     let seeds = ["-ef", "auxww", "-eo pid,comm", "-o etime,%cpu stat"];
     let words = ["-", "-o", "axo", "--", ",", "pid", "\u{a0}", "\u{130}"];
     Fuzz::new(seeds.map(|seed| seed.as_bytes().to_vec())).with_words(&words).run(|input| {
@@ -223,7 +224,7 @@ fn packed_archives() {
     let seeds = [[&text[..], &zeros].concat(), text, b"hosts as they are".to_vec()];
     // Deflate makes up to 1032 bytes of one.
     Fuzz::new(seeds).with_memory(4 << 20, 1100).run(|input| -> Result<(), String> {
-        let mut packing = Packing::default();
+        let mut packing = ArchiveCompression::default();
         for piece in input.chunks(1 + input.len() / 3) {
             packing.unpack(piece).map_err(|error| error.message)?;
         }
@@ -234,7 +235,7 @@ fn packed_archives() {
 /// The answers of an agent pass a node unread.
 #[test]
 fn processes_that_a_guest_tells_of() {
-    let around = top::Around { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
+    let around = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
     Fuzz::new([codec::encode(&vec![process(), process()])]).run(|input| -> Result<(), String> {
         let processes = Processes::read(input).map_err(|error| error.to_string())?;
         for columns in ["-ef", "aux", "-o etime,stat,comm,ni"] {
@@ -305,7 +306,7 @@ fn what_a_node_answers() {
         FromNode::Progress { layer: "1".into(), current: Bytes::mib(1), total: Bytes::mib(2) },
         FromNode::Loaded(Box::new(image)),
         FromNode::Stats(Box::default()),
-        FromNode::Exec(Box::new(ExecState { spec, standing: ExecStanding::Running { pid: 300 } })),
+        FromNode::Exec(Box::new(ExecState { spec, standing: ExecStatus::Running { pid: 300 } })),
         FromNode::NotStarted(StartFailure { code: 127, text: "no such file".to_owned() }),
         FromNode::Failed("no disk".to_owned()),
     ];

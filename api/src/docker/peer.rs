@@ -2,7 +2,7 @@
 
 use crate::access::Connection;
 use berth_wire::presence::Presence;
-use berth_wire::strangers::Stranger;
+use berth_wire::unauthenticated::UnauthenticatedPermit;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
@@ -17,7 +17,7 @@ pub struct Peer {
     /// once its connection is out of HTTP.
     _place: Option<OwnedSemaphorePermit>,
     /// Until the first request of somebody who may ask here.
-    stranger: Mutex<Option<Stranger>>,
+    stranger: Mutex<Option<UnauthenticatedPermit>>,
 }
 
 impl Peer {
@@ -25,7 +25,7 @@ impl Peer {
         connection: Connection,
         socket: &TcpStream,
         place: Option<OwnedSemaphorePermit>,
-        stranger: Option<Stranger>,
+        stranger: Option<UnauthenticatedPermit>,
     ) -> Self {
         let presence = Presence::of(socket);
         Self { connection, presence, _place: place, stranger: Mutex::new(stranger) }
@@ -33,15 +33,15 @@ impl Peer {
 
     /// Whether nobody has shown yet on this connection that they may ask here.
     pub fn is_stranger(&self) -> bool {
-        self.stranger().is_some()
+        self.unauthenticated().is_some()
     }
 
     /// Somebody has.
     pub fn let_in(&self) {
-        self.stranger().take();
+        self.unauthenticated().take();
     }
 
-    fn stranger(&self) -> MutexGuard<'_, Option<Stranger>> {
+    fn unauthenticated(&self) -> MutexGuard<'_, Option<UnauthenticatedPermit>> {
         self.stranger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -61,7 +61,7 @@ impl Peer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use berth_wire::strangers::Strangers;
+    use berth_wire::unauthenticated::UnauthenticatedLimit;
     use std::task::Poll;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
@@ -105,7 +105,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, from) = listener.accept().await.unwrap();
-        let strangers = Strangers::new(2);
+        let strangers = UnauthenticatedLimit::new(2);
         let peer = Peer::new(Connection::Anonymous, &socket, None, strangers.enter(from.ip()));
         assert!(peer.is_stranger() && strangers.enter(from.ip()).is_none());
         peer.let_in();

@@ -28,7 +28,7 @@ const REFUSED: &[u8] = b"\"<>";
 /// A connection whose request lines hyper takes.
 pub struct Lenient<S> {
     io: S,
-    place: Place,
+    place: ParseState,
     answered: mpsc::Receiver<Option<u64>>,
     /// Read and altered, and longer than there was room.
     held: Bytes,
@@ -40,7 +40,7 @@ pub struct Answered(mpsc::Sender<Option<u64>>);
 
 /// The part of a request that the connection's next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ParseState {
     /// So many bytes before a request, where empty lines may come too.
     Before(u64),
     RequestLine,
@@ -54,7 +54,7 @@ pub enum Place {
 
 pub fn lenient<S>(io: S) -> (Lenient<S>, Answered) {
     let (sender, answered) = mpsc::channel(1);
-    let lenient = Lenient { io, place: Place::Before(0), answered, held: Bytes::new() };
+    let lenient = Lenient { io, place: ParseState::Before(0), answered, held: Bytes::new() };
     (lenient, Answered(sender))
 }
 
@@ -66,7 +66,7 @@ impl Answered {
     }
 }
 
-impl Place {
+impl ParseState {
     /// Goes past `bytes`; returns them altered if hyper would refuse them.
     pub fn pass(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut refused = Vec::new();
@@ -75,24 +75,26 @@ impl Place {
             let (byte, left) = (bytes[at], bytes.len() - at);
             let ends_line = byte == b'\n';
             let (next, passed) = match *self {
-                Place::Before(0) if ends_line || byte == b'\r' => (Place::Before(0), 1),
-                Place::Before(0) => (Place::RequestLine, 0),
-                Place::Before(count) => {
+                ParseState::Before(0) if ends_line || byte == b'\r' => (ParseState::Before(0), 1),
+                ParseState::Before(0) => (ParseState::RequestLine, 0),
+                ParseState::Before(count) => {
                     let passed = usize::try_from(count).map_or(left, |count| count.min(left));
-                    (Place::Before(count - passed as u64), passed)
+                    (ParseState::Before(count - passed as u64), passed)
                 }
-                Place::RequestLine | Place::Header if ends_line => (Place::NextHeader, 1),
-                Place::RequestLine => {
+                ParseState::RequestLine | ParseState::Header if ends_line => {
+                    (ParseState::NextHeader, 1)
+                }
+                ParseState::RequestLine => {
                     if REFUSED.contains(&byte) {
                         refused.push(at);
                     }
-                    (Place::RequestLine, 1)
+                    (ParseState::RequestLine, 1)
                 }
-                Place::NextHeader if ends_line => (Place::Behind(0), 1),
-                Place::NextHeader if byte == b'\r' => (Place::NextHeader, 1),
-                Place::NextHeader | Place::Header => (Place::Header, 1),
-                Place::Behind(count) => (Place::Behind(count + left as u64), left),
-                Place::Unknown => (Place::Unknown, left),
+                ParseState::NextHeader if ends_line => (ParseState::Behind(0), 1),
+                ParseState::NextHeader if byte == b'\r' => (ParseState::NextHeader, 1),
+                ParseState::NextHeader | ParseState::Header => (ParseState::Header, 1),
+                ParseState::Behind(count) => (ParseState::Behind(count + left as u64), left),
+                ParseState::Unknown => (ParseState::Unknown, left),
             };
             *self = next;
             at += passed;
@@ -103,14 +105,14 @@ impl Place {
     /// The request is answered whose body was so long.
     fn answered(&mut self, length: Option<u64>) {
         let left = match *self {
-            Place::Behind(count) => length.and_then(|length| length.checked_sub(count)),
-            Place::Before(_)
-            | Place::RequestLine
-            | Place::Header
-            | Place::NextHeader
-            | Place::Unknown => None,
+            ParseState::Behind(count) => length.and_then(|length| length.checked_sub(count)),
+            ParseState::Before(_)
+            | ParseState::RequestLine
+            | ParseState::Header
+            | ParseState::NextHeader
+            | ParseState::Unknown => None,
         };
-        *self = left.map_or(Place::Unknown, Place::Before);
+        *self = left.map_or(ParseState::Unknown, ParseState::Before);
     }
 }
 

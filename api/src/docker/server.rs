@@ -12,8 +12,8 @@ use super::upload::Upload;
 use crate::access::{self, Connection};
 use crate::listener::{Listener, ServeError, Serving, stopped};
 use berth_wire::keepalive;
-use berth_wire::strangers::{Stranger, Strangers};
 use berth_wire::tls::{Peer as CertifiedPeer, Tls};
+use berth_wire::unauthenticated::{UnauthenticatedLimit, UnauthenticatedPermit};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
@@ -69,7 +69,7 @@ async fn accept(
     docker: Arc<Docker>,
 ) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let strangers = Strangers::new(CONNECTIONS_MAX);
+    let strangers = UnauthenticatedLimit::new(CONNECTIONS_MAX);
     loop {
         let (tcp, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -99,7 +99,7 @@ async fn accept(
 
 async fn connection(
     tcp: TcpStream,
-    (place, stranger): (OwnedSemaphorePermit, Stranger),
+    (place, stranger): (OwnedSemaphorePermit, UnauthenticatedPermit),
     acceptor: Option<tokio_rustls::TlsAcceptor>,
     docker: Arc<Docker>,
 ) {

@@ -33,7 +33,7 @@ pub(super) fn ping(call: &Call) -> Answer {
 
 pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
-    let hypervisors = told(&view.fleet, |facts| &facts.hypervisor);
+    let hypervisors = distinct_facts(&view.fleet, |facts| &facts.hypervisor);
     let component = |name: &str, version: String, details: &[(&str, &str)]| {
         let details = details.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         SystemVersionComponents { name: name.to_owned(), version, details: Some(details) }
@@ -70,13 +70,13 @@ pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
 }
 
 /// What the hosts say of themselves, each word once.
-fn told(fleet: &Fleet, word: fn(&HostFacts) -> &str) -> BTreeSet<&str> {
+fn distinct_facts(fleet: &Fleet, word: fn(&HostFacts) -> &str) -> BTreeSet<&str> {
     fleet.hosts().map(|host| word(&host.facts)).filter(|word| !word.is_empty()).collect()
 }
 
 /// Of the hosts, as with the engine. There is mostly one.
 fn kernels(fleet: &Fleet) -> String {
-    told(fleet, |facts| &facts.kernel).into_iter().collect::<Vec<_>>().join(", ")
+    distinct_facts(fleet, |facts| &facts.kernel).into_iter().collect::<Vec<_>>().join(", ")
 }
 
 pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {

@@ -16,16 +16,16 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Comes with each request of a connection, for whoever answers it.
 #[derive(Clone)]
-pub struct Takeover(mpsc::Sender<Asker>);
+pub struct Takeover(mpsc::Sender<TakeoverWaiter>);
 
 /// The handler that waits for the connection.
-pub struct Asker(oneshot::Sender<Taken>);
+pub struct TakeoverWaiter(oneshot::Sender<RawConnection>);
 
 /// A takeover that was requested and has not completed.
-pub struct Taking(oneshot::Receiver<Taken>);
+pub struct PendingTakeover(oneshot::Receiver<RawConnection>);
 
 /// A connection that was taken over from HTTP.
-pub struct Taken {
+pub struct RawConnection {
     /// What the client sent before it had its answer.
     pub early: Bytes,
     pub io: Box<dyn Io>,
@@ -39,20 +39,20 @@ pub type Reader = Chain<Cursor<Bytes>, ReadHalf<Box<dyn Io>>>;
 pub type Writer = WriteHalf<Box<dyn Io>>;
 
 /// One for each connection. HTTP ends once for each, so that one may ask.
-pub fn channel() -> (Takeover, mpsc::Receiver<Asker>) {
+pub fn channel() -> (Takeover, mpsc::Receiver<TakeoverWaiter>) {
     let (takeover, askers) = mpsc::channel(1);
     (Takeover(takeover), askers)
 }
 
 /// Asks for the connection of `request`. The answer that follows must be the last one on it.
-pub fn ask<B>(request: &Request<B>) -> Taking {
+pub fn request_takeover<B>(request: &Request<B>) -> PendingTakeover {
     let (asker, taking) = oneshot::channel();
     if let Some(Takeover(askers)) = request.extensions().get::<Takeover>()
-        && askers.try_send(Asker(asker)).is_err()
+        && askers.try_send(TakeoverWaiter(asker)).is_err()
     {
         tracing::debug!("connection closed before the takeover was requested");
     }
-    Taking(taking)
+    PendingTakeover(taking)
 }
 
 impl Takeover {
@@ -62,22 +62,22 @@ impl Takeover {
     }
 }
 
-impl Asker {
+impl TakeoverWaiter {
     pub fn give(self, io: impl Io + 'static, early: Bytes) {
-        if self.0.send(Taken { early, io: Box::new(io) }).is_err() {
+        if self.0.send(RawConnection { early, io: Box::new(io) }).is_err() {
             tracing::debug!("connection takeover was abandoned");
         }
     }
 }
 
-impl Taking {
+impl PendingTakeover {
     /// `None` if the client left before it had its answer.
-    pub async fn done(self) -> Option<Taken> {
+    pub async fn done(self) -> Option<RawConnection> {
         self.0.await.ok()
     }
 }
 
-impl Taken {
+impl RawConnection {
     pub fn split(self) -> (Reader, Writer) {
         let (reader, writer) = tokio::io::split(self.io);
         (Cursor::new(self.early).chain(reader), writer)

@@ -7,7 +7,7 @@
 //! Does not: retry, or interpret the content of a stream.
 
 use berth_metrics::api::ApiMetrics;
-use berth_model::image::registry::{Distribution, FoundRepository, LayerStep, RegistryTrouble};
+use berth_model::image::registry::{Distribution, FoundRepository, LayerStep, RegistryErrorKind};
 use berth_model::stream::{
     DATA_MAX, FromNode, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN, StreamRefusal, StreamRequest,
     ToNode,
@@ -31,7 +31,7 @@ pub enum StreamError {
     HostUnknown(HostId),
     #[error("the stream address `{address}` of host {host} is invalid")]
     Address { host: String, address: String },
-    #[error("host {host} cannot be reached at {address}: {}", told(source))]
+    #[error("host {host} cannot be reached at {address}: {}", error_chain(source))]
     Unreachable {
         host: String,
         address: SocketAddr,
@@ -40,8 +40,10 @@ pub enum StreamError {
     },
     #[error("expected host {host} at its address, but {found} responded")]
     OtherHost { host: String, found: String },
-    #[error("host {0} runs an earlier release that does not support this operation; upgrade its \
-         node")]
+    #[error(
+        "host {0} runs an earlier release that does not support this operation; upgrade its \
+         node"
+    )]
     Older(String),
     #[error(transparent)]
     Refused(StreamRefusal),
@@ -49,7 +51,7 @@ pub enum StreamError {
     Failed(String),
     /// An image registry did not do what the node wanted of it.
     #[error("{reason}")]
-    Registry { trouble: RegistryTrouble, reason: String },
+    Registry { trouble: RegistryErrorKind, reason: String },
     /// Its output goes on there at this offset.
     #[error("the container has moved to another host; try again")]
     Moved { to: HostId, offset: u64 },
@@ -62,7 +64,7 @@ pub enum StreamError {
 }
 
 /// An error with its causes in one line: clients see no chain of sources.
-fn told(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
@@ -244,7 +246,7 @@ impl Streams {
         &self,
         host: &Host,
         request: StreamRequest,
-    ) -> Result<Option<Piece>, StreamError> {
+    ) -> Result<Option<StreamChunk>, StreamError> {
         let (_sender, mut receiver) = self.open(host, request).await?.split();
         match tokio::time::timeout(ANSWER_TIMEOUT, receiver.next()).await {
             Ok(answer) => answer,
@@ -313,7 +315,7 @@ impl StreamSender {
 
 /// One message from a node on an open stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum StreamChunk {
     Output { stream: berth_model::stream::OutputStream, time_ns: u64, data: Bytes },
     Progress { layer: String, current: berth_model::Bytes, total: berth_model::Bytes },
     Loaded(Box<berth_model::stream::LoadedImage>),
@@ -332,31 +334,35 @@ pub enum Piece {
 
 impl StreamReceiver {
     /// The next piece; `None` once the node has said that all is done. May be cancelled.
-    pub async fn next(&mut self) -> Result<Option<Piece>, StreamError> {
+    pub async fn next(&mut self) -> Result<Option<StreamChunk>, StreamError> {
         if self.ended {
             return Ok(None);
         }
         let next = match self.receiver.receive::<FromNode>().await {
             Ok(Some(FromNode::Output { stream, time_ns, data })) => {
-                Ok(Some(Piece::Output { stream, time_ns, data: data.into() }))
+                Ok(Some(StreamChunk::Output { stream, time_ns, data: data.into() }))
             }
             Ok(Some(FromNode::Progress { layer, current, total })) => {
-                Ok(Some(Piece::Progress { layer, current, total }))
+                Ok(Some(StreamChunk::Progress { layer, current, total }))
             }
-            Ok(Some(FromNode::Loaded(image))) => Ok(Some(Piece::Loaded(image))),
-            Ok(Some(FromNode::Stats(sample))) => Ok(Some(Piece::Stats(sample))),
-            Ok(Some(FromNode::Exec(state))) => Ok(Some(Piece::Exec(state))),
-            Ok(Some(FromNode::Health(report))) => Ok(Some(Piece::Health(report))),
-            Ok(Some(FromNode::DiskUse(sizes))) => Ok(Some(Piece::DiskUse(sizes))),
-            Ok(Some(FromNode::NotStarted(failure))) => Ok(Some(Piece::NotStarted(failure))),
-            Ok(Some(FromNode::Layer { layer, step })) => Ok(Some(Piece::Layer { layer, step })),
-            Ok(Some(FromNode::Pulling { tag })) => Ok(Some(Piece::Pulling { tag })),
-            Ok(Some(FromNode::Pushed { digest, size })) => Ok(Some(Piece::Pushed { digest, size })),
-            Ok(Some(FromNode::Distribution(found))) => Ok(Some(Piece::Distribution(found))),
+            Ok(Some(FromNode::Loaded(image))) => Ok(Some(StreamChunk::Loaded(image))),
+            Ok(Some(FromNode::Stats(sample))) => Ok(Some(StreamChunk::Stats(sample))),
+            Ok(Some(FromNode::Exec(state))) => Ok(Some(StreamChunk::Exec(state))),
+            Ok(Some(FromNode::Health(report))) => Ok(Some(StreamChunk::Health(report))),
+            Ok(Some(FromNode::DiskUse(sizes))) => Ok(Some(StreamChunk::DiskUse(sizes))),
+            Ok(Some(FromNode::NotStarted(failure))) => Ok(Some(StreamChunk::NotStarted(failure))),
+            Ok(Some(FromNode::Layer { layer, step })) => {
+                Ok(Some(StreamChunk::Layer { layer, step }))
+            }
+            Ok(Some(FromNode::Pulling { tag })) => Ok(Some(StreamChunk::Pulling { tag })),
+            Ok(Some(FromNode::Pushed { digest, size })) => {
+                Ok(Some(StreamChunk::Pushed { digest, size }))
+            }
+            Ok(Some(FromNode::Distribution(found))) => Ok(Some(StreamChunk::Distribution(found))),
             Ok(Some(FromNode::Collected { images, bytes })) => {
-                Ok(Some(Piece::Collected { images, bytes }))
+                Ok(Some(StreamChunk::Collected { images, bytes }))
             }
-            Ok(Some(FromNode::Found(found))) => Ok(Some(Piece::Found(found))),
+            Ok(Some(FromNode::Found(found))) => Ok(Some(StreamChunk::Found(found))),
             Ok(Some(FromNode::RegistryRefused { trouble, reason })) => {
                 Err(registry_refused(&self.host, trouble, reason))
             }
@@ -398,14 +404,16 @@ impl StreamReceiver {
 }
 
 /// With what to do next, where only the node's surroundings can help.
-fn registry_refused(host: &str, trouble: RegistryTrouble, reason: String) -> StreamError {
+fn registry_refused(host: &str, trouble: RegistryErrorKind, reason: String) -> StreamError {
     let reason = match trouble {
-        RegistryTrouble::Unreachable => format!(
+        RegistryErrorKind::Unreachable => format!(
             "host {host} cannot reach the registry: {reason}; check its network, or set a proxy or \
              a mirror under `registries` in its node's configuration; `docker load` loads images \
              without a registry"
         ),
-        RegistryTrouble::Missing | RegistryTrouble::Unauthorized | RegistryTrouble::Other => reason,
+        RegistryErrorKind::Missing | RegistryErrorKind::Unauthorized | RegistryErrorKind::Other => {
+            reason
+        }
     };
     StreamError::Registry { trouble, reason }
 }

@@ -4,7 +4,7 @@ use super::filter::Filters;
 use super::network::{self, nic};
 use super::volume;
 use berth_model::container::NetworkMode;
-use berth_model::{Deed, Happening, Named};
+use berth_model::{DockerAction, DockerEvent, DockerEventSubject};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -38,22 +38,22 @@ pub struct Message {
 }
 
 /// The messages of one happening, in order: a start is one of the network, too.
-pub fn messages(happening: &Happening) -> Vec<Message> {
+pub fn messages(happening: &DockerEvent) -> Vec<Message> {
     let deed = &happening.told.deed;
     let time_ns = happening.at.0.saturating_mul(1_000_000);
-    let (action, more) = told(deed);
+    let (action, more) = action_of(deed);
     let (kind, id, mut attributes) = match &happening.told.subject {
         // It is about no single one.
-        Named::Container { .. } if matches!(deed, Deed::Pruned { .. }) => {
+        DockerEventSubject::Container { .. } if matches!(deed, DockerAction::Pruned { .. }) => {
             ("container", String::new(), BTreeMap::new())
         }
-        Named::Container { id, name, image, labels, .. } => {
+        DockerEventSubject::Container { id, name, image, labels, .. } => {
             let mut attributes = labels.clone();
             attributes.insert("name".to_owned(), name.clone());
             attributes.insert("image".to_owned(), image.clone());
             ("container", id.to_string(), attributes)
         }
-        Named::Image { id, name, labels } => {
+        DockerEventSubject::Image { id, name, labels } => {
             let mut attributes = labels.clone();
             // A prune is about no single one.
             if !name.is_empty() {
@@ -62,16 +62,18 @@ pub fn messages(happening: &Happening) -> Vec<Message> {
             ("image", id.clone(), attributes)
         }
         // As above.
-        Named::Volume { name } if name.is_empty() => ("volume", String::new(), BTreeMap::new()),
-        Named::Volume { name } => {
+        DockerEventSubject::Volume { name } if name.is_empty() => {
+            ("volume", String::new(), BTreeMap::new())
+        }
+        DockerEventSubject::Volume { name } => {
             let driver = ("driver".to_owned(), volume::DRIVER.to_owned());
             ("volume", name.clone(), [driver].into())
         }
         // As above.
-        Named::Network { name, .. } if name.is_empty() => {
+        DockerEventSubject::Network { name, .. } if name.is_empty() => {
             ("network", String::new(), BTreeMap::new())
         }
-        Named::Network { id, name, container, outer } => {
+        DockerEventSubject::Network { id, name, container, outer } => {
             let driver = if *outer { network::EXTERNAL } else { network::DRIVER };
             let mut attributes = network_attributes(name, driver);
             if let Some(container) = container {
@@ -82,14 +84,14 @@ pub fn messages(happening: &Happening) -> Vec<Message> {
     };
     attributes.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));
     let own = Message { kind, action, id, attributes, time_ns };
-    let connection = if *deed == Deed::Started {
+    let connection = if *deed == DockerAction::Started {
         "connect"
-    } else if matches!(deed, Deed::Died { .. }) {
+    } else if matches!(deed, DockerAction::Died { .. }) {
         "disconnect"
     } else {
         return vec![own];
     };
-    let Named::Container { id, network: mode, .. } = &happening.told.subject else {
+    let DockerEventSubject::Container { id, network: mode, .. } = &happening.told.subject else {
         return vec![own];
     };
     let driver = match mode {
@@ -115,59 +117,63 @@ fn network_attributes(name: &str, driver: &str) -> BTreeMap<String, String> {
     [("name".to_owned(), name.to_owned()), ("type".to_owned(), driver.to_owned())].into()
 }
 
-type More = Vec<(&'static str, String)>;
+type EventAttributes = Vec<(&'static str, String)>;
 
 /// The action, and what it brings of its own.
-fn told(deed: &Deed) -> (String, More) {
-    let word = |word: &str, more: More| (word.to_owned(), more);
+fn action_of(deed: &DockerAction) -> (String, EventAttributes) {
+    let word = |word: &str, more: EventAttributes| (word.to_owned(), more);
     match deed {
-        Deed::Created => word("create", vec![]),
-        Deed::Started => word("start", vec![]),
-        Deed::Died { code, lasted_ms, .. } => word(
+        DockerAction::Created => word("create", vec![]),
+        DockerAction::Started => word("start", vec![]),
+        DockerAction::Died { code, lasted_ms, .. } => word(
             "die",
             vec![("exitCode", code.to_string()), ("execDuration", (lasted_ms / 1000).to_string())],
         ),
-        Deed::OutOfMemory => word("oom", vec![]),
-        Deed::Removed => word("destroy", vec![]),
-        Deed::Renamed { before } => word("rename", vec![("oldName", format!("/{before}"))]),
-        Deed::Paused => word("pause", vec![]),
-        Deed::Unpaused => word("unpause", vec![]),
-        Deed::Updated => word("update", vec![]),
-        Deed::Checked(health) => word(&format!("health_status: {}", health.name()), vec![]),
-        Deed::Signalled { signal } => word("kill", vec![("signal", signal.to_string())]),
-        Deed::Stopped => word("stop", vec![]),
-        Deed::Restarted => word("restart", vec![]),
-        Deed::Attached => word("attach", vec![]),
-        Deed::Detached => word("detach", vec![]),
-        Deed::Resized { rows, columns } => {
+        DockerAction::OutOfMemory => word("oom", vec![]),
+        DockerAction::Removed => word("destroy", vec![]),
+        DockerAction::Renamed { before } => word("rename", vec![("oldName", format!("/{before}"))]),
+        DockerAction::Paused => word("pause", vec![]),
+        DockerAction::Unpaused => word("unpause", vec![]),
+        DockerAction::Updated => word("update", vec![]),
+        DockerAction::Checked(health) => word(&format!("health_status: {}", health.name()), vec![]),
+        DockerAction::Signalled { signal } => word("kill", vec![("signal", signal.to_string())]),
+        DockerAction::Stopped => word("stop", vec![]),
+        DockerAction::Restarted => word("restart", vec![]),
+        DockerAction::Attached => word("attach", vec![]),
+        DockerAction::Detached => word("detach", vec![]),
+        DockerAction::Resized { rows, columns } => {
             word("resize", vec![("height", rows.to_string()), ("width", columns.to_string())])
         }
-        Deed::ProcessesListed => word("top", vec![]),
-        Deed::Exported => word("export", vec![]),
-        Deed::PathRead { path } => word("archive-path", vec![("path", path.clone())]),
-        Deed::PathWritten { path } => word("extract-to-dir", vec![("path", path.clone())]),
-        Deed::ExecCreated { exec, command } => {
+        DockerAction::ProcessesListed => word("top", vec![]),
+        DockerAction::Exported => word("export", vec![]),
+        DockerAction::PathRead { path } => word("archive-path", vec![("path", path.clone())]),
+        DockerAction::PathWritten { path } => word("extract-to-dir", vec![("path", path.clone())]),
+        DockerAction::ExecCreated { exec, command } => {
             word(&format!("exec_create: {command}"), vec![("execID", exec.to_string())])
         }
-        Deed::ExecStarted { exec, command } => {
+        DockerAction::ExecStarted { exec, command } => {
             word(&format!("exec_start: {command}"), vec![("execID", exec.to_string())])
         }
-        Deed::ExecDetached { exec } => word("exec_detach", vec![("execID", exec.to_string())]),
-        Deed::ExecEnded { exec, code } => {
+        DockerAction::ExecDetached { exec } => {
+            word("exec_detach", vec![("execID", exec.to_string())])
+        }
+        DockerAction::ExecEnded { exec, code } => {
             word("exec_die", vec![("execID", exec.to_string()), ("exitCode", code.to_string())])
         }
-        Deed::Committed { comment } => word("commit", vec![("comment", comment.clone())]),
-        Deed::Deleted => word("delete", vec![]),
-        Deed::Imported => word("import", vec![]),
-        Deed::Loaded => word("load", vec![]),
-        Deed::Pulled => word("pull", vec![]),
-        Deed::Pushed => word("push", vec![]),
-        Deed::Saved => word("save", vec![]),
-        Deed::Tagged => word("tag", vec![]),
-        Deed::Untagged => word("untag", vec![]),
-        Deed::Connected => word("connect", vec![]),
-        Deed::Disconnected => word("disconnect", vec![]),
-        Deed::Pruned { reclaimed } => word("prune", vec![("reclaimed", reclaimed.0.to_string())]),
+        DockerAction::Committed { comment } => word("commit", vec![("comment", comment.clone())]),
+        DockerAction::Deleted => word("delete", vec![]),
+        DockerAction::Imported => word("import", vec![]),
+        DockerAction::Loaded => word("load", vec![]),
+        DockerAction::Pulled => word("pull", vec![]),
+        DockerAction::Pushed => word("push", vec![]),
+        DockerAction::Saved => word("save", vec![]),
+        DockerAction::Tagged => word("tag", vec![]),
+        DockerAction::Untagged => word("untag", vec![]),
+        DockerAction::Connected => word("connect", vec![]),
+        DockerAction::Disconnected => word("disconnect", vec![]),
+        DockerAction::Pruned { reclaimed } => {
+            word("prune", vec![("reclaimed", reclaimed.0.to_string())])
+        }
     }
 }
 
@@ -240,10 +246,12 @@ pub fn is_between(message: &Message, since: Option<u64>, until: Option<u64>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use berth_model::{ContainerId, EndpointId, Epoch, ExecId, Health, NetworkId, Timestamp, Told};
+    use berth_model::{
+        ContainerId, DockerEventBody, EndpointId, Epoch, ExecId, Health, NetworkId, Timestamp,
+    };
 
-    fn happening(deed: Deed) -> Happening {
-        let subject = Named::Container {
+    fn happening(deed: DockerAction) -> DockerEvent {
+        let subject = DockerEventSubject::Container {
             id: ContainerId::from_bytes([7; 32]),
             name: "web".to_owned(),
             image: "nginx:1".to_owned(),
@@ -251,17 +259,22 @@ mod tests {
             labels: [("app".to_owned(), "x".to_owned())].into(),
         };
         let endpoint = EndpointId::from_bytes([1; 16]);
-        Happening { index: 5, at: Timestamp(7_500), endpoint, told: Told { subject, deed } }
+        DockerEvent {
+            index: 5,
+            at: Timestamp(7_500),
+            endpoint,
+            told: DockerEventBody { subject, deed },
+        }
     }
 
     fn check(filters: &str) -> String {
         let exec = ExecId::from_bytes([7; 32]);
         let deeds = [
-            Deed::Created,
-            Deed::Started,
-            Deed::ExecStarted { exec, command: "sh -c x".to_owned() },
-            Deed::Checked(Health::Healthy),
-            Deed::Died { epoch: Epoch(1), code: 3, lasted_ms: 2_900 },
+            DockerAction::Created,
+            DockerAction::Started,
+            DockerAction::ExecStarted { exec, command: "sh -c x".to_owned() },
+            DockerAction::Checked(Health::Healthy),
+            DockerAction::Died { epoch: Epoch(1), code: 3, lasted_ms: 2_900 },
         ];
         let filters = Filters::parse(filters, FILTERS).unwrap();
         let all = deeds.into_iter().flat_map(|deed| messages(&happening(deed)));
@@ -289,12 +302,12 @@ mod tests {
     #[test]
     fn a_volume_is_told_by_its_name() {
         let told = |name: &str, deed| {
-            let subject = Named::Volume { name: name.to_owned() };
+            let subject = DockerEventSubject::Volume { name: name.to_owned() };
             let endpoint = EndpointId::from_bytes([1; 16]);
-            let told = Told { subject, deed };
-            messages(&Happening { index: 5, at: Timestamp(7_500), endpoint, told }).remove(0)
+            let told = DockerEventBody { subject, deed };
+            messages(&DockerEvent { index: 5, at: Timestamp(7_500), endpoint, told }).remove(0)
         };
-        let removed = told("data", Deed::Removed);
+        let removed = told("data", DockerAction::Removed);
         let shown = show(&removed);
         let actor = json!({"ID": "data", "Attributes": {"driver": "local"}});
         assert_eq!((&shown["Action"], &shown["Actor"]), (&json!("destroy"), &actor));
@@ -302,7 +315,7 @@ mod tests {
         for (filter, heard) in [(r#"{"volume":["data"]}"#, true), (r#"{"volume":["x"]}"#, false)] {
             assert_eq!(passes(&removed, &Filters::parse(filter, FILTERS).unwrap()), heard);
         }
-        let pruned = show(&told("", Deed::Pruned { reclaimed: berth_model::Bytes(7) }));
+        let pruned = show(&told("", DockerAction::Pruned { reclaimed: berth_model::Bytes(7) }));
         assert_eq!(pruned["Actor"], json!({"ID": "", "Attributes": {"reclaimed": "7"}}));
     }
 
@@ -310,15 +323,16 @@ mod tests {
     fn a_network_is_told_with_who_was_connected() {
         let told = |name: &str, container, deed| {
             let (id, outer) = (NetworkId::from_bytes([3; 32]), name == "lan");
-            let subject = Named::Network { id, name: name.to_owned(), container, outer };
+            let subject =
+                DockerEventSubject::Network { id, name: name.to_owned(), container, outer };
             let endpoint = EndpointId::from_bytes([1; 16]);
-            let told = Told { subject, deed };
-            let all = messages(&Happening { index: 5, at: Timestamp(7_500), endpoint, told });
+            let told = DockerEventBody { subject, deed };
+            let all = messages(&DockerEvent { index: 5, at: Timestamp(7_500), endpoint, told });
             assert_eq!(all.len(), 1);
             show(&all[0])
         };
         let container = ContainerId::from_bytes([7; 32]);
-        let connected = told("web", Some(container), Deed::Connected);
+        let connected = told("web", Some(container), DockerAction::Connected);
         let attributes =
             json!({"name": "web", "type": "bridge", "container": container.to_string()});
         assert_eq!(connected["Actor"]["Attributes"], attributes);
@@ -326,19 +340,19 @@ mod tests {
             (&connected["Type"], &connected["Action"]),
             (&json!("network"), &json!("connect"))
         );
-        let removed = told("web", None, Deed::Removed);
+        let removed = told("web", None, DockerAction::Removed);
         assert_eq!(removed["Action"], "destroy");
         assert_eq!(removed["Actor"]["Attributes"], json!({"name": "web", "type": "bridge"}));
-        let removed = told("lan", None, Deed::Removed);
+        let removed = told("lan", None, DockerAction::Removed);
         assert_eq!(removed["Actor"]["Attributes"], json!({"name": "lan", "type": "external"}));
-        let pruned = told("", None, Deed::Pruned { reclaimed: berth_model::Bytes(0) });
+        let pruned = told("", None, DockerAction::Pruned { reclaimed: berth_model::Bytes(0) });
         assert_eq!(pruned["Actor"], json!({"ID": "", "Attributes": {"reclaimed": "0"}}));
     }
 
     #[test]
     fn one_on_networks_has_no_other_events_of_them_than_the_fleet_tells() {
-        let mut started = happening(Deed::Started);
-        if let Named::Container { network, .. } = &mut started.told.subject {
+        let mut started = happening(DockerAction::Started);
+        if let DockerEventSubject::Container { network, .. } = &mut started.told.subject {
             *network = NetworkMode::Attached(Box::default());
         }
         let actions = messages(&started).into_iter().map(|message| message.action);
@@ -347,7 +361,7 @@ mod tests {
 
     #[test]
     fn a_prune_is_about_no_single_container() {
-        let pruned = Deed::Pruned { reclaimed: berth_model::Bytes(7) };
+        let pruned = DockerAction::Pruned { reclaimed: berth_model::Bytes(7) };
         let shown = show(&messages(&happening(pruned))[0]);
         let actor = json!({"ID": "", "Attributes": {"reclaimed": "7"}});
         assert_eq!((&shown["Type"], &shown["Actor"]), (&json!("container"), &actor));
@@ -355,8 +369,9 @@ mod tests {
 
     #[test]
     fn a_message_has_what_old_and_new_clients_read() {
-        let died = messages(&happening(Deed::Died { epoch: Epoch(1), code: 3, lasted_ms: 2_900 }))
-            .remove(1);
+        let died =
+            messages(&happening(DockerAction::Died { epoch: Epoch(1), code: 3, lasted_ms: 2_900 }))
+                .remove(1);
         let shown = show(&died);
         assert_eq!((&shown["status"], &shown["from"]), (&json!("die"), &json!("nginx:1")));
         let attributes = &shown["Actor"]["Attributes"];

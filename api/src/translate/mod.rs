@@ -100,7 +100,7 @@ mod tests {
             if let Ok(checked) = fields::check_container_create(body)
                 && let Ok(request) = request::CreateRequest::read(checked)
                 && mounts::read(&request).is_ok()
-                && nic::wishes(&request).is_ok()
+                && nic::requested_networks(&request).is_ok()
                 && ports::read(&request, &[]).is_ok()
                 && let Ok(wanted) = request.wanted()
             {
@@ -115,7 +115,7 @@ mod tests {
             let _ = reference::parse(&text);
             let _ = name::checked(&text);
             let _ = capacity::read("capacity", &text);
-            let _ = search::place(&text);
+            let _ = search::split_term(&text);
             let _ = time::parse_ns("since", &text);
             let _ = filter::Filters::parse(&text, &["label"]);
             let _ = detach::DetachKeys::parse(&text);

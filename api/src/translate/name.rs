@@ -23,7 +23,7 @@ const LENGTH_MAX: usize = 255;
 
 /// `adjective_noun` from the seafaring words below, and a number where `attempt` says that plain
 /// words were taken.
-pub fn made_up(draw: u64, attempt: u32) -> String {
+pub fn generate(draw: u64, attempt: u32) -> String {
     let adjectives = ADJECTIVES.len() as u64;
     let nouns = NOUNS.len() as u64;
     let adjective = ADJECTIVES[usize::try_from(draw % adjectives).unwrap_or(0)];
@@ -111,7 +111,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_made_up_name_is_valid(draw in any::<u64>(), attempt in 0u32..3) {
-            let name = made_up(draw, attempt);
+            let name = generate(draw, attempt);
             prop_assert_eq!(checked(&name), Ok(name.as_str()));
         }
     }

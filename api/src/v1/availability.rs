@@ -4,13 +4,13 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::revision;
 use super::parameter::{CHANGE, Parameter, READ, WRITE, fields};
-use super::wish::{Wish, condition, done, newest, reading, shown};
+use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::availability::{AvailabilityPolicy, Balancing, MigrationLimits};
@@ -27,7 +27,7 @@ const STEP: &str = "set availability";
 const NAME: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The policy and the state of the brake.",
     content: &[Content::Json(schema_of::<AvailabilityView>)],
@@ -35,26 +35,26 @@ const ONE: Answer = Answer {
 };
 
 const ARM: Operation = Operation {
-    verb: Verb::Post,
+    verb: HttpMethod::Post,
     path: "/v1/clusters/{cluster}/availability/arm",
     id: "armCluster",
-    needs: Need::Cell(Access::Operator),
+    needs: RequiredAccess::Cell(Access::Operator),
     tag: "availability",
     summary: "Arm a cluster: enable failover of container VMs from failed hosts.",
     parameters: &[&[NAME], CHANGE],
     body: None,
     answers: &[ONE],
-    problems: &[Kind::Conflict],
+    problems: &[ProblemKind::Conflict],
     links: &[],
     handler: handler!(arm),
 };
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/clusters/{cluster}/availability",
         id: "getAvailability",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "availability",
         summary: "Get a cluster's availability policy: failover, migration and balancing.",
         parameters: &[&[NAME, fields(schema_of::<AvailabilityView>)], READ],
@@ -65,10 +65,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Patch,
+        verb: HttpMethod::Patch,
         path: "/v1/clusters/{cluster}/availability",
         id: "patchAvailability",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "availability",
         summary: "Update the availability policy. Omitted fields are unchanged.",
         parameters: &[&[NAME], CHANGE],
@@ -78,7 +78,7 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"isolation": "power-off", "isolation_addresses": ["192.0.2.1:22"]}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Contradiction, Kind::Conflict],
+        problems: &[ProblemKind::Contradiction, ProblemKind::Conflict],
         links: &[],
         handler: handler!(patch),
     },
@@ -106,7 +106,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let view = show::availability(fleet, lookup::cluster(fleet, call.path("cluster"))?);
     // Its brake changes with its hosts, so the fleet's revision is the resource's.
-    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &view))
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
@@ -122,7 +122,7 @@ async fn disarm(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn release_brake(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let cluster = lookup::cluster(&reading(&call).await?.fleet, call.path("cluster"))?.id;
     let release = CommandBody::ReleaseBrake { cluster };
     wish.submit(&call.api, EndpointId::SYSTEM, "release brake", release).await?;
@@ -130,7 +130,7 @@ async fn release_brake(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn change(call: &Call, patch: &AvailabilityPatch) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(call);
+    let wish = WriteRequest::read(call);
     for _ in 0..TRIES {
         let fleet = reading(call).await?.fleet;
         let found = lookup::cluster(&fleet, call.path("cluster"))?;
@@ -143,17 +143,17 @@ async fn change(call: &Call, patch: &AvailabilityPatch) -> Result<HttpResponse, 
         let set = CommandBody::SetAvailability { cluster, policy };
         match wish.submit_if(&call.api, EndpointId::SYSTEM, STEP, on, set).await {
             Ok(_) => return answer(call, cluster),
-            Err(problem) if problem.kind == Kind::ConditionFailed && is_ours => {}
+            Err(problem) if problem.kind == ProblemKind::ConditionFailed && is_ours => {}
             Err(problem) => return Err(problem),
         }
     }
-    Err(Problem::new(Kind::Conflict, "the cluster is being changed concurrently; try again"))
+    Err(Problem::new(ProblemKind::Conflict, "the cluster is being changed concurrently; try again"))
 }
 
 fn answer(call: &Call, cluster: ClusterId) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let view = show::availability(&fleet, fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?);
-    Ok(done(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
+    Ok(write_response(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
 }
 
 fn patched(
@@ -195,6 +195,6 @@ fn patched(
 fn address(text: &str) -> Result<SocketAddr, Problem> {
     text.parse().map_err(|_| {
         let detail = format!("isolation_addresses: `{text}` is not an address with a port");
-        Problem::new(Kind::Invalid, detail).at("isolation_addresses")
+        Problem::new(ProblemKind::Invalid, detail).at("isolation_addresses")
     })
 }

@@ -5,11 +5,11 @@
 //! detects a truncated backup.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Content, Operation, Verb, handler};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler};
 use super::parameter::CONSISTENCY;
-use super::wish::{dated, reading};
-use crate::access::Need;
+use super::request::{reading, with_freshness};
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::header::{CACHE_CONTROL, CONTENT_DISPOSITION};
 use berth_model::Access;
@@ -23,18 +23,18 @@ use tokio_stream::wrappers::ReceiverStream;
 /// Pieces between the task and the socket.
 const AHEAD: usize = 4;
 /// A client that takes no piece for so long is cut.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const OPERATIONS: &[Operation] = &[Operation {
-    verb: Verb::Get,
+    verb: HttpMethod::Get,
     path: "/v1/backup",
     id: "getBackup",
-    needs: Need::Cell(Access::Admin),
+    needs: RequiredAccess::Cell(Access::Admin),
     tag: "cell",
     summary: "Download a backup of the cell's state, for `berth restore`.",
     parameters: &[&[CONSISTENCY]],
     body: None,
-    answers: &[Answer {
+    answers: &[ResponseSpec {
         status: 200,
         summary: "The backup.",
         content: &[Content::Text("application/octet-stream")],
@@ -46,18 +46,22 @@ pub const OPERATIONS: &[Operation] = &[Operation {
 }];
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
-    let turn = call.api.backup_turn().await?;
+    let turn = call.api.backup_permit().await?;
     let reading = reading(&call).await?;
     let (index, fleet) = (reading.index, reading.fleet.clone());
     let encoding = tokio::task::spawn_blocking(move || backup::write(&fleet));
     let pieces = match encoding.await {
         Ok(Some(pieces)) => pieces,
-        Ok(None) => return Err(Problem::new(Kind::NoLeader, "the cell has not been created yet")),
-        Err(_) => return Err(Problem::new(Kind::Internal, "the backup could not be encoded")),
+        Ok(None) => {
+            return Err(Problem::new(ProblemKind::NoLeader, "the cell has not been created yet"));
+        }
+        Err(_) => {
+            return Err(Problem::new(ProblemKind::Internal, "the backup could not be encoded"));
+        }
     };
     let (sender, receiver) = mpsc::channel(AHEAD);
     actix_rt::spawn(async move {
-        let is_whole = feed(pieces, &sender, PATIENCE).await;
+        let is_whole = feed(pieces, &sender, SEND_TIMEOUT).await;
         drop(turn);
         if !is_whole {
             tracing::warn!(index, "a client did not finish downloading its backup");
@@ -71,7 +75,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
         .insert_header((CACHE_CONTROL, "no-store"))
         .insert_header((CONTENT_DISPOSITION, "attachment; filename=\"cell.backup\""))
         .streaming(ReceiverStream::new(receiver));
-    Ok(dated(response, &reading))
+    Ok(with_freshness(response, &reading))
 }
 
 /// Whether all of it was taken, no piece later than `patience`.
@@ -99,7 +103,7 @@ mod tests {
         let (sender, mut receiver) = mpsc::channel(AHEAD);
         assert!(!feed(pieces(), &sender, Duration::from_millis(5)).await);
         receiver.close();
-        assert!(!feed(pieces(), &sender, PATIENCE).await, "it is gone");
+        assert!(!feed(pieces(), &sender, SEND_TIMEOUT).await, "it is gone");
         let (sender, mut receiver) = mpsc::channel::<io::Result<Bytes>>(AHEAD);
         let taking = async {
             let mut taken = Vec::new();
@@ -108,7 +112,7 @@ mod tests {
             }
             taken
         };
-        let told = tokio::join!(feed(pieces(), &sender, PATIENCE), taking);
+        let told = tokio::join!(feed(pieces(), &sender, SEND_TIMEOUT), taking);
         assert_eq!(told, (true, (0..9).collect()));
     }
 }

@@ -2,9 +2,9 @@
 //! operation.
 
 use super::Api;
-use super::errors::{Kind, Problem};
-use super::parameter::{Place, Ready};
-use super::schema::{self, Misfit, Numbers};
+use super::errors::{Problem, ProblemKind};
+use super::parameter::{CompiledParameter, ParameterLocation};
+use super::schema::{self, Numbers, ValidationError};
 use super::table::Route;
 use crate::access::Caller;
 use actix_web::http::header::CONTENT_TYPE;
@@ -82,7 +82,7 @@ impl Call {
     /// The body, which fits its schema.
     pub fn body<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         serde_json::from_slice(&self.body)
-            .map_err(|error| Problem::new(Kind::Invalid, format!("invalid body: {error}")))
+            .map_err(|error| Problem::new(ProblemKind::Invalid, format!("invalid body: {error}")))
     }
 
     /// The same, where one may be left out.
@@ -108,7 +108,7 @@ fn path(
     request: &HttpRequest,
     values: &mut Vec<(&'static str, String)>,
 ) -> Result<(), Problem> {
-    for ready in route.parameters_in(Place::Path) {
+    for ready in route.parameters_in(ParameterLocation::Path) {
         let name = ready.parameter.name;
         let text = request.match_info().get(name).unwrap_or_default();
         let text = percent_decode_str(text).decode_utf8();
@@ -127,7 +127,8 @@ fn query(
 ) -> Result<(), Problem> {
     let first = values.len();
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
-        let Some(ready) = route.parameters_in(Place::Query).find(|r| r.parameter.name == name)
+        let Some(ready) =
+            route.parameters_in(ParameterLocation::Query).find(|r| r.parameter.name == name)
         else {
             return Err(unknown(route, &name));
         };
@@ -148,7 +149,8 @@ fn query(
 }
 
 fn unknown(route: &Route, name: &str) -> Problem {
-    let known: Vec<&str> = route.parameters_in(Place::Query).map(|r| r.parameter.name).collect();
+    let known: Vec<&str> =
+        route.parameters_in(ParameterLocation::Query).map(|r| r.parameter.name).collect();
     let name: String = name.chars().take(80).collect();
     Problem::bad(match known.is_empty() {
         true => format!("unknown parameter `{name}`; this operation has no query parameters"),
@@ -166,21 +168,22 @@ fn headers(
     request: &HttpRequest,
     values: &mut Vec<(&'static str, String)>,
 ) -> Result<(), Problem> {
-    for ready in route.parameters_in(Place::Header) {
+    for ready in route.parameters_in(ParameterLocation::Header) {
         let name = ready.parameter.name;
         for (position, value) in request.headers().get_all(name).enumerate() {
             if position > 0 {
                 return Err(Problem::bad(format!("{name}: specified more than once")));
             }
             let text = value.to_str();
-            let text =
-                text.map_err(|_| Problem::bad(format!("{name}: not visible ASCII")))?;
+            let text = text.map_err(|_| Problem::bad(format!("{name}: not visible ASCII")))?;
             ready.check(text)?;
             values.push((name, text.to_owned()));
         }
     }
     for name in CONDITIONS {
-        let known = route.parameters_in(Place::Header).any(|ready| ready.parameter.name == name);
+        let known = route
+            .parameters_in(ParameterLocation::Header)
+            .any(|ready| ready.parameter.name == name);
         if !known && request.headers().contains_key(name) {
             return Err(Problem::bad(format!("this operation does not support {name}; omit it")));
         }
@@ -196,7 +199,7 @@ async fn body(
 ) -> Result<Bytes, Problem> {
     let most = api.limits.body;
     let too_large =
-        || Problem::new(Kind::TooLarge, format!("the body is larger than {most} bytes"));
+        || Problem::new(ProblemKind::TooLarge, format!("the body is larger than {most} bytes"));
     let late = |_| {
         Problem::bad(format!("the body did not arrive within {} seconds", BODY_TIMEOUT.as_secs()))
     };
@@ -224,18 +227,20 @@ async fn body(
         Ok(Numbers::Fractional) => schema::plain(&bytes)
             .map(Bytes::from)
             .map_err(|error| Problem::bad(format!("the body is not JSON: {error}"))),
-        Err(Misfit::Syntax(text)) => Err(Problem::bad(format!("the body is not JSON: {text}"))),
-        Err(Misfit::Schema { at, what }) if at.is_empty() => {
-            Err(Problem::new(Kind::Invalid, format!("invalid body: {what}")))
+        Err(ValidationError::Syntax(text)) => {
+            Err(Problem::bad(format!("the body is not JSON: {text}")))
         }
-        Err(Misfit::Schema { at, what }) => {
-            Err(Problem::new(Kind::Invalid, format!("{at}: {what}")).at(at))
+        Err(ValidationError::Schema { at, what }) if at.is_empty() => {
+            Err(Problem::new(ProblemKind::Invalid, format!("invalid body: {what}")))
+        }
+        Err(ValidationError::Schema { at, what }) => {
+            Err(Problem::new(ProblemKind::Invalid, format!("{at}: {what}")).at(at))
         }
     }
 }
 
 fn media_type(request: &HttpRequest) -> Result<(), Problem> {
-    let wrong = || Problem::new(Kind::MediaType, "the body must be application/json");
+    let wrong = || Problem::new(ProblemKind::MediaType, "the body must be application/json");
     let value = request.headers().get(CONTENT_TYPE).ok_or_else(wrong)?;
     let text = value.to_str().map_err(|_| wrong())?;
     let essence = text.split(';').next().unwrap_or_default().trim();
@@ -243,7 +248,10 @@ fn media_type(request: &HttpRequest) -> Result<(), Problem> {
 }
 
 impl Route {
-    pub fn parameters_in(&self, place: Place) -> impl Iterator<Item = &Ready> {
+    pub fn parameters_in(
+        &self,
+        place: ParameterLocation,
+    ) -> impl Iterator<Item = &CompiledParameter> {
         self.parameters.iter().filter(move |ready| ready.parameter.place == place)
     }
 }

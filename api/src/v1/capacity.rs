@@ -1,27 +1,27 @@
 //! Counts how many more identical requests fit, now and after any one host fails.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::revision;
+use super::request::reading;
 use super::what_if::ask_in_turn;
-use super::wish::reading;
 use super::{lookup, resolve, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::Access;
 use berth_model::view::{AfterLossView, CapacityRequest, CapacityView, ClusterCapacityView};
-use berth_scheduler::Question;
-use berth_scheduler_core::whatif::Answer as Found;
+use berth_scheduler::WhatIfQuery;
+use berth_scheduler_core::whatif::WhatIfResult as Found;
 use std::sync::Arc;
 
 const MOST: u64 = 100_000;
 
 pub const OPERATIONS: &[Operation] = &[Operation {
-    verb: Verb::Post,
+    verb: HttpMethod::Post,
     path: "/v1/capacity",
     id: "askCapacity",
-    needs: Need::Cell(Access::Viewer),
+    needs: RequiredAccess::Cell(Access::Viewer),
     tag: "capacity",
     summary: "Count how many more identical requests fit, now and after any one host fails.",
     parameters: &[],
@@ -31,13 +31,13 @@ pub const OPERATIONS: &[Operation] = &[Operation {
         example: r#"{"request": {"demand": {"cpu_millis": 500, "memory_bytes": 268435456}},
                      "most": 1000}"#,
     }),
-    answers: &[Answer {
+    answers: &[ResponseSpec {
         status: 200,
         summary: "The counts.",
         content: &[Content::Json(schema_of::<CapacityView>)],
         etag: false,
     }],
-    problems: &[Kind::NotFound, Kind::Contradiction],
+    problems: &[ProblemKind::NotFound, ProblemKind::Contradiction],
     links: &[],
     handler: handler!(ask),
 }];
@@ -49,9 +49,12 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
     let endpoint = lookup::owner(fleet, wanted.endpoint.as_deref())?;
     let wish = Arc::new(resolve::placement(fleet, endpoint, wanted.request)?);
     let most = wanted.most.unwrap_or(MOST);
-    let question = Question::Capacity { endpoint, wish, most };
+    let question = WhatIfQuery::Capacity { endpoint, wish, most };
     let Found::Capacity(found) = ask_in_turn(&call, question).await? else {
-        return Err(Problem::new(Kind::Internal, "the scheduler returned the wrong kind of result"));
+        return Err(Problem::new(
+            ProblemKind::Internal,
+            "the scheduler returned the wrong kind of result",
+        ));
     };
     let clusters = found.clusters.iter().map(|(cluster, now)| ClusterCapacityView {
         cluster: show::cluster_name(fleet, *cluster),

@@ -2,26 +2,26 @@
 
 use super::call::Call;
 use super::errors::Problem;
-use super::operation::{Answer, Content, Operation, Verb, handler, schema_of};
+use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::revision;
 use super::parameter::{CONSISTENCY, fields};
-use super::wish::{reading, shown};
-use crate::access::Need;
+use super::request::{read_response, reading};
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::view::{CellView, ReplicaView, RollCallView};
 use berth_model::{Access, VmState};
 use berth_scheduler::Fleet;
 
 pub const OPERATIONS: &[Operation] = &[Operation {
-    verb: Verb::Get,
+    verb: HttpMethod::Get,
     path: "/v1/cell",
     id: "getCell",
-    needs: Need::Cell(Access::Viewer),
+    needs: RequiredAccess::Cell(Access::Viewer),
     tag: "cell",
     summary: "Get the cell and the status of the responding replica.",
     parameters: &[&[CONSISTENCY, fields(schema_of::<CellView>)]],
     body: None,
-    answers: &[Answer {
+    answers: &[ResponseSpec {
         status: 200,
         summary: "The cell.",
         content: &[Content::Json(schema_of::<CellView>)],
@@ -56,7 +56,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
         feature_level: fleet.feature_level().0,
         roll_call: roll_call(fleet),
     };
-    Ok(shown(&call, &reading, &view.revision.0, &view))
+    Ok(read_response(&call, &reading, &view.revision.0, &view))
 }
 
 fn roll_call(fleet: &Fleet) -> Option<RollCallView> {

@@ -1,13 +1,17 @@
 //! Cluster operations: create, get, list and remove. Policies are a separate resource.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Link, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{
+    Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
+};
 use super::page::{Page, revision};
 use super::parameter::{CHANGE, LIST, Parameter, READ, WRITE, fields};
-use super::wish::{Wish, condition, done, located, newest, reading, shown};
+use super::request::{
+    WriteRequest, condition, newest, read_response, reading, with_location, write_response,
+};
 use super::{lookup, policies, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
@@ -21,7 +25,7 @@ const NAME: Parameter =
 const EMPTY: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "spare");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The cluster.",
     content: &[Content::Json(schema_of::<ClusterView>)],
@@ -30,15 +34,15 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/clusters",
         id: "listClusters",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "clusters",
         summary: "List clusters.",
         parameters: &[LIST, &[fields(schema_of::<ClusterView>)]],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of clusters.",
             content: &[Content::Json(schema_of::<ListView<ClusterView>>)],
@@ -49,10 +53,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/clusters",
         id: "createCluster",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "clusters",
         summary: "Create a cluster. Hosts join it through their configuration.",
         parameters: &[WRITE],
@@ -61,13 +65,13 @@ pub const OPERATIONS: &[Operation] = &[
             required: true,
             example: r#"{"name": "edge", "policy": {"strategy": "pack"}}"#,
         }),
-        answers: &[Answer { status: 201, summary: "The new cluster.", ..ONE }],
+        answers: &[ResponseSpec { status: 201, summary: "The new cluster.", ..ONE }],
         problems: &[
-            Kind::NameTaken,
-            Kind::Conflict,
-            Kind::Contradiction,
-            Kind::NotFound,
-            Kind::LowSpace,
+            ProblemKind::NameTaken,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::NotFound,
+            ProblemKind::LowSpace,
         ],
         links: &[
             Link {
@@ -86,10 +90,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(create),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/clusters/{cluster}",
         id: "getCluster",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "clusters",
         summary: "Get a cluster with its capacity and allocations.",
         parameters: &[&[NAME, fields(schema_of::<ClusterView>)], READ],
@@ -100,17 +104,22 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/clusters/{cluster}",
         id: "deleteCluster",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "clusters",
         summary: "Remove a cluster that has no hosts.",
         parameters: &[&[EMPTY], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::InUse],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::InUse],
         links: &[],
         handler: handler!(delete),
     },
@@ -126,7 +135,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |cluster| &cluster.meta.labels,
         |cluster| show::cluster(fleet, cluster),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -134,11 +143,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let view = show::cluster(fleet, lookup::cluster(fleet, call.path("cluster"))?);
     // Sums over hosts change with the hosts, so the fleet's revision is the resource's.
-    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &view))
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: ClusterRequest = call.body()?;
     let reading = reading(&call).await?;
     let policy = policies::policy_of_new(&reading.fleet, wanted.policy)?;
@@ -149,17 +158,17 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(api);
     let cluster = fleet.cluster(id).ok_or_else(|| gone("cluster"))?;
     let etag = revision(&fleet, cluster.meta.modified);
-    let answer = done(StatusCode::CREATED, &etag.0, &show::cluster(&fleet, cluster));
-    Ok(located(answer, &format!("/v1/clusters/{id}")))
+    let answer = write_response(StatusCode::CREATED, &etag.0, &show::cluster(&fleet, cluster));
+    Ok(with_location(answer, &format!("/v1/clusters/{id}")))
 }
 
 /// Somebody was faster.
 pub fn gone(what: &str) -> Problem {
-    Problem::new(Kind::Conflict, format!("the {what} was removed by a concurrent request"))
+    Problem::new(ProblemKind::Conflict, format!("the {what} was removed by a concurrent request"))
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::cluster(&reading.fleet, call.path("cluster"));
     let Some(cluster) = wish.left(&reading.fleet, "remove cluster", found)? else {

@@ -8,18 +8,18 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
 use super::parameter::{LIST, Parameter, READ, WRITE, fields};
-use super::wish::{Wish, done, newest, reading, shown};
+use super::request::{WriteRequest, newest, read_response, reading, write_response};
 use super::{Api, lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use crate::translate::network;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::{CommandBody, NewNetwork};
-use berth_model::network::{KeptAddresses, OUTER_MTU, Outer};
+use berth_model::network::{EXTERNAL_MTU, ExternalNetwork, KeptAddresses};
 use berth_model::view::{ContainerNetworkRequest, ContainerNetworkView, ListView, bounds};
 use berth_model::{Access, EndpointId, Network, NetworkId, Subnet, Trust};
 use berth_scheduler::Fleet;
@@ -29,12 +29,12 @@ use std::str::FromStr;
 
 const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
-const NAME: Parameter = Parameter::path("name", bounds::NAME,
-    "Network name that Docker clients use.", "lan");
+const NAME: Parameter =
+    Parameter::path("name", bounds::NAME, "Network name that Docker clients use.", "lan");
 const SPARE: Parameter =
     Parameter::path("name", bounds::NAME, "Network name that Docker clients use.", "spare-lan");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The network.",
     content: &[Content::Json(schema_of::<ContainerNetworkView>)],
@@ -43,15 +43,15 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/container-networks",
         id: "listContainerNetworks",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "container-networks",
         summary: "List an endpoint's container networks. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<ContainerNetworkView>)]],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of networks.",
             content: &[Content::Json(schema_of::<ListView<ContainerNetworkView>>)],
@@ -62,10 +62,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/container-networks/{name}",
         id: "getContainerNetwork",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "container-networks",
         summary: "Get a container network.",
         parameters: &[&[ENDPOINT, NAME, fields(schema_of::<ContainerNetworkView>)], READ],
@@ -76,10 +76,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Put,
+        verb: HttpMethod::Put,
         path: "/v1/endpoints/{endpoint}/container-networks/{name}",
         id: "putContainerNetwork",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "container-networks",
         summary: "Create a container network on an external network. To change one, delete it \
                   first.",
@@ -92,28 +92,33 @@ pub const OPERATIONS: &[Operation] = &[
         }),
         answers: &[ONE],
         problems: &[
-            Kind::NameTaken,
-            Kind::Conflict,
-            Kind::Contradiction,
-            Kind::InUse,
-            Kind::NotSupported,
-            Kind::LowSpace,
+            ProblemKind::NameTaken,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::InUse,
+            ProblemKind::NotSupported,
+            ProblemKind::LowSpace,
         ],
         links: &[],
         handler: handler!(put),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/endpoints/{endpoint}/container-networks/{name}",
         id: "deleteContainerNetwork",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "container-networks",
         summary: "Remove a container network that no container VM is attached to.",
         parameters: &[&[ENDPOINT, SPARE], WRITE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::InUse],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::InUse],
         links: &[],
         handler: handler!(delete),
     },
@@ -130,7 +135,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |network| &network.meta.labels,
         |network| view(fleet, network),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -140,11 +145,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let network = find(fleet, endpoint.id, call.path("name"))?;
     // Who reaches it and is on it changes without it.
     let etag = revision(fleet, fleet.index());
-    Ok(shown(&call, &reading, &etag.0, &view(fleet, network)))
+    Ok(read_response(&call, &reading, &etag.0, &view(fleet, network)))
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: ContainerNetworkRequest = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
@@ -153,7 +158,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     if !fleet.knows_networks() {
         let detail =
             "some hosts run an older release without container networks; upgrade them first";
-        return Err(Problem::new(Kind::NotSupported, detail));
+        return Err(Problem::new(ProblemKind::NotSupported, detail));
     }
     match fleet.network_named(endpoint, name) {
         Some(held) => check_same(held, &new)?,
@@ -167,11 +172,11 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let network = find(&fleet, endpoint, name).map_err(|_| gone("network"))?;
     let etag = revision(&fleet, fleet.index());
-    Ok(done(StatusCode::OK, &etag.0, &view(&fleet, network)))
+    Ok(write_response(StatusCode::OK, &etag.0, &view(&fleet, network)))
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let found = find(&reading.fleet, endpoint.id, call.path("name"));
@@ -185,7 +190,11 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Makes an endpoint's `bridge` if it is not there.
-pub async fn make_default(api: &Api, wish: &Wish, owner: EndpointId) -> Result<(), Problem> {
+pub async fn make_default(
+    api: &Api,
+    wish: &WriteRequest,
+    owner: EndpointId,
+) -> Result<(), Problem> {
     let new = network::default_network(owner);
     if newest(api).network_named(owner, &new.name).is_some() {
         return Ok(());
@@ -193,7 +202,7 @@ pub async fn make_default(api: &Api, wish: &Wish, owner: EndpointId) -> Result<(
     let create = CommandBody::CreateNetwork(Box::new(new));
     match wish.submit(api, owner, "create default network", create).await {
         // Somebody else was faster.
-        Err(problem) if problem.kind == Kind::NameTaken => Ok(()),
+        Err(problem) if problem.kind == ProblemKind::NameTaken => Ok(()),
         made => made.map(drop),
     }
 }
@@ -234,23 +243,22 @@ fn new_network(
     wanted: ContainerNetworkRequest,
 ) -> Result<NewNetwork, Problem> {
     if network::is_predefined(name) {
-        let detail = format!(
-            "the network name {name} is predefined in every endpoint; choose another name");
-        return Err(Problem::new(Kind::Contradiction, detail));
+        let detail =
+            format!("the network name {name} is predefined in every endpoint; choose another name");
+        return Err(Problem::new(ProblemKind::Contradiction, detail));
     }
     if wanted.dhcp && wanted.range.is_some() {
         let detail = "range: cannot be combined with dhcp; omit one of them";
-        return Err(Problem::new(Kind::Contradiction, detail).at("range"));
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("range"));
     }
     if wanted.dhcp && wanted.dns.is_empty() {
         let detail =
             "dns: required with dhcp, because only addresses are taken from the DHCP server";
-        return Err(Problem::new(Kind::Contradiction, detail).at("dns"));
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("dns"));
     }
     if wanted.dhcp && wanted.keep_addresses.is_some() {
-        let detail =
-            "keep_addresses: cannot be combined with dhcp; omit one of them";
-        return Err(Problem::new(Kind::Contradiction, detail).at("keep_addresses"));
+        let detail = "keep_addresses: cannot be combined with dhcp; omit one of them";
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("keep_addresses"));
     }
     let kept = (!wanted.dhcp).then(|| wanted.keep_addresses.unwrap_or_default());
     let option = kept.map(|kept| (KeptAddresses::OPTION.to_owned(), kept.name().to_owned()));
@@ -266,12 +274,12 @@ fn new_network(
         range,
         reserved: name_servers(&subnet, &dns),
         internal: false,
-        mtu: OUTER_MTU,
+        mtu: EXTERNAL_MTU,
         options: option.into_iter().collect(),
         labels: BTreeMap::new(),
         trust: wanted.trust.unwrap_or(Trust::Published),
         subnet6: None,
-        outer: Some(Outer { uplink: wanted.uplink, dhcp: wanted.dhcp, dns }),
+        outer: Some(ExternalNetwork { uplink: wanted.uplink, dhcp: wanted.dhcp, dns }),
     })
 }
 
@@ -286,7 +294,8 @@ fn name_servers(subnet: &Subnet, dns: &[IpAddr]) -> BTreeMap<String, Ipv4Addr> {
 }
 
 fn read<T: FromStr<Err: std::fmt::Display>>(member: &str, text: &str) -> Result<T, Problem> {
-    let wrong = |error| Problem::new(Kind::Contradiction, format!("{member}: {error}")).at(member);
+    let wrong =
+        |error| Problem::new(ProblemKind::Contradiction, format!("{member}: {error}")).at(member);
     text.parse::<T>().map_err(wrong)
 }
 
@@ -294,7 +303,7 @@ fn read<T: FromStr<Err: std::fmt::Display>>(member: &str, text: &str) -> Result<
 fn check_same(held: &Network, new: &NewNetwork) -> Result<(), Problem> {
     if held.outer.is_none() {
         let detail = format!("the endpoint already has a Docker network named {}", held.name);
-        return Err(Problem::new(Kind::NameTaken, detail));
+        return Err(Problem::new(ProblemKind::NameTaken, detail));
     }
     let is_same = held.outer == new.outer
         && held.trust == new.trust
@@ -313,7 +322,7 @@ fn check_same(held: &Network, new: &NewNetwork) -> Result<(), Problem> {
          use; delete it first",
         held.name
     );
-    Err(Problem::new(Kind::Conflict, detail))
+    Err(Problem::new(ProblemKind::Conflict, detail))
 }
 
 #[cfg(test)]
@@ -337,7 +346,7 @@ mod tests {
     fn what_is_not_said_is_the_whole_subnet_and_published_ports() {
         let new = made(request()).unwrap();
         assert_eq!((new.range, new.trust, new.mtu), (None, Trust::Published, 1500));
-        let outer = Outer { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() };
+        let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() };
         assert_eq!(new.outer, Some(outer));
     }
 
@@ -358,11 +367,14 @@ mod tests {
         let nameless = ContainerNetworkRequest { dhcp: true, ..request() };
         for (wanted, at) in [(bits, "subnet"), (both, "range"), (nameless, "dns")] {
             let problem = made(wanted).unwrap_err();
-            assert_eq!((problem.kind, problem.at.as_deref()), (Kind::Contradiction, Some(at)));
+            assert_eq!(
+                (problem.kind, problem.at.as_deref()),
+                (ProblemKind::Contradiction, Some(at))
+            );
         }
         for name in ["bridge", "none", "host"] {
             let refused = new_network(NetworkId::from_bytes([1; 32]), name, request());
-            assert_eq!(refused.unwrap_err().kind, Kind::Contradiction);
+            assert_eq!(refused.unwrap_err().kind, ProblemKind::Contradiction);
         }
     }
 }

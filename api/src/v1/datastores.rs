@@ -2,13 +2,13 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
-use super::parameter::{CHANGE, LIST, Parameter, READ, Shape, fields, named};
-use super::wish::{Wish, condition, done, newest, reading, shown};
+use super::parameter::{CHANGE, LIST, Parameter, ParameterType, READ, fields, named};
+use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
@@ -22,7 +22,7 @@ const NAME: Parameter =
 const LOST: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "lost");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The datastore.",
     content: &[Content::Json(schema_of::<DatastoreView>)],
@@ -31,10 +31,10 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/datastores",
         id: "listDatastores",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "datastores",
         summary: "List datastores.",
         parameters: &[
@@ -43,28 +43,28 @@ pub const OPERATIONS: &[Operation] = &[
                 named("host", "Filter by a host that can reach it.", "host-1"),
                 Parameter::query(
                     "class",
-                    Shape::Text { least: 0, most: 255, pattern: "^[^\\u0000]*$" },
+                    ParameterType::Text { least: 0, most: 255, pattern: "^[^\\u0000]*$" },
                     "Filter by storage class.",
                 ),
                 fields(schema_of::<DatastoreView>),
             ],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of datastores.",
             content: &[Content::Json(schema_of::<ListView<DatastoreView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/datastores/{datastore}",
         id: "getDatastore",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "datastores",
         summary: "Get a datastore with its capacity and allocations.",
         parameters: &[&[NAME, fields(schema_of::<DatastoreView>)], READ],
@@ -75,10 +75,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Patch,
+        verb: HttpMethod::Patch,
         path: "/v1/datastores/{datastore}",
         id: "patchDatastore",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "datastores",
         summary: "Start or end datastore maintenance, which blocks new placements.",
         parameters: &[&[NAME], CHANGE],
@@ -88,22 +88,27 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"maintenance": false}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(patch),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/datastores/{datastore}",
         id: "forgetDatastore",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "datastores",
         summary: "Forget an empty datastore that no host can reach.",
         parameters: &[&[LOST], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::InUse, Kind::Conflict, Kind::Contradiction],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::InUse, ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(forget),
     },
@@ -126,7 +131,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |datastore| &datastore.meta.labels,
         |datastore| show::datastore(fleet, datastore, &troubles),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -134,11 +139,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let datastore = lookup::datastore(fleet, call.path("datastore"))?;
     let view = show::datastore(fleet, datastore, &fleet.datastore_troubles());
-    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &view))
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let DatastoreChange { maintenance } = call.body()?;
     let reading = reading(&call).await?;
     let datastore = lookup::datastore(&reading.fleet, call.path("datastore"))?;
@@ -151,11 +156,11 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
     let datastore = fleet.datastore(id).ok_or_else(|| gone("datastore"))?;
     let etag = revision(&fleet, datastore.meta.modified);
     let view = show::datastore(&fleet, datastore, &fleet.datastore_troubles());
-    Ok(done(StatusCode::OK, &etag.0, &view))
+    Ok(write_response(StatusCode::OK, &etag.0, &view))
 }
 
 async fn forget(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::datastore(&reading.fleet, call.path("datastore"));
     let Some(datastore) = wish.left(&reading.fleet, "forget datastore", found)? else {

@@ -2,13 +2,17 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Link, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{
+    Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
+};
 use super::page::{Page, revision};
 use super::parameter::{CHANGE, LIST, Parameter, READ, WRITE, fields};
-use super::wish::{Wish, condition, done, located, newest, reading, shown};
+use super::request::{
+    WriteRequest, condition, newest, read_response, reading, with_location, write_response,
+};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::{CommandBody, Condition};
@@ -26,7 +30,7 @@ const NAME: Parameter =
 const EMPTY: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "spare");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The endpoint.",
     content: &[Content::Json(schema_of::<EndpointView>)],
@@ -35,15 +39,15 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints",
         id: "listEndpoints",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "endpoints",
         summary: "List endpoints.",
         parameters: &[LIST, &[fields(schema_of::<EndpointView>)]],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of endpoints.",
             content: &[Content::Json(schema_of::<ListView<EndpointView>>)],
@@ -54,10 +58,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/endpoints",
         id: "createEndpoint",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "endpoints",
         summary: "Create an endpoint.",
         parameters: &[WRITE],
@@ -66,8 +70,13 @@ pub const OPERATIONS: &[Operation] = &[
             required: true,
             example: r#"{"name": "team", "quota": {"container_vms": 100}}"#,
         }),
-        answers: &[Answer { status: 201, summary: "The new endpoint.", ..ONE }],
-        problems: &[Kind::NameTaken, Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        answers: &[ResponseSpec { status: 201, summary: "The new endpoint.", ..ONE }],
+        problems: &[
+            ProblemKind::NameTaken,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::LowSpace,
+        ],
         links: &[
             Link {
                 status: 201,
@@ -85,10 +94,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(create),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}",
         id: "getEndpoint",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "endpoints",
         summary: "Get an endpoint with its usage.",
         parameters: &[&[NAME, fields(schema_of::<EndpointView>)], READ],
@@ -99,10 +108,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Put,
+        verb: HttpMethod::Put,
         path: "/v1/endpoints/{endpoint}",
         id: "putEndpoint",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "endpoints",
         summary: "Replace defaults and quota. Omitted fields take their default or have no limit.",
         parameters: &[&[NAME], CHANGE],
@@ -112,15 +121,15 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"default_memory_bytes": 536870912}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(put),
     },
     Operation {
-        verb: Verb::Patch,
+        verb: HttpMethod::Patch,
         path: "/v1/endpoints/{endpoint}",
         id: "patchEndpoint",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "endpoints",
         summary: "Update defaults and quota. Omitted fields are unchanged, and null removes a \
                   limit.",
@@ -131,15 +140,15 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"quota": {"memory_bytes": null}}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(patch),
     },
     Operation {
-        verb: Verb::Patch,
+        verb: HttpMethod::Patch,
         path: "/v1/endpoints/{endpoint}/docker",
         id: "patchDockerSettings",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "endpoints",
         summary: "Update the endpoint's Docker API settings.",
         parameters: &[&[NAME], CHANGE],
@@ -149,22 +158,27 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"placement_labels": true}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Conflict, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(patch_docker),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/endpoints/{endpoint}",
         id: "deleteEndpoint",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "endpoints",
         summary: "Remove an endpoint that owns no objects.",
         parameters: &[&[EMPTY], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::InUse],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::InUse],
         links: &[],
         handler: handler!(delete),
     },
@@ -180,23 +194,23 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |endpoint| &endpoint.meta.labels,
         |endpoint| show::endpoint(fleet, endpoint),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let view = show::endpoint(fleet, lookup::endpoint(fleet, call.path("endpoint"))?);
-    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &view))
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: EndpointRequest = call.body()?;
     if wanted.name == SYSTEM_ENDPOINT {
-        let detail = format!(
-            "the name `{SYSTEM_ENDPOINT}` is reserved for the cell itself; choose another");
-        return Err(Problem::new(Kind::NameTaken, detail));
+        let detail =
+            format!("the name `{SYSTEM_ENDPOINT}` is reserved for the cell itself; choose another");
+        return Err(Problem::new(ProblemKind::NameTaken, detail));
     }
     let settings = EndpointSettings {
         default_cpu_millis: wanted.default_cpu_millis,
@@ -217,8 +231,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(api);
     let endpoint = fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?;
     let etag = revision(&fleet, endpoint.meta.modified);
-    let answer = done(StatusCode::CREATED, &etag.0, &show::endpoint(&fleet, endpoint));
-    Ok(located(answer, &format!("/v1/endpoints/{id}")))
+    let answer = write_response(StatusCode::CREATED, &etag.0, &show::endpoint(&fleet, endpoint));
+    Ok(with_location(answer, &format!("/v1/endpoints/{id}")))
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
@@ -247,11 +261,12 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
         tries += 1;
         match answer {
             Err(problem)
-                if problem.kind == Kind::ConditionFailed && call.text("If-Match").is_none() =>
+                if problem.kind == ProblemKind::ConditionFailed
+                    && call.text("If-Match").is_none() =>
             {
                 if tries == PATCH_TRIES {
                     let detail = "the endpoint is being changed concurrently; try again";
-                    return Err(Problem::new(Kind::Conflict, detail));
+                    return Err(Problem::new(ProblemKind::Conflict, detail));
                 }
             }
             answer => return answer,
@@ -277,7 +292,7 @@ async fn configure(
     on_this: bool,
     command: impl FnOnce(&Endpoint) -> CommandBody,
 ) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(call);
+    let wish = WriteRequest::read(call);
     let reading = reading(call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let id = endpoint.id;
@@ -292,7 +307,7 @@ async fn configure(
     let fleet = newest(api);
     let endpoint = fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?;
     let etag = revision(&fleet, endpoint.meta.modified);
-    Ok(done(StatusCode::OK, &etag.0, &show::endpoint(&fleet, endpoint)))
+    Ok(write_response(StatusCode::OK, &etag.0, &show::endpoint(&fleet, endpoint)))
 }
 
 fn defaults(wanted: &EndpointSettings) -> EndpointDefaults {
@@ -331,7 +346,7 @@ fn patched(endpoint: &Endpoint, patch: &EndpointPatch) -> Settings {
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::endpoint(&reading.fleet, call.path("endpoint"));
     let Some(endpoint) = wish.left(&reading.fleet, "remove endpoint", found)? else {

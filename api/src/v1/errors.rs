@@ -2,7 +2,7 @@
 
 use super::show;
 use crate::access::Denied;
-use crate::outcome::Ending;
+use crate::outcome::SchedulerStopping;
 use crate::translate::Invalid;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -17,7 +17,7 @@ pub const PROBLEM_JSON: &str = "application/problem+json";
 /// What went wrong with one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    pub kind: Kind,
+    pub kind: ProblemKind,
     pub detail: String,
     /// Where in the body.
     pub at: Option<String>,
@@ -26,7 +26,7 @@ pub struct Problem {
 
 /// The kind of a problem. One table below gives the code, title and status of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ProblemKind {
     BadRequest,
     Unauthenticated,
     Forbidden,
@@ -58,77 +58,85 @@ pub enum Kind {
     LowSpace,
 }
 
-impl Kind {
+impl ProblemKind {
     /// In the order of their statuses.
-    pub const ALL: [Kind; 29] = [
-        Kind::BadRequest,
-        Kind::Unauthenticated,
-        Kind::Forbidden,
-        Kind::NotFound,
-        Kind::MethodNotAllowed,
-        Kind::NameTaken,
-        Kind::Conflict,
-        Kind::Contradiction,
-        Kind::Ambiguous,
-        Kind::NoRoom,
-        Kind::QuotaExceeded,
-        Kind::InUse,
-        Kind::KeyReused,
-        Kind::UnknownToken,
-        Kind::StartFailed,
-        Kind::NotSupported,
-        Kind::Gone,
-        Kind::ConditionFailed,
-        Kind::TooLarge,
-        Kind::MediaType,
-        Kind::Invalid,
-        Kind::TooMany,
-        Kind::Internal,
-        Kind::NoLeader,
-        Kind::Unconfirmed,
-        Kind::Ending,
-        Kind::RollCall,
-        Kind::TimedOut,
-        Kind::LowSpace,
+    pub const ALL: [ProblemKind; 29] = [
+        ProblemKind::BadRequest,
+        ProblemKind::Unauthenticated,
+        ProblemKind::Forbidden,
+        ProblemKind::NotFound,
+        ProblemKind::MethodNotAllowed,
+        ProblemKind::NameTaken,
+        ProblemKind::Conflict,
+        ProblemKind::Contradiction,
+        ProblemKind::Ambiguous,
+        ProblemKind::NoRoom,
+        ProblemKind::QuotaExceeded,
+        ProblemKind::InUse,
+        ProblemKind::KeyReused,
+        ProblemKind::UnknownToken,
+        ProblemKind::StartFailed,
+        ProblemKind::NotSupported,
+        ProblemKind::Gone,
+        ProblemKind::ConditionFailed,
+        ProblemKind::TooLarge,
+        ProblemKind::MediaType,
+        ProblemKind::Invalid,
+        ProblemKind::TooMany,
+        ProblemKind::Internal,
+        ProblemKind::NoLeader,
+        ProblemKind::Unconfirmed,
+        ProblemKind::Ending,
+        ProblemKind::RollCall,
+        ProblemKind::TimedOut,
+        ProblemKind::LowSpace,
     ];
 
     fn row(self) -> (u16, &'static str, &'static str) {
         match self {
-            Kind::BadRequest => (400, "bad-request", "The request is malformed"),
-            Kind::Unauthenticated => (401, "unauthenticated", "Authentication is required"),
-            Kind::Forbidden => (403, "forbidden", "Permission is denied"),
-            Kind::NotFound => (404, "not-found", "The resource was not found"),
-            Kind::MethodNotAllowed => {
+            ProblemKind::BadRequest => (400, "bad-request", "The request is malformed"),
+            ProblemKind::Unauthenticated => (401, "unauthenticated", "Authentication is required"),
+            ProblemKind::Forbidden => (403, "forbidden", "Permission is denied"),
+            ProblemKind::NotFound => (404, "not-found", "The resource was not found"),
+            ProblemKind::MethodNotAllowed => {
                 (405, "method-not-allowed", "The resource does not support the method")
             }
-            Kind::NameTaken => (409, "name-taken", "The name is in use"),
-            Kind::Conflict => (409, "conflict", "The request conflicts with the current state"),
-            Kind::Contradiction => (409, "contradiction", "The request is inconsistent"),
-            Kind::Ambiguous => (409, "ambiguous", "The name matches several objects"),
-            Kind::NoRoom => (409, "no-room", "No host fits the request"),
-            Kind::QuotaExceeded => (409, "quota-exceeded",
-                "The endpoint's quota would be exceeded"),
-            Kind::InUse => (409, "in-use", "The resource is in use"),
-            Kind::KeyReused => {
+            ProblemKind::NameTaken => (409, "name-taken", "The name is in use"),
+            ProblemKind::Conflict => {
+                (409, "conflict", "The request conflicts with the current state")
+            }
+            ProblemKind::Contradiction => (409, "contradiction", "The request is inconsistent"),
+            ProblemKind::Ambiguous => (409, "ambiguous", "The name matches several objects"),
+            ProblemKind::NoRoom => (409, "no-room", "No host fits the request"),
+            ProblemKind::QuotaExceeded => {
+                (409, "quota-exceeded", "The endpoint's quota would be exceeded")
+            }
+            ProblemKind::InUse => (409, "in-use", "The resource is in use"),
+            ProblemKind::KeyReused => {
                 (409, "key-reused", "The idempotency key was used for another request")
             }
-            Kind::UnknownToken => (409, "unknown-token", "This cell did not issue the token"),
-            Kind::StartFailed => (409, "start-failed", "The process could not be started"),
-            Kind::NotSupported => (409, "not-supported", "The request is not supported"),
-            Kind::Gone => (410, "gone", "The revision has expired"),
-            Kind::ConditionFailed => (412, "condition-failed",
-                "The object changed since it was read"),
-            Kind::TooLarge => (413, "too-large", "The request is too large"),
-            Kind::MediaType => (415, "media-type", "The media type is not supported"),
-            Kind::Invalid => (422, "invalid", "The body does not match the schema"),
-            Kind::TooMany => (429, "too-many", "There are too many requests"),
-            Kind::Internal => (500, "internal", "An internal error occurred"),
-            Kind::NoLeader => (503, "no-leader", "The cell has no leader at the moment"),
-            Kind::Unconfirmed => (503, "unconfirmed", "The outcome is unknown"),
-            Kind::Ending => (503, "ending", "This scheduler is shutting down"),
-            Kind::RollCall => (503, "roll-call", "The restored cell is waiting for its hosts"),
-            Kind::TimedOut => (504, "timed-out", "The request timed out"),
-            Kind::LowSpace => (507, "low-space", "The schedulers' disk is nearly full"),
+            ProblemKind::UnknownToken => {
+                (409, "unknown-token", "This cell did not issue the token")
+            }
+            ProblemKind::StartFailed => (409, "start-failed", "The process could not be started"),
+            ProblemKind::NotSupported => (409, "not-supported", "The request is not supported"),
+            ProblemKind::Gone => (410, "gone", "The revision has expired"),
+            ProblemKind::ConditionFailed => {
+                (412, "condition-failed", "The object changed since it was read")
+            }
+            ProblemKind::TooLarge => (413, "too-large", "The request is too large"),
+            ProblemKind::MediaType => (415, "media-type", "The media type is not supported"),
+            ProblemKind::Invalid => (422, "invalid", "The body does not match the schema"),
+            ProblemKind::TooMany => (429, "too-many", "There are too many requests"),
+            ProblemKind::Internal => (500, "internal", "An internal error occurred"),
+            ProblemKind::NoLeader => (503, "no-leader", "The cell has no leader at the moment"),
+            ProblemKind::Unconfirmed => (503, "unconfirmed", "The outcome is unknown"),
+            ProblemKind::Ending => (503, "ending", "This scheduler is shutting down"),
+            ProblemKind::RollCall => {
+                (503, "roll-call", "The restored cell is waiting for its hosts")
+            }
+            ProblemKind::TimedOut => (504, "timed-out", "The request timed out"),
+            ProblemKind::LowSpace => (507, "low-space", "The schedulers' disk is nearly full"),
         }
     }
 
@@ -148,22 +156,26 @@ impl Kind {
     pub fn passes(self) -> bool {
         matches!(
             self,
-            Kind::TooMany | Kind::NoLeader | Kind::Unconfirmed | Kind::Ending | Kind::RollCall
+            ProblemKind::TooMany
+                | ProblemKind::NoLeader
+                | ProblemKind::Unconfirmed
+                | ProblemKind::Ending
+                | ProblemKind::RollCall
         )
     }
 }
 
 impl Problem {
-    pub fn new(kind: Kind, detail: impl Into<String>) -> Self {
+    pub fn new(kind: ProblemKind, detail: impl Into<String>) -> Self {
         Self { kind, detail: detail.into(), at: None, explanation: None }
     }
 
     pub fn bad(detail: impl Into<String>) -> Self {
-        Self::new(Kind::BadRequest, detail)
+        Self::new(ProblemKind::BadRequest, detail)
     }
 
     pub fn not_found(detail: impl Into<String>) -> Self {
-        Self::new(Kind::NotFound, detail)
+        Self::new(ProblemKind::NotFound, detail)
     }
 
     /// What stands at `at` in the body is wrong.
@@ -177,7 +189,7 @@ impl Problem {
         let view = show::explanation(fleet, explanation);
         let explanation = Some(Box::new(view));
         Self {
-            kind: Kind::NoRoom,
+            kind: ProblemKind::NoRoom,
             detail: explanation.as_ref().map(|view| view.summary.clone()).unwrap_or_default(),
             at: None,
             explanation,
@@ -216,7 +228,7 @@ impl ResponseError for Problem {
         if self.kind.passes() {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
-        if self.kind == Kind::Unauthenticated {
+        if self.kind == ProblemKind::Unauthenticated {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         response.extensions_mut().insert(self.view());
@@ -228,12 +240,12 @@ impl From<SubmitError> for Problem {
     fn from(error: SubmitError) -> Self {
         let kind = match error {
             SubmitError::Rejected(rejection) => return rejection.into(),
-            SubmitError::Full => Kind::TooMany,
-            SubmitError::NoLeader => Kind::NoLeader,
-            SubmitError::Unknown => Kind::Unconfirmed,
-            SubmitError::TooLarge => Kind::TooLarge,
-            SubmitError::Stopped => Kind::Ending,
-            SubmitError::LowSpace => Kind::LowSpace,
+            SubmitError::Full => ProblemKind::TooMany,
+            SubmitError::NoLeader => ProblemKind::NoLeader,
+            SubmitError::Unknown => ProblemKind::Unconfirmed,
+            SubmitError::TooLarge => ProblemKind::TooLarge,
+            SubmitError::Stopped => ProblemKind::Ending,
+            SubmitError::LowSpace => ProblemKind::LowSpace,
         };
         Self::new(kind, error.to_string())
     }
@@ -252,10 +264,10 @@ impl From<Rejection> for Problem {
             | Rejection::NoSuchRule(_)
             | Rejection::NoSuchToken(_)
             | Rejection::NoSuchVolume(_)
-            | Rejection::NoSuchNetwork(_) => Kind::NotFound,
-            Rejection::TokenEnded | Rejection::CertificateRevoked => Kind::Unauthenticated,
-            Rejection::NameTaken { .. } => Kind::NameTaken,
-            Rejection::Invalid { .. } => Kind::Contradiction,
+            | Rejection::NoSuchNetwork(_) => ProblemKind::NotFound,
+            Rejection::TokenEnded | Rejection::CertificateRevoked => ProblemKind::Unauthenticated,
+            Rejection::NameTaken { .. } => ProblemKind::NameTaken,
+            Rejection::Invalid { .. } => ProblemKind::Contradiction,
             Rejection::AlreadyRunning(_)
             | Rejection::NotRunning(_)
             | Rejection::StillRunning(_)
@@ -271,8 +283,8 @@ impl From<Rejection> for Problem {
             | Rejection::Overtaken { .. }
             | Rejection::Immovable { .. }
             | Rejection::Migrating { .. }
-            | Rejection::LevelTooLow { .. } => Kind::Conflict,
-            Rejection::QuotaExceeded { .. } => Kind::QuotaExceeded,
+            | Rejection::LevelTooLow { .. } => ProblemKind::Conflict,
+            Rejection::QuotaExceeded { .. } => ProblemKind::QuotaExceeded,
             Rejection::InUse { .. }
             | Rejection::ReplicaShows { .. }
             | Rejection::VolumeHeld { .. }
@@ -280,12 +292,12 @@ impl From<Rejection> for Problem {
             | Rejection::SubnetTaken { .. }
             | Rejection::AddressTaken { .. }
             | Rejection::NetworkFull { .. }
-            | Rejection::PortTaken { .. } => Kind::InUse,
-            Rejection::ConditionFailed { .. } => Kind::ConditionFailed,
-            Rejection::KeyReused => Kind::KeyReused,
-            Rejection::NotBootstrapped => Kind::NoLeader,
-            Rejection::DeadlinePassed => Kind::TimedOut,
-            Rejection::RollCall { .. } => Kind::RollCall,
+            | Rejection::PortTaken { .. } => ProblemKind::InUse,
+            Rejection::ConditionFailed { .. } => ProblemKind::ConditionFailed,
+            Rejection::KeyReused => ProblemKind::KeyReused,
+            Rejection::NotBootstrapped => ProblemKind::NoLeader,
+            Rejection::DeadlinePassed => ProblemKind::TimedOut,
+            Rejection::RollCall { .. } => ProblemKind::RollCall,
         };
         Self::new(kind, rejection.to_string())
     }
@@ -295,9 +307,9 @@ impl From<Denied> for Problem {
     fn from(denied: Denied) -> Self {
         let kind = match denied {
             Denied::Nobody | Denied::UnknownToken | Denied::UnknownEndpoint | Denied::Revoked => {
-                Kind::Unauthenticated
+                ProblemKind::Unauthenticated
             }
-            Denied::TooLittle { .. } | Denied::OtherEndpoint => Kind::Forbidden,
+            Denied::TooLittle { .. } | Denied::OtherEndpoint => ProblemKind::Forbidden,
             Denied::Unread(error) => return error.into(),
         };
         Self::new(kind, denied.to_string())
@@ -307,28 +319,28 @@ impl From<Denied> for Problem {
 impl From<ReadError> for Problem {
     fn from(error: ReadError) -> Self {
         let kind = match error {
-            ReadError::Full => Kind::TooMany,
-            ReadError::NoLeader => Kind::NoLeader,
-            ReadError::TimedOut => Kind::TimedOut,
-            ReadError::Stopped => Kind::Ending,
+            ReadError::Full => ProblemKind::TooMany,
+            ReadError::NoLeader => ProblemKind::NoLeader,
+            ReadError::TimedOut => ProblemKind::TimedOut,
+            ReadError::Stopped => ProblemKind::Ending,
         };
         Self::new(kind, error.to_string())
     }
 }
 
-impl From<Ending> for Problem {
-    fn from(ending: Ending) -> Self {
-        Self::new(Kind::Ending, ending.to_string())
+impl From<SchedulerStopping> for Problem {
+    fn from(ending: SchedulerStopping) -> Self {
+        Self::new(ProblemKind::Ending, ending.to_string())
     }
 }
 
 impl From<Invalid> for Problem {
     fn from(invalid: Invalid) -> Self {
         let kind = match &invalid {
-            Invalid::Bad(_) => Kind::Contradiction,
-            Invalid::NotYet(_) => Kind::NotSupported,
-            Invalid::NotFound(_) => Kind::NotFound,
-            Invalid::Conflict(_) => Kind::Conflict,
+            Invalid::Bad(_) => ProblemKind::Contradiction,
+            Invalid::NotYet(_) => ProblemKind::NotSupported,
+            Invalid::NotFound(_) => ProblemKind::NotFound,
+            Invalid::Conflict(_) => ProblemKind::Conflict,
         };
         Self::new(kind, invalid.to_string())
     }
@@ -365,7 +377,7 @@ mod tests {
     #[test]
     fn the_guide_names_each_code_beside_its_status() {
         let guide = include_str!("../../../docs/api.md");
-        for kind in Kind::ALL {
+        for kind in ProblemKind::ALL {
             let status = format!("| {} |", kind.status());
             let row = guide.lines().find(|line| line.starts_with(&status)).unwrap_or_default();
             assert!(row.contains(&format!("`{}`", kind.code())), "{kind:?} is not in {row:?}");
@@ -374,8 +386,8 @@ mod tests {
 
     #[test]
     fn each_kind_has_a_code_of_its_own() {
-        let codes: BTreeSet<&str> = Kind::ALL.iter().map(|kind| kind.code()).collect();
-        assert_eq!(codes.len(), Kind::ALL.len());
-        assert!(Kind::ALL.is_sorted_by_key(|kind| kind.status()));
+        let codes: BTreeSet<&str> = ProblemKind::ALL.iter().map(|kind| kind.code()).collect();
+        assert_eq!(codes.len(), ProblemKind::ALL.len());
+        assert!(ProblemKind::ALL.is_sorted_by_key(|kind| kind.status()));
     }
 }

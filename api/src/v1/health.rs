@@ -1,9 +1,9 @@
 //! Probes: liveness, readiness and metrics.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Content, Operation, Verb, handler, schema_of};
-use crate::access::Need;
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::Access;
 use berth_model::view::ReadinessView;
@@ -13,15 +13,15 @@ const LAG_MAX: u64 = 10_000;
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/healthz",
         id: "getHealth",
-        needs: Need::Nothing,
+        needs: RequiredAccess::Nothing,
         tag: "probes",
         summary: "Check that the process is alive.",
         parameters: &[],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The process is alive.",
             content: &[Content::Text("text/plain")],
@@ -32,41 +32,41 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(alive),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/readyz",
         id: "getReadiness",
-        needs: Need::Nothing,
+        needs: RequiredAccess::Nothing,
         tag: "probes",
         summary: "Check that the replica can serve: the cell exists, a leader is known, and the \
                   replica is up to date.",
         parameters: &[],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The replica is ready.",
             content: &[Content::Json(schema_of::<ReadinessView>)],
             etag: false,
         }],
-        problems: &[Kind::NoLeader],
+        problems: &[ProblemKind::NoLeader],
         links: &[],
         handler: handler!(ready),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/metrics",
         id: "getMetrics",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "probes",
         summary: "Get the metrics of this process in Prometheus format.",
         parameters: &[],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "Metrics.",
             content: &[Content::Text("text/plain")],
             etag: false,
         }],
-        problems: &[Kind::Internal],
+        problems: &[ProblemKind::Internal],
         links: &[],
         handler: handler!(metrics),
     },
@@ -84,17 +84,17 @@ async fn ready(call: Call) -> Result<HttpResponse, Problem> {
             None => "no leader is known",
             Some(_) => "the cell has not been created yet",
         };
-        return Err(Problem::new(Kind::NoLeader, reason));
+        return Err(Problem::new(ProblemKind::NoLeader, reason));
     }
     if lag > LAG_MAX {
         let reason = format!("this replica has not applied {lag} committed commands yet");
-        return Err(Problem::new(Kind::NoLeader, reason));
+        return Err(Problem::new(ProblemKind::NoLeader, reason));
     }
     Ok(HttpResponse::Ok().json(ReadinessView { ready: true, leader: status.leader, lag }))
 }
 
 async fn metrics(call: Call) -> Result<HttpResponse, Problem> {
     let text = berth_metrics::exposition::text(&call.api.registry)
-        .map_err(|error| Problem::new(Kind::Internal, error.to_string()))?;
+        .map_err(|error| Problem::new(ProblemKind::Internal, error.to_string()))?;
     Ok(HttpResponse::Ok().content_type(berth_metrics::exposition::CONTENT_TYPE).body(text))
 }

@@ -2,13 +2,13 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
-use super::parameter::{CHANGE, LIST, Parameter, READ, Shape, fields, named};
-use super::wish::{Wish, condition, done, newest, reading, shown};
+use super::parameter::{CHANGE, LIST, Parameter, ParameterType, READ, fields, named};
+use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
@@ -32,7 +32,7 @@ const CONDITIONS: &[&str] = &[
     "datastore-lost",
 ];
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The host.",
     content: &[Content::Json(schema_of::<HostView>)],
@@ -41,10 +41,10 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/hosts",
         id: "listHosts",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "hosts",
         summary: "List hosts.",
         parameters: &[
@@ -53,30 +53,38 @@ pub const OPERATIONS: &[Operation] = &[
                 named("cluster", "Filter by cluster.", "main"),
                 Parameter::query(
                     "state",
-                    Shape::Word(&["connected", "silent"]),
+                    ParameterType::Word(&["connected", "silent"]),
                     "Filter by state.",
                 ),
-                Parameter::query("condition", Shape::Word(CONDITIONS), "Filter by condition."),
-                Parameter::query("maintenance", Shape::Truth, "Filter by maintenance mode."),
+                Parameter::query(
+                    "condition",
+                    ParameterType::Word(CONDITIONS),
+                    "Filter by condition.",
+                ),
+                Parameter::query(
+                    "maintenance",
+                    ParameterType::Truth,
+                    "Filter by maintenance mode.",
+                ),
                 fields(schema_of::<HostView>),
             ],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of hosts.",
             content: &[Content::Json(schema_of::<ListView<HostView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/hosts/{host}",
         id: "getHost",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "hosts",
         summary: "Get a host with its capacity and allocations.",
         parameters: &[&[NAME, fields(schema_of::<HostView>)], READ],
@@ -87,10 +95,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Patch,
+        verb: HttpMethod::Patch,
         path: "/v1/hosts/{host}",
         id: "patchHost",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "hosts",
         summary: "Start or end host maintenance, which blocks new placements.",
         parameters: &[&[NAME], CHANGE],
@@ -100,36 +108,41 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"maintenance": false}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(patch),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/hosts/{host}",
         id: "deleteHost",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "hosts",
         summary: "Forget an unresponsive host that has no allocations.",
         parameters: &[&[SILENT], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::InUse, Kind::Conflict, Kind::Contradiction],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::InUse, ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(delete),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/hosts/{host}/give-up",
         id: "giveUpHost",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "hosts",
         summary: "Stop waiting for a lost host in the roll call of a restored cell.",
         parameters: &[&[NAME], CHANGE],
         body: None,
         answers: &[ONE],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(give_up),
     },
@@ -158,7 +171,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |host| &host.facts.labels,
         |host| show::host(fleet, host),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -166,11 +179,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let view = show::host(fleet, lookup::host(fleet, call.path("host"))?);
     // What it holds changes with what is placed, so the fleet's revision is the resource's.
-    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &view))
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: HostPatch = call.body()?;
     let reading = reading(&call).await?;
     let host = lookup::host(&reading.fleet, call.path("host"))?;
@@ -182,11 +195,11 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(api);
     let host = fleet.host(id).ok_or_else(|| gone("host"))?;
     let etag = revision(&fleet, host.meta.modified);
-    Ok(done(StatusCode::OK, &etag.0, &show::host(&fleet, host)))
+    Ok(write_response(StatusCode::OK, &etag.0, &show::host(&fleet, host)))
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::host(&reading.fleet, call.path("host"));
     let Some(host) = wish.left(&reading.fleet, "remove host", found)? else {
@@ -200,7 +213,7 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn give_up(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let host = lookup::host(&reading.fleet, call.path("host"))?;
     let id = host.id;
@@ -210,5 +223,5 @@ async fn give_up(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let host = fleet.host(id).ok_or_else(|| gone("host"))?;
     let etag = revision(&fleet, host.meta.modified);
-    Ok(done(StatusCode::OK, &etag.0, &show::host(&fleet, host)))
+    Ok(write_response(StatusCode::OK, &etag.0, &show::host(&fleet, host)))
 }

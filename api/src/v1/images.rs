@@ -1,55 +1,48 @@
 //! Image operations: get and list. Images are added through the Docker endpoint.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::Page;
 use super::parameter::{LIST, Parameter, READ, fields, named};
-use super::wish::{reading, shown};
+use super::request::{read_response, reading};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::Access;
 use berth_model::view::{ImageView, ListView, bounds};
 
-const NAME: Parameter = Parameter::path(
-    "image",
-    bounds::IMAGE,
-    "Image reference, id, or id prefix.",
-    "busybox",
-);
+const NAME: Parameter =
+    Parameter::path("image", bounds::IMAGE, "Image reference, id, or id prefix.", "busybox");
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/images",
         id: "listImages",
-        needs: Need::Endpoint(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "images",
         summary: "List images, with one entry per image and endpoint.",
         parameters: &[
             LIST,
-            &[
-                named("endpoint", "Filter by endpoint.", "default"),
-                fields(schema_of::<ImageView>),
-            ],
+            &[named("endpoint", "Filter by endpoint.", "default"), fields(schema_of::<ImageView>)],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of images.",
             content: &[Content::Json(schema_of::<ListView<ImageView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/images/{image}",
         id: "getImage",
-        needs: Need::Endpoint(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "images",
         summary: "Get an image of an endpoint.",
         parameters: &[
@@ -65,13 +58,13 @@ pub const OPERATIONS: &[Operation] = &[
             READ,
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The image.",
             content: &[Content::Json(schema_of::<ImageView>)],
             etag: true,
         }],
-        problems: &[Kind::Ambiguous, Kind::Contradiction],
+        problems: &[ProblemKind::Ambiguous, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(get),
     },
@@ -89,7 +82,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |image| &image.config.labels,
         |image| show::image(fleet, image),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -98,5 +91,5 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let owner = lookup::asked_owner(&call, fleet)?;
     let image = lookup::image(fleet, owner, call.path("image"))?;
     let etag = super::page::revision(fleet, image.meta.modified);
-    Ok(shown(&call, &reading, &etag.0, &show::image(fleet, image)))
+    Ok(read_response(&call, &reading, &etag.0, &show::image(fleet, image)))
 }

@@ -2,13 +2,13 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
-use super::parameter::{LIST, Parameter, READ, Shape, WRITE, fields, named};
-use super::wish::{Wish, done, newest, reading, shown};
+use super::parameter::{LIST, Parameter, ParameterType, READ, WRITE, fields, named};
+use super::request::{WriteRequest, newest, read_response, reading, write_response};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::availability::{Incident, Proof};
@@ -21,7 +21,7 @@ const NUMBER: Parameter = Parameter::path("incident", bounds::NUMBER, "Incident 
 /// A silent one, so that the example can be tried.
 const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "dead");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The incident.",
     content: &[Content::Json(schema_of::<IncidentView>)],
@@ -30,10 +30,10 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/incidents",
         id: "listIncidents",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "availability",
         summary: "List all open incidents and the last 1,024 closed ones, oldest first.",
         parameters: &[
@@ -41,26 +41,30 @@ pub const OPERATIONS: &[Operation] = &[
             &[
                 named("cluster", "Filter by cluster.", "main"),
                 named("host", "Filter by the name or id that the host had at the time.", "dead"),
-                Parameter::query("state", Shape::Word(&["open", "closed"]), "Filter by state."),
+                Parameter::query(
+                    "state",
+                    ParameterType::Word(&["open", "closed"]),
+                    "Filter by state.",
+                ),
                 fields(schema_of::<IncidentView>),
             ],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of incidents.",
             content: &[Content::Json(schema_of::<ListView<IncidentView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/incidents/{incident}",
         id: "getIncident",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "availability",
         summary: "Get an incident: the diagnosis and the outcome for each affected VM.",
         parameters: &[&[NUMBER, fields(schema_of::<IncidentView>)], READ],
@@ -71,17 +75,17 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/hosts/{host}/fence",
         id: "fenceHost",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "availability",
         summary: "Declare an unresponsive host powered off, so that its container VMs fail over \
                   without further proof. If the host is still on, two VMs may write to one volume.",
         parameters: &[&[SILENT], WRITE],
         body: None,
         answers: &[ONE],
-        problems: &[Kind::Conflict, Kind::Contradiction],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(fence),
     },
@@ -106,7 +110,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |one| fleet.host(one.host).map_or(&unlabelled, |host| &host.facts.labels),
         |one| show::incident(fleet, one),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -114,12 +118,17 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let (fleet, number) = (&reading.fleet, call.path("incident"));
     let found = call.number("incident").and_then(|number| fleet.incident(number));
     let found = found.ok_or_else(|| Problem::not_found(format!("no incident {number}")))?;
-    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &show::incident(fleet, found)))
+    Ok(read_response(
+        &call,
+        &reading,
+        &revision(fleet, fleet.index()).0,
+        &show::incident(fleet, found),
+    ))
 }
 
 async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     const STEP: &str = "fence";
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let fleet = reading(&call).await?.fleet;
     let host = lookup::host(&fleet, call.path("host"))?;
     // The word was given for one silence: a request that comes again does not mean the next.
@@ -128,9 +137,9 @@ async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     let done_before = done_before.filter(|_| wish.has_done(&fleet, STEP));
     let incident = done_before.or(fleet.incident_of(host.id)).map(|one| one.number);
     let incident = incident.ok_or_else(|| {
-        let detail = format!(
-            "{} has no incident; only an unresponsive host can be fenced", host.facts.name);
-        Problem::new(Kind::Conflict, detail)
+        let detail =
+            format!("{} has no incident; only an unresponsive host can be fenced", host.facts.name);
+        Problem::new(ProblemKind::Conflict, detail)
     })?;
     let declare = CommandBody::DeclareDead { incident, proof: Proof::Operator };
     wish.submit(&call.api, EndpointId::SYSTEM, STEP, declare).await?;
@@ -138,5 +147,5 @@ async fn fence(call: Call) -> Result<HttpResponse, Problem> {
         "an operator declared a host powered off");
     let fleet = newest(&call.api);
     let view = show::incident(&fleet, fleet.incident(incident).ok_or_else(|| gone("incident"))?);
-    Ok(done(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
+    Ok(write_response(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
 }

@@ -10,12 +10,12 @@
 //! immediately.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::middleware::ShownCertificate;
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
-use super::wish::{Wish, reading};
-use super::{own, revocations};
-use crate::access::{Denied, Need};
+use super::errors::{Problem, ProblemKind};
+use super::middleware::PresentedCertificate;
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use super::request::{WriteRequest, reading};
+use super::{revocations, self_service};
+use crate::access::{Denied, RequiredAccess};
 use crate::clock;
 use actix_web::{HttpResponse, web};
 use berth_model::auth::token::Joiner;
@@ -29,16 +29,16 @@ use std::path::PathBuf;
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/authority",
         id: "getAuthority",
-        needs: Need::Nothing,
+        needs: RequiredAccess::Nothing,
         tag: "join",
         summary: "Get the cell's CA certificates in PEM. A new host verifies them against the \
                   digest in its join token.",
         parameters: &[],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "One certificate, or two during a CA rotation.",
             content: &[Content::Text("text/plain")],
@@ -49,11 +49,11 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(authority),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/join",
         id: "join",
         // The token in the body is what it takes.
-        needs: Need::Nothing,
+        needs: RequiredAccess::Nothing,
         tag: "join",
         summary: "Exchange a join token and a signing request for a certificate.",
         parameters: &[],
@@ -62,27 +62,27 @@ pub const OPERATIONS: &[Operation] = &[
             required: true,
             example: include_str!("join_example.json"),
         }),
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The new identity and its certificate.",
             content: &[Content::Json(schema_of::<JoinedView>)],
             etag: false,
         }],
         problems: &[
-            Kind::Unauthenticated,
-            Kind::NotFound,
-            Kind::Contradiction,
-            Kind::NotSupported,
-            Kind::Unconfirmed,
+            ProblemKind::Unauthenticated,
+            ProblemKind::NotFound,
+            ProblemKind::Contradiction,
+            ProblemKind::NotSupported,
+            ProblemKind::Unconfirmed,
         ],
         links: &[],
         handler: handler!(join),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/certificates",
         id: "issueCertificate",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "join",
         summary: "Issue a certificate. A caller that names its own subject gets a renewal with the \
                   same names and lifetime. Nodes and schedulers can only request renewals.",
@@ -92,13 +92,13 @@ pub const OPERATIONS: &[Operation] = &[
             required: true,
             example: include_str!("certificate_example.json"),
         }),
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The certificate.",
             content: &[Content::Json(schema_of::<CertificateView>)],
             etag: false,
         }],
-        problems: &[Kind::NotFound, Kind::Contradiction, Kind::NotSupported],
+        problems: &[ProblemKind::NotFound, ProblemKind::Contradiction, ProblemKind::NotSupported],
         links: &[],
         handler: handler!(issue),
     },
@@ -125,7 +125,7 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let schedulers = reading.fleet.schedulers().map(|known| known.addresses).unwrap_or_default();
     view.schedulers = schedulers.iter().map(|(id, at)| (id.to_string(), at.to_string())).collect();
     view.clusters = reading.fleet.clusters().map(|cluster| cluster.name.clone()).collect();
-    let mut wish = Wish::read(&call);
+    let mut wish = WriteRequest::read(&call);
     wish.principal = Principal::Token(id);
     let spend = CommandBody::SpendToken { id };
     wish.submit(&call.api, EndpointId::SYSTEM, "spend token", spend).await?;
@@ -137,8 +137,8 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     let CertificateRequest { role, id, signing_request } = call.body()?;
     let cell = call.api.tls.identity().cell.clone();
     let identity = Identity::new(cell, revocations::certified(role), id);
-    let is_own = own::require(&call, identity.role, &identity.id)?;
-    let earlier = call.request.conn_data::<ShownCertificate>().filter(|_| is_own).cloned();
+    let is_own = self_service::require(&call, identity.role, &identity.id)?;
+    let earlier = call.request.conn_data::<PresentedCertificate>().filter(|_| is_own).cloned();
     // Not as of an older state, in which the caller may not have been revoked yet.
     let fleet = reading(&call).await?.fleet;
     if !call.caller.is_known_still(&fleet) {
@@ -154,7 +154,7 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
         if is_rotating(&trusted, authority.certificate_pem()) {
             let detail =
                 "the CA is being rotated; use `berth ca issue` until the rotation is finished";
-            return Err(Problem::new(Kind::NotSupported, detail));
+            return Err(Problem::new(ProblemKind::NotSupported, detail));
         }
         let signed = match earlier {
             Some(earlier) => authority.renew(&earlier.0.into(), &signing_request),
@@ -174,11 +174,11 @@ fn is_rotating(trusted_pem: &str, stored_pem: &str) -> bool {
 fn authority_directory(call: &Call) -> Result<PathBuf, Problem> {
     let detail =
         "this scheduler has no CA key; use one that has `join.authority` in its configuration";
-    call.api.authority.clone().ok_or_else(|| Problem::new(Kind::NotSupported, detail))
+    call.api.authority.clone().ok_or_else(|| Problem::new(ProblemKind::NotSupported, detail))
 }
 
 fn ending(_: actix_web::error::BlockingError) -> Problem {
-    Problem::new(Kind::Ending, "this scheduler is shutting down")
+    Problem::new(ProblemKind::Ending, "this scheduler is shutting down")
 }
 
 /// The token, if it is one to join with.
@@ -225,13 +225,13 @@ fn refused(error: PkiError) -> Problem {
         return unusable(error);
     }
     let detail = "signing_request: not a valid request signed by its own key";
-    Problem::new(Kind::Contradiction, detail).at("signing_request")
+    Problem::new(ProblemKind::Contradiction, detail).at("signing_request")
 }
 
 /// Told to the operator, in the log; to the client it is this scheduler's own trouble.
 fn unusable(error: PkiError) -> Problem {
     tracing::error!(error = &error as &dyn std::error::Error, "cannot use the CA");
-    Problem::new(Kind::Internal, "this scheduler cannot use its CA; see its log")
+    Problem::new(ProblemKind::Internal, "this scheduler cannot use its CA; see its log")
 }
 
 #[cfg(test)]

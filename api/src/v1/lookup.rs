@@ -1,7 +1,7 @@
 //! Finds the objects that requests refer to: by name, by id, or by an unambiguous short form.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
+use super::errors::{Problem, ProblemKind};
 use crate::access::{Caller, Denied};
 use crate::translate::image::reference::{self, Reference};
 use berth_model::view::SYSTEM_ENDPOINT;
@@ -106,7 +106,7 @@ fn owners(fleet: &Fleet) -> impl Iterator<Item = EndpointId> {
 
 fn ambiguous(kind: &str, name: &str) -> Problem {
     Problem::new(
-        Kind::Ambiguous,
+        ProblemKind::Ambiguous,
         format!("several endpoints have a {kind} `{name}`; use endpoint/{name}"),
     )
 }
@@ -135,7 +135,7 @@ pub fn container_vm<'a>(
         Prefixed::One(vm) => Ok(vm),
         Prefixed::None => Err(none()),
         Prefixed::Many => Err(Problem::new(
-            Kind::Ambiguous,
+            ProblemKind::Ambiguous,
             format!("several ids start with `{wanted}`; use a longer prefix"),
         )),
     }
@@ -163,9 +163,9 @@ pub fn volume<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a
 }
 
 pub fn image<'a>(fleet: &'a Fleet, owner: EndpointId, wanted: &str) -> Result<&'a Image, Problem> {
-    let none =
-        || Problem::not_found(format!(
-            "no image `{wanted}`; add it with docker pull or docker load"));
+    let none = || {
+        Problem::not_found(format!("no image `{wanted}`; add it with docker pull or docker load"))
+    };
     let digits = match reference::parse(wanted)? {
         Reference::Tag(tag) => {
             if let Some(image) = fleet.image_by_reference(owner, &tag) {
@@ -181,8 +181,9 @@ pub fn image<'a>(fleet: &'a Fleet, owner: EndpointId, wanted: &str) -> Result<&'
     match fleet.image_by_prefix(owner, &digits) {
         Prefixed::One(image) => Ok(image),
         Prefixed::None => Err(none()),
-        Prefixed::Many => {
-            Err(Problem::new(Kind::Ambiguous, format!("several images start with `{wanted}`")))
-        }
+        Prefixed::Many => Err(Problem::new(
+            ProblemKind::Ambiguous,
+            format!("several images start with `{wanted}`"),
+        )),
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// The client's own certificate, in DER.
 #[derive(Clone)]
-pub struct ShownCertificate(pub Vec<u8>);
+pub struct PresentedCertificate(pub Vec<u8>);
 
 /// Remembers what a connection says of its client. A certificate has been verified in the handshake.
 pub fn note_client(connection: &dyn Any, extensions: &mut Extensions) {
@@ -29,7 +29,7 @@ pub fn note_client(connection: &dyn Any, extensions: &mut Extensions) {
     let Some(stream) = connection.downcast_ref::<TlsStream<TcpStream>>() else { return };
     let shown = stream.get_ref().1.peer_certificates();
     if let Some(first) = shown.and_then(<[_]>::first) {
-        extensions.insert(ShownCertificate(first.to_vec()));
+        extensions.insert(PresentedCertificate(first.to_vec()));
     }
     extensions.insert(match Peer::of_handshake(shown) {
         Ok(client) => Connection::Certified(client),

@@ -37,7 +37,6 @@ mod migrations;
 mod networks;
 mod nfs;
 mod operation;
-mod own;
 mod page;
 mod parameter;
 #[cfg(test)]
@@ -45,10 +44,12 @@ mod parsers;
 mod placements;
 mod policies;
 mod replicas;
+mod request;
 mod resolve;
 mod revocations;
 mod rules;
 mod schema;
+mod self_service;
 mod show;
 mod table;
 mod tokens;
@@ -56,7 +57,6 @@ mod volume_schedules;
 mod volume_stores;
 mod volumes;
 mod what_if;
-mod wish;
 
 use crate::access;
 use crate::listener::{Listener, ServeError, Serving, stopped};
@@ -65,7 +65,7 @@ use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
 use berth_scheduler::Scheduler;
 use berth_wire::tls::Tls;
-use errors::{Kind, Problem};
+use errors::{Problem, ProblemKind};
 use events::Streams;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -75,10 +75,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 const WORKERS: usize = 2;
 /// Questions of what would be that are answered at once, and how long others wait for a turn.
-const QUESTIONS: usize = 2;
+const CONCURRENT_QUERIES: usize = 2;
 /// Backups that are streamed at once: each holds the whole fleet's bytes.
 const BACKUPS: usize = 2;
-const QUESTION_PATIENCE: Duration = Duration::from_secs(10);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the placement API is to be.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,8 +139,8 @@ struct Api {
 
 impl Api {
     /// A turn to ask what would be: few are answered at once, so that they cannot starve what is.
-    async fn turn(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        turn_of(&self.questions, "too many queries are running; try again later").await
+    async fn query_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        acquire_permit(&self.questions, "too many queries are running; try again later").await
     }
 
     /// What speaks to nodes.
@@ -148,20 +148,22 @@ impl Api {
         crate::streams::Streams::new(self.tls.clone(), self.metrics.clone())
     }
 
-    async fn backup_turn(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        turn_of(&self.backups,
-            "too many backups are running; try again later, or use another replica")
-            .await
+    async fn backup_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        acquire_permit(
+            &self.backups,
+            "too many backups are running; try again later, or use another replica",
+        )
+        .await
     }
 }
 
-async fn turn_of(
+async fn acquire_permit(
     few: &Arc<Semaphore>,
     detail: &'static str,
 ) -> Result<OwnedSemaphorePermit, Problem> {
-    match tokio::time::timeout(QUESTION_PATIENCE, few.clone().acquire_owned()).await {
+    match tokio::time::timeout(PERMIT_TIMEOUT, few.clone().acquire_owned()).await {
         Ok(Ok(permit)) => Ok(permit),
-        Ok(Err(_)) | Err(_) => Err(Problem::new(Kind::TooMany, detail)),
+        Ok(Err(_)) | Err(_) => Err(Problem::new(ProblemKind::TooMany, detail)),
     }
 }
 
@@ -183,7 +185,7 @@ pub async fn serve(
     let limits = options.limits;
     let streams = Streams::new(limits.streams);
     let table = Arc::new(Table::new().map_err(ServeError::Table)?);
-    let questions = Arc::new(Semaphore::new(QUESTIONS));
+    let questions = Arc::new(Semaphore::new(CONCURRENT_QUERIES));
     let backups = Arc::new(Semaphore::new(BACKUPS));
     let authority = options.authority;
     let api = Api {
@@ -215,7 +217,7 @@ pub async fn serve(
     let bind = |source| ServeError::Bind { address, source };
     let server = if options.listener.tls {
         let config = tls
-            .server_config_asking(&[access::ROLES, own::ROLES].concat())
+            .server_config_asking(&[access::ROLES, self_service::ROLES].concat())
             .map_err(ServeError::Tls)?;
         server.bind_rustls_0_23(address, (*config).clone()).map_err(bind)?
     } else {

@@ -1,13 +1,13 @@
 //! The external networks that the host configurations name.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
 use super::parameter::{LIST, Parameter, READ, fields, named};
-use super::wish::{reading, shown};
+use super::request::{read_response, reading};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::Access;
 use berth_model::view::{ListView, NetworkView, bounds};
@@ -17,38 +17,40 @@ const NAME: Parameter = Parameter::path("network", bounds::NAME, "Name of a netw
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/networks",
         id: "listNetworks",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "networks",
         summary: "List the external networks that hosts reach. They have no labels.",
         parameters: &[
             LIST,
-            &[named("host",
-                "Filter by a host that can reach it.", "host-1"), fields(schema_of::<NetworkView>)],
+            &[
+                named("host", "Filter by a host that can reach it.", "host-1"),
+                fields(schema_of::<NetworkView>),
+            ],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of networks.",
             content: &[Content::Json(schema_of::<ListView<NetworkView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/networks/{network}",
         id: "getNetwork",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "networks",
         summary: "Get an external network and the hosts that reach it.",
         parameters: &[&[NAME, fields(schema_of::<NetworkView>)], READ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The network.",
             content: &[Content::Json(schema_of::<NetworkView>)],
@@ -76,7 +78,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |_| &unlabelled,
         |network| (*network).clone(),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -85,5 +87,5 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let name = call.path("network");
     let network = show::networks(fleet).remove(name);
     let network = network.ok_or_else(|| Problem::not_found(format!("no network `{name}`")))?;
-    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &network))
+    Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &network))
 }

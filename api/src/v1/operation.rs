@@ -4,19 +4,19 @@
 //! every documented parameter, body and response.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
+use super::errors::{Problem, ProblemKind};
 use super::parameter::Parameter;
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use std::pin::Pin;
 
-pub type Handled = Pin<Box<dyn Future<Output = Result<HttpResponse, Problem>>>>;
+pub type HandlerFuture = Pin<Box<dyn Future<Output = Result<HttpResponse, Problem>>>>;
 /// Adds a type to the document, and says how to refer to it.
 pub type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verb {
+pub enum HttpMethod {
     Get,
     Post,
     Put,
@@ -24,36 +24,36 @@ pub enum Verb {
     Delete,
 }
 
-impl Verb {
+impl HttpMethod {
     pub const fn name(self) -> &'static str {
         match self {
-            Verb::Get => "GET",
-            Verb::Post => "POST",
-            Verb::Put => "PUT",
-            Verb::Patch => "PATCH",
-            Verb::Delete => "DELETE",
+            HttpMethod::Get => "GET",
+            HttpMethod::Post => "POST",
+            HttpMethod::Put => "PUT",
+            HttpMethod::Patch => "PATCH",
+            HttpMethod::Delete => "DELETE",
         }
     }
 }
 
 pub struct Operation {
-    pub verb: Verb,
+    pub verb: HttpMethod,
     /// With its parameters in braces.
     pub path: &'static str,
     pub id: &'static str,
     /// Who may ask for it.
-    pub needs: Need,
+    pub needs: RequiredAccess,
     pub tag: &'static str,
     pub summary: &'static str,
     /// In groups, so that lists share theirs.
     pub parameters: &'static [&'static [Parameter]],
     pub body: Option<Body>,
-    pub answers: &'static [Answer],
+    pub answers: &'static [ResponseSpec],
     /// Beside those that follow from parameters and body.
-    pub problems: &'static [Kind],
+    pub problems: &'static [ProblemKind],
     /// Where an answer's ids lead.
     pub links: &'static [Link],
-    pub handler: fn(Call) -> Handled,
+    pub handler: fn(Call) -> HandlerFuture,
 }
 
 impl Operation {
@@ -72,7 +72,7 @@ pub struct Body {
 
 /// One successful response of an operation.
 #[derive(Clone, Copy)]
-pub struct Answer {
+pub struct ResponseSpec {
     pub status: u16,
     pub summary: &'static str,
     pub content: &'static [Content],

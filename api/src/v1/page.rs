@@ -5,7 +5,7 @@
 //! or invented token is rejected. A list is not a snapshot: later pages show later states.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
+use super::errors::{Problem, ProblemKind};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use berth_model::revision::OpaqueRevision;
@@ -105,7 +105,7 @@ pub(super) fn seal(id: &str, path: &str, fleet: &Fleet) -> String {
 pub(super) fn unseal(token: &str, path: &str, fleet: &Fleet) -> Result<String, Problem> {
     let wrong = || {
         let detail = "page: not a page token of this list; start again without it";
-        Problem::new(Kind::UnknownToken, detail)
+        Problem::new(ProblemKind::UnknownToken, detail)
     };
     let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| wrong())?;
     if bytes.len() < HEAD {
@@ -118,7 +118,7 @@ pub(super) fn unseal(token: &str, path: &str, fleet: &Fleet) -> Result<String, P
     }
     if place[8..] != self::place(fleet)[8..] {
         return Err(Problem::new(
-            Kind::Gone,
+            ProblemKind::Gone,
             "page: the cell was restored after this token was issued; start again without it",
         ));
     }
@@ -148,7 +148,7 @@ mod tests {
         let first = list(&page, &["a", "b", "c"]);
         assert_eq!(first.items, ["a", "b"]);
         let next = first.next.unwrap();
-        assert_eq!(unseal(&next, "/v1/hosts", &fleet).unwrap_err().kind, Kind::UnknownToken);
+        assert_eq!(unseal(&next, "/v1/hosts", &fleet).unwrap_err().kind, ProblemKind::UnknownToken);
         page.after = Some(unseal(&next, "/v1/rules", &fleet).unwrap());
         // Something came in before the place, and something after it.
         let second = list(&page, &["a", "aa", "b", "bb", "c"]);
@@ -161,7 +161,7 @@ mod tests {
         for token in ["", "x", "AAAAAAAAAAAAAAAAAAAAAAAA", "%%%"] {
             assert_eq!(
                 unseal(token, "/v1/rules", &fleet).unwrap_err().kind,
-                Kind::UnknownToken,
+                ProblemKind::UnknownToken,
                 "{token}"
             );
         }

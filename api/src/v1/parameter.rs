@@ -9,33 +9,33 @@ use serde_json::{Value, json};
 #[derive(Clone, Copy)]
 pub struct Parameter {
     pub name: &'static str,
-    pub place: Place,
-    pub shape: Shape,
+    pub place: ParameterLocation,
+    pub shape: ParameterType,
     pub summary: &'static str,
     pub example: Option<&'static str>,
 }
 
 /// Where a parameter appears in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ParameterLocation {
     Path,
     Query,
     Header,
 }
 
-impl Place {
+impl ParameterLocation {
     pub const fn name(self) -> &'static str {
         match self {
-            Place::Path => "path",
-            Place::Query => "query",
-            Place::Header => "header",
+            ParameterLocation::Path => "path",
+            ParameterLocation::Query => "query",
+            ParameterLocation::Header => "header",
         }
     }
 }
 
 /// The values that a parameter accepts.
 #[derive(Clone, Copy)]
-pub enum Shape {
+pub enum ParameterType {
     /// `true`, `false`, or nothing, which is true.
     Truth,
     /// True, false, or how long at most.
@@ -67,12 +67,12 @@ pub enum Shape {
 const FIELDS_MAX: usize = 64;
 
 impl Parameter {
-    pub const fn query(name: &'static str, shape: Shape, summary: &'static str) -> Self {
-        Self { name, place: Place::Query, shape, summary, example: None }
+    pub const fn query(name: &'static str, shape: ParameterType, summary: &'static str) -> Self {
+        Self { name, place: ParameterLocation::Query, shape, summary, example: None }
     }
 
-    pub const fn header(name: &'static str, shape: Shape, summary: &'static str) -> Self {
-        Self { name, place: Place::Header, shape, summary, example: None }
+    pub const fn header(name: &'static str, shape: ParameterType, summary: &'static str) -> Self {
+        Self { name, place: ParameterLocation::Header, shape, summary, example: None }
     }
 
     /// A name or id in the path; `example` is one that a cell has.
@@ -82,32 +82,32 @@ impl Parameter {
         summary: &'static str,
         example: &'static str,
     ) -> Self {
-        let shape = Shape::Text { least: 1, most: 255, pattern };
-        Self { name, place: Place::Path, shape, summary, example: Some(example) }
+        let shape = ParameterType::Text { least: 1, most: 255, pattern };
+        Self { name, place: ParameterLocation::Path, shape, summary, example: Some(example) }
     }
 
     /// As the document shows it; `fields` are the names that may be asked for.
     pub fn document(&self, fields: &[String]) -> Value {
         let schema = match self.shape {
-            Shape::Truth => json!({"type": "boolean"}),
-            Shape::Wait { seconds_max } => json!({"anyOf": [
+            ParameterType::Truth => json!({"type": "boolean"}),
+            ParameterType::Wait { seconds_max } => json!({"anyOf": [
                 {"type": "boolean"},
                 {"type": "integer", "format": "uint64", "minimum": 1, "maximum": seconds_max},
             ]}),
-            Shape::Number { least, most } => {
+            ParameterType::Number { least, most } => {
                 json!({"type": "integer", "format": "uint64", "minimum": least, "maximum": most})
             }
-            Shape::Word(words) => json!({"type": "string", "enum": words}),
-            Shape::Text { least, most, pattern } => {
+            ParameterType::Word(words) => json!({"type": "string", "enum": words}),
+            ParameterType::Text { least, most, pattern } => {
                 json!({"type": "string", "minLength": least, "maxLength": most, "pattern": pattern})
             }
-            Shape::Texts { least, most, pattern, times } => json!({
+            ParameterType::Texts { least, most, pattern, times } => json!({
                 "type": "array", "minItems": 1, "maxItems": times,
                 "items": {
                     "type": "string", "minLength": least, "maxLength": most, "pattern": pattern,
                 },
             }),
-            Shape::Fields(_) => json!({
+            ParameterType::Fields(_) => json!({
                 "type": "array", "minItems": 1, "maxItems": FIELDS_MAX,
                 "items": {"type": "string", "enum": fields},
             }),
@@ -115,27 +115,29 @@ impl Parameter {
         let mut parameter = json!({
             "name": self.name,
             "in": self.place.name(),
-            "required": self.place == Place::Path,
+            "required": self.place == ParameterLocation::Path,
             "description": self.summary,
             "schema": schema,
         });
         match self.shape {
-            Shape::Truth | Shape::Wait { .. } if self.place == Place::Query => {
+            ParameterType::Truth | ParameterType::Wait { .. }
+                if self.place == ParameterLocation::Query =>
+            {
                 parameter["allowEmptyValue"] = json!(true);
             }
-            Shape::Fields(_) => {
+            ParameterType::Fields(_) => {
                 parameter["style"] = json!("form");
                 parameter["explode"] = json!(false);
             }
-            Shape::Texts { .. } => {
+            ParameterType::Texts { .. } => {
                 parameter["style"] = json!("form");
                 parameter["explode"] = json!(true);
             }
-            Shape::Truth
-            | Shape::Wait { .. }
-            | Shape::Number { .. }
-            | Shape::Word(_)
-            | Shape::Text { .. } => {}
+            ParameterType::Truth
+            | ParameterType::Wait { .. }
+            | ParameterType::Number { .. }
+            | ParameterType::Word(_)
+            | ParameterType::Text { .. } => {}
         }
         if let Some(example) = self.example {
             parameter["example"] = json!(example);
@@ -145,39 +147,39 @@ impl Parameter {
 }
 
 /// A parameter with its pattern built and its fields listed.
-pub struct Ready {
+pub struct CompiledParameter {
     pub parameter: &'static Parameter,
     pattern: Option<Regex>,
     pub fields: Vec<String>,
 }
 
-impl Ready {
+impl CompiledParameter {
     /// Fails where a pattern does not hold water, which a test would tell.
     pub fn new(parameter: &'static Parameter, fields: Vec<String>) -> Result<Self, String> {
         let pattern = match parameter.shape {
-            Shape::Text { pattern, .. } | Shape::Texts { pattern, .. } => {
+            ParameterType::Text { pattern, .. } | ParameterType::Texts { pattern, .. } => {
                 let text = pattern.replace("\\u0000", "\\x00");
                 let pattern = Regex::new(&text);
                 Some(pattern.map_err(|error| format!("{}: {error}", parameter.name))?)
             }
-            Shape::Truth
-            | Shape::Wait { .. }
-            | Shape::Number { .. }
-            | Shape::Word(_)
-            | Shape::Fields(_) => None,
+            ParameterType::Truth
+            | ParameterType::Wait { .. }
+            | ParameterType::Number { .. }
+            | ParameterType::Word(_)
+            | ParameterType::Fields(_) => None,
         };
         Ok(Self { parameter, pattern, fields })
     }
 
     pub fn may_repeat(&self) -> Option<usize> {
         match self.parameter.shape {
-            Shape::Texts { times, .. } => Some(times),
-            Shape::Truth
-            | Shape::Wait { .. }
-            | Shape::Number { .. }
-            | Shape::Word(_)
-            | Shape::Text { .. }
-            | Shape::Fields(_) => None,
+            ParameterType::Texts { times, .. } => Some(times),
+            ParameterType::Truth
+            | ParameterType::Wait { .. }
+            | ParameterType::Number { .. }
+            | ParameterType::Word(_)
+            | ParameterType::Text { .. }
+            | ParameterType::Fields(_) => None,
         }
     }
 
@@ -191,20 +193,20 @@ impl Ready {
             digits && value.parse().is_ok_and(|number: u64| (least..=most).contains(&number))
         };
         match self.parameter.shape {
-            Shape::Truth => match value {
+            ParameterType::Truth => match value {
                 "" | "true" | "false" => Ok(()),
                 _ => wrong("true or false".to_owned()),
             },
-            Shape::Wait { seconds_max } => match value {
+            ParameterType::Wait { seconds_max } => match value {
                 "" | "true" | "false" => Ok(()),
                 _ if number_in(1, seconds_max) => Ok(()),
                 _ => wrong(format!("true, false, or 1 to {seconds_max} seconds")),
             },
-            Shape::Number { least, most } if number_in(least, most) => Ok(()),
-            Shape::Number { least, most } => wrong(format!("{least} to {most}")),
-            Shape::Word(words) if words.contains(&value) => Ok(()),
-            Shape::Word(words) => wrong(words.join(" or ")),
-            Shape::Text { least, most, .. } | Shape::Texts { least, most, .. } => {
+            ParameterType::Number { least, most } if number_in(least, most) => Ok(()),
+            ParameterType::Number { least, most } => wrong(format!("{least} to {most}")),
+            ParameterType::Word(words) if words.contains(&value) => Ok(()),
+            ParameterType::Word(words) => wrong(words.join(" or ")),
+            ParameterType::Text { least, most, .. } | ParameterType::Texts { least, most, .. } => {
                 let length = value.chars().count();
                 if !(least..=most).contains(&length) {
                     return wrong(format!("{least} to {most} characters"));
@@ -216,7 +218,7 @@ impl Ready {
                     Some(_) | None => Ok(()),
                 }
             }
-            Shape::Fields(_) => {
+            ParameterType::Fields(_) => {
                 let unknown = value.split(',').find(|one| !self.fields.iter().any(|f| f == one));
                 match unknown {
                     Some(name) => {
@@ -238,30 +240,33 @@ impl Ready {
 
 pub const CONSISTENCY: Parameter = Parameter::query(
     "consistency",
-    Shape::Word(&["linearizable", "stale"]),
+    ParameterType::Word(&["linearizable", "stale"]),
     "`linearizable` includes every write acknowledged so far. `stale` returns the replica's local \
      state.",
 );
 
-pub const DRY_RUN: Parameter =
-    Parameter::query("dry_run", Shape::Truth,
-        "Return the decision and its explanation without changing anything.");
+pub const DRY_RUN: Parameter = Parameter::query(
+    "dry_run",
+    ParameterType::Truth,
+    "Return the decision and its explanation without changing anything.",
+);
 
 /// The longest that an answer is waited for.
 pub const WAIT_SECONDS_MAX: u64 = 300;
 
 pub const WAIT: Parameter = Parameter::query(
     "wait",
-    Shape::Wait { seconds_max: WAIT_SECONDS_MAX },
+    ParameterType::Wait { seconds_max: WAIT_SECONDS_MAX },
     "Wait for the operation to complete, for at most this many seconds. `true` waits up to the \
      server's limit.",
 );
 
-pub const FORCE: Parameter = Parameter::query("force", Shape::Truth,
-    "Kill the container VM if it is running.");
+pub const FORCE: Parameter =
+    Parameter::query("force", ParameterType::Truth, "Kill the container VM if it is running.");
 
 /// One entity tag or several, or `*`.
-const TAG: Shape = Shape::Text { least: 1, most: 1024, pattern: "^[!-~]([ -~]*[!-~])?$" };
+const TAG: ParameterType =
+    ParameterType::Text { least: 1, most: 1024, pattern: "^[!-~]([ -~]*[!-~])?$" };
 
 pub const IF_NONE_MATCH: Parameter = Parameter::header(
     "If-None-Match",
@@ -278,7 +283,7 @@ pub const IF_MATCH: Parameter = Parameter::header(
 
 pub const IDEMPOTENCY_KEY: Parameter = Parameter::header(
     "Idempotency-Key",
-    Shape::Text { least: 1, most: 255, pattern: "^[!-~]+$" },
+    ParameterType::Text { least: 1, most: 255, pattern: "^[!-~]+$" },
     "Requests with the same key take effect once. Keys are remembered for ten minutes.",
 );
 
@@ -290,17 +295,17 @@ pub const LIST: &[Parameter] = &[
     IF_NONE_MATCH,
     Parameter::query(
         "limit",
-        Shape::Number { least: 1, most: super::page::LIMIT_MAX },
+        ParameterType::Number { least: 1, most: super::page::LIMIT_MAX },
         "Objects per page. Defaults to 100.",
     ),
     Parameter::query(
         "page",
-        Shape::Text { least: 1, most: 512, pattern: "^[A-Za-z0-9_-]+$" },
+        ParameterType::Text { least: 1, most: 512, pattern: "^[A-Za-z0-9_-]+$" },
         "The `next` token of the previous page.",
     ),
     Parameter::query(
         "label",
-        Shape::Texts {
+        ParameterType::Texts {
             least: 1,
             // All of them together, written in percent, fit into what an HTTP library takes as a
             // path: 64 KiB.
@@ -318,14 +323,15 @@ pub const CHANGE: &[Parameter] = &[IDEMPOTENCY_KEY, IF_MATCH];
 pub const fn fields(of: SchemaOf) -> Parameter {
     Parameter::query(
         "fields",
-        Shape::Fields(of),
+        ParameterType::Fields(of),
         "Return only these fields. Separate names with commas and nested fields with dots.",
     )
 }
 
 /// By the name or id of another object; `example` is one that a cell has.
 pub const fn named(name: &'static str, summary: &'static str, example: &'static str) -> Parameter {
-    let shape = Shape::Text { least: 1, most: 255, pattern: berth_model::view::bounds::NAME };
+    let shape =
+        ParameterType::Text { least: 1, most: 255, pattern: berth_model::view::bounds::NAME };
     let parameter = Parameter::query(name, shape, summary);
     Parameter { example: Some(example), ..parameter }
 }
@@ -336,7 +342,7 @@ mod tests {
 
     fn check(parameter: &'static Parameter, value: &str) -> bool {
         let fields = vec!["id".to_owned(), "demand.cpu_millis".to_owned()];
-        Ready::new(parameter, fields).unwrap().check(value).is_ok()
+        CompiledParameter::new(parameter, fields).unwrap().check(value).is_ok()
     }
 
     #[test]

@@ -3,9 +3,9 @@
 
 use super::call::parameters;
 use super::page::{seal, unseal};
-use super::schema::{self, Misfit, Numbers};
+use super::request::newest_tagged_revision;
+use super::schema::{self, Numbers, ValidationError};
 use super::table::{Table, operations};
-use super::wish::seen;
 use actix_web::dev::ResourceDef;
 use actix_web::http::Uri;
 use actix_web::http::header::{HeaderName, HeaderValue};
@@ -87,8 +87,8 @@ fn bodies() {
         let plain = match schema::check(node, body) {
             Ok(Numbers::Plain) => body.to_vec(),
             Ok(Numbers::Fractional) => schema::plain(body).map_err(|error| error.to_string())?,
-            Err(Misfit::Syntax(text)) => return Err(text),
-            Err(Misfit::Schema { at, what }) => return Err(format!("{at}: {what}")),
+            Err(ValidationError::Syntax(text)) => return Err(text),
+            Err(ValidationError::Schema { at, what }) => return Err(format!("{at}: {what}")),
         };
         let id = route.operation.id;
         let reader = readers.get(id).unwrap_or_else(|| panic!("{id} has no row in READERS"));
@@ -134,7 +134,9 @@ fn targets_and_headers() {
         let values = parameters(route, request.request()).map_err(|problem| problem.detail)?;
         // Of a cell that is not set up, which gave no tag out.
         let tags = values.iter().find(|(name, _)| *name == "If-Match");
-        assert!(tags.is_none_or(|(_, tags)| seen(&Fleet::default(), tags).is_err()));
+        assert!(
+            tags.is_none_or(|(_, tags)| newest_tagged_revision(&Fleet::default(), tags).is_err())
+        );
         Ok(())
     });
 }

@@ -3,13 +3,15 @@
 use super::call::Call;
 use super::clusters::gone;
 use super::container_vms::refused;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Link, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{
+    Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
+};
 use super::page::{Page, revision};
 use super::parameter::{CHANGE, DRY_RUN, LIST, Parameter, READ, WAIT, WRITE, fields, named};
-use super::wish::{Wish, condition, done, newest, reading, shown};
+use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, resolve, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use crate::clock;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -20,9 +22,9 @@ use berth_model::view::{
     ReservationView,
 };
 use berth_model::{
-    Access, EndpointId, GangId, PlacementWish, Rejection, Reservation, ReservationId, Timestamp,
+    Access, EndpointId, GangId, PlacementSpec, Rejection, Reservation, ReservationId, Timestamp,
 };
-use berth_scheduler::{Fleet, PlaceAnswer, PlaceMode, PlaceRequest, PlaceWish, SubmitError};
+use berth_scheduler::{Fleet, PlaceAnswer, PlaceItemRequest, PlaceMode, PlaceRequest, SubmitError};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,14 +38,14 @@ const fn id(example: &'static str) -> Parameter {
     Parameter::path("placement", "^reservation-[0-9a-f]{32}$", "Id of a reservation.", example)
 }
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The reservation.",
     content: &[Content::Json(schema_of::<ReservationView>)],
     etag: true,
 };
 
-const DECIDED: Answer = Answer {
+const DECIDED: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The placement of each request, or why there is none. Nothing is reserved.",
     content: &[Content::Json(schema_of::<PlacementsView>)],
@@ -52,10 +54,10 @@ const DECIDED: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/placements",
         id: "listPlacements",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "placements",
         summary: "List reservations.",
         parameters: &[
@@ -69,21 +71,21 @@ pub const OPERATIONS: &[Operation] = &[
             ],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of reservations.",
             content: &[Content::Json(schema_of::<ListView<ReservationView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/placements",
         id: "createPlacements",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "placements",
         summary: "Choose hosts and datastores for one request, a batch or a gang, and optionally \
                   reserve them.",
@@ -96,16 +98,20 @@ pub const OPERATIONS: &[Operation] = &[
         }),
         answers: &[
             DECIDED,
-            Answer { status: 201, summary: "The reservation of each request, or why there is \
-                none.", ..DECIDED },
+            ResponseSpec {
+                status: 201,
+                summary: "The reservation of each request, or why there is \
+                none.",
+                ..DECIDED
+            },
         ],
         problems: &[
-            Kind::NotFound,
-            Kind::Conflict,
-            Kind::Contradiction,
-            Kind::NoRoom,
-            Kind::QuotaExceeded,
-            Kind::LowSpace,
+            ProblemKind::NotFound,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::NoRoom,
+            ProblemKind::QuotaExceeded,
+            ProblemKind::LowSpace,
         ],
         links: &[
             Link {
@@ -130,10 +136,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(create),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/placements/{placement}",
         id: "getPlacement",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "placements",
         summary: "Get a reservation.",
         parameters: &[
@@ -150,10 +156,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Patch,
+        verb: HttpMethod::Patch,
         path: "/v1/placements/{placement}",
         id: "patchPlacement",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "placements",
         summary: "Set a reservation's expiry, or keep it until it is released.",
         parameters: &[&[id("reservation-00000000000000000000000000000002")], CHANGE],
@@ -163,22 +169,27 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"hold_seconds": 600}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(extend),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/placements/{placement}",
         id: "deletePlacement",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "placements",
         summary: "Release a reservation.",
         parameters: &[&[id("reservation-00000000000000000000000000000003")], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::Conflict],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(release),
     },
@@ -207,7 +218,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |held| &held.wish.labels,
         |held| show::reservation(fleet, held),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -215,50 +226,52 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let held = lookup::reservation(fleet, call.path("placement"))?;
     let etag = revision(fleet, held.meta.modified);
-    Ok(shown(&call, &reading, &etag.0, &show::reservation(fleet, held)))
+    Ok(read_response(&call, &reading, &etag.0, &show::reservation(fleet, held)))
 }
 
 /// Whether a request has one item, a batch or a gang.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum PlacementForm {
     One,
     Batch,
     Gang,
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let body: PlacementRequest = call.body()?;
     if body.hold_seconds.is_some() && !body.reserve {
         let detail = "hold_seconds: requires `reserve`";
-        return Err(Problem::new(Kind::Contradiction, detail).at("hold_seconds"));
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("hold_seconds"));
     }
     let dry_run = call.truth("dry_run");
     let hold = body.reserve && !dry_run;
     if call.wait().is_some() && !hold {
         let detail = "wait: requires `reserve`, and cannot be combined with `dry_run`";
-        return Err(Problem::new(Kind::Contradiction, detail));
+        return Err(Problem::new(ProblemKind::Contradiction, detail));
     }
     let (form, items) = match (body.request, body.batch, body.gang) {
-        (Some(one), _, _) => (Form::One, vec![one]),
-        (None, Some(items), _) => (Form::Batch, items),
-        (None, None, Some(items)) => (Form::Gang, items),
+        (Some(one), _, _) => (PlacementForm::One, vec![one]),
+        (None, Some(items), _) => (PlacementForm::Batch, items),
+        (None, None, Some(items)) => (PlacementForm::Gang, items),
         (None, None, None) => return Err(Problem::bad("specify one of request, batch and gang")),
     };
     let resolved = |fleet: &Fleet| {
         let owner = lookup::owner(fleet, body.endpoint.as_deref())?;
-        wishes(fleet, &wish, owner, &items)
+        distinct_specs(fleet, &wish, owner, &items)
     };
     // Names change seldom, and apply looks again: what this replica has will do, unless it has yet
     // to hear of one.
     let (wishes, items) = match resolved(&newest(&call.api)) {
-        Err(problem) if problem.kind == Kind::NotFound => resolved(&reading(&call).await?.fleet)?,
+        Err(problem) if problem.kind == ProblemKind::NotFound => {
+            resolved(&reading(&call).await?.fleet)?
+        }
         resolved => resolved?,
     };
-    let gang = (form == Form::Gang).then(|| GangId::from_bytes(wish.derive_short("gang")));
+    let gang = (form == PlacementForm::Gang).then(|| GangId::from_bytes(wish.derive_short("gang")));
     let explain = body.explain_hosts.unwrap_or(match form {
-        Form::One => EXPLAIN_ONE,
-        Form::Batch | Form::Gang => EXPLAIN_MANY,
+        PlacementForm::One => EXPLAIN_ONE,
+        PlacementForm::Batch | PlacementForm::Gang => EXPLAIN_MANY,
     });
     let mode = match hold {
         true => PlaceMode::Hold { hold_ms: body.hold_seconds.map(|seconds| seconds * 1000) },
@@ -277,10 +290,12 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         wait: call.wait(),
         explain_hosts: usize::try_from(explain).unwrap_or(0),
     };
-    let answer = call.api.scheduler.place(request).await.map_err(trouble)?;
+    let answer = call.api.scheduler.place(request).await.map_err(submit_problem)?;
     let fleet = newest(&call.api);
     let refusal = answer.items.iter().find_map(|item| item.as_ref().err());
-    if let (Form::One | Form::Gang, false, Some(refusal)) = (form, dry_run, refusal) {
+    if let (PlacementForm::One | PlacementForm::Gang, false, Some(refusal)) =
+        (form, dry_run, refusal)
+    {
         return Err(refused(&fleet, refusal));
     }
     let view = decided(&fleet, &wishes, &asked, &answer, gang.filter(|_| hold));
@@ -290,13 +305,13 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Ids follow from the key, so another's reservation is that of another request with the key.
-fn trouble(error: SubmitError) -> Problem {
+fn submit_problem(error: SubmitError) -> Problem {
     match error {
         SubmitError::Rejected(Rejection::OtherReservation(_)) => Rejection::KeyReused.into(),
         SubmitError::Rejected(Rejection::NoSuchReservation(_)) => {
             let detail = "the reservation made with this idempotency key has ended; use a new key \
                           to request another";
-            Problem::new(Kind::Conflict, detail)
+            Problem::new(ProblemKind::Conflict, detail)
         }
         SubmitError::Rejected(_)
         | SubmitError::Full
@@ -313,12 +328,12 @@ fn trouble(error: SubmitError) -> Problem {
 const SHAPES_TRIED: usize = 8;
 
 /// Each shape once, and which item has which.
-fn wishes(
+fn distinct_specs(
     fleet: &Fleet,
-    wish: &Wish,
+    wish: &WriteRequest,
     owner: EndpointId,
     items: &[PlacementItem],
-) -> Result<(Vec<Arc<PlacementWish>>, Vec<PlaceWish>), Problem> {
+) -> Result<(Vec<Arc<PlacementSpec>>, Vec<PlaceItemRequest>), Problem> {
     let mut shapes: Vec<&PlacementItem> = Vec::new();
     let mut wishes = Vec::new();
     let mut placed = Vec::with_capacity(items.len());
@@ -343,7 +358,7 @@ fn wishes(
             }
         };
         let position = u32::try_from(position).unwrap_or(u32::MAX);
-        placed.push(PlaceWish {
+        placed.push(PlaceItemRequest {
             wish: u32::try_from(shape).unwrap_or(u32::MAX),
             endpoint: owner,
             id: id(position),
@@ -361,12 +376,12 @@ fn within(mut problem: Problem, position: usize) -> Problem {
 
 fn decided(
     fleet: &Fleet,
-    wishes: &[Arc<PlacementWish>],
+    wishes: &[Arc<PlacementSpec>],
     asked: &[u32],
     answer: &PlaceAnswer,
     gang: Option<GangId>,
 ) -> PlacementsView {
-    let nothing = PlacementWish::default();
+    let nothing = PlacementSpec::default();
     let demand = |wish: u32| {
         let wish = usize::try_from(wish).ok().and_then(|wish| wishes.get(wish));
         &wish.map_or(&nothing, AsRef::as_ref).demand
@@ -387,7 +402,7 @@ fn decided(
 }
 
 async fn extend(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: ExtendRequest = call.body()?;
     let reading = reading(&call).await?;
     let held = lookup::reservation(&reading.fleet, call.path("placement"))?;
@@ -403,11 +418,11 @@ async fn extend(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(api);
     let held = fleet.reservation(id).ok_or_else(|| gone("reservation"))?;
     let etag = revision(&fleet, held.meta.modified);
-    Ok(done(StatusCode::OK, &etag.0, &show::reservation(&fleet, held)))
+    Ok(write_response(StatusCode::OK, &etag.0, &show::reservation(&fleet, held)))
 }
 
 async fn release(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::reservation(&reading.fleet, call.path("placement"));
     let Some(held) = wish.left(&reading.fleet, "release", found)? else {

@@ -2,13 +2,13 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
 use super::parameter::{CHANGE, LIST, Parameter, READ, fields};
-use super::wish::{Wish, condition, done, newest, reading, shown};
+use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::cluster::ClusterPolicy;
@@ -26,7 +26,7 @@ use berth_scheduler::Fleet;
 const NAME: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The policy.",
     content: &[Content::Json(schema_of::<ClusterPolicyView>)],
@@ -35,15 +35,15 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/policies",
         id: "listPolicies",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "policies",
         summary: "List the policies of all clusters.",
         parameters: &[LIST, &[fields(schema_of::<ClusterPolicyView>)]],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of policies.",
             content: &[Content::Json(schema_of::<ListView<ClusterPolicyView>>)],
@@ -54,10 +54,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/policies/{cluster}",
         id: "getPolicy",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "policies",
         summary: "Get a cluster's policy.",
         parameters: &[&[NAME, fields(schema_of::<ClusterPolicyView>)], READ],
@@ -68,10 +68,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Put,
+        verb: HttpMethod::Put,
         path: "/v1/policies/{cluster}",
         id: "putPolicy",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "policies",
         summary: "Replace a cluster's policy. Omitted fields take their default.",
         parameters: &[&[NAME], CHANGE],
@@ -82,7 +82,12 @@ pub const OPERATIONS: &[Operation] = &[
                          "admission": {"mode": "off"}}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Contradiction, Kind::Conflict, Kind::NotSupported, Kind::LowSpace],
+        problems: &[
+            ProblemKind::Contradiction,
+            ProblemKind::Conflict,
+            ProblemKind::NotSupported,
+            ProblemKind::LowSpace,
+        ],
         links: &[],
         handler: handler!(put),
     },
@@ -98,7 +103,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |cluster| &cluster.meta.labels,
         |cluster| show::cluster_policy(fleet, cluster),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -106,11 +111,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let cluster = lookup::cluster(fleet, call.path("cluster"))?;
     let etag = revision(fleet, cluster.meta.modified);
-    Ok(shown(&call, &reading, &etag.0, &show::cluster_policy(fleet, cluster)))
+    Ok(read_response(&call, &reading, &etag.0, &show::cluster_policy(fleet, cluster)))
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: PolicyRequest = call.body()?;
     let reading = reading(&call).await?;
     let cluster = lookup::cluster(&reading.fleet, call.path("cluster"))?;
@@ -123,7 +128,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(api);
     let cluster = fleet.cluster(id).ok_or_else(|| gone("cluster"))?;
     let etag = revision(&fleet, cluster.meta.modified);
-    Ok(done(StatusCode::OK, &etag.0, &show::cluster_policy(&fleet, cluster)))
+    Ok(write_response(StatusCode::OK, &etag.0, &show::cluster_policy(&fleet, cluster)))
 }
 
 /// The same for a request that comes again, whatever it changed before.
@@ -139,7 +144,7 @@ fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<Comma
         PortHosts::EveryHost => Ok(CommandBody::SetPolicy { cluster, policy }),
         PortHosts::WhereItRuns => {
             let detail = "published_ports: some schedulers run an older release; omit it";
-            Err(Problem::new(Kind::NotSupported, detail).at("published_ports"))
+            Err(Problem::new(ProblemKind::NotSupported, detail).at("published_ports"))
         }
     }
 }
@@ -153,7 +158,7 @@ pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPoli
         Some(PortHosts::WhereItRuns) => {
             let detail = "policy.published_ports: create the cluster first, then set it with PUT \
                           /v1/policies/{cluster}";
-            Err(Problem::new(Kind::Contradiction, detail).at("policy.published_ports"))
+            Err(Problem::new(ProblemKind::Contradiction, detail).at("policy.published_ports"))
         }
     }
 }
@@ -165,7 +170,7 @@ fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<Clust
     if (is_new || cpu_model.contains(',')) && fleet.feature_level() < FeatureLevel::CPU_LEVELS {
         let detail =
             "cpu_model: some schedulers run an older release; use a QEMU CPU model without flags";
-        return Err(Problem::new(Kind::NotSupported, detail).at("cpu_model"));
+        return Err(Problem::new(ProblemKind::NotSupported, detail).at("cpu_model"));
     }
     let default = ClusterPolicy::default();
     let permille = |wanted: Option<u32>, default| wanted.map_or(default, Permille);

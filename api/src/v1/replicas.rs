@@ -2,35 +2,38 @@
 //! continues in the background, and repeating a request is harmless.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
-use super::parameter::{Parameter, Place, Shape, WAIT, WRITE};
-use crate::access::Need;
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use super::parameter::{Parameter, ParameterLocation, ParameterType, WAIT, WRITE};
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::Access;
 use berth_model::view::{MemberRole, MemberView, ReplicaRequest, ReplicasView, bounds};
-use berth_scheduler::replicas::{Change, Group, GroupError, Refusal};
+use berth_scheduler::replicas::{Group, GroupError, MembershipChange, MembershipRefusal};
 use std::net::SocketAddr;
 
 const fn replica(example: &'static str) -> Parameter {
     Parameter {
         name: "replica",
-        place: Place::Path,
-        shape: Shape::Number { least: 1, most: bounds::REPLICA_MAX },
+        place: ParameterLocation::Path,
+        shape: ParameterType::Number { least: 1, most: bounds::REPLICA_MAX },
         summary: "Replica number.",
         example: Some(example),
     }
 }
 
-const COMPLETE: Answer = Answer {
+const COMPLETE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The replicas. The change is complete.",
     content: &[Content::Json(schema_of::<ReplicasView>)],
     etag: false,
 };
-const BEGUN: Answer =
-    Answer { status: 202, summary: "The replicas. The change continues in the \
-        background.", ..COMPLETE };
+const BEGUN: ResponseSpec = ResponseSpec {
+    status: 202,
+    summary: "The replicas. The change continues in the \
+        background.",
+    ..COMPLETE
+};
 
 const NEW: Body = Body {
     schema: schema_of::<ReplicaRequest>,
@@ -40,72 +43,72 @@ const NEW: Body = Body {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/replicas",
         id: "listReplicas",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "replicas",
         summary: "List the cell's replicas as the leader sees them.",
         parameters: &[],
         body: None,
-        answers: &[Answer { summary: "The replicas.", ..COMPLETE }],
+        answers: &[ResponseSpec { summary: "The replicas.", ..COMPLETE }],
         problems: &[],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/replicas",
         id: "addReplica",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "replicas",
         summary: "Add a scheduler with an empty disk. It becomes a voter after it catches up.",
         parameters: &[&[WAIT], WRITE],
         body: Some(NEW),
         answers: &[COMPLETE, BEGUN],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(add),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/replicas/{replica}",
         id: "removeReplica",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "replicas",
         summary: "Remove a replica, if the others keep a quorum without it.",
         parameters: &[&[replica("7"), WAIT], WRITE],
         body: None,
         answers: &[COMPLETE, BEGUN],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(remove),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/replicas/{replica}/replace",
         id: "replaceReplica",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "replicas",
         summary: "Replace a live or dead replica with a scheduler that has an empty disk.",
         parameters: &[&[replica("1"), WAIT], WRITE],
         body: Some(NEW),
         answers: &[COMPLETE, BEGUN],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(replace),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/replicas/{replica}/transfer",
         id: "transferLeadership",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "replicas",
         summary: "Transfer leadership to a replica.",
         parameters: &[&[replica("1"), WAIT], WRITE],
         body: None,
         answers: &[COMPLETE, BEGUN],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(transfer),
     },
@@ -117,36 +120,37 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn add(call: Call) -> Result<HttpResponse, Problem> {
     let (id, address) = newcomer(&call)?;
-    super::own::require(&call, berth_wire::tls::Role::Scheduler, &id.to_string())?;
-    change(&call, Change::Add { id, address }).await
+    super::self_service::require(&call, berth_wire::tls::Role::Scheduler, &id.to_string())?;
+    change(&call, MembershipChange::Add { id, address }).await
 }
 
 async fn remove(call: Call) -> Result<HttpResponse, Problem> {
-    change(&call, Change::Remove { id: named(&call)? }).await
+    change(&call, MembershipChange::Remove { id: named(&call)? }).await
 }
 
 async fn replace(call: Call) -> Result<HttpResponse, Problem> {
     let (new, address) = newcomer(&call)?;
-    change(&call, Change::Replace { old: named(&call)?, new, address }).await
+    change(&call, MembershipChange::Replace { old: named(&call)?, new, address }).await
 }
 
 async fn transfer(call: Call) -> Result<HttpResponse, Problem> {
-    change(&call, Change::Transfer { to: named(&call)? }).await
+    change(&call, MembershipChange::Transfer { to: named(&call)? }).await
 }
 
 fn named(call: &Call) -> Result<u64, Problem> {
-    call.number("replica").ok_or_else(|| Problem::not_found(
-        "a replica is identified by its number"))
+    call.number("replica")
+        .ok_or_else(|| Problem::not_found("a replica is identified by its number"))
 }
 
 fn newcomer(call: &Call) -> Result<(u64, SocketAddr), Problem> {
     let ReplicaRequest { id, address } = call.body()?;
     let parsed = address.parse();
-    let parsed = parsed.map_err(|_| Problem::new(Kind::Invalid, format!("address: {address}")))?;
+    let parsed =
+        parsed.map_err(|_| Problem::new(ProblemKind::Invalid, format!("address: {address}")))?;
     Ok((id, parsed))
 }
 
-async fn change(call: &Call, change: Change) -> Result<HttpResponse, Problem> {
+async fn change(call: &Call, change: MembershipChange) -> Result<HttpResponse, Problem> {
     tracing::info!(?change, "replica change requested");
     let group = call.api.scheduler.change_group(change, call.wait()).await?;
     let mut answer = match change.is_complete(&group.members, group.leader) {
@@ -184,11 +188,11 @@ fn view(group: &Group) -> ReplicasView {
 impl From<GroupError> for Problem {
     fn from(error: GroupError) -> Self {
         let kind = match &error {
-            GroupError::Refused(Refusal::Unknown(_)) => Kind::NotFound,
-            GroupError::Refused(_) => Kind::Conflict,
-            GroupError::NoLeader => Kind::NoLeader,
-            GroupError::Unfinished => Kind::TimedOut,
-            GroupError::Stopped => Kind::Ending,
+            GroupError::Refused(MembershipRefusal::Unknown(_)) => ProblemKind::NotFound,
+            GroupError::Refused(_) => ProblemKind::Conflict,
+            GroupError::NoLeader => ProblemKind::NoLeader,
+            GroupError::Unfinished => ProblemKind::TimedOut,
+            GroupError::Stopped => ProblemKind::Ending,
         };
         Self::new(kind, error.to_string())
     }

@@ -1,11 +1,11 @@
 //! Converts requests for the scheduler: resolves names, fills in defaults and rejects
 //! contradictions.
 
-use super::errors::{Kind, Problem};
+use super::errors::{Problem, ProblemKind};
 use super::lookup;
-use super::wish::Wish;
+use super::request::WriteRequest;
 use crate::translate::container::signal;
-use crate::translate::container::spec::{self, DiskSize, Wanted, Within};
+use crate::translate::container::spec::{self, ContainerOptions, DiskSize, PlacementScope};
 use crate::translate::{name, network as docker_network};
 use berth_model::command::NewContainer;
 use berth_model::container::NetworkMode;
@@ -17,7 +17,7 @@ use berth_model::view::{
 };
 use berth_model::{
     Attachments, Bytes, ContainerId, Demand, DiskDemand, EndpointId, Image, MilliCpus, Nic,
-    PlacementWish, Rates, Shares, Trust,
+    PlacementSpec, Rates, Shares, Trust,
 };
 use berth_scheduler::Fleet;
 use std::collections::BTreeSet;
@@ -88,7 +88,7 @@ fn demand(
 
 fn contradiction(member: &str, detail: String) -> Problem {
     let at = format!("demand.{member}");
-    Problem::new(Kind::Contradiction, format!("{at}: {detail}")).at(at)
+    Problem::new(ProblemKind::Contradiction, format!("{at}: {detail}")).at(at)
 }
 
 /// What is to be placed.
@@ -96,7 +96,7 @@ pub fn placement(
     fleet: &Fleet,
     owner: EndpointId,
     item: PlacementItem,
-) -> Result<PlacementWish, Problem> {
+) -> Result<PlacementSpec, Problem> {
     let PlacementItem { demand: wanted, disks, networks, labels } = item;
     // A placement has the delta that it names, and none of its endpoint's.
     let defaults = EndpointDefaults { disk: Bytes::ZERO, ..defaults(fleet, owner) };
@@ -105,12 +105,12 @@ pub fn placement(
     for disk in disks {
         if !names.insert(disk.name.clone()) {
             let detail = format!("disks: `{}` is given twice", disk.name);
-            return Err(Problem::new(Kind::Contradiction, detail).at("disks"));
+            return Err(Problem::new(ProblemKind::Contradiction, detail).at("disks"));
         }
         demand.disks.push(disk_demand(fleet, disk)?);
     }
     demand.networks = networks.into_iter().collect();
-    Ok(PlacementWish { demand, labels })
+    Ok(PlacementSpec { demand, labels })
 }
 
 fn disk_demand(fleet: &Fleet, disk: DiskRequest) -> Result<DiskDemand, Problem> {
@@ -133,7 +133,7 @@ pub struct Resolved {
 /// A create request as a container VM of its owner's.
 pub fn container_vm(
     fleet: &Fleet,
-    wish: &Wish,
+    wish: &WriteRequest,
     body: ContainerVmRequest,
 ) -> Result<Resolved, Problem> {
     let owner = lookup::owner(fleet, body.endpoint.as_deref())?;
@@ -142,7 +142,7 @@ pub fn container_vm(
     let name = match &body.name {
         Some(name) => name::checked(name)?.to_owned(),
         // The id is as good as random, so names seldom meet; a repeated request makes the same.
-        None => name::made_up(draw(id), 1),
+        None => name::generate(name_seed(id), 1),
     };
     let held = body.reservation.as_deref().map(|id| lookup::reservation(fleet, id)).transpose()?;
     let mut defaults = defaults(fleet, owner);
@@ -164,7 +164,7 @@ pub fn container_vm(
     }
     let demand = demand(fleet, asked, &defaults)?;
     let network = network(body.network, owner, fleet.knows_networks())?;
-    let wanted = Wanted {
+    let wanted = ContainerOptions {
         entrypoint: body.entrypoint,
         command: body.command,
         environment: body.environment,
@@ -179,9 +179,9 @@ pub fn container_vm(
         network: Some(network),
         auto_remove: body.auto_remove,
         labels: body.labels.clone(),
-        ..Wanted::default()
+        ..ContainerOptions::default()
     };
-    let within = Within::default();
+    let within = PlacementScope::default();
     let merged = spec::merge(id, wanted, &image, &body.image, &defaults, within, String::new())?;
     let mut spec = merged.spec;
     spec.demand = demand;
@@ -202,7 +202,7 @@ fn network(
         Some(NetworkKind::Egress) | None => Ok(NetworkMode::Egress),
         Some(NetworkKind::Attached) => {
             let detail = "networks can only be attached through the Docker API";
-            Err(Problem::new(Kind::NotSupported, detail).at("network"))
+            Err(Problem::new(ProblemKind::NotSupported, detail).at("network"))
         }
     }
 }
@@ -226,7 +226,7 @@ fn outbound(owner: EndpointId) -> NetworkMode {
     NetworkMode::Attached(Box::new(Attachments { nics: vec![nic], ..Attachments::default() }))
 }
 
-fn draw(id: ContainerId) -> u64 {
+fn name_seed(id: ContainerId) -> u64 {
     id.as_bytes()[..8].iter().fold(0, |draw, byte| draw << 8 | u64::from(*byte))
 }
 
@@ -257,7 +257,7 @@ mod tests {
         assert_eq!(demand.memory_class(), Bytes::gib(1));
         assert!(demand.memory + guest_overhead(demand.memory) <= Bytes::gib(1));
         assert!(whole(Some(512 << 20), 1024).is_ok());
-        assert_eq!(whole(Some(1 << 30), 1024).unwrap_err().kind, Kind::Contradiction);
+        assert_eq!(whole(Some(1 << 30), 1024).unwrap_err().kind, ProblemKind::Contradiction);
     }
 
     #[test]
@@ -294,6 +294,6 @@ mod tests {
             ..PlacementItem::default()
         };
         let refused = placement(&Fleet::default(), EndpointId::SYSTEM, twice).unwrap_err();
-        assert_eq!(refused.kind, Kind::Contradiction);
+        assert_eq!(refused.kind, ProblemKind::Contradiction);
     }
 }

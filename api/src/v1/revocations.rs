@@ -1,13 +1,13 @@
 //! Certificate revocation. Every process of the cell rejects a revoked certificate.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::parameter::WRITE;
-use super::wish::{Wish, newest, reading};
-use crate::access::Need;
+use super::request::{WriteRequest, newest, reading};
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
-use berth_model::auth::certificate::{Holder, Revocation};
+use berth_model::auth::certificate::{CertificateSubject, Revocation};
 use berth_model::command::CommandBody;
 use berth_model::view::{CertifiedRole, RevocationRequest, RevocationView, RevocationsView};
 use berth_model::{Access, EndpointId, HostId, Timestamp};
@@ -20,15 +20,15 @@ const LONGEST_MS: u64 = (ISSUED_DAYS as u64 + 1) * 24 * 60 * 60 * 1000;
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/revocations",
         id: "listRevocations",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "revocations",
         summary: "List certificate revocations.",
         parameters: &[],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The revocations, by certificate subject.",
             content: &[Content::Json(schema_of::<RevocationsView>)],
@@ -39,10 +39,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/revocations",
         id: "revokeCertificates",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "revocations",
         summary: "Revoke a subject's certificates issued up to a given time, by default now.",
         parameters: &[WRITE],
@@ -51,13 +51,18 @@ pub const OPERATIONS: &[Operation] = &[
             required: true,
             example: r#"{"role": "client", "id": "mallory"}"#,
         }),
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The certificates are revoked. Certificates issued later are valid.",
             content: &[Content::Json(schema_of::<RevocationView>)],
             etag: false,
         }],
-        problems: &[Kind::NotFound, Kind::Contradiction, Kind::InUse, Kind::Unconfirmed],
+        problems: &[
+            ProblemKind::NotFound,
+            ProblemKind::Contradiction,
+            ProblemKind::InUse,
+            ProblemKind::Unconfirmed,
+        ],
         links: &[],
         handler: handler!(revoke),
     },
@@ -73,10 +78,10 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let RevocationRequest { role, id, issued_until_ms } = call.body()?;
     check(role, &id, &reading(&call).await?.fleet)?;
-    let holder = Holder::new(certified(role).as_str(), id);
+    let holder = CertificateSubject::new(certified(role).as_str(), id);
     let body = CommandBody::RevokeCertificates {
         holder: holder.clone(),
         until: issued_until_ms.map(Timestamp),
@@ -92,7 +97,7 @@ async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
 
 /// Who could not have a certificate was misspelt, and the one who was meant would still be let in.
 pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
-    let wrong = |detail: &str| Err(Problem::new(Kind::Contradiction, detail).at("id"));
+    let wrong = |detail: &str| Err(Problem::new(ProblemKind::Contradiction, detail).at("id"));
     match role {
         CertifiedRole::Endpoint if fleet.endpoint_named(id).is_none() => {
             Err(Problem::not_found(format!("no endpoint named `{id}`")))
@@ -126,7 +131,7 @@ pub(super) const fn certified(role: CertifiedRole) -> Role {
 }
 
 /// `None` for a role that this build does not know.
-fn show(holder: &Holder, revocation: &Revocation) -> Option<RevocationView> {
+fn show(holder: &CertificateSubject, revocation: &Revocation) -> Option<RevocationView> {
     let roles = [
         CertifiedRole::Scheduler,
         CertifiedRole::Node,

@@ -2,13 +2,17 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Link, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{
+    Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
+};
 use super::page::{Page, revision};
-use super::parameter::{CHANGE, LIST, Parameter, READ, Shape, WRITE, fields, named};
-use super::wish::{Wish, condition, done, located, newest, reading, shown};
+use super::parameter::{CHANGE, LIST, Parameter, ParameterType, READ, WRITE, fields, named};
+use super::request::{
+    WriteRequest, condition, newest, read_response, reading, with_location, write_response,
+};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::{CommandBody, NewRule};
@@ -24,7 +28,7 @@ const SUMMARY: &str = "Id, name, or `endpoint/name` where the name is not unique
 const NAME: Parameter = Parameter::path("rule", PATTERN, SUMMARY, "apart");
 const SPARE: Parameter = Parameter::path("rule", PATTERN, SUMMARY, "spare");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The rule.",
     content: &[Content::Json(schema_of::<RuleView>)],
@@ -36,41 +40,41 @@ const KINDS: &[&str] =
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/rules",
         id: "listRules",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "rules",
         summary: "List rules.",
         parameters: &[
             LIST,
             &[
                 named("endpoint", "Filter by endpoint.", "default"),
-                Parameter::query("kind", Shape::Word(KINDS), "Filter by rule kind."),
+                Parameter::query("kind", ParameterType::Word(KINDS), "Filter by rule kind."),
                 Parameter::query(
                     "status",
-                    Shape::Truth,
+                    ParameterType::Truth,
                     "Include each rule's subject count and violations.",
                 ),
                 fields(schema_of::<RuleView>),
             ],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of rules.",
             content: &[Content::Json(schema_of::<ListView<RuleView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/rules",
         id: "createRule",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "rules",
         summary: "Create a rule. Existing placements that violate it are reported.",
         parameters: &[WRITE],
@@ -80,13 +84,13 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"name": "web-apart", "rule": {"kind": "apart", "scope": "host"},
                          "select": [{"op": "in", "label": "app", "values": ["web"]}]}"#,
         }),
-        answers: &[Answer { status: 201, summary: "The new rule.", ..ONE }],
+        answers: &[ResponseSpec { status: 201, summary: "The new rule.", ..ONE }],
         problems: &[
-            Kind::NotFound,
-            Kind::NameTaken,
-            Kind::Conflict,
-            Kind::Contradiction,
-            Kind::LowSpace,
+            ProblemKind::NotFound,
+            ProblemKind::NameTaken,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::LowSpace,
         ],
         links: &[
             Link { status: 201, to: "getRule", parameter: "rule", from: "$response.body#/id" },
@@ -96,24 +100,24 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(create),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/rules/{rule}",
         id: "getRule",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "rules",
         summary: "Get a rule with its subject count and violations.",
         parameters: &[&[NAME, fields(schema_of::<RuleView>)], READ],
         body: None,
         answers: &[ONE],
-        problems: &[Kind::Ambiguous],
+        problems: &[ProblemKind::Ambiguous],
         links: &[],
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Put,
+        verb: HttpMethod::Put,
         path: "/v1/rules/{rule}",
         id: "putRule",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "rules",
         summary: "Replace a rule's selector and constraint.",
         parameters: &[&[NAME], CHANGE],
@@ -124,22 +128,32 @@ pub const OPERATIONS: &[Operation] = &[
                          "select": [{"op": "exists", "label": "app"}], "weight": 10}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Ambiguous, Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[
+            ProblemKind::Ambiguous,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::LowSpace,
+        ],
         links: &[],
         handler: handler!(put),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/rules/{rule}",
         id: "deleteRule",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "rules",
         summary: "Remove a rule.",
         parameters: &[&[SPARE], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::Ambiguous],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::Ambiguous],
         links: &[],
         handler: handler!(delete),
     },
@@ -162,7 +176,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |rule| &rule.meta.labels,
         |rule| show::rule(fleet, rule, with_status),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -171,7 +185,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let rule = lookup::rule(fleet, call.path("rule"))?;
     // What breaks it changes with what is placed, so the fleet's revision is the resource's.
     let etag = revision(fleet, fleet.index());
-    Ok(shown(&call, &reading, &etag.0, &show::rule(fleet, rule, true)))
+    Ok(read_response(&call, &reading, &etag.0, &show::rule(fleet, rule, true)))
 }
 
 fn datastore(fleet: &Fleet, name: &str) -> Result<DatastoreId, Problem> {
@@ -179,7 +193,7 @@ fn datastore(fleet: &Fleet, name: &str) -> Result<DatastoreId, Problem> {
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: RuleRequest = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
@@ -190,18 +204,18 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let create = CommandBody::CreateRule(Box::new(NewRule { id, name, spec, labels }));
     wish.submit(&call.api, owner, "create rule", create).await?;
     let answer = answer(&call, id, StatusCode::CREATED)?;
-    Ok(located(answer, &format!("/v1/rules/{id}")))
+    Ok(with_location(answer, &format!("/v1/rules/{id}")))
 }
 
 fn answer(call: &Call, id: RuleId, status: StatusCode) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let rule = fleet.rule(id).ok_or_else(|| gone("rule"))?;
     let etag = revision(&fleet, rule.meta.modified);
-    Ok(done(status, &etag.0, &show::rule(&fleet, rule, true)))
+    Ok(write_response(status, &etag.0, &show::rule(&fleet, rule, true)))
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let RulePut { select, each, weight, rule: kind } = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
@@ -215,7 +229,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::rule(&reading.fleet, call.path("rule"));
     let Some(rule) = wish.left(&reading.fleet, "remove rule", found)? else {

@@ -2,17 +2,17 @@
 
 use super::call::Call;
 use super::document::{self, Document};
-use super::errors::{Kind, Problem};
-use super::operation::{Body, Operation, Verb};
-use super::parameter::{Ready, Shape};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, HttpMethod, Operation};
+use super::parameter::{CompiledParameter, ParameterType};
 use super::schema::{self, Node};
 use super::{
     Api, availability, backup, capacity, cell, clusters, container_networks, container_vms,
     datastores, endpoints, events, fields, health, hosts, images, incidents, join, migrations,
-    networks, own, placements, policies, replicas, revocations, rules, tokens, volume_schedules,
-    volume_stores, volumes, what_if,
+    networks, placements, policies, replicas, revocations, rules, self_service, tokens,
+    volume_schedules, volume_stores, volumes, what_if,
 };
-use crate::access::{self, Caller, Claim, Connection, Need};
+use crate::access::{self, Caller, Claim, Connection, RequiredAccess};
 use actix_web::http::Method;
 use actix_web::http::header::{ALLOW, HeaderValue};
 use actix_web::{HttpRequest, HttpResponse, ResponseError as _, web};
@@ -64,7 +64,7 @@ pub fn operations() -> impl Iterator<Item = &'static Operation> {
 /// An operation, its parameters and its body made ready to be held against.
 pub struct Route {
     pub operation: &'static Operation,
-    pub parameters: Vec<Ready>,
+    pub parameters: Vec<CompiledParameter>,
     pub body: Option<(Body, Node)>,
 }
 
@@ -77,17 +77,17 @@ impl Route {
             .parameters()
             .map(|parameter| {
                 let names = match parameter.shape {
-                    Shape::Fields(schema) => fields::names(&of(schema), definitions),
-                    Shape::Truth
-                    | Shape::Wait { .. }
-                    | Shape::Number { .. }
-                    | Shape::Word(_)
-                    | Shape::Text { .. }
-                    | Shape::Texts { .. } => Vec::new(),
+                    ParameterType::Fields(schema) => fields::names(&of(schema), definitions),
+                    ParameterType::Truth
+                    | ParameterType::Wait { .. }
+                    | ParameterType::Number { .. }
+                    | ParameterType::Word(_)
+                    | ParameterType::Text { .. }
+                    | ParameterType::Texts { .. } => Vec::new(),
                 };
-                Ready::new(parameter, names)
+                CompiledParameter::new(parameter, names)
             })
-            .collect::<Result<Vec<Ready>, String>>()?;
+            .collect::<Result<Vec<CompiledParameter>, String>>()?;
         let body = operation.body.map(|body| compiled(body, &of(body.schema), definitions));
         Ok(Self { operation, parameters, body: body.transpose()? })
     }
@@ -140,7 +140,7 @@ impl Table {
             let mut resource = web::resource(*path);
             for route in routes {
                 resource = resource.route(served(route, method(route.operation.verb)));
-                if route.operation.verb == Verb::Get {
+                if route.operation.verb == HttpMethod::Get {
                     resource = resource.route(served(route, Method::HEAD));
                 }
             }
@@ -153,13 +153,13 @@ impl Table {
     }
 }
 
-fn method(verb: Verb) -> Method {
+fn method(verb: HttpMethod) -> Method {
     match verb {
-        Verb::Get => Method::GET,
-        Verb::Post => Method::POST,
-        Verb::Put => Method::PUT,
-        Verb::Patch => Method::PATCH,
-        Verb::Delete => Method::DELETE,
+        HttpMethod::Get => Method::GET,
+        HttpMethod::Post => Method::POST,
+        HttpMethod::Put => Method::PUT,
+        HttpMethod::Patch => Method::PATCH,
+        HttpMethod::Delete => Method::DELETE,
     }
 }
 
@@ -183,17 +183,17 @@ async fn answer(
 /// Who asks, if they may. Before anything else of the request is looked at.
 async fn admit(operation: &Operation, request: &HttpRequest, api: &Api) -> Result<Caller, Problem> {
     let need = operation.needs;
-    if need == Need::Nothing {
+    if need == RequiredAccess::Nothing {
         return Ok(Caller::nobody());
     }
     // What could not be told of a connection is not its client's gain.
     let connection = request.conn_data::<Connection>().unwrap_or(&Connection::Anonymous);
     let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
     if let Connection::Certified(peer) = connection
-        && own::ROLES.contains(&peer.identity.role)
+        && self_service::ROLES.contains(&peer.identity.role)
         && header("authorization").is_none()
     {
-        return own::admit(operation.id, peer, request, api).await;
+        return self_service::admit(operation.id, peer, request, api).await;
     }
     let claim = Claim::read(connection, header)?;
     let caller = access::identify(&api.scheduler, claim, wanted(request)).await?;
@@ -225,7 +225,7 @@ fn other_method(request: &HttpRequest, allow: &str) -> HttpResponse {
         HttpResponse::NoContent().finish()
     } else {
         let detail = format!("method {} is not allowed; use one of: {allow}", request.method());
-        Problem::new(Kind::MethodNotAllowed, detail).error_response()
+        Problem::new(ProblemKind::MethodNotAllowed, detail).error_response()
     };
     if let Ok(value) = HeaderValue::from_str(allow) {
         response.headers_mut().insert(ALLOW, value);

@@ -2,13 +2,15 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Link, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{
+    Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
+};
 use super::page::{Page, revision};
 use super::parameter::{LIST, Parameter, fields};
-use super::wish::{Wish, done, located, newest, reading, shown};
+use super::request::{WriteRequest, newest, read_response, reading, with_location, write_response};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::auth::token::{JoinToken, Joiner};
@@ -20,15 +22,15 @@ const NAME: Parameter = Parameter::path("token", bounds::NAME, "Name or id of a 
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/tokens",
         id: "listTokens",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "tokens",
         summary: "List tokens, without their secrets.",
         parameters: &[LIST, &[fields(schema_of::<TokenView>)]],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of tokens.",
             content: &[Content::Json(schema_of::<ListView<TokenView>>)],
@@ -39,10 +41,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/tokens",
         id: "createToken",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "tokens",
         summary: "Create a token. Its secret is returned only once.",
         // No idempotency key: the answer to a repeated request could not hold the secret again.
@@ -53,13 +55,18 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"name": "ci", "grant": {"kind": "api", "role": "operator"},
                          "endpoint": "default", "lifetime_seconds": 86400}"#,
         }),
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 201,
             summary: "The new token and its secret.",
             content: &[Content::Json(schema_of::<NewTokenView>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound, Kind::NameTaken, Kind::Contradiction, Kind::Unconfirmed],
+        problems: &[
+            ProblemKind::NotFound,
+            ProblemKind::NameTaken,
+            ProblemKind::Contradiction,
+            ProblemKind::Unconfirmed,
+        ],
         links: &[Link {
             status: 201,
             to: "deleteToken",
@@ -69,17 +76,22 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(create),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/tokens/{token}",
         id: "deleteToken",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "tokens",
         summary: "Revoke a token. Every replica rejects it from then on.",
         parameters: &[&[NAME]],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::Unconfirmed],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::Unconfirmed],
         links: &[],
         handler: handler!(revoke),
     },
@@ -95,11 +107,11 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |token| &token.meta.labels,
         |token| show::token(fleet, token),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: TokenRequest = call.body()?;
     let reading = reading(&call).await?;
     let endpoint = lookup::owner(&reading.fleet, wanted.endpoint.as_deref())?;
@@ -128,12 +140,16 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let token = fleet.token(id).ok_or_else(|| gone("token"))?;
     let view = NewTokenView { token: show::token(&fleet, token), secret };
     let etag = revision(&fleet, token.meta.modified);
-    Ok(located(done(StatusCode::CREATED, &etag.0, &view), &format!("/v1/tokens/{id}")))
+    Ok(with_location(
+        write_response(StatusCode::CREATED, &etag.0, &view),
+        &format!("/v1/tokens/{id}"),
+    ))
 }
 
 fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
-    let contradiction =
-        |at: &str, detail: &str| Err(Problem::new(Kind::Contradiction, detail).at(at.to_owned()));
+    let contradiction = |at: &str, detail: &str| {
+        Err(Problem::new(ProblemKind::Contradiction, detail).at(at.to_owned()))
+    };
     let (process, left) = match wanted {
         GrantView::Api { role } => return Ok(Grant::Api(*role)),
         GrantView::JoinNode { host: None, uses } => (Joiner::NewHost, *uses),
@@ -142,19 +158,24 @@ fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
             Err(_) => return contradiction("grant.host", "grant.host: not a host id"),
         },
         GrantView::JoinNode { host: Some(_), .. } => {
-            return contradiction("grant.uses",
-                "grant.uses: must be 1 for a token that names a host");
+            return contradiction(
+                "grant.uses",
+                "grant.uses: must be 1 for a token that names a host",
+            );
         }
         GrantView::JoinScheduler { replica } => (Joiner::Replica(*replica), 1),
     };
     if endpoint != EndpointId::SYSTEM {
-        return contradiction("endpoint", "endpoint: a join token cannot be limited to an endpoint");
+        return contradiction(
+            "endpoint",
+            "endpoint: a join token cannot be limited to an endpoint",
+        );
     }
     Ok(Grant::Join { process, left })
 }
 
 async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let id = lookup::token(&reading.fleet, call.path("token"))?.id;
     let revoke = CommandBody::RevokeToken { id };

@@ -2,13 +2,13 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
 use super::parameter::{LIST, Parameter, READ, WRITE, fields};
-use super::wish::{Wish, done, newest, reading, shown};
+use super::request::{WriteRequest, newest, read_response, reading, write_response};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
@@ -25,11 +25,14 @@ const NAME: Parameter = Parameter::path(
     "Schedule name, used as the prefix of its snapshots and backups.",
     "nightly",
 );
-const SPARE: Parameter =
-    Parameter::path("name", bounds::NAME,
-        "Schedule name, used as the prefix of its snapshots and backups.", "spare");
+const SPARE: Parameter = Parameter::path(
+    "name",
+    bounds::NAME,
+    "Schedule name, used as the prefix of its snapshots and backups.",
+    "spare",
+);
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The schedule.",
     content: &[Content::Json(schema_of::<VolumeScheduleView>)],
@@ -38,15 +41,15 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/volume-schedules",
         id: "listVolumeSchedules",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "volume-schedules",
         summary: "List an endpoint's volume schedules. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<VolumeScheduleView>)]],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of schedules.",
             content: &[Content::Json(schema_of::<ListView<VolumeScheduleView>>)],
@@ -57,10 +60,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/volume-schedules/{name}",
         id: "getVolumeSchedule",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "volume-schedules",
         summary: "Get a volume schedule.",
         parameters: &[&[ENDPOINT, NAME, fields(schema_of::<VolumeScheduleView>)], READ],
@@ -71,10 +74,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Put,
+        verb: HttpMethod::Put,
         path: "/v1/endpoints/{endpoint}/volume-schedules/{name}",
         id: "putVolumeSchedule",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "volume-schedules",
         summary: "Set a schedule of periodic snapshots or backups for an endpoint's volumes.",
         parameters: &[&[ENDPOINT, NAME], WRITE],
@@ -85,22 +88,27 @@ pub const OPERATIONS: &[Operation] = &[
                          "every_minutes": 1440, "keep": 7}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(put),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/endpoints/{endpoint}/volume-schedules/{name}",
         id: "deleteVolumeSchedule",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "volume-schedules",
         summary: "Remove a schedule. Its snapshots and backups are kept.",
         parameters: &[&[ENDPOINT, SPARE], WRITE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::Conflict, Kind::LowSpace],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(delete),
     },
@@ -119,7 +127,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |_| &unlabelled,
         |(_, name, schedule)| show::volume_schedule(name, schedule),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -129,7 +137,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let name = call.path("name");
     let schedule = find(fleet, endpoint, name)?;
     let etag = revision(fleet, fleet.index());
-    Ok(shown(&call, &reading, &etag.0, &show::volume_schedule(name, schedule)))
+    Ok(read_response(&call, &reading, &etag.0, &show::volume_schedule(name, schedule)))
 }
 
 fn find<'a>(
@@ -142,7 +150,7 @@ fn find<'a>(
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let VolumeScheduleRequest { select, every_minutes, keep, store } = call.body()?;
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?.id;
@@ -154,11 +162,11 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let schedule = fleet.volume_schedule(endpoint, name).ok_or_else(|| gone("schedule"))?;
     let etag = revision(&fleet, fleet.index());
-    Ok(done(StatusCode::OK, &etag.0, &show::volume_schedule(name, schedule)))
+    Ok(write_response(StatusCode::OK, &etag.0, &show::volume_schedule(name, schedule)))
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let name = call.path("name");

@@ -2,13 +2,13 @@
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
 use super::parameter::{LIST, Parameter, READ, WRITE, fields};
-use super::wish::{Wish, done, newest, reading, shown};
+use super::request::{WriteRequest, newest, read_response, reading, write_response};
 use super::{lookup, nfs, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
@@ -20,16 +20,19 @@ use std::collections::BTreeMap;
 
 const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
-const LABEL: Parameter =
-    Parameter::path("label", bounds::NAME,
-        "Label that clients use to select the store.", "default");
+const LABEL: Parameter = Parameter::path(
+    "label",
+    bounds::NAME,
+    "Label that clients use to select the store.",
+    "default",
+);
 const SPARE: Parameter =
     Parameter::path("label", bounds::NAME, "Label that clients use to select the store.", "spare");
 
 /// Of volumes whose client names none, where the store does not say either.
 const CAPACITY: Bytes = Bytes::gib(1);
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The store.",
     content: &[Content::Json(schema_of::<VolumeStoreView>)],
@@ -38,15 +41,15 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/volume-stores",
         id: "listVolumeStores",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "volume-stores",
         summary: "List an endpoint's volume stores. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<VolumeStoreView>)]],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of stores.",
             content: &[Content::Json(schema_of::<ListView<VolumeStoreView>>)],
@@ -57,10 +60,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/volume-stores/{label}",
         id: "getVolumeStore",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "volume-stores",
         summary: "Get a volume store.",
         parameters: &[&[ENDPOINT, LABEL, fields(schema_of::<VolumeStoreView>)], READ],
@@ -71,10 +74,10 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Put,
+        verb: HttpMethod::Put,
         path: "/v1/endpoints/{endpoint}/volume-stores/{label}",
         id: "putVolumeStore",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "volume-stores",
         summary: "Set where an endpoint's new volumes are created. Existing volumes do not move.",
         parameters: &[&[ENDPOINT, LABEL], WRITE],
@@ -84,22 +87,27 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"datastore": "shared", "capacity_bytes": 1073741824}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(put),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/endpoints/{endpoint}/volume-stores/{label}",
         id: "deleteVolumeStore",
-        needs: Need::Cell(Access::Admin),
+        needs: RequiredAccess::Cell(Access::Admin),
         tag: "volume-stores",
         summary: "Remove a volume store. Its volumes are kept.",
         parameters: &[&[ENDPOINT, SPARE], WRITE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::Conflict, Kind::LowSpace],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(delete),
     },
@@ -117,7 +125,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |_| &unlabelled,
         |(label, store)| show::volume_store(fleet, endpoint.id, label, store),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -128,11 +136,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let store = lookup::volume_store(fleet, endpoint, label)?;
     let etag = revision(fleet, fleet.index());
     let view = show::volume_store(fleet, endpoint.id, label, store);
-    Ok(shown(&call, &reading, &etag.0, &view))
+    Ok(read_response(&call, &reading, &etag.0, &view))
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: VolumeStoreRequest = call.body()?;
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
@@ -144,7 +152,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let store = fleet.volume_store(endpoint.id, label).ok_or_else(|| gone("store"))?;
     let etag = revision(&fleet, fleet.index());
     let view = show::volume_store(&fleet, endpoint.id, label, store);
-    Ok(done(StatusCode::OK, &etag.0, &view))
+    Ok(write_response(StatusCode::OK, &etag.0, &view))
 }
 
 fn store(
@@ -155,7 +163,7 @@ fn store(
     let VolumeStoreRequest { datastore, class, nfs: export, folder, capacity_bytes, quota_bytes } =
         wanted;
     let wrong = |member: &str, reason: &str| {
-        Problem::new(Kind::Contradiction, format!("{member}: {reason}")).at(member)
+        Problem::new(ProblemKind::Contradiction, format!("{member}: {reason}")).at(member)
     };
     if let Some(export) = export {
         let beside = [
@@ -183,7 +191,7 @@ fn store(
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let label = call.path("label");
@@ -250,7 +258,10 @@ mod tests {
             (vers, "nfs"),
         ] {
             let problem = read(wanted).unwrap_err();
-            assert_eq!((problem.kind, problem.at.as_deref()), (Kind::Contradiction, Some(at)));
+            assert_eq!(
+                (problem.kind, problem.at.as_deref()),
+                (ProblemKind::Contradiction, Some(at))
+            );
         }
     }
 }

@@ -1,23 +1,23 @@
 //! Simulates where the placements on some hosts would go after a failure or a drain.
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::revision;
-use super::wish::reading;
+use super::request::reading;
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::view::{MoveView, WhatIfRequest, WhatIfView};
 use berth_model::{Access, Demand};
-use berth_scheduler::{Fleet, Question};
-use berth_scheduler_core::whatif::{Answer as Found, Move, Subject};
+use berth_scheduler::{Fleet, WhatIfQuery};
+use berth_scheduler_core::whatif::{Move, MoveSubject, WhatIfResult as Found};
 
 pub const OPERATIONS: &[Operation] = &[Operation {
-    verb: Verb::Post,
+    verb: HttpMethod::Post,
     path: "/v1/what-if",
     id: "askWhatIf",
-    needs: Need::Cell(Access::Viewer),
+    needs: RequiredAccess::Cell(Access::Viewer),
     tag: "capacity",
     summary: "Simulate the failure of some hosts, or the drain of one.",
     parameters: &[],
@@ -26,13 +26,13 @@ pub const OPERATIONS: &[Operation] = &[Operation {
         required: true,
         example: r#"{"lose": ["host-1"]}"#,
     }),
-    answers: &[Answer {
+    answers: &[ResponseSpec {
         status: 200,
         summary: "The resulting moves and their destinations.",
         content: &[Content::Json(schema_of::<WhatIfView>)],
         etag: false,
     }],
-    problems: &[Kind::NotFound],
+    problems: &[ProblemKind::NotFound],
     links: &[],
     handler: handler!(ask),
 }];
@@ -45,13 +45,16 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
     let question = match (&wanted.lose, &wanted.drain) {
         (Some(names), _) => {
             let hosts = names.iter().map(host).collect::<Result<_, Problem>>()?;
-            Question::LoseHosts { hosts }
+            WhatIfQuery::LoseHosts { hosts }
         }
-        (None, Some(name)) => Question::Drain { host: host(name)? },
+        (None, Some(name)) => WhatIfQuery::Drain { host: host(name)? },
         (None, None) => return Err(Problem::bad("specify one of lose and drain")),
     };
     let Found::Moves(found) = ask_in_turn(&call, question).await? else {
-        return Err(Problem::new(Kind::Internal, "the scheduler returned the wrong kind of result"));
+        return Err(Problem::new(
+            ProblemKind::Internal,
+            "the scheduler returned the wrong kind of result",
+        ));
     };
     let moves: Vec<MoveView> = found.moves.iter().map(|one| shown(fleet, one)).collect();
     let placed = moves.iter().filter(|one| one.to.is_some()).count();
@@ -67,20 +70,20 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Asks once it is this request's turn.
-pub async fn ask_in_turn(call: &Call, question: Question) -> Result<Found, Problem> {
-    let _turn = call.api.turn().await?;
+pub async fn ask_in_turn(call: &Call, question: WhatIfQuery) -> Result<Found, Problem> {
+    let _turn = call.api.query_permit().await?;
     Ok(call.api.scheduler.what_if(question).await?)
 }
 
 fn shown(fleet: &Fleet, one: &Move) -> MoveView {
     let nothing = Demand::default();
     let (kind, id, name, demand) = match one.subject {
-        Subject::ContainerVm(id) => {
+        MoveSubject::ContainerVm(id) => {
             let vm = fleet.container(id);
             let demand = vm.map_or(&nothing, |vm| &vm.spec.demand);
             ("container-vm", id.to_string(), vm.map(|vm| vm.name.clone()), demand)
         }
-        Subject::Reservation(id) => {
+        MoveSubject::Reservation(id) => {
             let demand = fleet.reservation(id).map_or(&nothing, |held| &held.wish.demand);
             ("placement", id.to_string(), None, demand)
         }

@@ -1,14 +1,16 @@
 //! What the guests of a played node find on their errands.
 
 use berth_model::Bytes;
-use berth_model::container::errand::{ChangeKind, Errand, FileChange, PathInfo, ProcessInfo};
+use berth_model::container::guest_operation::{
+    ChangeKind, FileChange, GuestOperation, PathInfo, ProcessInfo,
+};
 use berth_model::stream::{FromNode, OutputStream};
 use berth_wire::codec;
 
 /// One process, one file that was added, and a directory everywhere else.
-pub fn found(errand: &Errand) -> Vec<FromNode> {
+pub fn found(errand: &GuestOperation) -> Vec<FromNode> {
     let data = match errand {
-        Errand::Processes => codec::encode(&vec![ProcessInfo {
+        GuestOperation::Processes => codec::encode(&vec![ProcessInfo {
             pid: 1,
             parent: 0,
             uid: 0,
@@ -23,17 +25,20 @@ pub fn found(errand: &Errand) -> Vec<FromNode> {
             name: "sleep".into(),
             command: "sleep 9".into(),
         }]),
-        Errand::Changes => {
+        GuestOperation::Changes => {
             codec::encode(&vec![FileChange { path: "/new".into(), kind: ChangeKind::Added }])
         }
-        Errand::Look { path } => codec::encode(&PathInfo {
+        GuestOperation::Look { path } => codec::encode(&PathInfo {
             name: path.rsplit('/').next().unwrap_or_default().to_owned(),
             size: 0,
             mode: 0o040755,
             modified: (0, 0),
             link_target: String::new(),
         }),
-        Errand::Pack { .. } | Errand::Unpack { .. } | Errand::Export | Errand::PackChanges => {
+        GuestOperation::Pack { .. }
+        | GuestOperation::Unpack { .. }
+        | GuestOperation::Export
+        | GuestOperation::PackChanges => {
             return Vec::new();
         }
     };

@@ -2,7 +2,7 @@
 //! attached ends at once.
 
 use berth_model::stream::{ExecRequest, FromNode, OutputStream, StreamRefusal, ToNode};
-use berth_model::{ExecId, ExecSpec, ExecStanding, ExecState};
+use berth_model::{ExecId, ExecSpec, ExecState, ExecStatus};
 use berth_wire::link::{LinkReceiver, LinkSender};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -20,7 +20,7 @@ impl Execs {
         mut receiver: LinkReceiver,
     ) {
         if let ExecRequest::Create { spec, .. } = &ask {
-            let (spec, standing) = (ExecSpec::clone(spec), ExecStanding::Created);
+            let (spec, standing) = (ExecSpec::clone(spec), ExecStatus::Created);
             self.0.lock().unwrap().insert(exec, ExecState { spec, standing });
         }
         let known = self.0.lock().unwrap().get(&exec).cloned();
@@ -41,7 +41,7 @@ impl Execs {
                     let stream = OutputStream::Stdout;
                     let _ = sender.send(&FromNode::Output { stream, time_ns: 1, data }).await;
                 }
-                let standing = ExecStanding::Ended { code: 0, pid: Some(7) };
+                let standing = ExecStatus::Ended { code: 0, pid: Some(7) };
                 self.0.lock().unwrap().insert(exec, ExecState { standing, ..state });
             }
         }

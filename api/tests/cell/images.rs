@@ -1,8 +1,8 @@
 //! What a played node does with images: nothing is stored, and registries are made up.
 
 use berth_model::image::registry::{
-    Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, RegistryTrouble,
-    SearchOrder, Wanted,
+    Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, PullSelector,
+    RegistryErrorKind, SearchOrder,
 };
 use berth_model::image::{ImageConfig, ImageLayer};
 use berth_model::stream::{FromNode, ImageRecipe, LoadedImage, OutputStream, ToNode};
@@ -23,10 +23,13 @@ pub fn pushed() -> Vec<FromNode> {
 }
 
 /// Every registry has everything, and takes all passwords but `wrong`.
-pub fn registry(wanted: Option<Wanted>, credentials: &Credentials) -> Vec<FromNode> {
+pub fn registry(wanted: Option<PullSelector>, credentials: &Credentials) -> Vec<FromNode> {
     if credentials.password == "wrong" {
         let reason = "unauthorized: authentication required".to_owned();
-        return vec![FromNode::RegistryRefused { trouble: RegistryTrouble::Unauthorized, reason }];
+        return vec![FromNode::RegistryRefused {
+            trouble: RegistryErrorKind::Unauthorized,
+            reason,
+        }];
     }
     let found = |_| {
         let (architecture, os) = ("amd64".to_owned(), "linux".to_owned());
@@ -76,7 +79,7 @@ pub async fn load(mut sender: LinkSender, mut receiver: LinkReceiver) {
 /// Every tag is there but `none`; the way to `far` is cut, and `large` takes `room`.
 pub async fn pull(order: PullOrder, room: bool, mut sender: LinkSender) {
     sender.send(&FromNode::Accepted).await.unwrap();
-    let Wanted::Tag(tag) = order.wanted else { return };
+    let PullSelector::Tag(tag) = order.wanted else { return };
     if tag == "large" && !room {
         let reason =
             "no space left on datastore `shared`; free some space or use another datastore".into();
@@ -85,11 +88,11 @@ pub async fn pull(order: PullOrder, room: bool, mut sender: LinkSender) {
     if tag == "none" {
         let reason =
             "manifest for played:none not found: manifest unknown: manifest unknown".into();
-        let refused = FromNode::RegistryRefused { trouble: RegistryTrouble::Missing, reason };
+        let refused = FromNode::RegistryRefused { trouble: RegistryErrorKind::Missing, reason };
         return sender.send(&refused).await.unwrap();
     }
     if tag == "far" {
-        let (trouble, reason) = (RegistryTrouble::Unreachable, "connection refused".into());
+        let (trouble, reason) = (RegistryErrorKind::Unreachable, "connection refused".into());
         return sender.send(&FromNode::RegistryRefused { trouble, reason }).await.unwrap();
     }
     sender.send(&FromNode::Pulling { tag: tag.clone() }).await.unwrap();

@@ -10,8 +10,8 @@ use berth_model::migration::{MIGRATES_LABEL, MigrationCost};
 use berth_model::network::{Directory, NETWORKS_LABEL, SWITCH_LABEL, SwitchAddress};
 use berth_model::session::{self, FromScheduler};
 use berth_model::stream::{
-    self, BringOrder, FromNode, OutputFrom, OutputStream, Sample, StreamRefusal, StreamRequest,
-    ToNode,
+    self, FromNode, ImageTransferOrder, OutputFrom, OutputStream, Sample, StreamRefusal,
+    StreamRequest, ToNode,
 };
 use berth_model::volume::{BACKUPS_LABEL, KNOWN, VOLUMES_LABEL};
 use berth_model::{
@@ -57,7 +57,7 @@ pub struct Played {
     pub signals: Mutex<Vec<u8>>,
     execs: Execs,
     /// Images that it was to copy from other datastores.
-    pub brought: Mutex<Vec<BringOrder>>,
+    pub brought: Mutex<Vec<ImageTransferOrder>>,
     /// Where it was to delete images that nobody needs.
     pub collected: watch::Sender<Vec<DatastoreId>>,
     /// Volumes whose disks it was to delete, and what epoch those had at most.

@@ -2,7 +2,7 @@
 
 use super::{Cell, PATIENCE};
 use berth_model::command::{CommandBody, Principal};
-use berth_model::stream::{FromNode, OutputStream, StreamRefusal, VolumeAsk};
+use berth_model::stream::{FromNode, OutputStream, StreamRefusal, VolumeStreamRequest};
 use berth_model::volume::StorePlace;
 use berth_model::{
     Bytes, EndpointId, Epoch, FeatureLevel, JobReport, JobState, RequestId, Volume, VolumeId,
@@ -34,8 +34,8 @@ pub struct Jobs {
 
 impl Jobs {
     /// Whether something was in the way of this: then it has its answer.
-    pub async fn trouble(&self, ask: &VolumeAsk, sender: &mut LinkSender) -> bool {
-        let VolumeAsk::Work { volume, .. } = ask else { return false };
+    pub async fn trouble(&self, ask: &VolumeStreamRequest, sender: &mut LinkSender) -> bool {
+        let VolumeStreamRequest::Work { volume, .. } = ask else { return false };
         self.asked.send_modify(|all| all.push(Volume::clone(volume)));
         let trouble = self.troubles.lock().unwrap().pop_front();
         match trouble {
@@ -54,15 +54,17 @@ impl Jobs {
 }
 
 /// Each takes 2 MiB.
-pub fn asked(deleted: &mut BTreeMap<VolumeId, Epoch>, ask: VolumeAsk) -> Vec<FromNode> {
+pub fn asked(deleted: &mut BTreeMap<VolumeId, Epoch>, ask: VolumeStreamRequest) -> Vec<FromNode> {
     match ask {
-        VolumeAsk::Sizes(volumes) => vec![FromNode::DiskUse(vec![Bytes::mib(2); volumes.len()])],
-        VolumeAsk::Remove { volume, epoch } => {
+        VolumeStreamRequest::Sizes(volumes) => {
+            vec![FromNode::DiskUse(vec![Bytes::mib(2); volumes.len()])]
+        }
+        VolumeStreamRequest::Remove { volume, epoch } => {
             deleted.insert(volume, epoch);
             Vec::new()
         }
-        VolumeAsk::Find => vec![told(&Vec::<Volume>::new())],
-        VolumeAsk::Work { volume, holder: _ } => vec![told(&done(&volume))],
+        VolumeStreamRequest::Find => vec![told(&Vec::<Volume>::new())],
+        VolumeStreamRequest::Work { volume, holder: _ } => vec![told(&done(&volume))],
     }
 }
 

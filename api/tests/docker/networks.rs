@@ -377,8 +377,7 @@ fn ports_that_lead_nowhere_yet_are_a_warning() {
         cell.load_busybox().await;
         let made = cell.send("/networks/create", json!({"Name": "vault", "Internal": true})).await;
         assert_eq!(made.status, 201, "{made:?}");
-        let text =
-            "published ports are served only once the container is on a network that is not \
+        let text = "published ports are served only once the container is on a network that is not \
              internal";
         for (network, is_warned) in [("vault", true), ("bridge", false)] {
             let ports = json!({"80/tcp": [{"HostPort": "8080"}]});

@@ -205,7 +205,10 @@ fn events_up_to_a_past_time_are_all_sent() {
             futures_util::future::join_all(paths.iter().map(|path| cell.post(path))).await;
         }
         let tags = |fleet: &berth_scheduler::Fleet| {
-            fleet.happenings().filter(|it| it.told.deed == berth_model::Deed::Tagged).count()
+            fleet
+                .happenings()
+                .filter(|it| it.told.deed == berth_model::DockerAction::Tagged)
+                .count()
         };
         let fleet = cell.scheduler.watch().wait_for(|it| tags(it) == 600).await.unwrap().clone();
         let last = fleet.happenings().last().unwrap().at.0;

@@ -307,7 +307,8 @@ fn one_container_at_a_time_writes_a_volume_and_readers_share_it() {
         };
         assert_eq!(start("one").await.status, 204);
         for refused in [start("two").await, start("reads").await, write("two").await] {
-            let text = "volume data is held by container one, and a writable volume cannot be shared";
+            let text =
+                "volume data is held by container one, and a writable volume cannot be shared";
             assert_eq!((refused.status, refused.message().starts_with(text)), (409, true));
         }
         let status = cell.get("/volumes/data").await.json()["Status"]["berth"].take();

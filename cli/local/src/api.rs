@@ -15,11 +15,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// For all container VMs to stop, each within its own grace.
-const STOP_LIMIT: Duration = Duration::from_secs(120);
+const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// For the cell to know volumes, after replicas of an earlier release were upgraded.
-const VOLUMES_LIMIT: Duration = Duration::from_secs(10);
+const VOLUMES_TIMEOUT: Duration = Duration::from_secs(10);
 /// A cell that answers nothing for so long has lost its majority.
-const ANSWER_LIMIT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// As the API writes it.
 const CONNECTED: &str = "connected";
@@ -61,15 +61,17 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
 
     progress.begin("volumes");
     // Without them a cell is good for all else.
-    progress.done(match clock::wait_until(VOLUMES_LIMIT, || offer_volumes(&client)).await {
-        Ok(()) => "ready".to_owned(),
-        Err(reason) => format!("no store yet; run `berth volume-store set`: {reason}"),
-    });
+    progress.done(
+        match clock::wait_until(VOLUMES_TIMEOUT, || create_default_volume_store(&client)).await {
+            Ok(()) => "ready".to_owned(),
+            Err(reason) => format!("no store yet; run `berth volume-store set`: {reason}"),
+        },
+    );
     Ok(())
 }
 
 /// Has new volumes made on the datastore that hosts share, unless somebody has said where they go.
-async fn offer_volumes(client: &Client) -> Result<(), String> {
+async fn create_default_volume_store(client: &Client) -> Result<(), String> {
     let stores = client.volume_stores(ENDPOINT, &ListQuery::default()).await.map_err(chain)?;
     if !stores.items.is_empty() {
         return Ok(());
@@ -133,7 +135,7 @@ fn gauge(text: &str, name: &str) -> usize {
 fn not_ready(cell: &CellFile, kind: Kind, what: &str, reason: &str) -> anyhow::Error {
     let mut text = format!("the cell is not ready: {what}{reason}");
     for process in cell.processes.iter().filter(|process| process.kind == kind) {
-        if let Some(complaint) = last_complaint(&log_tail(process)) {
+        if let Some(complaint) = last_warning(&log_tail(process)) {
             text.push_str(&format!("\n{} logged: {complaint}", process.label()));
         }
     }
@@ -141,7 +143,7 @@ fn not_ready(cell: &CellFile, kind: Kind, what: &str, reason: &str) -> anyhow::E
 }
 
 /// The last line that is a warning or an error, in either format of logs.
-fn last_complaint(log: &str) -> Option<&str> {
+fn last_warning(log: &str) -> Option<&str> {
     log.lines().rfind(|line| line.contains("ERROR") || line.contains("WARN"))
 }
 
@@ -161,7 +163,7 @@ pub async fn stop_all(cell: &CellFile, progress: &Progress) -> Result<usize, Str
         let containers = pages::all(async |query| client.container_vms(&query).await).await?;
         Ok::<_, ClientError>((hosts, containers))
     };
-    let (hosts, containers) = tokio::time::timeout(ANSWER_LIMIT, listed)
+    let (hosts, containers) = tokio::time::timeout(RESPONSE_TIMEOUT, listed)
         .await
         .map_err(|_| "the schedulers do not respond".to_owned())?
         .map_err(chain)?;
@@ -221,8 +223,8 @@ async fn stop_each(
             progress.waiting(&format!("{} still to stop", stops.len()));
         }
     };
-    if tokio::time::timeout(STOP_LIMIT, all).await.is_err() {
-        return Err(format!("not all stopped within {} s", STOP_LIMIT.as_secs()));
+    if tokio::time::timeout(STOP_ALL_TIMEOUT, all).await.is_err() {
+        return Err(format!("not all stopped within {} s", STOP_ALL_TIMEOUT.as_secs()));
     }
     if failures.is_empty() { Ok(containers.len()) } else { Err(failures.join("; ")) }
 }
@@ -250,9 +252,9 @@ mod tests {
     #[test]
     fn the_last_complaint_of_a_log_is_found_in_either_format() {
         let text = "t INFO a\nt WARN b\nt ERROR c\nt INFO d";
-        assert_eq!(last_complaint(text), Some("t ERROR c"));
+        assert_eq!(last_warning(text), Some("t ERROR c"));
         let json = "{\"level\":\"WARN\",\"message\":\"b\"}\n{\"level\":\"INFO\"}";
-        assert!(last_complaint(json).unwrap().contains("\"b\""));
-        assert_eq!(last_complaint("t INFO a"), None);
+        assert!(last_warning(json).unwrap().contains("\"b\""));
+        assert_eq!(last_warning("t INFO a"), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Command-line arguments of `berth up` and `berth down`.
 
-use super::isolation::{Isolation, Wish};
+use super::isolation::{Isolation, IsolationChoice};
 use super::network::NAME_MAX;
 use super::uplinks::{self, Uplink};
 use super::{identity, ports};
@@ -47,7 +47,7 @@ pub struct UpArguments {
     pub clusters: Vec<String>,
     /// How hosts are isolated from each other.
     #[arg(long, value_enum, default_value = "auto")]
-    pub isolation: Wish,
+    pub isolation: IsolationChoice,
     /// CPUs that each host reports [default: all CPUs of this machine].
     #[arg(long, value_name = "N")]
     pub host_cpus: Option<u32>,

@@ -5,7 +5,7 @@
 //! It is removed when the cleanup is complete.
 
 use super::isolation::Isolation;
-use super::mark::Mark;
+use super::process_id::ProcessIdentity;
 use super::subnet::Subnet;
 use anyhow::{Context, Result};
 use berth_cli_base::files::replace_file;
@@ -91,8 +91,8 @@ impl Process {
     }
 
     /// The running process, if it runs.
-    pub fn running(&self) -> Option<Mark> {
-        Mark::read(&self.pid_file).filter(Mark::is_alive)
+    pub fn running(&self) -> Option<ProcessIdentity> {
+        ProcessIdentity::read(&self.pid_file).filter(ProcessIdentity::is_alive)
     }
 }
 

@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 
 /// Settings of the cell's processes, apart from their paths and addresses.
 #[derive(Clone, Debug)]
-pub struct Choices {
+pub struct CellSettings {
     pub clusters: Vec<String>,
     pub assets: PathBuf,
     pub hypervisor: HypervisorKind,
@@ -51,7 +51,7 @@ pub const ENDPOINT: &str = "default";
 const BACKUPS: &str = "backups";
 
 /// Writes one file for each process that does not run.
-pub fn write(state: &Path, cell: &CellFile, choices: &Choices) -> Result<()> {
+pub fn write(state: &Path, cell: &CellFile, choices: &CellSettings) -> Result<()> {
     for process in cell.processes.iter().filter(|process| process.running().is_none()) {
         let text = match process.kind {
             Kind::Scheduler => toml::to_string(&scheduler(state, cell, process, choices)?),
@@ -109,7 +109,7 @@ fn scheduler(
     state: &Path,
     cell: &CellFile,
     process: &Process,
-    choices: &Choices,
+    choices: &CellSettings,
 ) -> Result<SchedulerConfig> {
     Ok(SchedulerConfig {
         fence: Default::default(),
@@ -144,7 +144,12 @@ fn cluster(name: &str) -> ClusterSection {
     }
 }
 
-fn node(state: &Path, cell: &CellFile, process: &Process, choices: &Choices) -> Result<NodeConfig> {
+fn node(
+    state: &Path,
+    cell: &CellFile,
+    process: &Process,
+    choices: &CellSettings,
+) -> Result<NodeConfig> {
     let host = host(cell, process)?;
     let files = certificates::files(state, cell, &process.config);
     Ok(NodeConfig {
@@ -237,7 +242,7 @@ fn switch(
     state: &Path,
     cell: &CellFile,
     process: &Process,
-    choices: &Choices,
+    choices: &CellSettings,
 ) -> Result<SwitchConfig> {
     let host = host(cell, process)?;
     let node = cell

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// For the supervisor to let go, or for a start that is under way to be undone.
-const TAKE_OVER_LIMIT: Duration = Duration::from_secs(60);
+const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// For a process to end by itself.
 const GRACE: Duration = Duration::from_secs(15);
 
@@ -31,7 +31,7 @@ pub async fn down(arguments: DownArguments) -> Result<()> {
         );
     }
     let (state, _) = state::open(Some(state))?;
-    let lock = StateLock::take_over(&state, TAKE_OVER_LIMIT).await?;
+    let lock = StateLock::take_over(&state, TAKE_OVER_TIMEOUT).await?;
     match CellFile::read(&state)? {
         Some(cell) => take_down(&state, &cell, &mut progress, &mut signals).await?,
         None => progress.note(format!("no cell is running from {}", state.display())),

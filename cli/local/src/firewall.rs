@@ -73,7 +73,7 @@ fn rules(name: &str, subnet: Subnet, listeners: &[u16], name_servers: &[Ipv4Addr
 }
 
 /// Whether forwarding is refused by other rules of the machine, as Docker Engine sets them up.
-pub fn others_refuse() -> bool {
+pub fn is_forwarding_blocked() -> bool {
     run("nft", &["list", "chain", "ip", "filter", "FORWARD"])
         .is_ok_and(|chain| chain.contains("policy drop"))
 }

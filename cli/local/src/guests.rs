@@ -3,8 +3,8 @@
 //! This is the fallback for container VMs that could not be stopped through the API.
 
 use super::cell_file::CellFile;
-use super::mark::Mark;
 use super::members::ended_within;
+use super::process_id::ProcessIdentity;
 use anyhow::Result;
 use rustix::process::Signal;
 use std::path::Path;
@@ -27,7 +27,7 @@ pub async fn power_off(cell: &CellFile) -> Result<usize> {
 }
 
 /// Hypervisors of this cell: programs called qemu-… that name one of its run directories.
-fn running(cell: &CellFile) -> Result<Vec<Mark>> {
+fn running(cell: &CellFile) -> Result<Vec<ProcessIdentity>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
@@ -40,7 +40,7 @@ fn running(cell: &CellFile) -> Result<Vec<Mark>> {
             .hosts
             .iter()
             .any(|host| is_hypervisor_in(&host.run, &command_line, &working_directory));
-        if ours && let Some(mark) = Mark::of(pid)? {
+        if ours && let Some(mark) = ProcessIdentity::of(pid)? {
             found.push(mark);
         }
     }

@@ -34,13 +34,13 @@ pub struct HostIdentity {
 
 /// The requested replicas, hosts and clusters of a cell.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct CellShape {
     pub replicas: u16,
     pub hosts: u16,
     pub clusters: Vec<String>,
 }
 
-impl Wanted {
+impl CellShape {
     fn validate(&self) -> Result<()> {
         if self.replicas == 0 || self.replicas > MEMBERS_MAX || self.replicas.is_multiple_of(2) {
             bail!("--replicas must be an odd number from 1 to {MEMBERS_MAX}");
@@ -77,7 +77,7 @@ impl Identity {
     ///
     /// Hosts can be added by a later `up`, for nothing but their number counts. Replicas cannot be
     /// changed and hosts not be dropped this way: the log knows them.
-    pub fn load_or_create(state: &Path, wanted: &Wanted) -> Result<Identity> {
+    pub fn load_or_create(state: &Path, wanted: &CellShape) -> Result<Identity> {
         wanted.validate()?;
         let path = path(state);
         let mut identity = match std::fs::read(&path) {
@@ -98,7 +98,7 @@ impl Identity {
         replace_file(&path(state), serde_json::to_string_pretty(self)?.as_bytes())
     }
 
-    fn require_fits(&self, wanted: &Wanted) -> Result<()> {
+    fn require_fits(&self, wanted: &CellShape) -> Result<()> {
         if self.replicas != wanted.replicas {
             bail!(
                 "the cell in this state directory has {} replicas; use --replicas {0} or another \
@@ -146,7 +146,7 @@ fn parse(bytes: &[u8]) -> Result<Identity> {
     Ok(identity)
 }
 
-fn create(wanted: &Wanted) -> Identity {
+fn create(wanted: &CellShape) -> Identity {
     Identity {
         format: FORMAT,
         cell: CellId::random(&mut rand::rng()),
@@ -160,9 +160,9 @@ fn create(wanted: &Wanted) -> Identity {
 mod tests {
     use super::*;
 
-    fn wanted(replicas: u16, hosts: u16, clusters: &[&str]) -> Wanted {
+    fn wanted(replicas: u16, hosts: u16, clusters: &[&str]) -> CellShape {
         let clusters = clusters.iter().map(|&name| name.to_owned()).collect();
-        Wanted { replicas, hosts, clusters }
+        CellShape { replicas, hosts, clusters }
     }
 
     #[test]

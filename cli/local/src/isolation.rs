@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The isolation that the user requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Wish {
+pub enum IsolationChoice {
     /// Use namespaces if this user can create them, otherwise processes.
     Auto,
     /// Run each host in its own network namespace (requires root).
@@ -35,16 +35,16 @@ impl Isolation {
 }
 
 /// Decides; the text says why it is not namespaces, if it is not.
-pub fn decide(wish: Wish) -> Result<(Isolation, Option<String>)> {
+pub fn decide(wish: IsolationChoice) -> Result<(Isolation, Option<String>)> {
     match wish {
-        Wish::Processes => Ok((Isolation::Processes, None)),
-        Wish::Namespaces => match network::available() {
+        IsolationChoice::Processes => Ok((Isolation::Processes, None)),
+        IsolationChoice::Namespaces => match network::available() {
             Ok(()) => Ok((Isolation::Namespaces, None)),
             Err(reason) => {
                 bail!("--isolation namespaces: {reason}; run as root, or use --isolation processes")
             }
         },
-        Wish::Auto => Ok(match network::available() {
+        IsolationChoice::Auto => Ok(match network::available() {
             Ok(()) => (Isolation::Namespaces, None),
             Err(reason) => (Isolation::Processes, Some(reason)),
         }),

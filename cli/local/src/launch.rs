@@ -4,7 +4,7 @@
 //! `berth up`. Its output goes to a log file, never to a pipe that could break.
 
 use super::cell_file::Process;
-use super::mark::Mark;
+use super::process_id::ProcessIdentity;
 use anyhow::{Context, Result};
 use berth_cli_base::config::ENVIRONMENT_PREFIX;
 use berth_cli_base::logging::LogFormat;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// Starts `process` and writes its pid file.
-pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, Mark)> {
+pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, ProcessIdentity)> {
     let label = process.label();
     let log = File::options()
         .create(true)
@@ -45,7 +45,7 @@ pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, Mark)>
         Some(namespace) => spawn_inside(&mut command, namespace)
             .with_context(|| format!("cannot start {label} in namespace {namespace}"))?,
     };
-    let Some(mark) = Mark::of(child.id())? else {
+    let Some(mark) = ProcessIdentity::of(child.id())? else {
         let status = child.wait().with_context(|| format!("cannot wait for {label}"))?;
         anyhow::bail!("{label} exited immediately with {status}; see {}", process.log.display());
     };

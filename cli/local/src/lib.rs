@@ -23,12 +23,12 @@ pub mod identity;
 pub mod isolation;
 mod launch;
 mod machine;
-pub mod mark;
 mod members;
 mod network;
 mod plan;
 mod ports;
 mod preload;
+pub mod process_id;
 mod resolver;
 mod shell;
 mod signals;
@@ -43,11 +43,11 @@ use berth_cli_base::logging::LogFormat;
 use berth_cli_base::progress::{Progress, line};
 use berth_cli_base::{clock, units};
 use cell_file::CellFile;
-use identity::{Identity, Wanted};
+use identity::{CellShape, Identity};
 use isolation::Isolation;
 use members::Members;
 use resolver::Resolver;
-use signals::{Call, Signals};
+use signals::{SignalRequest, Signals};
 use state::StateLock;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -55,7 +55,7 @@ use std::time::Duration;
 
 /// From the first process to a cell that serves; the probe of the accelerator, which boots a guest,
 /// is in it.
-const READY_LIMIT: Duration = Duration::from_secs(150);
+const READY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Prepares the guest kernel and initramfs, and returns their directory.
 pub type PrepareAssets = fn() -> Result<PathBuf>;
@@ -79,8 +79,8 @@ pub async fn up(
     let started = tokio::select! {
         started = start(&mut run, &arguments, &mut progress) => started,
         call = signals.next() => match call {
-            Call::TakeDown => Err(anyhow::anyhow!("interrupted")),
-            Call::LetGo => Err(anyhow::anyhow!("interrupted by `berth down`")),
+            SignalRequest::TakeDown => Err(anyhow::anyhow!("interrupted")),
+            SignalRequest::LetGo => Err(anyhow::anyhow!("interrupted by `berth down`")),
         },
     };
     if let Err(error) = started {
@@ -95,8 +95,10 @@ pub async fn up(
     line("\nTo stop the container VMs and the cell, press Ctrl-C or run `berth down`.");
     let call = supervise(&mut run, &mut signals).await;
     match call {
-        Call::TakeDown => down::take_down(&state, &run.cell, &mut progress, &mut signals).await,
-        Call::LetGo => {
+        SignalRequest::TakeDown => {
+            down::take_down(&state, &run.cell, &mut progress, &mut signals).await
+        }
+        SignalRequest::LetGo => {
             line("handed over to `berth down`");
             Ok(())
         }
@@ -104,7 +106,7 @@ pub async fn up(
 }
 
 /// The state of `berth up` while it starts and supervises a cell.
-struct Run {
+struct CellStartup {
     state: PathBuf,
     assets: PathBuf,
     identity: Identity,
@@ -125,7 +127,7 @@ fn prepare(
     progress: &mut Progress,
     log_format: LogFormat,
     prepare_assets: PrepareAssets,
-) -> Result<Run> {
+) -> Result<CellStartup> {
     progress.begin("tools");
     let simulated = arguments.simulated();
     berth_cli_base::tools::require(simulated)?;
@@ -137,7 +139,7 @@ fn prepare(
 
     progress.begin("cell");
     let before = CellFile::read(state)?;
-    let wanted = Wanted {
+    let wanted = CellShape {
         replicas: arguments.replicas,
         hosts: arguments.hosts,
         clusters: arguments.clusters(),
@@ -151,8 +153,8 @@ fn prepare(
         Isolation::Namespaces => Some(network::lock_machine()?),
         Isolation::Processes => None,
     };
-    let resolver = resolver::look();
-    let basis = plan::Basis {
+    let resolver = resolver::detect();
+    let basis = plan::PlanInputs {
         identity: &identity,
         name: &arguments.name,
         state,
@@ -180,7 +182,7 @@ fn prepare(
         progress.note(format!("adopted {adopted} running processes"));
     }
     let state = state.to_owned();
-    Ok(Run {
+    Ok(CellStartup {
         state,
         assets,
         identity,
@@ -278,7 +280,11 @@ fn require_free_ports(cell: &CellFile) -> Result<()> {
 }
 
 /// Makes the network, starts the processes and waits for them.
-async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) -> Result<()> {
+async fn start(
+    run: &mut CellStartup,
+    arguments: &UpArguments,
+    progress: &mut Progress,
+) -> Result<()> {
     let state = run.state.clone();
     run.identity.save(&state)?;
     run.cell.write(&state)?;
@@ -288,7 +294,7 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
     let authority = certificates::authority(&state, &run.cell.cell.to_string())?;
     certificates::issue(&state, &authority, &run.cell)?;
     let share = machine::share(arguments.hosts, arguments.host_cpus, arguments.host_memory_mib)?;
-    let choices = configs::Choices {
+    let choices = configs::CellSettings {
         clusters: arguments.clusters(),
         assets: run.assets.clone(),
         hypervisor: arguments.hypervisor.into(),
@@ -338,9 +344,9 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
     ));
     share.note.iter().for_each(|note| progress.note(note));
 
-    let Run { cell, members, .. } = run;
+    let CellStartup { cell, members, .. } = run;
     let ready = async {
-        api::wait_ready(cell, READY_LIMIT, progress).await?;
+        api::wait_ready(cell, READY_TIMEOUT, progress).await?;
         if !arguments.preload.is_empty() {
             progress.begin("images");
             progress.done(preload::load_all(cell, &arguments.preload).await?);
@@ -354,7 +360,7 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
 }
 
 /// After a start that failed: ends what it started, and leaves alone what ran before.
-async fn undo(mut run: Run, progress: &mut Progress) {
+async fn undo(mut run: CellStartup, progress: &mut Progress) {
     // Taking the network down takes the lock itself.
     drop(run.machine.take());
     progress.begin("undo");
@@ -381,8 +387,8 @@ async fn undo(mut run: Run, progress: &mut Progress) {
 }
 
 /// Watches over the processes until a signal says otherwise.
-async fn supervise(run: &mut Run, signals: &mut Signals) -> Call {
-    let Run { state, cell, members, .. } = run;
+async fn supervise(run: &mut CellStartup, signals: &mut Signals) -> SignalRequest {
+    let CellStartup { state, cell, members, .. } = run;
     let report = |cell: &CellFile, text: &str| {
         line(&format!("{} {text}", units::time(clock::wall().0)));
         if let Err(error) = cell.write(state) {
@@ -390,7 +396,7 @@ async fn supervise(run: &mut Run, signals: &mut Signals) -> Call {
         }
     };
     tokio::select! {
-        () = members.keep_alive(cell, report) => Call::TakeDown,
+        () = members.keep_alive(cell, report) => SignalRequest::TakeDown,
         call = signals.next() => call,
     }
 }
@@ -412,7 +418,8 @@ async fn detach(state: &Path) -> Result<()> {
         .stderr(log)
         .spawn()
         .context("cannot start the supervisor")?;
-    let mark = mark::Mark::of(child.id())?.context("the supervisor exited immediately")?;
+    let mark = process_id::ProcessIdentity::of(child.id())?
+        .context("the supervisor exited immediately")?;
     StateLock::handed_to(state, &mark, Duration::from_secs(30))
         .await
         .context("the background supervisor did not take over")?;

@@ -12,21 +12,21 @@ const HOST_MIB_MIN: u64 = 256;
 
 /// The capacity that each host reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Share {
+pub struct HostShare {
     pub cpu_milli: u64,
     pub memory_mib: u64,
     /// What the user should know of it.
     pub note: Option<String>,
 }
 
-impl std::fmt::Display for Share {
+impl std::fmt::Display for HostShare {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} cpu and {} MiB each", self.cpu_milli / 1000, self.memory_mib)
     }
 }
 
 /// The part of each of `hosts`, or what the user says instead.
-pub fn share(hosts: u16, cpus: Option<u32>, memory_mib: Option<u64>) -> Result<Share> {
+pub fn share(hosts: u16, cpus: Option<u32>, memory_mib: Option<u64>) -> Result<HostShare> {
     let cpus = match cpus {
         Some(cpus) => u64::from(cpus),
         None => {
@@ -35,17 +35,15 @@ pub fn share(hosts: u16, cpus: Option<u32>, memory_mib: Option<u64>) -> Result<S
         }
     };
     let meminfo = std::fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
-    let field =
-        |name| mib(&meminfo, name).with_context(|| format!("/proc/meminfo has no {name}"));
+    let field = |name| mib(&meminfo, name).with_context(|| format!("/proc/meminfo has no {name}"));
     let memory_mib = match memory_mib {
         Some(memory_mib) => memory_mib,
         None => part(field("MemTotal")?, hosts)?,
     };
     let free = field("MemAvailable")?;
-    let note = (free < memory_mib * u64::from(hosts)).then(|| {
-        format!("only {free} MiB of memory is available, less than the hosts report")
-    });
-    Ok(Share { cpu_milli: cpus * 1000, memory_mib, note })
+    let note = (free < memory_mib * u64::from(hosts))
+        .then(|| format!("only {free} MiB of memory is available, less than the hosts report"));
+    Ok(HostShare { cpu_milli: cpus * 1000, memory_mib, note })
 }
 
 fn part(total_mib: u64, hosts: u16) -> Result<u64> {

@@ -5,7 +5,7 @@
 
 use super::cell_file::{CellFile, Process};
 use super::launch::{launch, log_tail};
-use super::mark::Mark;
+use super::process_id::ProcessIdentity;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::clock;
 use berth_cli_base::logging::LogFormat;
@@ -80,7 +80,12 @@ impl Members {
         self.add(position, mark, Some(child))
     }
 
-    fn add(&mut self, position: Position, mark: Mark, child: Option<Child>) -> Result<()> {
+    fn add(
+        &mut self,
+        position: Position,
+        mark: ProcessIdentity,
+        child: Option<Child>,
+    ) -> Result<()> {
         let backoff = self.members.get(&position).map_or(BACKOFF_FIRST, |member| member.backoff);
         let member = Member { since: clock::now(), backoff, alive: true };
         self.members.insert(position, member);
@@ -174,7 +179,7 @@ impl Members {
 /// Asks processes to end, all at once; after `grace` they are ended by force.
 pub async fn stop(processes: &[&Process], grace: Duration) -> Result<Vec<String>> {
     let mut forced = Vec::new();
-    let running: Vec<(&Process, Mark)> =
+    let running: Vec<(&Process, ProcessIdentity)> =
         processes.iter().filter_map(|process| Some((*process, process.running()?))).collect();
     for (_, mark) in &running {
         mark.signal(Signal::TERM)?;
@@ -200,7 +205,7 @@ pub async fn stop(processes: &[&Process], grace: Duration) -> Result<Vec<String>
 }
 
 /// Waits for the end of a process, child or not; false if `limit` passed before.
-pub async fn ended_within(mark: &Mark, limit: Duration) -> Result<bool> {
+pub async fn ended_within(mark: &ProcessIdentity, limit: Duration) -> Result<bool> {
     let (sender, receiver) = oneshot::channel();
     let mark = mark.clone();
     watch(move || {

@@ -155,7 +155,7 @@ impl Network {
             firewall::table(&self.name)
         )];
         notes.extend(self.hold_forwarding()?);
-        if firewall::others_refuse() {
+        if firewall::is_forwarding_blocked() {
             let bridge = bridge(&self.name);
             notes.push(format!(
                 "other firewall rules, such as Docker Engine's, block forwarding, so guests and \
@@ -280,9 +280,7 @@ impl Network {
                 .with_context(|| format!("cannot write {FORWARDING}"))?;
         }
         std::fs::write(folder.join(&self.name), "").context("cannot record ip_forward")?;
-        Ok(off.then(|| {
-            "enabled net.ipv4.ip_forward until the last local cell stops".to_owned()
-        }))
+        Ok(off.then(|| "enabled net.ipv4.ip_forward until the last local cell stops".to_owned()))
     }
 
     fn release_forwarding(&self) -> Result<()> {

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 /// The inputs from which the layout is computed.
 #[derive(Clone, Copy, Debug)]
-pub struct Basis<'a> {
+pub struct PlanInputs<'a> {
     pub identity: &'a Identity,
     pub name: &'a str,
     /// Absolute.
@@ -38,7 +38,7 @@ pub const SHARED: &str = "shared";
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-impl Basis<'_> {
+impl PlanInputs<'_> {
     pub fn plan(&self) -> CellFile {
         let certificates = self.state.join("certificates");
         let identity = self.identity;

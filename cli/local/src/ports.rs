@@ -68,7 +68,7 @@ pub fn require_free(addresses: &[SocketAddr], free_range: &str) -> Result<()> {
     for address in addresses {
         if let Err(error) = std::net::TcpListener::bind(address) {
             if error.kind() == std::io::ErrorKind::AddrInUse {
-                let holder = holder(address.port())
+                let holder = listening_process(address.port())
                     .map_or_else(String::new, |holder| format!(" by {holder}"));
                 bail!("port {} is in use{holder}; {free_range}", address.port());
             }
@@ -79,7 +79,7 @@ pub fn require_free(addresses: &[SocketAddr], free_range: &str) -> Result<()> {
 }
 
 /// Who listens on `port`, as far as this user may see: `name (pid 12)`.
-fn holder(port: u16) -> Option<String> {
+fn listening_process(port: u16) -> Option<String> {
     let mut inodes = BTreeSet::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
         let text = std::fs::read_to_string(table).unwrap_or_default();

@@ -20,7 +20,7 @@ pub enum Resolver {
     Unknown,
 }
 
-pub fn look() -> Resolver {
+pub fn detect() -> Resolver {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     decide(&read("/etc/resolv.conf"), &read("/run/systemd/resolve/resolv.conf"))
 }

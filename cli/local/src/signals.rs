@@ -8,7 +8,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The action that a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum SignalRequest {
     TakeDown,
     LetGo,
 }
@@ -33,11 +33,11 @@ impl Signals {
     }
 
     /// The next call. Cancel-safe.
-    pub async fn next(&mut self) -> Call {
+    pub async fn next(&mut self) -> SignalRequest {
         tokio::select! {
-            _ = self.interrupt.recv() => Call::TakeDown,
-            _ = self.terminate.recv() => Call::TakeDown,
-            _ = self.let_go.recv() => Call::LetGo,
+            _ = self.interrupt.recv() => SignalRequest::TakeDown,
+            _ = self.terminate.recv() => SignalRequest::TakeDown,
+            _ = self.let_go.recv() => SignalRequest::LetGo,
         }
     }
 }

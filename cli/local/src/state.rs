@@ -1,7 +1,7 @@
 //! The state directory of a local cell, and the lock that gives one program at a time access to it.
 
-use super::mark::Mark;
 use super::members::ended_within;
+use super::process_id::ProcessIdentity;
 use anyhow::{Context, Result, bail};
 use rustix::fs::FlockOperation;
 use rustix::process::Signal;
@@ -56,7 +56,7 @@ pub struct StateLock {
 
 impl StateLock {
     /// Takes the lock; if another holds it, its mark is the answer.
-    pub fn take(state: &Path) -> Result<std::result::Result<StateLock, Option<Mark>>> {
+    pub fn take(state: &Path) -> Result<std::result::Result<StateLock, Option<ProcessIdentity>>> {
         let path = state.join(LOCK);
         let mut file = File::options()
             .create(true)
@@ -68,7 +68,9 @@ impl StateLock {
         match rustix::fs::flock(file.as_fd(), FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {
                 file.set_len(0)?;
-                file.write_all(serde_json::to_string(&Mark::of(std::process::id())?)?.as_bytes())?;
+                file.write_all(
+                    serde_json::to_string(&ProcessIdentity::of(std::process::id())?)?.as_bytes(),
+                )?;
                 Ok(Ok(StateLock { _file: file }))
             }
             Err(rustix::io::Errno::WOULDBLOCK) => {
@@ -97,7 +99,7 @@ impl StateLock {
 
     /// For `down`: whoever supervises is told to let go, and waited for.
     pub async fn take_over(state: &Path, limit: Duration) -> Result<StateLock> {
-        let mut told: Option<Mark> = None;
+        let mut told: Option<ProcessIdentity> = None;
         let taken = berth_cli_base::clock::wait_until(limit, || {
             let outcome = match Self::take(state) {
                 Ok(Ok(lock)) => Ok(Ok(lock)),
@@ -127,10 +129,14 @@ impl StateLock {
     }
 
     /// Waits until `successor` holds the lock, or has ended.
-    pub async fn handed_to(state: &Path, successor: &Mark, limit: Duration) -> Result<()> {
+    pub async fn handed_to(
+        state: &Path,
+        successor: &ProcessIdentity,
+        limit: Duration,
+    ) -> Result<()> {
         let held = berth_cli_base::clock::wait_until(limit, || async {
             // Only looked at: taking it for a moment could make the successor fail.
-            match Mark::read(&state.join(LOCK)) {
+            match ProcessIdentity::read(&state.join(LOCK)) {
                 Some(holder) if holder == *successor => Ok(()),
                 Some(_) | None => Err("it has not taken over".to_owned()),
             }

@@ -1,11 +1,11 @@
 //! `berth keeper`.
 
-use super::{Arguments, EndSignal};
+use super::{Arguments, ShutdownSignal};
 use anyhow::{Context, Result};
 use berth_cli_base::config::{self, KeeperConfig};
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let mut end = EndSignal::listen()?;
+    let mut end = ShutdownSignal::listen()?;
     let config: KeeperConfig = config::load(&arguments.config, &arguments.set)?;
     berth_node::keeper::run(config, async move { end.received().await })
         .await

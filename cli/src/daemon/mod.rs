@@ -58,12 +58,12 @@ fn raise_open_files() {
 }
 
 /// Waits for SIGTERM or SIGINT. Create it early: until then, either signal kills the process.
-pub struct EndSignal {
+pub struct ShutdownSignal {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
 }
 
-impl EndSignal {
+impl ShutdownSignal {
     pub fn listen() -> Result<Self> {
         let listen = |kind| signal(kind).context("cannot listen for signals");
         Ok(Self {

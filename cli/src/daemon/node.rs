@@ -1,13 +1,13 @@
 //! `berth node`: the host agent. Container VMs keep running when it exits.
 
 use super::renewal::{self, Issuer};
-use super::{Arguments, EndSignal, raise_open_files};
+use super::{Arguments, ShutdownSignal, raise_open_files};
 use anyhow::{Context, Result};
 use berth_cli_base::config::{self, NodeConfig};
 use berth_wire::tls::Tls;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let mut end = EndSignal::listen()?;
+    let mut end = ShutdownSignal::listen()?;
     raise_open_files();
     let config: NodeConfig = config::load(&arguments.config, &arguments.set)?;
     let (settings, files) = (config.clone().validate()?, config.tls.files());

@@ -61,13 +61,17 @@ async fn renew(tls: &Tls, files: &TlsFiles, issuer: Issuer) -> Result<()> {
         Issuer::Local(directory) => {
             Authority::load(&directory)?.renew(&tls.certificate(), &signing_request)?
         }
-        Issuer::Schedulers(urls) => ask(tls, &urls, signing_request).await?,
+        Issuer::Schedulers(urls) => request_certificate(tls, &urls, signing_request).await?,
     };
     Ok(tls.replace_certificate(files, &certificate)?)
 }
 
 /// One by one: a client does not pass over a scheduler that answers that it has no authority.
-async fn ask(tls: &Tls, urls: &[String], signing_request: String) -> Result<String> {
+async fn request_certificate(
+    tls: &Tls,
+    urls: &[String],
+    signing_request: String,
+) -> Result<String> {
     let own = tls.identity();
     let role = if own.role == Role::Node { CertifiedRole::Node } else { CertifiedRole::Scheduler };
     let request = CertificateRequest { role, id: own.id.clone(), signing_request };

@@ -1,6 +1,6 @@
 //! `berth scheduler`: a replica, its nodes listener and its two HTTP APIs.
 
-use super::{Arguments, EndSignal, raise_open_files, renewal};
+use super::{Arguments, ShutdownSignal, raise_open_files, renewal};
 use anyhow::{Context, Result};
 use berth_cli_base::config::scheduler::BackupSection;
 use berth_cli_base::config::{self, SchedulerConfig};
@@ -11,7 +11,7 @@ use berth_wire::tls::Tls;
 use std::time::Duration;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let mut end = EndSignal::listen()?;
+    let mut end = ShutdownSignal::listen()?;
     raise_open_files();
     let config: SchedulerConfig = config::load(&arguments.config, &arguments.set)?;
     let tls = Tls::load(&config.tls.files()).context("cannot load the certificate")?;

@@ -1,12 +1,12 @@
 //! Checks of this machine's certificates.
 
-use super::{Finding, Machine, failure, ok, warning};
+use super::{DoctorFinding, Machine, failure, ok, warning};
 use crate::daemon::renewal::{DAYS_BEFORE, days_left};
 use berth_wire::tls::Tls;
 
 const CHECK: &str = "certificates";
 
-pub fn check(machine: &Machine) -> Vec<Finding> {
+pub fn check(machine: &Machine) -> Vec<DoctorFinding> {
     let scheduler = machine.scheduler.as_ref().map(|it| ("scheduler", it.tls.files()));
     let node = machine.node.as_ref().map(|it| ("node", it.tls.files()));
     let finding = |(role, files)| match Tls::load(&files).as_ref().map(days_left) {

@@ -1,6 +1,6 @@
 //! Checks of the host: QEMU, KVM, the jail, control groups, the watchdog and the clock.
 
-use super::{Finding, Machine, Stage, failure, ok, warning};
+use super::{DoctorFinding, Machine, Stage, failure, ok, warning};
 use berth_cli_base::config::{KeeperConfig, NodeConfig};
 use berth_cli_base::tools;
 use berth_node::keeper::watchdog;
@@ -13,7 +13,7 @@ use std::process::Command;
 
 const QEMU_MIN: (u32, u32) = (7, 2);
 
-pub async fn check(node: &NodeConfig, machine: &Machine, stage: Stage) -> Vec<Finding> {
+pub async fn check(node: &NodeConfig, machine: &Machine, stage: Stage) -> Vec<DoctorFinding> {
     let mut findings = vec![agreement(node, machine)];
     if node.hypervisor == HypervisorKind::Qemu {
         findings.extend([programs(node).await, kvm(node), jail(node), cgroups(node, stage)]);
@@ -25,7 +25,7 @@ pub async fn check(node: &NodeConfig, machine: &Machine, stage: Stage) -> Vec<Fi
     findings
 }
 
-fn agreement(node: &NodeConfig, machine: &Machine) -> Finding {
+fn agreement(node: &NodeConfig, machine: &Machine) -> DoctorFinding {
     const CHECK: &str = "configuration";
     let (Some(keeper), Some(switch)) = (&machine.keeper, &machine.switch) else {
         let fix = "create both files; `berth config example` prints examples";
@@ -50,7 +50,7 @@ fn agreement(node: &NodeConfig, machine: &Machine) -> Finding {
     }
 }
 
-async fn programs(node: &NodeConfig) -> Finding {
+async fn programs(node: &NodeConfig) -> DoctorFinding {
     const CHECK: &str = "qemu";
     let own = [&node.qemu, &node.qemu_img, &node.qemu_storage_daemon, &node.mkfs];
     let own = own.map(|program| program.to_string_lossy());
@@ -65,7 +65,7 @@ async fn programs(node: &NodeConfig) -> Finding {
     }
 }
 
-fn qemu_version(version: &str) -> Finding {
+fn qemu_version(version: &str) -> DoctorFinding {
     let mut numbers = version.split('.').map_while(|number| number.parse().ok());
     match numbers.next().zip(numbers.next()) {
         Some(found) if found >= QEMU_MIN => ok("qemu", format!("QEMU {version}")),
@@ -75,7 +75,7 @@ fn qemu_version(version: &str) -> Finding {
     }
 }
 
-fn kvm(node: &NodeConfig) -> Finding {
+fn kvm(node: &NodeConfig) -> DoctorFinding {
     const CHECK: &str = "kvm";
     if node.accelerator == AcceleratorChoice::Tcg {
         let fix = "remove `accelerator` from node.toml";
@@ -110,7 +110,7 @@ fn kvm(node: &NodeConfig) -> Finding {
     }
 }
 
-fn jail(node: &NodeConfig) -> Finding {
+fn jail(node: &NodeConfig) -> DoctorFinding {
     const CHECK: &str = "jail";
     let Err(error) = qemu::check_jail(&node.run_directory) else {
         return ok(CHECK, "QEMU runs with its own root directory, user and namespaces");
@@ -122,7 +122,7 @@ fn jail(node: &NodeConfig) -> Finding {
     }
 }
 
-fn cgroups(node: &NodeConfig, stage: Stage) -> Finding {
+fn cgroups(node: &NodeConfig, stage: Stage) -> DoctorFinding {
     const CHECK: &str = "cgroups";
     let mounts = mounts::here().unwrap_or_default();
     let root = mounts.iter().find(|mount| mount.kind == "cgroup2").map(|mount| &mount.point);
@@ -151,7 +151,7 @@ fn cgroups(node: &NodeConfig, stage: Stage) -> Finding {
     ok(CHECK, format!("version 2, in {}", parent.display()))
 }
 
-fn assets(directory: &Path) -> Finding {
+fn assets(directory: &Path) -> DoctorFinding {
     if tools::require_assets(directory).is_err() {
         let found = format!("{} lacks the kernel or the initramfs", directory.display());
         return failure("guest kernel", found, "run `berth assets`");
@@ -160,7 +160,7 @@ fn assets(directory: &Path) -> Finding {
     ok("guest kernel", kernel.map_or_else(|| directory.display().to_string(), |it| it.release))
 }
 
-fn watchdog(keeper: &KeeperConfig) -> Finding {
+fn watchdog(keeper: &KeeperConfig) -> DoctorFinding {
     const CHECK: &str = "watchdog";
     let another = "use another driver, such as ipmi_watchdog";
     let Some(device) = &keeper.watchdog else {
@@ -188,7 +188,7 @@ fn watchdog(keeper: &KeeperConfig) -> Finding {
     }
 }
 
-pub fn clock() -> Finding {
+pub fn clock() -> DoctorFinding {
     let mut ask = Command::new("timedatectl");
     let answer = ask.args(["show", "--property=NTPSynchronized", "--value"]).output();
     let fix = "install chrony or systemd-timesyncd";

@@ -64,7 +64,7 @@ enum Level {
 
 /// The result of one check, with a suggested fix if it did not pass.
 #[derive(Debug, Serialize)]
-pub struct Finding {
+pub struct DoctorFinding {
     check: &'static str,
     level: Level,
     found: String,
@@ -72,16 +72,16 @@ pub struct Finding {
     fix: String,
 }
 
-fn ok(check: &'static str, found: impl Into<String>) -> Finding {
-    Finding { check, level: Level::Ok, found: found.into(), fix: String::new() }
+fn ok(check: &'static str, found: impl Into<String>) -> DoctorFinding {
+    DoctorFinding { check, level: Level::Ok, found: found.into(), fix: String::new() }
 }
 
-fn warning(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Finding {
-    Finding { check, level: Level::Warning, found: found.into(), fix: fix.into() }
+fn warning(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> DoctorFinding {
+    DoctorFinding { check, level: Level::Warning, found: found.into(), fix: fix.into() }
 }
 
-fn failure(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Finding {
-    Finding { level: Level::Failure, ..warning(check, found, fix) }
+fn failure(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> DoctorFinding {
+    DoctorFinding { level: Level::Failure, ..warning(check, found, fix) }
 }
 
 impl Machine {
@@ -126,7 +126,7 @@ pub async fn run(Arguments { output: format, layout }: Arguments) -> Result<()> 
     Ok(())
 }
 
-pub async fn examine(machine: &Machine, stage: Stage) -> Vec<Finding> {
+pub async fn examine(machine: &Machine, stage: Stage) -> Vec<DoctorFinding> {
     let mut findings = Vec::new();
     if let Some(node) = &machine.node {
         findings.extend(host::check(node, machine, stage).await);
@@ -140,18 +140,18 @@ pub async fn examine(machine: &Machine, stage: Stage) -> Vec<Finding> {
     findings
 }
 
-pub fn failures(findings: &[Finding]) -> usize {
+pub fn failures(findings: &[DoctorFinding]) -> usize {
     findings.iter().filter(|finding| finding.level == Level::Failure).count()
 }
 
 /// Writes warnings and failures to standard error.
-pub fn warn(findings: &[Finding]) {
+pub fn warn(findings: &[DoctorFinding]) {
     for finding in findings.iter().filter(|finding| finding.level != Level::Ok) {
         progress::line(show(finding).trim_end());
     }
 }
 
-fn show(finding: &Finding) -> String {
+fn show(finding: &DoctorFinding) -> String {
     let level = match finding.level {
         Level::Ok => "ok",
         Level::Warning => "warning",

@@ -1,6 +1,6 @@
 //! Checks of the network: ports, connectivity to the schedulers, and the MTU.
 
-use super::{Finding, Machine, Stage, failure, interfaces, ok, warning};
+use super::{DoctorFinding, Machine, Stage, failure, interfaces, ok, warning};
 use berth_cli_base::config::Role;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -10,7 +10,7 @@ use std::time::Duration;
 const NETWORK_MTU: u32 = 1400;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub fn check(machine: &Machine, stage: Stage) -> Vec<Finding> {
+pub fn check(machine: &Machine, stage: Stage) -> Vec<DoctorFinding> {
     let mut listeners = Vec::new();
     if let Some(it) = &machine.scheduler {
         let all = [it.api.listen, it.docker.listen, it.raft.listen, it.nodes.listen];
@@ -22,7 +22,7 @@ pub fn check(machine: &Machine, stage: Stage) -> Vec<Finding> {
     }
     let tunnel = machine.switch.as_ref().and_then(|switch| switch.tunnel);
     listeners.extend(tunnel.map(|address| (Role::Switch, address)));
-    let mut findings: Vec<Finding> =
+    let mut findings: Vec<DoctorFinding> =
         listeners.iter().filter_map(|(role, address)| port(*role, *address, stage)).collect();
     if findings.is_empty() {
         let state = if stage == Stage::Planned { "free" } else { "served" };
@@ -50,7 +50,7 @@ pub fn check(machine: &Machine, stage: Stage) -> Vec<Finding> {
     findings
 }
 
-fn port(role: Role, address: SocketAddr, stage: Stage) -> Option<Finding> {
+fn port(role: Role, address: SocketAddr, stage: Stage) -> Option<DoctorFinding> {
     let bound: io::Result<()> = match role {
         Role::Switch => UdpSocket::bind(address).map(drop),
         Role::Scheduler | Role::Node | Role::Keeper => TcpListener::bind(address).map(drop),
@@ -77,7 +77,7 @@ fn port(role: Role, address: SocketAddr, stage: Stage) -> Option<Finding> {
     })
 }
 
-fn mtu(interface: &str, mtu: u32, is_ipv6: bool) -> Finding {
+fn mtu(interface: &str, mtu: u32, is_ipv6: bool) -> DoctorFinding {
     let fits = mtu.saturating_sub(if is_ipv6 { 120 } else { 100 });
     if fits >= NETWORK_MTU {
         return ok("mtu", format!("{interface} has MTU {mtu}"));

@@ -1,6 +1,6 @@
 //! Checks of datastores: mount options, writes as QEMU does them, and locks.
 
-use super::{Finding, Level, failure, ok, warning};
+use super::{DoctorFinding, Level, failure, ok, warning};
 use berth_cli_base::config::NodeConfig;
 use berth_node_base::mounts::{self, Mount};
 use berth_node_datastore::{DatastoreOptions, locks};
@@ -15,7 +15,7 @@ const CHECK: &str = "datastore";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// `to_be_made` is a datastore that need not exist yet.
-pub fn check(node: &NodeConfig, to_be_made: Option<&Path>) -> Vec<Finding> {
+pub fn check(node: &NodeConfig, to_be_made: Option<&Path>) -> Vec<DoctorFinding> {
     let mut findings = Vec::new();
     for datastore in node.datastores.iter().filter(|it| Some(it.path.as_path()) != to_be_made) {
         let ((tell, answer), own) = (std::sync::mpsc::channel(), datastore.clone());
@@ -28,7 +28,7 @@ pub fn check(node: &NodeConfig, to_be_made: Option<&Path>) -> Vec<Finding> {
     findings
 }
 
-fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<Finding> {
+fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<DoctorFinding> {
     let Some(path) = path.canonicalize().ok().filter(|path| path.is_dir()) else {
         let found = format!("{name}: {} is not a directory", path.display());
         return vec![failure(CHECK, found, "mount or create the directory")];
@@ -71,7 +71,7 @@ fn try_locks(directory: &Path) -> io::Result<()> {
     tried.and(fs::remove_file(path))
 }
 
-fn mount_options(name: &str, mount: &Mount) -> Vec<Finding> {
+fn mount_options(name: &str, mount: &Mount) -> Vec<DoctorFinding> {
     if mount.kind == "tmpfs" {
         return vec![warning(
             CHECK,

@@ -129,8 +129,7 @@ pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
 }
 
 fn issue(create: &Create, holder: &str) -> Result<DockerContext> {
-    let elsewhere =
-        "this machine does not have the cell's certificate authority; run this where `berth init` \
+    let elsewhere = "this machine does not have the cell's certificate authority; run this where `berth init` \
          ran";
     let file = create.layout.config(Role::Scheduler);
     ensure!(file.exists(), elsewhere);

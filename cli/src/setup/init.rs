@@ -62,7 +62,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             layout.etc().display()
         );
     } else {
-        found(&arguments).await?;
+        create_cell(&arguments).await?;
     }
     let scheduler: SchedulerConfig = config::load(&file, &[])?;
     ensure!(scheduler.join.is_some(), "this scheduler has no CA; run this on the first one");
@@ -77,14 +77,16 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     wait("the scheduler", Role::Scheduler, async || Ok(client.cell().await.map(drop)?)).await?;
     if roles.contains(&Role::Node) {
         let node: NodeConfig = config::load(&layout.config(Role::Node), &[])?;
-        wait("the node", Role::Node, async || offer_volumes(&client, &node, &scheduler).await)
-            .await?;
+        wait("the node", Role::Node, async || {
+            create_default_volume_store(&client, &node, &scheduler).await
+        })
+        .await?;
     }
     context::for_operator(layout);
-    invite(&client, &scheduler).await
+    print_join_commands(&client, &scheduler).await
 }
 
-async fn found(arguments: &Arguments) -> Result<()> {
+async fn create_cell(arguments: &Arguments) -> Result<()> {
     let (plan, layout) =
         (Plan::new(arguments.layout.clone(), arguments.options.clone())?, &arguments.layout);
     let has_authority = layout.authority().join("ca.pem").exists();
@@ -182,7 +184,7 @@ pub(super) async fn wait(
 }
 
 /// Once the host is there, new volumes go to its first datastore, unless the endpoint has a store.
-async fn offer_volumes(
+async fn create_default_volume_store(
     client: &Client,
     node: &NodeConfig,
     scheduler: &SchedulerConfig,
@@ -199,7 +201,7 @@ async fn offer_volumes(
     Ok(())
 }
 
-async fn invite(client: &Client, scheduler: &SchedulerConfig) -> Result<()> {
+async fn print_join_commands(client: &Client, scheduler: &SchedulerConfig) -> Result<()> {
     const PREFIX: &str = "berth-init-";
     // Its earlier tokens have the same names.
     let earlier = pages::all(async |query| client.tokens(&query).await).await?;

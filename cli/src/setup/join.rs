@@ -62,8 +62,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     if let Some(at) = &arguments.at {
         return set_up(&arguments, &with_port(at), &token).await;
     }
-    let client = trusting(arguments.address.as_deref().unwrap_or_default(), &token).await?;
-    let (identity, files, _) = certify(&client, &token, &arguments.directory).await?;
+    let client = pinned_client(arguments.address.as_deref().unwrap_or_default(), &token).await?;
+    let (identity, files, _) = request_certificate(&client, &token, &arguments.directory).await?;
     output::line(&format!(
         "this machine is {identity}; certificate and key are {} and {}",
         files.certificate.display(),
@@ -95,7 +95,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     if !arguments.no_start {
         systemd::require()?;
     }
-    let client = trusting(at, token).await?;
+    let client = pinned_client(at, token).await?;
     let ca = layout.etc().join("ca.pem");
     if let Ok(present) = std::fs::read(&ca) {
         let is_same = Trust::pinned(&present, Pin(token.authority)).is_ok();
@@ -111,7 +111,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
 
     let joined: JoinedView = match earlier {
         Some(joined) => joined,
-        None => certify(&client, token, &layout.etc()).await?.2,
+        None => request_certificate(&client, token, &layout.etc()).await?.2,
     };
     replace_file(&answer, &serde_json::to_vec(&joined)?)?;
     let identity: Identity = joined.identity.parse()?;
@@ -187,7 +187,7 @@ async fn add_replica(client: &Client, replica: &ReplicaRequest) -> Result<()> {
 }
 
 /// A client of the scheduler at `address`, if that has the authority that the token names.
-async fn trusting(address: &str, token: &JoinToken) -> Result<Client> {
+async fn pinned_client(address: &str, token: &JoinToken) -> Result<Client> {
     let servers = [format!("https://{address}")];
     let any_authority = Trust::anybody().context("cannot set up TLS")?;
     let unverified = Client::with(&servers, Security::Authority(&any_authority))?;
@@ -197,7 +197,7 @@ async fn trusting(address: &str, token: &JoinToken) -> Result<Client> {
     Ok(Client::with(&servers, Security::Authority(&trust))?)
 }
 
-async fn certify(
+async fn request_certificate(
     client: &Client,
     token: &JoinToken,
     directory: &Path,

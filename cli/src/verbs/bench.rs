@@ -8,7 +8,9 @@ mod network;
 use super::output;
 use anyhow::{Context, Result, ensure};
 use berth_model::{Permille, Resources};
-use berth_simulate::{Sheet, drs, failover, host_size, pack, place, plan, rules, storage, trace};
+use berth_simulate::{
+    BenchReport, drs, failover, host_size, pack, place, plan, rules, storage, trace,
+};
 use clap::{Subcommand, ValueEnum, value_parser};
 use std::path::PathBuf;
 
@@ -374,7 +376,7 @@ fn program() -> Result<PathBuf> {
     std::env::current_exe().context("cannot find the berth executable")
 }
 
-fn show(sheet: &Sheet, json: bool) -> Result<()> {
+fn show(sheet: &BenchReport, json: bool) -> Result<()> {
     output::text(&if json { sheet.json()? } else { sheet.text() })?;
     let failed = sheet.failed();
     ensure!(failed == 0, "{failed} check(s) failed; the results are invalid");

@@ -2,7 +2,7 @@
 
 use super::connection::Connection;
 use super::output::{self, Format};
-use super::refused::told;
+use super::rejection::with_host_reasons;
 use super::volume::jobs;
 use anyhow::{Context, Result, bail};
 use berth_client::view::{DrainRequest, DrainView, DrainedVolumeView};
@@ -28,7 +28,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let (client, format) = (connection.client()?, connection.output);
     let answer =
         client.drain_datastore(&datastore, &DrainRequest { to }, &WriteOptions::NONE).await;
-    let begun = told(answer).with_context(|| format!("`{datastore}` was not drained"))?;
+    let begun =
+        with_host_reasons(answer).with_context(|| format!("`{datastore}` was not drained"))?;
     tokio::select! {
         () = moved(&client, &begun.volumes, format) => {}
         interrupted = tokio::signal::ctrl_c() => {
@@ -36,7 +37,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             bail!("interrupted; the moves continue, and `berth volume cancel` cancels one");
         }
     }
-    let left = told(client.datastore_drain(&datastore).await)
+    let left = with_host_reasons(client.datastore_drain(&datastore).await)
         .with_context(|| format!("cannot list the remaining contents of `{datastore}`"))?;
     let left = with_reasons(left, &begun.volumes);
     let is_empty = left == DrainView::default();
@@ -59,7 +60,7 @@ async fn moved(client: &Client, volumes: &[DrainedVolumeView], format: Format) {
             Format::Table => output::line(&format!("{name}: {percent} %")),
             Format::Json | Format::Yaml => Ok(()),
         };
-        if let Ok(view) = jobs::look(client, name).await {
+        if let Ok(view) = jobs::fetch_volume(client, name).await {
             // The last look at the datastore tells why one has failed.
             let _ended = jobs::wait(client, view, tell).await;
         }

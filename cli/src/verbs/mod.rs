@@ -15,7 +15,7 @@ pub mod mobility;
 pub mod network;
 pub mod output;
 pub mod placement;
-pub mod refused;
+pub mod rejection;
 pub mod selector;
 #[cfg(feature = "bench")]
 pub mod simulate;

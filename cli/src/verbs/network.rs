@@ -1,7 +1,7 @@
 //! `berth network`: manages the container networks of an endpoint.
 
 use super::connection::Connection;
-use super::refused::told;
+use super::rejection::with_host_reasons;
 use super::{get, output};
 use anyhow::{Context, Result};
 use berth_cli_base::pages;
@@ -73,7 +73,7 @@ pub struct NetworkArguments {
     trust: Option<TrustName>,
     /// Addresses that stay reserved while a container VM is stopped [default: drawn].
     #[arg(long, value_enum, value_name = "WHICH", conflicts_with = "dhcp")]
-    keep_addresses: Option<KeptName>,
+    keep_addresses: Option<KeptAddressesName>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -105,18 +105,18 @@ impl From<TrustName> for Trust {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum KeptName {
+enum KeptAddressesName {
     /// Keep auto-assigned addresses. A static --ip goes to the first container that starts with it.
     Drawn,
     /// Also keep the addresses set with --ip and --mac-address.
     All,
 }
 
-impl From<KeptName> for KeptAddresses {
-    fn from(name: KeptName) -> Self {
+impl From<KeptAddressesName> for KeptAddresses {
+    fn from(name: KeptAddressesName) -> Self {
         match name {
-            KeptName::Drawn => KeptAddresses::Drawn,
-            KeptName::All => KeptAddresses::All,
+            KeptAddressesName::Drawn => KeptAddresses::Drawn,
+            KeptAddressesName::All => KeptAddresses::All,
         }
     }
 }
@@ -145,7 +145,8 @@ pub async fn run(verb: Verb) -> Result<()> {
             let request = asked.request();
             let answer =
                 client.set_container_network(&asked.endpoint, name, &request, &OPTIONS).await;
-            let view = told(answer).with_context(|| format!("network `{name}` was not created"))?;
+            let view = with_host_reasons(answer)
+                .with_context(|| format!("network `{name}` was not created"))?;
             get::print(&get::CONTAINER_NETWORKS, &view, asked.connection.output)
         }
         Verb::List { endpoint, connection } => {
@@ -156,8 +157,10 @@ pub async fn run(verb: Verb) -> Result<()> {
             get::print_all(&get::CONTAINER_NETWORKS, networks, connection.output)
         }
         Verb::Delete { name, endpoint, connection } => {
-            told(connection.client()?.delete_container_network(&endpoint, &name, &OPTIONS).await)
-                .with_context(|| format!("network `{name}` was not deleted"))?;
+            with_host_reasons(
+                connection.client()?.delete_container_network(&endpoint, &name, &OPTIONS).await,
+            )
+            .with_context(|| format!("network `{name}` was not deleted"))?;
             output::line(&format!("{name} deleted"))
         }
     }

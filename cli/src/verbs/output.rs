@@ -30,11 +30,11 @@ pub fn line(line: &str) -> Result<()> {
 
 /// Whole, in a form for programs; a table has no such form and is shown as JSON.
 pub fn structured(format: Format, value: &impl serde::Serialize) -> Result<()> {
-    text(&written(format, value)?)
+    text(&serialize(format, value)?)
 }
 
 /// What [`structured`] prints.
-pub fn written(format: Format, value: &impl serde::Serialize) -> Result<String> {
+pub fn serialize(format: Format, value: &impl serde::Serialize) -> Result<String> {
     match format {
         Format::Yaml => serde_yaml_ng::to_string(value).context("cannot format the output as YAML"),
         Format::Json | Format::Table => {
@@ -46,11 +46,11 @@ pub fn written(format: Format, value: &impl serde::Serialize) -> Result<String> 
 
 /// A table without lines, as `docker ps` and `kubectl get` draw it.
 pub fn table(header: &[&str], rows: Vec<Vec<String>>) -> Result<()> {
-    text(&drawn(header, rows))
+    text(&render_table(header, rows))
 }
 
 /// What [`table`] prints.
-pub fn drawn(header: &[&str], rows: Vec<Vec<String>>) -> String {
+pub fn render_table(header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().map(|name| name.to_uppercase()));
@@ -69,12 +69,12 @@ mod tests {
     #[test]
     fn a_table_has_no_lines_and_no_blanks_at_the_end() {
         let rows = vec![vec!["h1".to_owned(), "connected".to_owned()]];
-        assert_eq!(drawn(&["name", "state"], rows), "NAME  STATE\nh1    connected\n");
+        assert_eq!(render_table(&["name", "state"], rows), "NAME  STATE\nh1    connected\n");
     }
 
     #[test]
     fn a_cell_is_one_line_without_control_characters() {
         let rows = vec![vec!["a\nb\x1b[2J".to_owned()]];
-        assert_eq!(drawn(&["name"], rows), "NAME\na\\nb\\u001b[2J\n");
+        assert_eq!(render_table(&["name"], rows), "NAME\na\\nb\\u001b[2J\n");
     }
 }

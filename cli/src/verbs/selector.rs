@@ -99,7 +99,7 @@ fn value(text: &str) -> Option<String> {
 }
 
 /// The same way back.
-pub fn written(terms: &[TermView]) -> String {
+pub fn format_terms(terms: &[TermView]) -> String {
     let one = |term: &TermView| match term {
         TermView::Exists { label } => label.clone(),
         TermView::Absent { label } => format!("!{label}"),
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     fn check(text: &str) -> String {
-        parse(text).map_or("refused".to_owned(), |terms| written(&terms.0))
+        parse(text).map_or("refused".to_owned(), |terms| format_terms(&terms.0))
     }
 
     #[test]

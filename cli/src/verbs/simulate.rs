@@ -7,7 +7,7 @@ use super::output;
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::progress;
 use berth_simulate::ha;
-use berth_simulate::storm::{self, Report, Trace, Verdict};
+use berth_simulate::simulation::{self, SimulationReport, SimulationVerdict, Trace};
 use clap::{Subcommand, value_parser};
 use std::fs::File;
 use std::io::BufWriter;
@@ -57,7 +57,7 @@ pub struct CellArguments {
 
 pub async fn run(case: Case) -> Result<()> {
     match case {
-        Case::Cell(arguments) => storms(arguments),
+        Case::Cell(arguments) => simulate_cells(arguments),
         Case::Ha(arguments) => scenarios(arguments),
     }
 }
@@ -74,25 +74,30 @@ fn scenarios(HaArguments { scenarios: path, json }: HaArguments) -> Result<()> {
     if !json {
         progress::line(&ha::text(&reports));
     }
-    let failed = reports.iter().filter(|report| report.verdict == ha::Verdict::Fail).count();
+    let failed =
+        reports.iter().filter(|report| report.verdict == ha::ScenarioVerdict::Fail).count();
     ensure!(failed == 0, "{failed} of {} scenarios failed", reports.len());
     Ok(())
 }
 
-fn storms(CellArguments { seed, seeds, steps, trace_log }: CellArguments) -> Result<()> {
+fn simulate_cells(CellArguments { seed, seeds, steps, trace_log }: CellArguments) -> Result<()> {
     if let Some(path) = trace_log {
         let file =
             File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
         let trace = Trace::to(BufWriter::new(file));
-        let report = storm::run(storm::Options { seed, steps }, trace)?;
+        let report = simulation::run(simulation::Options { seed, steps }, trace)?;
         show(&report)?;
-        ensure!(report.verdict == Verdict::Pass, "seed {seed} failed; see {}", path.display());
+        ensure!(
+            report.verdict == SimulationVerdict::Pass,
+            "seed {seed} failed; see {}",
+            path.display()
+        );
         return Ok(());
     }
     let (mut failed, mut done, mut written) = (Vec::new(), 0, Ok(()));
-    let took = storm::run_many(seed..seed.saturating_add(seeds), steps, |report| {
+    let took = simulation::run_many(seed..seed.saturating_add(seeds), steps, |report| {
         done += report.steps;
-        if report.verdict == Verdict::Fail {
+        if report.verdict == SimulationVerdict::Fail {
             failed.push(report.seed);
         }
         written = show(&report);
@@ -110,7 +115,7 @@ fn storms(CellArguments { seed, seeds, steps, trace_log }: CellArguments) -> Res
     Ok(())
 }
 
-fn show(report: &Report) -> Result<()> {
+fn show(report: &SimulationReport) -> Result<()> {
     output::line(&serde_json::to_string(report)?)
 }
 

@@ -49,7 +49,8 @@ impl Cache {
     ) -> Result<PathBuf> {
         let finished = self.path(entry);
         let parent = finished.parent().unwrap_or(&self.root);
-        fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
+        fs::create_dir_all(parent)
+            .with_context(|| format!("cannot create {}", parent.display()))?;
         sweep(parent)?;
         let name = finished.file_name().unwrap_or_default().to_string_lossy();
         let partial = parent.join(partial(&name));

@@ -35,7 +35,7 @@ pub struct ModuleTree {
 
 /// The metadata that a kernel module declares.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct About {
+struct ModuleInfo {
     depends: Vec<String>,
     /// Not by symbol, but to be loaded before if there.
     wants_before: Vec<String>,
@@ -73,7 +73,8 @@ impl ModuleTree {
     /// they look names up: lines `module NAME DEPENDENCY...`, in load order, and `alias PATTERN NAME`.
     /// [`ModuleTree::read`] reads `folder` too.
     pub fn export(&self, folder: &Path) -> Result<String> {
-        fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        fs::create_dir_all(folder)
+            .with_context(|| format!("cannot create {}", folder.display()))?;
         fs::write(folder.join(BUILTIN), &self.builtin_list)
             .with_context(|| format!("cannot write to {}", folder.display()))?;
         let mut all = BTreeMap::new();
@@ -84,7 +85,7 @@ impl ModuleTree {
                 fs::write(&target, &bytes)
                     .with_context(|| format!("cannot write {}", target.display()))?;
             }
-            all.insert(name.as_str(), about(&bytes).unwrap_or_default());
+            all.insert(name.as_str(), module_info(&bytes).unwrap_or_default());
         }
         let mut lines = Vec::new();
         for (name, about) in &all {
@@ -108,11 +109,15 @@ impl ModuleTree {
         if self.builtin.contains(name) || !seen.insert(name.to_owned()) {
             return Ok(());
         }
-        let file = self.files.get(name).with_context(|| format!("cannot find the file of module \
-             {name}"))?;
+        let file = self.files.get(name).with_context(|| {
+            format!(
+                "cannot find the file of module \
+             {name}"
+            )
+        })?;
         let bytes = uncompressed(file)?;
-        let about =
-            about(&bytes).with_context(|| format!("{} is not a kernel module", file.display()))?;
+        let about = module_info(&bytes)
+            .with_context(|| format!("{} is not a kernel module", file.display()))?;
         for before in &about.wants_before {
             if let Some(before) = self.resolve(before)? {
                 self.visit(&before, seen, order)?;
@@ -137,7 +142,7 @@ impl ModuleTree {
         if self.aliases.get().is_none() {
             let mut aliases = BTreeMap::new();
             for (module, file) in &self.files {
-                for alias in about(&uncompressed(file)?).unwrap_or_default().aliases {
+                for alias in module_info(&uncompressed(file)?).unwrap_or_default().aliases {
                     aliases.entry(alias).or_insert_with(|| module.clone());
                 }
             }
@@ -149,7 +154,7 @@ impl ModuleTree {
 
 /// Appends the modules that `name` needs or wants, then `name`. Those without a file are built in or absent.
 fn dependencies<'a>(
-    all: &BTreeMap<&'a str, About>,
+    all: &BTreeMap<&'a str, ModuleInfo>,
     name: &str,
     seen: &mut BTreeSet<&'a str>,
     order: &mut Vec<&'a str>,
@@ -206,8 +211,8 @@ fn uncompressed(file: &Path) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-fn about(module: &[u8]) -> Option<About> {
-    let mut about = About::default();
+fn module_info(module: &[u8]) -> Option<ModuleInfo> {
+    let mut about = ModuleInfo::default();
     for field in elf::section(module, ".modinfo")?.split(|byte| *byte == 0) {
         let Some((key, value)) = std::str::from_utf8(field).ok().and_then(|it| it.split_once('='))
         else {

@@ -37,7 +37,7 @@ pub struct Apt {
 
 /// How this process can get the privileges to install packages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Authority {
+enum InstallPrivilege {
     Root,
     Sudo,
     Nobody,
@@ -62,7 +62,10 @@ impl Apt {
         for tool in &missing {
             eprintln!("   {:20} {} (package {})", tool.program, tool.why, tool.package);
         }
-        if !self.may_install || find("apt-get").is_none() || authority() == Authority::Nobody {
+        if !self.may_install
+            || find("apt-get").is_none()
+            || install_privilege() == InstallPrivilege::Nobody
+        {
             bail!("{}", what_to_install(&missing));
         }
         let (first, _): (Vec<Tool>, Vec<Tool>) =
@@ -153,8 +156,10 @@ impl Apt {
             file.context("apt-get reported success, but the package file is missing")
         })
         .with_context(|| {
-            format!("cannot download the Debian package {package}; check that the archive is \
-                 reachable")
+            format!(
+                "cannot download the Debian package {package}; check that the archive is \
+                 reachable"
+            )
         })
     }
 
@@ -176,7 +181,7 @@ impl Apt {
         if self.lists_are_fresh.replace(true) {
             return Ok(());
         }
-        if !self.may_install || authority() == Authority::Nobody {
+        if !self.may_install || install_privilege() == InstallPrivilege::Nobody {
             say("the package lists may be out of date; refresh them with `sudo apt-get update`");
             return Ok(());
         }
@@ -207,19 +212,19 @@ pub fn is_root() -> bool {
     fs::metadata("/proc/self").is_ok_and(|this| this.uid() == 0)
 }
 
-fn authority() -> Authority {
+fn install_privilege() -> InstallPrivilege {
     if is_root() {
-        return Authority::Root;
+        return InstallPrivilege::Root;
     }
     if find("sudo").is_none() {
-        return Authority::Nobody;
+        return InstallPrivilege::Nobody;
     }
     // With a terminal sudo may ask for the password, else it must not need one.
     let silent = || command("sudo").args(["-n", "true"]).stderr(Stdio::null()).status();
     if std::io::stdin().is_terminal() || silent().is_ok_and(|status| status.success()) {
-        Authority::Sudo
+        InstallPrivilege::Sudo
     } else {
-        Authority::Nobody
+        InstallPrivilege::Nobody
     }
 }
 

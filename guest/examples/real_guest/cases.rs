@@ -6,7 +6,7 @@ use crate::{Outcome, now};
 use berth_model::container::confinement::{Confinement, Limits};
 use berth_model::guest::{
     BASE_SERIAL, Capabilities, DELTA_SERIAL, ExitCause, ExitStatus, GuestNetwork, GuestSpec,
-    GuestToHost, HostToGuest, LOG_RESERVE, ProcessSpec, STDIN_DATA_MAX, STDIN_WINDOW, Standing,
+    GuestStatus, GuestToHost, HostToGuest, LOG_RESERVE, ProcessSpec, STDIN_DATA_MAX, STDIN_WINDOW,
     StartFailure, Stdio,
 };
 use berth_model::ids::ContainerId;
@@ -73,7 +73,7 @@ pub fn boot(parts: &Parts, name: &str, spec: &GuestSpec) -> Outcome<Machine> {
     Ok(machine)
 }
 
-pub fn ready(machine: &mut Machine) -> Outcome<Standing> {
+pub fn ready(machine: &mut Machine) -> Outcome<GuestStatus> {
     machine.expect("ready", |message| match message {
         GuestToHost::Ready { standing, .. } => Some(standing.clone()),
         _ => None,

@@ -5,7 +5,7 @@ use crate::Outcome;
 use crate::cases::{Case, boot, check, exited, ready, shell, started};
 use crate::machine::{Parts, bytes_of, text_of};
 use berth_model::guest::{
-    ExitCause, GuestToHost, HostToGuest, STDIN_DATA_MAX, STDIN_WINDOW, Standing, Stdio,
+    ExitCause, GuestStatus, GuestToHost, HostToGuest, STDIN_DATA_MAX, STDIN_WINDOW, Stdio,
 };
 use berth_wire::record::Stream;
 
@@ -71,7 +71,7 @@ fn node_restart(parts: &Parts) -> Outcome<String> {
     machine.log_until("20000", |log| text_of(log, Stream::Stdout).ends_with("20000\n"))?;
     machine.restart_node()?;
     let standing = ready(&mut machine)?;
-    let Standing::Running { stdin_received, stdin_upto, .. } = standing else {
+    let GuestStatus::Running { stdin_received, stdin_upto, .. } = standing else {
         return Err(format!("standing {standing:?}").into());
     };
     check("stdin received", stdin_received, 3)?;
@@ -82,7 +82,7 @@ fn node_restart(parts: &Parts) -> Outcome<String> {
         .log_until("got", |log| log.last().is_some_and(|record| record.stream == Stream::Exit))?;
     machine.restart_node()?;
     let standing = ready(&mut machine)?;
-    let Standing::Exited(exit) = standing else {
+    let GuestStatus::Exited(exit) = standing else {
         return Err(format!("standing {standing:?}").into());
     };
     check("cause", exit.cause, ExitCause::Code(4))?;

@@ -16,7 +16,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 /// Nothing in a guest should take longer, however loaded this machine is.
-const PATIENCE: Duration = Duration::from_secs(90);
+const GUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// What all machines share.
 #[derive(Clone)]
@@ -113,7 +113,7 @@ impl Machine {
     pub fn connect(&mut self) -> Outcome<()> {
         self.socket = None;
         let path = self.directory.join("agent");
-        let deadline = now() + PATIENCE;
+        let deadline = now() + GUEST_TIMEOUT;
         let socket = loop {
             match UnixStream::connect(&path) {
                 Ok(socket) => break socket,
@@ -164,7 +164,7 @@ impl Machine {
 
     fn command(&self, command: &str, arguments: &str) -> Outcome<()> {
         let mut control = UnixStream::connect(self.directory.join("qmp"))?;
-        control.set_read_timeout(Some(PATIENCE))?;
+        control.set_read_timeout(Some(GUEST_TIMEOUT))?;
         writeln!(control, "{{\"execute\":\"qmp_capabilities\"}}")?;
         writeln!(control, "{{\"execute\":\"{command}\",\"arguments\":{arguments}}}")?;
         // The greeting and two answers.
@@ -189,7 +189,7 @@ impl Machine {
 
     pub fn send(&mut self, message: &HostToGuest) -> Outcome<()> {
         let bytes = codec::encode(message);
-        let deadline = now() + PATIENCE;
+        let deadline = now() + GUEST_TIMEOUT;
         while self.endpoint.send(&bytes).is_err() {
             if now() > deadline {
                 return Err("the guest does not take messages".into());
@@ -247,7 +247,7 @@ impl Machine {
         what: &str,
         mut wanted: impl FnMut(&GuestToHost) -> Option<T>,
     ) -> Outcome<T> {
-        let deadline = now() + PATIENCE;
+        let deadline = now() + GUEST_TIMEOUT;
         while now() < deadline {
             let Some(message) = self.hear()? else { continue };
             if let Some(found) = wanted(&message) {
@@ -266,7 +266,7 @@ impl Machine {
         what: &str,
         wanted: impl Fn(&[Record]) -> bool,
     ) -> Outcome<Vec<Record>> {
-        let deadline = now() + PATIENCE;
+        let deadline = now() + GUEST_TIMEOUT;
         loop {
             let records = self.log()?;
             if wanted(&records) {
@@ -298,15 +298,15 @@ impl Machine {
     }
 
     /// Acknowledges the end and waits for QEMU's.
-    pub fn power_off(mut self) -> Outcome<Ended> {
+    pub fn power_off(mut self) -> Outcome<StoppedVm> {
         self.send(&HostToGuest::PowerOff)?;
         self.wait_off()
     }
 
-    pub fn wait_off(&mut self) -> Outcome<Ended> {
+    pub fn wait_off(&mut self) -> Outcome<StoppedVm> {
         let asked = now();
         while self.qemu.try_wait()?.is_none() {
-            if now() > asked + PATIENCE {
+            if now() > asked + GUEST_TIMEOUT {
                 return Err(
                     format!("QEMU does not end; console: {}", self.read("console.log")?).into()
                 );
@@ -316,7 +316,7 @@ impl Machine {
                 self.qemu.wait()?;
             }
         }
-        Ok(Ended { directory: self.directory.clone(), took: asked.elapsed() })
+        Ok(StoppedVm { directory: self.directory.clone(), took: asked.elapsed() })
     }
 
     fn read(&self, file: &str) -> Outcome<String> {
@@ -332,12 +332,12 @@ impl Drop for Machine {
 }
 
 /// The remains of a VM that has stopped.
-pub struct Ended {
+pub struct StoppedVm {
     directory: PathBuf,
     pub took: Duration,
 }
 
-impl Ended {
+impl StoppedVm {
     pub fn console(&self) -> Outcome<String> {
         Ok(String::from_utf8_lossy(&fs::read(self.directory.join("console.log"))?).into_owned())
     }

@@ -7,7 +7,7 @@ use crate::cases::{
 use crate::machine::{Machine, Parts, text_of};
 use crate::{Outcome, now};
 use berth_model::guest::{
-    ExitCause, GuestLease, GuestNic, GuestNics, GuestToHost, HostToGuest, Standing, Stdio,
+    ExitCause, GuestLease, GuestNic, GuestNics, GuestStatus, GuestToHost, HostToGuest, Stdio,
     TmpfsMount,
 };
 use berth_model::units::Bytes;
@@ -259,7 +259,7 @@ fn missing_disk(parts: &Parts) -> Outcome<String> {
 fn bare_machine(parts: &Parts) -> Outcome<String> {
     // As a node probes whether guests come up: an agent port and nothing else.
     let mut machine = Machine::boot_bare(parts, "bare_machine")?;
-    check("standing", ready(&mut machine)?, Standing::Idle)?;
+    check("standing", ready(&mut machine)?, GuestStatus::Idle)?;
     let took = machine.booted.elapsed();
     machine.power_off()?;
     Ok(format!("ready {:.2} s", took.as_secs_f64()))

@@ -7,8 +7,8 @@
 //! any case failed.
 #![expect(clippy::print_stdout, reason = "a program for people")]
 
-mod asked;
 mod cases;
+mod container_options;
 mod disks;
 mod initramfs;
 mod links;
@@ -39,7 +39,8 @@ fn main() -> Outcome<()> {
     let initramfs = assets.join("initramfs.img");
     let parts = Parts { work, kernel, initramfs, agent: agent.into(), base, blank };
     let mut failed = 0;
-    let cases = [cases::CASES, links::CASES, machines::CASES, asked::CASES, volumes::CASES];
+    let cases =
+        [cases::CASES, links::CASES, machines::CASES, container_options::CASES, volumes::CASES];
     for (name, case) in cases.into_iter().flatten() {
         if !wanted.is_empty() && !wanted.iter().any(|one| one == name) {
             continue;

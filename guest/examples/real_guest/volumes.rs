@@ -2,11 +2,11 @@
 #![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
 
 use crate::cases::{Case, check, exited, ready, set_up, shell, started};
-use crate::machine::{Ended, Machine, Parts, look_into, run, text_of};
+use crate::machine::{Machine, Parts, StoppedVm, look_into, run, text_of};
 use crate::qemu::VolumeDisk;
 use crate::{Outcome, disks};
-use berth_model::container::errand::Errand;
 use berth_model::container::exec::{FromExec, ToExec};
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::guest::{ExitCause, GuestSpec, GuestToHost, HostToGuest, Stdio};
 use berth_model::ids::{DatastoreId, EndpointId, Epoch, VolumeId};
 use berth_model::meta::Meta;
@@ -29,12 +29,12 @@ pub const CASES: &[(&str, Case)] = &[
 const SIZE: Bytes = Bytes::mib(64);
 
 /// An empty volume.
-struct Made {
+struct BlankVolume {
     volume: Volume,
     disk: PathBuf,
 }
 
-fn make(parts: &Parts, number: u8) -> Outcome<Made> {
+fn make(parts: &Parts, number: u8) -> Outcome<BlankVolume> {
     let disk = parts.work.join(format!("volume-{number}.qcow2"));
     disks::blank(&disk, SIZE)?;
     let meta = Meta {
@@ -60,10 +60,10 @@ fn make(parts: &Parts, number: u8) -> Outcome<Made> {
         job: None,
         meta,
     };
-    Ok(Made { volume, disk })
+    Ok(BlankVolume { volume, disk })
 }
 
-impl Made {
+impl BlankVolume {
     fn at(&self, path: &str) -> VolumeMount {
         VolumeMount {
             volume: self.volume.id,
@@ -87,7 +87,7 @@ fn with(mounts: Vec<VolumeMount>, script: &str) -> GuestSpec {
 }
 
 /// Runs to the end: stdout, stderr, and what is left.
-fn finish(mut machine: Machine, spec: &GuestSpec) -> Outcome<(String, String, Ended)> {
+fn finish(mut machine: Machine, spec: &GuestSpec) -> Outcome<(String, String, StoppedVm)> {
     ready(&mut machine)?;
     set_up(&mut machine, spec)?;
     exited(&mut machine)?;
@@ -163,7 +163,7 @@ fn volume_below_volume(parts: &Parts) -> Outcome<String> {
     set_up(&mut machine, &with(vec![inner.at("/data/sub"), outer.at("/data")], script))?;
     started(&mut machine)?;
     machine.log_until("up", |log| !log.is_empty())?;
-    let say = ToExec::Errand(Errand::Pack { path: "/data".to_string() });
+    let say = ToExec::Errand(GuestOperation::Pack { path: "/data".to_string() });
     machine.send(&HostToGuest::Exec { exec: 1, say })?;
     let mut archive = Vec::new();
     let cause = machine.expect("an archive", |message| match message {

@@ -8,10 +8,10 @@
 //! volume is never unmounted. A freeze waits for pending writes, so it runs in a child process and
 //! does not block the agent.
 
-use super::{Agent, Phase, SECOND, tolerate};
-use crate::trouble::{Trouble, While as _};
+use super::{Agent, Phase, SECOND, log_failure};
+use crate::error::{AgentError, ErrorContext as _};
 use crate::volumes::home;
-use crate::{calls, clock};
+use crate::{clock, syscalls};
 use berth_model::guest::{ExitCause, GuestToHost};
 use berth_model::ids::VolumeId;
 use rustix::process::{Pid, WaitOptions, waitpid};
@@ -45,7 +45,7 @@ impl Frozen {
         for (volume, freeze) in std::mem::take(&mut self.0) {
             if let Some(child) = freeze.child.and_then(Pid::from_raw) {
                 let ended = waitpid(Some(child), WaitOptions::empty());
-                tolerate(ended.map(drop).during(|| "wait for a volume to freeze"));
+                log_failure(ended.map(drop).during(|| "wait for a volume to freeze"));
             }
             thaw(volume);
         }
@@ -88,7 +88,7 @@ impl Agent {
             freeze.until = until;
             // Else it is told once the child has ended, or once it goes on.
             if freeze.child.is_none() && until > 0 {
-                self.tell(GuestToHost::VolumeFrozen { volume, frozen: true });
+                self.send_to_node(GuestToHost::VolumeFrozen { volume, frozen: true });
             }
             return;
         }
@@ -104,10 +104,10 @@ impl Agent {
                     self.frozen.0.insert(volume, Freeze { until, child: Some(child) });
                     return;
                 }
-                Err(trouble) => tolerate(Err(trouble)),
+                Err(trouble) => log_failure(Err(trouble)),
             }
         }
-        self.tell(GuestToHost::VolumeFrozen { volume, frozen: false });
+        self.send_to_node(GuestToHost::VolumeFrozen { volume, frozen: false });
     }
 
     pub(super) fn freezer_ended(&mut self, pid: i32, cause: ExitCause) {
@@ -115,7 +115,7 @@ impl Agent {
         // One that came too late is thawed next, and told then.
         match self.frozen.child_ended(pid, cause, clock::uptime_ns()) {
             Some((volume, frozen)) if frozen || failed => {
-                self.tell(GuestToHost::VolumeFrozen { volume, frozen });
+                self.send_to_node(GuestToHost::VolumeFrozen { volume, frozen });
             }
             Some(_) | None => {}
         }
@@ -125,19 +125,19 @@ impl Agent {
     pub(super) fn thaw_in_time(&mut self) -> bool {
         let Some(volume) = self.frozen.next_late(clock::uptime_ns()) else { return false };
         thaw(volume);
-        self.tell(GuestToHost::VolumeFrozen { volume, frozen: false });
+        self.send_to_node(GuestToHost::VolumeFrozen { volume, frozen: false });
         true
     }
 }
 
 /// Has a child freeze it; answers with its number.
-fn begin(volume: VolumeId) -> Result<i32, Trouble> {
+fn begin(volume: VolumeId) -> Result<i32, AgentError> {
     let forking = || format!("fork to freeze {volume}");
-    let child = calls::fork().during(forking)?;
+    let child = syscalls::fork().during(forking)?;
     if child == 0 {
         // Of a pipe that is open here too, the container would not see the end.
-        let frozen = calls::close_all_but(&[]).and_then(|()| set_frozen(volume, true));
-        calls::exit_now(i32::from(frozen.is_err()));
+        let frozen = syscalls::close_all_but(&[]).and_then(|()| set_frozen(volume, true));
+        syscalls::exit_now(i32::from(frozen.is_err()));
     }
     i32::try_from(child).map_err(std::io::Error::other).during(forking)
 }
@@ -146,7 +146,7 @@ fn thaw(volume: VolumeId) {
     match set_frozen(volume, false) {
         // It is not frozen: root in the container may thaw it, too.
         Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {}
-        outcome => tolerate(outcome.during(|| format!("thaw {volume}"))),
+        outcome => log_failure(outcome.during(|| format!("thaw {volume}"))),
     }
 }
 
@@ -156,7 +156,7 @@ fn set_frozen(volume: VolumeId, frozen: bool) -> std::io::Result<()> {
         // What is written out before holds up nobody who writes.
         rustix::fs::syncfs(&mounted)?;
     }
-    calls::freeze_file_system(&mounted, frozen)
+    syscalls::freeze_file_system(&mounted, frozen)
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@
 //! and counts as failed. No check runs while the container is frozen, and a check that a freeze
 //! interrupted is not counted.
 
-use super::{Agent, Phase, SIGKILL, tolerate};
+use super::{Agent, Phase, SIGKILL, log_failure};
 use crate::clock;
-use crate::container::{News, Process};
-use crate::health::Watch;
+use crate::container::{Process, StartResult};
+use crate::health::HealthMonitor;
 use crate::source::{End, Poller};
 use berth_model::container::health::{CheckResult, HealthCheck};
 use berth_model::guest::{ExitCause, GuestSpec, GuestToHost, ProcessSpec, Stdio};
@@ -19,7 +19,7 @@ pub(super) const CHECK: u32 = u32::MAX;
 pub(super) struct Checks {
     process: ProcessSpec,
     timeout: Duration,
-    watch: Watch,
+    watch: HealthMonitor,
     /// By the uptime, when the next one begins.
     next: u64,
     halted: bool,
@@ -48,7 +48,7 @@ impl Checks {
         };
         let now = clock::uptime_ns();
         let timeout = Duration::from_millis(check.timeout_ms);
-        let watch = Watch::new(check, now);
+        let watch = HealthMonitor::new(check, now);
         let next = watch.next(now);
         Some(Checks { process, timeout, watch, next, halted: false, running: None })
     }
@@ -72,7 +72,7 @@ impl Checks {
             return;
         }
         if let Some(running) = self.running.take().filter(|running| running.exit.is_none()) {
-            tolerate(running.process.kill_with_group());
+            log_failure(running.process.kill_with_group());
         }
         self.next = self.watch.next(clock::uptime_ns());
     }
@@ -121,10 +121,10 @@ impl Running {
     /// How it ended, once that is known and its output is read.
     fn carry(&mut self, poller: &Poller, buffer: &mut [u8]) -> Option<(i32, Option<String>)> {
         match self.process.news(poller) {
-            Ok(None | Some(News::Ready)) => {}
-            Ok(Some(News::Failed(failure))) => return Some((-1, Some(failure.text))),
+            Ok(None | Some(StartResult::Ready)) => {}
+            Ok(Some(StartResult::Failed(failure))) => return Some((-1, Some(failure.text))),
             Err(trouble) => {
-                tolerate(self.process.kill(SIGKILL));
+                log_failure(self.process.kill(SIGKILL));
                 return Some((-1, Some(trouble.text())));
             }
         }
@@ -169,7 +169,7 @@ impl Agent {
         if now >= running.by && !running.late {
             running.late = true;
             running.by = u64::MAX;
-            tolerate(running.process.kill_with_group());
+            log_failure(running.process.kill_with_group());
         }
         let Some((code, failure)) = running.carry(&self.poller, &mut self.buffer) else {
             return false;
@@ -189,14 +189,14 @@ impl Agent {
         };
         checks.note(began, CheckResult { began_ns, ended_ns: clock::wall_ns(), code, output });
         let report = checks.report();
-        self.tell(report);
+        self.send_to_node(report);
         true
     }
 
     /// For a node that has just come.
-    pub(super) fn tell_health(&mut self) {
+    pub(super) fn send_health(&mut self) {
         if let Some(report) = self.checks.as_ref().map(Checks::report) {
-            self.tell(report);
+            self.send_to_node(report);
         }
     }
 }
@@ -243,7 +243,7 @@ mod tests {
                 oom_score_adjustment: 0,
             },
             timeout: Duration::from_millis(check.timeout_ms),
-            watch: Watch::new(check, 0),
+            watch: HealthMonitor::new(check, 0),
             next: 0,
             halted: false,
             running: Some(Running {

@@ -11,20 +11,21 @@
 //! No step blocks. A process that writes endlessly, a full log and a disconnected host each stall
 //! only their own data. Only `Setup` waits, for disks that are still being hot-plugged.
 
-mod beside;
+mod deferred_signals;
+mod execs;
 mod frozen;
 mod health;
-mod life;
+mod lifecycle;
 mod module_relay;
 mod node;
-mod rehearsal;
 mod streams;
-mod unheard;
+mod warm_up;
 
 use crate::boot::Machine;
 use crate::clock::{self, WallClock};
 use crate::container::Process;
 use crate::devices::Uevents;
+use crate::error::AgentError;
 use crate::host_files::HostFiles;
 use crate::network::Interfaces;
 use crate::output::Output;
@@ -33,22 +34,21 @@ use crate::root::Root;
 use crate::source::{MAIN, Poller, Source, Token};
 use crate::stall::StallWatch;
 use crate::stdin::Stdin;
-use crate::trouble::Trouble;
 use berth_model::guest::{
-    ExitCause, ExitStatus, GuestNics, GuestToHost, LINGER_SECONDS, PROTOCOL_MAX, PROTOCOL_MIN,
-    Standing,
+    ExitCause, ExitStatus, GuestNics, GuestStatus, GuestToHost, LINGER_SECONDS, PROTOCOL_MAX,
+    PROTOCOL_MIN,
 };
 use berth_wire::channel::Endpoint;
-use beside::Beside;
+use deferred_signals::DeferredSignals;
+use execs::ExecProcess;
 use frozen::Frozen;
 use health::{CHECK, Checks};
 use rustix::fd::OwnedFd;
 use std::collections::{BTreeMap, VecDeque};
-use unheard::Unheard;
 
 const SECOND: u64 = 1_000_000_000;
 /// How long a power-off waits for the process to die and its output to go out.
-const POWER_OFF_PATIENCE: u64 = 5 * SECOND;
+const POWER_OFF_TIMEOUT: u64 = 5 * SECOND;
 const SIGKILL: u8 = 9;
 
 pub struct Agent {
@@ -71,9 +71,9 @@ pub struct Agent {
     rehearsing: bool,
     output: Output,
     stdin: Stdin,
-    unheard: Unheard,
+    unheard: DeferredSignals,
     /// By the numbers that their nodes drew.
-    beside: BTreeMap<u32, Beside>,
+    beside: BTreeMap<u32, ExecProcess>,
     /// The first of them, or the next that there is, whose turn it is to be carried.
     turn: u32,
     /// Of a running container that is checked.
@@ -110,26 +110,26 @@ enum Phase {
     Ending {
         container: Box<Process>,
         root: Root,
-        exit: Ended,
+        exit: ContainerExit,
         recorded: Option<ExitStatus>,
     },
     /// Nothing runs and nothing is mounted.
     Closed {
-        standing: Standing,
+        standing: GuestStatus,
         since: u64,
     },
 }
 
 /// How and when the container's main process exited.
 #[derive(Clone, Copy)]
-struct Ended {
+struct ContainerExit {
     cause: ExitCause,
     oom_killed: bool,
     time_ns: u64,
 }
 
 /// Obeys nodes until the power is to go off; returns why it is.
-pub fn run(machine: Machine) -> Result<&'static str, Trouble> {
+pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
     let poller = Poller::new()?;
     let mut agent = Agent {
         signals: Source::register(&poller, Token::Signals, machine.signals)?,
@@ -146,7 +146,7 @@ pub fn run(machine: Machine) -> Result<&'static str, Trouble> {
         rehearsing: false,
         output: Output::new(0),
         stdin: Stdin::new(),
-        unheard: Unheard::default(),
+        unheard: DeferredSignals::default(),
         beside: BTreeMap::new(),
         turn: 0,
         checks: None,
@@ -193,7 +193,7 @@ impl Agent {
                     stalls.woken(clock::uptime_ns());
                 }
             }
-            Token::Group => self.hear_group(),
+            Token::Group => self.poll_freezer(),
             Token::Process(MAIN, end) => {
                 if let Some(container) = self.container() {
                     container.woken(end);
@@ -213,21 +213,21 @@ impl Agent {
     }
 
     /// Moves everything on that can be; whether anything did.
-    fn step(&mut self) -> Result<bool, Trouble> {
-        let mut moved = self.hear_node()?;
-        moved |= self.hear_container()?;
+    fn step(&mut self) -> Result<bool, AgentError> {
+        let mut moved = self.receive_from_node()?;
+        moved |= self.poll_container()?;
         moved |= self.reap()?;
         moved |= self.relay_module_request();
         self.pass_signals();
-        moved |= self.carry_output();
-        moved |= self.carry_stdin();
-        moved |= self.carry_beside();
+        moved |= self.pump_output();
+        moved |= self.pump_stdin();
+        moved |= self.pump_execs();
         moved |= self.check_health();
         moved |= self.end_halt();
         moved |= self.thaw_in_time();
         moved |= self.interfaces.renew();
         moved |= self.close_when_over()?;
-        moved |= self.speak();
+        moved |= self.flush_to_node();
         Ok(moved)
     }
 
@@ -250,7 +250,7 @@ impl Agent {
             Phase::Idle => None,
         };
         let check = self.checks.as_ref().and_then(Checks::deadline);
-        let beside = self.beside_deadline();
+        let beside = self.exec_deadline();
         let signal = self.unheard.deadline();
         let (halt, freeze) = (self.halted_until, self.frozen.deadline());
         let lease = self.interfaces.deadline();
@@ -265,15 +265,15 @@ impl Agent {
 
     /// Whether, and why, the power may go off now.
     fn finished(&self) -> Option<&'static str> {
-        const TOLD: &str = "requested by the node";
+        const REQUESTED: &str = "requested by the node";
         if self.overdue() {
             return Some("requested by the node; the shutdown timeout expired");
         }
         let told = self.power_off_by.is_some();
         let heard = self.unsent.is_empty() && self.endpoint.all_taken();
         match &self.phase {
-            Phase::Idle => told.then_some(TOLD),
-            Phase::Closed { .. } if told && heard => Some(TOLD),
+            Phase::Idle => told.then_some(REQUESTED),
+            Phase::Closed { .. } if told && heard => Some(REQUESTED),
             Phase::Closed { since, .. } => {
                 let lingered = clock::uptime_ns() >= since + LINGER_SECONDS * SECOND;
                 lingered.then_some("no node acknowledged the container's exit")
@@ -284,7 +284,7 @@ impl Agent {
 }
 
 /// What the node asked for and the kernel refused: worth a line on the console, not the VM.
-fn tolerate(outcome: Result<(), Trouble>) {
+fn log_failure(outcome: Result<(), AgentError>) {
     if let Err(trouble) = outcome {
         say(&trouble.text());
     }

@@ -2,9 +2,9 @@
 //! what is dropped here is asked for again.
 
 use super::Agent;
+use crate::error::{AgentError, ErrorContext as _};
 use crate::modprobe;
 use crate::source::{Poller, Source, Token};
-use crate::trouble::{Trouble, While as _};
 use berth_model::guest::{DEVICES_SINCE, GuestToHost, ModuleChunk, ModuleRequest};
 use berth_wire::codec;
 use rustix::net::{SendFlags, SocketAddrUnix, sendto};
@@ -12,7 +12,7 @@ use std::os::unix::net::UnixDatagram;
 
 const REQUEST_MAX: usize = 1024;
 
-pub(super) fn listen(poller: &Poller) -> Result<Source, Trouble> {
+pub(super) fn listen(poller: &Poller) -> Result<Source, AgentError> {
     let doing = || format!("bind {}", modprobe::RELAY);
     let socket = UnixDatagram::bind(modprobe::RELAY).during(doing)?;
     socket.set_nonblocking(true).during(doing)?;
@@ -29,7 +29,7 @@ impl Agent {
         if self.endpoint.protocol().is_some_and(|protocol| protocol < DEVICES_SINCE) {
             self.relay_module_chunk(&ModuleChunk { request, size: 0, bytes: Vec::new() });
         } else if self.endpoint.in_step() && self.unsent.is_empty() {
-            self.tell(GuestToHost::ReadModule(Box::new(request)));
+            self.send_to_node(GuestToHost::ReadModule(Box::new(request)));
         }
         true
     }

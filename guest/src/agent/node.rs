@@ -1,16 +1,16 @@
 //! Messages from and to the node.
 
-use super::{Agent, POWER_OFF_PATIENCE, Phase, SECOND, SIGKILL, tolerate};
+use super::{Agent, POWER_OFF_TIMEOUT, Phase, SECOND, SIGKILL, log_failure};
+use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
-use crate::trouble::{Trouble, While as _};
 use crate::{cgroup, clock};
-use berth_model::guest::{GuestNics, GuestToHost, HostToGuest, Standing};
+use berth_model::guest::{GuestNics, GuestStatus, GuestToHost, HostToGuest};
 use berth_wire::channel::{Full, TO_GUEST_MESSAGE_MAX};
 use berth_wire::codec;
 use std::collections::VecDeque;
 
 impl Agent {
-    pub(super) fn hear_node(&mut self) -> Result<bool, Trouble> {
+    pub(super) fn receive_from_node(&mut self) -> Result<bool, AgentError> {
         let mut moved = false;
         match self.port.fill(&mut self.buffer) {
             Ok(None) => {}
@@ -26,38 +26,38 @@ impl Agent {
         }
         if self.endpoint.hosts_met() != self.hosts_greeted && self.endpoint.in_step() {
             self.hosts_greeted = self.endpoint.hosts_met();
-            self.leave_beside();
+            self.detach_execs();
             let ready = GuestToHost::Ready {
                 kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
                 agent: env!("CARGO_PKG_VERSION").to_string(),
                 uptime_ns: clock::uptime_ns(),
-                standing: self.standing(),
+                standing: self.current_status(),
             };
-            self.tell(ready);
-            self.tell_health();
+            self.send_to_node(ready);
+            self.send_health();
         }
         while let Some(message) = self.endpoint.pop() {
             moved = true;
             match codec::decode(&message, TO_GUEST_MESSAGE_MAX) {
-                Ok(message) => self.obey(message)?,
+                Ok(message) => self.apply_message(message)?,
                 Err(error) => say(&format!("invalid message from the node: {error}")),
             }
         }
         Ok(moved)
     }
 
-    fn obey(&mut self, message: HostToGuest) -> Result<(), Trouble> {
+    fn apply_message(&mut self, message: HostToGuest) -> Result<(), AgentError> {
         match message {
             HostToGuest::Setup(spec) => self.set_up(&spec)?,
-            HostToGuest::Rehearse(spec) => self.rehearse(&spec)?,
+            HostToGuest::Rehearse(spec) => self.start_warm_up(&spec)?,
             HostToGuest::Clock { unix_ns } => {
                 // As long as nothing runs, nobody sees a jump.
                 let idle = matches!(self.phase, Phase::Idle);
                 let kept =
                     if idle { clock::set_wall_ns(unix_ns) } else { self.wall.follow(unix_ns) };
-                tolerate(kept);
+                log_failure(kept);
             }
-            HostToGuest::Entropy { bytes } => tolerate(clock::add_entropy(&bytes)),
+            HostToGuest::Entropy { bytes } => log_failure(clock::add_entropy(&bytes)),
             HostToGuest::StdinData { bytes } => self.stdin.push(bytes),
             HostToGuest::StdinEof => self.stdin.end(),
             HostToGuest::Resize { rows, columns } => {
@@ -73,7 +73,7 @@ impl Agent {
             HostToGuest::LogCredit { upto } => self.output.raise_credit(upto),
             HostToGuest::SampleStats => {
                 let stats = cgroup::sample(self.interfaces.device());
-                self.tell(GuestToHost::Stats(Box::new(stats)));
+                self.send_to_node(GuestToHost::Stats(Box::new(stats)));
             }
             HostToGuest::Freeze { frozen } => {
                 if matches!(self.phase, Phase::Running { .. }) {
@@ -86,16 +86,16 @@ impl Agent {
                     self.halt(seconds);
                 }
             }
-            HostToGuest::Exec { exec, say } => self.obey_beside(exec, say),
+            HostToGuest::Exec { exec, say } => self.apply_exec_message(exec, say),
             HostToGuest::Limit(limits) => {
                 if matches!(self.phase, Phase::Starting { .. } | Phase::Running { .. }) {
-                    tolerate(cgroup::limit(&limits));
+                    log_failure(cgroup::limit(&limits));
                 }
             }
             HostToGuest::GrowVolume { volume, size } => {
                 if let Phase::Starting { root, .. } | Phase::Running { root, .. } = &mut self.phase
                 {
-                    tolerate(root.volumes.grow(volume, size));
+                    log_failure(root.volumes.grow(volume, size));
                 }
             }
             HostToGuest::FreezeVolume { volume, seconds } => self.freeze_volume(volume, seconds),
@@ -104,7 +104,7 @@ impl Agent {
             HostToGuest::PowerOff => {
                 // Who writes to a frozen volume does not even die.
                 self.frozen.hurry();
-                self.power_off_by.get_or_insert(clock::uptime_ns() + POWER_OFF_PATIENCE);
+                self.power_off_by.get_or_insert(clock::uptime_ns() + POWER_OFF_TIMEOUT);
                 self.signal(SIGKILL);
             }
         }
@@ -116,11 +116,11 @@ impl Agent {
         match self.phase {
             Phase::Idle => self.nics = Some(nics),
             Phase::Starting { .. } | Phase::Running { .. } => {
-                tolerate(self.interfaces.follow(&nics.nics, &mut self.uevents));
+                log_failure(self.interfaces.follow(&nics.nics, &mut self.uevents));
                 if let Some(files) = &mut self.host_files {
-                    tolerate(files.follow(&nics));
+                    log_failure(files.follow(&nics));
                 }
-                self.tell(GuestToHost::NicsSet { slots: self.interfaces.slots() });
+                self.send_to_node(GuestToHost::NicsSet { slots: self.interfaces.slots() });
             }
             Phase::Ending { .. } | Phase::Closed { .. } => {}
         }
@@ -150,28 +150,28 @@ impl Agent {
         if let Some(checks) = &mut self.checks {
             checks.halt(frozen);
         }
-        tolerate(cgroup::freeze(frozen));
+        log_failure(cgroup::freeze(frozen));
         self.freezing = Some(frozen);
-        self.hear_group();
+        self.poll_freezer();
     }
 
     /// Tells the node once the container is as it wanted it.
-    pub(super) fn hear_group(&mut self) {
+    pub(super) fn poll_freezer(&mut self) {
         if let Some(frozen) = self.freezing.filter(|frozen| *frozen == cgroup::frozen()) {
             self.freezing = None;
-            self.tell(GuestToHost::Frozen { frozen });
+            self.send_to_node(GuestToHost::Frozen { frozen });
         }
     }
 
-    pub(super) fn tell(&mut self, message: GuestToHost) {
+    pub(super) fn send_to_node(&mut self, message: GuestToHost) {
         queue(&mut self.unsent, message);
     }
 
-    pub(super) fn speak(&mut self) -> bool {
+    pub(super) fn flush_to_node(&mut self) -> bool {
         if let Some(upto) = self.stdin.credit_to_tell() {
-            self.tell(GuestToHost::StdinCredit { upto });
+            self.send_to_node(GuestToHost::StdinCredit { upto });
         }
-        self.post();
+        self.fill_channel();
         let outgoing = self.endpoint.outgoing();
         if outgoing.is_empty() {
             return false;
@@ -191,7 +191,7 @@ impl Agent {
     }
 
     /// Moves what is to be said into the channel, as far as it has room.
-    pub(super) fn post(&mut self) {
+    pub(super) fn fill_channel(&mut self) {
         while let Some(message) = self.unsent.front() {
             match self.endpoint.send_whole(codec::encode(message)) {
                 Ok(()) => drop(self.unsent.pop_front()),
@@ -205,16 +205,16 @@ impl Agent {
     }
 
     /// Where it stands, for a node that knows nothing.
-    fn standing(&self) -> Standing {
+    fn current_status(&self) -> GuestStatus {
         match &self.phase {
-            Phase::Idle => Standing::Idle,
-            Phase::Starting { .. } => Standing::Starting,
-            Phase::Running { container, .. } => Standing::Running {
+            Phase::Idle => GuestStatus::Idle,
+            Phase::Starting { .. } => GuestStatus::Starting,
+            Phase::Running { container, .. } => GuestStatus::Running {
                 pid: container.pid,
                 stdin_received: self.stdin.received(),
                 stdin_upto: self.stdin.upto(),
             },
-            Phase::Ending { .. } => Standing::Ending,
+            Phase::Ending { .. } => GuestStatus::Ending,
             Phase::Closed { standing, .. } => standing.clone(),
         }
     }

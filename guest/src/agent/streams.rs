@@ -8,7 +8,7 @@ use berth_wire::record::Stream;
 use rustix::io::Errno;
 
 impl Agent {
-    pub(super) fn carry_output(&mut self) -> bool {
+    pub(super) fn pump_output(&mut self) -> bool {
         let mut moved = false;
         let (container, ending) = match &mut self.phase {
             Phase::Starting { container, .. } | Phase::Running { container, .. } => {
@@ -71,7 +71,7 @@ impl Agent {
         }
     }
 
-    pub(super) fn carry_stdin(&mut self) -> bool {
+    pub(super) fn pump_stdin(&mut self) -> bool {
         let (Phase::Starting { container, .. } | Phase::Running { container, .. }) =
             &mut self.phase
         else {

@@ -1,10 +1,10 @@
 //! The child that becomes PID 1 of the container, from fork to exec. The steps that it shares with
 //! execs are here too.
 
-use super::{Given, guard, mounts, terminal, verdict};
+use super::{ChildFds, child_report, mounts, reaper, terminal};
 use crate::account::{self, Account};
-use crate::trouble::{Trouble, While as _};
-use crate::{calls, capabilities, cgroup, environment, modprobe, program};
+use crate::error::{AgentError, ErrorContext as _};
+use crate::{capabilities, cgroup, environment, modprobe, program, syscalls};
 use berth_model::container::confinement::{Ulimit, UlimitResource};
 use berth_model::guest::{Capabilities, GuestSpec, ProcessSpec, StartFailure, Stdio};
 use rustix::fd::{AsFd as _, OwnedFd};
@@ -25,21 +25,21 @@ pub(super) struct Program {
 }
 
 /// Becomes the container's program, or says why not and ends.
-pub fn run(spec: &GuestSpec, given: Given) -> ! {
+pub fn run(spec: &GuestSpec, given: ChildFds) -> ! {
     if spec.visit {
-        stand_in(spec, given);
+        hold_namespaces(spec, given);
     }
     if spec.confinement.init {
-        guard::take_name(&spec.process.arguments);
+        reaper::set_process_name(&spec.process.arguments);
     }
     launch(prepare(spec, &given), given, spec.confinement.init)
 }
 
 /// Holds the container's files and namespaces for errands, and does nothing itself.
-fn stand_in(spec: &GuestSpec, given: Given) -> ! {
-    let ready = surround(spec).and_then(|()| {
-        let signals = calls::block_signals().during(|| "block signals")?;
-        verdict::tell_ready(&given.verdicts)?;
+fn hold_namespaces(spec: &GuestSpec, given: ChildFds) -> ! {
+    let ready = set_up_namespaces(spec).and_then(|()| {
+        let signals = syscalls::block_signals().during(|| "block signals")?;
+        child_report::send_ready(&given.verdicts)?;
         Ok(signals)
     });
     match ready {
@@ -47,55 +47,55 @@ fn stand_in(spec: &GuestSpec, given: Given) -> ! {
             drop(given.verdicts);
             // SIGKILL ends it.
             loop {
-                let _nobody_is_there_to_be_told = calls::next_signal(&signals);
+                let _nobody_is_there_to_be_told = syscalls::next_signal(&signals);
             }
         }
         Err(trouble) => {
-            verdict::tell_failed(&given.verdicts, &trouble.into());
-            calls::exit_now(1);
+            child_report::send_failed(&given.verdicts, &trouble.into());
+            syscalls::exit_now(1);
         }
     }
 }
 
 /// Tells the agent how it went, and goes on as the program if it can; `guarded` as its child.
-pub(super) fn launch(prepared: Result<Program, StartFailure>, given: Given, guarded: bool) -> ! {
+pub(super) fn launch(prepared: Result<Program, StartFailure>, given: ChildFds, guarded: bool) -> ! {
     let program = match prepared {
         Ok(program) => program,
         Err(failure) => {
-            verdict::tell_failed(&given.verdicts, &failure);
-            calls::exit_now(1);
+            child_report::send_failed(&given.verdicts, &failure);
+            syscalls::exit_now(1);
         }
     };
     let path = CString::new(program.path.as_bytes()).unwrap_or_default();
-    if verdict::tell_ready(&given.verdicts).is_err() {
-        calls::exit_now(1);
+    if child_report::send_ready(&given.verdicts).is_err() {
+        syscalls::exit_now(1);
     }
     // Open until exec, or until this process ends without.
     let _verdicts = if guarded {
-        guard::run(given.stdio.is_none(), given.verdicts)
-            .unwrap_or_else(|_| calls::exit_now(EXEC_FAILED))
+        reaper::run(given.stdio.is_none(), given.verdicts)
+            .unwrap_or_else(|_| syscalls::exit_now(EXEC_FAILED))
     } else {
         given.verdicts
     };
-    calls::reset_signals();
-    let error = calls::execute(&path, &program.arguments, &program.environment);
+    syscalls::reset_signals();
+    let error = syscalls::execute(&path, &program.arguments, &program.environment);
     // The container counts as started; like Docker's, it says itself why it ends.
     let text = program::exec_failure(&program.path, &error);
     let _nobody_may_listen = rustix::io::write(rustix::stdio::stderr(), text.as_bytes());
-    calls::exit_now(EXEC_FAILED)
+    syscalls::exit_now(EXEC_FAILED)
 }
 
-impl From<Trouble> for StartFailure {
-    fn from(trouble: Trouble) -> StartFailure {
+impl From<AgentError> for StartFailure {
+    fn from(trouble: AgentError) -> StartFailure {
         StartFailure { code: 128, text: trouble.text() }
     }
 }
 
 /// The container's namespaces with its files in them.
-fn surround(spec: &GuestSpec) -> Result<(), Trouble> {
+fn set_up_namespaces(spec: &GuestSpec) -> Result<(), AgentError> {
     cgroup::join()?;
     // The container sees its own group as the root of all.
-    calls::unshare_cgroup().during(|| "enter a cgroup namespace")?;
+    syscalls::unshare_cgroup().during(|| "enter a cgroup namespace")?;
     rustix::system::sethostname(spec.hostname.as_bytes()).during(|| "set the host name")?;
     let domain = if spec.domain_name.is_empty() { "(none)" } else { &spec.domain_name };
     rustix::system::setdomainname(domain.as_bytes()).during(|| "set the domain name")?;
@@ -104,14 +104,14 @@ fn surround(spec: &GuestSpec) -> Result<(), Trouble> {
     rustix::process::setsid().during(|| "start a session").map(drop)
 }
 
-fn prepare(spec: &GuestSpec, given: &Given) -> Result<Program, StartFailure> {
+fn prepare(spec: &GuestSpec, given: &ChildFds) -> Result<Program, StartFailure> {
     let may_filter = |admin| spec.process.capabilities.contains(admin);
     if Capabilities::named("NET_ADMIN").is_some_and(may_filter) {
         // The kernel loads all of netfilter on demand, except what `iptables-legacy` talks to.
         modprobe::load("ip_tables");
         modprobe::load("ip6_tables");
     }
-    surround(spec)?;
+    set_up_namespaces(spec)?;
     let account = account::look_up(&spec.process.user, &spec.process.groups)
         .map_err(|text| StartFailure { code: 128, text })?;
     connect_stdio(&spec.process, given, &account, true)?;
@@ -133,7 +133,7 @@ pub(super) fn become_program(
     hostname: &str,
 ) -> Result<Program, StartFailure> {
     limit(process)?;
-    calls::close_others_at_exec().during(|| "close descriptors")?;
+    syscalls::close_others_at_exec().during(|| "close descriptors")?;
     become_user(process.capabilities, account)?;
     if process.no_new_privileges {
         rustix::thread::set_no_new_privs(true).during(|| "set no_new_privs")?;
@@ -155,10 +155,10 @@ pub(super) fn become_program(
 /// `console`: its terminal is the container's /dev/console too.
 pub(super) fn connect_stdio(
     process: &ProcessSpec,
-    given: &Given,
+    given: &ChildFds,
     account: &Account,
     console: bool,
-) -> Result<(), Trouble> {
+) -> Result<(), AgentError> {
     let terminal = match process.stdio {
         Stdio::Pipes { .. } => None,
         Stdio::Terminal { rows, columns, .. } => {
@@ -168,7 +168,7 @@ pub(super) fn connect_stdio(
     let ends: [&OwnedFd; 3] = match (&terminal, &given.stdio) {
         (Some(terminal), _) => [terminal; 3],
         (None, Some(ends)) => ends.each_ref(),
-        (None, None) => return Err(Trouble::new("the process has no stdio")),
+        (None, None) => return Err(AgentError::new("the process has no stdio")),
     };
     if let Some(terminal) = &terminal {
         rustix::process::ioctl_tiocsctty(terminal).during(|| "set the controlling terminal")?;
@@ -188,12 +188,12 @@ pub(super) fn connect_stdio(
 }
 
 /// Whether this is /dev/null, which belongs to nobody.
-fn is_null(fd: &OwnedFd) -> Result<bool, Trouble> {
+fn is_null(fd: &OwnedFd) -> Result<bool, AgentError> {
     let status = rustix::fs::fstat(fd.as_fd()).during(|| "stat stdio")?;
     Ok(status.st_rdev == rustix::fs::makedev(1, 3))
 }
 
-fn limit(process: &ProcessSpec) -> Result<(), Trouble> {
+fn limit(process: &ProcessSpec) -> Result<(), AgentError> {
     let limit = Rlimit { current: Some(OPEN_FILES), maximum: Some(OPEN_FILES) };
     setrlimit(Resource::Nofile, limit).during(|| "set the open file limit")?;
     let limit = Rlimit { current: None, maximum: None };
@@ -233,7 +233,7 @@ fn limited(resource: UlimitResource) -> Resource {
     }
 }
 
-fn become_user(allowed: Capabilities, account: &Account) -> Result<(), Trouble> {
+fn become_user(allowed: Capabilities, account: &Account) -> Result<(), AgentError> {
     capabilities::bound(allowed)?;
     let (uid, gid) = (Uid::from_raw(account.uid), Gid::from_raw(account.gid));
     let groups: Vec<Gid> = account.groups.iter().map(|group| Gid::from_raw(*group)).collect();

@@ -4,19 +4,19 @@
 //! between. With one CPU, the reader would always get two chunks. An incomplete line therefore
 //! waits briefly for its remainder, as it would if reader and writer ran in parallel.
 //!
-//! Guarantees: once output is being consumed, no byte waits longer than [`PATIENCE`]. No byte is
+//! Guarantees: once output is being consumed, no byte waits longer than [`FLUSH_TIMEOUT`]. No byte is
 //! lost or changed.
 
 use rustix::io::Errno;
 
 /// Short against a key press, long against what the kernel does between text and end.
-const PATIENCE: u64 = 5_000_000;
+const FLUSH_TIMEOUT: u64 = 5_000_000;
 /// More than this is no line that somebody types or reads.
 const LINE_MAX: usize = 4096;
 
 /// The buffered part of an incomplete line.
 #[derive(Default)]
-pub struct Lines {
+pub struct LineBuffer {
     begun: Vec<u8>,
     /// When `begun` is given out as it is, in the time of `now`.
     by: u64,
@@ -24,7 +24,7 @@ pub struct Lines {
     awaited: bool,
 }
 
-impl Lines {
+impl LineBuffer {
     /// Fills `buffer` as `read` would, which says `None` when there is nothing now.
     pub fn read(
         &mut self,
@@ -40,7 +40,7 @@ impl Lines {
             match more {
                 Ok(Some(count @ 1..)) => {
                     if length == 0 {
-                        self.by = now + PATIENCE;
+                        self.by = now + FLUSH_TIMEOUT;
                     }
                     length += count;
                     if buffer[length - 1] == b'\n' || length >= LINE_MAX {
@@ -75,13 +75,13 @@ mod tests {
     type Answer = Result<Option<&'static str>, Errno>;
 
     struct Case {
-        lines: Lines,
+        lines: LineBuffer,
         answers: VecDeque<Answer>,
     }
 
     impl Case {
         fn new(answers: &[Answer]) -> Case {
-            Case { lines: Lines::default(), answers: answers.iter().copied().collect() }
+            Case { lines: LineBuffer::default(), answers: answers.iter().copied().collect() }
         }
 
         /// What a reader with so much room gets; after the last answer there is nothing now.
@@ -109,7 +109,7 @@ mod tests {
     fn text_and_end_of_a_line_are_one_piece() {
         let mut case = Case::new(&[Ok(Some("hello")), Ok(None), Ok(Some("\r\n")), Ok(Some("x\n"))]);
         assert_eq!(case.read(0, 100), Ok(None));
-        assert_eq!(case.lines.deadline(), Some(PATIENCE));
+        assert_eq!(case.lines.deadline(), Some(FLUSH_TIMEOUT));
         assert_eq!(case.read(1, 100), Ok(Some("hello\r\n".to_owned())));
         assert_eq!(case.lines.deadline(), None);
         assert_eq!(case.read(1, 100), Ok(Some("x\n".to_owned())));
@@ -120,13 +120,13 @@ mod tests {
     fn a_prompt_waits_no_longer_than_said() {
         let mut case = Case::new(&[Ok(Some("$ "))]);
         assert_eq!(case.read(7, 100), Ok(None));
-        assert_eq!(case.read(PATIENCE, 100), Ok(None));
+        assert_eq!(case.read(FLUSH_TIMEOUT, 100), Ok(None));
         // Nobody takes it, so nothing is to be woken for.
-        assert_eq!(case.read(7 + PATIENCE, 0), Ok(None));
+        assert_eq!(case.read(7 + FLUSH_TIMEOUT, 0), Ok(None));
         assert_eq!(case.lines.deadline(), None);
-        assert_eq!(case.read(7 + PATIENCE, 1), Ok(Some("$".to_owned())));
-        assert_eq!(case.read(7 + PATIENCE, 1), Ok(Some(" ".to_owned())));
-        assert_eq!(case.read(7 + PATIENCE, 1), Ok(None));
+        assert_eq!(case.read(7 + FLUSH_TIMEOUT, 1), Ok(Some("$".to_owned())));
+        assert_eq!(case.read(7 + FLUSH_TIMEOUT, 1), Ok(Some(" ".to_owned())));
+        assert_eq!(case.read(7 + FLUSH_TIMEOUT, 1), Ok(None));
     }
 
     #[test]

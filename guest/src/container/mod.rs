@@ -9,43 +9,43 @@
 //!        ◄── End ───────────────────  exec
 //! ```
 //!
-//! An exec only enters the existing namespaces ([`beside`]).
+//! An exec only enters the existing namespaces ([`exec_child`]).
 //!
 //! The child reports over a socket, so a child that hangs on the image's files never blocks the
 //! agent.
 
-mod beside;
-mod fill;
-mod guard;
+pub mod child_report;
+mod exec_child;
 mod init;
 mod lines;
 mod mounts;
 mod nfs;
+mod populate;
+mod reaper;
 mod terminal;
-pub mod verdict;
 mod volumes;
 
+use crate::error::{AgentError, ErrorContext as _};
 use crate::source::{End, MAIN, Poller, ProcessNumber, Source, Token};
-use crate::trouble::{Trouble, While as _};
-use crate::{calls, clock, errand};
-use berth_model::container::errand::Errand;
+use crate::{clock, operation, syscalls};
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::guest::{GuestSpec, ProcessSpec, StartFailure, Stdio};
 use berth_model::stream::OutputStream;
-use lines::Lines;
+use child_report::ChildReport;
+use lines::LineBuffer;
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open};
 use std::fs::File;
-use verdict::Verdict;
 
 /// What stdin and stdout of a process beside the main one hold: the fuller they get, the less often the
 /// processor goes from one process to the other.
 pub const PIPE: usize = 256 << 10;
 
 /// The descriptors that the child receives in addition to the spec.
-pub struct Given {
+pub struct ChildFds {
     pub verdicts: OwnedFd,
     /// stdin, stdout, stderr; `None` with a terminal, which the child makes itself.
     pub stdio: Option<[OwnedFd; 3]>,
@@ -64,22 +64,22 @@ pub struct Process {
     /// `None` if stdin is closed, or not yet there.
     pub stdin: Option<Source>,
     terminal: bool,
-    lines: Lines,
+    lines: LineBuffer,
     /// Whether the node may send stdin at all.
     wants_stdin: bool,
 }
 
 /// The result of starting a process.
-pub enum News {
+pub enum StartResult {
     Ready,
     Failed(StartFailure),
 }
 
 impl Process {
     /// Starts the container's main process.
-    pub fn start(spec: &GuestSpec, poller: &Poller) -> Result<Process, Trouble> {
+    pub fn start(spec: &GuestSpec, poller: &Poller) -> Result<Process, AgentError> {
         let (ours, given) = connect(spec.process.stdio)?;
-        let pid = calls::fork_into_namespaces().during(|| "fork the container's process")?;
+        let pid = syscalls::fork_into_namespaces().during(|| "fork the container's process")?;
         if pid == 0 {
             init::run(spec, given);
         }
@@ -93,9 +93,9 @@ impl Process {
         number: u32,
         process: &ProcessSpec,
         poller: &Poller,
-    ) -> Result<Process, Trouble> {
-        self.fork_beside(number, process.stdio, poller, |main, given| {
-            beside::run(process, main, given)
+    ) -> Result<Process, AgentError> {
+        self.fork_exec_child(number, process.stdio, poller, |main, given| {
+            exec_child::run(process, main, given)
         })
     }
 
@@ -103,32 +103,34 @@ impl Process {
     pub fn start_errand(
         &self,
         number: u32,
-        errand: Errand,
+        errand: GuestOperation,
         poller: &Poller,
-    ) -> Result<Process, Trouble> {
+    ) -> Result<Process, AgentError> {
         let stdio = Stdio::Pipes { stdin: true };
-        self.fork_beside(number, stdio, poller, |main, given| errand::run(errand, main, given))
+        self.fork_exec_child(number, stdio, poller, |main, given| {
+            operation::run(errand, main, given)
+        })
     }
 
-    fn fork_beside(
+    fn fork_exec_child(
         &self,
         number: u32,
         stdio: Stdio,
         poller: &Poller,
-        child: impl FnOnce(&OwnedFd, Given),
-    ) -> Result<Process, Trouble> {
+        child: impl FnOnce(&OwnedFd, ChildFds),
+    ) -> Result<Process, AgentError> {
         let main = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
-        let main = main.ok_or_else(|| Trouble::new("the container has no process"))?;
+        let main = main.ok_or_else(|| AgentError::new("the container has no process"))?;
         let main = pidfd_open(main, PidfdFlags::empty()).during(|| "find the container")?;
         let (ours, given) = connect(stdio)?;
         for pipe in ours.stdio[..2].iter().flatten() {
             // One that stays smaller does, too.
             let _ = fcntl_setpipe_size(pipe, PIPE);
         }
-        let pid = calls::fork_beside(&main).during(|| "fork into the container")?;
+        let pid = syscalls::fork_for_exec(&main).during(|| "fork into the container")?;
         if pid == 0 {
             child(&main, given);
-            calls::exit_now(1);
+            syscalls::exit_now(1);
         }
         drop(given);
         Process::new(pid, Some(number), stdio, ours, poller)
@@ -138,9 +140,9 @@ impl Process {
         pid: u32,
         number: ProcessNumber,
         stdio: Stdio,
-        ours: Ours,
+        ours: AgentFds,
         poller: &Poller,
-    ) -> Result<Process, Trouble> {
+    ) -> Result<Process, AgentError> {
         let register = |end, fd: Option<OwnedFd>| {
             fd.map(|fd| Source::register(poller, Token::Process(number, end), fd)).transpose()
         };
@@ -158,17 +160,17 @@ impl Process {
             stdout: register(End::Stdout, stdout)?,
             stderr: register(End::Stderr, stderr)?,
             terminal,
-            lines: Lines::default(),
+            lines: LineBuffer::default(),
             wants_stdin,
         })
     }
 
     /// What the child has said since the last call, if it ends the start.
-    pub fn news(&mut self, poller: &Poller) -> Result<Option<News>, Trouble> {
+    pub fn news(&mut self, poller: &Poller) -> Result<Option<StartResult>, AgentError> {
         while let Some(verdicts) = &mut self.verdicts {
-            let Some(verdict) = verdict::receive(verdicts)? else { return Ok(None) };
+            let Some(verdict) = child_report::receive(verdicts)? else { return Ok(None) };
             match verdict {
-                Verdict::Terminal(master) => {
+                ChildReport::Terminal(master) => {
                     not_blocking(&master)?;
                     if self.wants_stdin {
                         let second = rustix::io::fcntl_dupfd_cloexec(&master, 3)
@@ -177,30 +179,30 @@ impl Process {
                     }
                     self.stdout = Some(self.register(poller, End::Stdout, master)?);
                 }
-                Verdict::Ready => {
+                ChildReport::Ready => {
                     let first = self.number == MAIN;
                     self.ready = Some(if first { 1 } else { number_inside(self.pid) });
                 }
-                Verdict::Failed(failure) => {
+                ChildReport::Failed(failure) => {
                     self.verdicts = None;
-                    return Ok(Some(News::Failed(failure)));
+                    return Ok(Some(StartResult::Failed(failure)));
                 }
                 // As with Docker a process has started once its program runs, and not before.
-                Verdict::End if self.ready.is_some() => {
+                ChildReport::End if self.ready.is_some() => {
                     self.verdicts = None;
-                    return Ok(Some(News::Ready));
+                    return Ok(Some(StartResult::Ready));
                 }
-                Verdict::End => {
+                ChildReport::End => {
                     self.verdicts = None;
                     let text = "the container's process died during setup".to_string();
-                    return Ok(Some(News::Failed(StartFailure { code: 128, text })));
+                    return Ok(Some(StartResult::Failed(StartFailure { code: 128, text })));
                 }
             }
         }
         Ok(None)
     }
 
-    fn register(&self, poller: &Poller, end: End, fd: OwnedFd) -> Result<Source, Trouble> {
+    fn register(&self, poller: &Poller, end: End, fd: OwnedFd) -> Result<Source, AgentError> {
         Source::register(poller, Token::Process(self.number, end), fd)
     }
 
@@ -268,14 +270,14 @@ impl Process {
         }
     }
 
-    pub fn kill(&self, signal: u8) -> Result<(), Trouble> {
-        calls::kill(self.pid, signal).during(|| format!("send signal {signal}"))
+    pub fn kill(&self, signal: u8) -> Result<(), AgentError> {
+        syscalls::kill(self.pid, signal).during(|| format!("send signal {signal}"))
     }
 
     /// Kills it, and all that it started and that stayed in its process group.
-    pub fn kill_with_group(&self) -> Result<(), Trouble> {
+    pub fn kill_with_group(&self) -> Result<(), AgentError> {
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| Trouble::new("there is no process to kill"))?;
+        let pid = pid.ok_or_else(|| AgentError::new("there is no process to kill"))?;
         // Itself first: in its first moments it has no group yet.
         for killed in [kill_process(pid, Signal::KILL), kill_process_group(pid, Signal::KILL)] {
             match killed {
@@ -315,13 +317,13 @@ fn number_inside(pid: u32) -> u32 {
 }
 
 /// The agent's ends of the descriptors that connect it to a process.
-struct Ours {
+struct AgentFds {
     verdicts: OwnedFd,
     stdio: [Option<OwnedFd>; 3],
 }
 
 /// Makes what connects the agent with a process, and the process's ends of it.
-fn connect(stdio: Stdio) -> Result<(Ours, Given), Trouble> {
+fn connect(stdio: Stdio) -> Result<(AgentFds, ChildFds), AgentError> {
     let flags = SocketFlags::CLOEXEC;
     let (verdicts, childs_verdicts) =
         socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
@@ -334,11 +336,11 @@ fn connect(stdio: Stdio) -> Result<(Ours, Given), Trouble> {
             (ours, Some(childs))
         }
     };
-    Ok((Ours { verdicts, stdio: ours }, Given { verdicts: childs_verdicts, stdio: childs }))
+    Ok((AgentFds { verdicts, stdio: ours }, ChildFds { verdicts: childs_verdicts, stdio: childs }))
 }
 
 /// Three pipes: our ends, which do not block, and the process's.
-fn pipes(stdin: bool) -> Result<([Option<OwnedFd>; 3], [OwnedFd; 3]), Trouble> {
+fn pipes(stdin: bool) -> Result<([Option<OwnedFd>; 3], [OwnedFd; 3]), AgentError> {
     let make = || pipe_with(PipeFlags::CLOEXEC).during(|| "create a pipe");
     let (stdout, childs_stdout) = make()?;
     let (stderr, childs_stderr) = make()?;
@@ -355,6 +357,6 @@ fn pipes(stdin: bool) -> Result<([Option<OwnedFd>; 3], [OwnedFd; 3]), Trouble> {
     Ok(([stdin, Some(stdout), Some(stderr)], [childs_stdin, childs_stdout, childs_stderr]))
 }
 
-fn not_blocking(fd: &OwnedFd) -> Result<(), Trouble> {
+fn not_blocking(fd: &OwnedFd) -> Result<(), AgentError> {
     rustix::io::ioctl_fionbio(fd, true).during(|| "make a descriptor non-blocking")
 }

@@ -5,10 +5,10 @@
 //! SYS_ADMIN can unmount its root and see the initramfs, which holds only the agent's executable.
 //! All further mounts are made from inside the root, so links in the image cannot escape it.
 
-use super::volumes::{Taken, Volumes};
+use super::volumes::{DetachedVolume, Volumes};
+use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
 use crate::root::{BASE, DELTA, HOST_FILES, ROOT, UPPER};
-use crate::trouble::{Trouble, While as _};
 use crate::{device_rules, host_files};
 use berth_model::container::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
 use berth_model::container::device::{Device, DeviceKind};
@@ -56,7 +56,7 @@ const LINKS: [(&str, &str); 6] = [
 
 /// Makes the overlay the root of this namespace, with everything in it that a container expects.
 /// The caller is in a mount namespace of its own.
-pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
+pub fn enter(spec: &GuestSpec) -> Result<(), AgentError> {
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     mount_change("/", private).during(|| "make mounts private")?;
     let files = detached_host_files()?;
@@ -75,11 +75,11 @@ pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
     devices()?;
     // A full disk must not keep a container from starting.
     docker_files(has_own_table).unwrap_or_else(|trouble| say(&trouble.text()));
-    for (path, place) in outer_first(places(spec, &volumes)) {
+    for (path, place) in outer_first(mount_points(spec, &volumes)) {
         match place {
-            Place::Tmpfs(wanted) => mount_tmpfs(wanted)?,
-            Place::Directory => make_directory(path)?,
-            Place::Volume(taken) => taken.mount()?,
+            MountSource::Tmpfs(wanted) => mount_tmpfs(wanted)?,
+            MountSource::Directory => make_directory(path)?,
+            MountSource::Volume(taken) => taken.mount()?,
         }
     }
     device_rules::requested(spec).iter().try_for_each(make_device)?;
@@ -95,18 +95,18 @@ pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
 }
 
 /// What is mounted at a path of the container, over the image's files.
-enum Place<'a> {
+enum MountSource<'a> {
     Tmpfs(&'a TmpfsMount),
     Directory,
-    Volume(&'a Taken),
+    Volume(&'a DetachedVolume),
 }
 
-fn places<'a>(spec: &'a GuestSpec, volumes: &'a Volumes) -> Vec<(&'a str, Place<'a>)> {
+fn mount_points<'a>(spec: &'a GuestSpec, volumes: &'a Volumes) -> Vec<(&'a str, MountSource<'a>)> {
     let tmpfs = spec.confinement.tmpfs.iter();
-    let tmpfs = tmpfs.map(|wanted| (wanted.path.as_str(), Place::Tmpfs(wanted)));
+    let tmpfs = tmpfs.map(|wanted| (wanted.path.as_str(), MountSource::Tmpfs(wanted)));
     let own = spec.volumes.iter().filter(|text| matches!(Mount::read(text), Mount::Own(_)));
-    let own = own.map(|path| (path.as_str(), Place::Directory));
-    let taken = volumes.mounts.iter().map(|taken| (taken.path(), Place::Volume(taken)));
+    let own = own.map(|path| (path.as_str(), MountSource::Directory));
+    let taken = volumes.mounts.iter().map(|taken| (taken.path(), MountSource::Volume(taken)));
     tmpfs.chain(own).chain(taken).collect()
 }
 
@@ -116,7 +116,7 @@ fn outer_first<T>(mut places: Vec<(&str, T)>) -> Vec<(&str, T)> {
     places
 }
 
-fn mount_tmpfs(wanted: &TmpfsMount) -> Result<(), Trouble> {
+fn mount_tmpfs(wanted: &TmpfsMount) -> Result<(), AgentError> {
     let path = wanted.path.as_str();
     let there = fs::metadata(path).ok().map(|found| found.mode());
     let mode = tmpfs_mode(wanted, there);
@@ -145,7 +145,7 @@ fn tmpfs_mode(wanted: &TmpfsMount, there: Option<u32>) -> u32 {
 }
 
 /// Settings of the kernel, while they can still be written.
-pub fn set_kernel(spec: &GuestSpec) -> Result<(), Trouble> {
+pub fn set_kernel(spec: &GuestSpec) -> Result<(), AgentError> {
     for (name, value) in &spec.confinement.sysctls {
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
         fs::write(&path, value).during(|| format!("write sysctl key {name}"))?;
@@ -159,7 +159,7 @@ fn paths(asked: &Option<Vec<String>>, own: &[&'static str]) -> Vec<String> {
 }
 
 /// What must come after everything else: hides and protects, at the end the root itself.
-pub fn protect(spec: &GuestSpec) -> Result<(), Trouble> {
+pub fn protect(spec: &GuestSpec) -> Result<(), AgentError> {
     for path in paths(&spec.confinement.read_only_paths, &READ_ONLY_PATHS) {
         let path = path.as_str();
         if Path::new(path).exists() {
@@ -197,17 +197,17 @@ pub fn protect(spec: &GuestSpec) -> Result<(), Trouble> {
 }
 
 /// Mounts `source` over `target`, which is made an empty file if missing.
-pub fn bind_file(source: &str, target: &str) -> Result<(), Trouble> {
+pub fn bind_file(source: &str, target: &str) -> Result<(), AgentError> {
     make_file(target)?;
     mount_bind_recursive(source, target).during(|| format!("bind {source} to {target}"))
 }
 
 /// Makes a directory and its parents, 0755 and root's, as Docker does.
-pub fn make_directory(path: &str) -> Result<(), Trouble> {
+pub fn make_directory(path: &str) -> Result<(), AgentError> {
     fs::create_dir_all(path).during(|| format!("mkdir {path}"))
 }
 
-fn kernel_file_systems(spec: &GuestSpec) -> Result<(), Trouble> {
+fn kernel_file_systems(spec: &GuestSpec) -> Result<(), AgentError> {
     let no_suid_exec = MountFlags::NOSUID | MountFlags::NOEXEC;
     let read_only = MountFlags::RDONLY | NO_SUID_DEV_EXEC;
     let shm = c_string(format!("mode=1777,size={},nr_inodes={TMPFS_INODES}", spec.shm_size.0))?;
@@ -230,7 +230,7 @@ fn kernel_file_systems(spec: &GuestSpec) -> Result<(), Trouble> {
     Ok(())
 }
 
-fn devices() -> Result<(), Trouble> {
+fn devices() -> Result<(), AgentError> {
     for (name, major, minor) in DEVICES {
         let path = format!("/dev/{name}");
         let mode = Mode::from_raw_mode(0o666);
@@ -246,7 +246,7 @@ fn devices() -> Result<(), Trouble> {
 }
 
 /// A node that is there already stays, as with runc.
-fn make_device(device: &Device) -> Result<(), Trouble> {
+fn make_device(device: &Device) -> Result<(), AgentError> {
     let path = Path::new(&device.path);
     let (Some(parent), Some(major), Some(minor)) = (path.parent(), device.major, device.minor)
     else {
@@ -267,7 +267,7 @@ fn make_device(device: &Device) -> Result<(), Trouble> {
 
 /// What Docker's init layer adds to every image, beside the host files. It replaces the image's
 /// `/etc/mtab`, but not one that the container wrote or removed.
-fn docker_files(has_own_table: bool) -> Result<(), Trouble> {
+fn docker_files(has_own_table: bool) -> Result<(), AgentError> {
     const MARKER: &str = "/.dockerenv";
     if fs::symlink_metadata(MARKER).is_err() {
         make_file(MARKER)?;
@@ -285,7 +285,7 @@ fn docker_files(has_own_table: bool) -> Result<(), Trouble> {
 }
 
 /// The host files as mounts that hang nowhere yet.
-fn detached_host_files() -> Result<Vec<OwnedFd>, Trouble> {
+fn detached_host_files() -> Result<Vec<OwnedFd>, AgentError> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     host_files::NAMES
         .iter()
@@ -297,14 +297,14 @@ fn detached_host_files() -> Result<Vec<OwnedFd>, Trouble> {
 }
 
 /// Mounts what hangs nowhere yet.
-pub fn attach(mount: &OwnedFd, target: &str) -> Result<(), Trouble> {
+pub fn attach(mount: &OwnedFd, target: &str) -> Result<(), AgentError> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
     move_mount(mount, "", CWD, target, flags).during(|| format!("mount {target}"))
 }
 
 /// Makes an empty file if there is none, at the end of links if need be: images have
 /// /etc/resolv.conf lead to places that only a running system fills.
-pub fn make_file(path: &str) -> Result<(), Trouble> {
+pub fn make_file(path: &str) -> Result<(), AgentError> {
     let mut target = Path::new(path).to_path_buf();
     for _ in 0..8 {
         if let Some(parent) = target.parent() {
@@ -318,12 +318,12 @@ pub fn make_file(path: &str) -> Result<(), Trouble> {
         let next = fs::read_link(&target).during(|| format!("create {}", target.display()))?;
         target = target.parent().unwrap_or(Path::new("/")).join(next);
     }
-    Err(Trouble::new(format!("create {path}: too many links")))
+    Err(AgentError::new(format!("create {path}: too many links")))
 }
 
 /// As the kernel takes options.
-pub fn c_string(text: String) -> Result<CString, Trouble> {
-    CString::new(text).map_err(|_| Trouble::new("a mount option contains a zero byte"))
+pub fn c_string(text: String) -> Result<CString, AgentError> {
+    CString::new(text).map_err(|_| AgentError::new("a mount option contains a zero byte"))
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //! blocks only that process and not the agent.
 
 use super::mounts::c_string;
+use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
-use crate::trouble::{Trouble, While as _};
 use berth_model::ids::ContainerId;
 use berth_model::volume::NfsExport;
 use rustix::fs::{FlockOperation, Gid, Uid, flock};
@@ -16,15 +16,15 @@ use std::path::Path;
 use std::time::Duration;
 
 /// How long a server may take to answer: the mount itself would wait for ever.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a server knows its client by, beside the host name. That is the container's own affair, and a
 /// server takes two clients of one name for one that has started again, and drops the locks of the first.
 const CLIENT: &str = "/sys/module/nfs/parameters/nfs4_unique_id";
 
 /// Mounts the export at `home`.
-pub fn mount(export: &NfsExport, home: &Path, container: &ContainerId) -> Result<(), Trouble> {
+pub fn mount(export: &NfsExport, home: &Path, container: &ContainerId) -> Result<(), AgentError> {
     let server = export.server;
-    berth_wire::nfs::ask(server, PATIENCE)
+    berth_wire::nfs::ask(server, CONNECT_TIMEOUT)
         .during(|| format!("NFS server {server} does not respond"))?;
     if let Err(error) = fs::write(CLIENT, container.short()) {
         say(&format!("write {CLIENT}: {error}"));
@@ -42,7 +42,7 @@ fn options(export: &NfsExport) -> String {
 }
 
 /// Makes a directory of the export, which is mounted at `home`, unless it is there.
-pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Trouble> {
+pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), AgentError> {
     let mut path = home.to_path_buf();
     for part in directory.split('/') {
         path.push(part);
@@ -65,7 +65,7 @@ pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Trou
 }
 
 /// Other containers that want to fill the directory wait until the file is closed.
-pub fn lock(export: &NfsExport, directory: &Path) -> Result<File, Trouble> {
+pub fn lock(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
     let name = directory.file_name().unwrap_or_default().display();
     // Beside the directory, for in it it would be found by programs that want an empty one.
     let path = directory.with_file_name(format!(".{name}.lock"));

@@ -1,24 +1,29 @@
 //! The process's terminal, of the container's own /dev/pts.
 
-use super::{Given, verdict};
-use crate::calls;
-use crate::trouble::{Trouble, While as _};
+use super::{ChildFds, child_report};
+use crate::error::{AgentError, ErrorContext as _};
+use crate::syscalls;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::termios::{Winsize, tcsetwinsize};
 
 /// Makes a terminal, gives its master to the agent and returns the process's end. That of the main
 /// process is bound to /dev/console, as Docker does.
-pub fn make(given: &Given, rows: u16, columns: u16, console: bool) -> Result<OwnedFd, Trouble> {
+pub fn make(
+    given: &ChildFds,
+    rows: u16,
+    columns: u16,
+    console: bool,
+) -> Result<OwnedFd, AgentError> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let master = open("/dev/pts/ptmx", flags, Mode::empty()).during(|| "open /dev/pts/ptmx")?;
-    let slave = calls::open_terminal_slave(&master).during(|| "open the terminal")?;
+    let slave = syscalls::open_terminal_slave(&master).during(|| "open the terminal")?;
     resize(&slave, rows, columns);
     if console {
-        let number = calls::terminal_number(&master).during(|| "get the terminal's number")?;
+        let number = syscalls::terminal_number(&master).during(|| "get the terminal's number")?;
         super::mounts::bind_file(&format!("/dev/pts/{number}"), "/dev/console")?;
     }
-    verdict::tell_terminal(&given.verdicts, master.as_fd())?;
+    child_report::send_terminal(&given.verdicts, master.as_fd())?;
     Ok(slave)
 }
 

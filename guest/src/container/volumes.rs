@@ -8,9 +8,9 @@
 //! the image only at the container's first start. Docker does this when the container is created.
 
 use super::mounts::{attach, make_directory, make_file};
-use super::{fill, nfs};
+use super::{nfs, populate};
+use crate::error::{AgentError, ErrorContext as _};
 use crate::root::DELTA;
-use crate::trouble::{Trouble, While as _};
 use crate::volumes::{home, mounted, mounts};
 use berth_model::guest::GuestSpec;
 use berth_model::volume::{Volume, VolumeMount, VolumePlace};
@@ -26,7 +26,7 @@ const FILLED: &str = "filled";
 
 #[derive(Default)]
 pub struct Volumes {
-    pub mounts: Vec<Taken>,
+    pub mounts: Vec<DetachedVolume>,
     /// The delta disk, if it is yet to be told [`FILLED`].
     delta: Option<OwnedFd>,
     /// Of NFS directories, which others may want to fill too.
@@ -34,7 +34,7 @@ pub struct Volumes {
 }
 
 /// A volume's detached mount, ready to be attached in the container.
-pub struct Taken {
+pub struct DetachedVolume {
     mount: VolumeMount,
     /// A mount that hangs nowhere yet.
     files: OwnedFd,
@@ -44,7 +44,7 @@ pub struct Taken {
 
 impl Volumes {
     /// From where the agent has mounted disks, and from NFS servers. Nothing stays there.
-    pub fn take(spec: &GuestSpec) -> Result<Volumes, Trouble> {
+    pub fn take(spec: &GuestSpec) -> Result<Volumes, AgentError> {
         let wanted = mounts(spec)?;
         if wanted.is_empty() {
             return Ok(Volumes::default());
@@ -57,18 +57,19 @@ impl Volumes {
                 nfs::mount(export, &home(volume.id), &spec.container)?;
                 nfs::make(export, &home(volume.id), directory)?;
                 if *writes {
-                    locks.push(nfs::lock(export, &place(volume))?);
+                    locks.push(nfs::lock(export, &source_path(volume))?);
                 }
             }
         }
         let mut mounts = Vec::new();
         for (mount, volume) in &wanted {
             let files = detach(volume, &mount.subpath)?;
-            mounts.push(Taken { mount: mount.clone(), files, image: None });
+            mounts.push(DetachedVolume { mount: mount.clone(), files, image: None });
         }
         for volume in volumes.keys() {
             let home = home(*volume);
-            unmount(&home, UnmountFlags::DETACH).during(|| format!("unmount {}", home.display()))?;
+            unmount(&home, UnmountFlags::DETACH)
+                .during(|| format!("unmount {}", home.display()))?;
         }
         let delta = if Path::new(DELTA).join(FILLED).exists() {
             None
@@ -91,7 +92,7 @@ impl Volumes {
     }
 
     /// Notes that all are mounted, and lets others have theirs.
-    pub fn filled(self) -> Result<(), Trouble> {
+    pub fn filled(self) -> Result<(), AgentError> {
         let Some(delta) = &self.delta else { return Ok(()) };
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
         openat(delta, FILLED, flags, Mode::RUSR | Mode::WUSR)
@@ -100,12 +101,12 @@ impl Volumes {
     }
 }
 
-impl Taken {
+impl DetachedVolume {
     pub fn path(&self) -> &str {
         &self.mount.path
     }
 
-    pub fn mount(&self) -> Result<(), Trouble> {
+    pub fn mount(&self) -> Result<(), AgentError> {
         let path = self.path();
         let found = fstat(&self.files).during(|| format!("inspect the volume for {path}"))?;
         let is_directory = FileType::from_raw_mode(found.st_mode).is_dir();
@@ -127,22 +128,22 @@ impl Taken {
         let image = image.map(|image| format!("/proc/self/fd/{}/.", image.as_raw_fd()));
         // The image may have a link at the path.
         let volume = Path::new(path).canonicalize().during(|| format!("find {path}"))?;
-        fill::fill(image.as_deref().map(Path::new), &volume).map_err(|trouble| {
+        populate::fill(image.as_deref().map(Path::new), &volume).map_err(|trouble| {
             let text = trouble.text();
-            Trouble::new(format!("populate the volume at {path} from the image: {text}"))
+            AgentError::new(format!("populate the volume at {path} from the image: {text}"))
         })
     }
 }
 
 /// The volume, or a file or directory in it, as a detached mount. No link in `subpath` leads out of the volume.
-fn detach(volume: &Volume, subpath: &str) -> Result<OwnedFd, Trouble> {
+fn detach(volume: &Volume, subpath: &str) -> Result<OwnedFd, AgentError> {
     let (name, path_only) = (&volume.name, OFlags::PATH | OFlags::CLOEXEC);
     let taking = || format!("clone the mount of volume {name}");
-    let mut source = open(place(volume), path_only, Mode::empty()).during(taking)?;
+    let mut source = open(source_path(volume), path_only, Mode::empty()).during(taking)?;
     if !subpath.is_empty() {
         source = match openat2(&source, subpath, path_only, Mode::empty(), ResolveFlags::BENEATH) {
             Err(Errno::XDEV) => {
-                return Err(Trouble::new(format!("path {subpath} is outside of volume {name}")));
+                return Err(AgentError::new(format!("path {subpath} is outside of volume {name}")));
             }
             opened => opened.during(|| format!("cannot access path {subpath} of volume {name}"))?,
         };
@@ -152,7 +153,7 @@ fn detach(volume: &Volume, subpath: &str) -> Result<OwnedFd, Trouble> {
 }
 
 /// Where a volume's own directory is before it is taken.
-fn place(volume: &Volume) -> PathBuf {
+fn source_path(volume: &Volume) -> PathBuf {
     match &volume.place {
         VolumePlace::Disk { .. } => home(volume.id),
         VolumePlace::Nfs { directory, .. } => home(volume.id).join(directory),

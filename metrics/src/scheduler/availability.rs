@@ -3,7 +3,7 @@
 use super::{counter, counters, gauge, gauges};
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry, Result};
 
-const FINDINGS: [&str; 7] =
+const DIAGNOSES: [&str; 7] =
     ["suspect", "agent-down", "partitioned", "isolated", "dead", "unheard", "datastore-lost"];
 const STEPS: [&str; 4] = ["judge_host", "fence_host", "confirm_fence", "declare_dead"];
 
@@ -43,7 +43,7 @@ impl AvailabilityMetrics {
                  long, with unreadable leases) or `datastore-lost` (connected, but without a \
                  datastore that its runs use).",
                 "finding",
-                &FINDINGS,
+                &DIAGNOSES,
             )?,
             steps: counters(
                 registry,

@@ -35,10 +35,13 @@ impl MigrationMetrics {
                 &["cause", "outcome"],
             )?,
             ended: IntCounterVec::new(
-                Opts::new("berth_scheduler_migrations_total", "Finished migrations. `manner` is \
+                Opts::new(
+                    "berth_scheduler_migrations_total",
+                    "Finished migrations. `manner` is \
                      `live` or `cold`. `cause` is `operator`, `drain`, `balance`, `rule`, \
                      `move-back` or `found` (discovered after a restore). `outcome` is `moved`, \
-                     `failed` or `cancelled`."),
+                     `failed` or `cancelled`.",
+                ),
                 &["manner", "cause", "outcome"],
             )?,
             open: IntGauge::new("berth_scheduler_migrations_open", "Migrations in progress.")?,

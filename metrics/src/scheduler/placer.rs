@@ -12,8 +12,8 @@ pub struct PlacerMetrics {
     pub(super) seconds: Histogram,
     pub(super) turn_seconds: Histogram,
     pub(super) sync_seconds: Histogram,
-    pub(super) queue: Part,
-    pub(super) commands: Part,
+    pub(super) queue: GaugeShare,
+    pub(super) commands: GaugeShare,
 }
 
 /// What items of placement requests came to.
@@ -63,12 +63,12 @@ impl PlacerMetrics {
 
 /// One owner's share of a gauge that several owners add to. Dropping it subtracts the share.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct GaugeShare {
     sum: IntGauge,
     own: i64,
 }
 
-impl Part {
+impl GaugeShare {
     pub(super) fn of(sum: &IntGauge) -> Self {
         Self { sum: sum.clone(), own: 0 }
     }
@@ -82,7 +82,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for GaugeShare {
     fn drop(&mut self) {
         self.set(0);
     }

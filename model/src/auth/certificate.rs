@@ -10,13 +10,13 @@ use std::fmt;
 
 /// The subject of a certificate within its cell. Displayed as `client/alice`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Holder {
+pub struct CertificateSubject {
     /// `client`, `endpoint`, `node`, …: what `berth ca issue --role` takes.
     pub role: String,
     pub id: String,
 }
 
-impl Holder {
+impl CertificateSubject {
     /// Longest role or id, in bytes.
     const WORD_MAX: usize = 128;
 
@@ -33,7 +33,7 @@ impl Holder {
     }
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for CertificateSubject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.role, self.id)
     }
@@ -42,7 +42,7 @@ impl fmt::Display for Holder {
 /// One certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    pub holder: Holder,
+    pub holder: CertificateSubject,
     /// By the clock of the authority's machine.
     pub issued_at: Timestamp,
 }
@@ -57,7 +57,7 @@ pub struct Revocation {
 }
 
 /// All that count no longer.
-pub type Revocations = BTreeMap<Holder, Revocation>;
+pub type Revocations = BTreeMap<CertificateSubject, Revocation>;
 
 /// The same as `berth-wire` takes it: by the holder's text, up to when their certificates are revoked.
 pub fn by_name(revocations: &Revocations) -> BTreeMap<String, u64> {

@@ -195,8 +195,10 @@ impl JoinToken {
 
 /// A text that is no join token. It does not repeat the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid join token; create one with `berth token create --join node` (it starts with \
-         BERTH-1-)")]
+#[error(
+    "invalid join token; create one with `berth token create --join node` (it starts with \
+         BERTH-1-)"
+)]
 pub struct NoJoinToken;
 
 impl FromStr for JoinToken {

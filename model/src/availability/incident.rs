@@ -23,9 +23,9 @@ pub struct Incident {
     pub evidence: Vec<Evidence>,
     /// The host is known to be off, by a fence command or an operator.
     pub off: Option<Proof>,
-    /// The newest; it names all runs that are [`Fate::Fenced`].
+    /// The newest; it names all runs that are [`RecoveryState::Fenced`].
     pub fence: Option<FenceNumber>,
-    pub casualties: BTreeMap<ContainerId, Casualty>,
+    pub casualties: BTreeMap<ContainerId, AffectedVm>,
     /// When the host was heard again, or removed; of a lost datastore, when nothing there waited for it any more.
     pub ended: Option<Timestamp>,
     /// What happened to the host, oldest first; the newest 64.
@@ -58,7 +58,7 @@ pub enum Finding {
 pub struct Evidence {
     pub witness: HostId,
     pub datastore: DatastoreId,
-    pub lease: super::witness::LeaseSeen,
+    pub lease: super::witness::LeaseStatus,
 }
 
 /// Names one fence among all that a cell ever ordered, in whatever incarnation.
@@ -89,13 +89,13 @@ pub enum Proof {
 
 /// An affected VM: a run that was on the host when the host was fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Casualty {
+pub struct AffectedVm {
     /// As it was then.
     pub name: String,
     pub epoch: Epoch,
     /// How long it may take to stop by itself; 0 cuts its power.
     pub grace_seconds: u32,
-    pub fate: Fate,
+    pub fate: RecoveryState,
     /// Since when that is so.
     pub since: Timestamp,
     /// Once there is one, and when it came.
@@ -112,7 +112,7 @@ pub struct Casualty {
 
 /// The recovery state of an affected VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fate {
+pub enum RecoveryState {
     /// It is to end, and may still run.
     Fenced,
     /// It has ended; the container VM waits for its turn.
@@ -127,15 +127,17 @@ pub enum Fate {
 
 /// Why a run on a lost host does not fail over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Hindrance {
+pub enum FailoverBlocker {
     #[error("its host may still be running it")]
     HostLives,
     #[error("its isolation response is to leave it running")]
     Leave,
     #[error("it has the label berth.ha=off")]
     Off,
-    #[error("it is exactly-one, and there is no proof that it has stopped; if its host is off, run \
-             `berth host fence`")]
+    #[error(
+        "it is exactly-one, and there is no proof that it has stopped; if its host is off, run \
+             `berth host fence`"
+    )]
     NoProof,
     #[error("it is pinned to this host")]
     Pinned,
@@ -145,8 +147,10 @@ pub enum Hindrance {
     VolumeLost,
     #[error("its image is not reachable from any other host")]
     ImageLost,
-    #[error("its delta disk is not reachable from any other host; berth.ha.delta=expendable would \
-             allow an empty one")]
+    #[error(
+        "its delta disk is not reachable from any other host; berth.ha.delta=expendable would \
+             allow an empty one"
+    )]
     DeltaLost,
     #[error("no datastore has free capacity for a new delta disk")]
     NoDatastore,
@@ -218,12 +222,14 @@ impl Proof {
     }
 }
 
-impl Fate {
+impl RecoveryState {
     /// Whether more is to come of it.
     pub const fn is_open(self) -> bool {
         match self {
-            Fate::Fenced | Fate::Queued | Fate::Restarting { .. } => true,
-            Fate::Restarted { .. } | Fate::Ended => false,
+            RecoveryState::Fenced | RecoveryState::Queued | RecoveryState::Restarting { .. } => {
+                true
+            }
+            RecoveryState::Restarted { .. } | RecoveryState::Ended => false,
         }
     }
 }

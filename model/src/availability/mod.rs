@@ -6,18 +6,19 @@
 //! ```
 //!
 //! An operator configures it with an [`AvailabilityPolicy`] per cluster. A container's owner
-//! configures it with the labels that [`Care`] parses. This module has only the data. The scheduler
+//! configures it with the labels that [`HaPolicy`] parses. This module has only the data. The scheduler
 //! makes the decisions.
 
-mod care;
+mod ha_policy;
 mod incident;
 mod locks;
 mod policy;
 pub mod witness;
 
-pub use care::{Care, Dependency, Mobility, Promise, Readiness};
+pub use ha_policy::{Dependency, HaPolicy, Mobility, Promise, Readiness};
 pub use incident::{
-    Casualty, Evidence, Fate, FenceNumber, Finding, Hindrance, Incident, Milestone, Proof,
+    AffectedVm, Evidence, FailoverBlocker, FenceNumber, Finding, Incident, Milestone, Proof,
+    RecoveryState,
 };
 pub use locks::{DISK_IS_LOCKED, Locks};
 pub use policy::{

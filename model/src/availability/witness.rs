@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 /// The complete lease instructions for one host. They replace earlier ones and end with the
 /// session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watch {
+pub struct LeaseWatch {
     /// How long its own leases are to last. It stays so after the session.
     pub lease_seconds: u32,
     /// `address:port` of a few other hosts and of the cluster's isolation addresses: a host without a leader that
     /// gets no TCP answer from any, nor from a scheduler, is isolated. They stay after the session.
     pub landmarks: Vec<String>,
-    pub watched: Vec<Watched>,
+    pub watched: Vec<WatchedLease>,
     /// The commonest on the watched hosts, first. A witness reaches their disks and may soon be asked to start
     /// them, so it gets ready while their leases run out.
     pub expected: Vec<MachineKind>,
@@ -40,7 +40,7 @@ pub struct MachineKind {
 
 /// A lease of another host that a witness watches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watched {
+pub struct WatchedLease {
     pub host: HostId,
     pub datastore: DatastoreId,
     /// To be written there.
@@ -64,10 +64,10 @@ pub struct FencedRun {
 
 /// A witness's latest reading of a lease. Sent on every change and once per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sighting {
+pub struct LeaseObservation {
     pub host: HostId,
     pub datastore: DatastoreId,
-    pub lease: LeaseSeen,
+    pub lease: LeaseStatus,
     /// This fence was on the datastore before the lease was read.
     pub fence: Option<FenceNumber>,
     /// The host's keeper says that no run of that fence is left.
@@ -76,20 +76,20 @@ pub struct Sighting {
 
 /// The status of a lease, as read by a witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LeaseSeen {
+pub enum LeaseStatus {
     /// There is none, or none whose keeper obeys fences, or it cannot be read.
     Missing,
     /// It has not changed of late, but may still last.
     Stale,
     /// It has just changed, and says this of its host.
-    Renewed(Standing),
+    Renewed(HostConnectivity),
     /// It has not changed for as long as it lasts.
     Ended,
 }
 
 /// The connectivity that a host reports in its leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum HostConnectivity {
     /// Its node has a leader, or has only just lost it.
     Connected,
     /// Its node has none, but reaches a scheduler or a landmark.

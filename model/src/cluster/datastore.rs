@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// Before the name of a datastore: label of hosts that have trouble with it; its value is the name of a
-/// [`DatastoreTrouble`].
+/// [`DatastoreFault`].
 pub const DATASTORE_LABEL: &str = "berth.datastore.";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct Datastore {
 
 /// A fault that a host has detected on one of its configured datastores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DatastoreTrouble {
+pub enum DatastoreFault {
     /// Not there, or without an answer for long.
     Gone,
     ReadOnly,
@@ -45,31 +45,31 @@ pub enum DatastoreTrouble {
     Slow,
 }
 
-impl DatastoreTrouble {
-    const ALL: [DatastoreTrouble; 4] = [
-        DatastoreTrouble::Gone,
-        DatastoreTrouble::ReadOnly,
-        DatastoreTrouble::Unusable,
-        DatastoreTrouble::Slow,
+impl DatastoreFault {
+    const ALL: [DatastoreFault; 4] = [
+        DatastoreFault::Gone,
+        DatastoreFault::ReadOnly,
+        DatastoreFault::Unusable,
+        DatastoreFault::Slow,
     ];
 
     pub const fn name(self) -> &'static str {
         match self {
-            DatastoreTrouble::Gone => "gone",
-            DatastoreTrouble::ReadOnly => "read-only",
-            DatastoreTrouble::Unusable => "unusable",
-            DatastoreTrouble::Slow => "slow",
+            DatastoreFault::Gone => "gone",
+            DatastoreFault::ReadOnly => "read-only",
+            DatastoreFault::Unusable => "unusable",
+            DatastoreFault::Slow => "slow",
         }
     }
 
     /// What a later release may say beside these is no less a trouble.
-    pub fn named(name: &str) -> DatastoreTrouble {
+    pub fn named(name: &str) -> DatastoreFault {
         let known = Self::ALL.into_iter().find(|trouble| trouble.name() == name);
-        known.unwrap_or(DatastoreTrouble::Unusable)
+        known.unwrap_or(DatastoreFault::Unusable)
     }
 }
 
-impl fmt::Display for DatastoreTrouble {
+impl fmt::Display for DatastoreFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }

@@ -1,6 +1,6 @@
 //! Hosts: their record in the fleet, and the facts that their nodes report.
 
-use crate::cluster::datastore::{DATASTORE_LABEL, DatastoreTrouble};
+use crate::cluster::datastore::{DATASTORE_LABEL, DatastoreFault};
 use crate::ids::{ClusterId, DatastoreId, HostId};
 use crate::meta::Meta;
 use crate::units::{Bytes, Resources, Timestamp};
@@ -21,7 +21,7 @@ pub struct Host {
     pub facts: Arc<HostFacts>,
     /// What the container VMs and reservations placed here hold beside cpu and memory; kept by
     /// apply.
-    pub held: Held,
+    pub held: HostAllocations,
     /// Where the fleet keeps what they are charged; of no meaning elsewhere.
     #[serde(skip)]
     pub row: u32,
@@ -38,7 +38,7 @@ pub enum HostState {
 
 /// The allocations of container VMs and reservations on a host, other than total CPU and memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct HostAllocations {
     /// Countable things by name; none stands at zero.
     pub resources: BTreeMap<String, u64>,
     /// Charges bound to NUMA nodes, in the order of `Supply::numa`; short where none is bound.
@@ -141,10 +141,10 @@ impl HostFacts {
     }
 
     /// What its node finds wrong with datastores, by their names.
-    pub fn datastore_troubles(&self) -> impl Iterator<Item = (&str, DatastoreTrouble)> {
+    pub fn datastore_troubles(&self) -> impl Iterator<Item = (&str, DatastoreFault)> {
         let from = (Bound::Included(DATASTORE_LABEL), Bound::Unbounded);
         self.labels.range::<str, _>(from).map_while(|(label, trouble)| {
-            Some((label.strip_prefix(DATASTORE_LABEL)?, DatastoreTrouble::named(trouble)))
+            Some((label.strip_prefix(DATASTORE_LABEL)?, DatastoreFault::named(trouble)))
         })
     }
 
@@ -153,7 +153,7 @@ impl HostFacts {
         let named =
             |name: &str| self.datastores.get(&datastore).is_some_and(|facts| facts.name == name);
         let mut troubles = self.datastore_troubles();
-        troubles.any(|(name, trouble)| trouble == DatastoreTrouble::Slow && named(name))
+        troubles.any(|(name, trouble)| trouble == DatastoreFault::Slow && named(name))
     }
 }
 

@@ -1,9 +1,9 @@
-//! Planner decisions, as carried by `Place` and `Reserve`. `apply` checks each item again.
+//! Planner decisions, as carried by `Placement` and `Reserve`. `apply` checks each item again.
 
 use crate::cluster::host::NumaNodes;
 use crate::ids::{ContainerId, DatastoreId, EndpointId, Epoch, GangId, HostId, ReservationId};
 use crate::placement::explanation::Explanation;
-use crate::placement::reservation::{Place, PlacementWish, Victim};
+use crate::placement::reservation::{Placement, PlacementSpec, Victim};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub struct Planned {
 pub struct Reserve {
     pub planned: Planned,
     /// Each shape once; `ReserveItem::wish` is a position in it.
-    pub wishes: Vec<Arc<PlacementWish>>,
+    pub wishes: Vec<Arc<PlacementSpec>>,
     pub items: Vec<ReserveItem>,
     /// Set: all items are taken, or none.
     pub gang: Option<GangId>,
@@ -33,7 +33,7 @@ pub struct ReserveItem {
     pub wish: u32,
     /// Owner; a command of `SYSTEM` may hold for any endpoint, others for their own only.
     pub endpoint: EndpointId,
-    pub place: Place,
+    pub place: Placement,
     /// Counted from the leader's stamp; `None` holds until it is released.
     pub hold_ms: Option<u64>,
     /// Reservations that give way, of a lower priority; never container VMs.

@@ -17,22 +17,22 @@ pub use object::{
     RemovedImage,
 };
 
-use crate::auth::certificate::{Certificate, Holder};
+use crate::auth::certificate::{Certificate, CertificateSubject};
 use crate::availability::{
     AvailabilityPolicy, Evidence, FenceNumber, Finding, Proof, ShutdownPolicy,
 };
 use crate::cluster::ClusterPolicy;
 use crate::cluster::host::HostFacts;
 use crate::container::StopOrder;
+use crate::docker_event::DockerEventBody;
 use crate::endpoint::{EndpointDefaults, Quota};
 use crate::event::Subject;
 use crate::feature_level::FeatureLevel;
-use crate::happening::Told;
 use crate::ids::{
     ClusterId, ContainerId, DatastoreId, EndpointId, HostId, IdempotencyKey, ImageId, NetworkId,
     RequestId, ReservationId, RuleId, TokenId, VolumeId,
 };
-use crate::mobility::{Move, Reason};
+use crate::mobility::{MigrationReason, Move};
 use crate::network::Nic;
 use crate::placement::rule::RuleSpec;
 use crate::report::Fact;
@@ -212,7 +212,7 @@ pub enum CommandBody {
     /// Those that were issued to this holder until then, or until now, count no longer. None is valid
     /// for longer than `longest_ms`.
     RevokeCertificates {
-        holder: Holder,
+        holder: CertificateSubject,
         until: Option<Timestamp>,
         longest_ms: u64,
     },
@@ -234,7 +234,7 @@ pub enum CommandBody {
     },
     /// What clients did that changes nothing in the fleet, for those who follow what happens.
     Tell {
-        told: Vec<Told>,
+        told: Vec<DockerEventBody>,
     },
     /// Gives an image one more reference, which is taken from the image that held it before.
     TagImage {
@@ -369,7 +369,7 @@ pub enum CommandBody {
     /// All or none; each is checked again, against how things stand once all have moved.
     Migrate {
         moves: Vec<Move>,
-        reason: Reason,
+        reason: MigrationReason,
     },
     /// A live one that its nodes have decided already moves all the same.
     CancelMigration {

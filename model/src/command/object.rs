@@ -11,7 +11,7 @@ use crate::ids::{
     ReservationId, RuleId, TokenId, VolumeId,
 };
 use crate::image::{ImageConfig, ImageLayer};
-use crate::network::{Outer, Subnet, Subnet6, Trust};
+use crate::network::{ExternalNetwork, Subnet, Subnet6, Trust};
 use crate::placement::rule::RuleSpec;
 use crate::units::{Bytes, MilliCpus};
 use crate::volume::{VolumePlace, VolumeSnapshot};
@@ -111,7 +111,7 @@ pub struct NewNetwork {
     pub trust: Trust,
     /// One with an `UNSPECIFIED` address is drawn from the id.
     pub subnet6: Option<Subnet6>,
-    pub outer: Option<Outer>,
+    pub outer: Option<ExternalNetwork>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@
 //! Output goes to the attached client and is not stored. If the node leaves or disappears, stdin is
 //! closed. The process keeps running, and its output is dropped.
 
-use crate::container::errand::Errand;
+use crate::container::guest_operation::GuestOperation;
 use crate::guest::{ExitCause, ProcessSpec, StartFailure};
 use crate::ids::{ContainerId, ExecId};
 use crate::stream::{OutputStream, bytes};
@@ -35,7 +35,7 @@ pub const fn output_cost(length: usize) -> u64 {
 pub enum ToExec {
     Start(Box<ProcessSpec>),
     /// As `Start`, but what the agent does itself.
-    Errand(Errand),
+    Errand(GuestOperation),
     Stdin(#[serde(with = "bytes")] Vec<u8>),
     /// No more stdin. Of no effect with a terminal.
     Eof,
@@ -87,12 +87,12 @@ pub struct ExecSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecState {
     pub spec: ExecSpec,
-    pub standing: ExecStanding,
+    pub standing: ExecStatus,
 }
 
 /// The status of an exec process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExecStanding {
+pub enum ExecStatus {
     Created,
     Starting,
     Running {

@@ -21,8 +21,8 @@
 
 pub mod confinement;
 pub mod device;
-pub mod errand;
 pub mod exec;
+pub mod guest_operation;
 pub mod health;
 pub mod log_driver;
 pub mod restart;
@@ -146,7 +146,7 @@ pub enum VmState {
     /// how its last run ended, if it ever ran: a stop takes it back there.
     Waiting {
         refused: Option<Explanation>,
-        ended: Option<Ended>,
+        ended: Option<FinishedRun>,
     },
     /// Placed; its node has not yet said that the process runs.
     Starting {
@@ -265,7 +265,7 @@ impl Exit {
 
 /// A run that has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct FinishedRun {
     pub exit: Exit,
     /// `None` if the process never ran.
     pub started_at: Option<Timestamp>,

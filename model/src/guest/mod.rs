@@ -19,7 +19,7 @@
 //! `Rehearsed`.
 //!
 //! A restarted node process sends a hello with a new endpoint. It receives the messages that its
-//! predecessor did not consume, then `Ready` with the current [`Standing`]. It must ignore
+//! predecessor did not consume, then `Ready` with the current [`GuestStatus`]. It must ignore
 //! duplicates.
 //!
 //! The node controls stopping: it sends the stop signal, sends SIGKILL after the grace period, and
@@ -76,9 +76,9 @@ pub const BASE_SERIAL: &str = "base";
 pub const DELTA_SERIAL: &str = "delta";
 /// MAC address of the network device of an unassigned VM. The container that gets the VM sets its
 /// own.
-pub const NOBODYS_MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x00, 0x00, 0x00];
+pub const UNASSIGNED_MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x00, 0x00, 0x00];
 /// First argument of the agent's executable when it runs as the warm-up process.
-pub const REHEARSAL: &str = "--rehearsal";
+pub const WARM_UP_ARGUMENT: &str = "--rehearsal";
 
 /// How many bytes of stdin a node may have sent beyond what the process took. The first credit is
 /// this much; [`GuestToHost::StdinCredit`] raises it.
@@ -156,7 +156,7 @@ pub enum GuestToHost {
         agent: String,
         /// Time since the kernel started.
         uptime_ns: u64,
-        standing: Standing,
+        standing: GuestStatus,
     },
     Started {
         /// In the guest's own numbering.
@@ -225,7 +225,7 @@ pub struct ModuleChunk {
 
 /// The agent's state, for a node that has no prior knowledge of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum GuestStatus {
     /// Waits for `Setup`.
     Idle,
     /// `Setup` was taken; no verdict yet.

@@ -42,13 +42,13 @@ pub struct PullOrder {
     /// Whose image it will be.
     pub endpoint: EndpointId,
     pub repository: Repository,
-    pub wanted: Wanted,
+    pub wanted: PullSelector,
     pub credentials: Credentials,
 }
 
 /// Selects the images to pull from a repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wanted {
+pub enum PullSelector {
     Tag(String),
     Digest(BlobDigest),
     AllTags,
@@ -136,7 +136,7 @@ pub struct FoundRepository {
 
 /// The kind of a registry error, for choosing an HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RegistryTrouble {
+pub enum RegistryErrorKind {
     /// The registry has no such thing, or hides it from this client.
     Missing,
     /// It does not take these credentials.

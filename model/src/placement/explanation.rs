@@ -49,7 +49,7 @@ impl Filter {
 
 /// Why one host does not fit a placement request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum PlacementRefusal {
     Silent,
     Maintenance,
     OtherCluster,
@@ -124,86 +124,92 @@ pub enum Refusal {
     },
 }
 
-impl Refusal {
+impl PlacementRefusal {
     pub const fn filter(&self) -> Filter {
         match self {
-            Refusal::Silent | Refusal::Maintenance => Filter::Availability,
-            Refusal::OtherCluster
-            | Refusal::OtherHost
-            | Refusal::LabelMissing { .. }
-            | Refusal::RuleBroken { .. } => Filter::Rules,
-            Refusal::CpuShort { .. }
-            | Refusal::MemoryShort { .. }
-            | Refusal::ReservationShort { .. }
-            | Refusal::ResourceShort { .. }
-            | Refusal::NumaShort { .. }
-            | Refusal::NoShares => Filter::Capacity,
-            Refusal::NetworkUnreachable { .. } => Filter::Networks,
-            Refusal::QuotaExceeded { .. } => Filter::Quota,
-            Refusal::FailoverHost | Refusal::FailoverShort { .. } => Filter::Admission,
-            Refusal::NoSuchDatastore { .. }
-            | Refusal::DiskShort { .. }
-            | Refusal::DatastoreUnreachable { .. }
-            | Refusal::NoDatastore
-            | Refusal::ImageUnreachable => Filter::Datastores,
+            PlacementRefusal::Silent | PlacementRefusal::Maintenance => Filter::Availability,
+            PlacementRefusal::OtherCluster
+            | PlacementRefusal::OtherHost
+            | PlacementRefusal::LabelMissing { .. }
+            | PlacementRefusal::RuleBroken { .. } => Filter::Rules,
+            PlacementRefusal::CpuShort { .. }
+            | PlacementRefusal::MemoryShort { .. }
+            | PlacementRefusal::ReservationShort { .. }
+            | PlacementRefusal::ResourceShort { .. }
+            | PlacementRefusal::NumaShort { .. }
+            | PlacementRefusal::NoShares => Filter::Capacity,
+            PlacementRefusal::NetworkUnreachable { .. } => Filter::Networks,
+            PlacementRefusal::QuotaExceeded { .. } => Filter::Quota,
+            PlacementRefusal::FailoverHost | PlacementRefusal::FailoverShort { .. } => {
+                Filter::Admission
+            }
+            PlacementRefusal::NoSuchDatastore { .. }
+            | PlacementRefusal::DiskShort { .. }
+            | PlacementRefusal::DatastoreUnreachable { .. }
+            | PlacementRefusal::NoDatastore
+            | PlacementRefusal::ImageUnreachable => Filter::Datastores,
         }
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for PlacementRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Silent => f.write_str("the host is unresponsive"),
-            Refusal::Maintenance => f.write_str("the host is in maintenance"),
-            Refusal::OtherCluster => f.write_str("the host is in another cluster"),
-            Refusal::OtherHost => f.write_str("the request is pinned to another host"),
-            Refusal::CpuShort { needed, free } => {
+            PlacementRefusal::Silent => f.write_str("the host is unresponsive"),
+            PlacementRefusal::Maintenance => f.write_str("the host is in maintenance"),
+            PlacementRefusal::OtherCluster => f.write_str("the host is in another cluster"),
+            PlacementRefusal::OtherHost => f.write_str("the request is pinned to another host"),
+            PlacementRefusal::CpuShort { needed, free } => {
                 write!(f, "{needed} needed, {free} free")
             }
-            Refusal::MemoryShort { needed, free } => {
+            PlacementRefusal::MemoryShort { needed, free } => {
                 write!(f, "{} of memory needed, {free} free", needed.rounded_up())
             }
-            Refusal::DiskShort { needed, free } => {
+            PlacementRefusal::DiskShort { needed, free } => {
                 write!(f, "{} of disk needed, {free} free", needed.rounded_up())
             }
-            Refusal::DatastoreUnreachable { datastore } => {
+            PlacementRefusal::DatastoreUnreachable { datastore } => {
                 write!(f, "the host cannot reach {datastore}")
             }
-            Refusal::NoDatastore => f.write_str("the host cannot reach any datastore"),
-            Refusal::ImageUnreachable => {
+            PlacementRefusal::NoDatastore => f.write_str("the host cannot reach any datastore"),
+            PlacementRefusal::ImageUnreachable => {
                 f.write_str("the host cannot reach a datastore that has the image")
             }
-            Refusal::LabelMissing { name, value } => {
+            PlacementRefusal::LabelMissing { name, value } => {
                 write!(f, "the host has no label {name}={value}")
             }
-            Refusal::RuleBroken { name, kind, .. } => {
+            PlacementRefusal::RuleBroken { name, kind, .. } => {
                 write!(f, "rule {name} ({kind}) would be violated")
             }
-            Refusal::ReservationShort { needed, free } => {
+            PlacementRefusal::ReservationShort { needed, free } => {
                 let needed = needed.rounded_up();
                 write!(f, "{needed} of reserved memory needed, {free} unreserved")
             }
-            Refusal::ResourceShort { name, needed, free } => {
+            PlacementRefusal::ResourceShort { name, needed, free } => {
                 write!(f, "{needed} of {name} needed, {free} free")
             }
-            Refusal::NumaShort { needed, fitting } => {
-                write!(f,
-                    "{needed} NUMA nodes with enough free capacity needed, {fitting} available")
+            PlacementRefusal::NumaShort { needed, fitting } => {
+                write!(
+                    f,
+                    "{needed} NUMA nodes with enough free capacity needed, {fitting} available"
+                )
             }
-            Refusal::NoShares => f.write_str(
-                "the host cannot apply CPU or memory shares (no cgroups)"),
-            Refusal::NetworkUnreachable { network } => write!(f,
-                "the host cannot reach network {network}"),
-            Refusal::NoSuchDatastore { disk } => {
+            PlacementRefusal::NoShares => {
+                f.write_str("the host cannot apply CPU or memory shares (no cgroups)")
+            }
+            PlacementRefusal::NetworkUnreachable { network } => {
+                write!(f, "the host cannot reach network {network}")
+            }
+            PlacementRefusal::NoSuchDatastore { disk } => {
                 write!(f, "the host cannot reach a suitable datastore for the {disk} disk")
             }
-            Refusal::QuotaExceeded { what, limit, used, needed } => {
+            PlacementRefusal::QuotaExceeded { what, limit, used, needed } => {
                 let [used, needed] = [used, needed].map(|amount| what.amount(*amount));
                 let limit = what.limit(*limit);
                 write!(f, "the endpoint's quota is {limit}: {used} in use, {needed} requested")
             }
-            Refusal::FailoverHost => f.write_str("the host is reserved for failover"),
-            Refusal::FailoverShort { kept, .. } => f.write_str(kept),
+            PlacementRefusal::FailoverHost => f.write_str("the host is reserved for failover"),
+            PlacementRefusal::FailoverShort { kept, .. } => f.write_str(kept),
         }
     }
 }
@@ -216,7 +222,7 @@ pub struct Explanation {
     /// How many each filter refused; the sum is `considered`.
     pub refused: BTreeMap<Filter, u32>,
     /// Each host's own reason, for at most `HOSTS_MAX` hosts.
-    pub hosts: Vec<(HostId, Refusal)>,
+    pub hosts: Vec<(HostId, PlacementRefusal)>,
     /// The smallest change of the request that would let it in, if one was found.
     pub relaxation: Option<Relaxation>,
 }
@@ -225,7 +231,7 @@ impl Explanation {
     /// Reasons kept host by host; the counts cover all.
     pub const HOSTS_MAX: usize = 32;
 
-    pub fn refuse(&mut self, host: HostId, refusal: Refusal) {
+    pub fn refuse(&mut self, host: HostId, refusal: PlacementRefusal) {
         self.considered += 1;
         *self.refused.entry(refusal.filter()).or_default() += 1;
         if self.hosts.len() < Self::HOSTS_MAX {
@@ -303,10 +309,12 @@ impl fmt::Display for Relaxation {
             }
             Relaxation::LessResource { name, amount } => write!(f, "{amount} less of {name}"),
             Relaxation::AnyNuma => f.write_str("no NUMA binding"),
-            Relaxation::WithoutNetwork(name) => write!(f,
-                "network {name} removed from the request"),
-            Relaxation::WithoutLabel { name } => write!(f,
-                "host label {name} removed from the request"),
+            Relaxation::WithoutNetwork(name) => {
+                write!(f, "network {name} removed from the request")
+            }
+            Relaxation::WithoutLabel { name } => {
+                write!(f, "host label {name} removed from the request")
+            }
             Relaxation::LargerQuota { what, amount } => {
                 write!(f, "the quota raised by {}", what.limit(*amount))
             }
@@ -333,9 +341,10 @@ mod tests {
 
     #[test]
     fn what_is_needed_never_reads_as_what_is_free() {
-        let refusal = Refusal::MemoryShort { needed: Bytes::mib(6553), free: Bytes::mib(6552) };
+        let refusal =
+            PlacementRefusal::MemoryShort { needed: Bytes::mib(6553), free: Bytes::mib(6552) };
         assert_eq!(refusal.to_string(), "6.4 GiB of memory needed, 6.3 GiB free");
-        let refusal = Refusal::QuotaExceeded {
+        let refusal = PlacementRefusal::QuotaExceeded {
             what: QuotaKind::Memory,
             limit: Bytes::gib(2).0,
             used: Bytes::gib(1).0,

@@ -15,9 +15,9 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
     pub id: ReservationId,
-    pub wish: Arc<PlacementWish>,
+    pub wish: Arc<PlacementSpec>,
     pub gang: Option<GangId>,
-    pub place: Place,
+    pub place: Placement,
     /// What is charged on the host.
     pub charge: Resources,
     /// `None` holds until it is released.
@@ -38,7 +38,7 @@ impl Reservation {
 
 /// The demand and labels of a placement request. Identical requests share one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlacementWish {
+pub struct PlacementSpec {
     pub demand: Demand,
     /// What rules select by.
     pub labels: BTreeMap<String, String>,
@@ -46,7 +46,7 @@ pub struct PlacementWish {
 
 /// A placement: a host and datastores, chosen together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct Placement {
     pub host: HostId,
     /// Bound to these, if the demand names a width.
     pub numa: NumaNodes,

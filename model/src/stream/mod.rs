@@ -13,14 +13,15 @@
 mod request;
 
 pub use request::{
-    BringOrder, ExecRequest, ImageRecipe, OutputFrom, SavedImage, StreamRequest, VolumeAsk,
+    ExecRequest, ImageRecipe, ImageTransferOrder, OutputFrom, SavedImage, StreamRequest,
+    VolumeStreamRequest,
 };
 
 use crate::container::exec::ExecState;
 use crate::container::health::HealthReport;
 use crate::guest::StartFailure;
 use crate::ids::{BlobDigest, ContainerId, DatastoreId, ExecId, HostId, ImageId};
-use crate::image::registry::{Distribution, FoundRepository, LayerStep, RegistryTrouble};
+use crate::image::registry::{Distribution, FoundRepository, LayerStep, RegistryErrorKind};
 use crate::image::{ImageConfig, ImageLayer};
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
@@ -85,7 +86,7 @@ pub enum FromNode {
     Distribution(Box<Distribution>),
     /// A registry, or the way to it, refuses; the last of its stream.
     RegistryRefused {
-        trouble: RegistryTrouble,
+        trouble: RegistryErrorKind,
         reason: String,
     },
     Collected {

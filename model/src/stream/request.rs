@@ -2,12 +2,14 @@
 
 use super::PROTOCOL_MIN;
 use crate::assignment::RunOrder;
-use crate::container::errand::Errand;
 use crate::container::exec::ExecSpec;
+use crate::container::guest_operation::GuestOperation;
 use crate::ids::{
     ContainerId, DatastoreId, EndpointId, Epoch, ExecId, HostId, ImageId, NetworkId, VolumeId,
 };
-use crate::image::registry::{Credentials, PullOrder, PushOrder, Repository, SearchOrder, Wanted};
+use crate::image::registry::{
+    Credentials, PullOrder, PullSelector, PushOrder, Repository, SearchOrder,
+};
 use crate::migration::MigrationNumber;
 use crate::units::Timestamp;
 use crate::volume::Volume;
@@ -66,14 +68,14 @@ pub enum StreamRequest {
     Errand {
         container: ContainerId,
         epoch: Epoch,
-        errand: Errand,
+        errand: GuestOperation,
     },
     /// The same for a container VM that does not run: its disks are booted for it.
     Visit {
         container: ContainerId,
         datastore: DatastoreId,
         order: Box<RunOrder>,
-        errand: Errand,
+        errand: GuestOperation,
     },
     /// Answered with `End` once the container is frozen, or is not.
     AwaitFrozen {
@@ -109,7 +111,7 @@ pub enum StreamRequest {
     /// Answered with [`super::FromNode::Distribution`]; without `wanted` it only shows the credentials.
     AskRegistry {
         repository: Repository,
-        wanted: Option<Wanted>,
+        wanted: Option<PullSelector>,
         credentials: Credentials,
     },
     /// Deletes what nobody has needed for a while. Answered with [`super::FromNode::Collected`].
@@ -119,13 +121,13 @@ pub enum StreamRequest {
         needed: Vec<ImageId>,
     },
     /// Copies an image from another datastore, once however many ask.
-    BringImage(Box<BringOrder>),
+    BringImage(Box<ImageTransferOrder>),
     /// As `Errand`, with the container's processes halted until it is done. Whoever of those who take
     /// part in it dies, they go on within seconds.
     HaltedErrand {
         container: ContainerId,
         epoch: Epoch,
-        errand: Errand,
+        errand: GuestOperation,
     },
     /// Answered with [`super::FromNode::Found`].
     SearchRegistry(SearchOrder),
@@ -133,7 +135,7 @@ pub enum StreamRequest {
     Volumes {
         datastore: DatastoreId,
         folder: String,
-        ask: VolumeAsk,
+        ask: VolumeStreamRequest,
     },
     /// Backups of an endpoint's volumes: the encoded `Vec<String>` as `Output`, each `volume/name`,
     /// ascending.
@@ -203,7 +205,7 @@ impl StreamRequest {
 
 /// A request about the volumes in one folder of a datastore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VolumeAsk {
+pub enum VolumeStreamRequest {
     /// Answered with [`super::FromNode::DiskUse`].
     Sizes(Vec<VolumeId>),
     /// Answered with `End` once nothing is left. Refused if the disk was written under a higher epoch.
@@ -226,7 +228,7 @@ pub struct SavedImage {
 
 /// An order to transfer an image from one datastore to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BringOrder {
+pub struct ImageTransferOrder {
     pub image: ImageId,
     /// Who has it.
     pub endpoint: EndpointId,

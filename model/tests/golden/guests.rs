@@ -1,12 +1,12 @@
 //! Between a node and the agents in its container VMs, which run on while the node is upgraded.
 
 use super::{CONTAINER, VOLUME, check, process};
-use berth_model::container::errand::Errand;
 use berth_model::container::exec::{FromExec, ToExec};
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::container::health::{CheckResult, HealthCheck};
 use berth_model::guest::{
-    ExitCause, ExitStatus, GuestLease, GuestNetwork, GuestNic, GuestNics, GuestSpec, GuestToHost,
-    HostToGuest, ModuleChunk, ModuleRequest, Standing, StartFailure, TmpfsMount,
+    ExitCause, ExitStatus, GuestLease, GuestNetwork, GuestNic, GuestNics, GuestSpec, GuestStatus,
+    GuestToHost, HostToGuest, ModuleChunk, ModuleRequest, StartFailure, TmpfsMount,
 };
 use berth_model::stream::OutputStream;
 use berth_model::{Bytes, Confinement, Health, HealthReport, Limits, MilliCpus};
@@ -156,7 +156,7 @@ fn what_a_guest_says() {
             kernel: "k".to_owned(),
             agent: "a".to_owned(),
             uptime_ns: 1,
-            standing: Standing::Idle,
+            standing: GuestStatus::Idle,
         },
         GuestToHost::Started { pid: 1, time_ns: 2 },
         GuestToHost::StartFailed(failure()),
@@ -196,13 +196,13 @@ fn what_a_guest_says() {
 #[test]
 fn how_a_guest_stands() {
     let standings = [
-        Standing::Idle,
-        Standing::Starting,
-        Standing::Running { pid: 1, stdin_received: 2, stdin_upto: 3 },
-        Standing::Ending,
-        Standing::Exited(exited()),
-        Standing::StartFailed(failure()),
-        Standing::SetupFailed { text: "t".to_owned() },
+        GuestStatus::Idle,
+        GuestStatus::Starting,
+        GuestStatus::Running { pid: 1, stdin_received: 2, stdin_upto: 3 },
+        GuestStatus::Ending,
+        GuestStatus::Exited(exited()),
+        GuestStatus::StartFailed(failure()),
+        GuestStatus::SetupFailed { text: "t".to_owned() },
     ];
     check(
         &standings,
@@ -222,7 +222,7 @@ fn how_a_guest_stands() {
 fn processes_beside_the_main_one() {
     let asked = [
         ToExec::Start(Box::new(process())),
-        ToExec::Errand(Errand::Processes),
+        ToExec::Errand(GuestOperation::Processes),
         ToExec::Stdin(vec![1]),
         ToExec::Eof,
         ToExec::Resize { rows: 24, columns: 80 },

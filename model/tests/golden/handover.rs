@@ -2,13 +2,15 @@
 
 use super::*;
 use berth_model::Timestamp;
-use berth_model::handover::{AgentLink, Conversation, Handover, MovedExec, Offer, Shape};
+use berth_model::handover::{
+    AgentLink, ExecChannelState, Handover, HandoverOffer, MovedExec, VmShape,
+};
 use berth_model::migration::MigrationCost;
 use expect_test::expect;
 
 #[test]
 fn what_source_and_target_say() {
-    let shape = Shape {
+    let shape = VmShape {
         vcpus: 1,
         memory: Bytes(2),
         cpu_model: "c".to_owned(),
@@ -17,7 +19,7 @@ fn what_source_and_target_say() {
         image_datastore: DATASTORE,
     };
     let cost = MigrationCost { total_ms: 1, downtime_ms: 2, sent: Bytes(3) };
-    let conversation = Conversation {
+    let conversation = ExecChannelState {
         number: 1,
         exec: None,
         pid: Some(2),
@@ -43,13 +45,13 @@ fn what_source_and_target_say() {
         epoch: berth_model::Epoch(1),
         state: berth_model::ExecState {
             spec: super::streams::spec(),
-            standing: berth_model::ExecStanding::Created,
+            standing: berth_model::ExecStatus::Created,
         },
         leg: 2,
         has_client: true,
     };
     let said = [
-        Handover::Offer(Box::new(Offer { shape, started_at: Timestamp(4), log_credit: 5 })),
+        Handover::Offer(Box::new(HandoverOffer { shape, started_at: Timestamp(4), log_credit: 5 })),
         Handover::Ready,
         Handover::State(vec![1, 2]),
         Handover::Took(2),

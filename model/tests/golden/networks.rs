@@ -1,7 +1,9 @@
 //! Networks as nodes, switches and guests are told of them.
 
 use super::{CONTAINER, ENDPOINT, check};
-use berth_model::network::{DirectoryUpdate, HostAddresses, Linked, Neighbour, Outer, PortTarget};
+use berth_model::network::{
+    DirectoryUpdate, ExternalNetwork, HostAddresses, LinkTarget, Neighbour, PortTarget,
+};
 use berth_model::{
     Attachments, HostId, HostPort, Meta, Network, NetworkId, Nic, Protocol, PublishedPort, Rates,
     Subnet, SwitchAddress, Timestamp, Trust,
@@ -37,7 +39,7 @@ fn network() -> Network {
         number: 7,
         trust: Trust::Peers,
         subnet6: Some("fd00:1::/64".parse().expect("a subnet")),
-        outer: Some(Outer {
+        outer: Some(ExternalNetwork {
             uplink: "lan".to_owned(),
             dhcp: true,
             dns: vec![Ipv4Addr::new(10, 0, 0, 53).into()],
@@ -53,7 +55,7 @@ pub fn attachments() -> Attachments {
         mac: [1; 6],
         slot: 2,
         aliases: vec!["a".to_owned()],
-        links: vec![("b".to_owned(), Linked::Container(CONTAINER))],
+        links: vec![("b".to_owned(), LinkTarget::Container(CONTAINER))],
         priority: -1,
         found: Some(Arc::new(network())),
         rates: Rates { out: 1, into: 2 },
@@ -113,7 +115,7 @@ fn how_ports_are_served() {
 #[test]
 fn whom_links_lead_to() {
     check(
-        &[Linked::Container(CONTAINER), Linked::Named("db".to_owned())],
+        &[LinkTarget::Container(CONTAINER), LinkTarget::Named("db".to_owned())],
         &expect![[r#"
         Container 0020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0
         Named 01026462

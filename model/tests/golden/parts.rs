@@ -4,10 +4,10 @@ use super::{check, networks};
 use berth_model::cluster::host::Accelerator;
 use berth_model::container::NetworkMode;
 use berth_model::container::confinement::UlimitResource;
-use berth_model::container::errand::{ChangeKind, Errand};
+use berth_model::container::guest_operation::{ChangeKind, GuestOperation};
 use berth_model::container::log_driver::{Syslog, SyslogFormat, SyslogServer};
 use berth_model::guest::{ExitCause, Stdio};
-use berth_model::image::registry::{RegistryTrouble, Wanted};
+use berth_model::image::registry::{PullSelector, RegistryErrorKind};
 use berth_model::stream::{OutputFrom, OutputStream};
 use berth_model::{BlobDigest, Bytes, Health, LogDriver, RestartPolicy};
 use expect_test::expect;
@@ -72,13 +72,13 @@ fn of_processes() {
 fn of_errands() {
     let path = || "/p".to_owned();
     let errands = [
-        Errand::Processes,
-        Errand::Changes,
-        Errand::Look { path: path() },
-        Errand::Pack { path: path() },
-        Errand::Unpack { path: path(), keep_kinds: true, owner: Some("o".to_owned()) },
-        Errand::Export,
-        Errand::PackChanges,
+        GuestOperation::Processes,
+        GuestOperation::Changes,
+        GuestOperation::Look { path: path() },
+        GuestOperation::Pack { path: path() },
+        GuestOperation::Unpack { path: path(), keep_kinds: true, owner: Some("o".to_owned()) },
+        GuestOperation::Export,
+        GuestOperation::PackChanges,
     ];
     check(
         &errands,
@@ -199,7 +199,8 @@ fn of_logs() {
 #[test]
 fn of_registries() {
     let digest = BlobDigest::from_bytes([0xb1; 32]);
-    let wanted = [Wanted::Tag("t".to_owned()), Wanted::Digest(digest), Wanted::AllTags];
+    let wanted =
+        [PullSelector::Tag("t".to_owned()), PullSelector::Digest(digest), PullSelector::AllTags];
     check(
         &wanted,
         &expect![[r#"
@@ -209,10 +210,10 @@ fn of_registries() {
     "#]],
     );
     let troubles = [
-        RegistryTrouble::Missing,
-        RegistryTrouble::Unauthorized,
-        RegistryTrouble::Other,
-        RegistryTrouble::Unreachable,
+        RegistryErrorKind::Missing,
+        RegistryErrorKind::Unauthorized,
+        RegistryErrorKind::Other,
+        RegistryErrorKind::Unreachable,
     ];
     check(
         &troubles,

@@ -1,10 +1,11 @@
 //! Between a node and the leader.
 
 use super::{CONTAINER, DATASTORE, check, networks, order};
-use berth_model::auth::certificate::{Holder, Revocation};
+use berth_model::auth::certificate::{CertificateSubject, Revocation};
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::{
-    Fence, FencedRun, LeaseSeen, MachineKind, Sighting, Standing, Watch, Watched,
+    Fence, FencedRun, HostConnectivity, LeaseObservation, LeaseStatus, LeaseWatch, MachineKind,
+    WatchedLease,
 };
 use berth_model::cluster::host::{Accelerator, DatastoreFacts, HostFacts, NumaNode, Supply};
 use berth_model::container::{Exit, StopOrder};
@@ -64,10 +65,10 @@ fn what_a_node_says() {
         FromNode::Report(Report { last: 2, facts: vec![Fact::RollAnswered] }),
         FromNode::Obeyed { generation: Generation(3) },
         FromNode::WholeWanted { reason: "r".to_owned() },
-        FromNode::Sightings(vec![Sighting {
+        FromNode::Sightings(vec![LeaseObservation {
             host: HOST,
             datastore: DATASTORE,
-            lease: LeaseSeen::Renewed(Standing::Isolated),
+            lease: LeaseStatus::Renewed(HostConnectivity::Isolated),
             fence: Some(FENCE),
             obeyed: true,
         }]),
@@ -107,15 +108,15 @@ fn what_a_scheduler_says() {
         incarnation,
         as_of: 7,
         addresses: [(1, "192.0.2.1:7131".parse().expect("an address"))].into(),
-        revoked: Arc::new([(Holder::new("client", "alice"), revocation)].into()),
+        revoked: Arc::new([(CertificateSubject::new("client", "alice"), revocation)].into()),
     };
     let runs = vec![FencedRun { container: CONTAINER, epoch: Epoch(3), grace_seconds: 4 }];
     let fence = Some(Fence { number: FENCE, runs });
-    let watched = vec![Watched { host: HOST, datastore: DATASTORE, fence }];
+    let watched = vec![WatchedLease { host: HOST, datastore: DATASTORE, fence }];
     let (cpu_model, network) = ("m".to_owned(), berth_model::container::NetworkMode::Egress);
     let kind = MachineKind { vcpus: 2, memory: berth_model::Bytes(3), cpu_model, network };
     let landmarks = vec!["h2:1".to_owned()];
-    let watch = Watch { lease_seconds: 10, landmarks, watched, expected: vec![kind] };
+    let watch = LeaseWatch { lease_seconds: 10, landmarks, watched, expected: vec![kind] };
     let messages = [
         FromScheduler::Welcome { cell, incarnation, silent_after_ms: 2 },
         FromScheduler::Redirect { leader: Some(3) },

@@ -3,19 +3,19 @@
 use super::{
     CONTAINER, DATASTORE, ENDPOINT, IMAGE, VOLUME, check, networks, order, process, volumes,
 };
-use berth_model::container::errand::Errand;
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::guest::StartFailure;
 use berth_model::image::registry::{
-    Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, PushOrder,
-    RegistryTrouble, Repository, SearchOrder, Wanted,
+    Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, PullSelector,
+    PushOrder, RegistryErrorKind, Repository, SearchOrder,
 };
 use berth_model::image::{ImageConfig, ImageLayer};
 use berth_model::stream::{
-    BringOrder, ExecRequest, FromNode, ImageRecipe, LoadedImage, OutputFrom, OutputStream, Sample,
-    SavedImage, StreamRefusal, StreamRequest, ToNode, VolumeAsk,
+    ExecRequest, FromNode, ImageRecipe, ImageTransferOrder, LoadedImage, OutputFrom, OutputStream,
+    Sample, SavedImage, StreamRefusal, StreamRequest, ToNode, VolumeStreamRequest,
 };
 use berth_model::{
-    BlobDigest, Bytes, DatastoreId, Epoch, ExecId, ExecSpec, ExecStanding, ExecState, HostId,
+    BlobDigest, Bytes, DatastoreId, Epoch, ExecId, ExecSpec, ExecState, ExecStatus, HostId,
     LayerId, Timestamp,
 };
 use expect_test::expect;
@@ -52,7 +52,7 @@ fn what_is_asked_for() {
         datastore,
         endpoint,
         repository: repository(),
-        wanted: Wanted::AllTags,
+        wanted: PullSelector::AllTags,
         credentials: credentials(),
     };
     let push = PushOrder {
@@ -69,7 +69,7 @@ fn what_is_asked_for() {
         document: "{}".to_owned(),
         references: vec!["a:1".to_owned()],
     };
-    let bring = BringOrder {
+    let bring = ImageTransferOrder {
         image: IMAGE,
         endpoint,
         from: datastore,
@@ -99,12 +99,12 @@ fn what_is_asked_for() {
         StreamRequest::Signal { container, epoch, signal: 9 },
         StreamRequest::Resize { container, epoch, rows: 24, columns: 80 },
         StreamRequest::Stats { container, epoch, follow: true },
-        StreamRequest::Errand { container, epoch, errand: Errand::Changes },
+        StreamRequest::Errand { container, epoch, errand: GuestOperation::Changes },
         StreamRequest::Visit {
             container,
             datastore,
             order: Box::new(order()),
-            errand: Errand::Export,
+            errand: GuestOperation::Export,
         },
         StreamRequest::AwaitFrozen { container, epoch, frozen: true },
         StreamRequest::Exec { container, exec: EXEC, ask: ExecRequest::Inspect },
@@ -118,14 +118,18 @@ fn what_is_asked_for() {
         StreamRequest::MakeImage(Box::new(recipe)),
         StreamRequest::AskRegistry {
             repository: repository(),
-            wanted: Some(Wanted::AllTags),
+            wanted: Some(PullSelector::AllTags),
             credentials: credentials(),
         },
         StreamRequest::CollectImages { datastore, needed: vec![IMAGE] },
         StreamRequest::BringImage(Box::new(bring)),
-        StreamRequest::HaltedErrand { container, epoch, errand: Errand::Changes },
+        StreamRequest::HaltedErrand { container, epoch, errand: GuestOperation::Changes },
         StreamRequest::SearchRegistry(search),
-        StreamRequest::Volumes { datastore, folder: "f".to_owned(), ask: VolumeAsk::Find },
+        StreamRequest::Volumes {
+            datastore,
+            folder: "f".to_owned(),
+            ask: VolumeStreamRequest::Find,
+        },
         StreamRequest::Backups { store: "s".to_owned(), endpoint },
         StreamRequest::NfsServer([10, 0, 0, 5].into()),
         StreamRequest::AwaitNics { container, epoch, networks: [networks::NETWORK].into() },
@@ -177,10 +181,10 @@ fn what_is_asked_of_volumes() {
     let [disk, _] = volumes::places();
     let volume = Box::new(volumes::volume(disk));
     let asked = [
-        VolumeAsk::Sizes(vec![VOLUME]),
-        VolumeAsk::Remove { volume: VOLUME, epoch: Epoch(1) },
-        VolumeAsk::Find,
-        VolumeAsk::Work { volume, holder: Some((CONTAINER, Epoch(3))) },
+        VolumeStreamRequest::Sizes(vec![VOLUME]),
+        VolumeStreamRequest::Remove { volume: VOLUME, epoch: Epoch(1) },
+        VolumeStreamRequest::Find,
+        VolumeStreamRequest::Work { volume, holder: Some((CONTAINER, Epoch(3))) },
     ];
     check(
         &asked,
@@ -213,10 +217,10 @@ fn what_is_asked_of_an_exec() {
     "#]],
     );
     let standings = [
-        ExecStanding::Created,
-        ExecStanding::Starting,
-        ExecStanding::Running { pid: 1 },
-        ExecStanding::Ended { code: 2, pid: Some(1) },
+        ExecStatus::Created,
+        ExecStatus::Starting,
+        ExecStatus::Running { pid: 1 },
+        ExecStatus::Ended { code: 2, pid: Some(1) },
     ];
     check(
         &standings,
@@ -291,7 +295,7 @@ fn what_a_node_answers() {
         FromNode::Progress { layer: layer(), current: Bytes(1), total: Bytes(2) },
         FromNode::Loaded(Box::new(loaded)),
         FromNode::Stats(Box::new(sample)),
-        FromNode::Exec(Box::new(ExecState { spec: spec(), standing: ExecStanding::Created })),
+        FromNode::Exec(Box::new(ExecState { spec: spec(), standing: ExecStatus::Created })),
         FromNode::Health(Box::default()),
         FromNode::DiskUse(vec![Bytes(1)]),
         FromNode::NotStarted(StartFailure { code: 127, text: "t".to_owned() }),
@@ -299,7 +303,7 @@ fn what_a_node_answers() {
         FromNode::Pulling { tag: "t".to_owned() },
         FromNode::Pushed { digest: DIGEST, size: Bytes(1) },
         FromNode::Distribution(Box::new(distribution)),
-        FromNode::RegistryRefused { trouble: RegistryTrouble::Other, reason: "r".to_owned() },
+        FromNode::RegistryRefused { trouble: RegistryErrorKind::Other, reason: "r".to_owned() },
         FromNode::Collected { images: 1, bytes: Bytes(2) },
         FromNode::End,
         FromNode::Failed("f".to_owned()),

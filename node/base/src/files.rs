@@ -12,8 +12,8 @@ pub fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     fs::File::open(path)?.take(MAX_RECORD + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_RECORD {
-        let text = format!(
-            "file is larger than {} MiB, so it is not a berth record", MAX_RECORD >> 20);
+        let text =
+            format!("file is larger than {} MiB, so it is not a berth record", MAX_RECORD >> 20);
         return Err(io::Error::other(text));
     }
     Ok(bytes)

@@ -4,18 +4,18 @@
 //! This crate knows nothing of container VMs.
 
 pub mod address;
-pub mod causes;
 pub mod clock;
 pub mod control;
+pub mod error_chain;
 pub mod files;
 pub mod json_file;
-pub mod kept_file;
 pub mod limits;
 pub mod mounts;
 pub mod nic;
 pub mod qcow2;
 pub mod randomness;
 pub mod readiness;
+pub mod state_file;
 pub mod syslog;
 pub mod tap;
 #[cfg(any(test, feature = "testing"))]

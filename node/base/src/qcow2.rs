@@ -38,7 +38,8 @@ pub fn header(disk: &Path) -> io::Result<Header> {
     }
     if u64::from_be_bytes(field(72)?) & DATA_ELSEWHERE != 0 {
         return Err(io::Error::other(
-            "the disk refers to an external data file; it may have been tampered with"));
+            "the disk refers to an external data file; it may have been tampered with",
+        ));
     }
     Ok(Header {
         size: Bytes(u64::from_be_bytes(field(24)?)),

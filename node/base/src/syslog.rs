@@ -1,6 +1,6 @@
 //! The `syslog` section of the node's configuration: the local servers that containers may log to.
 
-use crate::address::is_near;
+use crate::address::is_host_or_link_local;
 use berth_model::container::log_driver::SyslogServer;
 use serde::{Deserialize, Serialize};
 
@@ -42,9 +42,9 @@ impl SyslogOptions {
     pub fn check(&self, server: &SyslogServer) -> Result<(), NearServer> {
         let near = match server {
             SyslogServer::Unix(_) => true,
-            SyslogServer::Udp(address) | SyslogServer::Tcp(address) => {
-                is_near(address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host))
-            }
+            SyslogServer::Udp(address) | SyslogServer::Tcp(address) => is_host_or_link_local(
+                address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host),
+            ),
         };
         if near && !self.names(server) { Err(NearServer(url(server))) } else { Ok(()) }
     }

@@ -12,7 +12,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 const DEVICE: &str = "/dev/net/tun";
-/// `TUNSETIFF`, which says that it reads a number, and reads and writes a [`Request`].
+/// `TUNSETIFF`, which says that it reads a number, and reads and writes a [`TapRequest`].
 const SET_INTERFACE: Opcode = opcode::write::<i32>(b'T', 202);
 /// `IFF_TAP | IFF_NO_PI`: whole frames, and nothing before them.
 const FRAMES: u16 = 0x1002;
@@ -21,7 +21,7 @@ const HEADS: u16 = 0x4000;
 
 /// `struct ifreq`.
 #[repr(C)]
-struct Request {
+struct TapRequest {
     name: [u8; 16],
     flags: u16,
     rest: [u8; 22],
@@ -31,16 +31,16 @@ struct Request {
 /// `virtio_net_hdr` before them, as QEMU wants it.
 pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
     let flags = if heads { FRAMES | HEADS } else { FRAMES };
-    let mut request = Request { name: [0; 16], flags, rest: [0; 22] };
+    let mut request = TapRequest { name: [0; 16], flags, rest: [0; 22] };
     // The last byte ends the name.
     let room = request.name[..15].get_mut(..name.len()).ok_or(io::ErrorKind::InvalidInput)?;
     room.copy_from_slice(name.as_bytes());
     let mut options = File::options();
     let file = options.read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE)?;
-    // SAFETY: the kernel reads and writes a whole `struct ifreq`, which a `Request` is.
+    // SAFETY: the kernel reads and writes a whole `struct ifreq`, which a `TapRequest` is.
     #[expect(unsafe_code, reason = "a file becomes a tap by an ioctl alone")]
     unsafe {
-        ioctl(&file, Updater::<SET_INTERFACE, Request>::new(&mut request))?;
+        ioctl(&file, Updater::<SET_INTERFACE, TapRequest>::new(&mut request))?;
     }
     Ok(file.into())
 }

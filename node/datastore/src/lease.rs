@@ -15,7 +15,7 @@
 
 use berth_model::HostId;
 use berth_model::availability::FenceNumber;
-use berth_model::availability::witness::Standing;
+use berth_model::availability::witness::HostConnectivity;
 use berth_node_base::clock::Millis;
 use berth_wire::codec;
 use berth_wire::envelope::{self, Format};
@@ -26,7 +26,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 /// So many obeyed fences fit a lease.
-pub const OBEYED_MAX: usize = 24;
+pub const APPLIED_FENCES_MAX: usize = 24;
 
 const FORMAT: Format = Format(0x4e02);
 const VERSION: u16 = 2;
@@ -36,7 +36,7 @@ const TRIES: usize = 3;
 
 /// The contents of a lease file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
+pub struct LeaseRecord {
     pub host: HostId,
     /// Of the boot in which the keeper runs.
     pub boot: String,
@@ -44,7 +44,7 @@ pub struct Lease {
     pub counter: u64,
     /// How long it lasts from when it was written.
     pub lease_ms: Millis,
-    pub standing: Standing,
+    pub standing: HostConnectivity,
     /// No run of these is left; newest first.
     pub obeyed: Vec<FenceNumber>,
 }
@@ -54,7 +54,7 @@ pub struct Lease {
 struct Block([u8; 4096]);
 
 /// The file is opened anew each time: what counts is what others find under its name.
-pub fn write(path: &Path, lease: &Lease) -> io::Result<()> {
+pub fn write(path: &Path, lease: &LeaseRecord) -> io::Result<()> {
     let sealed = envelope::seal(FORMAT, VERSION, &codec::encode(lease));
     let length = u16::try_from(sealed.len()).ok().filter(|n| usize::from(*n) + 2 <= SECTOR);
     let length = length.ok_or(io::ErrorKind::InvalidInput)?;
@@ -76,7 +76,7 @@ pub fn withdraw(path: &Path) -> io::Result<()> {
 }
 
 /// The lease as it stands on the datastore; `None` if there is none.
-pub fn read(path: &Path) -> io::Result<Option<Lease>> {
+pub fn read(path: &Path) -> io::Result<Option<LeaseRecord>> {
     let mut block = Block([0; 4096]);
     for _ in 0..TRIES {
         match read_uncached(path, &mut block) {
@@ -106,7 +106,7 @@ fn read_uncached(path: &Path, block: &mut Block) -> io::Result<usize> {
     }
 }
 
-fn parse(sector: &[u8]) -> Option<Lease> {
+fn parse(sector: &[u8]) -> Option<LeaseRecord> {
     let (length, rest) = sector.split_first_chunk::<2>()?;
     let sealed = rest.get(..usize::from(u16::from_le_bytes(*length)))?;
     let (_, payload) = envelope::open(FORMAT, VERSION..=VERSION, sealed).ok()?;
@@ -121,13 +121,13 @@ mod tests {
     use super::*;
     use berth_model::Incarnation;
 
-    pub(super) fn lease() -> Lease {
-        Lease {
+    pub(super) fn lease() -> LeaseRecord {
+        LeaseRecord {
             host: HostId::from_bytes([4; 16]),
             boot: "b".to_owned(),
             counter: 1,
             lease_ms: 1000,
-            standing: Standing::Isolated,
+            standing: HostConnectivity::Isolated,
             obeyed: vec![FenceNumber { incarnation: Incarnation(5), count: 6 }],
         }
     }
@@ -143,11 +143,14 @@ mod tests {
         let path = directory.path().join("lease");
         withdraw(&path).unwrap();
         assert_eq!(read(&path).unwrap(), None);
-        let longest = Lease {
+        let longest = LeaseRecord {
             boot: berth_node_base::clock::boot_id().unwrap(),
             counter: u64::MAX,
             lease_ms: u64::MAX,
-            obeyed: vec![FenceNumber { incarnation: Incarnation(!0), count: !0 }; OBEYED_MAX],
+            obeyed: vec![
+                FenceNumber { incarnation: Incarnation(!0), count: !0 };
+                APPLIED_FENCES_MAX
+            ],
             ..lease()
         };
         write(&path, &longest).unwrap();

@@ -25,11 +25,13 @@ mod mount_point;
 mod registrar;
 
 pub use marker::MARKER;
-pub use registrar::{Look, Reached, ReachedReader, Registrar, RegistrarOptions, Survey};
+pub use registrar::{
+    DatastoreCheck, DatastoreSurvey, Reached, ReachedReader, Registrar, RegistrarOptions,
+};
 
 use berth_model::cluster::host::DatastoreFacts;
 use berth_model::{
-    Bytes, ContainerId, DatastoreId, DatastoreTrouble, HostId, ImageId, LayerId, VolumeId,
+    Bytes, ContainerId, DatastoreFault, DatastoreId, HostId, ImageId, LayerId, VolumeId,
 };
 use berth_node_base::files::{is_full, sync_directory};
 use marker::{FORMAT, make_marker, read_marker};
@@ -132,19 +134,19 @@ pub enum DatastoreError {
 
 impl DatastoreError {
     /// As the fleet is told of it.
-    fn trouble(&self) -> DatastoreTrouble {
+    fn io_error(&self) -> DatastoreFault {
         match self {
             DatastoreError::Missing { .. }
             | DatastoreError::Unmarked { .. }
-            | DatastoreError::NotMounted { .. } => DatastoreTrouble::Gone,
-            DatastoreError::ReadOnly { .. } => DatastoreTrouble::ReadOnly,
+            | DatastoreError::NotMounted { .. } => DatastoreFault::Gone,
+            DatastoreError::ReadOnly { .. } => DatastoreFault::ReadOnly,
             DatastoreError::NotADirectory { .. }
             | DatastoreError::Full { .. }
             | DatastoreError::OtherName { .. }
             | DatastoreError::UnknownFormat { .. }
             | DatastoreError::Damaged { .. }
             | DatastoreError::Same { .. }
-            | DatastoreError::Io { .. } => DatastoreTrouble::Unusable,
+            | DatastoreError::Io { .. } => DatastoreFault::Unusable,
         }
     }
 }
@@ -174,7 +176,7 @@ impl Datastore {
         let datastore = Datastore { id: marker.id, name, path, class, labels };
         for directory in DIRECTORIES {
             let made = fs::create_dir_all(datastore.path.join(directory));
-            made.map_err(|source| trouble(options, "create directories in", source))?;
+            made.map_err(|source| io_error(options, "create directories in", source))?;
         }
         Ok(datastore)
     }
@@ -220,10 +222,10 @@ impl Datastore {
             Ok(()) => false,
             // A full one still serves what is on it; placement reads its free space.
             Err(error) if is_full(&error) => true,
-            Err(source) => return Err(trouble(&options, "write to", source)),
+            Err(source) => return Err(io_error(&options, "write to", source)),
         };
         let space = rustix::fs::statvfs(&self.path)
-            .map_err(|error| trouble(&options, "measure", error.into()))?;
+            .map_err(|error| io_error(&options, "measure", error.into()))?;
         let block = space.f_frsize;
         let free = if full { 0 } else { space.f_bavail.saturating_mul(block) };
         Ok(DatastoreFacts {
@@ -303,7 +305,7 @@ fn rounded(free: u64) -> Bytes {
     Bytes(free >> bits << bits)
 }
 
-fn trouble(options: &DatastoreOptions, what: &'static str, source: io::Error) -> DatastoreError {
+fn io_error(options: &DatastoreOptions, what: &'static str, source: io::Error) -> DatastoreError {
     let (name, path) = (options.name.clone(), options.path.clone());
     if is_full(&source) {
         DatastoreError::Full { name, path }
@@ -383,7 +385,7 @@ mod tests {
     #[test]
     fn a_read_only_directory_is_said_to_be_so() {
         // /proc takes no files from anybody, root included.
-        let refused = trouble(
+        let refused = io_error(
             &options(Path::new("/proc")),
             "write to",
             io::Error::from(io::ErrorKind::ReadOnlyFilesystem),

@@ -1,6 +1,6 @@
 //! The marker file, which identifies a directory as the same datastore to every host.
 
-use super::{DatastoreError, DatastoreOptions, trouble};
+use super::{DatastoreError, DatastoreOptions, io_error};
 use berth_model::DatastoreId;
 use berth_node_base::files::{read_bounded, sync_directory, write_durably};
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ pub(super) fn read_marker(options: &DatastoreOptions) -> Result<Option<Marker>, 
     let bytes = match read_bounded(&options.path.join(MARKER)) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(trouble(options, "read the marker of", source)),
+        Err(source) => return Err(io_error(options, "read the marker of", source)),
     };
     parse(options, &bytes).map(Some)
 }
@@ -56,13 +56,13 @@ pub(super) fn make_marker(options: &DatastoreOptions) -> Result<Marker, Datastor
         Ok(()) => {
             removed
                 .and_then(|()| sync_directory(&options.path))
-                .map_err(|source| trouble(options, "write the marker of", source))?;
+                .map_err(|source| io_error(options, "write the marker of", source))?;
             Ok(ours)
         }
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            read_marker(options)?.ok_or_else(|| trouble(options, "read the marker of", error))
+            read_marker(options)?.ok_or_else(|| io_error(options, "read the marker of", error))
         }
-        Err(source) => Err(trouble(options, "write the marker of", source)),
+        Err(source) => Err(io_error(options, "write the marker of", source)),
     }
 }
 

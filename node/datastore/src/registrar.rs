@@ -9,7 +9,7 @@
 
 use super::{Datastore, DatastoreError, DatastoreOptions, mount_point};
 use berth_model::cluster::host::DatastoreFacts;
-use berth_model::{DatastoreId, DatastoreTrouble};
+use berth_model::{DatastoreFault, DatastoreId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,27 +34,27 @@ pub type ReachedReader = watch::Receiver<Arc<Reached>>;
 /// Registers and probes the configured datastores again and again; the only one to say what is
 /// reached.
 pub struct Registrar {
-    datastores: Vec<Watched>,
+    datastores: Vec<WatchedDatastore>,
     publisher: watch::Sender<Arc<Reached>>,
 }
 
 /// The result of probing every datastore once.
-pub struct Survey {
+pub struct DatastoreSurvey {
     /// Those that are reached, slow ones too.
     pub facts: BTreeMap<DatastoreId, DatastoreFacts>,
     /// In the order of the configuration.
-    pub looks: Vec<Look>,
+    pub looks: Vec<DatastoreCheck>,
 }
 
 /// The status of one configured datastore.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Look {
+pub struct DatastoreCheck {
     pub datastore: String,
     /// Until now, if it has not answered.
     pub took: Duration,
-    /// Capacity and free in bytes, if it is one of [`Survey::facts`].
+    /// Capacity and free in bytes, if it is one of [`DatastoreSurvey::facts`].
     pub space: Option<(u64, u64)>,
-    pub trouble: Option<DatastoreTrouble>,
+    pub trouble: Option<DatastoreFault>,
 }
 
 /// The part of a node's settings that a [`Registrar`] needs.
@@ -72,32 +72,33 @@ impl Registrar {
 
     fn of(configured: &[DatastoreOptions], links: Option<&Path>) -> (Registrar, ReachedReader) {
         let (publisher, reader) = watch::channel(Arc::default());
-        let datastores = configured.iter().map(|options| Watched::new(options, links)).collect();
+        let datastores =
+            configured.iter().map(|options| WatchedDatastore::new(options, links)).collect();
         (Registrar { datastores, publisher }, reader)
     }
 
     /// Blocks for a moment; for some seconds where a datastore begins to hang, and not again.
-    pub fn survey(&mut self) -> Survey {
+    pub fn survey(&mut self) -> DatastoreSurvey {
         self.survey_with(|_| false)
     }
 
     /// `has_lapsed` says by the name of a datastore whether the keeper has lost its lease there.
-    pub fn survey_with(&mut self, has_lapsed: impl Fn(&str) -> bool) -> Survey {
-        let mut survey = Survey { facts: BTreeMap::new(), looks: Vec::new() };
+    pub fn survey_with(&mut self, has_lapsed: impl Fn(&str) -> bool) -> DatastoreSurvey {
+        let mut survey = DatastoreSurvey { facts: BTreeMap::new(), looks: Vec::new() };
         let mut reached = Reached::new();
         for watched in &mut self.datastores {
-            let took = watched.look(&reached);
-            let trouble = watched.trouble(took, has_lapsed(&watched.options.name));
+            let took = watched.probe(&reached);
+            let trouble = watched.current_problem(took, has_lapsed(&watched.options.name));
             let mut space = None;
             if let Some((datastore, facts)) = watched.reached() {
                 reached.insert(datastore.id, datastore.clone());
-                if trouble != Some(DatastoreTrouble::Gone) {
+                if trouble != Some(DatastoreFault::Gone) {
                     space = Some((facts.capacity.0, facts.free.0));
                     survey.facts.insert(datastore.id, facts.clone());
                 }
             }
             let datastore = watched.options.name.clone();
-            survey.looks.push(Look { datastore, took, space, trouble });
+            survey.looks.push(DatastoreCheck { datastore, took, space, trouble });
         }
         self.publisher.send_if_modified(|held| {
             let differs = **held != reached;
@@ -111,67 +112,74 @@ impl Registrar {
 }
 
 /// The result of a successful probe.
-type Found = (Arc<Datastore>, DatastoreFacts);
+type ProbeResult = (Arc<Datastore>, DatastoreFacts);
 
 /// The probe state of one configured datastore.
-struct Watched {
+struct WatchedDatastore {
     options: DatastoreOptions,
     /// See [`mount_point`].
     links: Option<PathBuf>,
     /// As it was when it last answered well.
-    found: Option<Found>,
+    found: Option<ProbeResult>,
     /// Why it is not reached.
-    refused: Option<Refused>,
-    pace: Pace,
+    refused: Option<ProbeFailure>,
+    pace: SlownessTracker,
     /// A look that has not come to its end.
-    begun: Option<Begun>,
+    begun: Option<PendingProbe>,
 }
 
 /// The error of the last failed probe.
-struct Refused {
-    trouble: DatastoreTrouble,
+struct ProbeFailure {
+    trouble: DatastoreFault,
     /// As it was logged.
     text: String,
 }
 
 /// A probe that has not returned yet.
-struct Begun {
+struct PendingProbe {
     since: Instant,
     /// How long it took, and what was found.
-    answer: mpsc::Receiver<(Duration, Result<Found, DatastoreError>)>,
+    answer: mpsc::Receiver<(Duration, Result<ProbeResult, DatastoreError>)>,
 }
 
-impl Watched {
-    fn new(options: &DatastoreOptions, links: Option<&Path>) -> Watched {
+impl WatchedDatastore {
+    fn new(options: &DatastoreOptions, links: Option<&Path>) -> WatchedDatastore {
         let (options, links) = (options.clone(), links.map(Path::to_owned));
-        Watched { options, links, found: None, refused: None, pace: Pace::default(), begun: None }
+        WatchedDatastore {
+            options,
+            links,
+            found: None,
+            refused: None,
+            pace: SlownessTracker::default(),
+            begun: None,
+        }
     }
 
-    fn reached(&self) -> Option<&Found> {
+    fn reached(&self) -> Option<&ProbeResult> {
         self.found.as_ref().filter(|_| self.refused.is_none())
     }
 
     /// `took` is what the last look said.
-    fn trouble(&self, took: Duration, has_lapsed: bool) -> Option<DatastoreTrouble> {
+    fn current_problem(&self, took: Duration, has_lapsed: bool) -> Option<DatastoreFault> {
         let patience = if has_lapsed { SLOW } else { GONE };
         match &self.refused {
             Some(refused) => Some(refused.trouble),
-            None if self.found.is_none() => Some(DatastoreTrouble::Gone),
-            None if self.begun.is_some() && took >= patience => Some(DatastoreTrouble::Gone),
-            None => self.pace.slow.then_some(DatastoreTrouble::Slow),
+            None if self.found.is_none() => Some(DatastoreFault::Gone),
+            None if self.begun.is_some() && took >= patience => Some(DatastoreFault::Gone),
+            None => self.pace.slow.then_some(DatastoreFault::Slow),
         }
     }
 
     /// Waits for a new look, but for none a second time; answers how long it took until now. While one has
     /// not come to its end, the datastore is as it was.
-    fn look(&mut self, reached: &Reached) -> Duration {
+    fn probe(&mut self, reached: &Reached) -> Duration {
         let (begun, patience) = match self.begun.take() {
             Some(begun) => (begun, Duration::ZERO),
             None => (self.begin(), SLOW),
         };
         let took = match begun.answer.recv_timeout(patience) {
             Ok((took, outcome)) => {
-                self.heard(outcome, reached);
+                self.receive_result(outcome, reached);
                 took
             }
             Err(RecvTimeoutError::Timeout) => {
@@ -182,11 +190,11 @@ impl Watched {
             // The machine had no thread for it; the next survey tries again.
             Err(RecvTimeoutError::Disconnected) => begun.since.elapsed(),
         };
-        self.judge(took);
+        self.classify(took);
         took
     }
 
-    fn begin(&self) -> Begun {
+    fn begin(&self) -> PendingProbe {
         let (tell, answer) = mpsc::channel();
         let registered = self.found.as_ref().map(|(datastore, _)| datastore.clone());
         let (options, links, since) = (self.options.clone(), self.links.clone(), Instant::now());
@@ -199,10 +207,10 @@ impl Watched {
             tracing::warn!(datastore = self.options.name, %error,
                 "cannot start a thread to probe the datastore");
         }
-        Begun { since, answer }
+        PendingProbe { since, answer }
     }
 
-    fn heard(&mut self, outcome: Result<Found, DatastoreError>, reached: &Reached) {
+    fn receive_result(&mut self, outcome: Result<ProbeResult, DatastoreError>, reached: &Reached) {
         let name = &self.options.name;
         let outcome = outcome.and_then(|found| match reached.get(&found.0.id) {
             None => Ok(found),
@@ -220,16 +228,16 @@ impl Watched {
             }
             // Once for each new trouble, not every ten seconds.
             Err(error) => {
-                let (trouble, text) = (error.trouble(), error.to_string());
+                let (trouble, text) = (error.io_error(), error.to_string());
                 if self.refused.as_ref().is_none_or(|refused| refused.text != text) {
                     tracing::error!(datastore = name, error = text, "datastore is unreachable");
-                    self.refused = Some(Refused { trouble, text });
+                    self.refused = Some(ProbeFailure { trouble, text });
                 }
             }
         }
     }
 
-    fn judge(&mut self, took: Duration) {
+    fn classify(&mut self, took: Duration) {
         if !self.pace.turned(took) {
             return;
         }
@@ -247,7 +255,7 @@ fn find(
     registered: Option<Arc<Datastore>>,
     options: &DatastoreOptions,
     links: Option<&Path>,
-) -> Result<Found, DatastoreError> {
+) -> Result<ProbeResult, DatastoreError> {
     let datastore = match (registered, links) {
         (Some(datastore), _) => datastore,
         (None, Some(links)) => Arc::new(mount_point::register(options, links)?),
@@ -259,19 +267,19 @@ fn find(
 
 /// Tracks whether recent surveys found a datastore slow.
 #[derive(Default)]
-struct Pace {
+struct SlownessTracker {
     slow: bool,
     /// Surveys in a row that found it otherwise.
     against: u32,
 }
 
-impl Pace {
+impl SlownessTracker {
     /// Whether this survey changes what is held of it.
     fn turned(&mut self, took: Duration) -> bool {
         self.against = if (took >= SLOW) == self.slow { 0 } else { self.against + 1 };
         let turned = self.against == SURVEYS;
         if turned {
-            *self = Pace { slow: !self.slow, against: 0 };
+            *self = SlownessTracker { slow: !self.slow, against: 0 };
         }
         turned
     }
@@ -306,10 +314,10 @@ mod tests {
         fs::create_dir(&path).unwrap();
         let survey = registrar.survey();
         assert!(survey.facts.is_empty());
-        let [Look { datastore, space: None, trouble, .. }] = &survey.looks[..] else {
+        let [DatastoreCheck { datastore, space: None, trouble, .. }] = &survey.looks[..] else {
             panic!("{:?}", survey.looks);
         };
-        assert_eq!((datastore.as_str(), *trouble), ("local-1", Some(DatastoreTrouble::Gone)));
+        assert_eq!((datastore.as_str(), *trouble), ("local-1", Some(DatastoreFault::Gone)));
         assert!(reader.borrow().is_empty());
         fs::remove_dir(&path).unwrap();
         fs::rename(&aside, &path).unwrap();
@@ -321,9 +329,10 @@ mod tests {
     fn hang(
         registrar: &mut Registrar,
         since: Duration,
-    ) -> mpsc::Sender<(Duration, Result<Found, DatastoreError>)> {
+    ) -> mpsc::Sender<(Duration, Result<ProbeResult, DatastoreError>)> {
         let (hangs, answer) = mpsc::channel();
-        registrar.datastores[0].begun = Some(Begun { since: Instant::now() - since, answer });
+        registrar.datastores[0].begun =
+            Some(PendingProbe { since: Instant::now() - since, answer });
         hangs
     }
 
@@ -338,7 +347,7 @@ mod tests {
             assert_eq!(survey.facts.len(), 1, "what lies there can start");
             survey.looks[0].trouble
         };
-        let slow = Some(DatastoreTrouble::Slow);
+        let slow = Some(DatastoreFault::Slow);
         assert_eq!([(); 3].map(|()| look()), [None, None, slow]);
         drop(hangs);
         assert_eq!([(); 4].map(|()| look()), [slow, slow, slow, None]);
@@ -351,7 +360,7 @@ mod tests {
         let (mut registrar, _reader) = registrar(directory.path());
         assert_eq!(registrar.survey_with(|_| true).facts.len(), 1);
         let _hangs = hang(&mut registrar, SLOW);
-        assert_eq!(registrar.survey_with(|_| true).looks[0].trouble, Some(DatastoreTrouble::Gone));
+        assert_eq!(registrar.survey_with(|_| true).looks[0].trouble, Some(DatastoreFault::Gone));
     }
 
     #[test]
@@ -362,7 +371,7 @@ mod tests {
         let hangs = hang(&mut registrar, GONE);
         let survey = registrar.survey();
         assert!(survey.facts.is_empty());
-        assert_eq!(survey.looks[0].trouble, Some(DatastoreTrouble::Gone));
+        assert_eq!(survey.looks[0].trouble, Some(DatastoreFault::Gone));
         assert_eq!(reader.borrow().len(), 1, "what runs there is served");
         drop(hangs);
         registrar.survey();

@@ -36,7 +36,11 @@ pub trait OpenDisk: Send + Sync {
 
     /// Shows what the disk holds now until [`OpenDisk::hide`], and sets `mark`, which tells what changes from
     /// now on. `base`: a good mark. Whatever comes of it, `hide` ends it.
-    async fn show(&self, mark: &str, base: Option<&str>) -> Result<Box<dyn Shown>, LaunchError>;
+    async fn show(
+        &self,
+        mark: &str,
+        base: Option<&str>,
+    ) -> Result<Box<dyn DiskExport>, LaunchError>;
 
     /// Ends that, and forgets these marks, unless the disk is open for reading alone. Nothing happens where
     /// there is nothing.
@@ -65,7 +69,7 @@ pub trait OpenDisk: Send + Sync {
 
 /// A point-in-time view of a disk, read in chunks of [`PIECE`].
 #[async_trait::async_trait]
-pub trait Shown: Send {
+pub trait DiskExport: Send {
     fn size(&self) -> Bytes;
 
     /// Pieces that may be others than at the base's moment, ascending; all without a base.

@@ -25,8 +25,8 @@ pub mod simulated;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-pub use disk::{MIRROR, OpenDisk, PIECE, Shown};
-pub use mobility::{Awaiting, CopiedDisk, Mirroring, Mobile};
+pub use disk::{DiskExport, MIRROR, OpenDisk, PIECE};
+pub use mobility::{CopiedDisk, IncomingVm, Migratable, Mirroring};
 pub use plan::{CONSOLE_FILE, DISK_FILE, Deadlines, LaunchPlan, VolumeDisk, machine_name};
 
 use berth_model::cluster::host::Accelerator;
@@ -82,7 +82,7 @@ pub trait Hypervisor: Send + Sync + 'static {
 
     /// As [`Hypervisor::launch`], of a machine that goes on where one of another host halts. Its disks are there, and
     /// are the other's until then.
-    async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<Awaiting, LaunchError>;
+    async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<IncomingVm, LaunchError>;
 
     /// As [`Hypervisor::receive`], of a machine whose source has named its machine type.
     async fn receive_as(
@@ -90,7 +90,7 @@ pub trait Hypervisor: Send + Sync + 'static {
         plan: &LaunchPlan,
         balloon: bool,
         _machine_type: &str,
-    ) -> Result<Awaiting, LaunchError> {
+    ) -> Result<IncomingVm, LaunchError> {
         self.receive(plan, balloon).await
     }
 
@@ -133,12 +133,12 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> GuestStream for S {}
 
 /// One machine that was started.
 #[async_trait::async_trait]
-pub trait RunningVm: Mobile {
+pub trait RunningVm: Migratable {
     /// A new connection to the agent's port. Only the newest one is served.
     async fn guest_link(&self) -> io::Result<Box<dyn GuestStream>>;
 
     /// Waits until the machine's process is gone; any number of callers.
-    async fn ended(&self) -> Ended;
+    async fn ended(&self) -> ProcessEnd;
 
     /// Takes the power away. Nothing is lost that the guest had written through, and marks of its volumes' disks
     /// stay good.
@@ -182,7 +182,7 @@ pub trait RunningVm: Mobile {
 
 /// How a VM's process ended, as far as this node knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
+pub struct ProcessEnd {
     /// Whether the guest itself had the power switched off.
     pub by_guest: bool,
     /// What the hypervisor and the guest's kernel said last; empty if nothing.
@@ -190,7 +190,7 @@ pub struct Ended {
 }
 
 /// Waits until a machine's end is told.
-async fn until_ended(mut ended: tokio::sync::watch::Receiver<Option<Ended>>) -> Ended {
+async fn until_ended(mut ended: tokio::sync::watch::Receiver<Option<ProcessEnd>>) -> ProcessEnd {
     let known = ended.wait_for(Option::is_some).await.ok().map(|known| known.clone());
     match known {
         Some(known) => known.unwrap_or_default(),
@@ -252,8 +252,8 @@ pub enum LaunchError {
     NoShares { reason: String },
     #[error(transparent)]
     Syslog(#[from] NearServer),
-    #[error("cannot create a control group for the hypervisor: {}", berth_node_base::causes::with_causes(.0))]
-    Group(qemu::confinement::GroupsError),
+    #[error("cannot create a control group for the hypervisor: {}", berth_node_base::error_chain::with_causes(.0))]
+    Group(qemu::confinement::CgroupsError),
     #[error("cannot {what} {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error("the disk of volume {name} is missing at {}; check that its datastore is mounted and \

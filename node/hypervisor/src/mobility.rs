@@ -12,17 +12,17 @@ use berth_model::migration::Progress;
 use berth_model::{Bytes, Timestamp, VolumeId};
 use std::sync::Arc;
 
-/// A VM that waits for incoming state. It stays paused until [`Mobile::go_on`], even across a node
+/// A VM that waits for incoming state. It stays paused until [`Migratable::go_on`], even across a node
 /// restart.
-pub struct Awaiting {
+pub struct IncomingVm {
     pub machine: Arc<dyn RunningVm>,
-    /// Takes what [`Mobile::send`] gives, and is shut down behind it.
+    /// Takes what [`Migratable::send`] gives, and is shut down behind it.
     pub state: Box<dyn GuestStream>,
 }
 
 /// The live migration operations of a VM.
 #[async_trait::async_trait]
-pub trait Mobile: Send + Sync {
+pub trait Migratable: Send + Sync {
     /// Whether its guest has a device to give memory back with.
     async fn has_balloon(&self) -> Result<bool, MonitorError>;
 
@@ -35,7 +35,7 @@ pub trait Mobile: Send + Sync {
     /// the stream is dropped before that is out, it goes on by itself.
     async fn send(&self, bandwidth: Option<Bytes>) -> Result<Box<dyn GuestStream>, MonitorError>;
 
-    /// After [`Mobile::send`]: waits until all is out and it stays halted; answers since when it is.
+    /// After [`Migratable::send`]: waits until all is out and it stays halted; answers since when it is.
     async fn gone_out(&self) -> Result<Timestamp, MonitorError>;
 
     /// Waits until all of another's state is in it.
@@ -64,13 +64,13 @@ pub enum CopiedDisk {
     Volume(VolumeId),
 }
 
-/// What a machine does for disks that the other does not reach. [`Mobile::go_on`] ends all of it.
+/// What a machine does for disks that the other does not reach. [`Migratable::go_on`] ends all of it.
 #[async_trait::async_trait]
 pub trait Mirroring: Send + Sync {
     /// Of one that waits: for each of these a stream by which the other machine writes it.
     async fn take(&self, disks: &[CopiedDisk]) -> Result<Vec<Box<dyn GuestStream>>, MonitorError>;
 
-    /// After [`Mobile::came_in`]: nobody writes them any more.
+    /// After [`Migratable::came_in`]: nobody writes them any more.
     async fn has_taken(&self) -> Result<(), MonitorError>;
 
     /// Begins to copy each through its stream, at most `bandwidth` a second beside what its guest writes.
@@ -83,6 +83,6 @@ pub trait Mirroring: Send + Sync {
     /// Whether every copy has all, and gets what is written. An error if one broke off.
     async fn is_in_step(&self) -> Result<bool, MonitorError>;
 
-    /// After [`Mobile::send`]: waits for the halt, makes the copies complete, and lets the last of its state go.
+    /// After [`Migratable::send`]: waits for the halt, makes the copies complete, and lets the last of its state go.
     async fn switch_over(&self) -> Result<(), MonitorError>;
 }

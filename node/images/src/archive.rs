@@ -7,11 +7,11 @@
 //! - A missing member is reported by name.
 //! - An invalid member causes an error only if an image needs it.
 
-use super::base_disk::Disk;
-use super::layers::{self, Label, ReadLayer};
-use super::packing::Packing;
-use super::spool::{Section, Spool, trouble};
-use super::{LoadError, Watcher};
+use super::base_disk::BaseDiskBuilder;
+use super::compression::CompressionFormat;
+use super::layers::{self, LayerLabel, ReadLayer};
+use super::spool::{Spool, SpoolSection, spool_error};
+use super::{LoadError, LoadObserver};
 use berth_node_squashfs::StoreError;
 use berth_tar::{TarError, TarKind, TarStream};
 use std::cell::Cell;
@@ -29,7 +29,7 @@ pub(super) const DEPTH_MAX: usize = 8;
 const BLOCK: u64 = 512;
 
 pub(super) enum Member {
-    Document(Section),
+    Document(SpoolSection),
     /// By its number in [`Archive::layers`].
     Layer(usize),
     Alias(String),
@@ -48,14 +48,14 @@ impl Archive {
     pub fn read(
         mut from: impl Read + Send,
         limit: u64,
-        disk: &Disk,
-        watcher: &Watcher,
+        disk: &BaseDiskBuilder,
+        watcher: &LoadObserver,
     ) -> Result<Archive, LoadError> {
         let mut start = Vec::new();
         let begun = from.by_ref().take(4).read_to_end(&mut start);
         begun.map_err(|error| LoadError::Archive(TarError::Io(error)))?;
-        let packing = Packing::of(&start);
-        let packed = packing != Packing::Plain;
+        let packing = CompressionFormat::of(&start);
+        let packed = packing != CompressionFormat::Plain;
         let source = packing.unpack(io::Cursor::new(start).chain(from));
         let mut bounded = Bounded { source, left: limit, over: false, damage: None };
         let read = Archive::members(&mut bounded, limit, disk, watcher);
@@ -77,8 +77,8 @@ impl Archive {
     fn members(
         from: impl Read + Send,
         limit: u64,
-        disk: &Disk,
-        watcher: &Watcher,
+        disk: &BaseDiskBuilder,
+        watcher: &LoadObserver,
     ) -> Result<Archive, LoadError> {
         let mut spool = Spool::create(&disk.datastore)?;
         let mut stream = TarStream::new(from);
@@ -99,7 +99,7 @@ impl Archive {
                     if layer {
                         let short = name.rsplit('/').next().unwrap_or(&name);
                         let short = short.chars().take(12).collect();
-                        let label = Label { name: path, short };
+                        let label = LayerLabel { name: path, short };
                         let taken = layers::take(content, None, label, limit, disk, watcher);
                         layers.push(taken.map(Arc::new));
                         Member::Layer(layers.len() - 1)
@@ -107,7 +107,7 @@ impl Archive {
                         match spool.keep(content) {
                             Ok(section) => Member::Document(section),
                             Err(StoreError::Write(error)) => {
-                                return Err(trouble(&disk.datastore, error));
+                                return Err(spool_error(&disk.datastore, error));
                             }
                             Err(StoreError::Read(_)) => continue,
                         }
@@ -136,15 +136,16 @@ impl Archive {
         &mut self,
         name: &str,
         limit: u64,
-        disk: &Disk,
-        watcher: &Watcher,
+        disk: &BaseDiskBuilder,
+        watcher: &LoadObserver,
     ) -> Result<Arc<ReadLayer>, LoadError> {
         let missing = || LoadError::Missing(name.to_owned());
         let number = match self.member(name)? {
             Member::Layer(number) => *number,
             // It looked like a document.
             Member::Document(section) => {
-                let label = Label { name: name.to_owned(), short: name.chars().take(12).collect() };
+                let label =
+                    LayerLabel { name: name.to_owned(), short: name.chars().take(12).collect() };
                 let taken = layers::take(section.clone(), None, label, limit, disk, watcher);
                 return taken.map(Arc::new);
             }
@@ -202,7 +203,7 @@ impl Archive {
 /// By the first bytes of a member and its size: documents are JSON, and some are words. What is taken for
 /// a document can still be read as a layer, but not the other way round.
 fn may_be_layer(start: &[u8], size: u64) -> bool {
-    let packed = Packing::of(start) != Packing::Plain;
+    let packed = CompressionFormat::of(start) != CompressionFormat::Plain;
     let json = start.trim_ascii_start().first().is_none_or(|first| b"{[".contains(first));
     packed || (size >= BLOCK && !json)
 }

@@ -11,10 +11,10 @@
 //! - A failure leaves nothing behind.
 
 use crate::LoadError;
-use crate::config::Described;
-use crate::draft::{Draft, settle};
+use crate::config::ParsedImageConfig;
 use crate::flatten::Flattened;
-use crate::spool::trouble;
+use crate::spool::spool_error;
+use crate::staging::{StagingDirectory, settle};
 use berth_model::{HostId, ImageId};
 use berth_node_base::files::{read_bounded, write_durably};
 use berth_node_datastore::Datastore;
@@ -30,12 +30,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const RECORD: &str = "image.json";
 const CONFIG: &str = "config.json";
 const BASE: &str = "base.squashfs";
-/// Version of [`Record`].
+/// Version of [`BaseDiskRecord`].
 const FORMAT: u16 = 1;
 
 /// Metadata stored beside the base disk.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct BaseDiskRecord {
     format: u16,
     pub id: ImageId,
     /// Uncompressed bytes of all layers.
@@ -44,10 +44,10 @@ pub struct Record {
 
 /// What is known of an image whose base disk is on the datastore already. One that is found is needed
 /// again, whatever was thought of it.
-pub fn find(datastore: &Datastore, image: ImageId) -> Option<Record> {
+pub fn find(datastore: &Datastore, image: ImageId) -> Option<BaseDiskRecord> {
     let directory = datastore.image(image);
     super::collect::keep(&directory);
-    let record: Record =
+    let record: BaseDiskRecord =
         serde_json::from_slice(&read_bounded(&directory.join(RECORD)).ok()?).ok()?;
     let whole = record.format == FORMAT && record.id == image && directory.join(BASE).is_file();
     whole.then_some(record)
@@ -59,26 +59,26 @@ pub fn document(datastore: &Datastore, image: ImageId) -> io::Result<Vec<u8>> {
 }
 
 /// A base disk under construction. It belongs to no image until its layers are known.
-pub struct Disk {
+pub struct BaseDiskBuilder {
     pub datastore: Arc<Datastore>,
     pub host: HostId,
-    draft: Draft,
+    draft: StagingDirectory,
     area: DataArea,
     /// Entries of all its layers, and bytes of their words.
     entries: AtomicUsize,
     words: AtomicUsize,
 }
 
-impl Disk {
-    pub fn create(datastore: Arc<Datastore>, host: HostId) -> Result<Disk, LoadError> {
+impl BaseDiskBuilder {
+    pub fn create(datastore: Arc<Datastore>, host: HostId) -> Result<BaseDiskBuilder, LoadError> {
         let create = || {
-            let draft = Draft::create(&datastore, host)?;
+            let draft = StagingDirectory::create(&datastore, host)?;
             let area = DataArea::new(File::create_new(draft.path.join(BASE))?);
             Ok((draft, area))
         };
-        let (draft, area) = create().map_err(|error| trouble(&datastore, error))?;
+        let (draft, area) = create().map_err(|error| spool_error(&datastore, error))?;
         let (entries, words) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Ok(Disk { datastore, host, draft, area, entries, words })
+        Ok(BaseDiskBuilder { datastore, host, draft, area, entries, words })
     }
 
     /// One whose data goes elsewhere.
@@ -87,9 +87,9 @@ impl Disk {
         datastore: Arc<Datastore>,
         host: HostId,
         file: &std::path::Path,
-    ) -> Result<Disk, LoadError> {
+    ) -> Result<BaseDiskBuilder, LoadError> {
         let area = DataArea::new(File::options().write(true).open(file).unwrap());
-        Ok(Disk { area, ..Disk::create(datastore, host)? })
+        Ok(BaseDiskBuilder { area, ..BaseDiskBuilder::create(datastore, host)? })
     }
 
     /// Counts an entry of a layer: all of them are held in memory until the disk is made.
@@ -107,16 +107,20 @@ impl Disk {
     }
 
     /// Makes it the disk of this image. Only for layers whose data it has, all of them.
-    pub fn finish(&self, described: &Described, flattened: &Flattened) -> Result<(), LoadError> {
+    pub fn finish(
+        &self,
+        described: &ParsedImageConfig,
+        flattened: &Flattened,
+    ) -> Result<(), LoadError> {
         let catalog = Catalog::new(&flattened.tree, |source| flattened.extent(source))?;
-        let record = Record { format: FORMAT, id: described.id, size: flattened.size };
+        let record = BaseDiskRecord { format: FORMAT, id: described.id, size: flattened.size };
         let record = serde_json::to_vec_pretty(&record).unwrap_or_default();
         squashfs::finish(&self.area, catalog)
             .and_then(|()| {
                 write_durably(&self.draft.path.join(CONFIG), described.document.as_bytes())
             })
             .and_then(|()| write_durably(&self.draft.path.join(RECORD), &record))
-            .map_err(|error| trouble(&self.datastore, error))
+            .map_err(|error| spool_error(&self.datastore, error))
     }
 
     /// Puts it in place. Its layers must be there before.

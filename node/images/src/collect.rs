@@ -17,7 +17,7 @@
 //!
 //! All times come from the datastore's clock. The caller supplies the list of needed images.
 
-use super::{LoadError, base_disk, config, draft, spool::trouble};
+use super::{LoadError, base_disk, config, spool::spool_error, staging};
 use berth_model::{ImageId, LayerId};
 use berth_node_datastore::Datastore;
 use std::cell::Cell;
@@ -100,15 +100,18 @@ fn collect_by(
     grace: Duration,
     room: &dyn Fn() -> Option<(u64, u64)>,
 ) -> Result<Collected, LoadError> {
-    let failed = |error| trouble(datastore, error);
-    let Some(lease) = Lease::take(datastore, grace, room).map_err(failed)? else {
+    let failed = |error| spool_error(datastore, error);
+    let Some(lease) = CollectorLease::take(datastore, grace, room).map_err(failed)? else {
         return Ok(Collected::default());
     };
     let name = &datastore.name;
-    match draft::sweep_lost(datastore, lease.now) {
+    match staging::sweep_lost(datastore, lease.now) {
         Ok(0) => {}
-        Ok(drafts) => tracing::info!(datastore = name, drafts,
-            "deleted the staging directories of lost hosts"),
+        Ok(drafts) => tracing::info!(
+            datastore = name,
+            drafts,
+            "deleted the staging directories of lost hosts"
+        ),
         Err(error) => tracing::warn!(datastore = name, %error,
             "cannot delete the staging directories of lost hosts"),
     }
@@ -163,7 +166,7 @@ struct Unneeded {
 
 /// Marks what is not needed and takes the marks from what is.
 fn survey(datastore: &Datastore, needed: &BTreeSet<ImageId>) -> Result<Unneeded, LoadError> {
-    let failed = |error| trouble(datastore, error);
+    let failed = |error| spool_error(datastore, error);
     let mut kept = BTreeSet::new();
     let mut images = Vec::new();
     let mut standing: BTreeMap<LayerId, usize> = BTreeMap::new();
@@ -206,7 +209,7 @@ fn layers_of(datastore: &Datastore, id: ImageId) -> Result<Vec<LayerId>, LoadErr
     match base_disk::document(datastore, id) {
         Ok(document) => Ok(config::describe(document)?.layers),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(trouble(datastore, error)),
+        Err(error) => Err(spool_error(datastore, error)),
     }
 }
 
@@ -267,7 +270,7 @@ fn bytes_in(directory: &Path) -> io::Result<u64> {
 }
 
 /// The exclusive right to collect on a datastore.
-struct Lease<'a> {
+struct CollectorLease<'a> {
     _file: File,
     /// By the clock of the datastore.
     now: SystemTime,
@@ -279,12 +282,12 @@ struct Lease<'a> {
     wanted: bool,
 }
 
-impl<'a> Lease<'a> {
+impl<'a> CollectorLease<'a> {
     fn take(
         datastore: &Datastore,
         grace: Duration,
         room: &'a dyn Fn() -> Option<(u64, u64)>,
-    ) -> io::Result<Option<Lease<'a>>> {
+    ) -> io::Result<Option<CollectorLease<'a>>> {
         let path = datastore.path.join("leases").join(LEASE);
         let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
         match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
@@ -297,7 +300,14 @@ impl<'a> Lease<'a> {
         file.sync_all()?;
         let now = file.metadata()?.modified()?;
         let wanted = fs::remove_file(datastore.path.join("leases").join(ROOM)).is_ok();
-        Ok(Some(Lease { _file: file, now, grace, room, pressed: Cell::new(false), wanted }))
+        Ok(Some(CollectorLease {
+            _file: file,
+            now,
+            grace,
+            room,
+            pressed: Cell::new(false),
+            wanted,
+        }))
     }
 
     fn is_over(&self, since: SystemTime) -> bool {

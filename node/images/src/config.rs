@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 const DOCUMENT_MAX: usize = 1 << 20;
 
 #[derive(Clone)]
-pub struct Described {
+pub struct ParsedImageConfig {
     pub id: ImageId,
     pub config: ImageConfig,
     pub document: String,
@@ -24,16 +24,16 @@ pub struct Described {
 }
 
 #[derive(Deserialize)]
-struct Document {
+struct ConfigDocument {
     architecture: Option<String>,
     os: Option<String>,
-    config: Option<Section>,
+    config: Option<ConfigSection>,
     rootfs: Option<RootFs>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Section {
+struct ConfigSection {
     entrypoint: Option<Vec<String>>,
     cmd: Option<Vec<String>>,
     env: Option<Vec<String>>,
@@ -50,16 +50,15 @@ struct RootFs {
     diff_ids: Option<Vec<String>>,
 }
 
-pub fn describe(document: Vec<u8>) -> Result<Described, LoadError> {
+pub fn describe(document: Vec<u8>) -> Result<ParsedImageConfig, LoadError> {
     let id = ImageId::from_bytes(Sha256::digest(&document).into());
     let what = format!("the config of image {}", id.short());
     let refuse = |reason: String| LoadError::Document { what: what.clone(), reason };
     if document.len() > DOCUMENT_MAX {
         return Err(refuse(format!("is larger than {} MiB", DOCUMENT_MAX >> 20)));
     }
-    let document =
-        String::from_utf8(document).map_err(|_| refuse("is not valid UTF-8".into()))?;
-    let parsed: Document = serde_json::from_str(&document)
+    let document = String::from_utf8(document).map_err(|_| refuse("is not valid UTF-8".into()))?;
+    let parsed: ConfigDocument = serde_json::from_str(&document)
         .map_err(|error| refuse(format!("cannot be parsed: {error}")))?;
     // Docker takes an image that states no platform for its own. Without `rootfs` it is no image.
     let stated = |field: Option<String>, ours: &str| {
@@ -100,14 +99,14 @@ pub fn describe(document: Vec<u8>) -> Result<Described, LoadError> {
         labels: section.labels.unwrap_or_default(),
         stop_signal: section.stop_signal.filter(|signal| !signal.is_empty()),
     };
-    Ok(Described { id, config, document, layers })
+    Ok(ParsedImageConfig { id, config, document, layers })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(json: serde_json::Value) -> Result<Described, String> {
+    fn check(json: serde_json::Value) -> Result<ParsedImageConfig, String> {
         describe(serde_json::to_vec(&json).unwrap()).map_err(|error| error.to_string())
     }
 

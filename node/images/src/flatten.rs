@@ -1,9 +1,9 @@
 //! Merges layers into one tree, applying each layer's whiteouts to the layers below.
 
 use crate::layers::ReadLayer;
-use crate::{LoadError, Watcher};
+use crate::{LoadError, LoadObserver};
 use berth_node_squashfs::Extent;
-use berth_node_squashfs::tree::{Source, Tree};
+use berth_node_squashfs::tree::{InodeSource, Tree};
 use std::sync::Arc;
 
 /// An image that can be written to a disk which has the data of its layers.
@@ -17,11 +17,11 @@ pub struct Flattened {
 
 impl Flattened {
     /// Lays one more layer over those before. An image may be made so that this takes long.
-    pub fn lay(&mut self, layer: Arc<ReadLayer>, watcher: &Watcher) -> Result<(), LoadError> {
+    pub fn lay(&mut self, layer: Arc<ReadLayer>, watcher: &LoadObserver) -> Result<(), LoadError> {
         let number = self.layers.len();
         for (ordinal, entry) in layer.entries.iter().enumerate() {
             watcher.go_on()?;
-            let source = Source { layer: number, ordinal: ordinal as u64 };
+            let source = InodeSource { layer: number, ordinal: ordinal as u64 };
             let refused = |source| LoadError::Tree { layer: layer.label.name.clone(), source };
             self.tree.lay(entry.clone(), source).map_err(refused)?;
         }
@@ -31,7 +31,7 @@ impl Flattened {
     }
 
     /// Where the data of a file lies.
-    pub fn extent(&self, source: Source) -> Option<&Extent> {
+    pub fn extent(&self, source: InodeSource) -> Option<&Extent> {
         self.layers.get(source.layer)?.extents.get(usize::try_from(source.ordinal).ok()?)
     }
 }

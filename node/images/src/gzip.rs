@@ -36,8 +36,9 @@ pub fn pack(mut source: impl Read, mut sink: impl Write, threads: usize) -> io::
             let begun: Vec<_> =
                 pieces.iter().map(|piece| scope.spawn(move || pack_piece(piece))).collect();
             let wait = |thread: std::thread::ScopedJoinHandle<_>| {
-                thread.join().unwrap_or_else(|_| Err(io::Error::other(
-                    "a compression thread panicked")))
+                thread
+                    .join()
+                    .unwrap_or_else(|_| Err(io::Error::other("a compression thread panicked")))
             };
             begun.into_iter().map(wait).collect()
         });

@@ -6,7 +6,7 @@
 //! - An abandoned stream ends with an error and never looks like a shorter stream.
 
 use super::watcher::CancelOnDrop;
-use super::{LoadError, Watcher};
+use super::{LoadError, LoadObserver};
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -16,27 +16,27 @@ use tokio::sync::{mpsc, oneshot};
 const PIECES: usize = 4;
 
 /// A running blocking task.
-pub struct Work<T> {
+pub struct BlockingTask<T> {
     outcome: oneshot::Receiver<Result<T, LoadError>>,
     _cancelled: CancelOnDrop,
 }
 
-impl<T: Send + 'static> Work<T> {
+impl<T: Send + 'static> BlockingTask<T> {
     /// A thread of its own, since it may wait long for its bytes and would keep others from one of the
     /// runtime's.
     pub fn begin(
-        work: impl FnOnce(&Watcher) -> Result<T, LoadError> + Send + 'static,
-    ) -> Result<Work<T>, LoadError> {
+        work: impl FnOnce(&LoadObserver) -> Result<T, LoadError> + Send + 'static,
+    ) -> Result<BlockingTask<T>, LoadError> {
         let cancelled = CancelOnDrop::default();
         let flag: Arc<AtomicBool> = cancelled.flag.clone();
         let (sender, outcome) = oneshot::channel();
         let run = move || {
             // Nobody hears of an outcome that nobody waits for.
-            let _ = sender.send(work(&Watcher::unheard(flag)));
+            let _ = sender.send(work(&LoadObserver::unheard(flag)));
         };
         let begun = std::thread::Builder::new().name("image-layer".into()).spawn(run);
         begun.map_err(|source| LoadError::Io { what: "start reading a layer".into(), source })?;
-        Ok(Work { outcome, _cancelled: cancelled })
+        Ok(BlockingTask { outcome, _cancelled: cancelled })
     }
 
     pub async fn finish(self) -> Result<T, LoadError> {
@@ -49,28 +49,28 @@ impl<T: Send + 'static> Work<T> {
 
 /// Work on bytes that come from a client or a registry.
 pub struct Intake<T> {
-    pieces: mpsc::Sender<Piece>,
-    work: Work<T>,
+    pieces: mpsc::Sender<IntakeChunk>,
+    work: BlockingTask<T>,
 }
 
 /// A chunk of input, or the end of the input.
-enum Piece {
+enum IntakeChunk {
     Bytes(Vec<u8>),
     End,
 }
 
 impl<T: Send + 'static> Intake<T> {
     pub fn begin(
-        work: impl FnOnce(Feed, &Watcher) -> Result<T, LoadError> + Send + 'static,
+        work: impl FnOnce(IntakeReader, &LoadObserver) -> Result<T, LoadError> + Send + 'static,
     ) -> Result<Intake<T>, LoadError> {
         let (pieces, receiver) = mpsc::channel(PIECES);
-        let feed = Feed { pieces: receiver, piece: Vec::new(), read: 0, over: false };
-        Ok(Intake { pieces, work: Work::begin(move |watcher| work(feed, watcher))? })
+        let feed = IntakeReader { pieces: receiver, piece: Vec::new(), read: 0, over: false };
+        Ok(Intake { pieces, work: BlockingTask::begin(move |watcher| work(feed, watcher))? })
     }
 
     /// Fails with the work, should that have ended already.
     pub async fn push(self, piece: Vec<u8>) -> Result<Intake<T>, LoadError> {
-        if self.pieces.send(Piece::Bytes(piece)).await.is_ok() {
+        if self.pieces.send(IntakeChunk::Bytes(piece)).await.is_ok() {
             return Ok(self);
         }
         let why = self.work.finish().await.err();
@@ -80,25 +80,25 @@ impl<T: Send + 'static> Intake<T> {
     /// All of it came.
     pub async fn finish(self) -> Result<T, LoadError> {
         // If nobody takes it, the work has ended and says why.
-        let _ = self.pieces.send(Piece::End).await;
+        let _ = self.pieces.send(IntakeChunk::End).await;
         self.work.finish().await
     }
 }
 
 /// The worker's reader for the incoming bytes.
-pub struct Feed {
-    pieces: mpsc::Receiver<Piece>,
+pub struct IntakeReader {
+    pieces: mpsc::Receiver<IntakeChunk>,
     piece: Vec<u8>,
     read: usize,
     over: bool,
 }
 
-impl Read for Feed {
+impl Read for IntakeReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.read == self.piece.len() && !self.over {
             match self.pieces.blocking_recv() {
-                Some(Piece::Bytes(piece)) => (self.piece, self.read) = (piece, 0),
-                Some(Piece::End) => self.over = true,
+                Some(IntakeChunk::Bytes(piece)) => (self.piece, self.read) = (piece, 0),
+                Some(IntakeChunk::End) => self.over = true,
                 None => return Err(io::Error::other("the sender disconnected")),
             }
         }
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     fn begin() -> Intake<String> {
-        let read = |mut feed: Feed, _: &Watcher| {
+        let read = |mut feed: IntakeReader, _: &LoadObserver| {
             let mut text = String::new();
             let read = feed.read_to_string(&mut text);
             read.map_err(|source| LoadError::Io { what: "read".into(), source })?;

@@ -12,11 +12,11 @@
 //!
 //! References are not tracked here. The image configs on the datastore list the layers in use.
 
-use super::base_disk::Disk;
-use super::draft::{Draft, settle};
-use super::packing::Packing;
-use super::spool::{Section, nameless, trouble};
-use super::{LoadError, Watcher, gzip};
+use super::base_disk::BaseDiskBuilder;
+use super::compression::CompressionFormat;
+use super::spool::{SpoolSection, anonymous_file, spool_error};
+use super::staging::{StagingDirectory, settle};
+use super::{LoadError, LoadObserver, gzip};
 use berth_model::{BlobDigest, Bytes, LayerId};
 use berth_node_base::files::{read_bounded, write_durably};
 use berth_node_datastore::Datastore;
@@ -35,7 +35,7 @@ const BLOB: &str = "blob";
 const RECORD: &str = "layer.json";
 /// Digest and size of a plain layer once it is packed.
 const PACKED: &str = "packed.json";
-/// Version of [`Record`].
+/// Version of [`LayerRecord`].
 const FORMAT: u16 = 1;
 const BUFFER: usize = 256 << 10;
 /// Bytes after which the disk is told to begin.
@@ -43,7 +43,7 @@ const PIECE: u64 = 4 << 20;
 
 /// Metadata stored beside the blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct LayerRecord {
     format: u16,
     pub id: LayerId,
     /// Uncompressed bytes.
@@ -51,13 +51,13 @@ pub struct Record {
     /// Of the blob as it lies there.
     pub digest: BlobDigest,
     pub blob_size: u64,
-    pub packing: Packing,
+    pub packing: CompressionFormat,
 }
 
 /// One that is on the datastore, or is about to be.
 #[derive(Clone, Debug)]
 pub struct StoredLayer {
-    pub record: Record,
+    pub record: LayerRecord,
     path: PathBuf,
 }
 
@@ -67,7 +67,7 @@ impl StoredLayer {
         let directory = datastore.layer(id);
         super::collect::keep(&directory);
         let record = read_bounded(&directory.join(RECORD)).ok()?;
-        let record: Record = serde_json::from_slice(&record).ok()?;
+        let record: LayerRecord = serde_json::from_slice(&record).ok()?;
         let path = directory.join(BLOB);
         let whole = record.format == FORMAT && record.id == id && path.is_file();
         whole.then_some(StoredLayer { record, path })
@@ -98,7 +98,7 @@ impl StoredLayer {
 
     /// Digest and size of what [`Self::packed`] gives, if that is known without the work.
     pub fn known_packed(&self) -> Option<(BlobDigest, u64)> {
-        if self.record.packing == Packing::Gzip {
+        if self.record.packing == CompressionFormat::Gzip {
             return Some((self.record.digest, self.record.blob_size));
         }
         serde_json::from_slice(&read_bounded(&self.path.with_file_name(PACKED)).ok()?).ok()
@@ -106,15 +106,15 @@ impl StoredLayer {
 
     /// The layer as registries have it, with gzip: the blob as it came, or else packed now, the same way each
     /// time.
-    pub fn packed(&self, datastore: &Datastore) -> Result<(Section, BlobDigest), LoadError> {
-        let trouble = |error| trouble(datastore, error);
-        if self.record.packing == Packing::Gzip {
+    pub fn packed(&self, datastore: &Datastore) -> Result<(SpoolSection, BlobDigest), LoadError> {
+        let trouble = |error| spool_error(datastore, error);
+        if self.record.packing == CompressionFormat::Gzip {
             let file = File::open(&self.path).map_err(trouble)?;
-            let section = Section::of(Arc::new(file), self.record.blob_size);
+            let section = SpoolSection::of(Arc::new(file), self.record.blob_size);
             return Ok((section, self.record.digest));
         }
         let pack = || {
-            let packed = nameless(&datastore.spool())?;
+            let packed = anonymous_file(&datastore.spool())?;
             let mut sink = Digesting { sink: packed, hash: Sha256::new(), count: 0 };
             let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
             gzip::pack(self.open()?, &mut sink, threads)?;
@@ -127,7 +127,7 @@ impl StoredLayer {
         if let Err(error) = fs::write(self.path.with_file_name(PACKED), known) {
             tracing::debug!(%error, "cannot cache the compressed digest of a layer");
         }
-        Ok((Section::of(Arc::new(sink), count), digest))
+        Ok((SpoolSection::of(Arc::new(sink), count), digest))
     }
 }
 
@@ -153,20 +153,20 @@ impl<W: io::Write> io::Write for Digesting<W> {
 
 /// The names of a layer in errors and in progress reports.
 #[derive(Clone, Debug)]
-pub struct Label {
+pub struct LayerLabel {
     pub name: String,
     pub short: String,
 }
 
 /// A layer that was read to its end, and the data of its files laid into a disk.
 pub struct ReadLayer {
-    pub label: Label,
+    pub label: LayerLabel,
     pub layer: StoredLayer,
     pub entries: Vec<TarEntry>,
     /// Of each entry; empty for what is no file.
     pub extents: Vec<Extent>,
     /// Of one that is not in place yet.
-    draft: Option<Arc<Draft>>,
+    draft: Option<Arc<StagingDirectory>>,
 }
 
 /// Keeps a layer while it comes and reads all of it. `limit` bounds what it unpacks to, in bytes;
@@ -174,24 +174,24 @@ pub struct ReadLayer {
 pub fn take(
     mut from: impl Read + Send,
     expected: Option<BlobDigest>,
-    label: Label,
+    label: LayerLabel,
     limit: u64,
-    disk: &Disk,
-    watcher: &Watcher,
+    disk: &BaseDiskBuilder,
+    watcher: &LoadObserver,
 ) -> Result<ReadLayer, LoadError> {
-    let trouble = |error| trouble(&disk.datastore, error);
-    let draft = Draft::create(&disk.datastore, disk.host).map_err(trouble)?;
+    let trouble = |error| spool_error(&disk.datastore, error);
+    let draft = StagingDirectory::create(&disk.datastore, disk.host).map_err(trouble)?;
     let path = draft.path.join(BLOB);
     let file = File::create_new(&path).map_err(trouble)?;
     let mut start = Vec::new();
     let begun = from.by_ref().take(4).read_to_end(&mut start);
     begun.map_err(|source| reading(&label, source))?;
-    let packing = Packing::of(&start);
+    let packing = CompressionFormat::of(&start);
     let source = io::Cursor::new(start).chain(from);
     // What a plain layer unpacks to is itself, and has its digest already.
-    let hash = (packing != Packing::Plain || expected.is_some()).then(Sha256::new);
-    let mut keeping = Keeping { source, file, hash, written: 0, told: 0, failure: None };
-    let read = Content::read(packing.unpack(&mut keeping), &label, limit, disk, watcher);
+    let hash = (packing != CompressionFormat::Plain || expected.is_some()).then(Sha256::new);
+    let mut keeping = TeeReader { source, file, hash, written: 0, told: 0, failure: None };
+    let read = LayerContent::read(packing.unpack(&mut keeping), &label, limit, disk, watcher);
     // What is wrong with a layer matters less than that it is another one.
     let rest = io::copy(&mut keeping, &mut io::sink());
     if let Some(failure) = keeping.failure {
@@ -202,10 +202,11 @@ pub fn take(
     {
         return Err(LoadError::Digest { what: label.name, expected: expected.to_string() });
     }
-    let Content { id, size, entries, extents } = read?;
+    let LayerContent { id, size, entries, extents } = read?;
     rest.map_err(|source| reading(&label, source))?;
     let digest = digest.unwrap_or_else(|| BlobDigest::from_bytes(*id.as_bytes()));
-    let record = Record { format: FORMAT, id, size, digest, blob_size: keeping.written, packing };
+    let record =
+        LayerRecord { format: FORMAT, id, size, digest, blob_size: keeping.written, packing };
     let layer = StoredLayer { record, path };
     Ok(ReadLayer { label, layer, entries, extents, draft: Some(Arc::new(draft)) })
 }
@@ -214,13 +215,13 @@ pub fn take(
 /// come again.
 pub fn reread(
     layer: StoredLayer,
-    label: Label,
+    label: LayerLabel,
     limit: u64,
-    disk: &Disk,
-    watcher: &Watcher,
+    disk: &BaseDiskBuilder,
+    watcher: &LoadObserver,
 ) -> Result<ReadLayer, LoadError> {
     let source = layer.open().map_err(|source| reading(&label, source))?;
-    let read = Content::read(source, &label, limit, disk, watcher);
+    let read = LayerContent::read(source, &label, limit, disk, watcher);
     let damaged = match &read {
         Ok(content) => content.id != layer.record.id,
         Err(LoadError::Layer { .. } | LoadError::Tree { .. }) => layer.is_damaged(),
@@ -233,11 +234,11 @@ pub fn reread(
         }
         return Err(LoadError::LayerDamaged(layer.record.id.short()));
     }
-    let Content { entries, extents, .. } = read?;
+    let LayerContent { entries, extents, .. } = read?;
     Ok(ReadLayer { label, layer, entries, extents, draft: None })
 }
 
-fn reading(label: &Label, source: io::Error) -> LoadError {
+fn reading(label: &LayerLabel, source: io::Error) -> LoadError {
     LoadError::Io { what: format!("read layer `{}`", label.name), source }
 }
 
@@ -246,8 +247,8 @@ impl ReadLayer {
     pub fn reread(
         &self,
         limit: u64,
-        disk: &Disk,
-        watcher: &Watcher,
+        disk: &BaseDiskBuilder,
+        watcher: &LoadObserver,
     ) -> Result<ReadLayer, LoadError> {
         // It may have been put in place since it was read.
         let found = StoredLayer::find(&disk.datastore, self.layer.record.id);
@@ -302,22 +303,22 @@ pub fn publish(datastore: &Datastore, layers: &[Arc<ReadLayer>]) -> io::Result<(
 }
 
 /// The parsed contents of a layer.
-struct Content {
+struct LayerContent {
     id: LayerId,
     size: Bytes,
     entries: Vec<TarEntry>,
     extents: Vec<Extent>,
 }
 
-impl Content {
+impl LayerContent {
     /// From the unpacked tar.
     fn read(
         source: impl Read,
-        label: &Label,
+        label: &LayerLabel,
         limit: u64,
-        disk: &Disk,
-        watcher: &Watcher,
-    ) -> Result<Content, LoadError> {
+        disk: &BaseDiskBuilder,
+        watcher: &LoadObserver,
+    ) -> Result<LayerContent, LoadError> {
         let broken = |source| LoadError::Layer { layer: label.name.clone(), source };
         let hashing = Hashing { source, hash: Sha256::new(), count: 0, limit };
         let mut stream = TarStream::new(BufReader::with_capacity(BUFFER, hashing));
@@ -336,7 +337,7 @@ impl Content {
             let stored = disk.store(&mut stream, entry.size);
             extents.push(stored.map_err(|error| match error {
                 StoreError::Read(source) => broken(TarError::Io(source)),
-                StoreError::Write(source) => trouble(&disk.datastore, source),
+                StoreError::Write(source) => spool_error(&disk.datastore, source),
             })?);
             // The kernel's own marks of an overlay must not come from an image.
             entry.xattrs.retain(|(name, _)| {
@@ -347,12 +348,12 @@ impl Content {
         // The digest is over the whole file, the end marks and what follows them included.
         let hashing = stream.drain().map_err(broken)?.into_inner();
         let id = LayerId::from_bytes(hashing.hash.finalize().into());
-        Ok(Content { id, size: Bytes(hashing.count), entries, extents })
+        Ok(LayerContent { id, size: Bytes(hashing.count), entries, extents })
     }
 }
 
 /// A reader that copies its data to the layer's blob.
-struct Keeping<R> {
+struct TeeReader<R> {
     source: R,
     file: File,
     hash: Option<Sha256>,
@@ -362,7 +363,7 @@ struct Keeping<R> {
     failure: Option<io::Error>,
 }
 
-impl<R: Read> Read for Keeping<R> {
+impl<R: Read> Read for TeeReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buffer)?;
         if let Err(error) = self.file.write_all(&buffer[..count]) {

@@ -20,54 +20,54 @@
 
 mod archive;
 mod base_disk;
+mod build_locks;
 mod collect;
+mod compression;
 mod config;
-mod draft;
+mod derived_image;
 mod flatten;
 mod gzip;
-mod in_work;
 mod intake;
 mod layers;
 mod manifests;
-mod packing;
 mod pull;
-mod pulled;
 mod push;
-mod recipe;
+mod recent_pulls;
 pub mod registry;
 mod save;
-mod shelf;
 mod spool;
+mod staging;
+mod tenant_view;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod watcher;
 
 pub use collect::{Collected, collect};
-pub use draft::sweep;
-pub use pull::{Told, TransferError};
-pub use recipe::Recipe;
-pub use save::{Form, Saving, Source as SavedFrom};
-pub use shelf::Shelf;
+pub use derived_image::DerivedImage;
+pub use pull::{TransferError, TransferEvent};
+pub use save::{LayerEncoding, SavePlan, SaveSource as SavedFrom};
+pub use staging::sweep;
+pub use tenant_view::TenantImageView;
 
 use crate::registry::Registries;
 use archive::Archive;
-use base_disk::Disk;
+use base_disk::BaseDiskBuilder;
 use berth_metrics::IntGauge;
 use berth_metrics::node::NodeMetrics;
 use berth_model::image::ImageLayer;
 use berth_model::stream::LoadedImage;
 use berth_model::{Bytes, DatastoreId, HostId, ImageId};
-use config::Described;
+use build_locks::{BuildGuard, BuildLocks};
+use config::ParsedImageConfig;
 use flatten::Flattened;
-use in_work::{InWork, Turn};
 use intake::Intake;
 use layers::ReadLayer;
-use manifests::Candidate;
-use pulled::RecentPulls;
+use manifests::ArchiveImage;
+use recent_pulls::RecentPulls;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
-use watcher::{CancelOnDrop, Watcher};
+use watcher::{CancelOnDrop, LoadObserver};
 
 /// Why an archive, or an image in it, was refused. The text goes to the client, causes included.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,8 @@ pub enum LoadError {
     #[error("the file is not an image archive")]
     Archive(#[source] berth_tar::TarError),
     #[error(
-        "the archive contains neither manifest.json nor index.json; create it with `docker save`")]
+        "the archive contains neither manifest.json nor index.json; create it with `docker save`"
+    )]
     NoManifest,
     #[error("the archive contains no image for linux/amd64")]
     NoImage,
@@ -86,7 +87,8 @@ pub enum LoadError {
     #[error("`{what}` is corrupt: it does not have the digest {expected}")]
     Digest { what: String, expected: String },
     #[error(
-        "invalid archive: image {image} declares {described} layers, but the archive has {found}")]
+        "invalid archive: image {image} declares {described} layers, but the archive has {found}"
+    )]
     LayerCount { image: String, described: usize, found: usize },
     #[error("layer `{layer}` is corrupt")]
     Layer { layer: String, source: berth_tar::TarError },
@@ -132,7 +134,7 @@ pub struct Progress {
 
 /// The result of loading an archive. Images loaded before a failure remain.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct ArchiveOutcome {
     pub loaded: Vec<LoadedImage>,
     pub failure: Option<LoadError>,
 }
@@ -150,9 +152,9 @@ struct Inner {
     slots: Arc<Semaphore>,
     /// Pulls have slots of their own: archives of one tenant do not keep them waiting.
     pull_slots: Semaphore,
-    in_work: Arc<InWork>,
+    in_work: Arc<BuildLocks>,
     /// Images that come from other datastores.
-    in_copy: Arc<InWork>,
+    in_copy: Arc<BuildLocks>,
     registries: Registries,
     recent: RecentPulls,
     metrics: NodeMetrics,
@@ -175,7 +177,7 @@ impl Loader {
     }
 
     /// One's own turn to copy this image to this datastore.
-    pub async fn turn_to_bring(&self, datastore: DatastoreId, image: ImageId) -> Turn {
+    pub async fn turn_to_bring(&self, datastore: DatastoreId, image: ImageId) -> BuildGuard {
         self.inner.in_copy.turn_without_a_thread((datastore, image, None)).await
     }
 
@@ -184,27 +186,27 @@ impl Loader {
     }
 
     /// An archive that is about to come in.
-    pub async fn begin(&self, shelf: Shelf) -> Result<Incoming, LoadError> {
+    pub async fn begin(&self, shelf: TenantImageView) -> Result<IncomingArchive, LoadError> {
         let (on, host, limit) = (shelf.datastore.clone(), self.inner.host, self.inner.limit);
         let intake = Intake::begin(move |feed, watcher| {
-            let disk = Disk::create(on, host)?;
+            let disk = BaseDiskBuilder::create(on, host)?;
             let archive = Archive::read(feed, limit, &disk, watcher)?;
             Ok((archive, disk))
         })?;
-        Ok(Incoming { loader: self.clone(), shelf, intake, received: 0 })
+        Ok(IncomingArchive { loader: self.clone(), shelf, intake, received: 0 })
     }
 }
 
 /// An archive that is parsed while it is received. Dropping it discards the data.
-pub struct Incoming {
+pub struct IncomingArchive {
     loader: Loader,
-    shelf: Shelf,
-    intake: Intake<(Archive, Disk)>,
+    shelf: TenantImageView,
+    intake: Intake<(Archive, BaseDiskBuilder)>,
     received: u64,
 }
 
-impl Incoming {
-    pub async fn push(mut self, piece: Vec<u8>) -> Result<Incoming, LoadError> {
+impl IncomingArchive {
+    pub async fn push(mut self, piece: Vec<u8>) -> Result<IncomingArchive, LoadError> {
         let limit = self.loader.inner.limit;
         self.received += piece.len() as u64;
         if self.received > limit {
@@ -215,14 +217,14 @@ impl Incoming {
     }
 
     /// As [`Self::finish_each`], for all of them at once.
-    pub async fn finish(self, progress: mpsc::Sender<Progress>) -> Outcome {
+    pub async fn finish(self, progress: mpsc::Sender<Progress>) -> ArchiveOutcome {
         let (made, mut images) = mpsc::unbounded_channel();
         let failure = self.finish_each(progress, made).await.err();
         let mut loaded = Vec::new();
         while let Some(image) = images.recv().await {
             loaded.push(image);
         }
-        Outcome { loaded, failure }
+        ArchiveOutcome { loaded, failure }
     }
 
     /// All of it came: completes the base disks. Hands on each image as soon as it is whole, since what
@@ -233,16 +235,16 @@ impl Incoming {
         progress: mpsc::Sender<Progress>,
         made: mpsc::UnboundedSender<LoadedImage>,
     ) -> Result<(), LoadError> {
-        let Incoming { loader, shelf, intake, .. } = self;
+        let IncomingArchive { loader, shelf, intake, .. } = self;
         let inner = loader.inner;
         let read = intake.finish().await;
         let (archive, disk) = read.inspect_err(|_| inner.metrics.image_load_ended(false))?;
         let slot = inner.slots.clone().acquire_owned().await;
         let slot = slot.map_err(|_| LoadError::Cancelled)?;
-        let _running = Running::new(&inner.metrics);
+        let _running = ActiveLoadGuard::new(&inner.metrics);
         let timer = inner.metrics.image_load_seconds.start_timer();
         let cancelled = CancelOnDrop::default();
-        let watcher = Watcher::new(progress, cancelled.flag.clone());
+        let watcher = LoadObserver::new(progress, cancelled.flag.clone());
         let work = inner.clone();
         let loaded = blocking(move || {
             // Free with the end of the work, however slowly its client hears of it.
@@ -257,16 +259,16 @@ impl Incoming {
 }
 
 /// Counts a load as active until it is dropped.
-struct Running(IntGauge);
+struct ActiveLoadGuard(IntGauge);
 
-impl Running {
-    fn new(metrics: &NodeMetrics) -> Running {
+impl ActiveLoadGuard {
+    fn new(metrics: &NodeMetrics) -> ActiveLoadGuard {
         metrics.image_loads_running.inc();
-        Running(metrics.image_loads_running.clone())
+        ActiveLoadGuard(metrics.image_loads_running.clone())
     }
 }
 
-impl Drop for Running {
+impl Drop for ActiveLoadGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -275,10 +277,10 @@ impl Drop for Running {
 impl Inner {
     fn load(
         &self,
-        shelf: &Shelf,
+        shelf: &TenantImageView,
         mut archive: Archive,
-        disk: Disk,
-        watcher: &Watcher,
+        disk: BaseDiskBuilder,
+        watcher: &LoadObserver,
         made: &mpsc::UnboundedSender<LoadedImage>,
     ) -> Result<(), LoadError> {
         // It has the data of every layer in the archive, and can become the disk of one image.
@@ -292,11 +294,11 @@ impl Inner {
 
     fn make(
         &self,
-        shelf: &Shelf,
-        candidate: Candidate,
+        shelf: &TenantImageView,
+        candidate: ArchiveImage,
         archive: &mut Archive,
-        disk: &mut Option<Disk>,
-        watcher: &Watcher,
+        disk: &mut Option<BaseDiskBuilder>,
+        watcher: &LoadObserver,
     ) -> Result<LoadedImage, LoadError> {
         let described = config::describe(candidate.document)?;
         let _turn = self.in_work.turn((shelf.datastore.id, described.id, None), watcher)?;
@@ -307,7 +309,7 @@ impl Inner {
                 let fresh = disk.is_none();
                 let disk = match disk.take() {
                     Some(disk) => disk,
-                    None => Disk::create(shelf.datastore.clone(), self.host)?,
+                    None => BaseDiskBuilder::create(shelf.datastore.clone(), self.host)?,
                 };
                 let layer = |name: &String| {
                     let layer = archive.layer(name, limit, &disk, watcher)?;
@@ -328,11 +330,11 @@ impl Inner {
 /// Puts an image on the datastore that is not there, or not all of it. The data of its layers, lowest
 /// first, is in `disk`.
 fn assemble(
-    shelf: &Shelf,
-    described: &Described,
+    shelf: &TenantImageView,
+    described: &ParsedImageConfig,
     layers: Vec<Arc<ReadLayer>>,
-    disk: &Disk,
-    watcher: &Watcher,
+    disk: &BaseDiskBuilder,
+    watcher: &LoadObserver,
 ) -> Result<Vec<ImageLayer>, LoadError> {
     if layers.len() != described.layers.len() {
         return Err(LoadError::LayerCount {
@@ -360,7 +362,7 @@ fn assemble(
     // The image last: what it names must be there.
     layers::publish(datastore, &layers)
         .and_then(|()| if missing { disk.publish(described.id) } else { Ok(()) })
-        .map_err(|error| spool::trouble(datastore, error))?;
+        .map_err(|error| spool::spool_error(datastore, error))?;
     let sizes = layers.iter().map(|layer| &layer.layer.record);
     let layers: Vec<_> =
         sizes.map(|record| ImageLayer { id: record.id, size: record.size }).collect();
@@ -368,7 +370,11 @@ fn assemble(
     Ok(layers)
 }
 
-fn loaded(described: Described, references: Vec<String>, layers: Vec<ImageLayer>) -> LoadedImage {
+fn loaded(
+    described: ParsedImageConfig,
+    references: Vec<String>,
+    layers: Vec<ImageLayer>,
+) -> LoadedImage {
     LoadedImage {
         id: described.id,
         references,
@@ -388,6 +394,8 @@ async fn blocking<T: Send + 'static>(
 }
 
 #[cfg(test)]
+mod error_tests;
+#[cfg(test)]
 mod layer_tests;
 #[cfg(test)]
 mod parsers;
@@ -397,5 +405,3 @@ mod platform_tests;
 mod tests;
 #[cfg(test)]
 mod transfer_tests;
-#[cfg(test)]
-mod trouble_tests;

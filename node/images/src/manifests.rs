@@ -8,14 +8,14 @@
 
 use super::archive::{Archive, DEPTH_MAX};
 use super::{LoadError, config};
-use crate::registry::{Fit, PlatformOf};
+use crate::registry::{ImagePlatform, PlatformFit};
 use berth_model::image::reference::ImageName;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// One image as described by the archive.
-pub struct Candidate {
+pub struct ArchiveImage {
     pub references: Vec<String>,
     /// The config document to the letter.
     pub document: Vec<u8>,
@@ -23,7 +23,7 @@ pub struct Candidate {
     pub layers: Vec<String>,
 }
 
-impl Candidate {
+impl ArchiveImage {
     fn is_foreign(&self) -> bool {
         matches!(config::describe(self.document.clone()), Err(LoadError::Platform { .. }))
     }
@@ -32,7 +32,7 @@ impl Candidate {
 impl Archive {
     /// Every image of the archive. Those for other platforms come last, so that their refusal does
     /// not keep the others from being loaded.
-    pub fn candidates(&self) -> Result<Vec<Candidate>, LoadError> {
+    pub fn candidates(&self) -> Result<Vec<ArchiveImage>, LoadError> {
         let has_index = self.members.contains_key("index.json");
         if !self.members.contains_key("manifest.json") {
             return if has_index { self.oci() } else { Err(LoadError::NoManifest) };
@@ -42,7 +42,7 @@ impl Archive {
             listed => listed?,
         };
         let (foreign, mut ours): (Vec<_>, Vec<_>) =
-            listed.into_iter().partition(Candidate::is_foreign);
+            listed.into_iter().partition(ArchiveImage::is_foreign);
         // `manifest.json` has only the platform of the machine that saved the archive.
         if has_index && !foreign.is_empty() {
             match self.oci() {
@@ -58,7 +58,7 @@ impl Archive {
         Ok(with_unserved(ours, foreign))
     }
 
-    fn docker(&self) -> Result<Vec<Candidate>, LoadError> {
+    fn docker(&self) -> Result<Vec<ArchiveImage>, LoadError> {
         #[derive(Deserialize)]
         struct Image {
             #[serde(rename = "Config")]
@@ -83,12 +83,12 @@ impl Archive {
             let tags = image.tags.unwrap_or_default();
             let references =
                 tags.iter().map(|tag| reference(tag)).collect::<Result<Vec<_>, _>>()?;
-            Ok(Candidate { references, document, layers })
+            Ok(ArchiveImage { references, document, layers })
         };
         images.into_iter().map(candidate).collect()
     }
 
-    fn oci(&self) -> Result<Vec<Candidate>, LoadError> {
+    fn oci(&self) -> Result<Vec<ArchiveImage>, LoadError> {
         let index: Index = self.json("index.json")?;
         let (mut ours, mut foreign) = (Vec::new(), Vec::new());
         let mut named: BTreeSet<String> = BTreeSet::new();
@@ -121,7 +121,7 @@ impl Archive {
         &self,
         descriptor: &Descriptor,
         depth: usize,
-    ) -> Result<Option<Candidate>, LoadError> {
+    ) -> Result<Option<ArchiveImage>, LoadError> {
         #[derive(Deserialize)]
         struct Manifest {
             config: Option<Descriptor>,
@@ -152,7 +152,7 @@ impl Archive {
         };
         let layers = manifest.layers.unwrap_or_default();
         let layers = layers.into_iter().map(layer).collect::<Result<_, _>>()?;
-        Ok(Some(Candidate { references: Vec::new(), document, layers }))
+        Ok(Some(ArchiveImage { references: Vec::new(), document, layers }))
     }
 
     fn blob(&self, descriptor: &Descriptor) -> Result<Vec<u8>, LoadError> {
@@ -180,13 +180,13 @@ struct Index {
 struct Descriptor {
     digest: String,
     size: Option<u64>,
-    platform: Option<PlatformOf>,
+    platform: Option<ImagePlatform>,
     annotations: Option<BTreeMap<String, String>>,
 }
 
 impl Descriptor {
-    fn fit(&self) -> Option<Fit> {
-        Fit::of(self.platform.as_ref())
+    fn fit(&self) -> Option<PlatformFit> {
+        PlatformFit::of(self.platform.as_ref())
     }
 
     /// A name that is only a tag (`latest`) says nothing without its repository.
@@ -200,7 +200,7 @@ impl Descriptor {
 }
 
 /// An archive lists an image once for each of its names.
-fn merge(candidates: &mut Vec<Candidate>, mut found: Candidate) {
+fn merge(candidates: &mut Vec<ArchiveImage>, mut found: ArchiveImage) {
     match candidates.iter_mut().find(|known| known.document == found.document) {
         Some(known) => {
             found.references.retain(|reference| !known.references.contains(reference));
@@ -212,7 +212,7 @@ fn merge(candidates: &mut Vec<Candidate>, mut found: Candidate) {
 
 /// Appends the foreign images that have a name which none of ours has. One without a name, such as
 /// an attestation, counts only if there is nothing else.
-fn with_unserved(mut ours: Vec<Candidate>, mut foreign: Vec<Candidate>) -> Vec<Candidate> {
+fn with_unserved(mut ours: Vec<ArchiveImage>, mut foreign: Vec<ArchiveImage>) -> Vec<ArchiveImage> {
     let served: BTreeSet<&String> = ours.iter().flat_map(|one| &one.references).collect();
     foreign
         .retain(|one| ours.is_empty() || one.references.iter().any(|name| !served.contains(name)));

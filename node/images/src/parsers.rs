@@ -2,15 +2,15 @@
 //! records.
 
 use super::archive::Archive;
-use super::base_disk::Disk;
+use super::base_disk::BaseDiskBuilder;
 use super::flatten::Flattened;
-use super::layers::{self, Label, StoredLayer};
+use super::layers::{self, LayerLabel, StoredLayer};
 use super::tests::oci;
-use super::{LoadError, Watcher, config};
+use super::{LoadError, LoadObserver, config};
 use crate::testing::{docker, file, gzip, link, symlink, tar_of};
 use berth_fuzz::Fuzz;
 use berth_model::HostId;
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_node_datastore::{Datastore, DatastoreOptions};
 use std::fs;
 use std::sync::Arc;
@@ -44,9 +44,10 @@ fn archives() {
 fn records_of_layers() {
     let directory = tempfile::tempdir().unwrap();
     let datastore = datastore(&directory);
-    let disk = Disk::create(datastore.clone(), HOST).unwrap();
-    let label = Label { name: "layer".into(), short: "layer".into() };
-    let (tar, watcher) = (tar_of(&[file("bin/sh", b"shell")]), Watcher::unheard(Arc::default()));
+    let disk = BaseDiskBuilder::create(datastore.clone(), HOST).unwrap();
+    let label = LayerLabel { name: "layer".into(), short: "layer".into() };
+    let (tar, watcher) =
+        (tar_of(&[file("bin/sh", b"shell")]), LoadObserver::unheard(Arc::default()));
     let layer = layers::take(&tar[..], None, label, LIMIT, &disk, &watcher).unwrap();
     let id = layer.layer.record.id;
     layers::publish(&datastore, &[Arc::new(layer)]).unwrap();
@@ -65,8 +66,8 @@ fn records_of_layers() {
 
 /// All of a load but putting things in place.
 fn read(datastore: &Arc<Datastore>, input: &[u8]) -> Result<(), LoadError> {
-    let watcher = Watcher::unheard(Arc::default());
-    let disk = Disk::create(datastore.clone(), HOST)?;
+    let watcher = LoadObserver::unheard(Arc::default());
+    let disk = BaseDiskBuilder::create(datastore.clone(), HOST)?;
     let mut archive = Archive::read(input, LIMIT, &disk, &watcher)?;
     for candidate in archive.candidates()? {
         let described = config::describe(candidate.document)?;

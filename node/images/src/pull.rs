@@ -10,17 +10,17 @@
 //! - A slow registry delays only the endpoint that uses it.
 //! - An up-to-date image costs one HEAD request.
 
-use super::base_disk::{self, Disk};
-use super::intake::{Intake, Work};
-use super::layers::{self, Label, ReadLayer, StoredLayer};
-use super::pulled::Pulled;
+use super::base_disk::{self, BaseDiskBuilder};
+use super::intake::{BlockingTask, Intake};
+use super::layers::{self, LayerLabel, ReadLayer, StoredLayer};
+use super::recent_pulls::RecentPull;
 use super::{
-    CancelOnDrop, Inner, LoadError, Loader, Shelf, Watcher, assemble, blocking, collect, config,
-    loaded,
+    CancelOnDrop, Inner, LoadError, LoadObserver, Loader, TenantImageView, assemble, blocking,
+    collect, config, loaded,
 };
-use crate::registry::{self, Descriptor, Manifest, Purpose, RegistryError, Session};
+use crate::registry::{self, Descriptor, Manifest, RegistryError, RegistrySession, SessionPurpose};
 use berth_model::image::ImageLayer;
-use berth_model::image::registry::{LayerStep, PullOrder, Wanted};
+use berth_model::image::registry::{LayerStep, PullOrder, PullSelector};
 use berth_model::stream::LoadedImage;
 use berth_model::{BlobDigest, Bytes, LayerId};
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -40,11 +40,11 @@ const PIECE: usize = 1 << 20;
 type ByBlob = BTreeMap<BlobDigest, Arc<ReadLayer>>;
 
 /// An image that exists on the datastore.
-type Stored = (config::Described, Vec<ImageLayer>);
+type StoredImage = (config::ParsedImageConfig, Vec<ImageLayer>);
 
 /// A progress event of a pull or push.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum TransferEvent {
     /// The registry has the image of this tag or digest.
     Pulling {
         tag: String,
@@ -66,21 +66,21 @@ pub enum TransferError {
 
 /// The receiver of transfer events.
 #[derive(Clone)]
-pub(super) struct Listener(pub mpsc::Sender<Told>);
+pub(super) struct TransferListener(pub mpsc::Sender<TransferEvent>);
 
-impl Listener {
+impl TransferListener {
     /// Must be heard; fails if the client left.
-    pub async fn tell(&self, told: Told) -> Result<(), LoadError> {
+    pub async fn tell(&self, told: TransferEvent) -> Result<(), LoadError> {
         self.0.send(told).await.map_err(|_| LoadError::Cancelled)
     }
 
     pub async fn layer(&self, layer: &str, step: LayerStep) -> Result<(), LoadError> {
-        self.tell(Told::Layer { layer: layer.to_owned(), step }).await
+        self.tell(TransferEvent::Layer { layer: layer.to_owned(), step }).await
     }
 
     /// May be left out: the next step says more.
     pub fn mention(&self, layer: &str, step: LayerStep) {
-        let _ = self.0.try_send(Told::Layer { layer: layer.to_owned(), step });
+        let _ = self.0.try_send(TransferEvent::Layer { layer: layer.to_owned(), step });
     }
 }
 
@@ -88,23 +88,23 @@ impl Loader {
     /// Dropping the future cancels the work; what was loaded until then stands.
     pub async fn pull(
         &self,
-        shelf: Shelf,
+        shelf: TenantImageView,
         order: PullOrder,
-        told: mpsc::Sender<Told>,
+        told: mpsc::Sender<TransferEvent>,
     ) -> Result<(), TransferError> {
-        let listener = Listener(told);
+        let listener = TransferListener(told);
         let PullOrder { repository, wanted, credentials, .. } = order;
-        let session = self.inner.registries.open(&repository, credentials, Purpose::Pull)?;
+        let session = self.inner.registries.open(&repository, credentials, SessionPurpose::Pull)?;
         let name = &repository.name;
         let (separator, all) = match wanted {
-            Wanted::Digest(digest) => ('@', vec![digest.to_string()]),
-            Wanted::Tag(tag) => (':', vec![tag]),
-            Wanted::AllTags => (':', session.tags().await?),
+            PullSelector::Digest(digest) => ('@', vec![digest.to_string()]),
+            PullSelector::Tag(tag) => (':', vec![tag]),
+            PullSelector::AllTags => (':', session.tags().await?),
         };
         for wanted in all {
             let (inner, reference) = (&self.inner, format!("{name}{separator}{wanted}"));
             let key = (shelf.endpoint, reference.clone());
-            let pulling = Told::Pulling { tag: wanted.clone() };
+            let pulling = TransferEvent::Pulling { tag: wanted.clone() };
             let (digest, (described, layers)) =
                 match up_to_date(&session, &shelf, &wanted, inner.recent.get(&key)).await? {
                     Some(found) => listener.tell(pulling).await.map(|()| found)?,
@@ -114,10 +114,12 @@ impl Loader {
                         (found.digest, inner.pull(&session, &shelf, &found, &listener).await?)
                     }
                 };
-            inner.recent.insert(key, Pulled { digest, image: described.id });
+            inner.recent.insert(key, RecentPull { digest, image: described.id });
             let mut references = vec![reference, format!("{name}@{digest}")];
             references.dedup();
-            listener.tell(Told::Loaded(Box::new(loaded(described, references, layers)))).await?;
+            listener
+                .tell(TransferEvent::Loaded(Box::new(loaded(described, references, layers))))
+                .await?;
         }
         Ok(())
     }
@@ -125,12 +127,12 @@ impl Loader {
 
 /// The result of the last pull, if the endpoint still has it and the registry has nothing newer.
 async fn up_to_date(
-    session: &Session,
-    shelf: &Shelf,
+    session: &RegistrySession,
+    shelf: &TenantImageView,
     wanted: &str,
-    last: Option<Pulled>,
-) -> Result<Option<(BlobDigest, Stored)>, TransferError> {
-    let Some(Pulled { digest, image }) = last else { return Ok(None) };
+    last: Option<RecentPull>,
+) -> Result<Option<(BlobDigest, StoredImage)>, TransferError> {
+    let Some(RecentPull { digest, image }) = last else { return Ok(None) };
     if !session.is_unchanged(wanted, digest).await? {
         return Ok(None);
     }
@@ -147,11 +149,11 @@ async fn up_to_date(
 impl Inner {
     async fn pull(
         self: &Arc<Self>,
-        session: &Session,
-        shelf: &Shelf,
+        session: &RegistrySession,
+        shelf: &TenantImageView,
         found: &Manifest,
-        listener: &Listener,
-    ) -> Result<Stored, TransferError> {
+        listener: &TransferListener,
+    ) -> Result<StoredImage, TransferError> {
         let described = config::describe(session.small_blob(&found.config).await?)?;
         let names: Vec<String> = found.layers.iter().map(|layer| layer.digest.short()).collect();
         let (held, _turn) = match find(shelf, &described).await? {
@@ -174,10 +176,11 @@ impl Inner {
                 let (on, host, ids) = (shelf.datastore.clone(), self.host, &described.layers);
                 let places = ids.iter().map(|id| on.layer(*id)).collect();
                 let making = async {
-                    let disk = Arc::new(blocking(move || Disk::create(on, host)).await?);
-                    let Fetched { layers, new } =
+                    let disk = Arc::new(blocking(move || BaseDiskBuilder::create(on, host)).await?);
+                    let FetchedLayers { layers, new } =
                         self.fetch_all(session, shelf, &disk, ids, &found.layers, listener).await?;
-                    let layers = self.put_together(shelf, described.clone(), layers, disk).await?;
+                    let layers =
+                        self.assemble_image(shelf, described.clone(), layers, disk).await?;
                     Ok::<_, TransferError>((layers, new))
                 };
                 let (layers, new) = collect::keeping(places, making).await?;
@@ -193,13 +196,13 @@ impl Inner {
     /// Every layer: those that the endpoint has from the datastore, the others from the registry.
     async fn fetch_all(
         &self,
-        session: &Session,
-        shelf: &Shelf,
-        disk: &Arc<Disk>,
+        session: &RegistrySession,
+        shelf: &TenantImageView,
+        disk: &Arc<BaseDiskBuilder>,
         ids: &[LayerId],
         layers: &[Descriptor],
-        listener: &Listener,
-    ) -> Result<Fetched, TransferError> {
+        listener: &TransferListener,
+    ) -> Result<FetchedLayers, TransferError> {
         let (mut stored, mut wanted) = (BTreeMap::new(), Vec::new());
         // An image may have one of them many times.
         let mut asked = BTreeSet::new();
@@ -208,7 +211,7 @@ impl Inner {
         let mut held = blocking(look).await?.into_iter();
         for layer in layers {
             let short = layer.digest.short();
-            let label = Label { name: layer.digest.to_string(), short: short.clone() };
+            let label = LayerLabel { name: layer.digest.to_string(), short: short.clone() };
             let known = held.next().flatten();
             let step = if known.is_some() { LayerStep::Present } else { LayerStep::Wanted };
             listener.layer(&short, step).await?;
@@ -231,17 +234,17 @@ impl Inner {
         let mut all: ByBlob = fetched.await?;
         all.extend(again.finish().await?);
         let layers = layers.iter().filter_map(|layer| all.get(&layer.digest).cloned()).collect();
-        Ok(Fetched { layers, new })
+        Ok(FetchedLayers { layers, new })
     }
 
     /// Puts layers that are on the datastore into the disk, while others come.
     fn reread(
         &self,
-        stored: BTreeMap<BlobDigest, (StoredLayer, Label)>,
-        disk: &Arc<Disk>,
-    ) -> Result<Work<ByBlob>, LoadError> {
+        stored: BTreeMap<BlobDigest, (StoredLayer, LayerLabel)>,
+        disk: &Arc<BaseDiskBuilder>,
+    ) -> Result<BlockingTask<ByBlob>, LoadError> {
         let (limit, disk) = (self.limit, disk.clone());
-        Work::begin(move |watcher| {
+        BlockingTask::begin(move |watcher| {
             let read = |(digest, (layer, label))| {
                 let layer = layers::reread(layer, label, limit, &disk, watcher)?;
                 Ok((digest, Arc::new(layer)))
@@ -252,11 +255,11 @@ impl Inner {
 
     async fn fetch(
         &self,
-        session: &Session,
-        disk: &Arc<Disk>,
+        session: &RegistrySession,
+        disk: &Arc<BaseDiskBuilder>,
         wanted: &Descriptor,
-        label: Label,
-        listener: &Listener,
+        label: LayerLabel,
+        listener: &TransferListener,
     ) -> Result<ReadLayer, TransferError> {
         if wanted.size > self.limit {
             return Err(LoadError::TooLarge { limit: self.limit }.into());
@@ -296,18 +299,18 @@ impl Inner {
     }
 
     /// The part that needs no registry any more.
-    async fn put_together(
+    async fn assemble_image(
         self: &Arc<Self>,
-        shelf: &Shelf,
-        described: config::Described,
+        shelf: &TenantImageView,
+        described: config::ParsedImageConfig,
         layers: Vec<Arc<ReadLayer>>,
-        disk: Arc<Disk>,
+        disk: Arc<BaseDiskBuilder>,
     ) -> Result<Vec<ImageLayer>, TransferError> {
         let _slot = self.pull_slots.acquire().await.map_err(|_| LoadError::Cancelled)?;
         let cancelled = CancelOnDrop::default();
         let (flag, shelf, in_work) = (cancelled.flag.clone(), shelf.clone(), self.in_work.clone());
         let work = move || {
-            let watcher = Watcher::unheard(flag);
+            let watcher = LoadObserver::unheard(flag);
             let _turn = in_work.turn((shelf.datastore.id, described.id, None), &watcher)?;
             assemble(&shelf, &described, layers, &disk, &watcher)
         };
@@ -318,15 +321,15 @@ impl Inner {
 /// The layers of an image that the endpoint has. Looked for off the actors' threads: a datastore may take
 /// long to answer.
 async fn find(
-    shelf: &Shelf,
-    described: &config::Described,
+    shelf: &TenantImageView,
+    described: &config::ParsedImageConfig,
 ) -> Result<Option<Vec<ImageLayer>>, LoadError> {
     let (shelf, described) = (shelf.clone(), described.clone());
     blocking(move || Ok(shelf.image(&described))).await
 }
 
 /// All layers of an image, lowest first, and the labels of those that were downloaded.
-struct Fetched {
+struct FetchedLayers {
     layers: Vec<Arc<ReadLayer>>,
     new: Vec<String>,
 }
@@ -341,10 +344,10 @@ impl Download {
     /// Takes what comes, from where it stands.
     async fn receive(
         &mut self,
-        session: &Session,
+        session: &RegistrySession,
         wanted: &Descriptor,
         short: &str,
-        listener: &Listener,
+        listener: &TransferListener,
     ) -> Result<(), TransferError> {
         let held = self.received;
         if held == wanted.size && held > 0 {

@@ -5,10 +5,10 @@
 //! upload. An uncompressed layer is compressed deterministically.
 
 use super::layers::StoredLayer;
-use super::pull::{Listener, Told, TransferError};
-use super::spool::Section;
+use super::pull::{TransferError, TransferEvent, TransferListener};
+use super::spool::SpoolSection;
 use super::{Inner, LoadError, Loader, base_disk, blocking, collect, config};
-use crate::registry::{Begun, Descriptor, Purpose, PushedManifest, Session};
+use crate::registry::{Descriptor, PushedManifest, RegistrySession, SessionPurpose, UploadStart};
 use berth_model::image::registry::{LayerStep, PushOrder};
 use berth_model::{BlobDigest, Bytes};
 use berth_node_datastore::Datastore;
@@ -31,9 +31,9 @@ impl Loader {
         &self,
         datastore: Arc<Datastore>,
         order: PushOrder,
-        told: mpsc::Sender<Told>,
+        told: mpsc::Sender<TransferEvent>,
     ) -> Result<(BlobDigest, Bytes), TransferError> {
-        let (inner, listener) = (&self.inner, Listener(told));
+        let (inner, listener) = (&self.inner, TransferListener(told));
         let PushOrder { image, repository, tag, related, credentials, .. } = order;
         let on = datastore.clone();
         let (document, layers) = blocking(move || {
@@ -52,7 +52,7 @@ impl Loader {
         for layer in &layers {
             listener.layer(&layer.record.id.short(), LayerStep::Preparing).await?;
         }
-        let purpose = Purpose::Push { related: related.clone() };
+        let purpose = SessionPurpose::Push { related: related.clone() };
         let session = inner.registries.open(&repository, credentials, purpose)?;
         session.enter().await?;
         let sent = layers.iter().enumerate().map(|(number, layer)| {
@@ -71,7 +71,7 @@ impl Loader {
         let digest = BlobDigest::from_bytes(Sha256::digest(&document).into());
         let size = document.len() as u64;
         if !session.has_blob(digest).await?
-            && let Begun::Upload(url) = session.begin(digest, None).await?
+            && let UploadStart::Upload(url) = session.begin(digest, None).await?
         {
             let whole = || {
                 let document = bytes::Bytes::from(document.clone());
@@ -88,11 +88,11 @@ impl Loader {
 impl Inner {
     async fn send(
         &self,
-        session: &Session,
+        session: &RegistrySession,
         datastore: &Arc<Datastore>,
         layer: &StoredLayer,
         related: Option<&str>,
-        listener: &Listener,
+        listener: &TransferListener,
     ) -> Result<Descriptor, TransferError> {
         let short = layer.record.id.short();
         let mounted = || LayerStep::Mounted(related.unwrap_or_default().to_owned());
@@ -105,8 +105,8 @@ impl Inner {
                 return Ok(descriptor);
             }
             match session.begin(digest, related).await? {
-                Begun::Upload(url) => upload = Some(url),
-                Begun::Mounted => {
+                UploadStart::Upload(url) => upload = Some(url),
+                UploadStart::Mounted => {
                     listener.layer(&short, mounted()).await?;
                     return Ok(descriptor);
                 }
@@ -123,10 +123,10 @@ impl Inner {
         let mut tries = 1;
         loop {
             let begun = match upload.take() {
-                Some(url) => Begun::Upload(url),
+                Some(url) => UploadStart::Upload(url),
                 None => session.begin(digest, related).await?,
             };
-            let Begun::Upload(url) = begun else {
+            let UploadStart::Upload(url) = begun else {
                 listener.layer(&short, mounted()).await?;
                 return Ok(descriptor);
             };
@@ -149,12 +149,12 @@ impl Inner {
 
 /// A file for the body of a request, read off the actors' threads.
 fn pieces(
-    section: Section,
+    section: SpoolSection,
     short: String,
-    listener: Listener,
+    listener: TransferListener,
 ) -> impl Stream<Item = Result<bytes::Bytes, LoadError>> + Send + 'static {
     let total = Bytes(section.len());
-    let read = move |mut section: Section| {
+    let read = move |mut section: SpoolSection| {
         let (short, listener) = (short.clone(), listener.clone());
         async move {
             let piece = blocking(move || {

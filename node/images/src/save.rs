@@ -24,7 +24,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// The encoding of layers in the archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum LayerEncoding {
     /// As `docker save` has them.
     Unpacked,
     /// As they came here, so that they can be pushed from elsewhere to the bit.
@@ -32,7 +32,7 @@ pub enum Form {
 }
 
 /// An image to save, and its location.
-pub struct Source {
+pub struct SaveSource {
     pub datastore: Arc<Datastore>,
     pub image: ImageId,
     pub tags: Vec<String>,
@@ -40,7 +40,7 @@ pub struct Source {
 
 enum Blob {
     Document(Vec<u8>),
-    Layer(StoredLayer, Form),
+    Layer(StoredLayer, LayerEncoding),
 }
 
 impl Blob {
@@ -53,19 +53,19 @@ impl Blob {
 }
 
 /// The planned contents of an archive, before anything is written.
-pub struct Saving {
+pub struct SavePlan {
     blobs: BTreeMap<String, Blob>,
     files: BTreeMap<&'static str, Value>,
 }
 
-impl Saving {
+impl SavePlan {
     /// Looks at everything that is needed, so that what is missing is said before the first byte.
     /// Blocks.
-    pub fn prepare(sources: Vec<Source>, form: Form) -> Result<Saving, LoadError> {
+    pub fn prepare(sources: Vec<SaveSource>, form: LayerEncoding) -> Result<SavePlan, LoadError> {
         let mut blobs = BTreeMap::new();
         let (mut index, mut manifest) = (Vec::new(), Vec::new());
         let mut repositories: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
-        for Source { datastore, image, tags } in sources {
+        for SaveSource { datastore, image, tags } in sources {
             let document =
                 base_disk::document(&datastore, image).map_err(|source| LoadError::Io {
                     what: format!("read the config of image {}", image.short()),
@@ -77,8 +77,10 @@ impl Saving {
                 let layer = StoredLayer::find(&datastore, *id);
                 let layer = layer.ok_or_else(|| LoadError::LayerGone(id.short()))?;
                 let (digest, size) = match form {
-                    Form::Unpacked => (tagged(id), layer.record.size.0),
-                    Form::Stored => (layer.record.digest.to_string(), layer.record.blob_size),
+                    LayerEncoding::Unpacked => (tagged(id), layer.record.size.0),
+                    LayerEncoding::Stored => {
+                        (layer.record.digest.to_string(), layer.record.blob_size)
+                    }
                 };
                 let name = digest.trim_start_matches("sha256:").to_owned();
                 layers.push(json!({"mediaType": LAYER, "digest": digest, "size": size}));
@@ -118,12 +120,12 @@ impl Saving {
         if !repositories.is_empty() {
             files.insert("repositories", json!(repositories));
         }
-        Ok(Saving { blobs, files })
+        Ok(SavePlan { blobs, files })
     }
 
     /// Writes it all. Blocks for as long as the other end does.
     pub fn write(self, sink: mpsc::Sender<Vec<u8>>) -> Result<(), LoadError> {
-        let sink = Pieces { sink, held: Vec::with_capacity(PIECE) };
+        let sink = ChunkWriter { sink, held: Vec::with_capacity(PIECE) };
         self.write_tar(sink)
             .map_err(|source| LoadError::Io { what: "write the archive".into(), source })
     }
@@ -142,11 +144,11 @@ impl Saving {
                 Blob::Document(bytes) => {
                     writer.append(&entry, bytes.as_slice(), bytes.len() as u64)?;
                 }
-                Blob::Layer(layer, Form::Unpacked) => {
+                Blob::Layer(layer, LayerEncoding::Unpacked) => {
                     let size = layer.record.size.0;
                     writer.append(&entry, layer.open()?.take(size), size)?;
                 }
-                Blob::Layer(layer, Form::Stored) => {
+                Blob::Layer(layer, LayerEncoding::Stored) => {
                     writer.append(&entry, layer.open_blob()?, layer.record.blob_size)?;
                 }
             }
@@ -197,12 +199,12 @@ fn member(path: &str, kind: TarKind) -> TarEntry {
 }
 
 /// A writer that forwards its data in chunks.
-struct Pieces {
+struct ChunkWriter {
     sink: mpsc::Sender<Vec<u8>>,
     held: Vec<u8>,
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = bytes.len().min(PIECE - self.held.len());
         self.held.extend_from_slice(&bytes[..count]);

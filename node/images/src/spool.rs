@@ -24,19 +24,20 @@ pub struct Spool {
 
 impl Spool {
     pub fn create(datastore: &Datastore) -> Result<Spool, LoadError> {
-        let file = nameless(&datastore.spool()).map_err(|error| trouble(datastore, error))?;
+        let file =
+            anonymous_file(&datastore.spool()).map_err(|error| spool_error(datastore, error))?;
         Ok(Spool { file: Arc::new(file), length: 0 })
     }
 
     /// All that `from` gives.
-    pub fn keep(&mut self, mut from: impl Read) -> Result<Section, StoreError> {
+    pub fn keep(&mut self, mut from: impl Read) -> Result<SpoolSection, StoreError> {
         let start = self.length;
         let mut piece = vec![0; PIECE];
         loop {
             let count = from.read(&mut piece).map_err(StoreError::Read)?;
             if count == 0 {
                 let file = self.file.clone();
-                return Ok(Section { file, position: start, end: self.length });
+                return Ok(SpoolSection { file, position: start, end: self.length });
             }
             (&*self.file).write_all(&piece[..count]).map_err(StoreError::Write)?;
             self.length += count as u64;
@@ -44,7 +45,7 @@ impl Spool {
     }
 }
 
-pub(super) fn trouble(datastore: &Datastore, error: io::Error) -> LoadError {
+pub(super) fn spool_error(datastore: &Datastore, error: io::Error) -> LoadError {
     let name = &datastore.name;
     if is_full(&error) {
         // The next collection will make some, though less may be free than it looks at.
@@ -56,7 +57,7 @@ pub(super) fn trouble(datastore: &Datastore, error: io::Error) -> LoadError {
 }
 
 /// A file that is gone with whoever holds it.
-pub(super) fn nameless(directory: &Path) -> io::Result<File> {
+pub(super) fn anonymous_file(directory: &Path) -> io::Result<File> {
     let path = directory.join(format!("archive-{}", berth_node_base::randomness::word()));
     let file =
         OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
@@ -66,16 +67,16 @@ pub(super) fn nameless(directory: &Path) -> io::Result<File> {
 
 /// A reader for a range of a file. A clone starts at the original's position.
 #[derive(Clone)]
-pub struct Section {
+pub struct SpoolSection {
     file: Arc<File>,
     position: u64,
     end: u64,
 }
 
-impl Section {
+impl SpoolSection {
     /// The first `length` bytes of a file.
-    pub fn of(file: Arc<File>, length: u64) -> Section {
-        Section { file, position: 0, end: length }
+    pub fn of(file: Arc<File>, length: u64) -> SpoolSection {
+        SpoolSection { file, position: 0, end: length }
     }
 
     pub fn len(&self) -> u64 {
@@ -83,7 +84,7 @@ impl Section {
     }
 }
 
-impl Read for Section {
+impl Read for SpoolSection {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let most = usize::try_from(self.len()).unwrap_or(usize::MAX).min(buffer.len());
         let count = self.file.read_at(&mut buffer[..most], self.position)?;

@@ -71,38 +71,42 @@ pub(super) fn store_with(limits: Limits) -> Store {
 }
 
 impl Store {
-    pub fn shelf(&self) -> Shelf {
+    pub fn shelf(&self) -> TenantImageView {
         let endpoint = berth_model::EndpointId::from_bytes([9; 16]);
-        Shelf { datastore: self.datastore.clone(), endpoint }
+        TenantImageView { datastore: self.datastore.clone(), endpoint }
     }
 
     pub async fn load(&self, archive: &[u8]) -> Result<LoadedImage, String> {
         self.load_to(self.shelf(), archive).await
     }
 
-    pub async fn load_to(&self, shelf: Shelf, archive: &[u8]) -> Result<LoadedImage, String> {
+    pub async fn load_to(
+        &self,
+        shelf: TenantImageView,
+        archive: &[u8],
+    ) -> Result<LoadedImage, String> {
         let (sender, mut progress) = mpsc::channel(1000);
         let outcome = self.load_with(shelf, archive, sender).await;
         while let Some(step) = progress.recv().await {
             assert!(step.current <= step.total, "{step:?}");
         }
         match outcome.failure {
-            Some(failure) => Err(berth_node_base::causes::with_causes(&failure)),
+            Some(failure) => Err(berth_node_base::error_chain::with_causes(&failure)),
             None => Ok(outcome.loaded.into_iter().next().unwrap()),
         }
     }
 
     pub async fn load_with(
         &self,
-        shelf: Shelf,
+        shelf: TenantImageView,
         archive: &[u8],
         progress: mpsc::Sender<Progress>,
-    ) -> Outcome {
+    ) -> ArchiveOutcome {
         let mut incoming = self.loader.begin(shelf).await.unwrap();
         for piece in archive.chunks(100_000) {
             incoming = match incoming.push(piece.to_vec()).await {
                 Ok(incoming) => incoming,
-                Err(failure) => return Outcome { loaded: vec![], failure: Some(failure) },
+                Err(failure) => return ArchiveOutcome { loaded: vec![], failure: Some(failure) },
             };
         }
         incoming.finish(progress).await

@@ -5,7 +5,7 @@ use super::tests::{Store, store};
 use super::*;
 use crate::registry::testing::{Played, credentials};
 use crate::testing::{config_of, docker, docker_with, file, gzip, tar_of};
-use berth_model::image::registry::{LayerStep, PullOrder, PushOrder, Wanted};
+use berth_model::image::registry::{LayerStep, PullOrder, PullSelector, PushOrder};
 use berth_model::stream::ImageRecipe;
 use berth_model::{BlobDigest, ImageId};
 use std::collections::BTreeSet;
@@ -15,21 +15,25 @@ use std::process::Command;
 use std::time::Duration;
 
 impl Store {
-    async fn pull(&self, played: &Played, tag: &str) -> Result<(LoadedImage, Vec<Told>), String> {
+    async fn pull(
+        &self,
+        played: &Played,
+        tag: &str,
+    ) -> Result<(LoadedImage, Vec<TransferEvent>), String> {
         self.pull_to(self.shelf(), played, tag).await
     }
 
     async fn pull_to(
         &self,
-        shelf: Shelf,
+        shelf: TenantImageView,
         played: &Played,
         tag: &str,
-    ) -> Result<(LoadedImage, Vec<Told>), String> {
+    ) -> Result<(LoadedImage, Vec<TransferEvent>), String> {
         let order = PullOrder {
             datastore: self.datastore.id,
             endpoint: shelf.endpoint,
             repository: played.repository("app"),
-            wanted: Wanted::Tag(tag.into()),
+            wanted: PullSelector::Tag(tag.into()),
             credentials: credentials(),
         };
         let (sender, mut receiver) = mpsc::channel(1000);
@@ -38,12 +42,17 @@ impl Store {
         while let Some(step) = receiver.recv().await {
             told.push(step);
         }
-        pulled.map_err(|error| berth_node_base::causes::with_causes(&error))?;
-        let Some(Told::Loaded(image)) = told.pop() else { panic!("{told:?}") };
+        pulled.map_err(|error| berth_node_base::error_chain::with_causes(&error))?;
+        let Some(TransferEvent::Loaded(image)) = told.pop() else { panic!("{told:?}") };
         Ok((*image, told))
     }
 
-    async fn push(&self, played: &Played, image: ImageId, tag: &str) -> (BlobDigest, Vec<Told>) {
+    async fn push(
+        &self,
+        played: &Played,
+        image: ImageId,
+        tag: &str,
+    ) -> (BlobDigest, Vec<TransferEvent>) {
         let order = PushOrder {
             datastore: self.datastore.id,
             image,
@@ -62,14 +71,14 @@ impl Store {
     }
 
     async fn save(&self, image: ImageId, tags: &[&str]) -> Vec<u8> {
-        self.save_as(Form::Unpacked, image, tags).await
+        self.save_as(LayerEncoding::Unpacked, image, tags).await
     }
 
-    async fn save_as(&self, form: Form, image: ImageId, tags: &[&str]) -> Vec<u8> {
+    async fn save_as(&self, form: LayerEncoding, image: ImageId, tags: &[&str]) -> Vec<u8> {
         let tags = tags.iter().map(|tag| (*tag).to_owned()).collect();
         let source = SavedFrom { datastore: self.datastore.clone(), image, tags };
         let (sink, mut pieces) = mpsc::channel(4);
-        let writing = blocking(move || Saving::prepare(vec![source], form)?.write(sink));
+        let writing = blocking(move || SavePlan::prepare(vec![source], form)?.write(sink));
         let reading = async {
             let mut archive = Vec::new();
             while let Some(piece) = pieces.recv().await {
@@ -83,8 +92,9 @@ impl Store {
     }
 }
 
-fn has(told: &[Told], wanted: &LayerStep) -> usize {
-    let is = |step: &&Told| matches!(step, Told::Layer { step, .. } if step == wanted);
+fn has(told: &[TransferEvent], wanted: &LayerStep) -> usize {
+    let is =
+        |step: &&TransferEvent| matches!(step, TransferEvent::Layer { step, .. } if step == wanted);
     told.iter().filter(is).count()
 }
 
@@ -130,7 +140,8 @@ async fn an_image_that_is_up_to_date_costs_one_head_request() {
     assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
     assert_eq!((played.count("") - before, played.count("HEAD /v2/app/manifests/1")), (1, 1));
 
-    let other = Shelf { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..there.shelf() };
+    let other =
+        TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..there.shelf() };
     there.pull_to(other, &played, "1").await.unwrap();
     assert_eq!(gets(), 2, "another endpoint has to fetch it");
     for (status, expected) in [(405, 3), (200, 4)] {
@@ -220,7 +231,7 @@ async fn a_registry_that_gives_nothing_holds_up_only_those_who_named_it() {
         futures_util::pin_mut!(waiting, asked);
         futures_util::future::select(&mut waiting, asked).await;
         let other = berth_model::EndpointId::from_bytes([8; 16]);
-        let pull = there.pull_to(Shelf { endpoint: other, ..there.shelf() }, &quick, "1");
+        let pull = there.pull_to(TenantImageView { endpoint: other, ..there.shelf() }, &quick, "1");
         let pulled = tokio::time::timeout(berth_node_base::testing::DEADLINE, pull).await;
         assert_eq!(pulled.unwrap().unwrap().0.id, image.id);
     }
@@ -291,8 +302,9 @@ async fn a_saved_image_loads_with_the_same_id_and_saves_as_the_same_bytes() {
     assert_eq!(loaded.references, ["team/app:2", "app:1"]);
     assert_eq!(there.save(packed.id, &["team/app:2", "app:1"]).await, archive);
     // Readers of OCI layouts, which do not know the older manifest.
-    let disk = Disk::create(here.datastore.clone(), HostId::from_bytes([1; 16])).unwrap();
-    let watcher = Watcher::unheard(Arc::default());
+    let disk =
+        BaseDiskBuilder::create(here.datastore.clone(), HostId::from_bytes([1; 16])).unwrap();
+    let watcher = LoadObserver::unheard(Arc::default());
     let read = Archive::read(&*archive, 1 << 30, &disk, &watcher).unwrap();
     let found = read.without("manifest.json").candidates().unwrap();
     assert_eq!(found.len(), 1);
@@ -303,7 +315,7 @@ async fn a_saved_image_loads_with_the_same_id_and_saves_as_the_same_bytes() {
 async fn an_image_that_is_copied_has_its_layers_packed_as_they_came() {
     let (here, there) = (store(), store());
     let image = here.load(&super::tests::oci(&layers(), true)).await.unwrap();
-    let archive = here.save_as(Form::Stored, image.id, &[]).await;
+    let archive = here.save_as(LayerEncoding::Stored, image.id, &[]).await;
     assert_eq!(there.load(&archive).await.unwrap().id, image.id);
     for layer in image.layers {
         let [one, two] = [&here, &there].map(|on| StoredLayer::find(&on.datastore, layer.id));
@@ -363,7 +375,8 @@ async fn a_layer_that_was_damaged_comes_again() {
 async fn who_only_names_a_layer_of_another_endpoint_does_not_get_it() {
     let store = store();
     let image = store.load(&docker(&layers())).await.unwrap();
-    let thief = Shelf { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..store.shelf() };
+    let thief =
+        TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..store.shelf() };
     // The right config, and nothing behind it.
     let hollow = [tar_of(&[]), tar_of(&[])];
     let archive = docker_with(config_of(&layers()), &hollow);

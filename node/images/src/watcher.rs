@@ -20,21 +20,21 @@ impl Drop for CancelOnDrop {
 }
 
 /// The worker's handle to the client of a load.
-pub struct Watcher {
+pub struct LoadObserver {
     sender: mpsc::Sender<Progress>,
     cancelled: Arc<AtomicBool>,
     /// Layer and mebibytes that were last told.
     told: RefCell<(String, u64)>,
 }
 
-impl Watcher {
-    pub fn new(sender: mpsc::Sender<Progress>, cancelled: Arc<AtomicBool>) -> Watcher {
-        Watcher { sender, cancelled, told: RefCell::default() }
+impl LoadObserver {
+    pub fn new(sender: mpsc::Sender<Progress>, cancelled: Arc<AtomicBool>) -> LoadObserver {
+        LoadObserver { sender, cancelled, told: RefCell::default() }
     }
 
     /// Of work whose steps nobody hears of.
-    pub fn unheard(cancelled: Arc<AtomicBool>) -> Watcher {
-        Watcher::new(mpsc::channel(1).0, cancelled)
+    pub fn unheard(cancelled: Arc<AtomicBool>) -> LoadObserver {
+        LoadObserver::new(mpsc::channel(1).0, cancelled)
     }
 
     /// Fails once nobody waits any more.

@@ -5,8 +5,8 @@
 
 use super::NO_INDEX;
 use super::data::Extent;
-use super::table::{Place, Table};
-use crate::tree::{Inode, Source, Tree};
+use super::table::{Table, TablePosition};
+use crate::tree::{Inode, InodeSource, Tree};
 use berth_tar::{TarEntry, TarKind};
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ struct Numbered {
     /// From 1; zero if it has no name any more.
     number: u32,
     names: u32,
-    place: Option<Place>,
+    place: Option<TablePosition>,
 }
 
 struct Child<'t> {
@@ -69,7 +69,7 @@ impl Catalog {
     /// `extent` says where the data of a file lies.
     pub fn new<'t>(
         tree: &'t Tree,
-        extent: impl Fn(Source) -> Option<&'t Extent>,
+        extent: impl Fn(InodeSource) -> Option<&'t Extent>,
     ) -> Result<Catalog, CatalogError> {
         let mut catalog = Catalog::default();
         let mut numbered = vec![Numbered::default(); tree.inodes().len()];
@@ -121,7 +121,7 @@ impl Catalog {
         entry: &TarEntry,
         Numbered { number, names, .. }: Numbered,
         extent: Option<&Extent>,
-    ) -> Result<Place, CatalogError> {
+    ) -> Result<TablePosition, CatalogError> {
         let attributes = self.attributes.index(&entry.xattrs);
         let mut inode = self.head(path, entry, number)?;
         let device = |major: u32, minor: u32| minor & 0xff | major << 8 | (minor & !0xff) << 12;
@@ -162,7 +162,7 @@ impl Catalog {
         (number, parent): (u32, u32),
         children: &[Child<'t>],
         look: impl Fn(usize) -> (Numbered, &'t TarKind),
-    ) -> Result<Place, CatalogError> {
+    ) -> Result<TablePosition, CatalogError> {
         let start = self.directories.place();
         let (mut length, mut below, mut indexed) = (0_u32, 0, start.block);
         let (mut index, mut entries) = (Vec::new(), 0_u16);

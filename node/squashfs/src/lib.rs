@@ -21,7 +21,7 @@ pub mod tree;
 pub use catalog::{Catalog, CatalogError};
 pub use data::{DataArea, Extent, StoreError, start_writing};
 
-use crate::tree::{Source, Tree};
+use crate::tree::{InodeSource, Tree};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -94,7 +94,7 @@ pub fn finish(area: &DataArea, catalog: Catalog) -> io::Result<()> {
 pub fn write_bare(path: &Path, directories: &[&str]) -> io::Result<()> {
     let mut tree = Tree::default();
     for (ordinal, name) in (0..).zip(directories) {
-        let made = tree.make_directories(name.as_bytes(), Source { layer: 0, ordinal }, 0);
+        let made = tree.make_directories(name.as_bytes(), InodeSource { layer: 0, ordinal }, 0);
         made.map_err(|()| io::ErrorKind::NotADirectory)?;
     }
     let catalog = Catalog::new(&tree, |_| None).map_err(io::Error::other)?;

@@ -13,14 +13,14 @@ pub struct Table {
 
 /// A position in a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct TablePosition {
     /// Where its block begins in the packed table.
     pub block: u32,
     /// In that block, unpacked.
     pub offset: u16,
 }
 
-impl Place {
+impl TablePosition {
     pub fn reference(self) -> u64 {
         u64::from(self.block) << 16 | u64::from(self.offset)
     }
@@ -29,8 +29,8 @@ impl Place {
 impl Table {
     /// Of what is written next. A table is bounded by the names that an image may have, far below
     /// 4 GiB.
-    pub fn place(&self) -> Place {
-        Place { block: self.packed.len() as u32, offset: self.open.len() as u16 }
+    pub fn place(&self) -> TablePosition {
+        TablePosition { block: self.packed.len() as u32, offset: self.open.len() as u16 }
     }
 
     pub fn write(&mut self, mut bytes: &[u8]) {

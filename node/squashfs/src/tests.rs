@@ -14,7 +14,7 @@ fn disk(path: &Path, files: &[(String, Vec<u8>)]) -> BTreeMap<u64, Extent> {
         let mut entry = entry(name, TarKind::File);
         entry.size = data.len() as u64;
         extents.insert(ordinal, area.store(&mut data.as_slice(), entry.size).unwrap());
-        tree.lay(entry, Source { layer: 0, ordinal }).unwrap();
+        tree.lay(entry, InodeSource { layer: 0, ordinal }).unwrap();
     }
     finish(&area, Catalog::new(&tree, |source| extents.get(&source.ordinal)).unwrap()).unwrap();
     extents

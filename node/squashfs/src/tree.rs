@@ -48,7 +48,7 @@ pub enum TreeError {
 
 /// The location from which an inode's data is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Source {
+pub struct InodeSource {
     pub layer: usize,
     /// Position of the entry in its layer, counted from 0.
     pub ordinal: u64,
@@ -57,7 +57,7 @@ pub struct Source {
 #[derive(Clone, Debug)]
 pub struct Inode {
     pub entry: TarEntry,
-    pub source: Source,
+    pub source: InodeSource,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -87,14 +87,14 @@ impl Default for Tree {
         let (names, inodes, hidden) = (BTreeMap::new(), Vec::new(), (0, BTreeSet::new()));
         let aufs_links = BTreeMap::new();
         let mut tree = Tree { names, bytes: 0, inodes, hidden, laid: (0, 0), aufs_links };
-        tree.insert(Vec::new(), directory(0), Source { layer: 0, ordinal: u64::MAX });
+        tree.insert(Vec::new(), directory(0), InodeSource { layer: 0, ordinal: u64::MAX });
         tree
     }
 }
 
 impl Tree {
     /// Lays the next entry of a layer; layers come lowest first, entries in their order.
-    pub fn lay(&mut self, entry: TarEntry, source: Source) -> Result<(), TreeError> {
+    pub fn lay(&mut self, entry: TarEntry, source: InodeSource) -> Result<(), TreeError> {
         self.laid = (self.laid.0 + 1, self.laid.1 + entry.words());
         if self.laid.0 > NAMES_MAX || self.laid.1 > BYTES_MAX {
             return Err(TreeError::TooMany);
@@ -177,14 +177,14 @@ impl Tree {
     }
 
     /// A directory over a directory changes its attributes and keeps what is in it.
-    fn lay_directory(&mut self, path: Vec<u8>, entry: TarEntry, source: Source) {
+    fn lay_directory(&mut self, path: Vec<u8>, entry: TarEntry, source: InodeSource) {
         if !self.is_directory(&path) {
             self.take(&path);
         }
         self.insert(path, entry, source);
     }
 
-    fn insert(&mut self, path: Vec<u8>, entry: TarEntry, source: Source) {
+    fn insert(&mut self, path: Vec<u8>, entry: TarEntry, source: InodeSource) {
         let inode = self.inodes.len();
         self.inodes.push(Inode { entry, source });
         self.put(path, Name { layer: source.layer, inode });
@@ -253,7 +253,12 @@ impl Tree {
 
     /// Directories that no layer lists are made as any unpacker makes them. One replaces a file of a lower
     /// layer, as in an overlay. Fails where a file of its own layer has its name.
-    pub fn make_directories(&mut self, path: &[u8], source: Source, mtime: u64) -> Result<(), ()> {
+    pub fn make_directories(
+        &mut self,
+        path: &[u8],
+        source: InodeSource,
+        mtime: u64,
+    ) -> Result<(), ()> {
         let mut missing = Vec::new();
         let mut above = path;
         while !above.is_empty() && !self.is_directory(above) {

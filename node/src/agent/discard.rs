@@ -7,7 +7,7 @@
 //!   been removed.
 
 use super::Agent;
-use crate::assignment_diff::Local;
+use crate::assignment_diff::LocalVm;
 use crate::output;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use berth_model::{ContainerId, DatastoreId, Fact};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long output stays.
-const LATECOMERS: Duration = Duration::from_secs(20);
+const OUTPUT_RETENTION: Duration = Duration::from_secs(20);
 
 /// Answers where its output still is, if there was anything.
 pub fn discard(datastore: &Datastore, container: ContainerId) -> io::Result<Option<PathBuf>> {
@@ -103,12 +103,12 @@ impl Agent {
                 if let Some((_, directory)) = self.places.get_mut(&container) {
                     directory.clone_from(&grave);
                 }
-                context.run_later(LATECOMERS, move |actor, context| {
-                    actor.bury(container, grave, context);
+                context.run_later(OUTPUT_RETENTION, move |actor, context| {
+                    actor.move_to_trash(container, grave, context);
                 });
             }
         }
-        self.local.insert(container, Local::Discarded { told: true });
+        self.local.insert(container, LocalVm::Discarded { told: true });
         self.ends.remove(&container);
         self.changes.send_modify(|count| *count += 1);
         self.unsent.push(Fact::Discarded { container });
@@ -116,7 +116,12 @@ impl Agent {
     }
 
     /// Lets go of what was kept for latecomers.
-    fn bury(&mut self, container: ContainerId, grave: PathBuf, context: &mut Context<Self>) {
+    fn move_to_trash(
+        &mut self,
+        container: ContainerId,
+        grave: PathBuf,
+        context: &mut Context<Self>,
+    ) {
         if self.places.get(&container).is_some_and(|(_, directory)| *directory == grave) {
             self.places.remove(&container);
             self.forgotten.retain(|forgotten| *forgotten != container);

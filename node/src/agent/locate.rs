@@ -1,11 +1,11 @@
 //! Locates a container VM's latest run for streams, including for a while after the run has ended.
 
 use super::Agent;
-use crate::assignment_diff::Local;
+use crate::assignment_diff::LocalVm;
 use crate::mailbox::Posted;
 use crate::output::Readers;
-use crate::vm::migration::Whereabouts;
-use crate::vm::{Phase, VmHandle};
+use crate::vm::migration::RunOwner;
+use crate::vm::{VmHandle, VmPhase};
 use actix::{Handler, Message};
 use berth_model::{ContainerId, Epoch};
 use std::path::PathBuf;
@@ -40,14 +40,14 @@ impl Handler<Posted<Locate>> for Agent {
 
     fn handle(&mut self, posted: Posted<Locate>, _: &mut Self::Context) -> Self::Result {
         let container = posted.take().0;
-        if matches!(self.local.get(&container), Some(Local::Discarding)) {
+        if matches!(self.local.get(&container), Some(LocalVm::Discarding)) {
             // What is left of it is being moved.
             return None;
         }
         let (epoch, directory) = self.places.get(&container)?.clone();
         let run = self.runs.get(&container).or_else(|| self.departed.get(&container)).cloned();
         let is_awaited = |run: &VmHandle| {
-            run.whereabouts() == Whereabouts::Open && *run.phase().borrow() == Phase::Adopting
+            run.whereabouts() == RunOwner::Open && *run.phase().borrow() == VmPhase::Adopting
         };
         (!run.as_ref().is_some_and(is_awaited)).then_some(Located { epoch, directory, run })
     }

@@ -5,13 +5,15 @@
 //!   at once.
 //! - Streams that request such a run are redirected to its new host.
 
-use super::look::{Wanted, settings_of};
-use super::{Agent, BEAT};
-use crate::assignment_diff::migrations::{Known, Stage, Step, diff, migration_of};
-use crate::assignment_diff::{Ending, Local};
-use crate::vm::migration::{self, Migration, Part, Side, Whereabouts};
-use crate::vm::{self, Phase, VmHandle};
-use crate::volumes::twins;
+use super::prior_run::{RunQuery, settings_of};
+use super::{Agent, TICK};
+use crate::assignment_diff::migrations::{
+    LocalMigration, LocalMigrationStage, MigrationDiffStep, diff, migration_of,
+};
+use crate::assignment_diff::{LocalVm, StopSent};
+use crate::vm::migration::{self, MigrationDirective, MigrationRole, MigrationSide, RunOwner};
+use crate::vm::{self, VmHandle, VmPhase};
+use crate::volumes::mirror_copy;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use berth_model::assignment::{VmOrder, Want};
 use berth_model::migration::MigrationNumber;
@@ -34,38 +36,38 @@ impl Agent {
                 continue;
             };
             let stage = match step {
-                Step::Receive => {
+                MigrationDiffStep::Receive => {
                     if let Err(reason) = self.receive(*container, order) {
-                        let reason = format!(
-                            "the target cannot receive the container VM: {reason}");
+                        let reason =
+                            format!("the target cannot receive the container VM: {reason}");
                         self.give_up(*container, order, number, reason, context);
                     }
-                    Stage::Open
+                    LocalMigrationStage::Open
                 }
-                Step::Settle => {
+                MigrationDiffStep::Settle => {
                     let reason = "the run has ended or is not on the expected host".to_owned();
                     self.give_up(*container, order, number, reason, context);
-                    Stage::Open
+                    LocalMigrationStage::Open
                 }
-                Step::Report | Step::Forget => {
+                MigrationDiffStep::Report | MigrationDiffStep::Forget => {
                     self.unsent.extend(self.outcomes.get(container).cloned());
-                    Stage::Settled { told: true }
+                    LocalMigrationStage::Settled { told: true }
                 }
             };
-            self.migrations.insert(*container, Known { number, stage });
+            self.migrations.insert(*container, LocalMigration { number, stage });
         }
         !steps.is_empty()
     }
 
     /// What a run is to hear of its order.
-    pub(super) fn migration(&self, order: &VmOrder) -> Option<Migration> {
-        let side = if is_received(order) { Side::Target } else { Side::Source };
+    pub(super) fn migration(&self, order: &VmOrder) -> Option<MigrationDirective> {
+        let side = if is_received(order) { MigrationSide::Target } else { MigrationSide::Source };
         let (Want::Send { run, order } | Want::Receive { run, order }) = &order.want else {
             return None;
         };
-        let twins = twins::of(&self.around.datastores.borrow(), &run.spec, &order.copies);
-        let part = Part { side, order: (**order).clone() };
-        Some(Migration { part, passages: self.around.passages.clone(), twins })
+        let twins = mirror_copy::of(&self.around.datastores.borrow(), &run.spec, &order.copies);
+        let part = MigrationRole { side, order: (**order).clone() };
+        Some(MigrationDirective { part, passages: self.around.passages.clone(), twins })
     }
 
     /// An outcome is being told.
@@ -78,8 +80,8 @@ impl Agent {
     ) {
         // A run that is adopted tells of its last one, however long ago that was.
         if self.migrations.get(&container).is_none_or(|known| known.number <= number) {
-            let stage = Stage::Settled { told: true };
-            self.migrations.insert(container, Known { number, stage });
+            let stage = LocalMigrationStage::Settled { told: true };
+            self.migrations.insert(container, LocalMigration { number, stage });
             self.outcomes.insert(container, fact.clone());
         }
         self.changes.send_modify(|count| *count += 1);
@@ -89,7 +91,7 @@ impl Agent {
             return;
         };
         // An error means that its actor has stopped already.
-        let cleaned = async move { phase.wait_for(|phase| *phase == Phase::Ended).await.is_ok() };
+        let cleaned = async move { phase.wait_for(|phase| *phase == VmPhase::Ended).await.is_ok() };
         context.spawn(cleaned.into_actor(self).map(move |_, actor, context| {
             actor.left(container);
             actor.settle(context);
@@ -97,7 +99,7 @@ impl Agent {
     }
 
     fn left(&mut self, container: ContainerId) {
-        let is_over = |run: &VmHandle| has_left(run) && *run.phase().borrow() == Phase::Ended;
+        let is_over = |run: &VmHandle| has_left(run) && *run.phase().borrow() == VmPhase::Ended;
         if self.runs.get(&container).is_some_and(is_over) {
             self.departed.extend(self.runs.remove_entry(&container));
             self.forget(container);
@@ -111,14 +113,14 @@ impl Agent {
         };
         let (reached, epoch) = (self.around.datastores.borrow().clone(), order.epoch);
         let wanted =
-            Wanted { container, epoch, datastore: order.datastore, order: (**run).clone() };
+            RunQuery { container, epoch, datastore: order.datastore, order: (**run).clone() };
         let settings = settings_of(&reached, &self.around.run_directory, wanted)?;
         let bases = reached.iter().map(|(id, datastore)| (*id, datastore.base(run.spec.image)));
         let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
         let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
         let bases = bases.collect();
         let handle = vm::receive(settings, migration, bases, hypervisor, networks, facts, metrics);
-        self.local.insert(container, Local::Run { epoch, ending: Ending::NotAsked });
+        self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
         self.ends.remove(&container);
         self.limit(&container, &handle);
         self.hold(container, epoch, handle);
@@ -151,14 +153,16 @@ impl Agent {
                 let container = container.short();
                 tracing::warn!(container, %number, %error,
                     "cannot record the outcome of a migration; will retry");
-                tokio::time::sleep(BEAT).await;
+                tokio::time::sleep(TICK).await;
             }
             settled
         };
         context.spawn(settle.into_actor(self).map(move |settled, actor, context| match settled {
             Ok(fact) => actor.observed(fact, context),
             Err(_) => {
-                if actor.migrations.get(&container) == Some(&Known { number, stage: Stage::Open }) {
+                if actor.migrations.get(&container)
+                    == Some(&LocalMigration { number, stage: LocalMigrationStage::Open })
+                {
                     actor.migrations.remove(&container);
                 }
                 actor.settle(context);
@@ -172,5 +176,5 @@ fn is_received(order: &VmOrder) -> bool {
 }
 
 fn has_left(run: &VmHandle) -> bool {
-    matches!(run.whereabouts(), Whereabouts::At(_))
+    matches!(run.whereabouts(), RunOwner::At(_))
 }

@@ -11,11 +11,11 @@
 //! |---|---|
 //! | `look` | checks whether a run was started before |
 //! | `reports` | queues facts for the session |
-//! | `roll` | answers the roll call of a restored cell |
+//! | `roll_call` | answers the roll call of a restored cell |
 //! | `migrations` | tracks incoming and outgoing runs |
 //! | `discard` | deletes the files of a removed container VM |
 //! | `locate`, `runs` | look up one run, or list all |
-//! | `visit` | boots VMs for offline inspection |
+//! | `inspection` | boots VMs for offline inspection |
 //!
 //! Guarantees:
 //! - The agent executes the steps of `assignment_diff` and nothing else.
@@ -26,27 +26,27 @@
 //! result as a message.
 
 mod discard;
+mod inspection;
 mod locate;
-mod look;
 mod migrations;
+mod prior_run;
 mod reports;
-mod roll;
+mod roll_call;
 mod runs;
-mod visit;
 
 pub use discard::sweep;
+pub use inspection::{InspectVm, InspectionError, InspectionGuard};
 pub use locate::{Locate, Located};
-pub use reports::Introduce;
+pub use reports::SetReportSink;
 pub use runs::ListRuns;
-pub use visit::{NoVisit, Visit, Visitor};
 
-use crate::assignment_diff::migrations::Known;
-use crate::assignment_diff::{Ending, Local, Step, diff};
+use crate::assignment_diff::migrations::LocalMigration;
+use crate::assignment_diff::{DiffStep, LocalVm, StopSent, diff};
 use crate::mailbox::{Mailbox, Posted};
 use crate::networks::Networks;
-use crate::session::{Orders, Report};
-use crate::vm::migration::Passages;
-use crate::vm::{self, Phase, VmFacts, VmHandle};
+use crate::session::{AgentOrders, Report};
+use crate::vm::migration::MigrationChannels;
+use crate::vm::{self, VmFacts, VmHandle, VmPhase};
 use crate::vm_settings::VmSettings;
 use crate::volumes;
 use actix::{Actor, Addr, AsyncContext as _, Context, Handler};
@@ -56,7 +56,7 @@ use berth_model::assignment::{Assignment, Want};
 use berth_model::{ContainerId, DatastoreId, Epoch, Fact};
 use berth_node_datastore::ReachedReader;
 use berth_node_hypervisor::Hypervisor;
-use look::{Look, Wanted};
+use prior_run::{PriorRun, RunQuery};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -67,30 +67,30 @@ const MAILBOX: usize = 1024;
 /// Facts on their way from the VMs; a VM that finds it full waits, and nothing is lost.
 const FACTS: usize = 1024;
 /// What failed is tried again, and what was not taken is sent again, at each beat.
-const BEAT: Duration = Duration::from_secs(1);
+const TICK: Duration = Duration::from_secs(1);
 
 /// The parts of the node that the agent depends on.
-pub struct Surroundings {
+pub struct AgentContext {
     pub run_directory: PathBuf,
     pub datastores: ReachedReader,
     pub hypervisor: Arc<dyn Hypervisor>,
     pub networks: Networks,
-    pub passages: Passages,
+    pub passages: MigrationChannels,
     pub vm_metrics: VmMetrics,
     pub metrics: NodeMetrics,
 }
 
 pub struct Agent {
-    around: Surroundings,
+    around: AgentContext,
     session: Option<Mailbox<Report>>,
     facts: VmFacts,
     /// Of this session; none before its first.
     assignment: Option<Arc<Assignment>>,
-    local: BTreeMap<ContainerId, Local>,
+    local: BTreeMap<ContainerId, LocalVm>,
     runs: BTreeMap<ContainerId, VmHandle>,
     /// How each ended run ended, as it was told.
     ends: BTreeMap<ContainerId, Fact>,
-    migrations: BTreeMap<ContainerId, Known>,
+    migrations: BTreeMap<ContainerId, LocalMigration>,
     /// Of those that are settled, as it was told.
     outcomes: BTreeMap<ContainerId, Fact>,
     /// Runs that are other hosts', for as long as their places are remembered.
@@ -98,7 +98,7 @@ pub struct Agent {
     places: BTreeMap<ContainerId, (Epoch, PathBuf)>,
     forgotten: VecDeque<ContainerId>,
     /// Machines in which errands are done while their container VM does not run.
-    visits: BTreeMap<ContainerId, visit::Open>,
+    visits: BTreeMap<ContainerId, inspection::InspectionVm>,
     /// Discards that failed, to be tried again.
     undiscarded: BTreeMap<ContainerId, DatastoreId>,
     unsent: Vec<Fact>,
@@ -113,7 +113,7 @@ pub struct Agent {
 impl Agent {
     /// Starts on the current arbiter and adopts `left`, the runs that an earlier node process left.
     pub fn start(
-        around: Surroundings,
+        around: AgentContext,
         mut left: Vec<VmSettings>,
     ) -> (Addr<Agent>, watch::Receiver<u64>) {
         // The newest epoch of a container is adopted last, and is its run.
@@ -153,7 +153,7 @@ impl Agent {
 
     fn adopt(&mut self, settings: VmSettings) {
         if settings.visits.is_some() {
-            return self.end_left_visit(settings);
+            return self.end_orphaned_inspection(settings);
         }
         let (container, epoch) = (settings.container, settings.epoch);
         tracing::info!(container = container.short(), epoch = epoch.0, "adopted an existing run");
@@ -162,9 +162,9 @@ impl Agent {
         let handle = vm::adopt(settings, hypervisor, networks, facts, metrics);
         if let Some(older) = self.runs.remove(&container) {
             older.kill();
-            let_go(older);
+            hold_until_ended(older);
         }
-        self.local.insert(container, Local::Run { epoch, ending: Ending::Adopted });
+        self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::Adopted });
         self.hold(container, epoch, handle);
     }
 
@@ -190,45 +190,51 @@ impl Agent {
                 if let Some(name) = step.name() {
                     self.around.metrics.step_taken(name);
                 }
-                self.carry_out(step, context);
+                self.execute_step(step, context);
             }
         }
         self.send();
     }
 
-    fn carry_out(&mut self, step: Step, context: &mut Context<Self>) {
+    fn execute_step(&mut self, step: DiffStep, context: &mut Context<Self>) {
         match step {
-            Step::Start { container, epoch, datastore, order } => {
-                let run = Local::Run { epoch, ending: Ending::NotAsked };
+            DiffStep::Start { container, epoch, datastore, order } => {
+                let run = LocalVm::Run { epoch, ending: StopSent::NotAsked };
                 self.local.insert(container, run);
                 self.ends.remove(&container);
-                self.look(Wanted { container, epoch, datastore, order: *order }, context);
+                self.check_prior_run(
+                    RunQuery { container, epoch, datastore, order: *order },
+                    context,
+                );
             }
-            Step::Stop { container, order } => {
-                self.say(container, Ending::Stopping(order));
+            DiffStep::Stop { container, order } => {
+                self.send_stop(container, StopSent::Stopping(order));
             }
-            Step::Freeze { container, frozen } => {
-                self.say(container, if frozen { Ending::Frozen } else { Ending::NotAsked });
+            DiffStep::Freeze { container, frozen } => {
+                self.send_stop(
+                    container,
+                    if frozen { StopSent::Frozen } else { StopSent::NotAsked },
+                );
                 // `NotAsked` by itself says nothing.
                 if let Some(handle) = self.runs.get(&container).filter(|_| !frozen) {
                     handle.freeze(false);
                 }
             }
-            Step::Kill { container } => self.say(container, Ending::Killed),
-            Step::Discard { container, datastore } => {
-                self.local.insert(container, Local::Discarding);
+            DiffStep::Kill { container } => self.send_stop(container, StopSent::Killed),
+            DiffStep::Discard { container, datastore } => {
+                self.local.insert(container, LocalVm::Discarding);
                 self.departed.remove(&container);
                 self.discard(container, datastore, context);
             }
-            Step::ReportExit { container, epoch } => {
-                self.local.insert(container, Local::Ended { epoch, told: true });
+            DiffStep::ReportExit { container, epoch } => {
+                self.local.insert(container, LocalVm::Ended { epoch, told: true });
                 self.unsent.extend(self.ends.get(&container).cloned());
             }
-            Step::ReportDiscarded { container } => {
-                self.local.insert(container, Local::Discarded { told: true });
+            DiffStep::ReportDiscarded { container } => {
+                self.local.insert(container, LocalVm::Discarded { told: true });
                 self.unsent.push(Fact::Discarded { container });
             }
-            Step::Forget { container } => self.forget(container),
+            DiffStep::Forget { container } => self.forget(container),
         }
     }
 
@@ -261,8 +267,8 @@ impl Agent {
         }
     }
 
-    fn say(&mut self, container: ContainerId, said: Ending) {
-        if let Some(Local::Run { ending, .. }) = self.local.get_mut(&container) {
+    fn send_stop(&mut self, container: ContainerId, said: StopSent) {
+        if let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) {
             *ending = said;
         }
         // A run that is still looked for hears of it when it is found.
@@ -271,14 +277,14 @@ impl Agent {
         }
     }
 
-    fn looked(
+    fn prior_run_checked(
         &mut self,
         container: ContainerId,
         epoch: Epoch,
-        look: Look,
+        look: PriorRun,
         context: &mut Context<Self>,
     ) {
-        let Some(Local::Run { epoch: current, ending }) = self.local.get(&container).cloned()
+        let Some(LocalVm::Run { epoch: current, ending }) = self.local.get(&container).cloned()
         else {
             return;
         };
@@ -288,14 +294,16 @@ impl Agent {
         let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
         let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
         let handle = match look {
-            Look::Fresh(_) if ending == Ending::Killed => {
+            PriorRun::Fresh(_) if ending == StopSent::Killed => {
                 // Nobody wants it any more, and it never was.
                 self.local.remove(&container);
                 return self.settle(context);
             }
-            Look::Fresh(settings) => vm::start(*settings, hypervisor, networks, facts, metrics),
-            Look::Traces(settings) => vm::adopt(*settings, hypervisor, networks, facts, metrics),
-            Look::Impossible(reason) => return self.failed(container, epoch, reason, context),
+            PriorRun::Fresh(settings) => vm::start(*settings, hypervisor, networks, facts, metrics),
+            PriorRun::Traces(settings) => {
+                vm::adopt(*settings, hypervisor, networks, facts, metrics)
+            }
+            PriorRun::Impossible(reason) => return self.failed(container, epoch, reason, context),
         };
         end(&handle, ending);
         self.limit(&container, &handle);
@@ -303,30 +311,30 @@ impl Agent {
         self.settle(context);
     }
 
-    fn beat(&mut self, context: &mut Context<Self>) {
+    fn tick(&mut self, context: &mut Context<Self>) {
         for (container, datastore) in std::mem::take(&mut self.undiscarded) {
             self.discard(container, datastore, context);
         }
-        self.answer_roll();
+        self.answer_roll_call();
         self.send();
     }
 }
 
 /// Holds a run that is coming to its end until nothing of it is left: its actor stops with its last
 /// handle.
-fn let_go(handle: VmHandle) {
+fn hold_until_ended(handle: VmHandle) {
     actix_rt::spawn(async move {
         // An error means that the actor has stopped already.
-        let _ = handle.phase().wait_for(|phase| *phase == Phase::Ended).await;
+        let _ = handle.phase().wait_for(|phase| *phase == VmPhase::Ended).await;
     });
 }
 
-fn end(handle: &VmHandle, ending: Ending) {
+fn end(handle: &VmHandle, ending: StopSent) {
     match ending {
-        Ending::NotAsked | Ending::Adopted => {}
-        Ending::Frozen => handle.freeze(true),
-        Ending::Stopping(order) => handle.stop(order),
-        Ending::Killed => handle.kill(),
+        StopSent::NotAsked | StopSent::Adopted => {}
+        StopSent::Frozen => handle.freeze(true),
+        StopSent::Stopping(order) => handle.stop(order),
+        StopSent::Killed => handle.kill(),
     }
 }
 
@@ -334,28 +342,28 @@ impl Actor for Agent {
     type Context = Context<Self>;
 
     fn started(&mut self, context: &mut Self::Context) {
-        context.run_interval(BEAT, Self::beat);
+        context.run_interval(TICK, Self::tick);
     }
 }
 
-impl Handler<Posted<Orders>> for Agent {
+impl Handler<Posted<AgentOrders>> for Agent {
     type Result = ();
 
-    fn handle(&mut self, posted: Posted<Orders>, context: &mut Self::Context) {
+    fn handle(&mut self, posted: Posted<AgentOrders>, context: &mut Self::Context) {
         match posted.take() {
-            Orders::SessionLost => self.assignment = None,
-            Orders::AnswerRoll => {
+            AgentOrders::SessionLost => self.assignment = None,
+            AgentOrders::AnswerRoll => {
                 self.assignment = None;
                 self.roll_called = true;
                 // The cell has forgotten what it ordered.
                 self.runs.values().for_each(|run| run.migrate(None));
                 self.runs.values().for_each(|run| run.is_ours(false));
-                self.answer_roll();
+                self.answer_roll_call();
                 self.send();
             }
-            Orders::Obey { assignment, first } => {
+            AgentOrders::Obey { assignment, first } => {
                 if first {
-                    self.tell_anew();
+                    self.resend_facts();
                 }
                 self.assignment = Some(assignment);
                 self.runs.iter().for_each(|(container, handle)| self.limit(container, handle));

@@ -1,8 +1,8 @@
 //! Records facts from the VMs and queues them until the session accepts them.
 
-use super::{Agent, let_go};
-use crate::assignment_diff::Local;
-use crate::assignment_diff::migrations::Stage;
+use super::{Agent, hold_until_ended};
+use crate::assignment_diff::LocalVm;
+use crate::assignment_diff::migrations::LocalMigrationStage;
 use crate::mailbox::{Mailbox, Posted};
 use crate::session::Report;
 use actix::{AsyncContext as _, Context, Handler, Message, StreamHandler};
@@ -19,7 +19,7 @@ const COLLECT_LOSSES: Duration = Duration::from_millis(500);
 /// Sets the recipient of facts. Facts are queued until then.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Introduce(pub Mailbox<Report>);
+pub struct SetReportSink(pub Mailbox<Report>);
 
 impl Agent {
     pub(super) fn failed(
@@ -29,8 +29,12 @@ impl Agent {
         error: String,
         context: &mut Context<Self>,
     ) {
-        tracing::error!(container = container.short(), epoch = epoch.0, error,
-            "cannot start the run");
+        tracing::error!(
+            container = container.short(),
+            epoch = epoch.0,
+            error,
+            "cannot start the run"
+        );
         let exit = Exit { code: NOT_STARTED, oom_killed: false, error };
         let finished_at = clock::now();
         self.observed(Fact::VmStartFailed { container, epoch, exit, finished_at }, context);
@@ -67,19 +71,19 @@ impl Agent {
 
     fn ended(&mut self, container: ContainerId, epoch: Epoch, fact: &Fact) {
         match self.local.get(&container) {
-            Some(Local::Run { epoch: current, .. }) if *current == epoch => {
-                self.local.insert(container, Local::Ended { epoch, told: true });
+            Some(LocalVm::Run { epoch: current, .. }) if *current == epoch => {
+                self.local.insert(container, LocalVm::Ended { epoch, told: true });
                 self.ends.insert(container, fact.clone());
                 if let Some(handle) = self.runs.remove(&container) {
-                    let_go(handle);
+                    hold_until_ended(handle);
                 }
                 self.changes.send_modify(|count| *count += 1);
             }
             Some(
-                Local::Run { .. }
-                | Local::Ended { .. }
-                | Local::Discarding
-                | Local::Discarded { .. },
+                LocalVm::Run { .. }
+                | LocalVm::Ended { .. }
+                | LocalVm::Discarding
+                | LocalVm::Discarded { .. },
             )
             | None => {}
         }
@@ -96,15 +100,17 @@ impl Agent {
     }
 
     /// The next leader may not know what the last one was told.
-    pub(super) fn tell_anew(&mut self) {
+    pub(super) fn resend_facts(&mut self) {
         for local in self.local.values_mut() {
             match local {
-                Local::Ended { told, .. } | Local::Discarded { told } => *told = false,
-                Local::Run { .. } | Local::Discarding => {}
+                LocalVm::Ended { told, .. } | LocalVm::Discarded { told } => *told = false,
+                LocalVm::Run { .. } | LocalVm::Discarding => {}
             }
         }
-        for known in self.migrations.values_mut().filter(|known| known.stage != Stage::Open) {
-            known.stage = Stage::Settled { told: false };
+        for known in
+            self.migrations.values_mut().filter(|known| known.stage != LocalMigrationStage::Open)
+        {
+            known.stage = LocalMigrationStage::Settled { told: false };
         }
     }
 }
@@ -115,10 +121,10 @@ impl StreamHandler<Fact> for Agent {
     }
 }
 
-impl Handler<Posted<Introduce>> for Agent {
+impl Handler<Posted<SetReportSink>> for Agent {
     type Result = ();
 
-    fn handle(&mut self, posted: Posted<Introduce>, _: &mut Self::Context) {
+    fn handle(&mut self, posted: Posted<SetReportSink>, _: &mut Self::Context) {
         self.session = Some(posted.take().0);
         self.send();
     }

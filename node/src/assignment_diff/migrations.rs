@@ -7,7 +7,7 @@
 //!
 //! Sending is left to the run, which either acts on its migration order or ends.
 
-use super::Local;
+use super::LocalVm;
 use berth_model::assignment::{Assignment, VmOrder, Want};
 use berth_model::migration::{MigrationNumber, MigrationOrder};
 use berth_model::{ContainerId, Epoch};
@@ -15,14 +15,14 @@ use std::collections::BTreeMap;
 
 /// The agent's state for a container VM's latest migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct LocalMigration {
     pub number: MigrationNumber,
-    pub stage: Stage,
+    pub stage: LocalMigrationStage,
 }
 
 /// The progress of that migration on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub enum LocalMigrationStage {
     /// Its outcome is on its way.
     Open,
     /// `told`: to this session, or it waits to be.
@@ -31,7 +31,7 @@ pub enum Stage {
 
 /// An action for a container VM's assigned migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MigrationDiffStep {
     /// Wait for its run.
     Receive,
     /// Give it up unless it is decided, and tell which: no run here will.
@@ -41,24 +41,24 @@ pub enum Step {
     Forget,
 }
 
-impl Step {
-    /// As [`super::Step::name`].
+impl MigrationDiffStep {
+    /// As [`super::MigrationDiffStep::name`].
     pub const fn name(self) -> Option<&'static str> {
         match self {
-            Step::Receive => Some("receive"),
-            Step::Settle => Some("settle_migration"),
-            Step::Report => Some("report_migration"),
-            Step::Forget => None,
+            MigrationDiffStep::Receive => Some("receive"),
+            MigrationDiffStep::Settle => Some("settle_migration"),
+            MigrationDiffStep::Report => Some("report_migration"),
+            MigrationDiffStep::Forget => None,
         }
     }
 }
 
 /// As [`super::diff`].
 pub fn diff(
-    local: &BTreeMap<ContainerId, Local>,
-    known: &BTreeMap<ContainerId, Known>,
+    local: &BTreeMap<ContainerId, LocalVm>,
+    known: &BTreeMap<ContainerId, LocalMigration>,
     assignment: Option<&Assignment>,
-) -> Vec<(ContainerId, Step)> {
+) -> Vec<(ContainerId, MigrationDiffStep)> {
     let Some(assignment) = assignment else {
         return Vec::new();
     };
@@ -69,7 +69,8 @@ pub fn diff(
     });
     let is_over =
         |container: &&ContainerId| assignment.vms.get(container).and_then(migration_of).is_none();
-    let over = known.keys().filter(is_over).map(|container| (*container, Step::Forget));
+    let over =
+        known.keys().filter(is_over).map(|container| (*container, MigrationDiffStep::Forget));
     ordered.chain(over).collect()
 }
 
@@ -80,19 +81,24 @@ pub fn migration_of(order: &VmOrder) -> Option<&MigrationOrder> {
     }
 }
 
-fn follow(local: Option<&Local>, known: Option<&Known>, order: &VmOrder) -> Option<Step> {
+fn follow(
+    local: Option<&LocalVm>,
+    known: Option<&LocalMigration>,
+    order: &VmOrder,
+) -> Option<MigrationDiffStep> {
     if let Some(known) = known {
-        return (known.stage == Stage::Settled { told: false }).then_some(Step::Report);
+        return (known.stage == LocalMigrationStage::Settled { told: false })
+            .then_some(MigrationDiffStep::Report);
     }
     let is_past = |epoch: &Epoch| *epoch < order.epoch;
     let is_free = match local {
         // It tells itself, or is gone in a moment.
-        Some(Local::Run { epoch, .. }) if *epoch <= order.epoch => return None,
-        Some(Local::Discarding) => return None,
-        Some(Local::Run { .. }) => false,
-        Some(Local::Ended { epoch, .. }) => is_past(epoch),
-        Some(Local::Discarded { .. }) | None => true,
+        Some(LocalVm::Run { epoch, .. }) if *epoch <= order.epoch => return None,
+        Some(LocalVm::Discarding) => return None,
+        Some(LocalVm::Run { .. }) => false,
+        Some(LocalVm::Ended { epoch, .. }) => is_past(epoch),
+        Some(LocalVm::Discarded { .. }) | None => true,
     };
     let receives = is_free && matches!(order.want, Want::Receive { .. });
-    Some(if receives { Step::Receive } else { Step::Settle })
+    Some(if receives { MigrationDiffStep::Receive } else { MigrationDiffStep::Settle })
 }

@@ -101,7 +101,7 @@ struct World {
 #[derive(Default)]
 struct Host {
     world: World,
-    local: BTreeMap<ContainerId, Local>,
+    local: BTreeMap<ContainerId, LocalVm>,
     assignment: Assignment,
     epochs: BTreeMap<ContainerId, Epoch>,
     in_session: bool,
@@ -139,20 +139,20 @@ impl Host {
         if let Some(epoch) = self.world.alive.remove(&id) {
             self.world.exits.insert((id, epoch));
             self.world.reported.insert((id, epoch));
-            self.local.insert(id, Local::Ended { epoch, told: true });
+            self.local.insert(id, LocalVm::Ended { epoch, told: true });
         }
     }
 
     fn restart(&mut self) {
         let adopt = |(id, epoch): (&ContainerId, &Epoch)| {
-            (*id, Local::Run { epoch: *epoch, ending: Ending::Adopted })
+            (*id, LocalVm::Run { epoch: *epoch, ending: StopSent::Adopted })
         };
         self.local = self.world.alive.iter().map(adopt).collect();
         self.world.reported.clear();
         self.in_session = false;
     }
 
-    fn steps(&self) -> Vec<Step> {
+    fn steps(&self) -> Vec<DiffStep> {
         diff(&self.local, self.in_session.then_some(&self.assignment))
     }
 
@@ -162,13 +162,13 @@ impl Host {
         }
     }
 
-    fn carry_out(&mut self, step: Step) {
+    fn carry_out(&mut self, step: DiffStep) {
         match step {
-            Step::Start { container, epoch, .. } => {
+            DiffStep::Start { container, epoch, .. } => {
                 assert!(!self.world.alive.contains_key(&container), "two runs of {container}");
                 if self.world.exits.contains(&(container, epoch)) {
                     self.world.reported.insert((container, epoch));
-                    self.local.insert(container, Local::Ended { epoch, told: true });
+                    self.local.insert(container, LocalVm::Ended { epoch, told: true });
                     return;
                 }
                 let first = self.world.ever_started.insert((container, epoch));
@@ -177,38 +177,38 @@ impl Host {
                 assert!(!self.world.ever_started.iter().any(later), "epoch went back");
                 self.world.alive.insert(container, epoch);
                 self.world.frozen.remove(&container);
-                self.local.insert(container, Local::Run { epoch, ending: Ending::NotAsked });
+                self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
             }
-            Step::Stop { container, order } => self.say(container, Ending::Stopping(order)),
-            Step::Freeze { container, frozen: true } => {
+            DiffStep::Stop { container, order } => self.say(container, StopSent::Stopping(order)),
+            DiffStep::Freeze { container, frozen: true } => {
                 self.world.frozen.insert(container);
-                self.say(container, Ending::Frozen);
+                self.say(container, StopSent::Frozen);
             }
-            Step::Freeze { container, frozen: false } => {
+            DiffStep::Freeze { container, frozen: false } => {
                 self.world.frozen.remove(&container);
-                self.say(container, Ending::NotAsked);
+                self.say(container, StopSent::NotAsked);
             }
-            Step::Kill { container } => self.say(container, Ending::Killed),
-            Step::Discard { container, .. } => {
+            DiffStep::Kill { container } => self.say(container, StopSent::Killed),
+            DiffStep::Discard { container, .. } => {
                 assert!(!self.world.alive.contains_key(&container), "discarded while it runs");
                 self.world.gone.insert(container);
-                self.local.insert(container, Local::Discarded { told: true });
+                self.local.insert(container, LocalVm::Discarded { told: true });
             }
-            Step::ReportExit { container, epoch } => {
+            DiffStep::ReportExit { container, epoch } => {
                 self.world.reported.insert((container, epoch));
-                self.local.insert(container, Local::Ended { epoch, told: true });
+                self.local.insert(container, LocalVm::Ended { epoch, told: true });
             }
-            Step::ReportDiscarded { container } => {
-                self.local.insert(container, Local::Discarded { told: true });
+            DiffStep::ReportDiscarded { container } => {
+                self.local.insert(container, LocalVm::Discarded { told: true });
             }
-            Step::Forget { container } => {
+            DiffStep::Forget { container } => {
                 self.local.remove(&container);
             }
         }
     }
 
-    fn say(&mut self, container: ContainerId, said: Ending) {
-        let Some(Local::Run { ending, .. }) = self.local.get_mut(&container) else {
+    fn say(&mut self, container: ContainerId, said: StopSent) {
+        let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) else {
             panic!("told a run to end that does not run");
         };
         assert_ne!(*ending, said, "said twice");
@@ -217,12 +217,15 @@ impl Host {
 
     /// What was asked to end does, in the end.
     fn let_the_asked_end(&mut self) {
-        let asked = |(id, state): (&ContainerId, &Local)| match state {
-            Local::Run { ending: Ending::NotAsked | Ending::Adopted | Ending::Frozen, .. }
-            | Local::Ended { .. }
-            | Local::Discarding
-            | Local::Discarded { .. } => None,
-            Local::Run { ending: Ending::Stopping(_) | Ending::Killed, .. } => Some(*id),
+        let asked = |(id, state): (&ContainerId, &LocalVm)| match state {
+            LocalVm::Run {
+                ending: StopSent::NotAsked | StopSent::Adopted | StopSent::Frozen,
+                ..
+            }
+            | LocalVm::Ended { .. }
+            | LocalVm::Discarding
+            | LocalVm::Discarded { .. } => None,
+            LocalVm::Run { ending: StopSent::Stopping(_) | StopSent::Killed, .. } => Some(*id),
         };
         for id in self.local.iter().filter_map(asked).collect::<Vec<_>>() {
             self.ends(id);
@@ -318,12 +321,12 @@ proptest! {
         // What is to be stopped may have to be found or started first.
         host.settle();
         host.settle();
-        let taken: Vec<_> = host.steps().iter().filter_map(Step::name).collect();
+        let taken: Vec<_> = host.steps().iter().filter_map(DiffStep::name).collect();
         prop_assert!(taken.is_empty(), "{:?}", taken);
     }
 }
 
-fn check(local: Local, want: Want, epoch: u64) -> Vec<Step> {
+fn check(local: LocalVm, want: Want, epoch: u64) -> Vec<DiffStep> {
     let order = VmOrder { epoch: Epoch(epoch), datastore: STORE, want };
     let vms = BTreeMap::from([(container(1), order)]);
     let assignment = Assignment { generation: Generation(1), vms };
@@ -333,34 +336,34 @@ fn check(local: Local, want: Want, epoch: u64) -> Vec<Step> {
 #[test]
 fn an_older_run_is_killed_before_the_newer_starts() {
     let run = Want::Run(Box::new(run_order()));
-    let older = Local::Run { epoch: Epoch(1), ending: Ending::NotAsked };
-    assert_eq!(check(older, run.clone(), 2), [Step::Kill { container: container(1) }]);
-    let dying = Local::Run { epoch: Epoch(1), ending: Ending::Killed };
+    let older = LocalVm::Run { epoch: Epoch(1), ending: StopSent::NotAsked };
+    assert_eq!(check(older, run.clone(), 2), [DiffStep::Kill { container: container(1) }]);
+    let dying = LocalVm::Run { epoch: Epoch(1), ending: StopSent::Killed };
     assert_eq!(check(dying, run.clone(), 2), []);
-    let over = Local::Ended { epoch: Epoch(1), told: true };
-    assert!(matches!(check(over, run, 2)[..], [Step::Start { epoch: Epoch(2), .. }]));
+    let over = LocalVm::Ended { epoch: Epoch(1), told: true };
+    assert!(matches!(check(over, run, 2)[..], [DiffStep::Start { epoch: Epoch(2), .. }]));
 }
 
 #[test]
 fn an_order_of_an_epoch_that_is_past_touches_nothing() {
     let run = Want::Run(Box::new(run_order()));
-    let newer = Local::Run { epoch: Epoch(3), ending: Ending::NotAsked };
+    let newer = LocalVm::Run { epoch: Epoch(3), ending: StopSent::NotAsked };
     assert_eq!(check(newer, run.clone(), 2), []);
-    assert_eq!(check(Local::Ended { epoch: Epoch(3), told: false }, run, 2), []);
+    assert_eq!(check(LocalVm::Ended { epoch: Epoch(3), told: false }, run, 2), []);
 }
 
 #[test]
 fn an_exit_that_this_session_has_not_heard_of_is_reported_again() {
     let run = Want::Run(Box::new(run_order()));
-    let untold = Local::Ended { epoch: Epoch(2), told: false };
-    let report = Step::ReportExit { container: container(1), epoch: Epoch(2) };
+    let untold = LocalVm::Ended { epoch: Epoch(2), told: false };
+    let report = DiffStep::ReportExit { container: container(1), epoch: Epoch(2) };
     assert_eq!(check(untold, run, 2), [report]);
 }
 
 #[test]
 fn a_changed_stop_order_is_passed_on() {
     let stop = Want::Stop { run: Box::new(run_order()), order: stop_order(1) };
-    let slow = Local::Run { epoch: Epoch(1), ending: Ending::Stopping(stop_order(60)) };
-    let sooner = Step::Stop { container: container(1), order: stop_order(1) };
+    let slow = LocalVm::Run { epoch: Epoch(1), ending: StopSent::Stopping(stop_order(60)) };
+    let sooner = DiffStep::Stop { container: container(1), order: stop_order(1) };
     assert_eq!(check(slow, stop, 1), [sooner]);
 }

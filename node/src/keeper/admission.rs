@@ -27,7 +27,7 @@ const HOST_FILE: &str = "host";
 /// Proof that no fence lists the run. Hold it until the launch has finished or been abandoned.
 #[derive(Debug)]
 #[must_use]
-pub struct Admission {
+pub struct LaunchPermit {
     _lock: File,
 }
 
@@ -37,14 +37,14 @@ pub fn name_host(run_directory: &Path, host: HostId) -> io::Result<()> {
 }
 
 /// Refuses a run that a fence names, and one of which that is not known.
-pub async fn admit(settings: &VmSettings) -> Result<Admission, LaunchError> {
+pub async fn admit(settings: &VmSettings) -> Result<LaunchPermit, LaunchError> {
     let owned = settings.clone();
-    let looked = tokio::task::spawn_blocking(move || look(&owned)).await;
+    let looked = tokio::task::spawn_blocking(move || check_fences(&owned)).await;
     let looked = looked.unwrap_or_else(|error| Err(io::Error::other(error)));
     looked.map_err(LaunchError::io("check for fences of", &settings.run_directory))?
 }
 
-/// Whether somebody holds an [`Admission`].
+/// Whether somebody holds an [`LaunchPermit`].
 pub(super) fn is_admitted(run_directory: &Path) -> io::Result<bool> {
     match flock(File::open(run_directory)?, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(false),
@@ -53,7 +53,7 @@ pub(super) fn is_admitted(run_directory: &Path) -> io::Result<bool> {
     }
 }
 
-fn look(settings: &VmSettings) -> io::Result<Result<Admission, LaunchError>> {
+fn check_fences(settings: &VmSettings) -> io::Result<Result<LaunchPermit, LaunchError>> {
     let lock = File::open(&settings.run_directory)?;
     flock(&lock, FlockOperation::LockExclusive)?;
     let id = RunId { container: settings.container, epoch: settings.epoch };
@@ -67,7 +67,7 @@ fn look(settings: &VmSettings) -> io::Result<Result<Admission, LaunchError>> {
             return Ok(Err(LaunchError::NotStarted { last_words }));
         }
     }
-    Ok(Ok(Admission { _lock: lock }))
+    Ok(Ok(LaunchPermit { _lock: lock }))
 }
 
 /// The keeper's copies, and the datastores of its disks, where a keeper may not have looked yet.

@@ -29,20 +29,20 @@ mod survey;
 pub mod watchdog;
 mod writer;
 
-pub use admission::{Admission, admit, name_host};
+pub use admission::{LaunchPermit, admit, name_host};
 pub use disks::guard_from_now_on;
 pub use options::{Options, Timers};
-pub use service::{FromKeeper, Status, ToKeeper, Word, socket};
+pub use service::{FromKeeper, KeeperStatus, NodeHeartbeat, ToKeeper, socket};
 
 use berth_model::availability::witness::Fence;
 use berth_node_base::clock::{Millis, since_boot_ms};
 use berth_node_base::control::{self, ControlError};
-use berth_node_base::kept_file::KeptFile;
+use berth_node_base::state_file::StateFile;
 use berth_node_base::validation::OptionsError;
 use berth_wire::envelope::Format;
 use decide::{
-    Activity, Decision, Judgement, Keeper, LeaseState, NodeState, Policy, Renewal, RunId, Step,
-    Turn,
+    Activity, HealthChange, Keeper, KeeperDecision, KeeperHealth, KeeperPolicy, KeeperStep,
+    LeaseState, NodeState, Renewal, RunId,
 };
 use std::collections::BTreeSet;
 use std::io;
@@ -61,7 +61,7 @@ const EVENTS: usize = 64;
 /// moment; not with a watchdog, which may have been about to reset the host.
 const FIRST_RENEWALS: Millis = 500;
 /// What the node said last, in the run directory.
-const LEASE_SECONDS: KeptFile<u32> = KeptFile::new("lease-seconds", Format(0x4e06));
+const LEASE_SECONDS: StateFile<u32> = StateFile::new("lease-seconds", Format(0x4e06));
 
 /// Why the keeper cannot do its work.
 #[derive(Debug, thiserror::Error)]
@@ -90,14 +90,14 @@ pub enum KeeperError {
 }
 
 /// An input to the keeper's main loop.
-enum Event {
+enum KeeperEvent {
     /// No fences if it failed.
     Renewed {
         datastore: usize,
         fences: Option<Vec<Fence>>,
     },
     Surveyed(Surveyed),
-    Heard(Word),
+    Heard(NodeHeartbeat),
 }
 
 /// Runs until `shutdown` answers, and what runs can do without a keeper.
@@ -105,7 +105,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     options.validate()?;
     let listener = control::bind(&socket(&options.run_directory)).await?;
     let (events, mut heard) = mpsc::channel(EVENTS);
-    let mut shell = Shell::start(&options, &events)?;
+    let mut shell = KeeperRuntime::start(&options, &events)?;
     let serving = actix_rt::spawn(service::serve(listener, events, shell.status.subscribe()));
     let mut clock = tokio::time::interval(TICK);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -130,12 +130,13 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
         let _ = tokio::task::spawn_blocking(move || watchdog.disarm()).await;
     }
     tracing::info!(
-        "keeper stopped; leases that runs depend on are withdrawn, the others will expire");
+        "keeper stopped; leases that runs depend on are withdrawn, the others will expire"
+    );
     Ok(())
 }
 
 /// Executes the decisions of [`Keeper`].
-struct Shell {
+struct KeeperRuntime {
     keeper: Keeper,
     datastores: Vec<String>,
     writers: Vec<SyncSender<Renewal>>,
@@ -145,19 +146,22 @@ struct Shell {
     surveyed: Option<Surveyed>,
     watchdog: Option<Watchdog>,
     lease_seconds: watch::Sender<Option<u32>>,
-    status: watch::Sender<Status>,
+    status: watch::Sender<KeeperStatus>,
     leaves: bool,
 }
 
-impl Shell {
-    fn start(options: &Options, events: &mpsc::Sender<Event>) -> Result<Shell, KeeperError> {
+impl KeeperRuntime {
+    fn start(
+        options: &Options,
+        events: &mpsc::Sender<KeeperEvent>,
+    ) -> Result<KeeperRuntime, KeeperError> {
         let boot = berth_node_base::clock::boot_id().map_err(KeeperError::BootId)?;
         let kept = LEASE_SECONDS.load(&options.run_directory).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the saved lease duration; using the configured one \
                 until the node sends it");
             None
         });
-        let policy = Policy {
+        let policy = KeeperPolicy {
             lease_ms: millis(kept.unwrap_or(options.timers.gone_after)),
             slow_after_ms: millis(options.timers.slow_after),
             node_silent_after_ms: millis(options.timers.node_silent_after),
@@ -169,7 +173,7 @@ impl Shell {
         let watchdog = options.watchdog.as_deref().map(Watchdog::open).transpose()?;
         let is_strong = watchdog.as_ref().is_some_and(|watchdog| watchdog.is_strong);
         let now = since_boot_ms();
-        Ok(Shell {
+        Ok(KeeperRuntime {
             keeper: Keeper::new(policy, writers.len(), now),
             datastores: options.datastores.iter().map(|store| store.name.clone()).collect(),
             unheard: (0..writers.len()).filter(|_| watchdog.is_none()).collect(),
@@ -178,19 +182,19 @@ impl Shell {
             surveyed: None,
             watchdog,
             lease_seconds: LEASE_SECONDS.keep(options.run_directory.clone()),
-            status: watch::Sender::new(Status { is_strong, ..Status::default() }),
+            status: watch::Sender::new(KeeperStatus { is_strong, ..KeeperStatus::default() }),
             leaves: false,
         })
     }
 
-    fn take(&mut self, event: Event, now: Millis) {
+    fn take(&mut self, event: KeeperEvent, now: Millis) {
         match event {
-            Event::Renewed { datastore, fences } => {
+            KeeperEvent::Renewed { datastore, fences } => {
                 self.unheard.remove(&datastore);
                 self.keeper.renewed(datastore, fences.as_deref(), now);
             }
-            Event::Surveyed(surveyed) => self.surveyed = Some(surveyed),
-            Event::Heard(Word { standing, lease_seconds }) => {
+            KeeperEvent::Surveyed(surveyed) => self.surveyed = Some(surveyed),
+            KeeperEvent::Heard(NodeHeartbeat { standing, lease_seconds }) => {
                 self.keeper.hear(standing, lease_seconds.map(millis), now);
                 if lease_seconds.is_some() && *self.lease_seconds.borrow() != lease_seconds {
                     tracing::info!(lease_seconds, "using the cell's lease duration");
@@ -207,7 +211,7 @@ impl Shell {
         let over = match &self.surveyed {
             Some(surveyed) if !waits || self.unheard.is_empty() => {
                 let decision = self.keeper.decide(&surveyed.survey, now);
-                self.carry_out(surveyed, decision)
+                self.execute_step(surveyed, decision)
             }
             Some(_) | None => self.leaves && !waits,
         };
@@ -218,15 +222,15 @@ impl Shell {
             }
         }
         let leases = self.datastores.iter().cloned().zip(self.keeper.leases(now)).collect();
-        let judgement = Judgement { leases, node: Some(self.keeper.node(now)) };
+        let judgement = KeeperHealth { leases, node: Some(self.keeper.node(now)) };
         self.status.send_modify(|status| {
-            decide::turns(&status.judgement, &judgement).into_iter().for_each(log);
+            decide::health_changes(&status.judgement, &judgement).into_iter().for_each(log);
             status.judgement = judgement;
         });
         over
     }
 
-    fn carry_out(&self, surveyed: &Surveyed, decision: Decision) -> bool {
+    fn execute_step(&self, surveyed: &Surveyed, decision: KeeperDecision) -> bool {
         // Every signal goes out before the first line of the log, which may wait for a disk.
         let taken: Vec<_> = (decision.steps.iter())
             .filter_map(|(id, step)| Some((*id, *step, surveyed.processes.get(id)?.take(*step))))
@@ -237,18 +241,18 @@ impl Shell {
         self.status.send_modify(|status| {
             for (RunId { container, epoch }, step, (is_news, outcome)) in taken {
                 match (outcome, step) {
-                    (Err(error), _) if is_news || step == Step::Thaw => {
+                    (Err(error), _) if is_news || step == KeeperStep::Thaw => {
                         tracing::error!(%container, %epoch, ?step, %error,
                             "cannot freeze, thaw or kill a run");
                     }
                     _ if !is_news => {}
-                    (_, Step::Freeze) => {
+                    (_, KeeperStep::Freeze) => {
                         status.freezes += 1;
                         tracing::error!(%container, %epoch,
                             "froze a run because its lease is about to expire");
                     }
-                    (_, Step::Thaw) => tracing::warn!(%container, %epoch, "thawed a run"),
-                    (_, Step::Kill) => {
+                    (_, KeeperStep::Thaw) => tracing::warn!(%container, %epoch, "thawed a run"),
+                    (_, KeeperStep::Kill) => {
                         status.kills += 1;
                         tracing::error!(%container, %epoch,
                             "killed a run that is fenced, or has no \
@@ -268,22 +272,22 @@ impl Shell {
     }
 }
 
-fn log(turn: Turn) {
+fn log(turn: HealthChange) {
     match turn {
-        Turn::Lease { datastore, state: LeaseState::Starting } => {
+        HealthChange::Lease { datastore, state: LeaseState::Starting } => {
             tracing::debug!(datastore, "acquiring the lease");
         }
-        Turn::Lease { datastore, state: LeaseState::Kept } => {
+        HealthChange::Lease { datastore, state: LeaseState::Kept } => {
             tracing::info!(datastore, "lease is held");
         }
-        Turn::Lease { datastore, state: LeaseState::Slow } => {
+        HealthChange::Lease { datastore, state: LeaseState::Slow } => {
             tracing::warn!(datastore, "lease renewal is slow");
         }
-        Turn::Lease { datastore, state: LeaseState::Gone } => {
+        HealthChange::Lease { datastore, state: LeaseState::Gone } => {
             tracing::error!(datastore, "lease is lost");
         }
-        Turn::Node(NodeState::Alive) => tracing::info!("node is responsive"),
-        Turn::Node(NodeState::Silent) => tracing::warn!("node is unresponsive"),
+        HealthChange::Node(NodeState::Alive) => tracing::info!("node is responsive"),
+        HealthChange::Node(NodeState::Silent) => tracing::warn!("node is unresponsive"),
     }
 }
 

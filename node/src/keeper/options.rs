@@ -64,8 +64,12 @@ impl Options {
         between("timers.gone_after", timers.gone_after, timers.slow_after + 1, rule)?;
         if let Some(watchdog) = &self.watchdog {
             absolute("watchdog", watchdog)?;
-            between("timers.gone_after", timers.gone_after, 5,
-                "must be at least 5 with a watchdog")?;
+            between(
+                "timers.gone_after",
+                timers.gone_after,
+                5,
+                "must be at least 5 with a watchdog",
+            )?;
         }
         between("timers.node_silent_after", timers.node_silent_after, 2, "must be 2 to 3,600")
     }

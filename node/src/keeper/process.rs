@@ -7,7 +7,7 @@
 //! - Signals go through a pidfd, so they never reach an unrelated process.
 //! - Only the kernel's own file systems are accessed.
 
-use super::decide::{RunId, Step};
+use super::decide::{KeeperStep, RunId};
 use berth_node_hypervisor::freezer::FREEZER;
 use berth_node_hypervisor::qemu::{self, confinement};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A hypervisor process found by the keeper.
 #[derive(Debug)]
-pub(super) struct Process {
+pub(super) struct HypervisorProcess {
     pid: u32,
     handle: OwnedFd,
     /// Its control group, if that has a freezer.
@@ -30,8 +30,8 @@ pub(super) struct Process {
     is_killed: AtomicBool,
 }
 
-impl Process {
-    pub fn find(run_directory: &Path, id: RunId) -> io::Result<Option<Process>> {
+impl HypervisorProcess {
+    pub fn find(run_directory: &Path, id: RunId) -> io::Result<Option<HypervisorProcess>> {
         let name = berth_node_hypervisor::machine_name(id.container, id.epoch);
         let Some((pid, handle)) = qemu::find_process(run_directory, &name)? else {
             return Ok(None);
@@ -39,22 +39,22 @@ impl Process {
         let mut groups = confinement::group_directories(run_directory).into_iter();
         let group = groups.find(|group| group.join(FREEZER).exists());
         let (is_held, is_killed) = (AtomicBool::new(false), AtomicBool::new(false));
-        Ok(Some(Process { pid, handle, group, is_held, is_killed }))
+        Ok(Some(HypervisorProcess { pid, handle, group, is_held, is_killed }))
     }
 
     /// Answers whether that is news, and how it went.
-    pub fn take(&self, step: Step) -> (bool, io::Result<()>) {
+    pub fn take(&self, step: KeeperStep) -> (bool, io::Result<()>) {
         match step {
-            Step::Freeze => {
+            KeeperStep::Freeze => {
                 let frozen = self.freezer("1").or_else(|_| self.signal(Signal::STOP));
                 (!self.is_held.swap(true, Ordering::Relaxed), frozen)
             }
-            Step::Thaw => {
+            KeeperStep::Thaw => {
                 let thawed = if self.group.is_some() { self.freezer("0") } else { Ok(()) };
                 let thawed = self.signal(Signal::CONT).and(thawed);
                 (self.is_held.swap(false, Ordering::Relaxed), thawed)
             }
-            Step::Kill => {
+            KeeperStep::Kill => {
                 (!self.is_killed.swap(true, Ordering::Relaxed), self.signal(Signal::KILL))
             }
         }
@@ -138,15 +138,15 @@ mod tests {
             }
             let handle = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).unwrap();
             let (is_held, is_killed) = Default::default();
-            let process = Process { pid: child.id(), handle, group, is_held, is_killed };
-            for step in [Step::Freeze, Step::Thaw, Step::Freeze] {
+            let process = HypervisorProcess { pid: child.id(), handle, group, is_held, is_killed };
+            for step in [KeeperStep::Freeze, KeeperStep::Thaw, KeeperStep::Freeze] {
                 assert!(matches!(process.take(step), (true, Ok(()))), "{step:?}");
                 let halted = || process.group_is_frozen() || process.is_stopped();
-                until(|| halted() == (step == Step::Freeze)).await;
+                until(|| halted() == (step == KeeperStep::Freeze)).await;
             }
             assert!(process.is_frozen() && !process.is_gone());
             assert_eq!(process.is_stopped(), process.group.is_none());
-            process.take(Step::Kill).1.unwrap();
+            process.take(KeeperStep::Kill).1.unwrap();
             until(|| process.is_gone()).await;
             child.wait().unwrap();
             if let Some(group) = process.group {

@@ -1,10 +1,10 @@
 //! The keeper's server for the node, and the messages between the two.
 
-use super::Event;
-use super::decide::Judgement;
-use berth_model::availability::witness::{FencedRun, Standing};
-use berth_node_base::causes::with_causes;
+use super::KeeperEvent;
+use super::decide::KeeperHealth;
+use berth_model::availability::witness::{FencedRun, HostConnectivity};
 use berth_node_base::control::{self, ControlError, ControlLink};
+use berth_node_base::error_chain::with_causes;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,28 +22,28 @@ const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 pub enum ToKeeper {
     /// Of a node that knows no fences.
     Beat,
-    Word(Word),
+    Word(NodeHeartbeat),
 }
 
 /// The answer to each, in the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromKeeper {
-    Judged(Judgement),
-    Status(Status),
+    Judged(KeeperHealth),
+    Status(KeeperStatus),
 }
 
 /// The node's periodic message to the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Word {
-    pub standing: Standing,
+pub struct NodeHeartbeat {
+    pub standing: HostConnectivity,
     /// `None` if the cell never said.
     pub lease_seconds: Option<u32>,
 }
 
 /// The keeper's status, as reported to the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
-    pub judgement: Judgement,
+pub struct KeeperStatus {
+    pub judgement: KeeperHealth,
     /// Fenced runs that have a directory here, with what is left of their grace.
     pub stops: Vec<FencedRun>,
     /// A watchdog resets the host if the keeper fails.
@@ -56,9 +56,9 @@ pub struct Status {
     pub obeyed: u64,
 }
 
-impl Default for Word {
-    fn default() -> Word {
-        Word { standing: Standing::Connected, lease_seconds: None }
+impl Default for NodeHeartbeat {
+    fn default() -> NodeHeartbeat {
+        NodeHeartbeat { standing: HostConnectivity::Connected, lease_seconds: None }
     }
 }
 
@@ -69,8 +69,8 @@ pub fn socket(run_directory: &Path) -> PathBuf {
 
 pub(super) async fn serve(
     listener: UnixListener,
-    events: mpsc::Sender<Event>,
-    status: watch::Receiver<Status>,
+    events: mpsc::Sender<KeeperEvent>,
+    status: watch::Receiver<KeeperStatus>,
 ) {
     let slots = Arc::new(Semaphore::new(LINKS_MAX));
     loop {
@@ -97,17 +97,17 @@ pub(super) async fn serve(
 
 async fn answer(
     stream: UnixStream,
-    events: mpsc::Sender<Event>,
-    status: watch::Receiver<Status>,
+    events: mpsc::Sender<KeeperEvent>,
+    status: watch::Receiver<KeeperStatus>,
 ) -> Result<(), ControlError> {
     let mut link = ControlLink::open(stream, &control::hello()).await?;
     while let Some(message) = link.receive().await? {
         let status = status.borrow().clone();
         let (word, answer) = match message {
-            ToKeeper::Beat => (Word::default(), FromKeeper::Judged(status.judgement)),
+            ToKeeper::Beat => (NodeHeartbeat::default(), FromKeeper::Judged(status.judgement)),
             ToKeeper::Word(word) => (word, FromKeeper::Status(status)),
         };
-        if events.send(Event::Heard(word)).await.is_err() {
+        if events.send(KeeperEvent::Heard(word)).await.is_err() {
             break;
         }
         link.send(&answer).await?;

@@ -4,12 +4,12 @@
 //! counts as exactly-one. A run with a disk at an unknown location depends on every datastore.
 
 use super::admission::is_admitted;
-use super::decide::{Activity, Run, RunId, Survey};
-use super::process::Process;
-use super::{Event, KeeperError, Options, disks};
+use super::decide::{Activity, RunId, RunSurvey, SurveyedRun};
+use super::process::HypervisorProcess;
+use super::{KeeperError, KeeperEvent, Options, disks};
 use crate::vm_settings::{self, VmSettings};
 use berth_model::Epoch;
-use berth_model::availability::{Care, Promise};
+use berth_model::availability::{HaPolicy, Promise};
 use berth_node_base::clock::since_boot_ms;
 use berth_node_base::files::found;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,27 +26,30 @@ const PERIOD: Duration = Duration::from_millis(250);
 
 /// A survey, and the processes in it.
 pub(super) struct Surveyed {
-    pub survey: Survey,
-    pub processes: BTreeMap<RunId, Arc<Process>>,
+    pub survey: RunSurvey,
+    pub processes: BTreeMap<RunId, Arc<HypervisorProcess>>,
 }
 
 pub(super) struct Surveyor {
     run_directory: PathBuf,
     datastores: Vec<PathBuf>,
-    known: BTreeMap<RunId, Known>,
+    known: BTreeMap<RunId, CachedRun>,
 }
 
 /// The cached settings of one run.
-struct Known {
+struct CachedRun {
     /// Inode and time of the file that `settings` are from.
     version: (u64, i64, i64),
     /// `None` if they cannot be read.
     settings: Option<(VmSettings, Promise)>,
-    process: Option<Arc<Process>>,
+    process: Option<Arc<HypervisorProcess>>,
 }
 
-/// Sends an [`Event::Surveyed`] again and again, until nobody listens.
-pub(super) fn start(options: &Options, events: mpsc::Sender<Event>) -> Result<(), KeeperError> {
+/// Sends an [`KeeperEvent::Surveyed`] again and again, until nobody listens.
+pub(super) fn start(
+    options: &Options,
+    events: mpsc::Sender<KeeperEvent>,
+) -> Result<(), KeeperError> {
     let mut surveyor = Surveyor::new(options);
     let work = move || {
         let mut logged = None;
@@ -55,7 +58,7 @@ pub(super) fn start(options: &Options, events: mpsc::Sender<Event>) -> Result<()
                 Ok(surveyed) => {
                     logged = None;
                     // The loop ends if that fails.
-                    let _ = events.blocking_send(Event::Surveyed(surveyed));
+                    let _ = events.blocking_send(KeeperEvent::Surveyed(surveyed));
                 }
                 Err(error) if logged.replace(error.kind()) == Some(error.kind()) => {}
                 Err(error) => tracing::error!(%error, "cannot list the runs on this host"),
@@ -87,11 +90,11 @@ impl Surveyor {
         let runs = ids.into_iter().filter_map(|id| self.look(id)).collect();
         let processes = self.known.iter();
         let processes = processes.filter_map(|(id, known)| Some((*id, known.process.clone()?)));
-        Ok(Surveyed { survey: Survey { began, runs }, processes: processes.collect() })
+        Ok(Surveyed { survey: RunSurvey { began, runs }, processes: processes.collect() })
     }
 
     /// `None` if there is no such run yet, or any more.
-    fn look(&mut self, id: RunId) -> Option<Run> {
+    fn look(&mut self, id: RunId) -> Option<SurveyedRun> {
         let directory = self.run_directory.join(format!("{}/{}", id.container, id.epoch.0));
         let mut known = self.known.remove(&id);
         let process = known.as_mut().and_then(|known| known.process.take());
@@ -108,7 +111,7 @@ impl Surveyor {
         known.process = process.or_else(|| {
             // The lock first: it is held until the process can be found.
             may_launch = found(is_admitted(&directory)).map_or(true, |held| held == Some(true));
-            let process = Process::find(&directory, id);
+            let process = HypervisorProcess::find(&directory, id);
             may_launch |= process.is_err();
             process.ok().flatten().filter(|process| !process.is_gone()).map(Arc::new)
         });
@@ -125,10 +128,10 @@ impl Surveyor {
         let datastores = settings.and_then(|(settings, _)| self.positions(settings, &directory));
         let datastores = datastores.unwrap_or_else(|| (0..self.datastores.len()).collect());
         self.known.insert(id, known);
-        Some(Run { id, promise, datastores, activity })
+        Some(SurveyedRun { id, promise, datastores, activity })
     }
 
-    fn read(&self, id: RunId, directory: &Path, version: (u64, i64, i64)) -> Known {
+    fn read(&self, id: RunId, directory: &Path, version: (u64, i64, i64)) -> CachedRun {
         let RunId { container, epoch } = id;
         let settings = vm_settings::read_settings(directory).unwrap_or_else(|error| {
             tracing::error!(%container, %epoch, %error,
@@ -140,10 +143,10 @@ impl Surveyor {
                 configure the keeper with the same datastores as the node");
         }
         let settings = settings.map(|settings| {
-            let promise = Care::of(&settings.order.spec).promise;
+            let promise = HaPolicy::of(&settings.order.spec).promise;
             (settings, promise)
         });
-        Known { version, settings, process: None }
+        CachedRun { version, settings, process: None }
     }
 
     /// Of the datastores of its disks; `None` if one is unknown.

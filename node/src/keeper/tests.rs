@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::agent::ListRuns;
-use crate::keeper_link::{Attendant, attend};
+use crate::keeper_link::{KeeperClient, run_keeper_client};
 use crate::mailbox::Mailbox;
-use crate::session::Contact;
+use crate::session::LeaderContact;
 use crate::stage::{Machine, container};
 use crate::vm_settings::{self, VmSettings};
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::availability::witness::{
-    FencedRun, LeaseSeen, Sighting, Standing, Watch, Watched,
+    FencedRun, HostConnectivity, LeaseObservation, LeaseStatus, LeaseWatch, WatchedLease,
 };
 use berth_model::availability::{FenceNumber, Promise};
 use berth_model::{EndpointId, Epoch, Fact, HostId, Incarnation, RunOrder};
@@ -42,8 +42,8 @@ struct Running {
 struct Guest(Child);
 
 struct Witness {
-    contact: watch::Sender<Contact>,
-    sightings: watch::Receiver<Vec<Sighting>>,
+    contact: watch::Sender<LeaderContact>,
+    sightings: watch::Receiver<Vec<LeaseObservation>>,
 }
 
 impl Host {
@@ -79,7 +79,7 @@ impl Host {
         Running { stop, task: actix_rt::spawn(run(self.options.clone(), stopped.map(drop))) }
     }
 
-    fn lease(&self) -> Option<lease::Lease> {
+    fn lease(&self) -> Option<lease::LeaseRecord> {
         lease::read(&self.machine.datastore.lease(HOST)).unwrap()
     }
 
@@ -127,7 +127,7 @@ impl Host {
     fn witness(&self) -> Witness {
         let datastore = self.machine.datastore.clone();
         let (_, datastores) = watch::channel(Arc::new(Reached::from([(datastore.id, datastore)])));
-        let (contact, seen) = watch::channel(Contact::default());
+        let (contact, seen) = watch::channel(LeaderContact::default());
         let (told, sightings) = watch::channel(Vec::new());
         let metrics = FencingMetrics::register(&berth_metrics::Registry::new()).unwrap();
         let tell = move |sightings| told.send(sightings).is_ok();
@@ -177,12 +177,13 @@ impl Drop for Guest {
 
 impl Witness {
     fn watch(&self, host: &Host, fence: Option<Fence>) {
-        let watched = vec![Watched { host: HOST, datastore: host.machine.datastore.id, fence }];
-        let watch = Some(Arc::new(Watch { watched, ..Watch::default() }));
+        let watched =
+            vec![WatchedLease { host: HOST, datastore: host.machine.datastore.id, fence }];
+        let watch = Some(Arc::new(LeaseWatch { watched, ..LeaseWatch::default() }));
         self.contact.send_modify(|contact| contact.watch = watch);
     }
 
-    async fn sees(&mut self, wanted: impl Fn(&Sighting) -> bool) -> Sighting {
+    async fn sees(&mut self, wanted: impl Fn(&LeaseObservation) -> bool) -> LeaseObservation {
         let seen = self.sightings.wait_for(|sightings| sightings.iter().any(&wanted));
         tokio::time::timeout(DEADLINE, seen).await.expect("the witness sees it").unwrap()[0]
     }
@@ -208,15 +209,15 @@ async fn a_run_is_frozen_before_its_lease_is_seen_to_end_and_killed_when_the_fen
     let host = Host::new();
     let (mut single, mut other) = (host.guest(1, "exactly-one"), host.guest(2, "at-least-one"));
     let (keeper, mut witness) = (host.keeper(), host.witness());
-    witness.sees(|seen| matches!(seen.lease, LeaseSeen::Renewed(_))).await;
+    witness.sees(|seen| matches!(seen.lease, LeaseStatus::Renewed(_))).await;
     until(|| !single.is_frozen()).await;
 
     host.cut();
-    witness.sees(|seen| seen.lease == LeaseSeen::Ended).await;
+    witness.sees(|seen| seen.lease == LeaseStatus::Ended).await;
     assert!((single.is_told_to_stop() || single.is_frozen()) && !other.is_frozen());
     witness.watch(&host, Some(fence(1, 600)));
     let seen = witness.sees(|seen| seen.fence == Some(NUMBER)).await;
-    assert_eq!((seen.lease, seen.obeyed), (LeaseSeen::Ended, false), "what it saw is kept");
+    assert_eq!((seen.lease, seen.obeyed), (LeaseStatus::Ended, false), "what it saw is kept");
 
     host.mount();
     witness.sees(|seen| seen.obeyed).await;
@@ -307,8 +308,8 @@ impl Drop for Filler {
 async fn what_the_node_says_stands_in_the_lease_and_its_duration_outlasts_both() {
     let mut host = Host::new();
     let (keeper, stage) = (host.keeper(), host.machine.node().await);
-    let word = Word { standing: Standing::Isolated, lease_seconds: Some(77) };
-    let attending = actix_rt::spawn(attend(Attendant {
+    let word = NodeHeartbeat { standing: HostConnectivity::Isolated, lease_seconds: Some(77) };
+    let attending = actix_rt::spawn(run_keeper_client(KeeperClient {
         run_directory: host.options.run_directory.clone(),
         word: watch::channel(word).1,
         is_strong: watch::Sender::new(false),
@@ -319,13 +320,14 @@ async fn what_the_node_says_stands_in_the_lease_and_its_duration_outlasts_both()
     let says = |host: &Host, standing| {
         host.lease().is_some_and(|lease| (lease.standing, lease.lease_ms) == (standing, 77_000))
     };
-    until(|| says(&host, Standing::Isolated) && stage.metrics.keeper_connected.get() == 1).await;
+    until(|| says(&host, HostConnectivity::Isolated) && stage.metrics.keeper_connected.get() == 1)
+        .await;
     attending.abort();
-    until(|| says(&host, Standing::AgentDown)).await;
+    until(|| says(&host, HostConnectivity::AgentDown)).await;
     keeper.end().await;
     host.options.timers.node_silent_after = 600;
     let keeper = host.keeper();
-    until(|| says(&host, Standing::Connected)).await;
+    until(|| says(&host, HostConnectivity::Connected)).await;
     keeper.end().await;
 }
 
@@ -335,9 +337,9 @@ async fn the_node_stops_a_fenced_run_within_its_grace_and_starts_none() {
     host.options.datastores[0].path.clone_from(&host.machine.datastore.path);
     host.options.timers.gone_after = 600;
     let (keeper, mut stage) = (host.keeper(), host.machine.node().await);
-    actix_rt::spawn(attend(Attendant {
+    actix_rt::spawn(run_keeper_client(KeeperClient {
         run_directory: host.options.run_directory.clone(),
-        word: watch::channel(Word::default()).1,
+        word: watch::channel(NodeHeartbeat::default()).1,
         is_strong: watch::Sender::new(false),
         late: watch::Sender::default(),
         agent: Mailbox::<ListRuns>::new(&stage.agent, stage.metrics.mailbox("agent")),

@@ -26,14 +26,14 @@ const SECONDS_MAX: u64 = 60;
 const PERIOD: Millis = 500;
 
 pub(super) struct Watchdog {
-    orders: SyncSender<Order>,
+    orders: SyncSender<WatchdogCommand>,
     thread: JoinHandle<()>,
     /// Whether it resets the host in time.
     pub is_strong: bool,
 }
 
 /// A command for the watchdog thread.
-enum Order {
+enum WatchdogCommand {
     ResetAt(Millis),
     Disarm,
 }
@@ -55,27 +55,27 @@ impl Watchdog {
                 within {SECONDS_SHORT} s; fences are weak");
         }
         let (orders, given) = sync_channel(4);
-        let thread = super::thread("watchdog", move || attend(&device, is_strong, &given))?;
+        let thread = super::thread("watchdog", move || run_watchdog(&device, is_strong, &given))?;
         Ok(Watchdog { orders, thread, is_strong })
     }
 
     /// Never waits: a device that hangs is not fed.
     pub fn reset_at(&self, at: Millis) {
-        let _ = self.orders.try_send(Order::ResetAt(at));
+        let _ = self.orders.try_send(WatchdogCommand::ResetAt(at));
     }
 
     /// Blocks for as long as the device does.
     pub fn disarm(self) {
-        if self.orders.send(Order::Disarm).is_err() || self.thread.join().is_err() {
+        if self.orders.send(WatchdogCommand::Disarm).is_err() || self.thread.join().is_err() {
             tracing::error!("cannot disarm the watchdog");
         }
     }
 }
 
-fn attend(mut device: &File, is_strong: bool, orders: &Receiver<Order>) {
+fn run_watchdog(mut device: &File, is_strong: bool, orders: &Receiver<WatchdogCommand>) {
     let (mut fed, mut runs_out, mut starves) = (0, since_boot_ms() + SECONDS_SHORT * 1000, false);
     while let Ok(order) = orders.recv() {
-        let Order::ResetAt(at) = order else {
+        let WatchdogCommand::ResetAt(at) = order else {
             if let Err(error) = device.write_all(b"V") {
                 tracing::error!(%error, "cannot disarm the watchdog");
             }
@@ -94,7 +94,8 @@ fn attend(mut device: &File, is_strong: bool, orders: &Receiver<Order>) {
             None if std::mem::replace(&mut starves, true) => {}
             None => {
                 tracing::warn!(
-                    "not feeding the watchdog; it will reset the host unless feeding resumes")
+                    "not feeding the watchdog; it will reset the host unless feeding resumes"
+                )
             }
         }
     }

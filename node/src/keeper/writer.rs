@@ -9,12 +9,12 @@
 //! Initialising a datastore is left to the node.
 
 use super::decide::Renewal;
-use super::{Event, KeeperError, Options, fences};
+use super::{KeeperError, KeeperEvent, Options, fences};
 use berth_model::HostId;
 use berth_model::availability::witness::Fence;
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_node_base::files::is_full;
-use berth_node_datastore::lease::{self, Lease, OBEYED_MAX};
+use berth_node_datastore::lease::{self, APPLIED_FENCES_MAX, LeaseRecord};
 use berth_node_datastore::locks::OwnLock;
 use berth_node_datastore::{Datastore, DatastoreOptions};
 use std::io;
@@ -23,7 +23,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use tokio::sync::mpsc;
 
 /// The state of one lease writer thread.
-struct Writer {
+struct LeaseWriter {
     options: DatastoreOptions,
     host: HostId,
     boot: String,
@@ -39,14 +39,14 @@ struct Writer {
     trouble: Option<String>,
 }
 
-/// Each renewal is answered by an [`Event::Renewed`]. It ends with the sender.
+/// Each renewal is answered by an [`KeeperEvent::Renewed`]. It ends with the sender.
 pub(super) fn start(
     keeper: &Options,
     options: &DatastoreOptions,
     boot: &str,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<KeeperEvent>,
 ) -> Result<SyncSender<Renewal>, KeeperError> {
-    let mut writer = Writer {
+    let mut writer = LeaseWriter {
         options: options.clone(),
         host: keeper.host_id,
         boot: boot.to_owned(),
@@ -72,7 +72,10 @@ pub(super) fn start(
                 }
             }
             writer.trouble = trouble;
-            if events.blocking_send(Event::Renewed { datastore, fences: outcome.ok() }).is_err() {
+            if events
+                .blocking_send(KeeperEvent::Renewed { datastore, fences: outcome.ok() })
+                .is_err()
+            {
                 return;
             }
         }
@@ -80,7 +83,7 @@ pub(super) fn start(
     Ok(renewals)
 }
 
-impl Writer {
+impl LeaseWriter {
     fn renew(&mut self, renewal: Renewal) -> Result<Vec<Fence>, String> {
         let datastore = self.datastore.clone().map_or_else(|| self.find(), Ok)?;
         self.datastore = Some(datastore.clone());
@@ -96,7 +99,7 @@ impl Writer {
                 "cannot take the lock that other hosts probe");
         }
         self.write(&datastore.lease(self.host), renewal).map_err(|error| error.to_string())?;
-        let fences = look(&directory).map_err(|error| error.to_string())?;
+        let fences = read_fences(&directory).map_err(|error| error.to_string())?;
         if self.find()?.id != datastore.id {
             return Err(
                 "the path holds a different datastore than before; restart the keeper if that is \
@@ -116,16 +119,18 @@ impl Writer {
         let Renewal { lease_ms, standing, mut obeyed, .. } = renewal;
         let Some(lease_ms) = lease_ms else { return lease::withdraw(path) };
         // A node that has no copy of a fence might still launch what it names.
-        obeyed.truncate(if self.copied.is_some() { OBEYED_MAX } else { 0 });
+        obeyed.truncate(if self.copied.is_some() { APPLIED_FENCES_MAX } else { 0 });
         self.counter = self.counter.wrapping_add(1);
         let (host, boot, counter) = (self.host, self.boot.clone(), self.counter);
         let written =
-            lease::write(path, &Lease { host, boot, counter, lease_ms, standing, obeyed });
+            lease::write(path, &LeaseRecord { host, boot, counter, lease_ms, standing, obeyed });
         let was_full = std::mem::replace(&mut self.is_full, written.as_ref().is_err_and(is_full));
         if self.is_full && !was_full {
             let datastore = &self.options.name;
-            tracing::warn!(datastore,
-                "datastore is full; the lease is withdrawn until there is space");
+            tracing::warn!(
+                datastore,
+                "datastore is full; the lease is withdrawn until there is space"
+            );
         }
         if self.is_full { lease::withdraw(path) } else { written }
     }
@@ -150,7 +155,7 @@ impl Writer {
 
 /// A client of a file server may remember for long that a directory is not there, but not against its own
 /// attempt to make it.
-fn look(directory: &Path) -> io::Result<Vec<Fence>> {
+fn read_fences(directory: &Path) -> io::Result<Vec<Fence>> {
     match fences::list(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         listed => return listed,

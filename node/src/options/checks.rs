@@ -1,6 +1,8 @@
 //! Validation rules for options. Every error names the option. Pure.
 
-use super::{BackupStoreOptions, CloneOptions, Closed, HypervisorKind, Options, Settings};
+use super::{
+    BackupStoreOptions, BlockedDestinations, CloneOptions, HypervisorKind, Options, Settings,
+};
 use berth_model::cluster::host::NumaNodes;
 use berth_model::volume::BACKUPS_LABEL;
 use berth_node_base::validation::{OptionsError, absolute, refuse, word};
@@ -87,12 +89,12 @@ impl Options {
         Ok(levels)
     }
 
-    fn checked_closed(&self) -> Result<Closed, OptionsError> {
+    fn checked_closed(&self) -> Result<BlockedDestinations, OptionsError> {
         if self.closed.len() > CLOSED_MAX {
             let count = self.closed.len().to_string();
             return refuse("closed", &count, "must have at most 1,000 entries");
         }
-        let mut closed = Closed::default();
+        let mut closed = BlockedDestinations::default();
         for text in &self.closed {
             if let Ok(address) = text.parse::<IpAddr>() {
                 closed.addresses.insert(address);

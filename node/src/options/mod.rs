@@ -10,7 +10,7 @@ mod checks;
 pub mod replicas;
 mod settings;
 
-pub use settings::{Closed, Settings};
+pub use settings::{BlockedDestinations, Settings};
 
 use berth_model::HostId;
 use berth_node_base::limits::Limits;

@@ -26,7 +26,8 @@ pub fn deserialize<'de, D: Deserializer<'de>>(
             .map_err(|_| D::Error::custom(format!("replica id `{id}` is not a whole number")))?;
         let parsed = address.parse().map_err(|_| {
             D::Error::custom(format!(
-                "address `{address}` of replica {id} must have the form `address:port`"))
+                "address `{address}` of replica {id} must have the form `address:port`"
+            ))
         })?;
         Ok((replica, parsed))
     };

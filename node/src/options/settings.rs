@@ -54,7 +54,7 @@ pub struct Settings {
     pub reserve_cpu: MilliCpus,
     pub reserve_memory: Bytes,
     pub guest_egress: GuestEgress,
-    pub closed: Closed,
+    pub closed: BlockedDestinations,
     pub network_driver: NetworkDriver,
     pub cgroup_parent: PathBuf,
     pub allow_unconfined: bool,
@@ -66,13 +66,17 @@ pub struct Settings {
 
 /// Destinations that guests may not reach, in addition to the cell's hosts and schedulers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Closed {
+pub struct BlockedDestinations {
     pub addresses: BTreeSet<IpAddr>,
     pub subnets: BTreeSet<Subnet>,
 }
 
 impl Options {
-    pub(super) fn settings(self, domain: Vec<(String, String)>, closed: Closed) -> Settings {
+    pub(super) fn settings(
+        self,
+        domain: Vec<(String, String)>,
+        closed: BlockedDestinations,
+    ) -> Settings {
         let numa = self.capacity.numa.iter().map(|node| NumaNode {
             id: node.id,
             capacity: Resources {

@@ -20,7 +20,7 @@ pub struct LogFile {
 
 /// The metadata of a log file.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct LogFileStat {
     pub length: u64,
     /// It has no name any more: nobody will append to it.
     pub removed: bool,
@@ -43,11 +43,11 @@ impl LogFile {
         blocking(move || read_at(&file, offset, CHUNK)).await
     }
 
-    pub async fn shape(&self) -> io::Result<Shape> {
+    pub async fn shape(&self) -> io::Result<LogFileStat> {
         let file = self.file.clone();
         blocking(move || {
             let metadata = file.metadata()?;
-            Ok(Shape { length: metadata.len(), removed: metadata.nlink() == 0 })
+            Ok(LogFileStat { length: metadata.len(), removed: metadata.nlink() == 0 })
         })
         .await
     }
@@ -73,7 +73,7 @@ impl LogFile {
     /// Where the first record lies that was not trimmed away.
     pub async fn first_border(&self) -> io::Result<u64> {
         let file = self.file.clone();
-        blocking(move || super::trim::first_border(&file)).await
+        blocking(move || super::trim::first_record_boundary(&file)).await
     }
 
     /// The last record, if the file ends with a whole one.
@@ -90,7 +90,7 @@ impl LogFile {
 }
 
 /// The first border at or behind `offset`.
-pub fn border_behind(file: &File, offset: u64) -> io::Result<u64> {
+pub fn next_record_boundary(file: &File, offset: u64) -> io::Result<u64> {
     Ok(reader_at(file, offset)?.1)
 }
 

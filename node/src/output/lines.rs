@@ -1,7 +1,7 @@
 //! Splits chunked output into lines. Each stream is split separately, and lines are counted across
 //! streams.
 
-use super::Piece;
+use super::OutputChunk;
 use berth_model::stream::OutputStream;
 
 /// Numbers lines as they begin, and drops those that are to be skipped.
@@ -30,7 +30,7 @@ impl Lines {
     }
 
     /// The piece without the lines that are skipped; `None` if nothing is left.
-    pub fn keep(&mut self, mut piece: Piece) -> Option<Piece> {
+    pub fn keep(&mut self, mut piece: OutputChunk) -> Option<OutputChunk> {
         let Lines { skip, begun, stdout, stderr } = self;
         let inside = match piece.stream {
             OutputStream::Stdout => stdout,
@@ -58,8 +58,8 @@ impl Lines {
 mod tests {
     use super::*;
 
-    fn piece(stream: OutputStream, text: &str) -> Piece {
-        Piece { stream, time_ns: 0, data: text.as_bytes().to_vec() }
+    fn piece(stream: OutputStream, text: &str) -> OutputChunk {
+        OutputChunk { stream, time_ns: 0, data: text.as_bytes().to_vec() }
     }
 
     fn check(skip: u64, pieces: &[(OutputStream, &str)]) -> (u64, String) {

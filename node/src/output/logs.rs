@@ -4,8 +4,8 @@ use super::file::{LogFile, blocking};
 use super::lines::Lines;
 use super::reader::{Reader, failed};
 use super::trim::runs;
-use super::watch::Watch;
-use super::{OutputError, Piece, Readers, log_path};
+use super::watch::LogWatch;
+use super::{OutputChunk, OutputError, Readers, log_path};
 use berth_model::{Epoch, Timestamp};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -48,7 +48,8 @@ impl Logs {
         let mut wanted = request.tail;
         // From the newest, because the last lines may all be in it.
         for epoch in epochs.into_iter().rev() {
-            let watch = (request.follow && epoch == request.epoch).then(|| Watch::new(directory));
+            let watch =
+                (request.follow && epoch == request.epoch).then(|| LogWatch::new(directory));
             if wanted == Some(0) && watch.is_none() {
                 break;
             }
@@ -92,7 +93,7 @@ impl Logs {
     }
 
     /// The next piece; `None` when everything that was asked for was given. After an error comes `None`.
-    pub async fn next(&mut self) -> Option<Result<Piece, OutputError>> {
+    pub async fn next(&mut self) -> Option<Result<OutputChunk, OutputError>> {
         while !self.finished {
             let Some((reader, lines)) = self.runs.front_mut() else { break };
             let next = match time_left(&self.request) {

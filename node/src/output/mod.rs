@@ -28,8 +28,8 @@ mod watch;
 
 pub use logs::{Logs, LogsRequest};
 pub use reader::Reader;
-pub use readers::{Place, Readers};
-pub use trim::{Extent, forget_runs, trim};
+pub use readers::{ReadPosition, Readers};
+pub use trim::{LogExtent, forget_runs, trim};
 
 use berth_model::Epoch;
 use berth_model::stream::OutputStream;
@@ -39,7 +39,7 @@ use std::path::{Path, PathBuf};
 
 /// A chunk of output, as the guest wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct OutputChunk {
     pub stream: OutputStream,
     /// Nanoseconds since 1970 UTC by the guest's clock.
     pub time_ns: u64,

@@ -1,8 +1,8 @@
 //! Reads one run's output, from a record boundary to the end of the run.
 
 use super::file::{LogFile, blocking};
-use super::watch::Watch;
-use super::{OutputError, Piece, Place, Readers, log_path};
+use super::watch::LogWatch;
+use super::{OutputChunk, OutputError, ReadPosition, Readers, log_path};
 use berth_model::Epoch;
 use berth_model::stream::{OutputFrom, OutputStream};
 use berth_wire::record::{Record, RecordReader, Stream};
@@ -20,9 +20,9 @@ pub struct Reader {
     /// Up to where the file was read.
     position: u64,
     /// `None`: what is there now is all that is wanted.
-    watch: Option<Watch>,
+    watch: Option<LogWatch>,
     /// Of one who is attached, and is to miss nothing.
-    place: Option<Place>,
+    place: Option<ReadPosition>,
     /// They know of the run's end also where it could not be written down.
     readers: Readers,
     /// No byte will be added.
@@ -49,7 +49,7 @@ impl Reader {
     ) -> Result<Reader, OutputError> {
         let path = log_path(directory, epoch);
         // Before the first look at the file, so that nothing falls between.
-        let (place, watch) = (readers.attach(), Watch::new(directory));
+        let (place, watch) = (readers.attach(), LogWatch::new(directory));
         let file = LogFile::open(path.clone()).await.map_err(failed(&path))?;
         let offset = match (&file, from) {
             (Some(file), OutputFrom::Now) => file.last_border().await.map_err(failed(&path))?,
@@ -72,7 +72,7 @@ impl Reader {
         readers: &Readers,
     ) -> Result<Reader, OutputError> {
         let path = log_path(directory, epoch);
-        let watch = Watch::new(directory);
+        let watch = LogWatch::new(directory);
         let file = LogFile::open(path.clone()).await.map_err(failed(&path))?;
         let mut reader = Reader::starting_at(directory, epoch, file, offset, Some(watch));
         reader.end_with(readers);
@@ -90,7 +90,7 @@ impl Reader {
         epoch: Epoch,
         file: Option<LogFile>,
         offset: u64,
-        watch: Option<Watch>,
+        watch: Option<LogWatch>,
     ) -> Reader {
         Reader {
             directory: directory.to_owned(),
@@ -114,7 +114,7 @@ impl Reader {
 
     /// The next piece; `None` once the run has ended and everything was given. After an error comes `None`.
     /// May be dropped while it waits, and called again.
-    pub async fn next(&mut self) -> Option<Result<Piece, OutputError>> {
+    pub async fn next(&mut self) -> Option<Result<OutputChunk, OutputError>> {
         while !self.finished {
             let next = if self.over { self.records.last() } else { self.records.next() };
             match next {
@@ -223,13 +223,13 @@ impl Reader {
 }
 
 /// `None` for the record of the end.
-fn piece(record: Record) -> Option<Piece> {
+fn piece(record: Record) -> Option<OutputChunk> {
     let stream = match record.stream {
         Stream::Stdout => OutputStream::Stdout,
         Stream::Stderr => OutputStream::Stderr,
         Stream::Exit => return None,
     };
-    Some(Piece { stream, time_ns: record.time_ns, data: record.payload })
+    Some(OutputChunk { stream, time_ns: record.time_ns, data: record.payload })
 }
 
 pub(super) fn failed(path: &Path) -> impl FnOnce(io::Error) -> OutputError {

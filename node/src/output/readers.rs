@@ -13,16 +13,16 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// Of one run. Clones are the same.
 #[derive(Clone, Debug, Default)]
-pub struct Readers(Arc<Known>);
+pub struct Readers(Arc<ReaderTable>);
 
 #[derive(Debug, Default)]
-struct Known {
-    attached: Mutex<Vec<Attached>>,
+struct ReaderTable {
+    attached: Mutex<Vec<AttachedReader>>,
     over: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Attached {
+struct AttachedReader {
     place: Weak<AtomicU64>,
     /// When it was last asked for; `None` if it never was.
     before: Option<u64>,
@@ -30,9 +30,9 @@ struct Attached {
 
 /// The read position of an attached client. Dropping it stops the log from waiting for that client.
 #[derive(Debug)]
-pub struct Place(Arc<AtomicU64>);
+pub struct ReadPosition(Arc<AtomicU64>);
 
-impl Place {
+impl ReadPosition {
     /// To a border of records.
     pub fn come_to(&self, offset: u64) {
         self.0.store(offset, Ordering::Relaxed);
@@ -48,11 +48,11 @@ impl Readers {
     }
 
     /// One more, who needs the log from its beginning on until it says otherwise.
-    pub fn attach(&self) -> Place {
+    pub fn attach(&self) -> ReadPosition {
         let place = Arc::new(AtomicU64::new(0));
         let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
-        attached.push(Attached { place: Arc::downgrade(&place), before: None });
-        Place(place)
+        attached.push(AttachedReader { place: Arc::downgrade(&place), before: None });
+        ReadPosition(place)
     }
 
     /// No byte will be added to the log.

@@ -13,11 +13,11 @@
 //! Delivery of datagrams is not confirmed.
 
 use super::file::blocking;
-use super::{Piece, Reader, Readers, log_path};
+use super::{OutputChunk, Reader, Readers, log_path};
 use berth_model::Epoch;
 use berth_model::container::log_driver::{Syslog, SyslogFormat, SyslogServer};
 use berth_model::stream::OutputStream;
-use berth_node_base::address::is_near_address;
+use berth_node_base::address::is_host_or_link_local_address;
 use berth_node_base::syslog::{NearServer, url};
 use chrono::{DateTime, FixedOffset, Local, SecondsFormat};
 use std::fs::File;
@@ -40,7 +40,7 @@ const ERROR: u8 = 3;
 const INFORMATION: u8 = 6;
 
 /// Where it is kept how far the log of one run was sent.
-pub(super) fn place_path(directory: &Path, epoch: Epoch) -> PathBuf {
+pub(super) fn offset_path(directory: &Path, epoch: Epoch) -> PathBuf {
     directory.join(format!("syslog.{epoch}"))
 }
 
@@ -55,7 +55,7 @@ pub async fn forward(
     stop: impl Future<Output = ()>,
 ) {
     let mut stop = std::pin::pin!(stop);
-    let (sent, known) = Sent::open(place_path(&directory, epoch)).await;
+    let (sent, known) = SyslogOffset::open(offset_path(&directory, epoch)).await;
     let mut reader = match Reader::open_at(&directory, epoch, known, &readers).await {
         Ok(reader) => reader,
         Err(error) => {
@@ -64,8 +64,8 @@ pub async fn forward(
         }
     };
     let log = log_path(&directory, epoch);
-    let mut link = Link { to, named, connection: None, log, tries: LAST_TRIES };
-    let mut halves = Halves::default();
+    let mut link = SyslogLink { to, named, connection: None, log, tries: LAST_TRIES };
+    let mut halves = PartialLines::default();
     loop {
         let piece = tokio::select! {
             biased;
@@ -101,11 +101,11 @@ pub async fn forward(
 
 /// The saved offset. It is overwritten in place and never synced, so a few lines may be resent
 /// after a power loss.
-struct Sent(Option<Arc<File>>);
+struct SyslogOffset(Option<Arc<File>>);
 
-impl Sent {
+impl SyslogOffset {
     /// With what an earlier node kept there.
-    async fn open(path: PathBuf) -> (Sent, u64) {
+    async fn open(path: PathBuf) -> (SyslogOffset, u64) {
         let opened = blocking(move || {
             let mut options = File::options();
             let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
@@ -115,10 +115,10 @@ impl Sent {
             Ok((Arc::new(file), known.and_then(|text| text.trim().parse().ok()).unwrap_or(0)))
         });
         match opened.await {
-            Ok((file, known)) => (Sent(Some(file)), known),
+            Ok((file, known)) => (SyslogOffset(Some(file)), known),
             Err(error) => {
                 tracing::warn!(%error, "cannot open the syslog offset file");
-                (Sent(None), 0)
+                (SyslogOffset(None), 0)
             }
         }
     }
@@ -137,17 +137,17 @@ type Line = (OutputStream, u64, Vec<u8>);
 
 /// The incomplete last line of each stream.
 #[derive(Default)]
-struct Halves {
+struct PartialLines {
     stdout: Vec<u8>,
     stderr: Vec<u8>,
 }
 
-impl Halves {
+impl PartialLines {
     fn are_empty(&self) -> bool {
         self.stdout.is_empty() && self.stderr.is_empty()
     }
 
-    fn lines(&mut self, piece: Piece) -> Vec<Line> {
+    fn lines(&mut self, piece: OutputChunk) -> Vec<Line> {
         let half = match piece.stream {
             OutputStream::Stdout => &mut self.stdout,
             OutputStream::Stderr => &mut self.stderr,
@@ -217,7 +217,7 @@ enum Connection {
 }
 
 /// A reconnecting sender to one syslog server.
-struct Link {
+struct SyslogLink {
     to: Syslog,
     named: bool,
     connection: Option<Connection>,
@@ -226,7 +226,7 @@ struct Link {
     tries: u32,
 }
 
-impl Link {
+impl SyslogLink {
     /// Tries until it is sent. An answer of `false` means that nobody will ask for it any more.
     async fn send(&mut self, message: &[u8]) -> bool {
         let mut told = false;
@@ -242,8 +242,10 @@ impl Link {
                 self.tries = self.tries.saturating_sub(1);
             }
             if self.tries == 0 {
-                tracing::warn!(?server,
-                    "gave up forwarding a removed container's output to syslog");
+                tracing::warn!(
+                    ?server,
+                    "gave up forwarding a removed container's output to syslog"
+                );
                 return false;
             }
             tokio::time::sleep(RETRY).await;
@@ -299,7 +301,7 @@ async fn connect(server: &SyslogServer, named: bool) -> io::Result<Connection> {
 /// Without what is near, unless the options name the server.
 async fn look_up(address: &str, named: bool) -> io::Result<Vec<SocketAddr>> {
     let found = tokio::net::lookup_host(address).await?;
-    Ok(found.filter(|found| named || !is_near_address(found.ip())).collect())
+    Ok(found.filter(|found| named || !is_host_or_link_local_address(found.ip())).collect())
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ const BLOCK: u64 = 512;
 
 /// The range of a log that still holds data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Extent {
+pub struct LogExtent {
     /// Border of the first record that is kept.
     pub begins: u64,
     pub length: u64,
@@ -30,27 +30,27 @@ pub struct Extent {
 
 /// Lets go of the oldest output of a run beyond `most` bytes that `readers` do not need, see
 /// [`Readers::need_from`].
-pub fn trim(log: &Path, most: u64, patience: u64, readers: &Readers) -> io::Result<Extent> {
+pub fn trim(log: &Path, most: u64, patience: u64, readers: &Readers) -> io::Result<LogExtent> {
     let file = File::options().read(true).write(true).open(log)?;
     let length = file.metadata()?.len();
-    let begins = first_border(&file)?;
+    let begins = first_record_boundary(&file)?;
     let needed = readers.need_from(length, patience);
     if length.saturating_sub(begins) <= most || needed <= begins {
-        return Ok(Extent { begins, length });
+        return Ok(LogExtent { begins, length });
     }
-    let border = file::border_behind(&file, length - most)?.min(needed);
+    let border = file::next_record_boundary(&file, length - most)?.min(needed);
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     match fallocate(&file, hole, 0, border) {
-        Ok(()) => Ok(Extent { begins: border, length }),
+        Ok(()) => Ok(LogExtent { begins: border, length }),
         Err(error) => {
             tracing::warn!(log = %log.display(), %error, "output cannot be trimmed on this datastore");
-            Ok(Extent { begins, length })
+            Ok(LogExtent { begins, length })
         }
     }
 }
 
 /// Where the first record lies that is still there.
-pub(super) fn first_border(file: &File) -> io::Result<u64> {
+pub(super) fn first_record_boundary(file: &File) -> io::Result<u64> {
     let mut first = [0];
     // No record begins with a zero.
     if file.read_at(&mut first, 0)? == 0 || first != [0] {
@@ -58,7 +58,7 @@ pub(super) fn first_border(file: &File) -> io::Result<u64> {
     }
     // A hole may end within the file's first block, which then counts as data.
     let data = seek(file, SeekFrom::Data(0)).unwrap_or(0).max(1);
-    file::border_behind(file, data)
+    file::next_record_boundary(file, data)
 }
 
 /// Removes what earlier runs than `run` left, oldest first, until the rest is no more than `most` bytes.
@@ -74,7 +74,7 @@ pub fn forget_runs(directory: &Path, run: Epoch, most: u64) -> io::Result<()> {
             std::fs::remove_file(&log)?;
             let beside = [
                 crate::output::exit_path(directory, epoch),
-                super::syslog::place_path(directory, epoch),
+                super::syslog::offset_path(directory, epoch),
             ];
             for path in beside {
                 match std::fs::remove_file(path) {

@@ -12,18 +12,18 @@ use tokio::io::unix::AsyncFd;
 /// With inotify: how late what it missed is seen at most.
 const SAFETY: Duration = Duration::from_secs(1);
 /// Without: how often is looked.
-const BEAT: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A watch on one log file.
 #[derive(Debug)]
-pub struct Watch {
+pub struct LogWatch {
     events: Option<AsyncFd<OwnedFd>>,
     watches_file: bool,
 }
 
-impl Watch {
+impl LogWatch {
     /// Watches for files that come into `directory`: the log, and the record of the run's end.
-    pub fn new(directory: &Path) -> Watch {
+    pub fn new(directory: &Path) -> LogWatch {
         let flags = inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC;
         let events = inotify::init(flags).ok().filter(|events| {
             let come = inotify::WatchFlags::CREATE
@@ -32,7 +32,7 @@ impl Watch {
             inotify::add_watch(events, directory, come).is_ok()
         });
         let events = events.and_then(|events| berth_node_base::readiness::register(events).ok());
-        Watch { events, watches_file: false }
+        LogWatch { events, watches_file: false }
     }
 
     /// Watches for growth of the log, once it is there.
@@ -49,10 +49,10 @@ impl Watch {
     /// Something may have changed since the last call, or some time went by.
     pub async fn changed(&mut self) {
         let Some(events) = &self.events else {
-            tokio::time::sleep(BEAT).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             return;
         };
-        let limit = if self.watches_file { SAFETY } else { BEAT };
+        let limit = if self.watches_file { SAFETY } else { POLL_INTERVAL };
         if let Ok(Ok(mut ready)) = tokio::time::timeout(limit, events.readable()).await {
             let mut buffer = [0; 4096];
             while rustix::io::read(events.get_ref(), &mut buffer).is_ok_and(|count| count > 0) {}

@@ -17,8 +17,10 @@ pub enum NodeError {
     Options(#[from] OptionsError),
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error("the certificate was issued to {found}, but `host_id` identifies this node as \
-        {expected}; issue a new certificate")]
+    #[error(
+        "the certificate was issued to {found}, but `host_id` identifies this node as \
+        {expected}; issue a new certificate"
+    )]
     Identity { found: Identity, expected: String },
     #[error("cannot create {}", path.display())]
     Directory {

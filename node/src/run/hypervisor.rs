@@ -3,14 +3,16 @@
 use super::blocking;
 use crate::facts::FactsError;
 use crate::options::{CloneOptions, GuestEgress, HypervisorKind, NetworkDriver, Settings};
-use crate::session::Contact;
+use crate::session::LeaderContact;
 use berth_metrics::clones::CloneMetrics;
 use berth_metrics::node::NodeMetrics;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, Demand};
-use berth_node_hypervisor::qemu::clones::{ClonesOptions, Kind, Limits, Uplink};
+use berth_node_hypervisor::qemu::clones::{
+    ClonesOptions, NetworkBackend, PoolLimits, TemplateKind,
+};
 use berth_node_hypervisor::qemu::command_line::UserNetwork;
-use berth_node_hypervisor::qemu::confinement::{Confiner, Gauges, Groups, GroupsOptions};
+use berth_node_hypervisor::qemu::confinement::{Cgroups, CgroupsOptions, Confiner, Gauges};
 use berth_node_hypervisor::qemu::{Qemu, QemuOptions};
 use berth_node_hypervisor::simulated::Simulated;
 use berth_node_hypervisor::{Hypervisor, LaunchError};
@@ -25,13 +27,13 @@ pub(super) async fn confiner(
     match settings.hypervisor {
         HypervisorKind::Simulated => Ok(Confiner::without_groups()),
         HypervisorKind::Qemu => {
-            let options = GroupsOptions {
+            let options = CgroupsOptions {
                 parent: settings.cgroup_parent.clone(),
                 host_name: settings.host_name.clone(),
                 host: settings.host,
                 memory: crate::facts::capacity(settings)?.memory,
             };
-            let groups = blocking(move || Groups::open(&options)).await;
+            let groups = blocking(move || Cgroups::open(&options)).await;
             let gauges =
                 Gauges { bound: metrics.vms_bound.clone(), grouped: metrics.vms_grouped.clone() };
             Ok(Confiner::new(groups.map(Arc::new), Some(gauges)))
@@ -88,12 +90,12 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
     ClonesOptions {
         templates: templates_directory.unwrap_or_else(default),
         spares: settings.run_directory.join("spares"),
-        limits: (enabled && most > 0).then_some(Limits { idle, most }),
-        usual: Some(Kind {
+        limits: (enabled && most > 0).then_some(PoolLimits { idle, most }),
+        usual: Some(TemplateKind {
             vcpus: 1,
             memory: usual.memory_class(),
             cpu_model: berth_model::cluster::cpu::AUTO.to_owned(),
-            network: Uplink::Switch,
+            network: NetworkBackend::Switch,
         }),
         metrics,
     }
@@ -101,7 +103,7 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
 
 /// Gets ready for what the hosts run whose leases this one watches.
 pub(super) async fn expect_machines(
-    mut contact: watch::Receiver<Contact>,
+    mut contact: watch::Receiver<LeaderContact>,
     hypervisor: Arc<dyn Hypervisor>,
 ) {
     while contact.changed().await.is_ok() {

@@ -10,14 +10,14 @@ mod hypervisor;
 
 pub use error::NodeError;
 
-use crate::agent::{self, Agent, Introduce, Locate};
-use crate::facts::{FactsError, Gatherer, Guard, Machine};
+use crate::agent::{self, Agent, Locate, SetReportSink};
+use crate::facts::{FactsCollector, FactsError, FencingSafeguards, StaticHostFacts};
 use crate::mailbox::Mailbox;
 use crate::networks::Networks;
 use crate::options::{GuestEgress, Options, Settings};
-use crate::session::{self, Contact, FactsGathered, Session, Testify};
+use crate::session::{self, FactsGathered, LeaderContact, SendObservations, Session};
 use crate::volumes::backups::BackupStores;
-use crate::{keeper, keeper_link, metrics_server, standing, streams, usage, vm, witness};
+use crate::{connectivity, keeper, keeper_link, metrics_server, streams, usage, vm, witness};
 use berth_metrics::clones::CloneMetrics;
 use berth_metrics::node::NodeMetrics;
 use berth_metrics::vm::VmMetrics;
@@ -81,7 +81,7 @@ pub async fn run_with(
         registrar
     })
     .await;
-    let heard = schedulers_heard_of(&settings.state_directory);
+    let heard = known_schedulers(&settings.state_directory);
     // Before the cell says anything, the configuration does.
     let told = heard.as_ref().map_or(&settings.schedulers, |heard| &heard.addresses);
     let schedulers = watch::Sender::new(told.keys().copied().collect());
@@ -98,8 +98,8 @@ pub async fn run_with(
     let left = vm::saved_settings(&settings.run_directory)
         .await
         .map_err(|source| NodeError::Adopt { path: settings.run_directory.clone(), source })?;
-    let passages = vm::migration::Passages::default();
-    let around = agent::Surroundings {
+    let passages = vm::migration::MigrationChannels::default();
+    let around = agent::AgentContext {
         run_directory: settings.run_directory.clone(),
         datastores: datastores.clone(),
         hypervisor: hypervisor.clone(),
@@ -109,14 +109,14 @@ pub async fn run_with(
         metrics: metrics.clone(),
     };
     let (agent, changes) = Agent::start(around, left);
-    let (contact, guard) = attend_keeper(&settings, &agent, &metrics);
+    let (contact, guard) = connect_keeper(&settings, &agent, &metrics);
     sweep(&datastores, settings.host).await;
 
     let (listener, stream_address) = listen(&settings)?;
     let registries = Registries::new(settings.registries.clone());
     let backups = BackupStores::new(&settings.backup_stores).map_err(NodeError::Backups)?;
     let loader = Loader::new(settings.host, &settings.limits, registries, metrics.clone());
-    let around = streams::Surroundings {
+    let around = streams::StreamContext {
         tls: tls.clone(),
         agent: Mailbox::<Locate>::new(&agent, metrics.mailbox("agent")),
         visits: Mailbox::new(&agent, metrics.mailbox("agent")),
@@ -136,7 +136,7 @@ pub async fn run_with(
     let streams = actix_rt::Arbiter::new();
     streams.spawn(streams::serve(listener, around));
 
-    let machine = Machine {
+    let machine = StaticHostFacts {
         accelerator: hypervisor.accelerator(),
         cpu: hypervisor.cpu(),
         hypervisor: hypervisor.description(),
@@ -148,10 +148,10 @@ pub async fn run_with(
     };
     // Else the cell would take this host for one that knows no networks.
     networks.introduced().await;
-    let gatherer = Gatherer::new(settings.clone(), machine, registrar, metrics.clone());
+    let gatherer = FactsCollector::new(settings.clone(), machine, registrar, metrics.clone());
     let (gatherer, facts) = gather(gatherer).await;
     let session = Session::start(
-        session::Surroundings {
+        session::SessionContext {
             tls,
             seeds: settings.schedulers.clone(),
             floor: session::FLOOR.load(&settings.state_directory).map_err(|source| {
@@ -168,14 +168,14 @@ pub async fn run_with(
         facts?,
     );
     let reports = Mailbox::new(&session, metrics.mailbox("session"));
-    Mailbox::new(&agent, metrics.mailbox("agent")).ask(Introduce(reports)).await;
+    Mailbox::new(&agent, metrics.mailbox("agent")).ask(SetReportSink(reports)).await;
     let told = Mailbox::new(&session, metrics.mailbox("session"));
     actix_rt::spawn(keep_gathering(gatherer, told, networks, guard));
     let testify = Mailbox::new(&session, metrics.mailbox("session"));
     let (runs, fencing) = (Mailbox::new(&agent, metrics.mailbox("agent")), metrics.fencing);
     actix_rt::spawn(usage::run(contact.subscribe(), runs, testify.clone(), fencing.clone()));
     actix_rt::spawn(expect_machines(contact.subscribe(), hypervisor.clone()));
-    let tell = move |sightings| testify.post(Testify(FromNode::Sightings(sightings)));
+    let tell = move |sightings| testify.post(SendObservations(FromNode::Sightings(sightings)));
     actix_rt::spawn(witness::run(contact.subscribe(), datastores, fencing, tell));
 
     shutdown.await;
@@ -188,22 +188,23 @@ pub async fn run_with(
 }
 
 /// Answers where the session is to show its contact, and what keeper and locks say.
-fn attend_keeper(
+fn connect_keeper(
     settings: &Settings,
     agent: &actix::Addr<Agent>,
     metrics: &NodeMetrics,
-) -> (watch::Sender<Contact>, Guard) {
+) -> (watch::Sender<LeaderContact>, FencingSafeguards) {
     let terms = session::TERMS.load(&settings.state_directory).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the saved lease duration and landmarks");
         None
     });
-    let contact = watch::Sender::new(Contact { terms, ..Contact::default() });
-    let (words, word) = watch::channel(keeper::Word::default());
-    actix_rt::spawn(standing::run(contact.subscribe(), words, metrics.fencing.clone()));
+    let contact = watch::Sender::new(LeaderContact { terms, ..LeaderContact::default() });
+    let (words, word) = watch::channel(keeper::NodeHeartbeat::default());
+    actix_rt::spawn(connectivity::run(contact.subscribe(), words, metrics.fencing.clone()));
     let (is_strong, late) = (watch::Sender::new(false), watch::Sender::default());
     let locks = locks::probe(&settings.datastores, settings.host, &metrics.fencing);
-    let guard = Guard { is_strong: is_strong.subscribe(), late: late.subscribe(), locks };
-    actix_rt::spawn(keeper_link::attend(keeper_link::Attendant {
+    let guard =
+        FencingSafeguards { is_strong: is_strong.subscribe(), late: late.subscribe(), locks };
+    actix_rt::spawn(keeper_link::run_keeper_client(keeper_link::KeeperClient {
         run_directory: settings.run_directory.clone(),
         word,
         is_strong,
@@ -224,7 +225,7 @@ async fn open_networks(settings: &Settings) -> Networks {
 }
 
 /// Without them the configured ones have to do.
-fn schedulers_heard_of(state_directory: &Path) -> Option<Schedulers> {
+fn known_schedulers(state_directory: &Path) -> Option<Schedulers> {
     session::SCHEDULERS.load(state_directory).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the saved scheduler addresses");
         None
@@ -288,7 +289,9 @@ fn listen(settings: &Settings) -> Result<(TcpListener, String), NodeError> {
     Ok((listener, settings.stream_advertise.clone().unwrap_or_else(|| bound.to_string())))
 }
 
-async fn gather(mut gatherer: Gatherer) -> (Gatherer, Result<berth_model::HostFacts, FactsError>) {
+async fn gather(
+    mut gatherer: FactsCollector,
+) -> (FactsCollector, Result<berth_model::HostFacts, FactsError>) {
     blocking(move || {
         let facts = gatherer.gather();
         (gatherer, facts)
@@ -297,10 +300,10 @@ async fn gather(mut gatherer: Gatherer) -> (Gatherer, Result<berth_model::HostFa
 }
 
 async fn keep_gathering(
-    mut gatherer: Gatherer,
+    mut gatherer: FactsCollector,
     session: Mailbox<FactsGathered>,
     networks: Networks,
-    mut guard: Guard,
+    mut guard: FencingSafeguards,
 ) {
     let mut clock = tokio::time::interval(FACTS_PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);

@@ -1,17 +1,17 @@
 //! The files in which a node remembers its session across restarts.
 
-use super::obedience::Floor;
+use super::generation_check::GenerationFloor;
 use berth_model::session::Schedulers;
-use berth_node_base::kept_file::KeptFile;
+use berth_node_base::state_file::StateFile;
 use berth_wire::envelope::Format;
 
-pub const FLOOR: KeptFile<Floor> = KeptFile::new("obeyed", Format(0x4e01));
-pub const SCHEDULERS: KeptFile<Schedulers> = KeptFile::new("schedulers", Format(0x4e04));
+pub const FLOOR: StateFile<GenerationFloor> = StateFile::new("obeyed", Format(0x4e01));
+pub const SCHEDULERS: StateFile<Schedulers> = StateFile::new("schedulers", Format(0x4e04));
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use berth_model::auth::certificate::{Holder, Revocation};
+    use berth_model::auth::certificate::{CertificateSubject, Revocation};
     use berth_model::{CellId, Generation, Incarnation, Timestamp};
     use std::collections::BTreeMap;
     use std::fs;
@@ -19,8 +19,12 @@ mod tests {
 
     const CELL: CellId = CellId::from_bytes([3; 16]);
 
-    fn floor(generation: u64) -> Floor {
-        Floor { cell: CELL, incarnation: Incarnation(1), generation: Generation(generation) }
+    fn floor(generation: u64) -> GenerationFloor {
+        GenerationFloor {
+            cell: CELL,
+            incarnation: Incarnation(1),
+            generation: Generation(generation),
+        }
     }
 
     #[test]
@@ -42,7 +46,7 @@ mod tests {
         assert_eq!(bytes[8..], [&[16][..], &[3; 16], &[1, 7]].concat());
 
         let addresses = BTreeMap::from([(4, "192.0.2.4:7131".parse().unwrap())]);
-        let holder = Holder::new("node", "n");
+        let holder = CertificateSubject::new("node", "n");
         let revocation = Revocation { at: Timestamp(5), ends: Timestamp(6) };
         let told = Schedulers {
             cell: CELL,

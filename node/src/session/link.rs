@@ -7,11 +7,11 @@
 //! - Messages are read only as fast as the actor accepts them.
 
 use super::route::{FIRST_WAIT, LONGEST_WAIT};
-use super::{Heard, Session, What};
+use super::{ConnectionEvent, ConnectionEventKind, Session};
 use actix::Addr;
 use berth_metrics::node::NodeMetrics;
 use berth_model::session::{FromNode, FromScheduler, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_node_base::randomness::jitter;
 use berth_wire::hello::Hello;
 use berth_wire::identity::Role;
@@ -42,7 +42,10 @@ pub(super) async fn serve(
         Ok((replica, link)) => {
             let (sender, receiver) = link.split();
             let (queue, messages) = mpsc::channel(QUEUE);
-            let opened = Heard { attempt, what: What::Opened { replica, link: queue } };
+            let opened = ConnectionEvent {
+                attempt,
+                what: ConnectionEventKind::Opened { replica, link: queue },
+            };
             if session.send(opened).await.is_err() {
                 return;
             }
@@ -53,12 +56,13 @@ pub(super) async fn serve(
         }
     };
     // It fails only if the actor is gone, and then there is nobody to tell.
-    let _ = session.send(Heard { attempt, what: What::Ended(reason) }).await;
+    let _ =
+        session.send(ConnectionEvent { attempt, what: ConnectionEventKind::Ended(reason) }).await;
 }
 
 /// The first that answers. One that swallows what is sent holds nobody up, and one that refuses is
 /// dialled again within a second: a scheduler that comes back is found by then, however many others
-/// are gone. A leader that calls the roll counts on that, see its `ROLL_PATIENCE`.
+/// are gone. A leader that calls the roll counts on that, see its `ROLL_CALL_TIMEOUT`.
 async fn dial(
     tls: &Tls,
     replicas: &[(u64, SocketAddr)],
@@ -115,8 +119,8 @@ async fn read(mut receiver: LinkReceiver, attempt: u64, session: &Addr<Session>)
     loop {
         match receiver.receive::<FromScheduler>().await {
             Ok(Some(message)) => {
-                let what = What::Received(Box::new(message));
-                if session.send(Heard { attempt, what }).await.is_err() {
+                let what = ConnectionEventKind::Received(Box::new(message));
+                if session.send(ConnectionEvent { attempt, what }).await.is_err() {
                     return "the session actor is gone".into();
                 }
             }

@@ -8,7 +8,7 @@
 //!     └─────────────────────┴─────────────────────────────┴──────────────────────┘
 //! ```
 //!
-//! This file handles dialling, heartbeats and reports. `hearing` handles the scheduler's messages.
+//! This file handles dialling, heartbeats and reports. `inbound` handles the scheduler's messages.
 //!
 //! Guarantees:
 //! - Facts reach the log in order and are resent until they are committed.
@@ -20,18 +20,18 @@
 
 mod contact;
 mod files;
-mod hearing;
+mod generation_check;
+mod inbound;
 mod link;
-mod obedience;
 mod orders;
 mod outbox;
 mod route;
 mod state;
 
-pub use contact::{Contact, TERMS, Terms, Testify};
+pub use contact::{LeaderContact, SendObservations, TERMS, WatchTerms};
 pub use files::{FLOOR, SCHEDULERS};
-pub use obedience::{Floor, Obedience, Verdict};
-pub use orders::Orders;
+pub use generation_check::{AssignmentVerdict, GenerationCheck, GenerationFloor};
+pub use orders::AgentOrders;
 pub use outbox::Outbox;
 
 use crate::mailbox::{Mailbox, Posted};
@@ -44,9 +44,9 @@ use berth_model::cluster::host::HostFacts;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_node_base::randomness::jitter;
 use berth_wire::tls::Tls;
-use orders::Untold;
-use route::{Attempt, Route};
-use state::State;
+use orders::PendingOrders;
+use route::{DialAttempt, DialSchedule};
+use state::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -61,19 +61,19 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORT_TIMEOUT_BEATS: u32 = 10;
 
 /// The parts of the node that the session depends on.
-pub struct Surroundings {
+pub struct SessionContext {
     pub tls: Tls,
     /// Configured ones. Where all of them are, the cell tells.
     pub seeds: BTreeMap<u64, SocketAddr>,
     pub state_directory: PathBuf,
-    pub floor: Option<Floor>,
+    pub floor: Option<GenerationFloor>,
     /// What the cell told last.
     pub heard: Option<Schedulers>,
     /// Is told which replicas are the cell's schedulers, whenever the cell says so.
     pub schedulers: watch::Sender<BTreeSet<u64>>,
     /// Is told whether there is a leader, and what it wants watched.
-    pub contact: watch::Sender<Contact>,
-    pub agent: Mailbox<Orders>,
+    pub contact: watch::Sender<LeaderContact>,
+    pub agent: Mailbox<AgentOrders>,
     /// Are told who is where, and which schedulers there are.
     pub networks: Networks,
     pub metrics: NodeMetrics,
@@ -93,31 +93,31 @@ pub struct FactsGathered(pub Box<HostFacts>);
 /// connections.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
-pub(crate) struct Heard {
+pub(crate) struct ConnectionEvent {
     attempt: u64,
-    what: What,
+    what: ConnectionEventKind,
 }
 
 #[derive(Debug)]
-pub(crate) enum What {
+pub(crate) enum ConnectionEventKind {
     Opened { replica: u64, link: mpsc::Sender<FromNode> },
     Received(Box<FromScheduler>),
     Ended(String),
 }
 
 pub struct Session {
-    around: Surroundings,
+    around: SessionContext,
     facts: HostFacts,
     /// What the scheduler at the other end was told of them.
     told: Option<HostFacts>,
-    route: Route,
-    obedience: Obedience,
+    route: DialSchedule,
+    obedience: GenerationCheck,
     outbox: Outbox,
-    state: State,
+    state: SessionState,
     /// Counts connections.
     attempt: u64,
-    files: Option<Files>,
-    untold: Untold,
+    files: Option<SessionFiles>,
+    untold: PendingOrders,
     /// Whether this session has had an assignment.
     assigned: bool,
     beats_without_keep: u32,
@@ -130,22 +130,22 @@ pub struct Session {
 }
 
 /// The session state that survives a restart.
-struct Files {
-    floor: watch::Sender<Option<Floor>>,
+struct SessionFiles {
+    floor: watch::Sender<Option<GenerationFloor>>,
     schedulers: watch::Sender<Option<Schedulers>>,
-    terms: watch::Sender<Option<Terms>>,
+    terms: watch::Sender<Option<WatchTerms>>,
 }
 
 impl Session {
     /// Starts on the current arbiter; `facts` are what it registers with.
-    pub fn start(around: Surroundings, facts: HostFacts) -> Addr<Session> {
+    pub fn start(around: SessionContext, facts: HostFacts) -> Addr<Session> {
         let first = usize::from(around.tls.identity().id.bytes().fold(0_u8, u8::wrapping_add));
-        let mut route = Route::new(&around.seeds, first);
+        let mut route = DialSchedule::new(&around.seeds, first);
         if let Some(heard) = &around.heard {
             route.learn(&heard.addresses);
             around.tls.revoke(by_name(&heard.revoked));
         }
-        let obedience = Obedience::new(around.floor);
+        let obedience = GenerationCheck::new(around.floor);
         Session::create(|context| {
             context.set_mailbox_capacity(MAILBOX);
             Session {
@@ -155,10 +155,10 @@ impl Session {
                 route,
                 obedience,
                 outbox: Outbox::default(),
-                state: State::Waiting,
+                state: SessionState::Waiting,
                 attempt: 0,
                 files: None,
-                untold: Untold::default(),
+                untold: PendingOrders::default(),
                 assigned: false,
                 beats_without_keep: 0,
                 whole_wanted: None,
@@ -168,7 +168,7 @@ impl Session {
         })
     }
 
-    fn enter(&mut self, state: State) {
+    fn enter(&mut self, state: SessionState) {
         self.state = state;
         self.around.metrics.session_is(self.state.name());
         self.show_contact();
@@ -178,14 +178,14 @@ impl Session {
         let attempt = self.route.next_attempt();
         self.attempt += 1;
         let number = self.attempt;
-        self.enter(State::Waiting);
+        self.enter(SessionState::Waiting);
         context.run_later(jitter(attempt.wait), move |actor, context| {
             actor.connect(number, attempt, context);
         });
     }
 
-    fn connect(&mut self, number: u64, attempt: Attempt, context: &mut Context<Self>) {
-        self.enter(State::Dialling);
+    fn connect(&mut self, number: u64, attempt: DialAttempt, context: &mut Context<Self>) {
+        self.enter(SessionState::Dialling);
         let (tls, metrics) = (self.around.tls.clone(), self.around.metrics.clone());
         let session = context.address();
         actix_rt::spawn(link::serve(tls, attempt.replicas, number, session, metrics));
@@ -193,9 +193,9 @@ impl Session {
 
     /// The connection is over, or of no use.
     fn lose(&mut self, reason: &str, context: &mut Context<Self>) {
-        if matches!(self.state, State::Registered { .. }) {
+        if matches!(self.state, SessionState::Registered { .. }) {
             tracing::warn!(reason, "session lost");
-            self.tell_agent(Orders::SessionLost);
+            self.notify_agent(AgentOrders::SessionLost);
         } else {
             tracing::debug!(reason, "no session yet");
         }
@@ -211,22 +211,22 @@ impl Session {
             return self.lose("connection closed before registration", context);
         }
         self.told = Some(self.facts.clone());
-        self.enter(State::Registering { replica, link });
+        self.enter(SessionState::Registering { replica, link });
         let number = self.attempt;
         context.run_later(WELCOME_TIMEOUT, move |actor, context| {
-            if actor.attempt == number && !matches!(actor.state, State::Registered { .. }) {
+            if actor.attempt == number && !matches!(actor.state, SessionState::Registered { .. }) {
                 actor.lose("timed out waiting for the leader's welcome", context);
             }
         });
     }
 
-    fn tell_agent(&mut self, orders: Orders) {
+    fn notify_agent(&mut self, orders: AgentOrders) {
         self.untold.tell(&self.around.agent, orders);
     }
 
     /// Sends what may go; what does not fit the link's queue goes after the next keep or beat.
     fn report(&mut self) {
-        while let State::Registered { link, .. } = &self.state {
+        while let SessionState::Registered { link, .. } = &self.state {
             let Ok(permit) = link.try_reserve() else {
                 break;
             };
@@ -240,32 +240,34 @@ impl Session {
     }
 
     /// Facts that do not fit the link's queue are told at the next beat.
-    fn tell_facts(&mut self) {
+    fn send_host_facts(&mut self) {
         if self.told.as_ref() != Some(&self.facts)
-            && self.say(FromNode::Facts(Box::new(self.facts.clone())))
+            && self.send(FromNode::Facts(Box::new(self.facts.clone())))
         {
             self.told = Some(self.facts.clone());
         }
     }
 
     /// A full queue means that the link stands still; its own timeout ends it.
-    fn say(&self, message: FromNode) -> bool {
+    fn send(&self, message: FromNode) -> bool {
         match &self.state {
-            State::Registered { link, .. } => link.try_send(message).is_ok(),
-            State::Waiting | State::Dialling | State::Registering { .. } => false,
+            SessionState::Registered { link, .. } => link.try_send(message).is_ok(),
+            SessionState::Waiting | SessionState::Dialling | SessionState::Registering { .. } => {
+                false
+            }
         }
     }
 
-    fn beat(&mut self, context: &mut Context<Self>) {
+    fn send_heartbeat(&mut self, context: &mut Context<Self>) {
         // An interval would make up for the beats that a stall of this node cost, all at once, and the
         // leader would count as silent for not answering them.
-        context.run_later(HEARTBEAT, Self::beat);
+        context.run_later(HEARTBEAT, Self::send_heartbeat);
         self.untold.tell_again(&self.around.agent);
-        self.tell_facts();
+        self.send_host_facts();
         if let Some(reason) = self.whole_wanted.take() {
-            self.say(FromNode::WholeWanted { reason });
+            self.send(FromNode::WholeWanted { reason });
         }
-        if let State::Registered { link, sequence, answered, patience } = &mut self.state {
+        if let SessionState::Registered { link, sequence, answered, patience } = &mut self.state {
             if sequence.saturating_sub(*answered) >= *patience {
                 // It may be frozen, or cut off; then no error would ever come.
                 return self.lose("the leader is unresponsive", context);
@@ -291,27 +293,27 @@ impl Actor for Session {
 
     fn started(&mut self, context: &mut Self::Context) {
         let directory = &self.around.state_directory;
-        self.files = Some(Files {
+        self.files = Some(SessionFiles {
             floor: FLOOR.keep(directory.clone()),
             schedulers: SCHEDULERS.keep(directory.clone()),
             terms: TERMS.keep(directory.clone()),
         });
-        context.run_later(HEARTBEAT, Self::beat);
+        context.run_later(HEARTBEAT, Self::send_heartbeat);
         self.dial(context);
     }
 }
 
-impl Handler<Heard> for Session {
+impl Handler<ConnectionEvent> for Session {
     type Result = ();
 
-    fn handle(&mut self, heard: Heard, context: &mut Self::Context) {
+    fn handle(&mut self, heard: ConnectionEvent, context: &mut Self::Context) {
         if heard.attempt != self.attempt {
             return;
         }
         match heard.what {
-            What::Opened { replica, link } => self.opened(replica, link, context),
-            What::Received(message) => self.received(*message, context),
-            What::Ended(reason) => self.lose(&reason, context),
+            ConnectionEventKind::Opened { replica, link } => self.opened(replica, link, context),
+            ConnectionEventKind::Received(message) => self.received(*message, context),
+            ConnectionEventKind::Ended(reason) => self.lose(&reason, context),
         }
     }
 }
@@ -335,7 +337,7 @@ impl Handler<Posted<FactsGathered>> for Session {
 
     fn handle(&mut self, posted: Posted<FactsGathered>, _: &mut Self::Context) {
         self.facts = *posted.take().0;
-        self.tell_facts();
+        self.send_host_facts();
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 /// A message from the session to the agent.
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "()")]
-pub enum Orders {
+pub enum AgentOrders {
     /// Make it so. `first` of a session: what was reported before may be reported again.
     Obey { assignment: Arc<Assignment>, first: bool },
     /// No leader speaks to us: start and stop nothing.
@@ -19,26 +19,26 @@ pub enum Orders {
 
 /// The newest orders, held while the agent's mailbox is full.
 #[derive(Debug, Default)]
-pub(super) struct Untold(Option<Orders>);
+pub(super) struct PendingOrders(Option<AgentOrders>);
 
-impl Untold {
+impl PendingOrders {
     /// What the agent missed is said again at the next beat; of two assignments the newer counts.
-    pub fn tell(&mut self, agent: &Mailbox<Orders>, orders: Orders) {
+    pub fn tell(&mut self, agent: &Mailbox<AgentOrders>, orders: AgentOrders) {
         let missed_first = match &self.0 {
-            Some(Orders::Obey { first, .. }) => *first,
-            Some(Orders::SessionLost | Orders::AnswerRoll) | None => false,
+            Some(AgentOrders::Obey { first, .. }) => *first,
+            Some(AgentOrders::SessionLost | AgentOrders::AnswerRoll) | None => false,
         };
         self.0 = Some(match orders {
-            Orders::Obey { assignment, first } => {
-                Orders::Obey { assignment, first: first || missed_first }
+            AgentOrders::Obey { assignment, first } => {
+                AgentOrders::Obey { assignment, first: first || missed_first }
             }
-            Orders::SessionLost => Orders::SessionLost,
-            Orders::AnswerRoll => Orders::AnswerRoll,
+            AgentOrders::SessionLost => AgentOrders::SessionLost,
+            AgentOrders::AnswerRoll => AgentOrders::AnswerRoll,
         });
         self.tell_again(agent);
     }
 
-    pub fn tell_again(&mut self, agent: &Mailbox<Orders>) {
+    pub fn tell_again(&mut self, agent: &Mailbox<AgentOrders>) {
         if self.0.as_ref().is_some_and(|orders| agent.post(orders.clone())) {
             self.0 = None;
         }

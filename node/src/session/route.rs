@@ -20,7 +20,7 @@ pub const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 /// The dialling order and back-off state.
 #[derive(Debug)]
-pub struct Route {
+pub struct DialSchedule {
     configured: Vec<(u64, SocketAddr)>,
     /// Those of which the cell told; before it does, the configured ones.
     replicas: Vec<(u64, SocketAddr)>,
@@ -39,18 +39,18 @@ pub struct Route {
 
 /// The replicas to dial next, and the delay before dialling.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub struct DialAttempt {
     /// Never empty.
     pub replicas: Vec<(u64, SocketAddr)>,
     pub wait: Duration,
 }
 
-impl Route {
+impl DialSchedule {
     /// `start` spreads many nodes over the replicas. There is at least one replica.
-    pub fn new(replicas: &BTreeMap<u64, SocketAddr>, start: usize) -> Route {
+    pub fn new(replicas: &BTreeMap<u64, SocketAddr>, start: usize) -> DialSchedule {
         let replicas: Vec<_> = replicas.iter().map(|(id, address)| (*id, *address)).collect();
         assert!(!replicas.is_empty(), "options name at least one scheduler");
-        let mut route = Route {
+        let mut route = DialSchedule {
             configured: replicas.clone(),
             replicas,
             order: Vec::new(),
@@ -85,14 +85,14 @@ impl Route {
         self.order = order;
     }
 
-    pub fn next_attempt(&mut self) -> Attempt {
+    pub fn next_attempt(&mut self) -> DialAttempt {
         let named = self.named.take();
         let known = named.and_then(|id| self.replicas.iter().find(|(replica, _)| *replica == id));
         self.followed = known.is_some();
         let replicas = known.map_or_else(|| self.order.clone(), |leader| vec![*leader]);
         let wait = self.wait();
         self.attempts += 1;
-        Attempt { replicas, wait }
+        DialAttempt { replicas, wait }
     }
 
     /// One of those that were dialled. Where all were, the next attempt begins behind it.
@@ -129,14 +129,14 @@ impl Route {
 mod tests {
     use super::*;
 
-    fn route() -> Route {
+    fn route() -> DialSchedule {
         let address = |id: u64| SocketAddr::from(([127, 0, 0, 1], 7000 + id as u16));
-        Route::new(&(1..=3).map(|id| (id, address(id))).collect(), 0)
+        DialSchedule::new(&(1..=3).map(|id| (id, address(id))).collect(), 0)
     }
 
     /// The next attempt, answered by the replica that is dialled first.
-    fn answer(route: &mut Route) -> (u64, SocketAddr, Duration) {
-        let Attempt { replicas, wait } = route.next_attempt();
+    fn answer(route: &mut DialSchedule) -> (u64, SocketAddr, Duration) {
+        let DialAttempt { replicas, wait } = route.next_attempt();
         let (replica, address) = replicas[0];
         route.answered(replica);
         (replica, address, wait)
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn all_are_dialled_and_those_that_did_not_answer_come_first_the_next_time() {
         let mut route = route();
-        let order = |route: &mut Route| -> Vec<u64> {
+        let order = |route: &mut DialSchedule| -> Vec<u64> {
             route.next_attempt().replicas.iter().map(|(replica, _)| *replica).collect()
         };
         assert_eq!(order(&mut route), [1, 2, 3]);

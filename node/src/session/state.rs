@@ -3,7 +3,7 @@
 use berth_model::session::FromNode;
 use tokio::sync::mpsc;
 
-pub(super) enum State {
+pub(super) enum SessionState {
     Waiting,
     Dialling,
     Registering {
@@ -20,13 +20,13 @@ pub(super) enum State {
     },
 }
 
-impl State {
+impl SessionState {
     pub fn name(&self) -> &'static str {
         match self {
-            State::Waiting => "waiting",
-            State::Dialling => "dialling",
-            State::Registering { .. } => "registering",
-            State::Registered { .. } => "registered",
+            SessionState::Waiting => "waiting",
+            SessionState::Dialling => "dialling",
+            SessionState::Registering { .. } => "registering",
+            SessionState::Registered { .. } => "registered",
         }
     }
 }

@@ -40,15 +40,15 @@ fn facts(name: &str) -> HostFacts {
 }
 
 /// Plays the agent: hands on what it is told.
-struct Listener(mpsc::UnboundedSender<Orders>);
+struct Listener(mpsc::UnboundedSender<AgentOrders>);
 
 impl Actor for Listener {
     type Context = Context<Self>;
 }
 
-impl Handler<Posted<Orders>> for Listener {
+impl Handler<Posted<AgentOrders>> for Listener {
     type Result = ();
-    fn handle(&mut self, posted: Posted<Orders>, _: &mut Self::Context) {
+    fn handle(&mut self, posted: Posted<AgentOrders>, _: &mut Self::Context) {
         self.0.send(posted.take()).unwrap();
     }
 }
@@ -63,7 +63,7 @@ struct Stage {
 
 struct Node {
     session: Addr<Session>,
-    orders: mpsc::UnboundedReceiver<Orders>,
+    orders: mpsc::UnboundedReceiver<AgentOrders>,
     reports: Mailbox<Report>,
 }
 
@@ -96,11 +96,11 @@ impl Stage {
         self.node_with(|_| {})
     }
 
-    fn node_with(&self, change: impl FnOnce(&mut Surroundings)) -> Node {
+    fn node_with(&self, change: impl FnOnce(&mut SessionContext)) -> Node {
         let (sender, orders) = mpsc::unbounded_channel();
         let agent = Listener(sender).start();
         let addresses = self.listeners.iter().map(|listener| listener.local_addr().unwrap());
-        let mut around = Surroundings {
+        let mut around = SessionContext {
             tls: tls(&self.authority, &self.directory, Role::Node, "host-1"),
             seeds: addresses.enumerate().map(|(id, a)| (id as u64 + 1, a)).collect(),
             state_directory: self.directory.path().to_owned(),
@@ -172,7 +172,7 @@ async fn next(link: &mut Link) -> FromNode {
     tokio::time::timeout(DEADLINE, receiving).await.expect("the node says something")
 }
 
-async fn ordered(node: &mut Node) -> Orders {
+async fn ordered(node: &mut Node) -> AgentOrders {
     tokio::time::timeout(DEADLINE, node.orders.recv()).await.expect("orders come").unwrap()
 }
 
@@ -215,7 +215,7 @@ async fn networks_hear_who_is_where_before_the_assignment_that_needs_it() {
     let told = DirectoryUpdate { whole: true, ports, ..DirectoryUpdate::default() };
     link.send(&FromScheduler::Directory(Box::new(told))).await.unwrap();
     link.send(&update(None, &assignment(1, &[1]))).await.unwrap();
-    assert!(matches!(ordered(&mut node).await, Orders::Obey { .. }));
+    assert!(matches!(ordered(&mut node).await, AgentOrders::Obey { .. }));
     assert_eq!(networks.unwrap().directory().ports, [(port, target)].into());
 }
 
@@ -283,10 +283,10 @@ async fn assignments_are_obeyed_and_acknowledged_and_older_ones_refused() {
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(8) });
     for (expected, is_first) in [(&first, true), (&second, false)] {
         match ordered(&mut node).await {
-            Orders::Obey { assignment, first } => {
+            AgentOrders::Obey { assignment, first } => {
                 assert_eq!((assignment.as_ref(), first), (expected, is_first));
             }
-            Orders::SessionLost | Orders::AnswerRoll => panic!("the session stands"),
+            AgentOrders::SessionLost | AgentOrders::AnswerRoll => panic!("the session stands"),
         }
     }
     link.send(&update(Some(&first), &assignment(9, &[]))).await.unwrap();
@@ -333,7 +333,7 @@ async fn reports_are_sent_again_in_the_next_session_until_they_are_kept() {
     let both = berth_model::Report { last: 2, facts: vec![fact(1), fact(2)] };
     assert_eq!(next(&mut link).await, FromNode::Report(both.clone()));
     drop(link);
-    assert!(matches!(ordered(&mut node).await, Orders::SessionLost));
+    assert!(matches!(ordered(&mut node).await, AgentOrders::SessionLost));
     let mut link = stage.welcome(1).await;
     assert_eq!(next(&mut link).await, FromNode::Report(both));
     link.send(&FromScheduler::ReportKept { last: 2 }).await.unwrap();
@@ -372,14 +372,14 @@ async fn a_leader_that_falls_silent_is_left_for_another() {
         }
     }
     assert_eq!(beats, 7);
-    assert!(matches!(ordered(&mut node).await, Orders::SessionLost));
+    assert!(matches!(ordered(&mut node).await, AgentOrders::SessionLost));
     stage.welcome(1).await;
 }
 
 #[actix_rt::test]
 async fn a_restarted_node_finds_schedulers_that_its_configuration_does_not_know() {
     let stage = Stage::new(2).await;
-    let only_first = |node: &mut Surroundings| node.seeds.retain(|replica, _| *replica == 1);
+    let only_first = |node: &mut SessionContext| node.seeds.retain(|replica, _| *replica == 1);
     let node = stage.node_with(only_first);
     let mut link = stage.welcome(1).await;
     let second = BTreeMap::from([(2, stage.listeners[1].local_addr().unwrap())]);
@@ -433,7 +433,7 @@ async fn a_restored_cell_is_told_what_runs_here_before_it_is_obeyed() {
     let stage = Stage::new(1).await;
     let mut node = stage.node();
     drop(stage.welcome(1).await);
-    assert!(matches!(ordered(&mut node).await, Orders::SessionLost));
+    assert!(matches!(ordered(&mut node).await, AgentOrders::SessionLost));
     let (mut link, _) = stage.meet(1).await;
     let welcome = |number| FromScheduler::Welcome {
         cell: CELL,
@@ -441,7 +441,7 @@ async fn a_restored_cell_is_told_what_runs_here_before_it_is_obeyed() {
         silent_after_ms: 600_000,
     };
     link.send(&welcome(Incarnation(5))).await.unwrap();
-    assert!(matches!(ordered(&mut node).await, Orders::AnswerRoll));
+    assert!(matches!(ordered(&mut node).await, AgentOrders::AnswerRoll));
     let whole = update(None, &assignment(3, &[1]));
     link.send(&whole).await.unwrap();
     assert!(node.reports.post(Report(vec![Fact::RollAnswered])));
@@ -459,22 +459,23 @@ async fn a_restored_cell_is_told_what_runs_here_before_it_is_obeyed() {
 
 #[actix_rt::test]
 async fn a_watch_ends_with_its_session_and_its_terms_stay() {
-    use berth_model::availability::witness::Watch;
+    use berth_model::availability::witness::LeaseWatch;
     let stage = Stage::new(1).await;
-    let (contact, mut seen) = watch::channel(Contact::default());
+    let (contact, mut seen) = watch::channel(LeaderContact::default());
     let node = stage.node_with(|around| around.contact = contact);
     let testify = Mailbox::new(&node.session, stage.metrics.mailbox("session"));
-    let mut shown = async |wanted: fn(&Contact) -> bool| {
+    let mut shown = async |wanted: fn(&LeaderContact) -> bool| {
         tokio::time::timeout(DEADLINE, seen.wait_for(wanted)).await.unwrap().unwrap().clone()
     };
     let mut link = stage.welcome(1).await;
     shown(|contact| contact.has_leader).await;
-    testify.ask(Testify(FromNode::Usage(vec![]))).await.unwrap();
+    testify.ask(SendObservations(FromNode::Usage(vec![]))).await.unwrap();
     let landmarks = vec!["192.0.2.1:53".to_owned()];
-    let watch = Watch { lease_seconds: 30, landmarks: landmarks.clone(), ..Watch::default() };
+    let watch =
+        LeaseWatch { lease_seconds: 30, landmarks: landmarks.clone(), ..LeaseWatch::default() };
     link.send(&FromScheduler::Watch(Box::new(watch))).await.unwrap();
     shown(|contact| contact.watch.is_some()).await;
-    testify.ask(Testify(FromNode::Sightings(vec![]))).await.unwrap();
+    testify.ask(SendObservations(FromNode::Sightings(vec![]))).await.unwrap();
     let mut said = next(&mut link).await;
     while !matches!(said, FromNode::Sightings(_) | FromNode::Usage(_)) {
         said = next(&mut link).await;
@@ -482,5 +483,8 @@ async fn a_watch_ends_with_its_session_and_its_terms_stay() {
     assert_eq!(said, FromNode::Sightings(vec![]), "nothing is told before a watch");
     drop(link);
     let after = shown(|contact| !contact.has_leader).await;
-    assert_eq!((after.watch, after.terms), (None, Some(Terms { lease_seconds: 30, landmarks })));
+    assert_eq!(
+        (after.watch, after.terms),
+        (None, Some(WatchTerms { lease_seconds: 30, landmarks }))
+    );
 }

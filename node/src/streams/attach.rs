@@ -11,21 +11,21 @@
 //!   to it.
 
 use super::logs::as_output;
-use super::{Close, Surroundings, close, locate, moved, refuse, send};
+use super::{StreamContext, StreamEnd, close, locate, moved, refuse, send};
 use crate::agent::Located;
 use crate::output::Reader;
 use crate::vm::VmHandle;
 use berth_model::guest::STDIN_DATA_MAX;
 use berth_model::stream::{DATA_MAX, FromNode, OutputFrom, StreamRefusal, ToNode};
 use berth_model::{ContainerId, Epoch};
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use berth_wire::presence::unless_gone;
 use bytes::Bytes;
 
 pub async fn serve(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     from: OutputFrom,
@@ -52,9 +52,10 @@ pub async fn serve(
     };
     // Both come back only if the run has moved.
     let end = match tokio::try_join!(output, pump_input(&mut receiver, run, input.as_ref())) {
-        Ok((moved, untaken)) => {
-            give_back(&mut sender, &mut receiver, moved, untaken).await.err().unwrap_or(Close::End)
-        }
+        Ok((moved, untaken)) => return_unread_stdin(&mut sender, &mut receiver, moved, untaken)
+            .await
+            .err()
+            .unwrap_or(StreamEnd::End),
         Err(end) => end,
     };
     close(sender, end).await;
@@ -83,14 +84,14 @@ async fn pump_output(
     sender: &mut LinkSender,
     mut reader: Reader,
     run: Option<&VmHandle>,
-) -> Result<FromNode, Close> {
+) -> Result<FromNode, StreamEnd> {
     loop {
         let piece = tokio::select! {
             biased;
             to = moved(run) => return Ok(FromNode::Moved { to, offset: reader.offset() }),
-            piece = reader.next() => piece.ok_or(Close::End)?,
+            piece = reader.next() => piece.ok_or(StreamEnd::End)?,
         };
-        let piece = piece.map_err(|error| Close::Failed(with_causes(&error)))?;
+        let piece = piece.map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
         send(sender, &as_output(piece)).await?;
     }
 }
@@ -100,7 +101,7 @@ async fn pump_input(
     receiver: &mut LinkReceiver,
     run: Option<&VmHandle>,
     input: Option<&VmHandle>,
-) -> Result<Vec<ToNode>, Close> {
+) -> Result<Vec<ToNode>, StreamEnd> {
     // It may never have left this node, and is harmless to repeat.
     let mut eof = None;
     loop {
@@ -111,7 +112,7 @@ async fn pump_input(
         };
         let untaken = match (heard, input) {
             (Ok(Some(ToNode::Data(data))), _) if data.len() > DATA_MAX => {
-                return Err(Close::Failed("a stdin chunk exceeds 256 KiB".into()));
+                return Err(StreamEnd::Failed("a stdin chunk exceeds 256 KiB".into()));
             }
             (Ok(Some(ToNode::Data(data))), Some(run)) => {
                 unless_gone(write(run, Bytes::from(data)), receiver.hung_up()).await
@@ -122,8 +123,9 @@ async fn pump_input(
                 unless_gone(run.close_stdin(), receiver.hung_up()).await.map(|_| None)
             }
             (Ok(Some(ToNode::Data(_) | ToNode::Eof)), None) => Some(None),
-            (Ok(Some(ToNode::Request(_))), _) => return Err(Close::Failed(
-                "unexpected second request on the stream".into())),
+            (Ok(Some(ToNode::Request(_))), _) => {
+                return Err(StreamEnd::Failed("unexpected second request on the stream".into()));
+            }
             (Ok(None) | Err(_), _) => None,
         };
         match untaken {
@@ -133,7 +135,7 @@ async fn pump_input(
                 if let Some(run) = input.filter(|run| run.settings().order.spec.stdin_once) {
                     shut(run).await;
                 }
-                return Err(Close::Gone);
+                return Err(StreamEnd::Gone);
             }
         }
     }
@@ -156,12 +158,12 @@ async fn write(run: &VmHandle, mut rest: Bytes) -> Option<Vec<u8>> {
 }
 
 /// Says where the run is, and sends back all that the client has sent until it hears of that.
-pub async fn give_back(
+pub async fn return_unread_stdin(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
     moved: FromNode,
     untaken: Vec<ToNode>,
-) -> Result<(), Close> {
+) -> Result<(), StreamEnd> {
     send(sender, &moved).await?;
     for said in untaken {
         send(sender, &FromNode::Untaken(Box::new(said))).await?;

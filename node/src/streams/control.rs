@@ -2,12 +2,12 @@
 //! statistics.
 
 use super::logs::left;
-use super::{Close, Surroundings, close, locate, refuse, send, send_link};
+use super::{StreamContext, StreamEnd, close, locate, refuse, send, send_link};
 use crate::agent::Located;
 use crate::vm::{VmError, VmHandle};
 use berth_model::stream::{FromNode, StreamRefusal};
 use berth_model::{ContainerId, Epoch, NetworkId};
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_wire::link::{Link, LinkSender};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn signal(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     signal: u8,
@@ -32,7 +32,7 @@ pub async fn signal(
 
 pub async fn resize(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     rows: u16,
@@ -49,7 +49,7 @@ pub async fn resize(
 /// Answers once it is as the fleet wants it; what it is to be comes with the assignment.
 pub async fn await_frozen(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     frozen: bool,
@@ -65,7 +65,7 @@ pub async fn await_frozen(
 /// As [`await_frozen`], for its networks.
 pub async fn await_nics(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     networks: BTreeSet<NetworkId>,
@@ -80,7 +80,7 @@ pub async fn await_nics(
 
 pub async fn health(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
 ) -> Result<(), StreamRefusal> {
@@ -94,7 +94,7 @@ pub async fn health(
 
 pub async fn stats(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     follow: bool,
@@ -120,7 +120,7 @@ pub async fn stats(
         Err(end) => end,
         Ok(()) => tokio::select! {
             end = samples(&mut sender, &run) => end,
-            () = left(&mut receiver) => Close::Gone,
+            () = left(&mut receiver) => StreamEnd::Gone,
         },
     };
     close(sender, end).await;
@@ -128,16 +128,16 @@ pub async fn stats(
 }
 
 /// Until the run ends.
-async fn samples(sender: &mut LinkSender, run: &VmHandle) -> Close {
+async fn samples(sender: &mut LinkSender, run: &VmHandle) -> StreamEnd {
     let mut beat = tokio::time::interval(SAMPLE_INTERVAL);
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         beat.tick().await;
         let sample = match run.sample().await {
             Ok(sample) => sample,
-            Err(VmError::Ended) => return Close::End,
-            Err(VmError::Moved) => return Close::Moved(run.moved().await, 0),
-            Err(error) => return Close::Failed(with_causes(&error)),
+            Err(VmError::Ended) => return StreamEnd::End,
+            Err(VmError::Moved) => return StreamEnd::Moved(run.moved().await, 0),
+            Err(error) => return StreamEnd::Failed(with_causes(&error)),
         };
         if let Err(end) = send(sender, &FromNode::Stats(Box::new(sample))).await {
             return end;
@@ -147,7 +147,7 @@ async fn samples(sender: &mut LinkSender, run: &VmHandle) -> Close {
 
 /// The run, if it is still there to be spoken to.
 async fn running(
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
 ) -> Result<VmHandle, StreamRefusal> {
@@ -162,9 +162,9 @@ async fn answer(mut link: Link, doing: impl Future<Output = Result<Option<FromNo
             if let (Ok(()), Some(answer)) = (&said, answer) {
                 said = send_link(&mut link, &answer).await;
             }
-            Close::End
+            StreamEnd::End
         }
-        Err(error) => Close::Failed(with_causes(&error)),
+        Err(error) => StreamEnd::Failed(with_causes(&error)),
     };
     if said.is_ok() {
         close(link.split().0, end).await;

@@ -2,20 +2,20 @@
 
 use super::exec::Execs;
 use super::{
-    Open, REQUEST_TIMEOUT, Surroundings, attach, bring, control, disk_use, errand, exec, handover,
-    images, load, logs, refuse, volumes,
+    OpenStreamGuard, REQUEST_TIMEOUT, StreamContext, attach, control, disk_usage, exec,
+    guest_operation, handover, image_transfer, images, load, logs, refuse, volumes,
 };
-use crate::agent::Visit;
+use crate::agent::InspectVm;
 use crate::output::LogsRequest;
 use berth_model::stream::{FromNode, StreamRefusal, StreamRequest};
-use berth_node_images::Form;
+use berth_node_images::LayerEncoding;
 use berth_wire::link::Link;
 use tokio::sync::Semaphore;
 
 pub(super) async fn admit(
     mut link: Link,
     request: StreamRequest,
-    around: Surroundings,
+    around: StreamContext,
     slots: &Semaphore,
     execs: &Execs,
 ) {
@@ -27,7 +27,7 @@ pub(super) async fn admit(
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, link.send(&refused)).await;
         return;
     };
-    let _open = Open::new(around.metrics.streams_open(kind));
+    let _open = OpenStreamGuard::new(around.metrics.streams_open(kind));
     let outcome = match request {
         StreamRequest::Attach { container, epoch, from, stdin } => {
             attach::serve(link, &around, container, epoch, from, stdin).await
@@ -59,26 +59,26 @@ pub(super) async fn admit(
             control::await_frozen(link, &around, container, epoch, frozen).await
         }
         StreamRequest::DiskUse { datastore, containers } => {
-            disk_use::serve(link, &around, datastore, containers).await
+            disk_usage::serve(link, &around, datastore, containers).await
         }
         StreamRequest::Health { container, epoch } => {
             control::health(link, &around, container, epoch).await
         }
         StreamRequest::Errand { container, epoch, errand } => {
-            errand::serve(link, &around, container, epoch, errand).await
+            guest_operation::serve(link, &around, container, epoch, errand).await
         }
         StreamRequest::HaltedErrand { container, epoch, errand } => {
-            errand::serve_halted(link, &around, container, epoch, errand).await
+            guest_operation::serve_halted(link, &around, container, epoch, errand).await
         }
         StreamRequest::Visit { container, datastore, order, errand } => {
-            let visit = Visit { container, datastore, order: *order };
-            errand::visit(link, &around, visit, errand).await
+            let visit = InspectVm { container, datastore, order: *order };
+            guest_operation::serve_offline(link, &around, visit, errand).await
         }
         StreamRequest::Exec { container, exec, ask } => {
             exec::serve(link, &around, execs, container, exec, ask).await
         }
         StreamRequest::SaveImages { images } => {
-            images::save(link, &around, images, Form::Unpacked).await
+            images::save(link, &around, images, LayerEncoding::Unpacked).await
         }
         StreamRequest::PullImages(order) => images::pull(link, &around, *order).await,
         StreamRequest::PushImage(order) => images::push(link, &around, *order).await,
@@ -89,7 +89,7 @@ pub(super) async fn admit(
         StreamRequest::CollectImages { datastore, needed } => {
             images::collect(link, &around, datastore, needed).await
         }
-        StreamRequest::BringImage(order) => bring::serve(link, &around, *order).await,
+        StreamRequest::BringImage(order) => image_transfer::serve(link, &around, *order).await,
         StreamRequest::SearchRegistry(order) => images::search(link, &around, order).await,
         StreamRequest::Volumes { datastore, folder, ask } => {
             volumes::serve(link, &around, datastore, folder, ask).await
@@ -113,18 +113,18 @@ pub(super) async fn admit_node(
     link: Link,
     peer: &str,
     request: StreamRequest,
-    around: &Surroundings,
+    around: &StreamContext,
     slots: &Semaphore,
     execs: &Execs,
 ) {
     let kind = kind(&request);
     let outcome = match (request, slots.try_acquire()) {
         (StreamRequest::SaveImages { images }, Ok(_slot)) => {
-            let _open = Open::new(around.metrics.streams_open(kind));
-            images::save(link, around, images, Form::Stored).await
+            let _open = OpenStreamGuard::new(around.metrics.streams_open(kind));
+            images::save(link, around, images, LayerEncoding::Stored).await
         }
         (StreamRequest::HandOver { container, number }, Ok(_slot)) => {
-            let _open = Open::new(around.metrics.streams_open(kind));
+            let _open = OpenStreamGuard::new(around.metrics.streams_open(kind));
             handover::serve(link, around, execs, peer, container, number).await
         }
         (_, Err(_)) => refuse(link, StreamRefusal::TooMany).await,

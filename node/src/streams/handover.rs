@@ -9,15 +9,15 @@
 //! Exec state, which only streams know, is added and extracted here. All other messages are relayed
 //! unchanged.
 
-use super::bring::{self, connect};
 use super::exec::Execs;
-use super::{Open, PATIENCE, Surroundings, refuse, send_link};
-use crate::vm::migration::{Conduit, Passage, Side};
+use super::image_transfer::{self, connect};
+use super::{OpenStreamGuard, PROPAGATION_TIMEOUT, StreamContext, refuse, send_link};
+use crate::vm::migration::{ChannelEnd, MigrationChannel, MigrationSide};
 use berth_model::ContainerId;
 use berth_model::handover::{Handover, MACHINE_MODEL, MovedExec};
 use berth_model::migration::{MigrationNumber, MigrationOrder};
 use berth_model::stream::{FromNode, StreamRefusal, StreamRequest};
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_wire::link::Link;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,13 +30,13 @@ const UNREACHED_LIMIT: Duration = Duration::from_secs(5);
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Dials for each run that is sent, as long as the node runs.
-pub async fn dial_all(around: Surroundings, execs: Execs) {
+pub async fn dial_all(around: StreamContext, execs: Execs) {
     loop {
-        let is_sent = |passage: &Passage| passage.part.side == Side::Source;
-        let Passage { container, part, conduit } = around.passages.take(is_sent).await;
+        let is_sent = |passage: &MigrationChannel| passage.part.side == MigrationSide::Source;
+        let MigrationChannel { container, part, conduit } = around.passages.take(is_sent).await;
         let (around, execs) = (around.clone(), execs.clone());
         actix_rt::spawn(async move {
-            let _open = Open::new(around.metrics.streams_open(KIND));
+            let _open = OpenStreamGuard::new(around.metrics.streams_open(KIND));
             let dialled = tokio::select! {
                 () = conduit.sender.closed() => return,
                 dialled = dial(&around, container, &part.order) => dialled,
@@ -54,25 +54,28 @@ pub async fn dial_all(around: Surroundings, execs: Execs) {
 /// `peer` is who the other node's certificate says it is.
 pub async fn serve(
     mut link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     execs: &Execs,
     peer: &str,
     container: ContainerId,
     number: MigrationNumber,
 ) -> Result<(), StreamRefusal> {
-    let is_awaited = |passage: &Passage| {
+    let is_awaited = |passage: &MigrationChannel| {
         let order = &passage.part.order;
-        (passage.part.side, passage.container, order.number) == (Side::Target, container, number)
+        (passage.part.side, passage.container, order.number)
+            == (MigrationSide::Target, container, number)
             && order.from.to_string() == peer
     };
-    let Ok(passage) = tokio::time::timeout(PATIENCE, around.passages.take(is_awaited)).await else {
+    let Ok(passage) =
+        tokio::time::timeout(PROPAGATION_TIMEOUT, around.passages.take(is_awaited)).await
+    else {
         return refuse(link, StreamRefusal::NotHere(container)).await;
     };
     if send_link(&mut link, &FromNode::Accepted).await.is_ok() {
         if let Some(image) = &passage.part.order.copies.image {
             let brought = tokio::select! {
                 () = passage.conduit.sender.closed() => Ok(()),
-                brought = bring::for_migration(around, image) => brought,
+                brought = image_transfer::for_migration(around, image) => brought,
             };
             // The run tells the source.
             if let Err(reason) = brought {
@@ -89,7 +92,7 @@ pub async fn serve(
 
 /// Also returns whether the target understands [`Handover::Model`].
 async fn dial(
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     order: &MigrationOrder,
 ) -> Result<(Link, bool), String> {
@@ -119,13 +122,13 @@ async fn dial(
 /// Until both have said all. The execs that are `going` are asked for once their run is halted.
 async fn pass_on(
     link: Link,
-    conduit: Conduit,
+    conduit: ChannelEnd,
     takes_model: bool,
     going: impl Future<Output = Vec<MovedExec>>,
     mut coming: impl FnMut(MovedExec),
 ) {
     let (mut sender, mut receiver) = link.split();
-    let Conduit { sender: to_run, receiver: mut from_run } = conduit;
+    let ChannelEnd { sender: to_run, receiver: mut from_run } = conduit;
     let out = async move {
         let mut going = Some(going);
         while let Some(said) = from_run.recv().await {
@@ -152,8 +155,12 @@ async fn pass_on(
                 // Read to its end though nobody listens, or a reset might take last words along.
                 Ok(Some(heard)) => drop(to_run.send(heard).await),
                 Ok(None) => break "the other host closed the connection".to_owned(),
-                Err(error) => break format!(
-                    "the connection between the hosts failed: {}", with_causes(&error)),
+                Err(error) => {
+                    break format!(
+                        "the connection between the hosts failed: {}",
+                        with_causes(&error)
+                    );
+                }
             }
         };
         drop(to_run.send(Handover::GivenUp(reason)).await);

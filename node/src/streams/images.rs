@@ -5,18 +5,19 @@
 //! - Registry errors are reported as such, so the API can choose the right status.
 //! - Credentials are never stored or logged.
 
-use super::{Close, Surroundings, close, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, reach, refuse, send};
 use berth_model::image::registry::{
-    Credentials, PullOrder, PushOrder, RegistryTrouble, Repository, SearchOrder, Wanted,
+    Credentials, PullOrder, PullSelector, PushOrder, RegistryErrorKind, Repository, SearchOrder,
 };
 use berth_model::stream::{
     DATA_MAX, FromNode, ImageRecipe, OutputStream, SavedImage, StreamRefusal, ToNode,
 };
 use berth_model::{Bytes, DatastoreId, ImageId};
-use berth_node_base::causes::with_causes;
-use berth_node_images::registry::{Purpose, RegistryError, distribution};
+use berth_node_base::error_chain::with_causes;
+use berth_node_images::registry::{RegistryError, SessionPurpose, distribution};
 use berth_node_images::{
-    self as images, Form, LoadError, SavedFrom, Saving, Shelf, Told, TransferError,
+    self as images, LayerEncoding, LoadError, SavePlan, SavedFrom, TenantImageView, TransferError,
+    TransferEvent,
 };
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use tokio::sync::mpsc;
@@ -28,9 +29,9 @@ const PIECES: usize = 8;
 
 pub async fn save(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     images: Vec<SavedImage>,
-    form: Form,
+    form: LayerEncoding,
 ) -> Result<(), StreamRefusal> {
     let source = |image: SavedImage| {
         let datastore = reach(around, image.datastore)?;
@@ -40,7 +41,7 @@ pub async fn save(
         Ok(sources) => sources,
         Err(refusal) => return refuse(link, refusal).await,
     };
-    let saving = match blocking(move || Saving::prepare(sources, form)).await {
+    let saving = match blocking(move || SavePlan::prepare(sources, form)).await {
         Ok(saving) => saving,
         Err(error) => return refuse(link, StreamRefusal::Other(with_causes(&error))).await,
     };
@@ -53,15 +54,15 @@ pub async fn save(
             let piece = FromNode::Output { stream: OutputStream::Stdout, time_ns: 0, data };
             send(&mut sender, &piece).await?;
         }
-        Ok::<(), Close>(())
+        Ok::<(), StreamEnd>(())
     };
     let end = tokio::select! {
         (written, sent) = async { tokio::join!(writing, sending) } => match (written, sent) {
             (_, Err(end)) => end,
-            (Ok(()), Ok(())) => Close::End,
-            (Err(error), Ok(())) => Close::Failed(with_causes(&error)),
+            (Ok(()), Ok(())) => StreamEnd::End,
+            (Err(error), Ok(())) => StreamEnd::Failed(with_causes(&error)),
         },
-        _ = receiver.receive::<ToNode>() => Close::Gone,
+        _ = receiver.receive::<ToNode>() => StreamEnd::Gone,
     };
     close(sender, end).await;
     Ok(())
@@ -69,7 +70,7 @@ pub async fn save(
 
 pub async fn pull(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     order: PullOrder,
 ) -> Result<(), StreamRefusal> {
     let datastore = match reach(around, order.datastore) {
@@ -78,29 +79,30 @@ pub async fn pull(
     };
     let repository = order.repository.clone();
     let shown = match &order.wanted {
-        Wanted::Tag(tag) => format!("{}:{tag}", repository.name),
-        Wanted::Digest(digest) => format!("{}@{digest}", repository.name),
-        Wanted::AllTags => repository.name.clone(),
+        PullSelector::Tag(tag) => format!("{}:{tag}", repository.name),
+        PullSelector::Digest(digest) => format!("{}@{digest}", repository.name),
+        PullSelector::AllTags => repository.name.clone(),
     };
     tracing::info!(image = shown, registry = repository.registry, "pulling image");
     let (told, steps) = mpsc::channel(STEPS);
-    let work = around.loader.pull(Shelf { datastore, endpoint: order.endpoint }, order, told);
+    let work =
+        around.loader.pull(TenantImageView { datastore, endpoint: order.endpoint }, order, told);
     let (mut sender, mut receiver) = link.split();
-    let end = match tell_while(&mut sender, &mut receiver, work, steps).await {
+    let end = match stream_progress(&mut sender, &mut receiver, work, steps).await {
         Err(end) => end,
-        Ok(Ok(())) => Close::End,
+        Ok(Ok(())) => StreamEnd::End,
         Ok(Err(TransferError::Registry(error))) => {
             let (trouble, reason) = error.told(&repository, &shown);
             tracing::warn!(image = shown, reason, "image pull failed");
             // A client that hears of wrong credentials here would ask its user for a password, as it
             // does for no pull from Docker Engine.
             let trouble = match trouble {
-                RegistryTrouble::Unauthorized => RegistryTrouble::Other,
-                RegistryTrouble::Missing
-                | RegistryTrouble::Other
-                | RegistryTrouble::Unreachable => trouble,
+                RegistryErrorKind::Unauthorized => RegistryErrorKind::Other,
+                RegistryErrorKind::Missing
+                | RegistryErrorKind::Other
+                | RegistryErrorKind::Unreachable => trouble,
             };
-            Close::RegistryRefused(trouble, reason)
+            StreamEnd::RegistryRefused(trouble, reason)
         }
         Ok(Err(TransferError::Here(error))) => failed(&shown, &error),
     };
@@ -110,7 +112,7 @@ pub async fn pull(
 
 pub async fn push(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     order: PushOrder,
 ) -> Result<(), StreamRefusal> {
     let datastore = match reach(around, order.datastore) {
@@ -122,19 +124,19 @@ pub async fn push(
     let (told, steps) = mpsc::channel(STEPS);
     let work = around.loader.push(datastore, order, told);
     let (mut sender, mut receiver) = link.split();
-    let end = match tell_while(&mut sender, &mut receiver, work, steps).await {
+    let end = match stream_progress(&mut sender, &mut receiver, work, steps).await {
         Err(end) => end,
         Ok(Ok((digest, size))) => {
             let pushed = FromNode::Pushed { digest, size };
-            send(&mut sender, &pushed).await.map_or_else(|end| end, |()| Close::End)
+            send(&mut sender, &pushed).await.map_or_else(|end| end, |()| StreamEnd::End)
         }
         Ok(Err(TransferError::Registry(error))) => {
             let reason = with_causes(&error);
             tracing::warn!(image = shown, reason, "image push failed");
             let unreachable = matches!(error, RegistryError::Unreachable(_));
             let trouble =
-                if unreachable { RegistryTrouble::Unreachable } else { RegistryTrouble::Other };
-            Close::RegistryRefused(trouble, reason)
+                if unreachable { RegistryErrorKind::Unreachable } else { RegistryErrorKind::Other };
+            StreamEnd::RegistryRefused(trouble, reason)
         }
         Ok(Err(TransferError::Here(error))) => failed(&shown, &error),
     };
@@ -142,19 +144,19 @@ pub async fn push(
     Ok(())
 }
 
-pub(super) fn failed(image: &str, error: &LoadError) -> Close {
+pub(super) fn failed(image: &str, error: &LoadError) -> StreamEnd {
     let reason = with_causes(error);
     tracing::warn!(image, reason, "image operation failed");
-    Close::Failed(reason)
+    StreamEnd::Failed(reason)
 }
 
 /// Tells the steps of `work` until it is done.
-async fn tell_while<T>(
+async fn stream_progress<T>(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
     work: impl Future<Output = T>,
-    mut steps: mpsc::Receiver<Told>,
-) -> Result<T, Close> {
+    mut steps: mpsc::Receiver<TransferEvent>,
+) -> Result<T, StreamEnd> {
     send(sender, &FromNode::Accepted).await?;
     tokio::pin!(work);
     let mut done = None;
@@ -166,21 +168,21 @@ async fn tell_while<T>(
             }
             Some(step) = steps.recv() => step,
             // Nothing more is to come: whatever this answers, the client left.
-            _ = receiver.receive::<ToNode>() => return Err(Close::Gone),
+            _ = receiver.receive::<ToNode>() => return Err(StreamEnd::Gone),
         };
         send(sender, &message(step)).await?;
     }
     while let Ok(step) = steps.try_recv() {
         send(sender, &message(step)).await?;
     }
-    done.ok_or(Close::Gone)
+    done.ok_or(StreamEnd::Gone)
 }
 
-fn message(told: Told) -> FromNode {
+fn message(told: TransferEvent) -> FromNode {
     match told {
-        Told::Pulling { tag } => FromNode::Pulling { tag },
-        Told::Layer { layer, step } => FromNode::Layer { layer, step },
-        Told::Loaded(image) => {
+        TransferEvent::Pulling { tag } => FromNode::Pulling { tag },
+        TransferEvent::Layer { layer, step } => FromNode::Layer { layer, step },
+        TransferEvent::Loaded(image) => {
             tracing::info!(image = image.id.short(), names = ?image.references, "image pulled");
             FromNode::Loaded(image)
         }
@@ -189,14 +191,16 @@ fn message(told: Told) -> FromNode {
 
 pub async fn make(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     recipe: ImageRecipe,
 ) -> Result<(), StreamRefusal> {
     let begun = match reach(around, recipe.datastore) {
         Err(refusal) => Err(refusal),
         Ok(datastore) => {
-            let begun =
-                around.loader.make(Shelf { datastore, endpoint: recipe.endpoint }, recipe).await;
+            let begun = around
+                .loader
+                .make(TenantImageView { datastore, endpoint: recipe.endpoint }, recipe)
+                .await;
             begun.map_err(|error| StreamRefusal::Other(with_causes(&error)))
         }
     };
@@ -213,10 +217,10 @@ pub async fn make(
                 Ok(image) => {
                     tracing::info!(image = image.id.short(), "image created");
                     let loaded = FromNode::Loaded(Box::new(image));
-                    send(&mut sender, &loaded).await.map_or_else(|end| end, |()| Close::End)
+                    send(&mut sender, &loaded).await.map_or_else(|end| end, |()| StreamEnd::End)
                 }
             },
-            _ = receiver.receive::<ToNode>() => Close::Gone,
+            _ = receiver.receive::<ToNode>() => StreamEnd::Gone,
         },
     };
     close(sender, end).await;
@@ -226,64 +230,66 @@ pub async fn make(
 async fn take_layer(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
-    mut recipe: images::Recipe,
-) -> Result<images::Recipe, Close> {
+    mut recipe: images::DerivedImage,
+) -> Result<images::DerivedImage, StreamEnd> {
     send(sender, &FromNode::Accepted).await?;
     loop {
         match receiver.receive::<ToNode>().await? {
             Some(ToNode::Data(piece)) if piece.len() <= DATA_MAX => {
                 let taken = recipe.push(piece).await;
-                recipe = taken.map_err(|error| Close::Failed(with_causes(&error)))?;
+                recipe = taken.map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
             }
             Some(ToNode::Data(_)) => {
-                return Err(Close::Failed("a layer chunk exceeds 256 KiB".into()));
+                return Err(StreamEnd::Failed("a layer chunk exceeds 256 KiB".into()));
             }
             Some(ToNode::Eof) => return Ok(recipe),
-            Some(ToNode::Request(_)) => return Err(Close::Failed(
-                "unexpected second request on the stream".into())),
-            None => return Err(Close::Gone),
+            Some(ToNode::Request(_)) => {
+                return Err(StreamEnd::Failed("unexpected second request on the stream".into()));
+            }
+            None => return Err(StreamEnd::Gone),
         }
     }
 }
 
 pub async fn ask_registry(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     repository: Repository,
-    wanted: Option<Wanted>,
+    wanted: Option<PullSelector>,
     credentials: Credentials,
 ) -> Result<(), StreamRefusal> {
     let asking = async {
-        let purpose = if wanted.is_some() { Purpose::Pull } else { Purpose::Login };
+        let purpose = if wanted.is_some() { SessionPurpose::Pull } else { SessionPurpose::Login };
         let session = around.loader.registries().open(&repository, credentials, purpose)?;
         let wanted = match &wanted {
             None => return session.enter().await.map(|()| None),
-            Some(Wanted::Tag(tag)) => tag.clone(),
-            Some(Wanted::Digest(digest)) => digest.to_string(),
-            Some(Wanted::AllTags) => "latest".to_owned(),
+            Some(PullSelector::Tag(tag)) => tag.clone(),
+            Some(PullSelector::Digest(digest)) => digest.to_string(),
+            Some(PullSelector::AllTags) => "latest".to_owned(),
         };
         let found = distribution(&session, &wanted).await?;
         Ok(Some(FromNode::Distribution(Box::new(found))))
     };
-    tell_found(link, &repository, asking).await
+    send_results(link, &repository, asking).await
 }
 
 pub async fn search(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     order: SearchOrder,
 ) -> Result<(), StreamRefusal> {
     let SearchOrder { registry, term, limit, credentials } = order;
     let repository = Repository { registry, path: String::new(), name: String::new() };
     let asking = async {
-        let session = around.loader.registries().open(&repository, credentials, Purpose::Search)?;
+        let session =
+            around.loader.registries().open(&repository, credentials, SessionPurpose::Search)?;
         session.search(&term, limit).await.map(|found| Some(FromNode::Found(found)))
     };
-    tell_found(link, &repository, asking).await
+    send_results(link, &repository, asking).await
 }
 
 /// What a registry answers, if there is anything to tell of it.
-async fn tell_found(
+async fn send_results(
     link: Link,
     repository: &Repository,
     asking: impl Future<Output = Result<Option<FromNode>, RegistryError>>,
@@ -293,16 +299,16 @@ async fn tell_found(
         Err(end) => end,
         Ok(()) => tokio::select! {
             answer = asking => match answer {
-                Ok(None) => Close::End,
+                Ok(None) => StreamEnd::End,
                 Ok(Some(found)) => {
-                    send(&mut sender, &found).await.map_or_else(|end| end, |()| Close::End)
+                    send(&mut sender, &found).await.map_or_else(|end| end, |()| StreamEnd::End)
                 }
                 Err(error) => {
                     let (trouble, reason) = error.told(repository, &repository.name);
-                    Close::RegistryRefused(trouble, reason)
+                    StreamEnd::RegistryRefused(trouble, reason)
                 }
             },
-            _ = receiver.receive::<ToNode>() => Close::Gone,
+            _ = receiver.receive::<ToNode>() => StreamEnd::Gone,
         },
     };
     close(sender, end).await;
@@ -311,7 +317,7 @@ async fn tell_found(
 
 pub async fn collect(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     datastore: DatastoreId,
     needed: Vec<ImageId>,
 ) -> Result<(), StreamRefusal> {
@@ -342,7 +348,7 @@ pub async fn collect(
                 around.metrics.images_collected.inc_by(images);
                 around.metrics.image_bytes_collected.inc_by(bytes);
                 let collected = FromNode::Collected { images, bytes: Bytes(bytes) };
-                send(&mut sender, &collected).await.map_or_else(|end| end, |()| Close::End)
+                send(&mut sender, &collected).await.map_or_else(|end| end, |()| StreamEnd::End)
             }
         },
     };

@@ -2,13 +2,13 @@
 
 use super::dispatch::{admit, admit_node, kind};
 use super::exec::Execs;
-use super::{PATIENCE, REQUEST_TIMEOUT, Surroundings, handover, hello, refuse};
+use super::{PROPAGATION_TIMEOUT, REQUEST_TIMEOUT, StreamContext, handover, hello, refuse};
 use berth_model::stream::{FromNode, MESSAGE_MAX, StreamRefusal, StreamRequest, ToNode};
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_wire::identity::{Identity, Role};
 use berth_wire::link::{Link, LinkError};
 use berth_wire::presence::Presence;
-use berth_wire::strangers::Strangers;
+use berth_wire::unauthenticated::UnauthenticatedLimit;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +16,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
 /// Peers that have not said what they want.
-const UNKNOWN_MAX: usize = 1024;
+const UNAUTHENTICATED_MAX: usize = 1024;
 
 /// Serves as long as this thread's runtime lives. The listener does not block; the streams are tasks
 /// of the same thread, and what they share stays on it.
-pub async fn serve(listener: std::net::TcpListener, around: Surroundings) {
+pub async fn serve(listener: std::net::TcpListener, around: StreamContext) {
     if let Err(error) = actix_rt::spawn(accept(listener, around)).await {
         tracing::error!(%error, "the stream listener stopped");
     }
 }
 
-async fn accept(listener: std::net::TcpListener, around: Surroundings) {
+async fn accept(listener: std::net::TcpListener, around: StreamContext) {
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => {
@@ -34,7 +34,7 @@ async fn accept(listener: std::net::TcpListener, around: Surroundings) {
             return;
         }
     };
-    let strangers = Strangers::new(UNKNOWN_MAX);
+    let strangers = UnauthenticatedLimit::new(UNAUTHENTICATED_MAX);
     let slots = Arc::new(Semaphore::new(around.limit));
     let execs = Execs::default();
     actix_rt::spawn(handover::dial_all(around.clone(), execs.clone()));
@@ -53,7 +53,7 @@ async fn accept(listener: std::net::TcpListener, around: Surroundings) {
         };
         let (around, slots, execs) = (around.clone(), slots.clone(), execs.clone());
         actix_rt::spawn(async move {
-            let asked = ask(tcp, &around).await;
+            let asked = read_request(tcp, &around).await;
             drop(stranger);
             match asked {
                 Ok(Some((link, peer, request))) if peer.role == Role::Node => {
@@ -72,9 +72,9 @@ async fn accept(listener: std::net::TcpListener, around: Surroundings) {
 }
 
 /// Who is it, and what does it want? `None` if it left without asking, or may not ask.
-async fn ask(
+async fn read_request(
     tcp: TcpStream,
-    around: &Surroundings,
+    around: &StreamContext,
 ) -> Result<Option<(Link, Identity, StreamRequest)>, LinkError> {
     let presence = Presence::of(&tcp);
     let (mut link, peer) = around.tls.accept(tcp, &[Role::Scheduler, Role::Node]).await?;
@@ -88,8 +88,10 @@ async fn ask(
         None => Ok(None),
         Some(ToNode::Request(request)) => {
             if peer.role == Role::Scheduler && !is_known(&around.schedulers, &peer.id).await {
-                tracing::warn!(replica = peer.id,
-                    "refusing a scheduler that is not a replica of the cell");
+                tracing::warn!(
+                    replica = peer.id,
+                    "refusing a scheduler that is not a replica of the cell"
+                );
                 around.metrics.stream_refused(kind(&request));
                 // Logged and counted.
                 let _ = refuse(link, StreamRefusal::UnknownScheduler(peer.id)).await;
@@ -98,8 +100,8 @@ async fn ask(
             Ok(Some((link, peer, request)))
         }
         Some(ToNode::Data(_) | ToNode::Eof) => {
-            let refusal = StreamRefusal::Other(
-                "the first message of a stream must be a request".into());
+            let refusal =
+                StreamRefusal::Other("the first message of a stream must be a request".into());
             link.send(&FromNode::Refused(refusal)).await?;
             Ok(None)
         }
@@ -111,5 +113,5 @@ async fn is_known(schedulers: &watch::Receiver<BTreeSet<u64>>, id: &str) -> bool
     let Ok(replica) = id.parse::<u64>() else { return false };
     let mut schedulers = schedulers.clone();
     let told = schedulers.wait_for(|schedulers| schedulers.contains(&replica));
-    tokio::time::timeout(PATIENCE, told).await.is_ok_and(|told| told.is_ok())
+    tokio::time::timeout(PROPAGATION_TIMEOUT, told).await.is_ok_and(|told| told.is_ok())
 }

@@ -5,11 +5,11 @@
 //! - Each image is reported as soon as it is built, even if a later image fails.
 //! - A client that disconnects cancels the load.
 
-use super::{Close, Surroundings, close, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, reach, refuse, send};
 use berth_model::stream::{DATA_MAX, FromNode, LoadedImage, StreamRefusal, ToNode};
 use berth_model::{DatastoreId, EndpointId};
-use berth_node_base::causes::with_causes;
-use berth_node_images::{Incoming, Progress, Shelf};
+use berth_node_base::error_chain::with_causes;
+use berth_node_images::{IncomingArchive, Progress, TenantImageView};
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use tokio::sync::mpsc;
 
@@ -18,13 +18,13 @@ const PROGRESS: usize = 64;
 
 pub async fn serve(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     datastore: DatastoreId,
     endpoint: EndpointId,
 ) -> Result<(), StreamRefusal> {
     let incoming = match reach(around, datastore) {
         Err(refusal) => return refuse(link, refusal).await,
-        Ok(datastore) => match around.loader.begin(Shelf { datastore, endpoint }).await {
+        Ok(datastore) => match around.loader.begin(TenantImageView { datastore, endpoint }).await {
             Ok(incoming) => incoming,
             Err(error) => {
                 return refuse(link, StreamRefusal::Other(with_causes(&error))).await;
@@ -44,8 +44,8 @@ pub async fn serve(
 async fn take(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
-    mut incoming: Incoming,
-) -> Result<Incoming, Close> {
+    mut incoming: IncomingArchive,
+) -> Result<IncomingArchive, StreamEnd> {
     send(sender, &FromNode::Accepted).await?;
     loop {
         match receiver.receive::<ToNode>().await? {
@@ -53,20 +53,25 @@ async fn take(
                 incoming = incoming
                     .push(piece)
                     .await
-                    .map_err(|error| Close::Failed(with_causes(&error)))?;
+                    .map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
             }
             Some(ToNode::Data(_)) => {
-                return Err(Close::Failed("an archive chunk exceeds 256 KiB".into()));
+                return Err(StreamEnd::Failed("an archive chunk exceeds 256 KiB".into()));
             }
             Some(ToNode::Eof) => return Ok(incoming),
-            Some(ToNode::Request(_)) => return Err(Close::Failed(
-                "unexpected second request on the stream".into())),
-            None => return Err(Close::Gone),
+            Some(ToNode::Request(_)) => {
+                return Err(StreamEnd::Failed("unexpected second request on the stream".into()));
+            }
+            None => return Err(StreamEnd::Gone),
         }
     }
 }
 
-async fn make(sender: &mut LinkSender, receiver: &mut LinkReceiver, incoming: Incoming) -> Close {
+async fn make(
+    sender: &mut LinkSender,
+    receiver: &mut LinkReceiver,
+    incoming: IncomingArchive,
+) -> StreamEnd {
     let (progress, mut steps) = mpsc::channel::<Progress>(PROGRESS);
     let (made, mut images) = mpsc::unbounded_channel();
     let making = incoming.finish_each(progress, made);
@@ -74,49 +79,49 @@ async fn make(sender: &mut LinkSender, receiver: &mut LinkReceiver, incoming: In
     let finished = loop {
         tokio::select! {
             Some(image) = images.recv() => {
-                if let Err(end) = tell(sender, &mut steps, image).await {
+                if let Err(end) = send_event(sender, &mut steps, image).await {
                     return end;
                 }
             }
             finished = &mut making => break finished,
             Some(step) = steps.recv() => {
-                if let Err(end) = tell_step(sender, step).await {
+                if let Err(end) = send_progress(sender, step).await {
                     return end;
                 }
             }
             // Nothing more is to come: whatever this answers, the client left.
-            _ = receiver.receive::<ToNode>() => return Close::Gone,
+            _ = receiver.receive::<ToNode>() => return StreamEnd::Gone,
         }
     };
     // The last may have come with the end.
     while let Some(image) = images.recv().await {
-        if let Err(end) = tell(sender, &mut steps, image).await {
+        if let Err(end) = send_event(sender, &mut steps, image).await {
             return end;
         }
     }
     match finished {
-        Ok(()) => Close::End,
+        Ok(()) => StreamEnd::End,
         Err(failure) => {
             let reason = with_causes(&failure);
             tracing::warn!(reason, "image load failed");
-            Close::Failed(reason)
+            StreamEnd::Failed(reason)
         }
     }
 }
 
-async fn tell_step(sender: &mut LinkSender, step: Progress) -> Result<(), Close> {
+async fn send_progress(sender: &mut LinkSender, step: Progress) -> Result<(), StreamEnd> {
     let Progress { layer, current, total } = step;
     send(sender, &FromNode::Progress { layer, current, total }).await
 }
 
 /// An image, and before it the steps that led to it.
-async fn tell(
+async fn send_event(
     sender: &mut LinkSender,
     steps: &mut mpsc::Receiver<Progress>,
     image: LoadedImage,
-) -> Result<(), Close> {
+) -> Result<(), StreamEnd> {
     while let Ok(step) = steps.try_recv() {
-        tell_step(sender, step).await?;
+        send_progress(sender, step).await?;
     }
     tracing::info!(image = image.id.short(), references = ?image.references, "image loaded");
     send(sender, &FromNode::Loaded(Box::new(image))).await

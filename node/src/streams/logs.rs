@@ -5,23 +5,23 @@
 //! - Output is read at the client's pace.
 //! - A client that follows a migrating run is redirected, so that this host can shut down.
 
-use super::{Close, Surroundings, close, locate, moved, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, locate, moved, reach, refuse, send};
 use crate::agent::Locate;
-use crate::output::{Logs, LogsRequest, Piece};
+use crate::output::{Logs, LogsRequest, OutputChunk};
 use crate::vm::VmHandle;
 use berth_model::stream::{FromNode, StreamRefusal, ToNode};
 use berth_model::{ContainerId, DatastoreId};
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use std::time::Duration;
 
 /// Between looks whether one who skips lines of a run that has moved is past them.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `from`: of the request's last run alone, from this offset.
 pub async fn serve(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     datastore: DatastoreId,
     container: ContainerId,
     request: LogsRequest,
@@ -62,17 +62,17 @@ pub async fn serve(
     };
     let end = tokio::select! {
         end = output => end,
-        () = left(&mut receiver) => Close::Gone,
+        () = left(&mut receiver) => StreamEnd::Gone,
     };
     close(sender, end).await;
     Ok(())
 }
 
-async fn pump(sender: &mut LinkSender, mut logs: Logs, run: Option<&VmHandle>) -> Close {
+async fn pump(sender: &mut LinkSender, mut logs: Logs, run: Option<&VmHandle>) -> StreamEnd {
     let mut host = None;
     loop {
         if let Some((to, offset)) = host.zip(logs.offset()) {
-            return Close::Moved(to, offset);
+            return StreamEnd::Moved(to, offset);
         }
         let piece = tokio::select! {
             biased;
@@ -81,12 +81,12 @@ async fn pump(sender: &mut LinkSender, mut logs: Logs, run: Option<&VmHandle>) -
                 continue;
             }
             piece = logs.next() => piece,
-            () = tokio::time::sleep(LOOK), if host.is_some() => continue,
+            () = tokio::time::sleep(POLL_INTERVAL), if host.is_some() => continue,
         };
         let sent = match piece {
             Some(Ok(piece)) => send(sender, &as_output(piece)).await,
-            Some(Err(error)) => return Close::Failed(with_causes(&error)),
-            None => return Close::End,
+            Some(Err(error)) => return StreamEnd::Failed(with_causes(&error)),
+            None => return StreamEnd::End,
         };
         if let Err(end) = sent {
             return end;
@@ -101,6 +101,6 @@ pub async fn left(receiver: &mut LinkReceiver) {
     {}
 }
 
-pub(super) fn as_output(piece: Piece) -> FromNode {
+pub(super) fn as_output(piece: OutputChunk) -> FromNode {
     FromNode::Output { stream: piece.stream, time_ns: piece.time_ns, data: piece.data }
 }

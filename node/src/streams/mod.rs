@@ -17,13 +17,13 @@
 //!   client treats as an error.
 
 mod attach;
-mod bring;
 mod control;
-mod disk_use;
+mod disk_usage;
 mod dispatch;
-mod errand;
 mod exec;
+mod guest_operation;
 mod handover;
+mod image_transfer;
 mod images;
 mod listener;
 mod load;
@@ -33,14 +33,14 @@ mod volumes;
 
 pub use listener::serve;
 
-use crate::agent::{Locate, Located, Visit};
+use crate::agent::{InspectVm, Locate, Located};
 use crate::mailbox::Mailbox;
 use crate::vm::VmHandle;
-use crate::vm::migration::Passages;
+use crate::vm::migration::MigrationChannels;
 use crate::volumes::backups::BackupStores;
 use berth_metrics::IntGauge;
 use berth_metrics::node::NodeMetrics;
-use berth_model::image::registry::RegistryTrouble;
+use berth_model::image::registry::RegistryErrorKind;
 use berth_model::stream::{FromNode, PROTOCOL_MAX, PROTOCOL_MIN, StreamRefusal};
 use berth_model::{ContainerId, DatastoreId, Epoch, HostId};
 use berth_node_datastore::{Datastore, ReachedReader};
@@ -58,16 +58,16 @@ use tokio::sync::watch;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A scheduler may hear of a start before this node does, or be one before this node hears of it; for so
 /// long either is waited for.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// A client that takes nothing for so long is gone.
 const SEND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The parts of the node that streams depend on. Clones share them.
 #[derive(Clone)]
-pub struct Surroundings {
+pub struct StreamContext {
     pub tls: Tls,
     pub agent: Mailbox<Locate>,
-    pub visits: Mailbox<Visit>,
+    pub visits: Mailbox<InspectVm>,
     /// Rises when [`Locate`] may answer otherwise.
     pub changes: watch::Receiver<u64>,
     pub datastores: ReachedReader,
@@ -83,39 +83,39 @@ pub struct Surroundings {
     /// `qemu-img`.
     pub image_tool: PathBuf,
     pub backups: BackupStores,
-    pub passages: Passages,
+    pub passages: MigrationChannels,
 }
 
 /// How a stream ended.
-pub(crate) enum Close {
+pub(crate) enum StreamEnd {
     /// All was done.
     End,
     Failed(String),
     /// An image registry did not do what was wanted of it.
-    RegistryRefused(RegistryTrouble, String),
+    RegistryRefused(RegistryErrorKind, String),
     /// The run goes on at another host, and its output at this offset.
     Moved(HostId, u64),
     /// The client is gone, or the link broke: there is nobody to tell.
     Gone,
 }
 
-impl From<LinkError> for Close {
-    fn from(_: LinkError) -> Close {
-        Close::Gone
+impl From<LinkError> for StreamEnd {
+    fn from(_: LinkError) -> StreamEnd {
+        StreamEnd::Gone
     }
 }
 
 /// Counts a stream as open until it is dropped.
-struct Open(IntGauge);
+struct OpenStreamGuard(IntGauge);
 
-impl Open {
-    fn new(gauge: IntGauge) -> Open {
+impl OpenStreamGuard {
+    fn new(gauge: IntGauge) -> OpenStreamGuard {
         gauge.inc();
-        Open(gauge)
+        OpenStreamGuard(gauge)
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenStreamGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -132,7 +132,7 @@ fn hello() -> Hello {
 
 /// The run that a client means. One that is about to start is waited for.
 pub(crate) async fn locate(
-    around: &Surroundings,
+    around: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
 ) -> Result<Located, StreamRefusal> {
@@ -153,7 +153,9 @@ pub(crate) async fn locate(
             }
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or(Err(StreamRefusal::NotHere(container)))
+    tokio::time::timeout(PROPAGATION_TIMEOUT, waiting)
+        .await
+        .unwrap_or(Err(StreamRefusal::NotHere(container)))
 }
 
 /// Waits until the run is another host's; one that is over never is.
@@ -165,7 +167,7 @@ async fn moved(run: Option<&VmHandle>) -> HostId {
 }
 
 pub(crate) fn reach(
-    around: &Surroundings,
+    around: &StreamContext,
     id: DatastoreId,
 ) -> Result<Arc<Datastore>, StreamRefusal> {
     let reached = around.datastores.borrow().get(&id).cloned();
@@ -180,28 +182,30 @@ async fn refuse(mut link: Link, refusal: StreamRefusal) -> Result<(), StreamRefu
     Err(refusal)
 }
 
-async fn send(sender: &mut LinkSender, message: &FromNode) -> Result<(), Close> {
+async fn send(sender: &mut LinkSender, message: &FromNode) -> Result<(), StreamEnd> {
     match tokio::time::timeout(SEND_TIMEOUT, sender.send(message)).await {
         Ok(sent) => Ok(sent?),
-        Err(_) => Err(Close::Gone),
+        Err(_) => Err(StreamEnd::Gone),
     }
 }
 
-async fn send_link(link: &mut Link, message: &FromNode) -> Result<(), Close> {
+async fn send_link(link: &mut Link, message: &FromNode) -> Result<(), StreamEnd> {
     match tokio::time::timeout(SEND_TIMEOUT, link.send(message)).await {
         Ok(sent) => Ok(sent?),
-        Err(_) => Err(Close::Gone),
+        Err(_) => Err(StreamEnd::Gone),
     }
 }
 
 /// The last words of a stream.
-async fn close(mut sender: LinkSender, close: Close) {
+async fn close(mut sender: LinkSender, close: StreamEnd) {
     let last = match close {
-        Close::End => FromNode::End,
-        Close::Failed(reason) => FromNode::Failed(reason),
-        Close::RegistryRefused(trouble, reason) => FromNode::RegistryRefused { trouble, reason },
-        Close::Moved(to, offset) => FromNode::Moved { to, offset },
-        Close::Gone => return,
+        StreamEnd::End => FromNode::End,
+        StreamEnd::Failed(reason) => FromNode::Failed(reason),
+        StreamEnd::RegistryRefused(trouble, reason) => {
+            FromNode::RegistryRefused { trouble, reason }
+        }
+        StreamEnd::Moved(to, offset) => FromNode::Moved { to, offset },
+        StreamEnd::Gone => return,
     };
     if send(&mut sender, &last).await.is_ok() {
         // The client has all it waited for.

@@ -1,7 +1,7 @@
 //! Streams over real links, to container VMs that the simulated hypervisor plays.
 
-mod bring;
 mod exec;
+mod image_transfer;
 mod migration;
 mod volume_jobs;
 mod volumes;
@@ -14,7 +14,7 @@ use berth_model::image::registry::{Credentials, SearchOrder};
 use berth_model::stream::{
     ExecRequest, MESSAGE_MAX, OutputFrom, OutputStream, StreamRequest, ToNode,
 };
-use berth_model::{EndpointId, ExecStanding, Fact, HostId};
+use berth_model::{EndpointId, ExecStatus, Fact, HostId};
 use berth_node_base::limits::Limits;
 use berth_node_base::testing::DEADLINE;
 use berth_node_images::registry::testing::Played;
@@ -29,7 +29,7 @@ struct Host {
     authority: Arc<Authority>,
     address: std::net::SocketAddr,
     schedulers: watch::Sender<BTreeSet<u64>>,
-    around: Surroundings,
+    around: StreamContext,
 }
 
 impl Host {
@@ -54,7 +54,7 @@ impl Host {
         let registries = berth_node_images::registry::Registries::new(Default::default());
         let loader = Loader::new(id, &Limits::default(), registries, node.metrics.clone());
         let schedulers = watch::Sender::new(BTreeSet::from([1]));
-        let around = Surroundings {
+        let around = StreamContext {
             tls: tls(&authority, &machine, Role::Node, &id.to_string()),
             agent: node.locator(),
             visits: node.visits(),

@@ -1,11 +1,13 @@
 //! Volume requests from schedulers: measure, delete or list the volumes in a datastore folder, run
 //! a job, list backups, and check an NFS server.
 
-use super::{Close, Surroundings, close, disk_use, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, disk_usage, reach, refuse, send};
 use crate::streams::volume_jobs::{self, blocking};
-use crate::volumes::job_client::Client;
 use crate::volumes;
-use berth_model::stream::{DATA_MAX, FromNode, OutputStream, StreamRefusal, ToNode, VolumeAsk};
+use crate::volumes::job_client::JobClient;
+use berth_model::stream::{
+    DATA_MAX, FromNode, OutputStream, StreamRefusal, ToNode, VolumeStreamRequest,
+};
 use berth_model::{ContainerId, DatastoreId, EndpointId, Epoch, Volume};
 use berth_node_base::qcow2;
 use berth_node_datastore::Datastore;
@@ -19,24 +21,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Of somebody who only wants to see how a volume is. Starts of containers wait longer.
-const NFS_PATIENCE: Duration = Duration::from_secs(3);
+const NFS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn serve(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     datastore: DatastoreId,
     folder: String,
-    ask: VolumeAsk,
+    ask: VolumeStreamRequest,
 ) -> Result<(), StreamRefusal> {
     match (ask, reach(around, datastore)) {
         // It may need another datastore, or none.
-        (VolumeAsk::Work { volume, holder }, _) => work(link, around, *volume, holder).await,
-        (_, Err(refusal)) => return refuse(link, refusal).await,
-        (VolumeAsk::Sizes(ids), Ok(datastore)) => {
-            let disk = |id| datastore.volume(&folder, id).join(DISK_FILE);
-            disk_use::tell(link, ids.into_iter().map(disk).collect()).await;
+        (VolumeStreamRequest::Work { volume, holder }, _) => {
+            work(link, around, *volume, holder).await
         }
-        (VolumeAsk::Remove { volume, epoch }, Ok(datastore)) => {
+        (_, Err(refusal)) => return refuse(link, refusal).await,
+        (VolumeStreamRequest::Sizes(ids), Ok(datastore)) => {
+            let disk = |id| datastore.volume(&folder, id).join(DISK_FILE);
+            disk_usage::measure_usage(link, ids.into_iter().map(disk).collect()).await;
+        }
+        (VolumeStreamRequest::Remove { volume, epoch }, Ok(datastore)) => {
             let removing = blocking(move || volumes::remove(&datastore, &folder, volume, epoch));
             let grave = match removing.await {
                 Ok(grave) => grave,
@@ -44,16 +48,18 @@ pub async fn serve(
                     return refuse(link, StreamRefusal::Other(error.to_string())).await;
                 }
             };
-            tell(link, blocking(move || volumes::delete(grave).map(|()| Vec::new()))).await;
+            send_result(link, blocking(move || volumes::delete(grave).map(|()| Vec::new()))).await;
         }
-        (VolumeAsk::Find, Ok(datastore)) => tell(link, find(around, datastore, folder)).await,
+        (VolumeStreamRequest::Find, Ok(datastore)) => {
+            send_result(link, find(around, datastore, folder)).await
+        }
     }
     Ok(())
 }
 
 pub async fn list_backups(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     store: &str,
     endpoint: EndpointId,
 ) -> Result<(), StreamRefusal> {
@@ -65,20 +71,20 @@ pub async fn list_backups(
         let list = backups.list(endpoint).await.map_err(io::Error::other)?;
         Ok::<_, io::Error>(codec::encode(&list))
     };
-    tell(link, list).await;
+    send_result(link, list).await;
     Ok(())
 }
 
 pub async fn ask_nfs_server(link: Link, server: Ipv4Addr) -> Result<(), StreamRefusal> {
-    let ask = move || nfs::ask(server, NFS_PATIENCE).map(|()| Vec::new());
-    tell(link, blocking(ask)).await;
+    let ask = move || nfs::ask(server, NFS_TIMEOUT).map(|()| Vec::new());
+    send_result(link, blocking(ask)).await;
     Ok(())
 }
 
 /// Until it is done; where the client leaves, until all is in order again.
 async fn work(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     volume: Volume,
     holder: Option<(ContainerId, Epoch)>,
 ) {
@@ -86,9 +92,9 @@ async fn work(
     if send(&mut sender, &FromNode::Accepted).await.is_err() {
         return;
     }
-    let (client, mut progress, leave) = Client::new();
+    let (client, mut progress, leave) = JobClient::new();
     let working = async {
-        let report = volume_jobs::carry_out(around, volume, holder, &client).await;
+        let report = volume_jobs::execute(around, volume, holder, &client).await;
         // So the telling ends, too.
         drop(client);
         report
@@ -115,13 +121,13 @@ async fn work(
     };
     let end = match report {
         Some(report) => output(&mut sender, &codec::encode(&report)).await,
-        None => Err(Close::Failed("the job must be retried".to_owned())),
+        None => Err(StreamEnd::Failed("the job must be retried".to_owned())),
     };
-    close(sender, end.map_or_else(|end| end, |()| Close::End)).await;
+    close(sender, end.map_or_else(|end| end, |()| StreamEnd::End)).await;
 }
 
 async fn find(
-    around: &Surroundings,
+    around: &StreamContext,
     datastore: Arc<Datastore>,
     folder: String,
 ) -> io::Result<Vec<u8>> {
@@ -152,18 +158,18 @@ async fn find(
 }
 
 /// What the work answers, if that is anything, and that it is done.
-async fn tell(link: Link, work: impl Future<Output = io::Result<Vec<u8>>>) {
+async fn send_result(link: Link, work: impl Future<Output = io::Result<Vec<u8>>>) {
     let (mut sender, _receiver) = link.split();
     let told = async {
         send(&mut sender, &FromNode::Accepted).await?;
-        let answer = work.await.map_err(|error| Close::Failed(error.to_string()))?;
+        let answer = work.await.map_err(|error| StreamEnd::Failed(error.to_string()))?;
         output(&mut sender, &answer).await
     };
-    let end = told.await.map_or_else(|end| end, |()| Close::End);
+    let end = told.await.map_or_else(|end| end, |()| StreamEnd::End);
     close(sender, end).await;
 }
 
-async fn output(sender: &mut LinkSender, answer: &[u8]) -> Result<(), Close> {
+async fn output(sender: &mut LinkSender, answer: &[u8]) -> Result<(), StreamEnd> {
     for piece in answer.chunks(DATA_MAX) {
         let (stream, data) = (OutputStream::Stdout, piece.to_vec());
         send(sender, &FromNode::Output { stream, time_ns: 0, data }).await?;

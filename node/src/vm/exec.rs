@@ -6,35 +6,35 @@
 //! - If [`Exec::heard`] ends without an exit status, the VM is gone. After a migration, the
 //!   remaining messages arrive on the target host.
 
-use super::guest_link::{Request, Sure};
-use super::migration::Whereabouts;
+use super::guest_link::{ExactlyOnce, GuestLinkRequest};
+use super::migration::RunOwner;
 use super::{VmError, VmHandle};
 use berth_model::container::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
 use berth_model::guest::{HostToGuest, STDIN_DATA_MAX, STDIN_WINDOW};
-use berth_model::handover::Conversation;
+use berth_model::handover::ExecChannelState;
 use berth_model::migration::MigrationNumber;
-use berth_model::{ExecId, ExecStanding, HostId};
+use berth_model::{ExecId, ExecStatus, HostId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// More than an honest agent can say within its credit.
-const SAYINGS: usize = 2 * (OUTPUT_WINDOW / output_cost(0)) as usize;
+const MESSAGES: usize = 2 * (OUTPUT_WINDOW / output_cost(0)) as usize;
 
 /// One process beside the main one, from its start.
 #[derive(Debug)]
 pub struct Exec {
     pub handle: ExecHandle,
     pub stdin: ExecStdin,
-    pub heard: ExecHeard,
+    pub heard: ExecEvents,
 }
 
 /// Says something to it.
 #[derive(Clone, Debug)]
 pub struct ExecHandle {
     number: u32,
-    requests: mpsc::Sender<Request>,
-    standing: watch::Receiver<ExecStanding>,
+    requests: mpsc::Sender<GuestLinkRequest>,
+    standing: watch::Receiver<ExecStatus>,
 }
 
 /// Its input.
@@ -47,7 +47,7 @@ pub struct ExecStdin {
 
 /// The guest agent's messages about one exec.
 #[derive(Debug)]
-pub struct ExecHeard {
+pub struct ExecEvents {
     handle: ExecHandle,
     said: mpsc::Receiver<FromExec>,
     /// Cost of the output that was taken, and the credit that was given.
@@ -71,10 +71,10 @@ impl VmHandle {
         shown: impl FnOnce(&ExecHandle),
     ) -> Result<Exec, VmError> {
         self.runs()?;
-        let (listener, ends) = Listener::new(rand::random(), name);
+        let (listener, ends) = ExecSink::new(rand::random(), name);
         let exec = Exec::of(ends, &self.requests);
         shown(&exec.handle);
-        match surely(&self.requests, Sure::Start(listener, start)).await {
+        match send_exactly_once(&self.requests, ExactlyOnce::Start(listener, start)).await {
             Ok(()) => Ok(exec),
             Err(_) => Err(self.why_gone().await),
         }
@@ -83,25 +83,28 @@ impl VmHandle {
     /// Those that came along in this migration, each from where the host before had heard it. Answered once, and not
     /// if the run did not come by it.
     pub async fn arrivals(&self, number: MigrationNumber) -> Option<BTreeMap<ExecId, Exec>> {
-        let arrivals = self.ask(|answer| Request::Arrivals(number, answer)).await.ok()?;
-        let named = |ends: Ends| Some((ends.from.exec?, Exec::of(ends, &self.requests)));
+        let arrivals = self.ask(|answer| GuestLinkRequest::Arrivals(number, answer)).await.ok()?;
+        let named = |ends: ExecReceivers| Some((ends.from.exec?, Exec::of(ends, &self.requests)));
         Some(arrivals.into_iter().filter_map(named).collect())
     }
 
     /// The host that has the run, if that has left without what was done here until now. Waits while its guest is
     /// halted for a migration.
     pub async fn left_for(&self) -> Option<HostId> {
-        if self.whereabouts() == Whereabouts::Here {
+        if self.whereabouts() == RunOwner::Here {
             return None;
         }
-        surely(&self.requests, Sure::Nothing).await.err()?;
+        send_exactly_once(&self.requests, ExactlyOnce::Nothing).await.err()?;
         self.went_to().await
     }
 }
 
-async fn surely(requests: &mpsc::Sender<Request>, sure: Sure) -> Result<(), VmError> {
+async fn send_exactly_once(
+    requests: &mpsc::Sender<GuestLinkRequest>,
+    sure: ExactlyOnce,
+) -> Result<(), VmError> {
     let (taken, mut was_taken) = oneshot::channel();
-    requests.send(Request::Sure(sure, taken)).await.map_err(|_| VmError::Ended)?;
+    requests.send(GuestLinkRequest::Sure(sure, taken)).await.map_err(|_| VmError::Ended)?;
     let is_taken = tokio::select! {
         answer = &mut was_taken => answer.is_ok(),
         // What is sent just as the link ends may lie there unanswered.
@@ -111,13 +114,13 @@ async fn surely(requests: &mpsc::Sender<Request>, sure: Sure) -> Result<(), VmEr
 }
 
 impl Exec {
-    fn of(ends: Ends, requests: &mpsc::Sender<Request>) -> Exec {
-        let Ends { from, said, stdin_upto, standing } = ends;
+    fn of(ends: ExecReceivers, requests: &mpsc::Sender<GuestLinkRequest>) -> Exec {
+        let ExecReceivers { from, said, stdin_upto, standing } = ends;
         let handle = ExecHandle { number: from.number, requests: requests.clone(), standing };
         let (taken, given) = (from.output_heard, from.output_upto);
         Exec {
             stdin: ExecStdin { handle: handle.clone(), upto: stdin_upto, sent: from.stdin_sent },
-            heard: ExecHeard { handle: handle.clone(), said, taken, given, is_cut: false },
+            heard: ExecEvents { handle: handle.clone(), said, taken, given, is_cut: false },
             handle,
         }
     }
@@ -127,11 +130,11 @@ impl ExecHandle {
     /// It may be lost if the run moves.
     pub async fn say(&self, say: ToExec) -> Result<(), VmError> {
         let message = HostToGuest::Exec { exec: self.number, say };
-        self.requests.send(Request::Say(message)).await.map_err(|_| VmError::Ended)
+        self.requests.send(GuestLinkRequest::Say(message)).await.map_err(|_| VmError::Ended)
     }
 
     /// As the agent has said, though its output may not have been read so far.
-    pub fn standing(&self) -> ExecStanding {
+    pub fn standing(&self) -> ExecStatus {
         *self.standing.borrow()
     }
 }
@@ -156,11 +159,11 @@ impl ExecStdin {
     }
 
     async fn say(&self, say: ToExec) -> Result<(), VmError> {
-        surely(&self.handle.requests, Sure::Say(self.handle.number, say)).await
+        send_exactly_once(&self.handle.requests, ExactlyOnce::Say(self.handle.number, say)).await
     }
 }
 
-impl ExecHeard {
+impl ExecEvents {
     /// The next word, `None` once the machine is gone. Taking output lets more of it come.
     pub async fn next(&mut self) -> Option<FromExec> {
         if self.taken + OUTPUT_WINDOW >= self.given + OUTPUT_WINDOW / 2 {
@@ -185,41 +188,47 @@ impl ExecHeard {
 
 /// The sending side for the messages about one exec.
 #[derive(Debug)]
-pub struct Listener {
-    conversation: Conversation,
+pub struct ExecSink {
+    conversation: ExecChannelState,
     said: mpsc::Sender<FromExec>,
     stdin_upto: watch::Sender<u64>,
-    standing: watch::Sender<ExecStanding>,
+    standing: watch::Sender<ExecStatus>,
 }
 
 /// The receiving side for the messages about one exec.
 #[derive(Debug)]
-pub struct Ends {
+pub struct ExecReceivers {
     /// How far it had come before.
-    pub from: Conversation,
+    pub from: ExecChannelState,
     pub said: mpsc::Receiver<FromExec>,
     stdin_upto: watch::Receiver<u64>,
-    standing: watch::Receiver<ExecStanding>,
+    standing: watch::Receiver<ExecStatus>,
 }
 
-impl Listener {
+impl ExecSink {
     /// Of one that is not started yet.
-    pub fn new(number: u32, exec: Option<ExecId>) -> (Listener, Ends) {
+    pub fn new(number: u32, exec: Option<ExecId>) -> (ExecSink, ExecReceivers) {
         let (stdin_upto, output_upto) = (STDIN_WINDOW, OUTPUT_WINDOW);
-        Listener::of(Conversation { number, exec, stdin_upto, output_upto, ..Default::default() })
+        ExecSink::of(ExecChannelState {
+            number,
+            exec,
+            stdin_upto,
+            output_upto,
+            ..Default::default()
+        })
     }
 
     /// That it has started is said again.
-    pub fn of(conversation: Conversation) -> (Listener, Ends) {
-        let (tell, said) = mpsc::channel(SAYINGS);
+    pub fn of(conversation: ExecChannelState) -> (ExecSink, ExecReceivers) {
+        let (tell, said) = mpsc::channel(MESSAGES);
         let (credit, stdin_upto) = watch::channel(conversation.stdin_upto);
-        let (show, standing) = watch::channel(ExecStanding::Starting);
+        let (show, standing) = watch::channel(ExecStatus::Starting);
         let mut listener =
-            Listener { conversation, said: tell, stdin_upto: credit, standing: show };
+            ExecSink { conversation, said: tell, stdin_upto: credit, standing: show };
         if let Some(pid) = conversation.pid {
             listener.hear(FromExec::Started { pid });
         }
-        (listener, Ends { from: conversation, said, stdin_upto, standing })
+        (listener, ExecReceivers { from: conversation, said, stdin_upto, standing })
     }
 
     /// Whether there is more to hear.
@@ -237,14 +246,14 @@ impl Listener {
             }
             FromExec::Started { pid } => {
                 conversation.pid = Some(*pid);
-                self.standing.send_replace(ExecStanding::Running { pid: *pid });
+                self.standing.send_replace(ExecStatus::Running { pid: *pid });
                 None
             }
             FromExec::StartFailed(failure) => Some(i32::from(failure.code)),
             FromExec::Exited(cause) => Some(cause.code()),
         };
         if let Some(code) = code {
-            self.standing.send_replace(ExecStanding::Ended { code, pid: conversation.pid });
+            self.standing.send_replace(ExecStatus::Ended { code, pid: conversation.pid });
         }
         let honest = conversation.output_heard <= conversation.output_upto;
         honest && self.said.try_send(said).is_ok() && code.is_none()
@@ -253,11 +262,11 @@ impl Listener {
 
 /// The sinks of all execs on one guest link.
 #[derive(Debug, Default)]
-pub struct Listeners(BTreeMap<u32, Listener>);
+pub struct ExecSinks(BTreeMap<u32, ExecSink>);
 
-impl Listeners {
+impl ExecSinks {
     /// Answers its number.
-    pub fn add(&mut self, listener: Listener) -> u32 {
+    pub fn add(&mut self, listener: ExecSink) -> u32 {
         let number = listener.conversation.number;
         self.0.insert(number, listener);
         number
@@ -265,7 +274,7 @@ impl Listeners {
 
     /// Notes what is said to the agent.
     pub fn said(&mut self, exec: u32, say: &ToExec) {
-        let Some(Listener { conversation, .. }) = self.0.get_mut(&exec) else { return };
+        let Some(ExecSink { conversation, .. }) = self.0.get_mut(&exec) else { return };
         if let ToExec::OutputCredit { upto } = say {
             conversation.output_upto = *upto;
         } else if let ToExec::Stdin(bytes) = say {
@@ -280,7 +289,7 @@ impl Listeners {
         }
     }
 
-    pub fn conversations(&self) -> Vec<Conversation> {
+    pub fn conversations(&self) -> Vec<ExecChannelState> {
         self.0.values().map(|listener| listener.conversation).collect()
     }
 }
@@ -291,8 +300,8 @@ mod tests {
     use berth_model::guest::ExitCause;
     use berth_model::stream::OutputStream;
 
-    fn listener(listeners: &mut Listeners) -> mpsc::Receiver<FromExec> {
-        let (listener, ends) = Listener::new(1, None);
+    fn listener(listeners: &mut ExecSinks) -> mpsc::Receiver<FromExec> {
+        let (listener, ends) = ExecSink::new(1, None);
         listeners.add(listener);
         ends.said
     }
@@ -303,8 +312,8 @@ mod tests {
 
     #[tokio::test]
     async fn stdin_goes_in_whole_pieces_and_waits_for_credit() {
-        let (requests, mut sent) = mpsc::channel(SAYINGS);
-        let (Listener { stdin_upto: credit, .. }, ends) = Listener::new(1, None);
+        let (requests, mut sent) = mpsc::channel(MESSAGES);
+        let (ExecSink { stdin_upto: credit, .. }, ends) = ExecSink::new(1, None);
         let mut stdin = Exec::of(ends, &requests).stdin;
         let mut bytes = vec![0u8; 10 * STDIN_DATA_MAX].into();
         let writing = stdin.write(&mut bytes);
@@ -315,7 +324,9 @@ mod tests {
                     credit.send_replace(2 * STDIN_WINDOW);
                 }
                 let said = sent.recv().await;
-                let Some(Request::Sure(Sure::Say(_, ToExec::Stdin(bytes)), taken)) = said else {
+                let Some(GuestLinkRequest::Sure(ExactlyOnce::Say(_, ToExec::Stdin(bytes)), taken)) =
+                    said
+                else {
                     panic!("{said:?}");
                 };
                 assert_eq!(bytes.len(), STDIN_DATA_MAX);
@@ -330,7 +341,7 @@ mod tests {
 
     #[test]
     fn an_agent_that_exceeds_its_credit_is_heard_no_more() {
-        let mut listeners = Listeners::default();
+        let mut listeners = ExecSinks::default();
         let mut heard = listener(&mut listeners);
         listeners.hear(1, output(200_000));
         listeners.hear(1, output(100_000));
@@ -340,7 +351,7 @@ mod tests {
 
     #[test]
     fn credit_lets_more_come_and_the_exit_is_the_last() {
-        let mut listeners = Listeners::default();
+        let mut listeners = ExecSinks::default();
         let mut heard = listener(&mut listeners);
         listeners.hear(1, output(200_000));
         listeners.said(1, &ToExec::OutputCredit { upto: 400_000 });

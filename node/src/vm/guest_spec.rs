@@ -1,6 +1,6 @@
 //! Builds the spec for the guest agent from a run's order. Pure.
 
-use super::leases::Leases;
+use super::dhcp_leases::NicLeases;
 use crate::vm_settings::VmSettings;
 use berth_model::container::{ContainerSpec, NetworkMode};
 use berth_model::guest::{
@@ -41,7 +41,11 @@ pub fn guest_spec(settings: &VmSettings, log_limit: Bytes) -> GuestSpec {
 }
 
 /// Without NICs that wait for a server to give them an address.
-pub fn guest_nics(spec: &ContainerSpec, attachments: &Attachments, leases: &Leases) -> GuestNics {
+pub fn guest_nics(
+    spec: &ContainerSpec,
+    attachments: &Attachments,
+    leases: &NicLeases,
+) -> GuestNics {
     let way_out = attachments.way_out().map(|nic| nic.network);
     let attachments = leases.fill(attachments);
     let usable = attachments.nics.iter().filter(|nic| !leases.lacks(nic));

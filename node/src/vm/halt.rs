@@ -8,7 +8,7 @@
 //!
 //! This is independent of the user's pause state, which stays unchanged.
 
-use super::guest_link::Request;
+use super::guest_link::GuestLinkRequest;
 use super::{VmError, VmHandle};
 use berth_model::VolumeId;
 use berth_model::guest::HostToGuest;
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// For so long processes stay halted without a word of this node.
 const SECONDS: u16 = 9;
 /// Between two words.
-const BEAT: Duration = Duration::from_secs(3);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// A guest writes out all that it has before a volume stands still: gigabytes, perhaps, to a slow datastore.
 const FREEZE_LIMIT: Duration = Duration::from_secs(60);
 
@@ -69,7 +69,7 @@ impl VmHandle {
         let still = async {
             loop {
                 let frozen = self.freeze_volume(volume, SECONDS);
-                if let Ok(frozen) = tokio::time::timeout(BEAT, frozen).await {
+                if let Ok(frozen) = tokio::time::timeout(REFRESH_INTERVAL, frozen).await {
                     return frozen;
                 }
             }
@@ -81,7 +81,7 @@ impl VmHandle {
     /// For at most so many seconds; zero lets writes go on.
     async fn freeze_volume(&self, volume: VolumeId, seconds: u16) -> Result<(), VmError> {
         self.runs()?;
-        let ask = |answer| Request::FreezeVolume { volume, seconds, answer };
+        let ask = |answer| GuestLinkRequest::FreezeVolume { volume, seconds, answer };
         let frozen = self.ask(ask).await?;
         if frozen == (seconds > 0) { Ok(()) } else { Err(VmError::NotFrozen) }
     }
@@ -89,7 +89,7 @@ impl VmHandle {
     /// As [`Self::keep_halted`].
     async fn keep_frozen(&self, volume: VolumeId) -> Infallible {
         loop {
-            tokio::time::sleep(BEAT).await;
+            tokio::time::sleep(REFRESH_INTERVAL).await;
             if self.freeze_volume(volume, SECONDS).await.is_err() {
                 return std::future::pending().await;
             }
@@ -99,13 +99,13 @@ impl VmHandle {
     /// For at most so many seconds; zero lets them go on.
     async fn halt(&self, seconds: u16) -> Result<(), VmError> {
         self.runs()?;
-        self.request(Request::Say(HostToGuest::Halt { seconds })).await
+        self.request(GuestLinkRequest::Say(HostToGuest::Halt { seconds })).await
     }
 
     /// Until somebody else lets them go. Comes to no end: whatever `work` is, it hears itself of the
     /// container's.
     async fn keep_halted(&self) -> Infallible {
-        let mut beat = tokio::time::interval(BEAT);
+        let mut beat = tokio::time::interval(REFRESH_INTERVAL);
         loop {
             beat.tick().await;
             let halted = *self.frozen.borrow();

@@ -5,8 +5,8 @@
 //! dropped, the actor releases an unfinished run. Its VM keeps running and can be adopted.
 
 use super::VmFacts;
-use super::guest_link::{Request, Stdin};
-use super::migration::{Migration, Whereabouts};
+use super::guest_link::{GuestLinkRequest, Stdin};
+use super::migration::{MigrationDirective, RunOwner};
 use crate::output::Readers;
 use crate::vm_settings::VmSettings;
 use berth_model::container::StopOrder;
@@ -26,7 +26,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// The current phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum VmPhase {
     /// What an earlier node left is looked for.
     Adopting,
     Preparing,
@@ -42,18 +42,18 @@ pub enum Phase {
     Ended,
 }
 
-impl Phase {
+impl VmPhase {
     /// As metrics name it; `None` once it is over.
     pub const fn name(self) -> Option<&'static str> {
         match self {
-            Phase::Adopting => Some("adopting"),
-            Phase::Preparing => Some("preparing"),
-            Phase::Launching => Some("launching"),
-            Phase::Booting => Some("booting"),
-            Phase::SettingUp => Some("setting_up"),
-            Phase::Running { .. } => Some("running"),
-            Phase::Ending => Some("ending"),
-            Phase::Ended => None,
+            VmPhase::Adopting => Some("adopting"),
+            VmPhase::Preparing => Some("preparing"),
+            VmPhase::Launching => Some("launching"),
+            VmPhase::Booting => Some("booting"),
+            VmPhase::SettingUp => Some("setting_up"),
+            VmPhase::Running { .. } => Some("running"),
+            VmPhase::Ending => Some("ending"),
+            VmPhase::Ended => None,
         }
     }
 }
@@ -81,7 +81,7 @@ pub enum VmError {
 
 /// The latest orders for a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Wishes {
+pub(super) struct RunOrders {
     /// Others than it was started with.
     pub limits: Option<Limits>,
     /// As `limits`.
@@ -92,7 +92,7 @@ pub(super) struct Wishes {
     pub attachments: Option<Attachments>,
     /// Nothing was said of it yet.
     pub frozen: Option<bool>,
-    pub migration: Option<Migration>,
+    pub migration: Option<MigrationDirective>,
     /// Whether the cell has the run on this host, once that has said anything of it.
     pub is_ours: Option<bool>,
     pub stop: Option<StopOrder>,
@@ -102,11 +102,11 @@ pub(super) struct Wishes {
 #[derive(Clone)]
 pub struct VmHandle {
     pub(super) settings: Arc<VmSettings>,
-    pub(super) wishes: Arc<watch::Sender<Wishes>>,
-    pub(super) requests: mpsc::Sender<Request>,
+    pub(super) wishes: Arc<watch::Sender<RunOrders>>,
+    pub(super) requests: mpsc::Sender<GuestLinkRequest>,
     pub(super) stdin: mpsc::Sender<Stdin>,
-    pub(super) phase: watch::Receiver<Phase>,
-    pub(super) whereabouts: watch::Receiver<Whereabouts>,
+    pub(super) phase: watch::Receiver<VmPhase>,
+    pub(super) whereabouts: watch::Receiver<RunOwner>,
     pub(super) frozen: watch::Receiver<bool>,
     /// Networks that its guest has NICs on; `None` until it says so to this node.
     pub(super) attached: watch::Receiver<Option<BTreeSet<NetworkId>>>,
@@ -198,7 +198,7 @@ impl VmHandle {
     }
 
     /// The migration that is ordered now; any other is given up unless it is decided. Repeating it is harmless.
-    pub fn migrate(&self, migration: Option<Migration>) {
+    pub fn migrate(&self, migration: Option<MigrationDirective>) {
         self.wishes.send_if_modified(|wishes| {
             std::mem::replace(&mut wishes.migration, migration) != wishes.migration
         });
@@ -209,13 +209,13 @@ impl VmHandle {
         self.wishes.send_if_modified(|wishes| wishes.is_ours.replace(is_ours) != Some(is_ours));
     }
 
-    pub fn whereabouts(&self) -> Whereabouts {
+    pub fn whereabouts(&self) -> RunOwner {
         *self.whereabouts.borrow()
     }
 
     /// Waits until it is another host's, which may be never.
     pub async fn moved(&self) -> HostId {
-        match self.once(|whereabouts| matches!(whereabouts, Whereabouts::At(_))).await {
+        match self.once(|whereabouts| matches!(whereabouts, RunOwner::At(_))).await {
             Some(to) => to,
             None => std::future::pending().await,
         }
@@ -223,15 +223,15 @@ impl VmHandle {
 
     /// For one who finds its machine gone: the host that has the run, if that is why.
     pub async fn went_to(&self) -> Option<HostId> {
-        self.once(|whereabouts| *whereabouts != Whereabouts::Open).await
+        self.once(|whereabouts| *whereabouts != RunOwner::Open).await
     }
 
-    async fn once(&self, is_known: impl FnMut(&Whereabouts) -> bool) -> Option<HostId> {
+    async fn once(&self, is_known: impl FnMut(&RunOwner) -> bool) -> Option<HostId> {
         let mut whereabouts = self.whereabouts.clone();
         let known = *whereabouts.wait_for(is_known).await.ok()?;
         match known {
-            Whereabouts::At(host) => Some(host),
-            Whereabouts::Here | Whereabouts::Open => None,
+            RunOwner::At(host) => Some(host),
+            RunOwner::Here | RunOwner::Open => None,
         }
     }
 
@@ -277,8 +277,8 @@ impl VmHandle {
     /// Sends a signal to the container's main process.
     pub async fn signal(&self, number: u8) -> Result<(), VmError> {
         self.runs()?;
-        self.request(Request::Say(HostToGuest::Signal { number })).await?;
-        if self.whereabouts() != Whereabouts::Here {
+        self.request(GuestLinkRequest::Say(HostToGuest::Signal { number })).await?;
+        if self.whereabouts() != RunOwner::Here {
             // Its guest may never hear this host again. The first answer may be to an older question.
             self.sample().await?;
             self.sample().await?;
@@ -288,7 +288,7 @@ impl VmHandle {
 
     /// Size of the terminal; before the process runs, the size that it will find.
     pub async fn resize(&self, rows: u16, columns: u16) -> Result<(), VmError> {
-        self.request(Request::Resize { rows, columns }).await
+        self.request(GuestLinkRequest::Resize { rows, columns }).await
     }
 
     /// Answers once the bytes are on their way and there is room for more.
@@ -318,10 +318,10 @@ impl VmHandle {
     /// What the container uses now.
     pub async fn sample(&self) -> Result<Sample, VmError> {
         self.runs()?;
-        self.ask(Request::Sample).await
+        self.ask(GuestLinkRequest::Sample).await
     }
 
-    pub fn phase(&self) -> watch::Receiver<Phase> {
+    pub fn phase(&self) -> watch::Receiver<VmPhase> {
         self.phase.clone()
     }
 
@@ -346,24 +346,24 @@ impl VmHandle {
     }
 
     pub(super) fn runs(&self) -> Result<(), VmError> {
-        if matches!(self.whereabouts(), Whereabouts::At(_)) {
+        if matches!(self.whereabouts(), RunOwner::At(_)) {
             return Err(VmError::Moved);
         }
         match *self.phase.borrow() {
-            Phase::Running { .. } => Ok(()),
-            Phase::Ending | Phase::Ended => Err(VmError::Ended),
-            Phase::Adopting
-            | Phase::Preparing
-            | Phase::Launching
-            | Phase::Booting
-            | Phase::SettingUp => Err(VmError::NotRunning),
+            VmPhase::Running { .. } => Ok(()),
+            VmPhase::Ending | VmPhase::Ended => Err(VmError::Ended),
+            VmPhase::Adopting
+            | VmPhase::Preparing
+            | VmPhase::Launching
+            | VmPhase::Booting
+            | VmPhase::SettingUp => Err(VmError::NotRunning),
         }
     }
 
     /// What the agent answers.
     pub(super) async fn ask<T>(
         &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> Request,
+        request: impl FnOnce(oneshot::Sender<T>) -> GuestLinkRequest,
     ) -> Result<T, VmError> {
         let (answer, answered) = oneshot::channel();
         self.request(request(answer)).await?;
@@ -374,7 +374,7 @@ impl VmHandle {
         }
     }
 
-    pub(super) async fn request(&self, request: Request) -> Result<(), VmError> {
+    pub(super) async fn request(&self, request: GuestLinkRequest) -> Result<(), VmError> {
         match self.requests.send(request).await {
             Ok(()) => Ok(()),
             Err(_) => Err(self.why_gone().await),

@@ -14,9 +14,9 @@
 //! | `guest_link` | the resumable channel to the guest agent, with flow control for stdin |
 //! | `exec` | additional processes in the container |
 //! | `halt` | freezes processes and volumes while they are read |
-//! | `entrance` | disk claims between hosts |
+//! | `disk_claim` | disk claims between hosts |
 //! | `guest_spec` | builds the guest agent's spec from the order |
-//! | `leases` | DHCP leases on external networks |
+//! | `dhcp_leases` | DHCP leases on external networks |
 //! | `migration` | live migration to another host |
 //! | `translation` | converts external input into lifecycle events |
 //! | `records` | the settings, start time and exit status on disk |
@@ -29,30 +29,30 @@
 //! This module neither decides what to run nor talks to schedulers.
 
 mod actor;
-mod entrance;
+mod dhcp_leases;
+mod disk_claim;
 mod exec;
 mod guest_link;
 mod guest_spec;
 mod halt;
 mod handle;
-mod leases;
 pub mod lifecycle;
 pub mod migration;
 mod records;
 mod translation;
 
-pub use entrance::{BEAT, Presence};
-pub use exec::{Exec, ExecHandle, ExecHeard, ExecStdin};
-pub use handle::{Phase, VmError, VmHandle};
+pub use disk_claim::{InspectionMarker, REFRESH_INTERVAL};
+pub use exec::{Exec, ExecEvents, ExecHandle, ExecStdin};
+pub use handle::{VmError, VmHandle, VmPhase};
 pub use records::{RecordedExit, recorded_exit, saved_settings};
 
 use crate::networks::Networks;
 use crate::vm_settings::VmSettings;
-use actor::Unsettled;
+use actor::PendingMigration;
 use berth_metrics::vm::VmMetrics;
 use berth_model::DatastoreId;
 use berth_node_hypervisor::Hypervisor;
-use migration::Migration;
+use migration::MigrationDirective;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -68,7 +68,15 @@ pub fn start(
     facts: VmFacts,
     metrics: VmMetrics,
 ) -> VmHandle {
-    actor::spawn(settings, hypervisor, networks, facts, metrics, lifecycle::Event::Begin, None)
+    actor::spawn(
+        settings,
+        hypervisor,
+        networks,
+        facts,
+        metrics,
+        lifecycle::LifecycleEvent::Begin,
+        None,
+    )
 }
 
 /// Takes over whatever an earlier node left of it: running, ended meanwhile, half started, or lost with
@@ -80,23 +88,39 @@ pub fn adopt(
     facts: VmFacts,
     metrics: VmMetrics,
 ) -> VmHandle {
-    let begun = records::part(&settings.run_directory).map(Unsettled::Begun);
-    actor::spawn(settings, hypervisor, networks, facts, metrics, lifecycle::Event::Adopt, begun)
+    let begun = records::part(&settings.run_directory).map(PendingMigration::Begun);
+    actor::spawn(
+        settings,
+        hypervisor,
+        networks,
+        facts,
+        metrics,
+        lifecycle::LifecycleEvent::Adopt,
+        begun,
+    )
 }
 
 /// Takes it over from another host, and tells first whether it did. `bases` says where its image's base disk would be
 /// on each datastore that this host reaches.
 pub fn receive(
     settings: VmSettings,
-    migration: Migration,
+    migration: MigrationDirective,
     bases: BTreeMap<DatastoreId, PathBuf>,
     hypervisor: Arc<dyn Hypervisor>,
     networks: Networks,
     facts: VmFacts,
     metrics: VmMetrics,
 ) -> VmHandle {
-    let ordered = Some(Unsettled::Ordered(migration, bases));
-    actor::spawn(settings, hypervisor, networks, facts, metrics, lifecycle::Event::Adopt, ordered)
+    let ordered = Some(PendingMigration::Ordered(migration, bases));
+    actor::spawn(
+        settings,
+        hypervisor,
+        networks,
+        facts,
+        metrics,
+        lifecycle::LifecycleEvent::Adopt,
+        ordered,
+    )
 }
 
 #[cfg(test)]

@@ -17,12 +17,12 @@
 //! - An exit status that must survive a power loss is durable when [`record_exit`] returns.
 //! - A file in a newer format is an error.
 
-use super::lifecycle::{Kind, Verdict};
-use super::migration::Part;
+use super::lifecycle::{RunOutcome, RunOutcomeKind};
+use super::migration::MigrationRole;
 use crate::output::exit_path;
 use crate::vm_settings::{FORMAT, VmSettings, settings_path};
 use berth_model::guest::ExitStatus;
-use berth_model::handover::Shape;
+use berth_model::handover::VmShape;
 use berth_model::{ContainerId, Epoch, Exit, Fact, Timestamp};
 use berth_wire::record::{HEADER, Stream};
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ pub struct RecordedExit {
     pub container: ContainerId,
     pub epoch: Epoch,
     pub started_at: Option<Timestamp>,
-    pub verdict: Verdict,
+    pub verdict: RunOutcome,
 }
 
 impl RecordedExit {
@@ -50,8 +50,10 @@ impl RecordedExit {
         let (container, epoch) = (self.container, self.epoch);
         let (exit, finished_at) = (self.verdict.exit.clone(), self.verdict.finished_at);
         match self.verdict.kind {
-            Kind::Exited => Fact::VmExited { container, epoch, exit, finished_at },
-            Kind::StartFailed => Fact::VmStartFailed { container, epoch, exit, finished_at },
+            RunOutcomeKind::Exited => Fact::VmExited { container, epoch, exit, finished_at },
+            RunOutcomeKind::StartFailed => {
+                Fact::VmStartFailed { container, epoch, exit, finished_at }
+            }
         }
     }
 }
@@ -104,11 +106,11 @@ pub(super) fn started_at(run_directory: &Path) -> Option<Timestamp> {
     started.map(|started| started.started_at)
 }
 
-pub(super) fn save_part(run_directory: &Path, part: &Part) -> io::Result<()> {
+pub(super) fn save_part(run_directory: &Path, part: &MigrationRole) -> io::Result<()> {
     FORMAT.write(&run_directory.join(MIGRATION_FILE), part, false)
 }
 
-pub(super) fn part(run_directory: &Path) -> Option<Part> {
+pub(super) fn part(run_directory: &Path) -> Option<MigrationRole> {
     let path = run_directory.join(MIGRATION_FILE);
     FORMAT.read(&path).unwrap_or_else(|error| {
         tracing::error!(path = %path.display(), %error, "cannot read a run's migration record");
@@ -116,11 +118,11 @@ pub(super) fn part(run_directory: &Path) -> Option<Part> {
     })
 }
 
-pub(super) fn save_shape(run_directory: &Path, shape: &Shape) -> io::Result<()> {
+pub(super) fn save_shape(run_directory: &Path, shape: &VmShape) -> io::Result<()> {
     FORMAT.write(&run_directory.join(SHAPE_FILE), shape, false)
 }
 
-pub(super) fn shape(run_directory: &Path) -> io::Result<Option<Shape>> {
+pub(super) fn shape(run_directory: &Path) -> io::Result<Option<VmShape>> {
     FORMAT.read(&run_directory.join(SHAPE_FILE))
 }
 
@@ -261,7 +263,7 @@ mod parsers {
             container: ContainerId::from_bytes([1; 32]),
             epoch: Epoch(3),
             started_at: Some(Timestamp(1)),
-            verdict: Verdict { kind: Kind::Exited, exit, finished_at: Timestamp(2) },
+            verdict: RunOutcome { kind: RunOutcomeKind::Exited, exit, finished_at: Timestamp(2) },
         };
         let seed = FORMAT.text(&content).unwrap();
         let words = ["null", "-1", "1e999", "[[[[", "{\"\":", "18446744073709551616"];

@@ -152,7 +152,7 @@ impl Bench {
     /// Waits for the end, and checks that nothing is left on the host.
     async fn over(&mut self, handle: &VmHandle) {
         let mut phase = handle.phase();
-        let over = phase.wait_for(|phase| *phase == Phase::Ended);
+        let over = phase.wait_for(|phase| *phase == VmPhase::Ended);
         tokio::time::timeout(LIMIT, over).await.expect("an end in time").unwrap();
         // It stays until the last line is sent to where the container's output goes.
         let directory = self.settings().run_directory;
@@ -285,11 +285,11 @@ async fn a_signal_reaches_the_process_and_a_sample_comes_back() {
 }
 
 /// Plays an agent that writes for so long before a volume stands still.
-fn writes_for(time: Duration) -> mpsc::Sender<guest_link::Request> {
+fn writes_for(time: Duration) -> mpsc::Sender<guest_link::GuestLinkRequest> {
     let (requests, mut asked) = mpsc::channel(1);
     actix_rt::spawn(async move {
         let (begun, mut waiting) = (tokio::time::Instant::now(), Vec::new());
-        while let Some(guest_link::Request::FreezeVolume { seconds, answer, .. }) =
+        while let Some(guest_link::GuestLinkRequest::FreezeVolume { seconds, answer, .. }) =
             asked.recv().await
         {
             if seconds > 0 && begun.elapsed() < time {
@@ -358,7 +358,7 @@ async fn a_paused_machine_is_not_taken_for_a_dead_one() {
     bench.started().await;
     handle.machine().unwrap().pause().await.unwrap();
     tokio::time::sleep(Duration::from_secs(500)).await;
-    assert!(matches!(*handle.phase().borrow(), Phase::Running { .. }));
+    assert!(matches!(*handle.phase().borrow(), VmPhase::Running { .. }));
     handle.machine().unwrap().resume().await.unwrap();
     assert_eq!(bench.exited().await.code, 255);
 }

@@ -1,11 +1,11 @@
 //! Converts input from the hypervisor, the guest agent and the records into lifecycle events.
 
-use super::handle::Phase;
-use super::lifecycle::{Agent, Left, State};
+use super::handle::VmPhase;
+use super::lifecycle::{GuestAgentEvent, LifecycleState, PreviousState};
 use super::records;
 use crate::vm_settings::VmSettings;
 use berth_metrics::vm::VmSample;
-use berth_model::guest::{Standing, StartFailure};
+use berth_model::guest::{GuestStatus, StartFailure};
 use berth_model::stream::Sample;
 use berth_model::{Exit, Timestamp};
 use berth_node_hypervisor::{Hypervisor, LaunchError, LaunchPlan, RunningVm};
@@ -16,58 +16,60 @@ const NOT_STARTED: i32 = 128;
 
 /// The state that a previous node process left, its VM if still alive, and the process start time
 /// if known.
-pub(super) type Found = (Left, Option<Arc<dyn RunningVm>>, Option<Timestamp>);
+pub(super) type AdoptedRun = (PreviousState, Option<Arc<dyn RunningVm>>, Option<Timestamp>);
 
-pub(super) async fn look_for_left(
+pub(super) async fn find_previous_run(
     settings: &VmSettings,
     plan: &LaunchPlan,
     hypervisor: &dyn Hypervisor,
-) -> Result<Found, LaunchError> {
+) -> Result<AdoptedRun, LaunchError> {
     let recorded = super::recorded_exit(&settings.directory, settings.epoch)
         .await
         .map_err(LaunchError::io("inspect", &settings.directory))?;
     if let Some(recorded) = recorded {
-        return Ok((Left::Recorded(recorded.verdict), None, recorded.started_at));
+        return Ok((PreviousState::Recorded(recorded.verdict), None, recorded.started_at));
     }
     let started_at = records::started_at(&settings.run_directory);
     if let Some(machine) = hypervisor.adopt(&settings.run_directory, &plan.name()).await? {
-        return Ok((Left::Machine { started_at }, Some(machine), started_at));
+        return Ok((PreviousState::Machine { started_at }, Some(machine), started_at));
     }
     let launched = plan.log.try_exists().map_err(LaunchError::io("access", &plan.log))?
         || started_at.is_some();
-    Ok((Left::Nothing { launched }, None, started_at))
+    Ok((PreviousState::Nothing { launched }, None, started_at))
 }
 
-pub(super) fn phase_of(state: &State) -> Phase {
+pub(super) fn phase_of(state: &LifecycleState) -> VmPhase {
     match state {
-        State::Adopting { .. } => Phase::Adopting,
-        State::New | State::Preparing { .. } | State::Queued => Phase::Preparing,
-        State::Launching { .. } => Phase::Launching,
-        State::Booting => Phase::Booting,
-        State::SettingUp { .. } => Phase::SettingUp,
-        State::Running { started_at, .. } | State::Sending { started_at, .. } => {
-            Phase::Running { started_at: *started_at }
+        LifecycleState::Adopting { .. } => VmPhase::Adopting,
+        LifecycleState::New | LifecycleState::Preparing { .. } | LifecycleState::Queued => {
+            VmPhase::Preparing
         }
-        State::Ending { .. }
-        | State::Seeking { .. }
-        | State::Recording { .. }
-        | State::Telling { .. }
-        | State::Cleaning { .. }
-        | State::Leaving => Phase::Ending,
-        State::Done { .. } | State::Elsewhere => Phase::Ended,
+        LifecycleState::Launching { .. } => VmPhase::Launching,
+        LifecycleState::Booting => VmPhase::Booting,
+        LifecycleState::SettingUp { .. } => VmPhase::SettingUp,
+        LifecycleState::Running { started_at, .. } | LifecycleState::Sending { started_at, .. } => {
+            VmPhase::Running { started_at: *started_at }
+        }
+        LifecycleState::Ending { .. }
+        | LifecycleState::Seeking { .. }
+        | LifecycleState::Recording { .. }
+        | LifecycleState::Telling { .. }
+        | LifecycleState::Cleaning { .. }
+        | LifecycleState::Leaving => VmPhase::Ending,
+        LifecycleState::Done { .. } | LifecycleState::Elsewhere => VmPhase::Ended,
     }
 }
 
 /// What an agent's standing means for a run, whatever was known before.
-pub(super) fn heard_standing(standing: Standing) -> Agent {
+pub(super) fn agent_status_event(standing: GuestStatus) -> GuestAgentEvent {
     match standing {
-        Standing::Idle => Agent::Idle,
-        Standing::Starting => Agent::Starting,
+        GuestStatus::Idle => GuestAgentEvent::Idle,
+        GuestStatus::Starting => GuestAgentEvent::Starting,
         // Of an ending one the exit follows.
-        Standing::Running { .. } | Standing::Ending => Agent::ProcessStarted,
-        Standing::Exited(status) => Agent::ProcessExited(records::exit_of(&status)),
-        Standing::StartFailed(failure) => Agent::StartFailed(start_failure(failure)),
-        Standing::SetupFailed { text } => Agent::StartFailed(setup_failed(&text)),
+        GuestStatus::Running { .. } | GuestStatus::Ending => GuestAgentEvent::ProcessStarted,
+        GuestStatus::Exited(status) => GuestAgentEvent::ProcessExited(records::exit_of(&status)),
+        GuestStatus::StartFailed(failure) => GuestAgentEvent::StartFailed(start_failure(failure)),
+        GuestStatus::SetupFailed { text } => GuestAgentEvent::StartFailed(setup_failed(&text)),
     }
 }
 

@@ -4,23 +4,23 @@ use berth_model::Bytes;
 use tokio::sync::watch;
 
 /// The requester of a job.
-pub struct Client {
+pub struct JobClient {
     told: watch::Sender<(Bytes, Bytes)>,
     left: watch::Receiver<bool>,
 }
 
-impl Client {
+impl JobClient {
     /// With what it is told, and the word that it has left.
-    pub fn new() -> (Client, watch::Receiver<(Bytes, Bytes)>, watch::Sender<bool>) {
+    pub fn new() -> (JobClient, watch::Receiver<(Bytes, Bytes)>, watch::Sender<bool>) {
         let (told, progress) = watch::channel((Bytes::ZERO, Bytes::ZERO));
         let (leave, left) = watch::channel(false);
-        (Client { told, left }, progress, leave)
+        (JobClient { told, left }, progress, leave)
     }
 
     /// One that never leaves.
     #[cfg(test)]
-    pub fn patient() -> Client {
-        Client::new().0
+    pub fn patient() -> JobClient {
+        JobClient::new().0
     }
 
     pub fn tell(&self, done: Bytes, all: Bytes) {

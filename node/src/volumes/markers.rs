@@ -12,13 +12,13 @@ pub const MOVED_FILE: &str = "moved.json";
 
 /// The contents of `moved.json`.
 #[derive(Serialize, Deserialize)]
-pub struct Moved {
+pub struct MoveRecord {
     pub to: DatastoreId,
 }
 
 /// Where the volume is that this directory had.
 pub fn moved_to(directory: &Path) -> io::Result<Option<DatastoreId>> {
-    Ok(FORMAT.read::<Moved>(&directory.join(MOVED_FILE))?.map(|moved| moved.to))
+    Ok(FORMAT.read::<MoveRecord>(&directory.join(MOVED_FILE))?.map(|moved| moved.to))
 }
 
 /// Whether a directory has a volume, not what a move left of one.
@@ -32,19 +32,19 @@ pub const BEGUN_FILE: &str = "reverting.json";
 
 /// The contents of `reverting.json`.
 #[derive(Serialize, Deserialize)]
-pub struct Begun {
+pub struct RevertRecord {
     pub snapshot: String,
 }
 
 /// An error if the disk in this directory may have half of two contents.
-pub fn refuse_half(directory: &Path) -> io::Result<()> {
+pub fn refuse_partial_revert(directory: &Path) -> io::Result<()> {
     match begun(directory)? {
         None => Ok(()),
-        Some(Begun { snapshot }) => Err(io::Error::other(half(&snapshot))),
+        Some(RevertRecord { snapshot }) => Err(io::Error::other(half(&snapshot))),
     }
 }
 
-pub fn begun(directory: &Path) -> io::Result<Option<Begun>> {
+pub fn begun(directory: &Path) -> io::Result<Option<RevertRecord>> {
     FORMAT.read(&directory.join(BEGUN_FILE))
 }
 

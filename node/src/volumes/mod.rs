@@ -6,7 +6,7 @@
 //!                 volume.qcow2     the disk, created by the hypervisor
 //!                 owner.json       the last writer, and its volume epoch
 //!                 moved.json       the new location, see `moving`
-//!                 leaving          the target of a storage migration, see `twins`
+//!                 leaving          the target of a storage migration, see `mirror_copy`
 //!                 reverting.json   a revert to a snapshot is incomplete, see `work`
 //!     <volume id>.lock             the job lock, see `turn`
 //! ```
@@ -20,11 +20,11 @@
 //! The disk's image lock, not this module, keeps two VMs from opening one disk. That lock is held
 //! when the owner is written.
 
-pub mod job_client;
 pub mod backups;
+pub mod job_client;
+pub(crate) mod job_lock;
 pub(crate) mod markers;
-pub(crate) mod turn;
-pub mod twins;
+pub mod mirror_copy;
 
 use berth_model::volume::Mount;
 use berth_model::{
@@ -35,12 +35,12 @@ use berth_node_base::json_file::JsonFormat;
 use berth_node_base::qcow2;
 use berth_node_datastore::{Datastore, Reached};
 use berth_node_hypervisor::{DISK_FILE, LaunchError, VolumeDisk};
+use job_lock::VolumeJobLock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use turn::Turn;
 
 pub(crate) const FORMAT: JsonFormat = JsonFormat(1);
 pub(crate) const DESCRIPTION_FILE: &str = "volume.json";
@@ -48,13 +48,13 @@ pub(crate) const OWNER_FILE: &str = "owner.json";
 
 /// The contents of `volume.json`.
 #[derive(Serialize, Deserialize)]
-struct Description {
+struct VolumeDescription {
     volume: Volume,
 }
 
 /// The contents of `owner.json`. The container is informational only.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Owner {
+pub(crate) struct VolumeOwnerRecord {
     volume_epoch: Epoch,
     container: ContainerId,
     epoch: Epoch,
@@ -73,7 +73,8 @@ pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>,
         let Some(reached) = reached.get(datastore) else {
             let name = &volume.name;
             return Err(format!(
-                "this host cannot reach datastore {datastore}, which holds volume {name}"));
+                "this host cannot reach datastore {datastore}, which holds volume {name}"
+            ));
         };
         let directory = reached.volume(folder, id);
         let disk = disks.entry(id).or_insert(VolumeDisk { volume, directory, writes: false });
@@ -107,7 +108,7 @@ pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
 /// Without what is being done to it.
 pub(crate) fn describe_in(directory: &Path, volume: Volume) -> io::Result<()> {
     let volume = Volume { snapshots: Vec::new(), backups: BTreeMap::new(), job: None, ..volume };
-    FORMAT.write(&directory.join(DESCRIPTION_FILE), &Description { volume }, true)
+    FORMAT.write(&directory.join(DESCRIPTION_FILE), &VolumeDescription { volume }, true)
 }
 
 /// Before the guest mounts them: writes each owner file, or says which volume was written under a higher
@@ -117,12 +118,12 @@ pub fn claim(disks: &[VolumeDisk], container: ContainerId, epoch: Epoch) -> Resu
         let Volume { name, epoch: volume_epoch, .. } = &disk.volume;
         let failed = |error: io::Error| format!("volume {name}: {error}");
         refuse_later(&disk.directory, *volume_epoch).map_err(failed)?;
-        markers::refuse_half(&disk.directory).map_err(failed)?;
+        markers::refuse_partial_revert(&disk.directory).map_err(failed)?;
         if markers::moved_to(&disk.directory).map_err(failed)?.is_some() {
             return Err(format!("volume {name} was just moved; start the container again"));
         }
         if disk.writes {
-            let owner = Owner { volume_epoch: *volume_epoch, container, epoch };
+            let owner = VolumeOwnerRecord { volume_epoch: *volume_epoch, container, epoch };
             FORMAT.write(&disk.directory.join(OWNER_FILE), &owner, true).map_err(failed)?;
         }
     }
@@ -137,7 +138,7 @@ pub fn remove(
     epoch: Epoch,
 ) -> io::Result<Option<PathBuf>> {
     // An attempt at its last job that nobody wants any more may not have heard of that.
-    let turn = Turn::take(datastore, folder, id)?;
+    let turn = VolumeJobLock::take(datastore, folder, id)?;
     let turn = turn.ok_or_else(|| io::Error::other("a job on the volume is still running"))?;
     let directory = datastore.volume(folder, id);
     refuse_later(&directory, epoch)?;
@@ -177,7 +178,7 @@ pub(crate) fn remove_files(directory: &Path, meant: impl Fn(&str) -> bool) -> io
 pub(crate) fn refuse_later(directory: &Path, epoch: Epoch) -> io::Result<()> {
     match owner(directory)?.filter(|owner| owner.volume_epoch > epoch) {
         None => Ok(()),
-        Some(Owner { volume_epoch, container, .. }) => Err(io::Error::other(format!(
+        Some(VolumeOwnerRecord { volume_epoch, container, .. }) => Err(io::Error::other(format!(
             "the disk was written under the later epoch {} by container {}, but this is epoch {}; \
              check whether another cell uses the volume",
             volume_epoch.0,
@@ -187,7 +188,7 @@ pub(crate) fn refuse_later(directory: &Path, epoch: Epoch) -> io::Result<()> {
     }
 }
 
-pub(crate) fn owner(directory: &Path) -> io::Result<Option<Owner>> {
+pub(crate) fn owner(directory: &Path) -> io::Result<Option<VolumeOwnerRecord>> {
     let path = directory.join(OWNER_FILE);
     FORMAT.read(&path).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
@@ -223,7 +224,7 @@ pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
 /// `None` if it is half made, or is elsewhere.
 fn look_at(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Result<Option<Volume>> {
     let directory = datastore.volume(folder, id);
-    let Some(Description { volume }) = FORMAT.read(&directory.join(DESCRIPTION_FILE))? else {
+    let Some(VolumeDescription { volume }) = FORMAT.read(&directory.join(DESCRIPTION_FILE))? else {
         return Ok(None);
     };
     if markers::moved_to(&directory)?.is_some() {

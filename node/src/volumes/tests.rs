@@ -33,7 +33,8 @@ async fn after_a_start_that_was_cut_short_at_any_step_the_next_one_runs() {
         let fact = node.fact().await;
         assert!(matches!(fact, Fact::VmStarted { .. }), "after {steps}: {fact:?}");
         assert!(next.directory.join(DESCRIPTION_FILE).is_file());
-        let expected = Owner { volume_epoch: Epoch(2), container: container(1), epoch: Epoch(2) };
+        let expected =
+            VolumeOwnerRecord { volume_epoch: Epoch(2), container: container(1), epoch: Epoch(2) };
         assert_eq!(owner(&next.directory).unwrap(), Some(expected));
     }
 }
@@ -141,12 +142,14 @@ mod parsers {
     #[test]
     fn descriptions_and_owners() {
         let volume = Machine::new().volume(1, 1).volume;
-        let owner = Owner { volume_epoch: Epoch(1), container: container(1), epoch: Epoch(1) };
-        let seeds = [FORMAT.text(&Description { volume }).unwrap(), FORMAT.text(&owner).unwrap()];
+        let owner =
+            VolumeOwnerRecord { volume_epoch: Epoch(1), container: container(1), epoch: Epoch(1) };
+        let seeds =
+            [FORMAT.text(&VolumeDescription { volume }).unwrap(), FORMAT.text(&owner).unwrap()];
         let words = ["null", "-1", "1e999", "[[[[", "{\"\":", "18446744073709551616"];
         berth_fuzz::Fuzz::new(seeds).with_words(&words).run(|input| {
-            let owner = FORMAT.parse::<Owner>(input).map(drop);
-            owner.or_else(|_| FORMAT.parse::<Description>(input).map(drop))
+            let owner = FORMAT.parse::<VolumeOwnerRecord>(input).map(drop);
+            owner.or_else(|_| FORMAT.parse::<VolumeDescription>(input).map(drop))
         });
     }
 }

@@ -14,15 +14,15 @@
 pub mod judge;
 
 use crate::keeper::fences;
-use crate::session::Contact;
+use crate::session::LeaderContact;
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::availability::FenceNumber;
-use berth_model::availability::witness::{Fence, LeaseSeen, Sighting, Watched};
+use berth_model::availability::witness::{Fence, LeaseObservation, LeaseStatus, WatchedLease};
 use berth_model::{DatastoreId, HostId};
 use berth_node_base::clock::{Millis, since_boot_ms};
 use berth_node_datastore::lease::FRESH;
 use berth_node_datastore::{Datastore, ReachedReader, lease};
-use judge::{Judge, Reading};
+use judge::{LeaseJudge, LeaseReading};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -32,18 +32,18 @@ use tokio::sync::{mpsc, watch};
 /// Between readings.
 const PERIOD: Duration = Duration::from_millis(250);
 /// What has not changed is told again after so long: each fourth period.
-const TELL_AGAIN: Millis = 900;
+const RESEND_INTERVAL: Millis = 900;
 /// Readings on their way from the threads, which wait where it is full.
 const ANSWERS: usize = 256;
 
-type Key = (HostId, DatastoreId);
+type LeaseKey = (HostId, DatastoreId);
 
 /// Runs for as long as the session does. `tell` answers whether the sightings are on their way.
 pub async fn run(
-    mut contact: watch::Receiver<Contact>,
+    mut contact: watch::Receiver<LeaderContact>,
     datastores: ReachedReader,
     metrics: FencingMetrics,
-    tell: impl Fn(Vec<Sighting>) -> bool,
+    tell: impl Fn(Vec<LeaseObservation>) -> bool,
 ) {
     let (answers, mut answered) = mpsc::channel(ANSWERS);
     let mut witness = Witness { leases: BTreeMap::new(), answers, metrics };
@@ -68,10 +68,10 @@ pub async fn run(
         witness.read(&datastores);
         let now = since_boot_ms();
         let sightings = witness.sightings(now);
-        let is_due = sightings != told || now >= told_at + TELL_AGAIN;
+        let is_due = sightings != told || now >= told_at + RESEND_INTERVAL;
         if is_due && (sightings.is_empty() || tell(sightings.clone())) {
             for new in sightings.iter().filter(|sighting| !told.contains(*sighting)) {
-                let Sighting { host, datastore, lease, fence, obeyed } = new;
+                let LeaseObservation { host, datastore, lease, fence, obeyed } = new;
                 tracing::info!(%host, %datastore, ?lease, ?fence, obeyed,
                     "observed another host's lease");
             }
@@ -81,21 +81,21 @@ pub async fn run(
 }
 
 struct Witness {
-    leases: BTreeMap<Key, Followed>,
-    answers: mpsc::Sender<Answer>,
+    leases: BTreeMap<LeaseKey, FollowedLease>,
+    answers: mpsc::Sender<LeaseReadResult>,
     metrics: FencingMetrics,
 }
 
 /// One watched lease. The entry stays while its thread hangs, so a lease never gets a second
 /// thread.
-struct Followed {
+struct FollowedLease {
     /// `None` once the leader has lost interest.
-    watched: Option<Watched>,
+    watched: Option<WatchedLease>,
     since: Millis,
-    judge: Judge,
+    judge: LeaseJudge,
     /// The fence that is known to be there.
     written: Option<FenceNumber>,
-    errands: Option<SyncSender<Errand>>,
+    errands: Option<SyncSender<LeaseReadRequest>>,
     is_due: bool,
     is_busy: bool,
     /// As it was logged.
@@ -103,29 +103,29 @@ struct Followed {
 }
 
 /// A request to a lease's thread.
-struct Errand {
+struct LeaseReadRequest {
     datastore: Arc<Datastore>,
     fence: Option<Fence>,
 }
 
 /// The response of a lease's thread.
-struct Answer {
-    key: Key,
+struct LeaseReadResult {
+    key: LeaseKey,
     written: Option<FenceNumber>,
     began: Millis,
     ended: Millis,
-    reading: Option<Reading>,
+    reading: Option<LeaseReading>,
     trouble: Option<String>,
 }
 
 impl Witness {
-    fn follow(&mut self, all: &[Watched]) {
+    fn follow(&mut self, all: &[WatchedLease]) {
         self.leases.values_mut().for_each(|lease| lease.watched = None);
         for watched in all {
-            let new = || Followed {
+            let new = || FollowedLease {
                 watched: None,
                 since: since_boot_ms(),
-                judge: Judge::default(),
+                judge: LeaseJudge::default(),
                 written: None,
                 errands: None,
                 is_due: true,
@@ -142,7 +142,7 @@ impl Witness {
         self.metrics.watched.set(i64::try_from(all.len()).unwrap_or(i64::MAX));
     }
 
-    fn take(&mut self, answer: Answer) {
+    fn take(&mut self, answer: LeaseReadResult) {
         let Some(lease) = self.leases.get_mut(&answer.key) else { return };
         let (host, datastore) = answer.key;
         if let Some(fence) = answer.written {
@@ -176,17 +176,18 @@ impl Witness {
             };
             let fence = watched.fence.clone().filter(|fence| lease.written != Some(fence.number));
             let errands = lease.errands.take().or_else(|| start(*key, self.answers.clone()));
-            let errand = Errand { datastore, fence };
+            let errand = LeaseReadRequest { datastore, fence };
             lease.errands = errands.filter(|errands| errands.try_send(errand).is_ok());
             lease.is_busy = lease.errands.is_some();
         }
     }
 
-    fn sightings(&self, now: Millis) -> Vec<Sighting> {
+    fn sightings(&self, now: Millis) -> Vec<LeaseObservation> {
         let watched = self.leases.iter().filter(|(_, lease)| lease.watched.is_some());
-        let sighting = |(&(host, datastore), lease): (&Key, &Followed)| {
-            let (missing, is_late) = (LeaseSeen::Missing, now > lease.since + FRESH);
-            let unread = Sighting { host, datastore, lease: missing, fence: None, obeyed: false };
+        let sighting = |(&(host, datastore), lease): (&LeaseKey, &FollowedLease)| {
+            let (missing, is_late) = (LeaseStatus::Missing, now > lease.since + FRESH);
+            let unread =
+                LeaseObservation { host, datastore, lease: missing, fence: None, obeyed: false };
             lease.judge.sighting(host, datastore, now).or(is_late.then_some(unread))
         };
         watched.filter_map(sighting).collect()
@@ -194,22 +195,32 @@ impl Witness {
 }
 
 /// The thread of one lease; it ends with the sender.
-fn start(key: Key, answers: mpsc::Sender<Answer>) -> Option<SyncSender<Errand>> {
-    let (errands, due) = sync_channel::<Errand>(1);
+fn start(
+    key: LeaseKey,
+    answers: mpsc::Sender<LeaseReadResult>,
+) -> Option<SyncSender<LeaseReadRequest>> {
+    let (errands, due) = sync_channel::<LeaseReadRequest>(1);
     let work = move || {
         while let Ok(errand) = due.recv() {
-            if answers.blocking_send(look(key, &errand)).is_err() {
+            if answers.blocking_send(read_lease(key, &errand)).is_err() {
                 return;
             }
         }
     };
     let started = std::thread::Builder::new().name("witness".to_owned()).spawn(work);
-    started.inspect_err(|error| tracing::error!(%error,
-        "cannot start a thread to read a lease")).ok()?;
+    started
+        .inspect_err(|error| {
+            tracing::error!(%error,
+        "cannot start a thread to read a lease")
+        })
+        .ok()?;
     Some(errands)
 }
 
-fn look(key: Key, Errand { datastore, fence }: &Errand) -> Answer {
+fn read_lease(
+    key: LeaseKey,
+    LeaseReadRequest { datastore, fence }: &LeaseReadRequest,
+) -> LeaseReadResult {
     let (host, mut trouble, mut written) = (key.0, None, None);
     if let Some(fence) = fence {
         match fences::write(&fences::directory(&datastore.path, host), fence) {
@@ -222,11 +233,11 @@ fn look(key: Key, Errand { datastore, fence }: &Errand) -> Answer {
         trouble = Some(format!("cannot read the lease: {error}"));
         None
     });
-    let reading = lease.filter(|lease| lease.host == host).map(|lease| Reading {
+    let reading = lease.filter(|lease| lease.host == host).map(|lease| LeaseReading {
         counter: lease.counter,
         lease_ms: lease.lease_ms,
         standing: lease.standing,
         obeyed: lease.obeyed,
     });
-    Answer { key, written, began, ended: since_boot_ms(), reading, trouble }
+    LeaseReadResult { key, written, began, ended: since_boot_ms(), reading, trouble }
 }

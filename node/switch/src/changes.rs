@@ -5,7 +5,7 @@
 //! - Applying the changes in order yields the new state, whatever its size.
 //! - Removals come first, so no address is ever assigned twice.
 
-use super::state::{Change, Configuration, NetworkState};
+use super::state::{Configuration, NetworkState, NetworkStateChange};
 use berth_model::Generation;
 use berth_wire::codec;
 use serde::Serialize;
@@ -16,11 +16,11 @@ const PIECE_BYTES: usize = 4 << 20;
 
 impl NetworkState {
     /// What makes this state of what is held; nothing if it is the same.
-    pub fn changes_since(&self, held: &Configuration) -> Vec<Change> {
+    pub fn changes_since(&self, held: &Configuration) -> Vec<NetworkStateChange> {
         self.cut(held, PIECE_BYTES)
     }
 
-    pub fn change(&mut self, change: Change) {
+    pub fn change(&mut self, change: NetworkStateChange) {
         for (word, cable) in change.cables {
             match cable {
                 Some(cable) => self.cables.insert(word, cable),
@@ -34,12 +34,12 @@ impl NetworkState {
         self.closed_subnets = change.closed_subnets;
     }
 
-    fn cut(&self, held: &Configuration, piece_bytes: usize) -> Vec<Change> {
+    fn cut(&self, held: &Configuration, piece_bytes: usize) -> Vec<NetworkStateChange> {
         let before = &*held.state;
         if self == before {
             return Vec::new();
         }
-        let mut pieces = Pieces {
+        let mut pieces = ChangeBatches {
             state: self,
             done: Vec::new(),
             open: self.nothing_new(held.generation),
@@ -68,35 +68,35 @@ impl NetworkState {
     }
 
     /// Only what is small, and whole each time.
-    fn nothing_new(&self, since: Generation) -> Change {
-        Change {
+    fn nothing_new(&self, since: Generation) -> NetworkStateChange {
+        NetworkStateChange {
             since,
             generation: Generation(since.0 + 1),
             closed: self.closed.clone(),
             way_out: self.way_out,
             own_ports: self.own_ports.clone(),
             closed_subnets: self.closed_subnets.clone(),
-            ..Change::default()
+            ..NetworkStateChange::default()
         }
     }
 }
 
 /// Splits changes into messages of bounded size.
-struct Pieces<'a> {
+struct ChangeBatches<'a> {
     state: &'a NetworkState,
-    done: Vec<Change>,
-    open: Change,
+    done: Vec<NetworkStateChange>,
+    open: NetworkStateChange,
     /// Of entries in the open one.
     bytes: usize,
     piece_bytes: usize,
 }
 
-impl Pieces<'_> {
+impl ChangeBatches<'_> {
     fn gone<K: Clone + Ord + Serialize, V, T: Serialize>(
         &mut self,
         before: &BTreeMap<K, V>,
         now: &BTreeMap<K, V>,
-        place: impl Fn(&mut Change) -> &mut Vec<(K, Option<T>)>,
+        place: impl Fn(&mut NetworkStateChange) -> &mut Vec<(K, Option<T>)>,
     ) {
         for key in before.keys().filter(|key| !now.contains_key(key)) {
             self.add((key.clone(), None), &place);
@@ -107,14 +107,18 @@ impl Pieces<'_> {
         &mut self,
         before: &BTreeMap<K, V>,
         now: &BTreeMap<K, V>,
-        place: impl Fn(&mut Change) -> &mut Vec<(K, Option<V>)>,
+        place: impl Fn(&mut NetworkStateChange) -> &mut Vec<(K, Option<V>)>,
     ) {
         for (key, value) in new_in(before, now) {
             self.add((key.clone(), Some(value.clone())), &place);
         }
     }
 
-    fn add<T: Serialize>(&mut self, entry: T, place: impl Fn(&mut Change) -> &mut Vec<T>) {
+    fn add<T: Serialize>(
+        &mut self,
+        entry: T,
+        place: impl Fn(&mut NetworkStateChange) -> &mut Vec<T>,
+    ) {
         let bytes = codec::encode(&entry).len();
         if self.bytes > 0 && self.bytes + bytes > self.piece_bytes {
             let next = self.state.nothing_new(self.open.generation);
@@ -136,7 +140,7 @@ fn new_in<'a, K: Ord, V: PartialEq>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Cable;
+    use crate::state::NicSocketSpec;
     use berth_model::network::{HostAddresses, Neighbour, SwitchAddress};
     use berth_model::{ContainerId, HostId, NetworkId};
     use proptest::prelude::*;
@@ -156,8 +160,12 @@ mod tests {
             |value: u8| SwitchAddress { address: ([192, 0, 2, value], 1).into(), key: [1; 32] };
         let mut state = NetworkState { way_out, ..NetworkState::default() };
         for (key, value) in cables {
-            let cable =
-                Cable { container: container(*value), nics: vec![], dns: vec![], ports: vec![] };
+            let cable = NicSocketSpec {
+                container: container(*value),
+                nics: vec![],
+                dns: vec![],
+                ports: vec![],
+            };
             state.cables.insert(key.to_string(), cable);
         }
         for (key, value) in neighbours {

@@ -1,6 +1,6 @@
 //! The switch's lock-free frame counters. [`berth_metrics::node`] defines the metric names.
 
-use super::fabric::Lost;
+use super::fabric::DropReason;
 use berth_metrics::node::{SWITCH_LOSSES, SWITCH_WAYS};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +25,7 @@ impl Counters {
         add_one(&self.frames, way);
     }
 
-    pub fn dropped(&self, lost: Lost) {
+    pub fn dropped(&self, lost: DropReason) {
         add_one(&self.dropped, lost.name());
     }
 
@@ -54,17 +54,17 @@ mod tests {
     fn every_loss_and_way_is_counted_under_its_name() {
         let counters = Counters::new();
         let losses = [
-            Lost::Unplugged,
-            Lost::Tag,
-            Lost::Malformed,
-            Lost::Mac,
-            Lost::Address,
-            Lost::Receiver,
-            Lost::TooMany,
-            Lost::Trust,
-            Lost::Fragment,
-            Lost::Full,
-            Lost::Refused,
+            DropReason::Unplugged,
+            DropReason::Tag,
+            DropReason::Malformed,
+            DropReason::Mac,
+            DropReason::Address,
+            DropReason::Receiver,
+            DropReason::TooMany,
+            DropReason::Trust,
+            DropReason::Fragment,
+            DropReason::Full,
+            DropReason::Refused,
         ];
         losses.into_iter().for_each(|lost| counters.dropped(lost));
         SWITCH_WAYS.iter().for_each(|way| counters.passed(way));

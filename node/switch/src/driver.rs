@@ -10,11 +10,11 @@
 //! A VM that does not read its frames blocks no other VM. [`Fabric`] makes all forwarding
 //! decisions.
 
-use super::fabric::{Fabric, Lost, Way};
+use super::fabric::{DropReason, Fabric, FrameRoute};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One that serves a machine has it alone: whichever comes first in [`super::wires::Wires::drive`].
+/// One that serves a machine has it alone: whichever comes first in [`super::datapath::Datapath::drive`].
 pub trait Driver: Send + Sync {
     /// Serves its cables of this state and no others. Called again each second: what failed is
     /// tried again.
@@ -24,10 +24,10 @@ pub trait Driver: Send + Sync {
     fn serves(&self, word: &str) -> bool;
 
     /// Gives a frame to a machine, tagged as its NIC wants it. Never waits.
-    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), Lost>;
+    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), DropReason>;
 
     /// Whether a frame that this machine sent, from its NIC `slot`, went there without the switch.
-    fn has_carried(&self, from: &str, slot: u8, way: &Way) -> bool;
+    fn has_carried(&self, from: &str, slot: u8, way: &FrameRoute) -> bool;
 
     /// Frames that it dropped and the switch never saw, since it began: by one of
     /// [`berth_metrics::node::SWITCH_LOSSES`].

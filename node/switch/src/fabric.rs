@@ -5,19 +5,19 @@
 //! - A frame is forwarded only if the sender owns its source MAC and IP address.
 //! - Nothing is learned from frames. The network state is the only source.
 //!
-//! [`super::wires`] handles sockets and time, and [`sieve`] enforces trust levels.
+//! [`super::datapath`] handles sockets and time, and [`packet_filter`] enforces trust levels.
 
 mod frames;
-mod gates;
-mod heads;
+mod headers;
 mod neighbours;
+mod nic_policy;
+pub mod packet_filter;
 pub mod rate;
-pub mod sieve;
 
 pub use frames::{framed, packet, slot, tagged};
-pub use gates::Gate;
+pub use nic_policy::NicPolicy;
 
-use super::state::{Cable, NetworkState};
+use super::state::{NetworkState, NicSocketSpec};
 use berth_model::NetworkId;
 use berth_model::network::{GATEWAY_MAC, Network, Nic, SwitchAddress};
 use smoltcp::wire::{EthernetFrame, EthernetProtocol};
@@ -29,37 +29,37 @@ use std::sync::Arc;
 pub struct Fabric {
     state: Arc<NetworkState>,
     own: Option<SwitchAddress>,
-    ends: BTreeMap<(NetworkId, Ipv4Addr), End>,
+    ends: BTreeMap<(NetworkId, Ipv4Addr), FabricPort>,
     /// Who has which MAC.
     addresses: BTreeMap<(NetworkId, [u8; 6]), Ipv4Addr>,
     /// Whom a broadcast reaches: NICs here, and other hosts.
-    members: BTreeMap<NetworkId, BTreeSet<Way>>,
+    members: BTreeMap<NetworkId, BTreeSet<FrameRoute>>,
     /// Who is here on the building's networks, by these and by MACs.
-    beside: BTreeMap<String, BTreeMap<[u8; 6], (NetworkId, Way)>>,
+    beside: BTreeMap<String, BTreeMap<[u8; 6], (NetworkId, FrameRoute)>>,
     /// Of NICs here, by their cables and slots.
-    gates: BTreeMap<String, BTreeMap<u8, Gate>>,
+    gates: BTreeMap<String, BTreeMap<u8, NicPolicy>>,
     /// See [`Fabric::machine`]; `None` where two could be meant.
     speakers: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
 }
 
 /// One attachment point on the fabric.
-struct End {
-    way: Way,
+struct FabricPort {
+    way: FrameRoute,
     mac: [u8; 6],
 }
 
 /// A frame that may be forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Passage {
+pub struct AcceptedFrame {
     pub network: NetworkId,
     /// Has no tag.
     pub frame: Vec<u8>,
-    pub ways: Vec<Way>,
+    pub ways: Vec<FrameRoute>,
 }
 
 /// One destination of a frame.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
+pub enum FrameRoute {
     Cable {
         word: String,
         slot: u8,
@@ -75,7 +75,7 @@ pub enum Way {
 
 /// The reason a frame is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lost {
+pub enum DropReason {
     /// The cable is none of the state.
     Unplugged,
     /// No NIC of the cable has the frame's tag.
@@ -87,7 +87,7 @@ pub enum Lost {
     Address,
     /// Nobody is there who takes it.
     Receiver,
-    /// More to all than one cable may send; said by [`super::wires::Wires`], which has a clock.
+    /// More to all than one cable may send; said by [`super::datapath::Datapath`], which has a clock.
     TooMany,
     /// The trust level of the NIC that sent it, or of the one that it is for.
     Trust,
@@ -103,11 +103,11 @@ impl Fabric {
     /// `own` is where other hosts reach this one.
     pub fn new(state: Arc<NetworkState>, own: Option<SwitchAddress>) -> Fabric {
         let mut ends = BTreeMap::new();
-        let mut members: BTreeMap<NetworkId, BTreeSet<Way>> = BTreeMap::new();
+        let mut members: BTreeMap<NetworkId, BTreeSet<FrameRoute>> = BTreeMap::new();
         // Who is on this host has a cable here, or is not there yet.
         let elsewhere = |at: &SwitchAddress| Some(*at) != own;
         for target in state.directory.ports.values().filter(|target| elsewhere(&target.at)) {
-            let end = End { way: Way::Host(target.at), mac: target.mac };
+            let end = FabricPort { way: FrameRoute::Host(target.at), mac: target.mac };
             ends.insert((target.network, target.address), end);
         }
         let known = &state.directory.networks;
@@ -116,17 +116,17 @@ impl Fabric {
         let neighbours = state.directory.neighbours.iter();
         let neighbours = neighbours.filter(|((id, _), each)| elsewhere(&each.at) && is_ours(id));
         for (&(network, address), neighbour) in neighbours {
-            let way = Way::Host(neighbour.at);
+            let way = FrameRoute::Host(neighbour.at);
             members.entry(network).or_default().insert(way.clone());
-            ends.insert((network, address), End { way, mac: neighbour.mac });
+            ends.insert((network, address), FabricPort { way, mac: neighbour.mac });
         }
         let (mut gates, mut speakers) = (BTreeMap::new(), BTreeMap::new());
         let mut beside: BTreeMap<String, BTreeMap<_, _>> = BTreeMap::new();
         for (word, cable) in &state.cables {
-            let its_gates = Gate::all(cable, |nic| network_of(&state, nic));
+            let its_gates = NicPolicy::all(cable, |nic| network_of(&state, nic));
             let number = home(&state, cable).map_or(0, |network| network.number);
             for nic in &cable.nics {
-                let way = Way::Cable { word: word.clone(), slot: nic.slot };
+                let way = FrameRoute::Cable { word: word.clone(), slot: nic.slot };
                 if let Some(uplink) = its_gates.get(&nic.slot).and_then(|it| it.uplink.clone()) {
                     let there = (nic.network, way.clone());
                     beside.entry(uplink).or_default().insert(nic.mac, there);
@@ -136,7 +136,7 @@ impl Fabric {
                 members.entry(nic.network).or_default().insert(way.clone());
                 // One that waits for its address has none.
                 if !nic.address.is_unspecified() {
-                    ends.insert((nic.network, nic.address), End { way, mac: nic.mac });
+                    ends.insert((nic.network, nic.address), FabricPort { way, mac: nic.mac });
                 }
             }
             gates.insert(word.clone(), its_gates);
@@ -170,79 +170,86 @@ impl Fabric {
     }
 
     /// What becomes of a frame that a machine sent.
-    pub fn forward_from_cable(&self, cable: &str, mut frame: Vec<u8>) -> Result<Passage, Lost> {
-        let nics = &self.state.cables.get(cable).ok_or(Lost::Unplugged)?.nics;
+    pub fn forward_from_cable(
+        &self,
+        cable: &str,
+        mut frame: Vec<u8>,
+    ) -> Result<AcceptedFrame, DropReason> {
+        let nics = &self.state.cables.get(cable).ok_or(DropReason::Unplugged)?.nics;
         let tag = frames::untag(&mut frame)?;
-        let nic = nics.iter().find(|nic| u16::from(nic.slot) == tag).ok_or(Lost::Tag)?;
-        let head = EthernetFrame::new_checked(frame.as_slice()).map_err(|_| Lost::Malformed)?;
+        let nic = nics.iter().find(|nic| u16::from(nic.slot) == tag).ok_or(DropReason::Tag)?;
+        let head =
+            EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
         if head.src_addr().0 != nic.mac {
-            return Err(Lost::Mac);
+            return Err(DropReason::Mac);
         }
         let network = self.network_of(nic);
         if let Some(outer) = network.and_then(|network| network.outer.as_ref()) {
-            let ways = self.to_building(nic, &outer.uplink, &head)?;
-            return passage(nic.network, frame, ways);
+            let ways = self.to_external(nic, &outer.uplink, &head)?;
+            return accepted_frame(nic.network, frame, ways);
         }
         let sender = match head.ethertype() {
             EthernetProtocol::Arp => {
                 let answer = self.resolve(nic, head.payload())?;
-                return passage(nic.network, frame, vec![Way::Back(answer)]);
+                return accepted_frame(nic.network, frame, vec![FrameRoute::Back(answer)]);
             }
             EthernetProtocol::Ipv4 => frames::source(head.payload())?,
             EthernetProtocol::Ipv6 => {
-                let network = network.ok_or(Lost::Receiver)?;
+                let network = network.ok_or(DropReason::Receiver)?;
                 if neighbours::is_discovery(head.payload()) {
                     let mac_of = |wanted| self.mac_of(nic, wanted);
                     let answer = neighbours::answer6(nic, network, head.payload(), mac_of)?;
-                    return passage(nic.network, frame, vec![Way::Back(answer)]);
+                    return accepted_frame(nic.network, frame, vec![FrameRoute::Back(answer)]);
                 }
                 if is_group(head.dst_addr().0) {
-                    return Err(Lost::Receiver);
+                    return Err(DropReason::Receiver);
                 }
                 neighbours::source6(network, head.payload())?
             }
-            EthernetProtocol::Unknown(_) => return Err(Lost::Receiver),
+            EthernetProtocol::Unknown(_) => return Err(DropReason::Receiver),
         };
         if sender != nic.address {
-            return Err(Lost::Address);
+            return Err(DropReason::Address);
         }
         let mut ways = if head.dst_addr().0 == GATEWAY_MAC {
-            vec![Way::Gateway]
+            vec![FrameRoute::Gateway]
         } else {
             self.receivers(nic.network, head.dst_addr().0)
         };
         ways.retain(|way| !way.is_to(cable, nic.slot));
-        passage(nic.network, frame, ways)
+        accepted_frame(nic.network, frame, ways)
     }
 
     /// On a network of the building a NIC speaks with whoever is there: here without a way around,
     /// else by the uplink. There machines answer for their addresses themselves.
-    fn to_building(
+    fn to_external(
         &self,
         nic: &Nic,
         uplink: &str,
         head: &EthernetFrame<&[u8]>,
-    ) -> Result<Vec<Way>, Lost> {
+    ) -> Result<Vec<FrameRoute>, DropReason> {
         match head.ethertype() {
             EthernetProtocol::Arp => {
                 frames::said(nic, head.payload())?;
             }
             EthernetProtocol::Ipv4 => {
                 if frames::source(head.payload())? != nic.address {
-                    return Err(Lost::Address);
+                    return Err(DropReason::Address);
                 }
             }
-            EthernetProtocol::Ipv6 | EthernetProtocol::Unknown(_) => return Err(Lost::Receiver),
+            EthernetProtocol::Ipv6 | EthernetProtocol::Unknown(_) => {
+                return Err(DropReason::Receiver);
+            }
         }
         let to = head.dst_addr().0;
         let here = self.beside.get(uplink);
-        let outward = || Way::Uplink(uplink.to_owned());
+        let outward = || FrameRoute::Uplink(uplink.to_owned());
         if is_group(to) {
             let others = here.into_iter().flatten().filter(|(mac, _)| **mac != nic.mac);
             return Ok(others.map(|(_, (_, way))| way.clone()).chain([outward()]).collect());
         }
         if to == GATEWAY_MAC || to == nic.mac {
-            return Err(Lost::Receiver);
+            return Err(DropReason::Receiver);
         }
         let here = here.and_then(|here| here.get(&to));
         Ok(vec![here.map_or_else(outward, |(_, way)| way.clone())])
@@ -255,55 +262,65 @@ impl Fabric {
         host: &SwitchAddress,
         network: [u8; 16],
         frame: Vec<u8>,
-    ) -> Result<Passage, Lost> {
-        let network = self.network(network).ok_or(Lost::Receiver)?;
+    ) -> Result<AcceptedFrame, DropReason> {
+        let network = self.network(network).ok_or(DropReason::Receiver)?;
         let known = self.state.directory.networks.get(&network);
         if known.is_some_and(|known| known.outer.is_some()) {
-            return Err(Lost::Receiver);
+            return Err(DropReason::Receiver);
         }
-        let head = EthernetFrame::new_checked(frame.as_slice()).map_err(|_| Lost::Malformed)?;
+        let head =
+            EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
         // What gateways pass on has the address of whoever said it.
         let source = match head.ethertype() {
             EthernetProtocol::Ipv4 => Some(frames::source(head.payload())?),
             EthernetProtocol::Ipv6 if head.src_addr().0 == GATEWAY_MAC => None,
             EthernetProtocol::Ipv6 => {
-                Some(neighbours::source6(known.ok_or(Lost::Receiver)?, head.payload())?)
+                Some(neighbours::source6(known.ok_or(DropReason::Receiver)?, head.payload())?)
             }
-            EthernetProtocol::Arp | EthernetProtocol::Unknown(_) => return Err(Lost::Receiver),
+            EthernetProtocol::Arp | EthernetProtocol::Unknown(_) => {
+                return Err(DropReason::Receiver);
+            }
         };
         let (from, to) = (head.src_addr().0, head.dst_addr().0);
         let mut ways = if from == GATEWAY_MAC {
             self.receivers(network, to)
         } else {
-            let address = *self.addresses.get(&(network, from)).ok_or(Lost::Mac)?;
-            let sender = self.ends.get(&(network, address)).ok_or(Lost::Mac)?;
-            if sender.way != Way::Host(*host) {
-                return Err(Lost::Mac);
+            let address = *self.addresses.get(&(network, from)).ok_or(DropReason::Mac)?;
+            let sender = self.ends.get(&(network, address)).ok_or(DropReason::Mac)?;
+            if sender.way != FrameRoute::Host(*host) {
+                return Err(DropReason::Mac);
             }
             if source != Some(address) {
-                return Err(Lost::Address);
+                return Err(DropReason::Address);
             }
-            if to == GATEWAY_MAC { vec![Way::Gateway] } else { self.receivers(network, to) }
+            if to == GATEWAY_MAC { vec![FrameRoute::Gateway] } else { self.receivers(network, to) }
         };
-        ways.retain(|way| !matches!(way, Way::Host(_)));
-        passage(network, frame, ways)
+        ways.retain(|way| !matches!(way, FrameRoute::Host(_)));
+        accepted_frame(network, frame, ways)
     }
 
     /// What becomes of a frame that came from a network of the building: it reaches NICs here that
     /// are on it, and nobody else.
-    pub fn forward_from_uplink(&self, uplink: &str, mut frame: Vec<u8>) -> Result<Passage, Lost> {
+    pub fn forward_from_uplink(
+        &self,
+        uplink: &str,
+        mut frame: Vec<u8>,
+    ) -> Result<AcceptedFrame, DropReason> {
         if frames::untag(&mut frame)? != 0 {
-            return Err(Lost::Tag);
+            return Err(DropReason::Tag);
         }
-        let head = EthernetFrame::new_checked(frame.as_slice()).map_err(|_| Lost::Malformed)?;
+        let head =
+            EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
         let (from, to) = (head.src_addr().0, head.dst_addr().0);
         // Our gateways are none of the building, and NICs take their word for anything.
         if from == GATEWAY_MAC {
-            return Err(Lost::Mac);
+            return Err(DropReason::Mac);
         }
         match head.ethertype() {
             EthernetProtocol::Arp | EthernetProtocol::Ipv4 => {}
-            EthernetProtocol::Ipv6 | EthernetProtocol::Unknown(_) => return Err(Lost::Receiver),
+            EthernetProtocol::Ipv6 | EthernetProtocol::Unknown(_) => {
+                return Err(DropReason::Receiver);
+            }
         }
         let here = self.beside.get(uplink).into_iter().flatten();
         let there = here.filter(|(mac, _)| is_group(to) || **mac == to);
@@ -312,7 +329,7 @@ impl Fabric {
             network = network.or(Some(*id));
             ways.push(way.clone());
         }
-        passage(network.ok_or(Lost::Receiver)?, frame, ways)
+        accepted_frame(network.ok_or(DropReason::Receiver)?, frame, ways)
     }
 
     /// What another host's gateway says of a network that has somebody here, if the frame is such a
@@ -328,16 +345,16 @@ impl Fabric {
     }
 
     /// What is enforced at a NIC here.
-    pub fn gate(&self, cable: &str, slot: u8) -> Option<&Gate> {
+    pub fn gate(&self, cable: &str, slot: u8) -> Option<&NicPolicy> {
         self.gates.get(cable)?.get(&slot)
     }
 
     /// Which guest of a network sent an IP packet.
-    pub fn sender(&self, network: NetworkId, packet: &[u8]) -> Result<Ipv4Addr, Lost> {
+    pub fn sender(&self, network: NetworkId, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
         if packet.first().is_none_or(|first| first >> 4 != 6) {
             return frames::source(packet);
         }
-        let network = self.state.directory.networks.get(&network).ok_or(Lost::Receiver)?;
+        let network = self.state.directory.networks.get(&network).ok_or(DropReason::Receiver)?;
         neighbours::source6(network, packet)
     }
 
@@ -347,7 +364,7 @@ impl Fabric {
     }
 
     /// The network of the least slot of a cable. So machines of two tenants never share a home.
-    pub fn home<'a>(&'a self, cable: &'a Cable) -> Option<&'a Network> {
+    pub fn home<'a>(&'a self, cable: &'a NicSocketSpec) -> Option<&'a Network> {
         home(&self.state, cable)
     }
 
@@ -357,12 +374,12 @@ impl Fabric {
     }
 
     /// Whoever has `to`, and its MAC: NICs of cables here, told or not, then neighbours, then targets of ports.
-    pub fn way_to(&self, network: NetworkId, to: Ipv4Addr) -> Option<(Way, [u8; 6])> {
+    pub fn way_to(&self, network: NetworkId, to: Ipv4Addr) -> Option<(FrameRoute, [u8; 6])> {
         self.ends.get(&(network, to)).map(|end| (end.way.clone(), end.mac))
     }
 
     /// By MAC: one, or all for a group's.
-    fn receivers(&self, network: NetworkId, to: [u8; 6]) -> Vec<Way> {
+    fn receivers(&self, network: NetworkId, to: [u8; 6]) -> Vec<FrameRoute> {
         if is_group(to) {
             return self.members.get(&network).into_iter().flatten().cloned().collect();
         }
@@ -372,9 +389,9 @@ impl Fabric {
     }
 
     /// The answer to a NIC's ARP.
-    fn resolve(&self, nic: &Nic, packet: &[u8]) -> Result<Vec<u8>, Lost> {
+    fn resolve(&self, nic: &Nic, packet: &[u8]) -> Result<Vec<u8>, DropReason> {
         let wanted = frames::asked(nic, packet)?;
-        let mac = self.mac_of(nic, wanted).ok_or(Lost::Receiver)?;
+        let mac = self.mac_of(nic, wanted).ok_or(DropReason::Receiver)?;
         Ok(frames::answer(nic, wanted, mac))
     }
 
@@ -396,16 +413,16 @@ impl Fabric {
     }
 }
 
-impl Way {
+impl FrameRoute {
     fn is_to(&self, cable: &str, nic: u8) -> bool {
-        matches!(self, Way::Cable { word, slot } if word == cable && *slot == nic)
+        matches!(self, FrameRoute::Cable { word, slot } if word == cable && *slot == nic)
     }
 }
 
-impl Passage {
+impl AcceptedFrame {
     /// It goes to all who are on the network.
     pub fn is_for_all(&self) -> bool {
-        let answered = self.ways.iter().any(|way| matches!(way, Way::Back(_)));
+        let answered = self.ways.iter().any(|way| matches!(way, FrameRoute::Back(_)));
         !answered && self.frame.first_chunk::<6>().is_some_and(|to| is_group(*to))
     }
 
@@ -415,21 +432,21 @@ impl Passage {
     }
 }
 
-impl Lost {
+impl DropReason {
     /// As metrics call it: one of [`berth_metrics::node::SWITCH_LOSSES`].
     pub fn name(self) -> &'static str {
         match self {
-            Lost::Unplugged => "unplugged",
-            Lost::Tag => "tag",
-            Lost::Malformed => "malformed",
-            Lost::Mac => "mac",
-            Lost::Address => "address",
-            Lost::Receiver => "receiver",
-            Lost::TooMany => "too_many",
-            Lost::Trust => "trust",
-            Lost::Fragment => "fragment",
-            Lost::Full => "full",
-            Lost::Refused => "refused",
+            DropReason::Unplugged => "unplugged",
+            DropReason::Tag => "tag",
+            DropReason::Malformed => "malformed",
+            DropReason::Mac => "mac",
+            DropReason::Address => "address",
+            DropReason::Receiver => "receiver",
+            DropReason::TooMany => "too_many",
+            DropReason::Trust => "trust",
+            DropReason::Fragment => "fragment",
+            DropReason::Full => "full",
+            DropReason::Refused => "refused",
         }
     }
 }
@@ -438,12 +455,20 @@ fn network_of<'a>(state: &'a NetworkState, nic: &'a Nic) -> Option<&'a Network> 
     state.directory.networks.get(&nic.network).or(nic.found.as_deref())
 }
 
-fn home<'a>(state: &'a NetworkState, cable: &'a Cable) -> Option<&'a Network> {
+fn home<'a>(state: &'a NetworkState, cable: &'a NicSocketSpec) -> Option<&'a Network> {
     network_of(state, cable.nics.iter().min_by_key(|nic| nic.slot)?)
 }
 
-fn passage(network: NetworkId, frame: Vec<u8>, ways: Vec<Way>) -> Result<Passage, Lost> {
-    if ways.is_empty() { Err(Lost::Receiver) } else { Ok(Passage { network, frame, ways }) }
+fn accepted_frame(
+    network: NetworkId,
+    frame: Vec<u8>,
+    ways: Vec<FrameRoute>,
+) -> Result<AcceptedFrame, DropReason> {
+    if ways.is_empty() {
+        Err(DropReason::Receiver)
+    } else {
+        Ok(AcceptedFrame { network, frame, ways })
+    }
 }
 
 /// Broadcast and multicast.

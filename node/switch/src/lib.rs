@@ -15,40 +15,42 @@
 
 mod changes;
 mod counters;
+mod datapath;
+mod dhcp_leases;
+mod dns;
 mod driver;
+mod external;
 mod fabric;
 mod gateway;
-mod kept;
 pub(crate) mod kernel;
-mod lending;
 mod link;
-mod names;
-mod outer;
 mod sockets;
 mod state;
+mod state_file;
 mod tunnel;
-mod wires;
 
-pub use link::{Lease, Seen, Wish, attend};
+pub use link::{DhcpLease, LeaseRequest, SwitchStatus, run_switch_client};
 pub use state::{
-    Cable, Change, Configuration, Counts, FromSwitch, Introduction, NetworkState, ToSwitch, hello,
+    Configuration, Counts, FromSwitch, NetworkState, NetworkStateChange, NicSocketSpec, SwitchInfo,
+    ToSwitch, hello,
 };
 
-use berth_node_base::causes::with_causes;
 use berth_node_base::control::{self, ControlError, ControlLink};
+use berth_node_base::error_chain::with_causes;
 use berth_node_base::nic::{cables, tap_name};
 use berth_node_base::tap::is_any_there;
 use berth_node_base::validation::{OptionsError, absolute, word};
+use datapath::Datapath;
+use dhcp_leases::DhcpLeases;
+use dns::DnsServer;
 use driver::Driver;
+use external::Uplinks;
 use fabric::Fabric;
 use gateway::{Gateway, PublishOptions};
-use kept::Kept;
-use kernel::Kernel;
-use lending::Lending;
-use names::Names;
-use outer::Uplinks;
+use kernel::KernelDriver;
 use serde::{Deserialize, Serialize};
-use sockets::Sockets;
+use sockets::SocketDriver;
+use state_file::SwitchStateFile;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
@@ -57,7 +59,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tunnel::Tunnel;
-use wires::Wires;
 
 const SOCKET: &str = "switch.sock";
 /// Where administrators reach a host.
@@ -190,7 +191,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
         path: options.state_directory.clone(),
         source,
     })?;
-    let kept = Kept::load(&options.state_directory)
+    let kept = SwitchStateFile::load(&options.state_directory)
         .map_err(|(path, source)| SwitchError::Kept { path, source })?;
     // First of all: where another switch runs, its cables stay its own.
     let listener = control::bind(&socket(&options.run_directory)).await?;
@@ -228,19 +229,19 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
 
 /// All parts of the switch, and the state that they go by.
 struct Switch {
-    kept: Kept,
+    kept: SwitchStateFile,
     tunnel: Option<Arc<Tunnel>>,
-    wires: Arc<Wires>,
+    wires: Arc<Datapath>,
     gateway: Arc<Gateway>,
     /// The wires lead to its uplinks for as long as it is held here.
-    lending: Lending,
-    introduction: Introduction,
+    lending: DhcpLeases,
+    introduction: SwitchInfo,
     /// Why the kernel's driver is missing, until a machine needs it.
     no_kernel: Option<io::Error>,
 }
 
 impl Switch {
-    async fn start(options: &Options, kept: Kept) -> Result<Switch, SwitchError> {
+    async fn start(options: &Options, kept: SwitchStateFile) -> Result<Switch, SwitchError> {
         let tunnel = match options.tunnel {
             Some(address) => Some(
                 Tunnel::open(address, &options.state_directory)
@@ -250,7 +251,7 @@ impl Switch {
             None => None,
         };
         let nothing = Fabric::new(Arc::default(), None);
-        let wires = Arc::new(Wires::new(nothing, tunnel.clone()));
+        let wires = Arc::new(Datapath::new(nothing, tunnel.clone()));
         let (drivers, no_kernel) = drivers(options, &wires);
         wires.drive(drivers);
         let uplinks = Uplinks::open(&options.uplinks, &wires);
@@ -259,18 +260,18 @@ impl Switch {
             namespace: options.publish_namespace.clone(),
             own_ports: options.own_ports.clone(),
         };
-        let gateway = Gateway::new(Arc::clone(&wires), Names::new(), publishing);
+        let gateway = Gateway::new(Arc::clone(&wires), DnsServer::new(), publishing);
         wires.lead_to(&gateway);
         let own = tunnel.as_ref().map(|tunnel| tunnel.own());
         let vxlan = options.vxlan.filter(|_| no_kernel.is_none());
         let address = own.map(|own| own.address.ip());
-        let introduction = Introduction {
+        let introduction = SwitchInfo {
             switch: own,
             vxlan: address.zip(vxlan).map(SocketAddr::from),
             own_ports: options.own_ports.clone(),
             publish_namespace: options.publish_namespace.clone(),
         };
-        let lending = Lending::new(uplinks);
+        let lending = DhcpLeases::new(uplinks);
         let mut switch = Switch { kept, tunnel, wires, gateway, lending, introduction, no_kernel };
         switch.follow();
         Ok(switch)
@@ -296,7 +297,7 @@ impl Switch {
     /// All but the last begin the answer, which has a bounded length each.
     fn answer(&mut self, message: ToSwitch) -> Vec<FromSwitch> {
         let answer = match message {
-            ToSwitch::Tell => return self.tell(),
+            ToSwitch::Tell => return self.state_messages(),
             ToSwitch::Count => {
                 // The node asks again and again: what failed is tried again as often.
                 self.wires.plug_in();
@@ -315,7 +316,7 @@ impl Switch {
         vec![answer]
     }
 
-    fn tell(&self) -> Vec<FromSwitch> {
+    fn state_messages(&self) -> Vec<FromSwitch> {
         let Configuration { generation, state } = self.kept.held();
         let parts = state.changes_since(&Configuration::default());
         let parts = parts.into_iter().map(|part| FromSwitch::Told(Box::new(part)));
@@ -329,15 +330,15 @@ impl Switch {
 
 /// That of the kernel first, where it may be had: it serves machines that have taps. Where it may
 /// not, that is as it should be for as long as none has one; and why.
-fn drivers(options: &Options, wires: &Arc<Wires>) -> (Vec<Arc<dyn Driver>>, Option<io::Error>) {
+fn drivers(options: &Options, wires: &Arc<Datapath>) -> (Vec<Arc<dyn Driver>>, Option<io::Error>) {
     let mut drivers: Vec<Arc<dyn Driver>> = Vec::new();
-    let opened = Kernel::open(wires, options.vxlan, &options.uplinks);
+    let opened = KernelDriver::open(wires, options.vxlan, &options.uplinks);
     let no_kernel = opened.map(|kernel| drivers.push(kernel)).err();
     if let Some(error) = no_kernel.as_ref().filter(|_| options.vxlan.is_some()) {
         tracing::warn!(%error,
             "kernel forwarding is unavailable; the switch forwards all frames itself");
     }
-    drivers.push(Sockets::new(cables(&options.run_directory), wires));
+    drivers.push(SocketDriver::new(cables(&options.run_directory), wires));
     (drivers, no_kernel)
 }
 

@@ -1,12 +1,12 @@
 //! The node's client for the switch, which keeps the switch's network state up to date.
 
-use super::{Configuration, FromSwitch, Introduction, NetworkState, ToSwitch, hello, socket};
+use super::{Configuration, FromSwitch, NetworkState, SwitchInfo, ToSwitch, hello, socket};
 use berth_metrics::node::NodeMetrics;
 use berth_model::Generation;
 use berth_model::guest::GuestLease;
 use berth_model::network::SwitchAddress;
-use berth_node_base::causes::with_causes;
 use berth_node_base::control::{ControlError, ControlLink};
+use berth_node_base::error_chain::with_causes;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,25 +22,25 @@ const LEASE_PERIOD: Duration = Duration::from_millis(200);
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// An address leased from a DHCP server on an external network.
-pub type Lease = (Ipv4Addr, GuestLease);
+pub type DhcpLease = (Ipv4Addr, GuestLease);
 
 /// A request for a DHCP lease for one NIC. It is cancelled when its receiver is dropped.
-pub struct Wish {
+pub struct LeaseRequest {
     pub word: String,
     pub slot: u8,
-    pub answer: oneshot::Sender<Lease>,
+    pub answer: oneshot::Sender<DhcpLease>,
 }
 
 /// The last observed status of the switch.
 #[derive(Clone, Default)]
-pub struct Seen {
+pub struct SwitchStatus {
     /// `None` until the switch was reached once.
     pub uses: Option<Arc<NetworkState>>,
     /// What it said of itself; `None` while this node does not reach it.
-    pub introduction: Option<Introduction>,
+    pub introduction: Option<SwitchInfo>,
 }
 
-impl Seen {
+impl SwitchStatus {
     /// Where switches of other hosts reach it.
     pub fn address(&self) -> Option<SwitchAddress> {
         self.introduction.as_ref()?.switch
@@ -48,12 +48,12 @@ impl Seen {
 }
 
 /// The state of the node's connection to the switch.
-struct Attendant {
+struct SwitchClient {
     wanted: watch::Receiver<Option<Arc<NetworkState>>>,
-    seen: watch::Sender<Seen>,
-    wishes: mpsc::UnboundedReceiver<Wish>,
+    seen: watch::Sender<SwitchStatus>,
+    wishes: mpsc::UnboundedReceiver<LeaseRequest>,
     /// Those that the switch was asked for.
-    open: Vec<Wish>,
+    open: Vec<LeaseRequest>,
     metrics: NodeMetrics,
     /// Why there is no switch, as it was last said.
     missed: Option<String>,
@@ -61,21 +61,22 @@ struct Attendant {
 
 /// Sees that the switch has what is wanted (`None`: nobody knows yet, it keeps what it has), and tells what it
 /// uses. Ends when nobody can want anything any more.
-pub async fn attend(
+pub async fn run_switch_client(
     run_directory: PathBuf,
     wanted: watch::Receiver<Option<Arc<NetworkState>>>,
-    seen: watch::Sender<Seen>,
-    wishes: mpsc::UnboundedReceiver<Wish>,
+    seen: watch::Sender<SwitchStatus>,
+    wishes: mpsc::UnboundedReceiver<LeaseRequest>,
     metrics: NodeMetrics,
 ) {
     let path = socket(&run_directory);
-    let mut attendant = Attendant { wanted, seen, wishes, open: Vec::new(), metrics, missed: None };
+    let mut attendant =
+        SwitchClient { wanted, seen, wishes, open: Vec::new(), metrics, missed: None };
     let mut clock = interval(PERIOD);
     loop {
         clock.tick().await;
-        let Err(error) = attendant.converse(&path, &mut clock).await else { return };
+        let Err(error) = attendant.run_connection(&path, &mut clock).await else { return };
         let error = with_causes(&error);
-        attendant.forget_wishes();
+        attendant.drop_abandoned_requests();
         attendant.metrics.switch_connected.set(0);
         attendant.seen.send_if_modified(|seen| seen.introduction.take().is_some());
         if attendant.missed.as_ref() != Some(&error) {
@@ -85,29 +86,33 @@ pub async fn attend(
     }
 }
 
-impl Attendant {
+impl SwitchClient {
     /// Those that nobody waits for any more: they would pile up while there is no switch.
-    fn forget_wishes(&mut self) {
+    fn drop_abandoned_requests(&mut self) {
         while let Ok(wish) = self.wishes.try_recv() {
             self.open.push(wish);
         }
         self.open.retain(|wish| !wish.answer.is_closed());
     }
 
-    async fn converse(&mut self, path: &Path, clock: &mut Interval) -> Result<(), ControlError> {
+    async fn run_connection(
+        &mut self,
+        path: &Path,
+        clock: &mut Interval,
+    ) -> Result<(), ControlError> {
         let mut link = ControlLink::connect(path, &hello()).await?;
         tracing::info!("connected to the switch");
         self.metrics.switch_connected.set(1);
         self.missed = None;
         self.take(link.ask(&ToSwitch::Introduce).await?);
-        let mut held = self.look(&mut link).await?;
+        let mut held = self.poll_status(&mut link).await?;
         let mut lease_clock = interval(LEASE_PERIOD);
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
             if let Some(state) = wanted.filter(|state| *state != held.state) {
-                let Some(next) = self.bring(&mut link, &held, state).await? else {
+                let Some(next) = self.sync_state(&mut link, &held, state).await? else {
                     clock.tick().await;
-                    held = self.look(&mut link).await?;
+                    held = self.poll_status(&mut link).await?;
                     continue;
                 };
                 held = next;
@@ -124,7 +129,7 @@ impl Attendant {
     }
 
     /// Tells the switch what is new, a piece after the other; `None` if it refuses.
-    async fn bring(
+    async fn sync_state(
         &self,
         link: &mut ControlLink,
         held: &Configuration,
@@ -150,7 +155,7 @@ impl Attendant {
     }
 
     /// What the switch holds and uses.
-    async fn look(&self, link: &mut ControlLink) -> Result<Configuration, ControlError> {
+    async fn poll_status(&self, link: &mut ControlLink) -> Result<Configuration, ControlError> {
         let mut state = NetworkState::default();
         let mut answer: FromSwitch = link.ask(&ToSwitch::Tell).await?;
         let generation = loop {
@@ -179,7 +184,7 @@ impl Attendant {
     async fn lease(&mut self, link: &mut ControlLink) -> Result<(), ControlError> {
         self.open.retain(|wish| !wish.answer.is_closed());
         let mut at = 0;
-        while let Some(Wish { word, slot, .. }) = self.open.get(at) {
+        while let Some(LeaseRequest { word, slot, .. }) = self.open.get(at) {
             let question = ToSwitch::Lease { word: word.clone(), slot: *slot };
             match link.ask(&question).await? {
                 FromSwitch::Leased { address, lease } => {
@@ -208,8 +213,9 @@ impl Attendant {
                 self.metrics.switch_kernel_networks.set(whole(counts.kernel_networks));
                 self.metrics.switch_leases.set(whole(counts.leases));
             }
-            FromSwitch::Refused { reason } => tracing::warn!(reason,
-                "the switch rejected a request"),
+            FromSwitch::Refused { reason } => {
+                tracing::warn!(reason, "the switch rejected a request")
+            }
             FromSwitch::Reached(introduction) => {
                 self.seen.send_modify(|seen| seen.introduction = Some(introduction));
             }

@@ -1,11 +1,11 @@
 //! Fuzz tests for guest input: frames and DNS queries.
 
-use super::fabric::sieve::Sieve;
-use super::fabric::{Fabric, Lost, framed, tagged};
-use super::names::Names;
-use super::state::{Cable, NetworkState};
+use super::dns::DnsServer;
+use super::fabric::packet_filter::PacketFilter;
+use super::fabric::{DropReason, Fabric, framed, tagged};
+use super::state::{NetworkState, NicSocketSpec};
 use berth_fuzz::Fuzz;
-use berth_model::network::{Directory, GATEWAY_MAC, MTU, Neighbour, Outer, mac_of};
+use berth_model::network::{Directory, ExternalNetwork, GATEWAY_MAC, MTU, Neighbour, mac_of};
 use berth_model::{
     ContainerId, EndpointId, Meta, Network, NetworkId, Nic, Rates, Subnet, Subnet6, SwitchAddress,
     Timestamp, Trust,
@@ -73,7 +73,7 @@ fn state() -> NetworkState {
         directory.networks.insert(network.id, network);
     }
     let container = ContainerId::from_bytes([1; 32]);
-    let cable = Cable { container, nics, dns: Vec::new(), ports: Vec::new() };
+    let cable = NicSocketSpec { container, nics, dns: Vec::new(), ports: Vec::new() };
     NetworkState {
         cables: [(CABLE.to_owned(), cable)].into(),
         directory,
@@ -116,12 +116,12 @@ fn frames() {
 
     let fabric = Fabric::new(Arc::new(state()), None);
     let gate = fabric.gate(CABLE, 0).unwrap();
-    let mut sieve = Sieve::default();
+    let mut sieve = PacketFilter::default();
     let seeds = [tagged(&unicast, 2), unicast, outward, question(OWN, GATEWAY), solicitation];
     Fuzz::new(seeds).run(|input| {
         let mut frame = input.to_vec();
         let _passes = sieve.enters(gate, &mut frame, Duration::ZERO);
-        let passage = fabric.forward_from_cable(CABLE, frame).map_err(Lost::name)?;
+        let passage = fabric.forward_from_cable(CABLE, frame).map_err(DropReason::name)?;
         let mut frame = passage.frame;
         if sieve.leaves(gate, &mut frame, Duration::ZERO) { Ok(frame) } else { Err("trust") }
     });
@@ -131,12 +131,13 @@ fn frames() {
 fn frames_of_the_building() {
     let mut state = state();
     for network in state.directory.networks.values_mut() {
-        network.outer = Some(Outer { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() });
+        network.outer =
+            Some(ExternalNetwork { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() });
     }
     let fabric = Fabric::new(Arc::new(state), None);
     let unicast = framed(&packet(OTHER, OWN), mac_of(OTHER), mac_of(OWN));
     Fuzz::new([unicast, question(OTHER, OWN)])
-        .run(|input| fabric.forward_from_uplink("lan", input.to_vec()).map_err(Lost::name));
+        .run(|input| fabric.forward_from_uplink("lan", input.to_vec()).map_err(DropReason::name));
 }
 
 #[test]
@@ -157,7 +158,7 @@ fn questions_for_names() {
         question(&["example", "com"], 1),
     ];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (names, state) = (Names::new(), Arc::new(state()));
+    let (names, state) = (DnsServer::new(), Arc::new(state()));
     Fuzz::new(seeds).run(|input| {
         runtime.block_on(names.answer(&state, CABLE, input, false)).ok_or("no answer")
     });

@@ -10,10 +10,10 @@
 //!
 //! A rate-limited NIC also delays the other NICs of its VM, because they share the socket.
 
+use super::datapath::{Datapath, Task};
 use super::driver::Driver;
-use super::fabric::rate::Buckets;
-use super::fabric::{Fabric, Lost, Way, slot};
-use super::wires::{Task, Wires};
+use super::fabric::rate::NicRateLimiters;
+use super::fabric::{DropReason, Fabric, FrameRoute, slot};
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -33,30 +33,30 @@ const FRAME_MAX: usize = 4096;
 const WAITING_MAX: usize = 512;
 
 /// The driver that uses datagram sockets.
-pub struct Sockets {
+pub struct SocketDriver {
     /// Where they lie.
     directory: PathBuf,
     /// The same, open: paths of sockets may have 107 bytes, and those by descriptors are short.
     opened: OnceLock<OwnedFd>,
     /// They hold the sockets, not these them.
-    wires: Weak<Wires>,
-    plugs: Mutex<BTreeMap<String, Plug>>,
+    wires: Weak<Datapath>,
+    plugs: Mutex<BTreeMap<String, ServedSocket>>,
 }
 
 /// A NIC socket that is being served.
-struct Plug {
+struct ServedSocket {
     outgoing: mpsc::Sender<Vec<u8>>,
     serving: Task,
 }
 
-impl Sockets {
+impl SocketDriver {
     /// Of no cable yet.
-    pub fn new(directory: PathBuf, wires: &Arc<Wires>) -> Arc<Sockets> {
+    pub fn new(directory: PathBuf, wires: &Arc<Datapath>) -> Arc<SocketDriver> {
         let (opened, wires, plugs) = (OnceLock::new(), Arc::downgrade(wires), Mutex::default());
-        Arc::new(Sockets { directory, opened, wires, plugs })
+        Arc::new(SocketDriver { directory, opened, wires, plugs })
     }
 
-    fn plug(&self, word: &str) -> io::Result<Plug> {
+    fn plug(&self, word: &str) -> io::Result<ServedSocket> {
         let place = self.place()?;
         let path = place.join(format!("{word}.switch"));
         // That of a switch that ended.
@@ -76,7 +76,7 @@ impl Sockets {
                 () = write(&socket, &word, &machine, frames, &wires) => {}
             }
         });
-        Ok(Plug { outgoing, serving })
+        Ok(ServedSocket { outgoing, serving })
     }
 
     /// The directory of sockets, by a path that is short.
@@ -92,12 +92,12 @@ impl Sockets {
         Ok(PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd())))
     }
 
-    fn plugs(&self) -> MutexGuard<'_, BTreeMap<String, Plug>> {
+    fn plugs(&self) -> MutexGuard<'_, BTreeMap<String, ServedSocket>> {
         self.plugs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Driver for Sockets {
+impl Driver for SocketDriver {
     fn follow(&self, fabric: &Arc<Fabric>) {
         let cables = &fabric.state().cables;
         let mut plugs = self.plugs();
@@ -117,14 +117,14 @@ impl Driver for Sockets {
         self.plugs().contains_key(word)
     }
 
-    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), Lost> {
+    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), DropReason> {
         match self.plugs().get(word) {
-            Some(plug) => plug.outgoing.try_send(frame).map_err(|_| Lost::Full),
-            None => Err(Lost::Unplugged),
+            Some(plug) => plug.outgoing.try_send(frame).map_err(|_| DropReason::Full),
+            None => Err(DropReason::Unplugged),
         }
     }
 
-    fn has_carried(&self, _: &str, _: u8, _: &Way) -> bool {
+    fn has_carried(&self, _: &str, _: u8, _: &FrameRoute) -> bool {
         false
     }
 
@@ -134,10 +134,10 @@ impl Driver for Sockets {
 }
 
 /// Takes the frames of one machine.
-async fn read(socket: &UnixDatagram, word: &str, wires: &Weak<Wires>) {
+async fn read(socket: &UnixDatagram, word: &str, wires: &Weak<Datapath>) {
     let machine = format!("{word}.vm");
     let mut buffer = vec![0; FRAME_MAX];
-    let (mut buckets, began) = (Buckets::default(), Instant::now());
+    let (mut buckets, began) = (NicRateLimiters::default(), Instant::now());
     loop {
         let received = socket.recv_from(&mut buffer).await;
         let Some(wires) = wires.upgrade() else { return };
@@ -154,7 +154,7 @@ async fn read(socket: &UnixDatagram, word: &str, wires: &Weak<Wires>) {
                 // Meanwhile the machine's own kernel holds what it sends.
                 wait(buckets.pause(slot, rate, length, began.elapsed())).await;
             }
-            Ok(_) => wires.lose(Lost::Unplugged),
+            Ok(_) => wires.lose(DropReason::Unplugged),
             Err(error) => {
                 tracing::warn!(%error, cable = word, "cannot read from a NIC socket");
                 return;
@@ -169,10 +169,10 @@ async fn write(
     word: &str,
     machine: &Path,
     mut frames: mpsc::Receiver<Vec<u8>>,
-    wires: &Weak<Wires>,
+    wires: &Weak<Datapath>,
 ) {
     let mut is_told = false;
-    let (mut buckets, began) = (Buckets::default(), Instant::now());
+    let (mut buckets, began) = (NicRateLimiters::default(), Instant::now());
     while let Some(frame) = frames.recv().await {
         let slot = slot(&frame);
         let fabric = wires.upgrade().map(|wires| wires.fabric());
@@ -180,11 +180,13 @@ async fn write(
         wait(buckets.pause(slot, rate, frame.len(), began.elapsed())).await;
         match socket.send_to(&frame, machine).await {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                wires.upgrade().iter().for_each(|wires| wires.lose(Lost::Refused));
+                wires.upgrade().iter().for_each(|wires| wires.lose(DropReason::Refused));
                 if !std::mem::replace(&mut is_told, true) {
                     let cable = word;
-                    tracing::warn!(cable,
-                        "cannot send frames to the VM; run the switch as the node's user");
+                    tracing::warn!(
+                        cable,
+                        "cannot send frames to the VM; run the switch as the node's user"
+                    );
                 }
             }
             // One that is not there yet, or no longer, misses it.

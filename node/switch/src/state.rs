@@ -14,7 +14,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkState {
     /// By their words, which are drawn for each machine.
-    pub cables: BTreeMap<String, Cable>,
+    pub cables: BTreeMap<String, NicSocketSpec>,
     pub directory: Directory,
     /// Guests reach none of these: schedulers, and what the operator closes.
     pub closed: BTreeSet<IpAddr>,
@@ -28,7 +28,7 @@ pub struct NetworkState {
 
 /// One VM's connection to the switch, with all of its NICs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cable {
+pub struct NicSocketSpec {
     pub container: ContainerId,
     pub nics: Vec<Nic>,
     /// Whom to ask for names of the outside; empty for the host's own.
@@ -46,10 +46,10 @@ pub struct Configuration {
 
 /// The changes since generation `since`. `None` marks a removal. See [`super::changes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct NetworkStateChange {
     pub since: Generation,
     pub generation: Generation,
-    pub cables: Vec<(String, Option<Cable>)>,
+    pub cables: Vec<(String, Option<NicSocketSpec>)>,
     pub directory: DirectoryUpdate,
     /// The rest is small, and whole each time.
     pub closed: BTreeSet<IpAddr>,
@@ -67,7 +67,7 @@ pub enum ToSwitch {
     /// Who are you?
     Introduce,
     /// `Refused` if the switch does not hold `since`, else `Kept`.
-    Change(Box<Change>),
+    Change(Box<NetworkStateChange>),
     /// Which address has the machine's NIC from a server of the building? Answered at once, with
     /// `Leased` or `Refused`: who asks first makes the switch ask the server, and asks again.
     Lease { word: String, slot: u8 },
@@ -76,7 +76,7 @@ pub enum ToSwitch {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromSwitch {
     /// A part of what it holds, as a change of a state with nothing in it.
-    Told(Box<Change>),
+    Told(Box<NetworkStateChange>),
     /// That was all of it.
     Holds(Generation),
     /// It is in use, and within a second it is on disk.
@@ -87,7 +87,7 @@ pub enum FromSwitch {
     Refused {
         reason: String,
     },
-    Reached(Introduction),
+    Reached(SwitchInfo),
     Leased {
         address: Ipv4Addr,
         lease: GuestLease,
@@ -96,7 +96,7 @@ pub enum FromSwitch {
 
 /// The details of a switch that its node reports to the cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct SwitchInfo {
     /// Where other switches reach it. `None`: none does, and the host has no networks.
     pub switch: Option<SwitchAddress>,
     /// Where the host's kernel takes frames by vxlan, if it does.

@@ -65,7 +65,7 @@ async fn change(
 ) -> FromSwitch {
     let held = Configuration { generation: Generation(generation - 1), state: before.into() };
     let changes = state.changes_since(&held);
-    let [change]: [Change; 1] = changes.try_into().expect("there is one change");
+    let [change]: [NetworkStateChange; 1] = changes.try_into().expect("there is one change");
     link.ask(&ToSwitch::Change(Box::new(change))).await.unwrap()
 }
 
@@ -134,7 +134,10 @@ fn plugged(numbers: &[u8]) -> NetworkState {
             trust: None,
         };
         let container = ContainerId::from_bytes([number; 32]);
-        (number.to_string(), Cable { container, nics: vec![nic], dns: vec![], ports: vec![] })
+        (
+            number.to_string(),
+            NicSocketSpec { container, nics: vec![nic], dns: vec![], ports: vec![] },
+        )
     };
     NetworkState { cables: numbers.iter().copied().map(cable).collect(), ..Default::default() }
 }
@@ -175,9 +178,10 @@ async fn a_node_gives_a_switch_its_state_and_learns_what_is_in_use() {
     std::fs::create_dir_all(cables(directory.path())).unwrap();
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
     let (want, wanted) = watch::channel(None);
-    let (seen, mut sight) = watch::channel(Seen::default());
+    let (seen, mut sight) = watch::channel(SwitchStatus::default());
     let (_, wishes) = mpsc::unbounded_channel();
-    let attending = attend(directory.path().to_owned(), wanted, seen, wishes, metrics.clone());
+    let attending =
+        run_switch_client(directory.path().to_owned(), wanted, seen, wishes, metrics.clone());
     let attending = actix_rt::spawn(attending);
     let running = Running::start(directory.path());
     in_time(sight.wait_for(|seen| seen.uses.is_some())).await.unwrap();
@@ -200,10 +204,10 @@ async fn a_node_asks_for_a_lease_until_the_switch_has_it() {
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
     let (_want, wanted) = watch::channel(None);
     let (wish, wishes) = mpsc::unbounded_channel();
-    let seen = watch::Sender::new(Seen::default());
-    let attending = attend(directory.path().to_owned(), wanted, seen, wishes, metrics);
+    let seen = watch::Sender::new(SwitchStatus::default());
+    let attending = run_switch_client(directory.path().to_owned(), wanted, seen, wishes, metrics);
     let (answer, leased) = oneshot::channel();
-    wish.send(Wish { word: "2".to_owned(), slot: 1, answer }).ok().unwrap();
+    wish.send(LeaseRequest { word: "2".to_owned(), slot: 1, answer }).ok().unwrap();
     let lease = GuestLease { server: address(1), seconds: 60 };
     let switch = async {
         let (stream, _) = listener.accept().await.unwrap();
@@ -212,7 +216,7 @@ async fn a_node_asks_for_a_lease_until_the_switch_has_it() {
         while let Some(message) = link.receive::<ToSwitch>().await.unwrap() {
             let answer = match message {
                 ToSwitch::Tell => FromSwitch::Holds(Generation(0)),
-                ToSwitch::Introduce => FromSwitch::Reached(Introduction::default()),
+                ToSwitch::Introduce => FromSwitch::Reached(SwitchInfo::default()),
                 ToSwitch::Count | ToSwitch::Change(_) => {
                     FromSwitch::Kept { generation: Generation(0), counts: Counts::default() }
                 }
@@ -380,7 +384,7 @@ fn a_state_of_the_first_release_reads_as_none() {
     // Generation 3, and a state without fields.
     let sealed = envelope::seal(Format(0x4e03), 1, &[3]);
     std::fs::write(directory.path().join("network"), sealed).unwrap();
-    let kept = Kept::load(directory.path()).unwrap();
+    let kept = SwitchStateFile::load(directory.path()).unwrap();
     assert_eq!(kept.held(), Configuration::default());
 }
 
@@ -388,6 +392,6 @@ fn a_state_of_the_first_release_reads_as_none() {
 fn a_damaged_state_is_named_and_not_overwritten() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("network"), b"damaged").unwrap();
-    let (path, _) = Kept::load(directory.path()).err().unwrap();
+    let (path, _) = SwitchStateFile::load(directory.path()).err().unwrap();
     assert!(path.ends_with("network"));
 }

@@ -3,7 +3,7 @@
 
 use super::*;
 use berth_metrics::clones::CloneMetrics;
-use berth_node_hypervisor::qemu::clones::{Kind, Limits, Uplink};
+use berth_node_hypervisor::qemu::clones::{NetworkBackend, PoolLimits, TemplateKind};
 
 /// One kind, of which two stand ready.
 pub async fn host() -> Host {
@@ -11,15 +11,15 @@ pub async fn host() -> Host {
 }
 
 pub async fn host_confined_by(confiner: Confiner) -> Host {
-    host_with(Uplink::User, confiner).await
+    host_with(NetworkBackend::User, confiner).await
 }
 
-pub async fn host_with(network: Uplink, confiner: Confiner) -> Host {
+pub async fn host_with(network: NetworkBackend, confiner: Confiner) -> Host {
     let mut counted = None;
     let mut host = Host::with(|options| {
         options.confiner = confiner;
-        options.clones.limits = Some(Limits { idle: 2, most: 2 });
-        options.clones.usual = Some(Kind {
+        options.clones.limits = Some(PoolLimits { idle: 2, most: 2 });
+        options.clones.usual = Some(TemplateKind {
             vcpus: 1,
             memory: Bytes::mib(128),
             cpu_model: "Nehalem".to_owned(),

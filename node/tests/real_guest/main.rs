@@ -27,7 +27,7 @@ use berth_node::output::{Logs, LogsRequest, Reader};
 use berth_node::vm::{self, VmFacts, VmHandle};
 use berth_node::vm_settings::VmSettings;
 use berth_node_hypervisor::Hypervisor;
-use berth_node_hypervisor::qemu::confinement::{Confiner, Groups, GroupsOptions};
+use berth_node_hypervisor::qemu::confinement::{Cgroups, CgroupsOptions, Confiner};
 use berth_node_hypervisor::qemu::{AcceleratorChoice, Qemu, QemuOptions};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -162,7 +162,7 @@ impl Host {
             | Fact::RollAnswered) => panic!("{fact:?}"),
         };
         let mut phase = handle.phase();
-        let over = phase.wait_for(|phase| *phase == vm::Phase::Ended);
+        let over = phase.wait_for(|phase| *phase == vm::VmPhase::Ended);
         tokio::time::timeout(LIMIT, over).await.expect("an end in time").unwrap();
         let run_directory = &handle.settings().run_directory;
         assert!(!run_directory.exists(), "a run directory is left");
@@ -232,14 +232,14 @@ fn spec(command: &[&str]) -> ContainerSpec {
 }
 
 /// Control groups that nobody else has.
-fn groups() -> Arc<Groups> {
-    let options = GroupsOptions {
+fn groups() -> Arc<Cgroups> {
+    let options = CgroupsOptions {
         parent: "/".into(),
         host_name: "guest-test".to_owned(),
         host: HostId::from_bytes(rand::random()),
         memory: Bytes::gib(4),
     };
-    Arc::new(Groups::open(&options).expect("control groups; run it as root"))
+    Arc::new(Cgroups::open(&options).expect("control groups; run it as root"))
 }
 
 /// Reads until `stream` has said `wanted`.

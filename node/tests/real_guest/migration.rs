@@ -6,7 +6,9 @@ use super::*;
 use berth_model::Incarnation;
 use berth_model::handover::Handover;
 use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
-use berth_node::vm::migration::{Conduit, Migration, Part, Passages, Side};
+use berth_node::vm::migration::{
+    ChannelEnd, MigrationChannels, MigrationDirective, MigrationRole, MigrationSide,
+};
 
 /// Of one of the two hosts.
 struct End {
@@ -18,7 +20,7 @@ struct End {
 struct Pair {
     source: End,
     target: End,
-    passages: Passages,
+    passages: MigrationChannels,
     order: MigrationOrder,
 }
 
@@ -42,26 +44,26 @@ impl Pair {
         };
         let (source, target) =
             (End { host, settings, run }, End { host: other, settings: there, run: None });
-        Pair { source, target, passages: Passages::default(), order }
+        Pair { source, target, passages: MigrationChannels::default(), order }
     }
 
     fn run(&self) -> &VmHandle {
         self.source.run.as_ref().unwrap()
     }
 
-    fn migration(&self, side: Side) -> Migration {
-        let part = Part { side, order: self.order.clone() };
-        Migration { part, passages: self.passages.clone(), twins: Vec::new() }
+    fn migration(&self, side: MigrationSide) -> MigrationDirective {
+        let part = MigrationRole { side, order: self.order.clone() };
+        MigrationDirective { part, passages: self.passages.clone(), twins: Vec::new() }
     }
 
     /// Orders the next one; answers the two ends that streams would have.
-    async fn begin(&mut self, bandwidth: Option<Bytes>) -> [Conduit; 2] {
+    async fn begin(&mut self, bandwidth: Option<Bytes>) -> [ChannelEnd; 2] {
         self.order.number.count += 1;
         (self.order.bandwidth, self.order.cancelled) = (bandwidth, false);
-        self.run().migrate(Some(self.migration(Side::Source)));
+        self.run().migrate(Some(self.migration(MigrationSide::Source)));
         let End { host, settings, .. } = &self.target;
         let (hypervisor, networks) = (host.hypervisor.clone(), host.networks.clone());
-        let (migration, bases) = (self.migration(Side::Target), Default::default());
+        let (migration, bases) = (self.migration(MigrationSide::Target), Default::default());
         let (facts, metrics) = (host.tell.clone(), host.metrics.clone());
         let run =
             vm::receive(settings.clone(), migration, bases, hypervisor, networks, facts, metrics);
@@ -70,7 +72,7 @@ impl Pair {
             let taken = self.passages.take(|passage| passage.part.side == side);
             tokio::time::timeout(LIMIT, taken).await.expect("it begins in time").conduit
         };
-        [take(Side::Source).await, take(Side::Target).await]
+        [take(MigrationSide::Source).await, take(MigrationSide::Target).await]
     }
 
     async fn migrate(&mut self) -> MigrationCost {
@@ -121,7 +123,7 @@ impl End {
     async fn has_nothing(&mut self) {
         let run = self.run.take().unwrap();
         let mut phase = run.phase();
-        let over = phase.wait_for(|phase| *phase == vm::Phase::Ended);
+        let over = phase.wait_for(|phase| *phase == vm::VmPhase::Ended);
         tokio::time::timeout(LIMIT, over).await.expect("it leaves in time").unwrap();
         assert!(!self.settings.run_directory.exists());
         assert!(!berth_node::output::exit_path(&self.settings.directory, Epoch(1)).exists());
@@ -139,7 +141,7 @@ impl End {
 }
 
 /// Until one has said all, or something that is to be `kept` from the other.
-async fn pass_on([source, target]: &mut [Conduit; 2], kept: impl Fn(&Handover) -> bool) {
+async fn pass_on([source, target]: &mut [ChannelEnd; 2], kept: impl Fn(&Handover) -> bool) {
     let one_way = async |from: &mut mpsc::Receiver<Handover>, to: &mpsc::Sender<Handover>| {
         while let Some(said) = from.recv().await.filter(|said| !kept(said)) {
             drop(to.send(said).await);
@@ -214,7 +216,7 @@ async fn whatever_goes_wrong_in_a_migration_one_machine_goes_on() {
     let mut ends = pair.begin(slow).await;
     pass_on(&mut ends, is_under_way).await;
     pair.order.cancelled = true;
-    pair.run().migrate(Some(pair.migration(Side::Source)));
+    pair.run().migrate(Some(pair.migration(MigrationSide::Source)));
     pass_on(&mut ends, |_| false).await;
     assert_eq!(pair.stayed().await, "the migration was cancelled");
     pair.check_that_it_answers("cancelled").await;

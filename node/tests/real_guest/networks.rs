@@ -5,7 +5,7 @@ use super::*;
 use berth_metrics::node::NodeMetrics;
 use berth_model::network::{DirectoryUpdate, MTU, mac_of};
 use berth_model::{Attachments, Meta, Network, NetworkId, Nic, Rates, Subnet, Timestamp, Trust};
-use berth_node_hypervisor::qemu::clones::Uplink;
+use berth_node_hypervisor::qemu::clones::NetworkBackend;
 use berth_node_switch as switch;
 use std::net::Ipv4Addr;
 
@@ -59,7 +59,7 @@ fn attached(networks: &[Network]) -> Attachments {
 
 #[actix_rt::test]
 async fn a_clone_and_a_cold_machine_reach_their_networks_from_the_first_moment_on() {
-    let mut host = host_with(Uplink::Switch, Confiner::without_groups()).await;
+    let mut host = host_with(NetworkBackend::Switch, Confiner::without_groups()).await;
     let options = switch::Options {
         run_directory: host.root.path().join("run"),
         state_directory: host.root.path().to_owned(),
@@ -98,7 +98,8 @@ async fn a_clone_and_a_cold_machine_reach_their_networks_from_the_first_moment_o
         handle.write_stdin("on\n".into()).await.unwrap();
         hear(&mut reader, OutputStream::Stdout, "172.18.0.2\tguest\n172.19.0.2\tguest\n").await;
         let word = handle.machine().unwrap().cable().unwrap();
-        let socket = berth_node_base::nic::cables(&host.root.path().join("run")).join(format!("{word}.vm"));
+        let socket =
+            berth_node_base::nic::cables(&host.root.path().join("run")).join(format!("{word}.vm"));
         assert!(socket.exists());
         handle.write_stdin("over\n".into()).await.unwrap();
         assert_eq!(host.ended(&handle).await.code, 0);

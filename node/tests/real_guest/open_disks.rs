@@ -3,7 +3,7 @@
 use super::volumes::{mount, run};
 use super::*;
 use berth_model::VolumeState;
-use berth_node_hypervisor::{LaunchError, OpenDisk, PIECE, Shown, VolumeDisk};
+use berth_node_hypervisor::{DiskExport, LaunchError, OpenDisk, PIECE, VolumeDisk};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 
 /// Writes one file over again all the time, and another one whenever it is asked to.
@@ -85,7 +85,7 @@ fn mark(name: &str, good: bool) -> (String, bool) {
 }
 
 /// Brings a copy of a disk up to date; answers how many pieces were read.
-async fn update(copy: &mut Vec<u8>, shown: &mut dyn Shown) -> u64 {
+async fn update(copy: &mut Vec<u8>, shown: &mut dyn DiskExport) -> u64 {
     copy.resize(shown.size().0 as usize, 0);
     let mut count = 0;
     for piece in shown.changed().await.unwrap().into_iter().flatten() {

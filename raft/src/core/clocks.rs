@@ -20,16 +20,16 @@ use crate::options::ReplicaId;
 const NEAR_MS: u64 = 60_000;
 
 /// What was heard longer ago counts no more: a clock may have been set since.
-const HEARD_FOR: Duration = Duration::from_secs(10);
+const SAMPLE_TTL: Duration = Duration::from_secs(10);
 
 /// A wall-clock time, and the moment at which it was sampled.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct ClockSample {
     wall_ms: u64,
     at: Instant,
 }
 
-impl Seen {
+impl ClockSample {
     fn by(self, now: Instant) -> u64 {
         let since = now.saturating_duration_since(self.at).as_millis();
         self.wall_ms.saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
@@ -38,38 +38,38 @@ impl Seen {
 
 #[derive(Debug)]
 pub(crate) struct Clocks {
-    peers: BTreeMap<ReplicaId, Seen>,
+    peers: BTreeMap<ReplicaId, ClockSample>,
     /// The newest stamp in the log; none in a log that is empty.
-    stamp: Option<Seen>,
+    stamp: Option<ClockSample>,
 }
 
 impl Clocks {
     /// With the newest stamp on disk, in milliseconds; 0 for none.
     pub(crate) fn new(stamped_ms: u64, at: Instant) -> Self {
-        let stamp = (stamped_ms > 0).then_some(Seen { wall_ms: stamped_ms, at });
+        let stamp = (stamped_ms > 0).then_some(ClockSample { wall_ms: stamped_ms, at });
         Self { peers: BTreeMap::new(), stamp }
     }
 
     /// What time a peer has.
     pub(crate) fn heard(&mut self, peer: ReplicaId, wall_ms: u64, at: Instant) {
-        self.peers.insert(peer, Seen { wall_ms, at });
+        self.peers.insert(peer, ClockSample { wall_ms, at });
     }
 
     /// A stamp that went into the log, here or elsewhere.
     pub(crate) fn stamped(&mut self, wall_ms: u64, at: Instant) {
-        self.stamp = Some(Seen { wall_ms, at });
+        self.stamp = Some(ClockSample { wall_ms, at });
     }
 
     /// The time by which to stamp, in milliseconds since 1970.
     pub(crate) fn time(&self, own: ReplicaId, now: Moment, voters: &BTreeSet<ReplicaId>) -> u64 {
-        self.by_most(own, now, voters).unwrap_or_else(|| match self.stamp {
-            Some(stamp) => believe(now.wall_ms, stamp.by(now.at).min(now.wall_ms)),
+        self.majority_time(own, now, voters).unwrap_or_else(|| match self.stamp {
+            Some(stamp) => choose_time(now.wall_ms, stamp.by(now.at).min(now.wall_ms)),
             None => now.wall_ms,
         })
     }
 
     /// The time by the clocks of most voters; nothing while too few were heard.
-    pub(crate) fn by_most(
+    pub(crate) fn majority_time(
         &self,
         own: ReplicaId,
         now: Moment,
@@ -77,7 +77,7 @@ impl Clocks {
     ) -> Option<u64> {
         let others = voters.iter().filter(|id| **id != own);
         let heard = others.filter_map(|id| self.peers.get(id));
-        let heard = heard.filter(|seen| now.at.saturating_duration_since(seen.at) <= HEARD_FOR);
+        let heard = heard.filter(|seen| now.at.saturating_duration_since(seen.at) <= SAMPLE_TTL);
         let mut known: Vec<u64> = heard.map(|seen| seen.by(now.at)).collect();
         known.push(now.wall_ms);
         if known.len() <= voters.len() / 2 {
@@ -85,12 +85,12 @@ impl Clocks {
         }
         known.sort_unstable();
         // Of two that differ the earlier: what ends too late can still be ended.
-        Some(believe(now.wall_ms, known[(known.len() - 1) / 2]))
+        Some(choose_time(now.wall_ms, known[(known.len() - 1) / 2]))
     }
 }
 
 /// Our own clock's time, unless it is far from that of the others.
-fn believe(own: u64, theirs: u64) -> u64 {
+fn choose_time(own: u64, theirs: u64) -> u64 {
     if theirs.abs_diff(own) <= NEAR_MS { own } else { theirs }
 }
 
@@ -143,7 +143,7 @@ mod tests {
         let at = crate::clock::now();
         let mut clocks = Clocks::new(NOON, at);
         clocks.heard(2, NOON + HOUR_MS, at);
-        let now = Moment { at: at + 2 * HEARD_FOR, wall_ms: NOON + HOUR_MS };
-        assert_eq!(clocks.by_most(1, now, &BTreeSet::from([1, 2, 3])), None);
+        let now = Moment { at: at + 2 * SAMPLE_TTL, wall_ms: NOON + HOUR_MS };
+        assert_eq!(clocks.majority_time(1, now, &BTreeSet::from([1, 2, 3])), None);
     }
 }

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use raft::StateRole;
 
 use super::Core;
-use super::proposals::{self, Proposal};
+use super::proposals::{self, PendingProposal};
 use crate::batch::{Batch, Blob};
-use crate::handle::{ProposeError, Reply, Urgency};
+use crate::handle::{ProposalReply, ProposeError, Urgency};
 use crate::log::Position;
 use crate::machine::StateMachine;
-use crate::message::{Outcome, PeerMessage};
+use crate::message::{ForwardOutcome, PeerMessage};
 
 /// Writes under way beyond which commands are held back to share the next entry: the disk is busy
 /// anyway, and fewer, larger entries cost less on every replica.
@@ -18,7 +18,7 @@ const WRITES_AHEAD: usize = 2;
 const ENOUGH_COMMANDS: usize = 512;
 
 impl<M: StateMachine> Core<M> {
-    pub(super) fn take_proposal(&mut self, proposal: Proposal<Reply>) {
+    pub(super) fn take_proposal(&mut self, proposal: PendingProposal<ProposalReply>) {
         let refused = if self.progress.stopping.is_some() {
             Some((proposal.reply, Err(ProposeError::Stopped)))
         } else if proposal.urgency == Urgency::Wish
@@ -103,24 +103,29 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    pub(super) fn deliver(&self, answers: impl IntoIterator<Item = (Reply, proposals::Answer)>) {
+    pub(super) fn deliver(
+        &self,
+        answers: impl IntoIterator<Item = (ProposalReply, proposals::ProposalAnswer)>,
+    ) {
         for (reply, answer) in answers {
             match reply {
-                Reply::Local(reply) => {
+                ProposalReply::Local(reply) => {
                     // Whoever asked may have given up.
                     let _ = reply.send(answer);
                 }
-                Reply::Remote { peer, request } => {
+                ProposalReply::Remote { peer, request } => {
                     let outcome = match answer {
-                        Ok(applied) => Outcome::Applied {
+                        Ok(applied) => ForwardOutcome::Applied {
                             index: applied.index,
                             answer: Blob(Bytes::from(applied.answer)),
                         },
-                        Err(ProposeError::Full) => Outcome::Full,
-                        Err(ProposeError::TooLarge) => Outcome::TooLarge,
-                        Err(ProposeError::Unknown) => Outcome::Unknown,
-                        Err(ProposeError::LowSpace) => Outcome::LowSpace,
-                        Err(ProposeError::NoLeader | ProposeError::Stopped) => Outcome::NotLeader,
+                        Err(ProposeError::Full) => ForwardOutcome::Full,
+                        Err(ProposeError::TooLarge) => ForwardOutcome::TooLarge,
+                        Err(ProposeError::Unknown) => ForwardOutcome::Unknown,
+                        Err(ProposeError::LowSpace) => ForwardOutcome::LowSpace,
+                        Err(ProposeError::NoLeader | ProposeError::Stopped) => {
+                            ForwardOutcome::NotLeader
+                        }
                     };
                     // A lost answer is Unknown at the other end, by its deadline.
                     self.outbox.send(peer, PeerMessage::Proposed { request, outcome });

@@ -30,7 +30,7 @@ pub(crate) struct Hashes {
 
 /// The result of comparing state hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum HashComparison {
     /// The other side has not got there yet, or we never were there.
     Open,
     Same,
@@ -39,25 +39,25 @@ pub(crate) enum Verdict {
 
 impl Hashes {
     /// Our state after `index` has this hash.
-    pub(crate) fn ours(&mut self, index: u64, hash: u64) -> Verdict {
+    pub(crate) fn record_own(&mut self, index: u64, hash: u64) -> HashComparison {
         let verdict = compare(&mut self.leaders, index, hash);
-        if verdict == Verdict::Open {
+        if verdict == HashComparison::Open {
             keep(&mut self.ours, index, hash);
         }
         verdict
     }
 
     /// The leader's state after `index` has this hash.
-    pub(crate) fn leaders(&mut self, index: u64, hash: u64) -> Verdict {
+    pub(crate) fn record_leader(&mut self, index: u64, hash: u64) -> HashComparison {
         let verdict = compare(&mut self.ours, index, hash);
-        if verdict == Verdict::Open {
+        if verdict == HashComparison::Open {
             keep(&mut self.leaders, index, hash);
         }
         verdict
     }
 
     /// The state of `replica` after `index` has this hash.
-    pub(crate) fn said(&mut self, replica: ReplicaId, index: u64, hash: u64) {
+    pub(crate) fn record_peer(&mut self, replica: ReplicaId, index: u64, hash: u64) {
         if index > self.newest {
             self.newest = index;
             self.said.clear();
@@ -74,38 +74,38 @@ impl Hashes {
 
     /// How the hash of `leader` stands to what most have. If nobody's is that of most once all have
     /// spoken who can, the leader's counts.
-    pub(crate) fn by_most(
+    pub(crate) fn compare_with_majority(
         &self,
         leader: ReplicaId,
         voters: &BTreeSet<ReplicaId>,
         can_speak: impl Fn(ReplicaId) -> bool,
-    ) -> Verdict {
-        let Some(leaders) = self.said.get(&leader) else { return Verdict::Open };
+    ) -> HashComparison {
+        let Some(leaders) = self.said.get(&leader) else { return HashComparison::Open };
         let have_most = |hash: &u64| {
             let alike = voters.iter().filter(|voter| self.said.get(voter) == Some(hash));
             alike.count() > voters.len() / 2
         };
         let is_silent = |voter: &ReplicaId| !self.said.contains_key(voter) && can_speak(*voter);
         if have_most(leaders) {
-            Verdict::Same
+            HashComparison::Same
         } else if self.said.values().any(have_most) {
-            Verdict::Different
+            HashComparison::Different
         } else if voters.iter().any(is_silent) {
-            Verdict::Open
+            HashComparison::Open
         } else {
-            Verdict::Same
+            HashComparison::Same
         }
     }
 }
 
-fn compare(others: &mut VecDeque<(u64, u64)>, index: u64, hash: u64) -> Verdict {
+fn compare(others: &mut VecDeque<(u64, u64)>, index: u64, hash: u64) -> HashComparison {
     match others.iter().position(|(at, _)| *at == index) {
         Some(position) => match others.remove(position) {
-            Some((_, other)) if other == hash => Verdict::Same,
-            Some(_) => Verdict::Different,
-            None => Verdict::Open,
+            Some((_, other)) if other == hash => HashComparison::Same,
+            Some(_) => HashComparison::Different,
+            None => HashComparison::Open,
         },
-        None => Verdict::Open,
+        None => HashComparison::Open,
     }
 }
 
@@ -124,36 +124,38 @@ mod tests {
     #[test]
     fn hashes_are_compared_whichever_comes_first() {
         let mut hashes = Hashes::default();
-        assert_eq!(hashes.ours(1024, 7), Verdict::Open);
-        assert_eq!(hashes.leaders(1024, 7), Verdict::Same);
-        assert_eq!(hashes.leaders(2048, 8), Verdict::Open);
-        assert_eq!(hashes.ours(2048, 9), Verdict::Different);
+        assert_eq!(hashes.record_own(1024, 7), HashComparison::Open);
+        assert_eq!(hashes.record_leader(1024, 7), HashComparison::Same);
+        assert_eq!(hashes.record_leader(2048, 8), HashComparison::Open);
+        assert_eq!(hashes.record_own(2048, 9), HashComparison::Different);
     }
 
     #[test]
     fn what_most_have_counts_and_of_two_the_leader() {
         let by_most = |said: &[(ReplicaId, u64)], can_speak: &[ReplicaId]| {
             let mut hashes = Hashes::default();
-            hashes.said(3, 1024, 5);
-            said.iter().for_each(|(replica, hash)| hashes.said(*replica, 2048, *hash));
-            hashes.said(3, 1024, 5);
-            hashes.by_most(1, &BTreeSet::from([1, 2, 3]), |voter| can_speak.contains(&voter))
+            hashes.record_peer(3, 1024, 5);
+            said.iter().for_each(|(replica, hash)| hashes.record_peer(*replica, 2048, *hash));
+            hashes.record_peer(3, 1024, 5);
+            hashes.compare_with_majority(1, &BTreeSet::from([1, 2, 3]), |voter| {
+                can_speak.contains(&voter)
+            })
         };
-        assert_eq!(by_most(&[(1, 7)], &[2, 3]), Verdict::Open);
-        assert_eq!(by_most(&[(2, 7), (3, 7)], &[2, 3]), Verdict::Open);
-        assert_eq!(by_most(&[(1, 7), (3, 7)], &[2, 3]), Verdict::Same);
-        assert_eq!(by_most(&[(1, 8), (2, 7)], &[2, 3]), Verdict::Open);
-        assert_eq!(by_most(&[(1, 8), (2, 7), (3, 7)], &[2, 3]), Verdict::Different);
-        assert_eq!(by_most(&[(1, 8), (2, 7)], &[2]), Verdict::Same);
-        assert_eq!(by_most(&[(1, 8), (2, 7), (4, 7)], &[2]), Verdict::Same, "4 has no vote");
+        assert_eq!(by_most(&[(1, 7)], &[2, 3]), HashComparison::Open);
+        assert_eq!(by_most(&[(2, 7), (3, 7)], &[2, 3]), HashComparison::Open);
+        assert_eq!(by_most(&[(1, 7), (3, 7)], &[2, 3]), HashComparison::Same);
+        assert_eq!(by_most(&[(1, 8), (2, 7)], &[2, 3]), HashComparison::Open);
+        assert_eq!(by_most(&[(1, 8), (2, 7), (3, 7)], &[2, 3]), HashComparison::Different);
+        assert_eq!(by_most(&[(1, 8), (2, 7)], &[2]), HashComparison::Same);
+        assert_eq!(by_most(&[(1, 8), (2, 7), (4, 7)], &[2]), HashComparison::Same, "4 has no vote");
     }
 
     #[test]
     fn memory_is_bounded() {
         let mut hashes = Hashes::default();
         for index in 0..1000 {
-            hashes.ours(index, 1);
-            hashes.leaders(index + 5000, 1);
+            hashes.record_own(index, 1);
+            hashes.record_leader(index + 5000, 1);
         }
         assert_eq!((hashes.ours.len(), hashes.leaders.len()), (KEPT, KEPT));
     }

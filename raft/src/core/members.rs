@@ -18,11 +18,11 @@ use raft::StateRole;
 use raft::eraftpb::Entry;
 use tokio::sync::watch;
 
-use super::{Core, End};
-use crate::group::{Group, Seen};
+use super::{Core, LoopExit};
+use crate::group::{Group, PeerProgress};
 use crate::handle::ReplyTo;
 use crate::machine::StateMachine;
-use crate::members::{Change, Members, Refusal, Verdict};
+use crate::members::{ChangeDecision, Members, MembershipChange, MembershipRefusal};
 use crate::message::{Granted, PeerMessage};
 use crate::options::ReplicaId;
 use crate::status::StopReason;
@@ -35,13 +35,13 @@ const KEEPS_UP_ENTRIES: u64 = 4096;
 /// or hangs itself, though there may be a link to it.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 /// Questions that may be on their way to the leader.
-const ASKED_MAX: usize = 256;
+const REQUESTS_MAX: usize = 256;
 /// Election timeouts without a leader after which a replica asks its peers for the membership.
 const LEADERLESS_TIMEOUTS: usize = 4;
 
 /// A local request to read or change the group's membership.
-pub(crate) struct Asked {
-    pub(crate) change: Option<Change>,
+pub(crate) struct GroupRequest {
+    pub(crate) change: Option<MembershipChange>,
     pub(crate) reply: ReplyTo<Granted>,
 }
 
@@ -99,7 +99,7 @@ impl Membership {
 
     /// Takes calls of more replicas, before anybody is shown that they belong to the group: a majority
     /// may need them already.
-    fn let_in(&self, addresses: &BTreeMap<ReplicaId, SocketAddr>) {
+    fn allow_peers(&self, addresses: &BTreeMap<ReplicaId, SocketAddr>) {
         self.seen.send_if_modified(|seen| {
             let before = seen.addresses.len();
             for (id, address) in addresses {
@@ -123,7 +123,7 @@ impl Membership {
 
 impl<M: StateMachine> Core<M> {
     /// Applies an entry that changes the group.
-    pub(super) fn change_members(&mut self, entry: &Entry) -> Result<(), End> {
+    pub(super) fn change_members(&mut self, entry: &Entry) -> Result<(), LoopExit> {
         let unreadable =
             |detail: String| StopReason::UnreadableEntry { index: entry.index, detail };
         let mut next =
@@ -164,7 +164,7 @@ impl<M: StateMachine> Core<M> {
         self.members.closing = false;
         self.members.now = members;
         self.link_members();
-        self.members.let_in(&self.members.now.addresses);
+        self.members.allow_peers(&self.members.now.addresses);
     }
 
     fn link_members(&self) {
@@ -173,7 +173,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// A peer looks for a leader.
-    pub(super) fn tell_members(&self, to: ReplicaId) {
+    pub(super) fn send_members(&self, to: ReplicaId) {
         // It asks again if this is lost.
         self.outbox.send(to, PeerMessage::Members(Box::new(self.members.now.clone())));
     }
@@ -206,14 +206,14 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    pub(super) fn hear_members(&mut self, members: Members) {
+    pub(super) fn receive_members(&mut self, members: Members) {
         let Membership { now, told, .. } = &self.members;
         let is_news = members.at > now.at.max(told.at) && members.contains(self.options.id);
         // Who waits to join is told by a snapshot.
         if is_news && !now.is_empty() {
             self.members.told = members;
             self.link_members();
-            self.members.let_in(&self.members.told.addresses);
+            self.members.allow_peers(&self.members.told.addresses);
         }
     }
 
@@ -253,14 +253,14 @@ impl<M: StateMachine> Core<M> {
     /// A peer says that this replica was removed by the entry at `at` or before. Old news if we know
     /// more, and are back; or if we wait to join: a learner that was given up may be called again, and
     /// whoever has yet to hear of that lets us in a moment later.
-    pub(super) fn told_removed(&self, at: u64) -> Result<(), End> {
+    pub(super) fn on_removal_notice(&self, at: u64) -> Result<(), LoopExit> {
         let now = &self.members.now;
         let is_news = !now.is_empty() && (at > now.at || !now.contains(self.options.id));
         if is_news { Err(StopReason::Removed.into()) } else { Ok(()) }
     }
 
     /// Takes the next step of a change that is under way, if this replica leads.
-    pub(super) fn guide_members(&mut self) {
+    pub(super) fn advance_members(&mut self) {
         self.close_change();
         if !self.leads() || self.node.raft.has_pending_conf() {
             return;
@@ -326,9 +326,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Answers a question of this process, or passes it on to the leader.
-    pub(super) fn take_question(&mut self, asked: Asked) {
+    pub(super) fn take_group_request(&mut self, asked: GroupRequest) {
         let leader = self.node.raft.leader_id;
-        let Asked { change, reply } = asked;
+        let GroupRequest { change, reply } = asked;
         if self.leads() {
             // Whoever asked may have given up.
             let _ = reply.send(self.grant(change));
@@ -337,7 +337,7 @@ impl<M: StateMachine> Core<M> {
         self.members.asked.retain(|_, waiting| !waiting.is_closed());
         let request = self.members.next_request;
         let message = PeerMessage::Group { request, change };
-        let has_room = self.members.asked.len() < ASKED_MAX;
+        let has_room = self.members.asked.len() < REQUESTS_MAX;
         if leader != self.options.id && has_room && self.outbox.send(leader, message) {
             self.members.next_request += 1;
             self.members.asked.insert(request, reply);
@@ -346,48 +346,53 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    pub(super) fn hear_question(&mut self, from: ReplicaId, request: u64, change: Option<Change>) {
+    pub(super) fn receive_group_request(
+        &mut self,
+        from: ReplicaId,
+        request: u64,
+        change: Option<MembershipChange>,
+    ) {
         if change.is_none() && !self.leads() {
-            self.tell_members(from);
+            self.send_members(from);
         }
         let granted = if self.leads() { self.grant(change) } else { Granted::NoLeader };
         // Whoever asked asks again if this is lost.
         self.outbox.send(from, PeerMessage::Granted { request, granted });
     }
 
-    pub(super) fn hear_granted(&mut self, request: u64, granted: Granted) {
+    pub(super) fn receive_granted(&mut self, request: u64, granted: Granted) {
         if let Some(reply) = self.members.asked.remove(&request) {
             // Whoever asked may have given up.
             let _ = reply.send(granted);
         }
     }
 
-    fn grant(&mut self, change: Option<Change>) -> Granted {
+    fn grant(&mut self, change: Option<MembershipChange>) -> Granted {
         let Some(change) = change else { return Granted::Group(Box::new(self.group())) };
         let own = self.options.id;
         if !self.node.raft.commit_to_current_term() {
             return Granted::NoLeader;
         }
         if self.node.raft.has_pending_conf() {
-            return Granted::Refused(Refusal::Underway);
+            return Granted::Refused(MembershipRefusal::Underway);
         }
         let runs = |id| match change {
             // From the next entry on, the others alone confirm what is written.
-            Change::Remove { .. } => self.is_within(id, KEEPS_UP_ENTRIES),
-            Change::Add { .. } | Change::Replace { .. } | Change::Transfer { .. } => {
-                self.outbox.is_connected(id)
-            }
+            MembershipChange::Remove { .. } => self.is_within(id, KEEPS_UP_ENTRIES),
+            MembershipChange::Add { .. }
+            | MembershipChange::Replace { .. }
+            | MembershipChange::Transfer { .. } => self.outbox.is_connected(id),
         };
-        match self.members.now.judge(change, own, runs) {
-            Ok(Verdict::Nothing) => {}
-            Ok(Verdict::Change(next)) => self.propose_members(&next),
-            Ok(Verdict::Transfer(to)) => self.node.transfer_leader(to),
-            Ok(Verdict::HandOver) => {
+        match self.members.now.decide_change(change, own, runs) {
+            Ok(ChangeDecision::Nothing) => {}
+            Ok(ChangeDecision::Change(next)) => self.propose_members(&next),
+            Ok(ChangeDecision::Transfer(to)) => self.node.transfer_leader(to),
+            Ok(ChangeDecision::HandOver) => {
                 let voters = self.members.now.voters.clone();
                 self.hand_over(&voters);
                 return Granted::NoLeader;
             }
-            Err(Refusal::NoQuorum { id, .. }) if self.awaits_word_but_of(id) => {
+            Err(MembershipRefusal::NoQuorum { id, .. }) if self.awaits_word_but_of(id) => {
                 return Granted::NoLeader;
             }
             Err(refusal) => return Granted::Refused(refusal),
@@ -400,7 +405,7 @@ impl<M: StateMachine> Core<M> {
         let raft = &self.node.raft;
         let seen = |(id, progress): (&ReplicaId, &raft::Progress)| {
             let runs = *id == self.options.id || self.outbox.is_connected(*id);
-            (*id, Seen { runs, matched: progress.matched })
+            (*id, PeerProgress { runs, matched: progress.matched })
         };
         Group {
             leader: Some(self.options.id),

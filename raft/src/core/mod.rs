@@ -15,15 +15,15 @@
 
 pub(crate) mod clocks;
 mod commands;
+pub(crate) mod disk_space;
+pub(crate) mod election_timeout;
 pub(crate) mod hashes;
 pub(crate) mod members;
 mod own_disk;
-pub(crate) mod patience;
 mod peers;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 mod ready;
-pub(crate) mod room;
 mod snapshot;
 mod stop;
 
@@ -39,12 +39,12 @@ use raft::{RawNode, StateRole};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
-use crate::aside::{Aside, Task};
+use crate::background::{BackgroundRunner, BackgroundTask};
 use crate::clock::{self, Moment};
-use crate::handle::{Inbox, ReadError, Reply, ReplyTo};
+use crate::handle::{Inbox, ProposalReply, ReadError, ReplyTo};
 use crate::log::fetch::Fetched;
 use crate::log::storage::RaftStorage;
-use crate::log::writer::{Fatal, Writer};
+use crate::log::writer::{Fatal, LogWriter};
 use crate::log::{Durable, Position};
 use crate::machine::StateMachine;
 use crate::members::Members;
@@ -52,24 +52,24 @@ use crate::message::{PeerMessage, RaftMessage};
 use crate::net::{Net, SendSnapshot};
 use crate::options::{Options, ReplicaId};
 use crate::outbox::Outbox;
-use crate::snapshots::{Header, SnapshotError, Snapshots};
+use crate::snapshots::{SnapshotError, SnapshotHeader, Snapshots};
 use crate::status::{Role, Status, StopReason};
 
 use clocks::Clocks;
+use disk_space::DiskSpaceReports;
+use election_timeout::ElectionTimeout;
 use hashes::Hashes;
-use members::{Asked, Membership};
-use patience::Patience;
-use proposals::{Proposal, Proposals};
-use reads::{Read, Reads};
-use room::Room;
+use members::{GroupRequest, Membership};
+use proposals::{PendingProposal, Proposals};
+use reads::{PendingRead, Reads};
 
 /// Inputs of one turn.
 const TURN_INPUTS: usize = 8192;
 
 /// An input of the loop.
-pub(crate) enum Input {
-    Propose(Proposal<Reply>),
-    Read(Read<ReplyTo<Result<u64, ReadError>>>),
+pub(crate) enum CoreInput {
+    Propose(PendingProposal<ProposalReply>),
+    Read(PendingRead<ReplyTo<Result<u64, ReadError>>>),
     Peer {
         from: ReplicaId,
         message: PeerMessage,
@@ -93,7 +93,7 @@ pub(crate) enum Input {
     Transfer(ReplicaId),
     /// Whether the disk that the log is on is nearly full.
     LowSpace(bool),
-    Group(Asked),
+    Group(GroupRequest),
     /// A peer called while this replica waits to join a group.
     Met {
         peer: ReplicaId,
@@ -108,16 +108,16 @@ pub(crate) struct ReceivedSnapshot {
     pub(crate) from: ReplicaId,
     pub(crate) message: RaftMessage,
     pub(crate) path: PathBuf,
-    pub(crate) header: Header,
+    pub(crate) header: SnapshotHeader,
     pub(crate) bytes: Vec<u8>,
     pub(crate) accepted: ReplyTo<bool>,
 }
 
 /// A received snapshot, between its message and the ready that installs it.
-struct Incoming {
+struct PendingSnapshot {
     position: Position,
     path: PathBuf,
-    header: Header,
+    header: SnapshotHeader,
     bytes: Vec<u8>,
 }
 
@@ -128,36 +128,36 @@ pub(crate) struct Core<M> {
     pub(crate) own: Inbox,
     pub(crate) outbox: Outbox,
     pub(crate) send_snapshot: UnboundedSender<SendSnapshot>,
-    pub(crate) writer: Writer,
+    pub(crate) writer: LogWriter,
     pub(crate) snapshots: Snapshots,
     /// What the disk holds or will hold once the writer has done its work.
     pub(crate) durable: Durable,
-    pub(crate) proposals: Proposals<Reply>,
+    pub(crate) proposals: Proposals<ProposalReply>,
     pub(crate) reads: Reads<ReplyTo<Result<u64, ReadError>>>,
     pub(crate) hashes: Hashes,
     pub(crate) members: Membership,
-    pub(crate) progress: Progress,
+    pub(crate) progress: LoopProgress,
     pub(crate) status: watch::Sender<Status>,
     pub(crate) metrics: RaftMetrics,
     pub(crate) fatal: Fatal,
-    pub(crate) aside: Aside,
-    pub(crate) patience: Patience,
+    pub(crate) aside: BackgroundRunner,
+    pub(crate) patience: ElectionTimeout,
     pub(crate) clocks: Clocks,
-    pub(crate) room: Room,
+    pub(crate) room: DiskSpaceReports,
     /// When this turn began.
     pub(crate) now: Moment,
 }
 
 /// The amount applied since the last snapshot.
 #[derive(Clone, Copy, Default)]
-struct Since {
+struct SinceSnapshot {
     entries: u64,
     bytes: u64,
     commands: u64,
 }
 
 /// The loop's counters and flags.
-pub(crate) struct Progress {
+pub(crate) struct LoopProgress {
     pub(crate) applied: u64,
     /// Newest stamp that was applied, in milliseconds.
     pub(crate) applied_ms: u64,
@@ -167,17 +167,17 @@ pub(crate) struct Progress {
     unwritten: std::collections::VecDeque<u64>,
     /// The ready that brings the present term to disk, until it has.
     term_write: Option<u64>,
-    since_snapshot: Since,
+    since_snapshot: SinceSnapshot,
     /// Size of the newest snapshot that was made or taken since the start.
     snapshot_bytes: u64,
-    snapshot_task: Option<Task>,
-    fetch_task: Option<Task>,
-    incoming: Option<Incoming>,
+    snapshot_task: Option<BackgroundTask>,
+    fetch_task: Option<BackgroundTask>,
+    incoming: Option<PendingSnapshot>,
     /// Whether passing commands on is worth trying; a peer that says it does not lead ends it until
     /// the next tick.
     may_forward: bool,
     leader: ReplicaId,
-    standstill: own_disk::Standstill,
+    standstill: own_disk::DiskStall,
     stopping: Option<Instant>,
     next_tick: Option<Instant>,
     /// When the others are told next of this machine.
@@ -188,7 +188,7 @@ pub(crate) struct Progress {
     had_a_disk: bool,
 }
 
-impl Progress {
+impl LoopProgress {
     /// `newest_ms` is the stamp of the last entry, applied or not.
     pub(crate) fn new(applied: u64, applied_ms: u64, newest_ms: u64) -> Self {
         Self {
@@ -197,14 +197,14 @@ impl Progress {
             stamped_ms: applied_ms.max(newest_ms),
             unwritten: std::collections::VecDeque::new(),
             term_write: None,
-            since_snapshot: Since::default(),
+            since_snapshot: SinceSnapshot::default(),
             snapshot_bytes: 0,
             snapshot_task: None,
             fetch_task: None,
             incoming: None,
             may_forward: true,
             leader: 0,
-            standstill: own_disk::Standstill::default(),
+            standstill: own_disk::DiskStall::default(),
             stopping: None,
             next_tick: None,
             next_machine: None,
@@ -215,14 +215,14 @@ impl Progress {
 }
 
 /// The reason why the loop exits: an orderly stop, or the equivalent of a crash.
-pub(crate) enum End {
+pub(crate) enum LoopExit {
     Reason(StopReason),
     Crash,
 }
 
-impl From<StopReason> for End {
+impl From<StopReason> for LoopExit {
     fn from(reason: StopReason) -> Self {
-        End::Reason(reason)
+        LoopExit::Reason(reason)
     }
 }
 
@@ -230,7 +230,7 @@ impl<M: StateMachine> Core<M> {
     /// Runs until the replica ends; then everything of it is gone but its files.
     pub(crate) fn run(
         mut self,
-        inbox: Receiver<Input>,
+        inbox: Receiver<CoreInput>,
         net: Net,
         stopped: watch::Sender<Option<StopReason>>,
     ) {
@@ -261,7 +261,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    fn turns(&mut self, inbox: &Receiver<Input>) -> Result<std::convert::Infallible, End> {
+    fn turns(&mut self, inbox: &Receiver<CoreInput>) -> Result<std::convert::Infallible, LoopExit> {
         self.begin(clock::moment())?;
         loop {
             let wait = self.next_tick().saturating_duration_since(clock::now());
@@ -277,7 +277,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// What was committed before the start is applied before anybody is listened to.
-    pub(crate) fn begin(&mut self, now: Moment) -> Result<(), End> {
+    pub(crate) fn begin(&mut self, now: Moment) -> Result<(), LoopExit> {
         self.now = now;
         self.progress.next_tick = Some(now.at + self.options.tick);
         self.readies()?;
@@ -294,8 +294,8 @@ impl<M: StateMachine> Core<M> {
     pub(crate) fn turn(
         &mut self,
         now: Moment,
-        inputs: impl Iterator<Item = Input>,
-    ) -> Result<(), End> {
+        inputs: impl Iterator<Item = CoreInput>,
+    ) -> Result<(), LoopExit> {
         self.now = now;
         for input in inputs.take(TURN_INPUTS) {
             self.own.taken();
@@ -311,43 +311,43 @@ impl<M: StateMachine> Core<M> {
         self.check_stop(now.at)
     }
 
-    fn take(&mut self, input: Input) -> Result<(), End> {
+    fn take(&mut self, input: CoreInput) -> Result<(), LoopExit> {
         match input {
-            Input::Propose(proposal) => self.take_proposal(proposal),
-            Input::Read(read) if planted::is(Bug::StaleRead) => {
+            CoreInput::Propose(proposal) => self.take_proposal(proposal),
+            CoreInput::Read(read) if planted::is(Bug::StaleRead) => {
                 // Whoever asked may have given up.
                 let _ = read.reply.send(Ok(self.progress.applied));
             }
-            Input::Read(read) => {
+            CoreInput::Read(read) => {
                 if let Some((reply, answer)) = self.reads.take(read) {
                     // Whoever asked may have given up.
                     let _ = reply.send(answer);
                 }
             }
-            Input::Peer { from, message } => self.hear(from, message)?,
-            Input::LinkUp => self.progress.may_forward = true,
-            Input::LinkDown(peer) => {
+            CoreInput::Peer { from, message } => self.receive_message(from, message)?,
+            CoreInput::LinkUp => self.progress.may_forward = true,
+            CoreInput::LinkDown(peer) => {
                 self.node.report_unreachable(peer);
                 let lost = self.proposals.link_lost(peer);
                 self.deliver(lost);
             }
-            Input::Persisted(number) => self.persisted(number),
-            Input::SnapshotMade { position, members, outcome } => {
+            CoreInput::Persisted(number) => self.persisted(number),
+            CoreInput::SnapshotMade { position, members, outcome } => {
                 self.snapshot_made(position, *members, outcome);
                 self.maybe_snapshot();
             }
-            Input::Fetched(fetched) => {
+            CoreInput::Fetched(fetched) => {
                 let context = self.node.mut_store().fetches.put(*fetched);
                 self.node.on_entries_fetched(context);
             }
-            Input::SnapshotReceived(received) => self.snapshot_received(*received)?,
-            Input::SnapshotSent { to, delivered } => self.snapshot_sent(to, delivered),
-            Input::LowSpace(low) => self.room.own = low,
-            Input::Transfer(to) => self.node.transfer_leader(to),
-            Input::Group(asked) => self.take_question(asked),
-            Input::Met { peer, address } => self.met(peer, address),
-            Input::Stop => self.begin_stop(),
-            Input::Crash => return Err(End::Crash),
+            CoreInput::SnapshotReceived(received) => self.snapshot_received(*received)?,
+            CoreInput::SnapshotSent { to, delivered } => self.snapshot_sent(to, delivered),
+            CoreInput::LowSpace(low) => self.room.own = low,
+            CoreInput::Transfer(to) => self.node.transfer_leader(to),
+            CoreInput::Group(asked) => self.take_group_request(asked),
+            CoreInput::Met { peer, address } => self.met(peer, address),
+            CoreInput::Stop => self.begin_stop(),
+            CoreInput::Crash => return Err(LoopExit::Crash),
         }
         Ok(())
     }
@@ -378,9 +378,9 @@ impl<M: StateMachine> Core<M> {
         };
         self.progress.next_tick = Some(next);
         self.progress.may_forward = true;
-        self.mind_own_disk();
-        self.compare_machines();
-        self.guide_members();
+        self.check_own_disk();
+        self.exchange_host_status();
+        self.advance_members();
         let expired = self.proposals.expire(now);
         self.deliver(expired);
         for (reply, answer) in self.reads.tick(now) {
@@ -393,7 +393,7 @@ impl<M: StateMachine> Core<M> {
         // Whenever raft-rs begins to count anew it has drawn a timeout; it looks at it from the next
         // tick on.
         if self.node.raft.election_elapsed == 0 {
-            let timeout = self.patience.draw(self.options.election_ticks);
+            let timeout = self.patience.next_timeout(self.options.election_ticks);
             self.node.raft.set_randomized_election_timeout(timeout);
         }
         self.node.tick();

@@ -9,21 +9,21 @@ use super::Core;
 use crate::machine::StateMachine;
 
 /// Election timeouts that a leader's disk may stand still for while the others go on.
-const PATIENCE: usize = 2;
+const STALL_LIMIT: usize = 2;
 
 /// Measures how long the newest entry on disk has stayed the same while newer entries were
 /// committed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Standstill {
+pub(super) struct DiskStall {
     persisted: u64,
     ticks: usize,
 }
 
-impl Standstill {
+impl DiskStall {
     /// One tick later; whether it has lasted for `most` ticks since that was said last.
     fn tick(&mut self, persisted: u64, committed: u64, most: usize) -> bool {
         if persisted != self.persisted || persisted >= committed {
-            *self = Standstill { persisted, ticks: 0 };
+            *self = DiskStall { persisted, ticks: 0 };
             return false;
         }
         self.ticks += 1;
@@ -37,10 +37,10 @@ impl Standstill {
 
 impl<M: StateMachine> Core<M> {
     /// To be called each tick.
-    pub(super) fn mind_own_disk(&mut self) {
+    pub(super) fn check_own_disk(&mut self) {
         let log = &self.node.raft.raft_log;
         let (persisted, committed) = (log.persisted, log.committed);
-        let most = PATIENCE * self.options.election_ticks;
+        let most = STALL_LIMIT * self.options.election_ticks;
         let is_long = self.progress.standstill.tick(persisted, committed, most);
         if is_long && self.node.raft.state == StateRole::Leader {
             tracing::error!(
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn only_a_disk_that_stands_still_behind_the_others_is_given_up() {
-        let mut standstill = Standstill::default();
+        let mut standstill = DiskStall::default();
         // Slow, but it writes.
         assert!((1..50).all(|entry| !standstill.tick(entry / 3, entry + 9, 4)));
         // Nothing to do.

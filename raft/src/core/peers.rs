@@ -6,13 +6,13 @@ use berth_wire::planted::{self, Bug};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
-use super::hashes::Verdict;
-use super::proposals::Proposal;
-use super::{Core, End};
-use crate::handle::{Applied, ProposeError, Reply};
+use super::hashes::HashComparison;
+use super::proposals::PendingProposal;
+use super::{Core, LoopExit};
+use crate::handle::{Applied, ProposalReply, ProposeError};
 use crate::log::FOUNDING;
 use crate::machine::StateMachine;
-use crate::message::{Outcome, PeerMessage, RaftMessage};
+use crate::message::{ForwardOutcome, PeerMessage, RaftMessage};
 use crate::options::ReplicaId;
 use crate::status::StopReason;
 
@@ -23,12 +23,16 @@ const MACHINE_EVERY: Duration = Duration::from_secs(1);
 const LONGEST_DEADLINE: Duration = Duration::from_secs(600);
 
 impl<M: StateMachine> Core<M> {
-    pub(super) fn hear(&mut self, from: ReplicaId, message: PeerMessage) -> Result<(), End> {
+    pub(super) fn receive_message(
+        &mut self,
+        from: ReplicaId,
+        message: PeerMessage,
+    ) -> Result<(), LoopExit> {
         match message {
             PeerMessage::Pulse => {}
-            PeerMessage::Raft(message) => self.hear_raft(from, message)?,
+            PeerMessage::Raft(message) => self.receive_raft(from, message)?,
             PeerMessage::Propose { request, urgency, deadline_ms, command } => {
-                let reply = Reply::Remote { peer: from, request };
+                let reply = ProposalReply::Remote { peer: from, request };
                 let deadline = Duration::from_millis(deadline_ms).min(LONGEST_DEADLINE);
                 let too_large = command.0.len() > self.options.command_limit;
                 if !self.leads() || self.progress.stopping.is_some() {
@@ -38,19 +42,23 @@ impl<M: StateMachine> Core<M> {
                 } else {
                     let deadline = self.now.at + deadline;
                     let command = command.0;
-                    self.take_proposal(Proposal { command, deadline, urgency, reply });
+                    self.take_proposal(PendingProposal { command, deadline, urgency, reply });
                 }
             }
-            PeerMessage::Proposed { request, outcome } => self.hear_outcome(from, request, outcome),
-            PeerMessage::StateHash { index, hash } => {
-                let verdict = self.hashes.leaders(index, hash);
-                self.judge(index, verdict)?;
+            PeerMessage::Proposed { request, outcome } => {
+                self.receive_outcome(from, request, outcome)
             }
-            PeerMessage::OwnHash { index, hash } => self.hear_hash(from, index, hash)?,
-            PeerMessage::Group { request, change } => self.hear_question(from, request, change),
-            PeerMessage::Granted { request, granted } => self.hear_granted(request, granted),
-            PeerMessage::Removed { at } => self.told_removed(at)?,
-            PeerMessage::Members(members) => self.hear_members(*members),
+            PeerMessage::StateHash { index, hash } => {
+                let verdict = self.hashes.record_leader(index, hash);
+                self.act_on_comparison(index, verdict)?;
+            }
+            PeerMessage::OwnHash { index, hash } => self.receive_hash(from, index, hash)?,
+            PeerMessage::Group { request, change } => {
+                self.receive_group_request(from, request, change)
+            }
+            PeerMessage::Granted { request, granted } => self.receive_granted(request, granted),
+            PeerMessage::Removed { at } => self.on_removal_notice(at)?,
+            PeerMessage::Members(members) => self.receive_members(*members),
             PeerMessage::Machine { wall_ms, low_space } => {
                 self.clocks.heard(from, wall_ms, self.now.at);
                 self.room.heard(from, low_space, self.now.at);
@@ -59,18 +67,18 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    fn hear_raft(&mut self, from: ReplicaId, message: RaftMessage) -> Result<(), End> {
+    fn receive_raft(&mut self, from: ReplicaId, message: RaftMessage) -> Result<(), LoopExit> {
         match message.into_raft(from, self.options.id) {
             Ok(message) => {
                 let kind = message.get_msg_type();
                 if kind == MessageType::MsgRequestPreVote {
-                    self.tell_members(from);
+                    self.send_members(from);
                 }
                 // Before the vote, so that whoever comes to lead knows the time.
                 let asks_for_vote =
                     matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
                 if asks_for_vote {
-                    self.tell_machine(from);
+                    self.send_host_status(from);
                 }
                 if matches!(
                     kind,
@@ -79,7 +87,7 @@ impl<M: StateMachine> Core<M> {
                     self.members.heard(from, self.now.at);
                 }
                 let elects = asks_for_vote || kind == MessageType::MsgRequestPreVoteResponse;
-                if elects && self.may_have_promised(&message) {
+                if elects && self.may_have_lost_state(&message) {
                     return Ok(());
                 }
                 self.step(message)
@@ -95,7 +103,7 @@ impl<M: StateMachine> Core<M> {
     /// Whether this replica may have given its vote, or acknowledged entries that others lack, before it
     /// lost its disk: then it neither votes nor stands for election. Where nothing was ever committed there
     /// is nothing to lose.
-    fn may_have_promised(&mut self, message: &Message) -> bool {
+    fn may_have_lost_state(&mut self, message: &Message) -> bool {
         if !self.durable.unproven || planted::is(Bug::PromiseForgotten) {
             return false;
         }
@@ -113,7 +121,7 @@ impl<M: StateMachine> Core<M> {
         self.progress.had_a_disk
     }
 
-    fn tell_machine(&self, to: ReplicaId) {
+    fn send_host_status(&self, to: ReplicaId) {
         // The next comes in a second.
         let message = PeerMessage::Machine { wall_ms: self.now.wall_ms, low_space: self.room.own };
         self.outbox.send(to, message);
@@ -129,16 +137,18 @@ impl<M: StateMachine> Core<M> {
 
     /// Tells the others what time it is here and whether there is room, and the operator if the clock is
     /// wrong.
-    pub(super) fn compare_machines(&mut self) {
+    pub(super) fn exchange_host_status(&mut self) {
         if self.progress.next_machine.is_some_and(|next| self.now.at < next) {
             return;
         }
         self.progress.next_machine = Some(self.now.at + MACHINE_EVERY);
         for peer in self.outbox.peers() {
-            self.tell_machine(peer);
+            self.send_host_status(peer);
         }
         let voters = &self.members.now().voters;
-        let Some(time) = self.clocks.by_most(self.options.id, self.now, voters) else { return };
+        let Some(time) = self.clocks.majority_time(self.options.id, self.now, voters) else {
+            return;
+        };
         let ahead_s = (self.now.wall_ms as i64 - time as i64) / 1000;
         self.metrics.clock_ahead_seconds.set(ahead_s);
         let (was_wrong, is_wrong) = (self.progress.wrong_clock, self.now.wall_ms != time);
@@ -159,7 +169,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Shows a checked message to raft.
-    pub(super) fn step(&mut self, message: Message) -> Result<(), End> {
+    pub(super) fn step(&mut self, message: Message) -> Result<(), LoopExit> {
         let last = self.node.raft.raft_log.last_index();
         // A leader names only what we acknowledged to it. raft-rs would panic here.
         if message.get_msg_type() == MessageType::MsgHeartbeat
@@ -175,18 +185,20 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    fn hear_outcome(&mut self, from: ReplicaId, request: u64, outcome: Outcome) {
+    fn receive_outcome(&mut self, from: ReplicaId, request: u64, outcome: ForwardOutcome) {
         let answer = match outcome {
-            Outcome::NotLeader => {
+            ForwardOutcome::NotLeader => {
                 self.proposals.not_leader(from, request);
                 self.progress.may_forward = false;
                 return;
             }
-            Outcome::Applied { index, answer } => Ok(Applied { index, answer: answer.0.to_vec() }),
-            Outcome::Full => Err(ProposeError::Full),
-            Outcome::TooLarge => Err(ProposeError::TooLarge),
-            Outcome::Unknown => Err(ProposeError::Unknown),
-            Outcome::LowSpace => Err(ProposeError::LowSpace),
+            ForwardOutcome::Applied { index, answer } => {
+                Ok(Applied { index, answer: answer.0.to_vec() })
+            }
+            ForwardOutcome::Full => Err(ProposeError::Full),
+            ForwardOutcome::TooLarge => Err(ProposeError::TooLarge),
+            ForwardOutcome::Unknown => Err(ProposeError::Unknown),
+            ForwardOutcome::LowSpace => Err(ProposeError::LowSpace),
         };
         // Nobody waits any more when the deadline has passed.
         let answered = self.proposals.answered_by(from, request);
@@ -194,59 +206,59 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Our state's hash after `index`: remembered, told to who leads, and compared.
-    pub(super) fn hash_state(&mut self, index: u64) -> Result<(), End> {
+    pub(super) fn hash_state(&mut self, index: u64) -> Result<(), LoopExit> {
         let hash = self.machine.state_hash();
         if self.node.raft.state == StateRole::Leader {
             // Who has not spoken of the last one by now is far behind, or of an older release. Where states
             // differ, those behind may be what decides: then they are waited for.
             let last = self.hashes.untold.take();
             if let Some(last) = last.filter(|(_, ours)| self.hashes.is_undisputed(*ours)) {
-                self.tell_hash(last);
+                self.send_hash(last);
             }
             self.hashes.untold = Some((index, hash));
-            self.hear_hash(self.options.id, index, hash)?;
+            self.receive_hash(self.options.id, index, hash)?;
         } else {
             self.hashes.untold = None;
             // Only a comparison is lost with it.
             self.outbox.send(self.node.raft.leader_id, PeerMessage::OwnHash { index, hash });
         }
-        let verdict = self.hashes.ours(index, hash);
-        self.judge(index, verdict)
+        let verdict = self.hashes.record_own(index, hash);
+        self.act_on_comparison(index, verdict)
     }
 
     /// A replica says what its state after `index` hashes to. A leader that has heard enough tells its
     /// own, or ends.
-    fn hear_hash(&mut self, from: ReplicaId, index: u64, hash: u64) -> Result<(), End> {
-        self.hashes.said(from, index, hash);
+    fn receive_hash(&mut self, from: ReplicaId, index: u64, hash: u64) -> Result<(), LoopExit> {
+        self.hashes.record_peer(from, index, hash);
         let Some(ours) = self.hashes.untold else { return Ok(()) };
         let (own, voters) = (self.options.id, &self.members.now().voters);
         let can_speak = |voter| self.outbox.is_connected(voter);
-        match self.hashes.by_most(own, voters, can_speak) {
-            Verdict::Open => Ok(()),
-            Verdict::Same => {
+        match self.hashes.compare_with_majority(own, voters, can_speak) {
+            HashComparison::Open => Ok(()),
+            HashComparison::Same => {
                 self.hashes.untold = None;
-                self.tell_hash(ours);
+                self.send_hash(ours);
                 Ok(())
             }
-            Verdict::Different => self.judge(ours.0, Verdict::Different),
+            HashComparison::Different => self.act_on_comparison(ours.0, HashComparison::Different),
         }
     }
 
-    fn tell_hash(&self, (index, hash): (u64, u64)) {
+    fn send_hash(&self, (index, hash): (u64, u64)) {
         for peer in self.outbox.peers() {
             // Only a comparison is lost with it.
             self.outbox.send(peer, PeerMessage::StateHash { index, hash });
         }
     }
 
-    fn judge(&mut self, index: u64, verdict: Verdict) -> Result<(), End> {
+    fn act_on_comparison(&mut self, index: u64, verdict: HashComparison) -> Result<(), LoopExit> {
         match verdict {
-            Verdict::Open => Ok(()),
-            Verdict::Same => {
+            HashComparison::Open => Ok(()),
+            HashComparison::Same => {
                 self.metrics.state_hashes_compared.inc();
                 Ok(())
             }
-            Verdict::Different => {
+            HashComparison::Different => {
                 self.metrics.state_hashes_compared.inc();
                 self.metrics.state_hash_mismatches.inc();
                 Err(StopReason::Diverged { index }.into())

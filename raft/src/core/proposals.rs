@@ -28,10 +28,10 @@ const ENTRY_BYTES: usize = 256 << 10;
 const ENTRY_COMMANDS: usize = 512;
 
 /// The outcome of a proposal.
-pub(crate) type Answer = Result<Applied, ProposeError>;
+pub(crate) type ProposalAnswer = Result<Applied, ProposeError>;
 
 /// A pending command. `R` is its response channel.
-pub(crate) struct Proposal<R> {
+pub(crate) struct PendingProposal<R> {
     pub(crate) command: Bytes,
     pub(crate) deadline: Instant,
     pub(crate) urgency: Urgency,
@@ -39,7 +39,7 @@ pub(crate) struct Proposal<R> {
 }
 
 /// The recipient of a proposal's outcome.
-struct Waiter<R> {
+struct ProposalWaiter<R> {
     deadline: Instant,
     reply: R,
 }
@@ -47,29 +47,29 @@ struct Waiter<R> {
 struct Proposed<R> {
     at: Position,
     /// `None` once the deadline has passed; the place keeps the order of the answers.
-    waiters: Vec<Option<Waiter<R>>>,
+    waiters: Vec<Option<ProposalWaiter<R>>>,
 }
 
 /// A proposal that was forwarded to the leader.
-struct Forwarded<R> {
+struct ForwardedProposal<R> {
     to: ReplicaId,
-    proposal: Proposal<R>,
+    proposal: PendingProposal<R>,
 }
 
 pub(crate) struct Proposals<R> {
     limit: usize,
-    urgent: VecDeque<Proposal<R>>,
-    waiting: VecDeque<Proposal<R>>,
+    urgent: VecDeque<PendingProposal<R>>,
+    waiting: VecDeque<PendingProposal<R>>,
     proposed: VecDeque<Proposed<R>>,
     proposed_count: usize,
-    forwarded: BTreeMap<u64, Forwarded<R>>,
+    forwarded: BTreeMap<u64, ForwardedProposal<R>>,
     next_request: u64,
 }
 
 /// Commands that go into one entry together.
 pub(crate) struct Pack<R> {
     pub(crate) commands: Vec<Bytes>,
-    waiters: Vec<Option<Waiter<R>>>,
+    waiters: Vec<Option<ProposalWaiter<R>>>,
     originals: Vec<Urgency>,
 }
 
@@ -97,7 +97,7 @@ impl<R> Proposals<R> {
     }
 
     /// Takes a command, or answers that there is no room.
-    pub(crate) fn take(&mut self, proposal: Proposal<R>) -> Option<(R, Answer)> {
+    pub(crate) fn take(&mut self, proposal: PendingProposal<R>) -> Option<(R, ProposalAnswer)> {
         let limit = if proposal.urgency == Urgency::Urgent {
             self.limit + self.limit / 4
         } else {
@@ -110,7 +110,7 @@ impl<R> Proposals<R> {
         None
     }
 
-    fn queue(&mut self, proposal: Proposal<R>) {
+    fn queue(&mut self, proposal: PendingProposal<R>) {
         if proposal.urgency == Urgency::Urgent {
             self.urgent.push_back(proposal);
         } else {
@@ -119,12 +119,12 @@ impl<R> Proposals<R> {
     }
 
     /// The next command to pass on.
-    pub(crate) fn next(&mut self) -> Option<Proposal<R>> {
+    pub(crate) fn next(&mut self) -> Option<PendingProposal<R>> {
         self.urgent.pop_front().or_else(|| self.waiting.pop_front())
     }
 
     /// Puts a command back that could not be passed on, in front.
-    pub(crate) fn put_back(&mut self, proposal: Proposal<R>) {
+    pub(crate) fn put_back(&mut self, proposal: PendingProposal<R>) {
         if proposal.urgency == Urgency::Urgent {
             self.urgent.push_front(proposal);
         } else {
@@ -146,8 +146,8 @@ impl<R> Proposals<R> {
             let Some(proposal) = self.next() else { break };
             pack.commands.push(proposal.command);
             pack.originals.push(proposal.urgency);
-            let Proposal { deadline, reply, .. } = proposal;
-            pack.waiters.push(Some(Waiter { deadline, reply }));
+            let PendingProposal { deadline, reply, .. } = proposal;
+            pack.waiters.push(Some(ProposalWaiter { deadline, reply }));
         }
         (!pack.commands.is_empty()).then_some(pack)
     }
@@ -155,7 +155,7 @@ impl<R> Proposals<R> {
     /// The pack is in the leader's log at `at`. What was proposed there or behind it in an earlier reign
     /// was overwritten.
     #[must_use]
-    pub(crate) fn proposed(&mut self, at: Position, pack: Pack<R>) -> Vec<(R, Answer)> {
+    pub(crate) fn proposed(&mut self, at: Position, pack: Pack<R>) -> Vec<(R, ProposalAnswer)> {
         let mut overwritten = Vec::new();
         while self.proposed.back().is_some_and(|last| last.at.index >= at.index) {
             let Some(last) = self.proposed.pop_back() else { break };
@@ -173,15 +173,19 @@ impl<R> Proposals<R> {
     pub(crate) fn unpack(&mut self, pack: Pack<R>) {
         let parts = pack.commands.into_iter().zip(pack.waiters).zip(pack.originals);
         for ((command, waiter), urgency) in parts.rev() {
-            if let Some(Waiter { deadline, reply }) = waiter {
-                self.put_back(Proposal { command, deadline, urgency, reply });
+            if let Some(ProposalWaiter { deadline, reply }) = waiter {
+                self.put_back(PendingProposal { command, deadline, urgency, reply });
             }
         }
     }
 
     /// The entry at `at` was applied with these answers, one per command; none for an entry without
     /// commands. Whatever else was proposed for this index or before it has lost its place.
-    pub(crate) fn applied(&mut self, at: Position, answers: Vec<Vec<u8>>) -> Vec<(R, Answer)> {
+    pub(crate) fn applied(
+        &mut self,
+        at: Position,
+        answers: Vec<Vec<u8>>,
+    ) -> Vec<(R, ProposalAnswer)> {
         let mut out = self.lost_up_to(at.index - 1);
         if self.proposed.front().is_none_or(|first| first.at.index != at.index) {
             return out;
@@ -202,7 +206,7 @@ impl<R> Proposals<R> {
     }
 
     /// Everything up to `index` is decided and was not seen here: a snapshot skipped it.
-    pub(crate) fn lost_up_to(&mut self, index: u64) -> Vec<(R, Answer)> {
+    pub(crate) fn lost_up_to(&mut self, index: u64) -> Vec<(R, ProposalAnswer)> {
         let mut out = Vec::new();
         while self.proposed.front().is_some_and(|first| first.at.index <= index) {
             if let Some(first) = self.proposed.pop_front() {
@@ -214,10 +218,10 @@ impl<R> Proposals<R> {
     }
 
     /// Notes that `proposal` goes to `to`; answers the request's number.
-    pub(crate) fn forward(&mut self, to: ReplicaId, proposal: Proposal<R>) -> u64 {
+    pub(crate) fn forward(&mut self, to: ReplicaId, proposal: PendingProposal<R>) -> u64 {
         let request = self.next_request;
         self.next_request += 1;
-        self.forwarded.insert(request, Forwarded { to, proposal });
+        self.forwarded.insert(request, ForwardedProposal { to, proposal });
         request
     }
 
@@ -236,7 +240,11 @@ impl<R> Proposals<R> {
     }
 
     /// The command whose request `from` answers; `None` for what was never asked of it.
-    pub(crate) fn answered_by(&mut self, from: ReplicaId, request: u64) -> Option<Proposal<R>> {
+    pub(crate) fn answered_by(
+        &mut self,
+        from: ReplicaId,
+        request: u64,
+    ) -> Option<PendingProposal<R>> {
         if self.forwarded.get(&request)?.to != from {
             return None;
         }
@@ -244,7 +252,7 @@ impl<R> Proposals<R> {
     }
 
     /// The link to `peer` broke: nobody knows what became of what was passed on to it.
-    pub(crate) fn link_lost(&mut self, peer: ReplicaId) -> Vec<(R, Answer)> {
+    pub(crate) fn link_lost(&mut self, peer: ReplicaId) -> Vec<(R, ProposalAnswer)> {
         let lost: Vec<u64> = self
             .forwarded
             .iter()
@@ -262,7 +270,7 @@ impl<R> Proposals<R> {
     }
 
     /// Answers whose deadline has passed.
-    pub(crate) fn expire(&mut self, now: Instant) -> Vec<(R, Answer)> {
+    pub(crate) fn expire(&mut self, now: Instant) -> Vec<(R, ProposalAnswer)> {
         let mut out = Vec::new();
         for queue in [&mut self.urgent, &mut self.waiting] {
             if queue.iter().any(|proposal| proposal.deadline <= now) {
@@ -299,7 +307,7 @@ impl<R> Proposals<R> {
 
     /// Answers everything, for this replica ends. What may be in a log is unknown, the rest was
     /// stopped.
-    pub(crate) fn stop(&mut self) -> Vec<(R, Answer)> {
+    pub(crate) fn stop(&mut self) -> Vec<(R, ProposalAnswer)> {
         let mut out = self.lost_up_to(u64::MAX);
         let forwarded = std::mem::take(&mut self.forwarded);
         out.extend(
@@ -314,7 +322,7 @@ impl<R> Proposals<R> {
     }
 }
 
-fn unknown<R>(waiter: Waiter<R>) -> (R, Answer) {
+fn unknown<R>(waiter: ProposalWaiter<R>) -> (R, ProposalAnswer) {
     (waiter.reply, Err(ProposeError::Unknown))
 }
 

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! raft-rs drops a request silently while a leader has nothing committed in its own term, and
-//! messages get lost, so an unanswered request is asked again: after [`PATIENCE_MIN`] ticks, and later
+//! messages get lost, so an unanswered request is asked again: after [`RETRY_TICKS_MIN`] ticks, and later
 //! where answers take longer than that. Does no IO.
 
 use std::collections::BTreeMap;
@@ -16,25 +16,25 @@ use std::time::Instant;
 use crate::handle::ReadError;
 
 /// Requests that may be under way at once; more reads wait and share the next.
-const ASKED_MAX: usize = 16;
+const REQUESTS_MAX: usize = 16;
 /// Ticks after which a request counts as lost: at least, and however slow answers are.
-const PATIENCE_MIN: u32 = 4;
-const PATIENCE_MAX: u32 = 64;
+const RETRY_TICKS_MIN: u32 = 4;
+const RETRY_TICKS_MAX: u32 = 64;
 
 /// A pending read.
-pub(crate) struct Read<R> {
+pub(crate) struct PendingRead<R> {
     pub(crate) deadline: Instant,
     pub(crate) reply: R,
 }
 
 /// A read index request in flight.
-struct Asked<R> {
-    reads: Vec<Read<R>>,
+struct ReadIndexRequest<R> {
+    reads: Vec<PendingRead<R>>,
     age_ticks: u32,
 }
 
 /// The outcome of a read.
-pub(crate) type Answer = Result<u64, ReadError>;
+pub(crate) type ReadAnswer = Result<u64, ReadError>;
 
 pub(crate) struct Reads<R> {
     limit: usize,
@@ -44,9 +44,9 @@ pub(crate) struct Reads<R> {
     next: u64,
     /// Ticks that a request is given.
     patience: u32,
-    arrived: Vec<Read<R>>,
-    asked: BTreeMap<u64, Asked<R>>,
-    confirmed: BTreeMap<u64, Vec<Read<R>>>,
+    arrived: Vec<PendingRead<R>>,
+    asked: BTreeMap<u64, ReadIndexRequest<R>>,
+    confirmed: BTreeMap<u64, Vec<PendingRead<R>>>,
 }
 
 impl<R> Reads<R> {
@@ -59,7 +59,7 @@ impl<R> Reads<R> {
             count: 0,
             prefix,
             next: 0,
-            patience: PATIENCE_MIN,
+            patience: RETRY_TICKS_MIN,
             arrived: Vec::new(),
             asked: BTreeMap::new(),
             confirmed: BTreeMap::new(),
@@ -67,7 +67,7 @@ impl<R> Reads<R> {
     }
 
     /// Takes a read, or answers that there is no room.
-    pub(crate) fn take(&mut self, read: Read<R>) -> Option<(R, Answer)> {
+    pub(crate) fn take(&mut self, read: PendingRead<R>) -> Option<(R, ReadAnswer)> {
         if self.count >= self.limit {
             return Some((read.reply, Err(ReadError::Full)));
         }
@@ -78,13 +78,13 @@ impl<R> Reads<R> {
 
     /// The context of a request to make now, if there is anything to ask.
     pub(crate) fn ask(&mut self) -> Option<Vec<u8>> {
-        if self.arrived.is_empty() || self.asked.len() >= ASKED_MAX {
+        if self.arrived.is_empty() || self.asked.len() >= REQUESTS_MAX {
             return None;
         }
         let number = self.next;
         self.next += 1;
         let reads = std::mem::take(&mut self.arrived);
-        self.asked.insert(number, Asked { reads, age_ticks: 0 });
+        self.asked.insert(number, ReadIndexRequest { reads, age_ticks: 0 });
         let mut context = self.prefix.to_vec();
         context.extend_from_slice(&number.to_le_bytes());
         Some(context)
@@ -96,17 +96,17 @@ impl<R> Reads<R> {
         context: &[u8],
         index: u64,
         applied: u64,
-    ) -> Vec<(R, Answer)> {
+    ) -> Vec<(R, ReadAnswer)> {
         let Some(number) = self.number(context) else { return Vec::new() };
         // An answer to a request that was given up: its reads were asked for again.
         let Some(asked) = self.asked.remove(&number) else { return Vec::new() };
-        self.patience = (2 * asked.age_ticks).clamp(PATIENCE_MIN, PATIENCE_MAX);
+        self.patience = (2 * asked.age_ticks).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
         self.confirmed.entry(index).or_default().extend(asked.reads);
         self.applied(applied)
     }
 
     /// Everything up to `applied` is applied here.
-    pub(crate) fn applied(&mut self, applied: u64) -> Vec<(R, Answer)> {
+    pub(crate) fn applied(&mut self, applied: u64) -> Vec<(R, ReadAnswer)> {
         let mut out = Vec::new();
         while let Some(first) = self.confirmed.first_entry() {
             if *first.key() > applied {
@@ -120,7 +120,7 @@ impl<R> Reads<R> {
     }
 
     /// Gives up on requests that were not answered and on reads whose deadline has passed.
-    pub(crate) fn tick(&mut self, now: Instant) -> Vec<(R, Answer)> {
+    pub(crate) fn tick(&mut self, now: Instant) -> Vec<(R, ReadAnswer)> {
         let mut out = Vec::new();
         let mut late = Vec::new();
         for (number, asked) in &mut self.asked {
@@ -130,7 +130,7 @@ impl<R> Reads<R> {
             }
         }
         if !late.is_empty() {
-            self.patience = (2 * self.patience).min(PATIENCE_MAX);
+            self.patience = (2 * self.patience).min(RETRY_TICKS_MAX);
         }
         for number in late {
             if let Some(asked) = self.asked.remove(&number) {
@@ -147,7 +147,7 @@ impl<R> Reads<R> {
     }
 
     /// Answers everything, for this replica ends.
-    pub(crate) fn stop(&mut self) -> Vec<(R, Answer)> {
+    pub(crate) fn stop(&mut self) -> Vec<(R, ReadAnswer)> {
         let mut reads = std::mem::take(&mut self.arrived);
         reads.extend(std::mem::take(&mut self.asked).into_values().flat_map(|asked| asked.reads));
         reads.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
@@ -161,7 +161,7 @@ impl<R> Reads<R> {
     }
 }
 
-fn expire<R>(reads: &mut Vec<Read<R>>, now: Instant, out: &mut Vec<(R, Answer)>) {
+fn expire<R>(reads: &mut Vec<PendingRead<R>>, now: Instant, out: &mut Vec<(R, ReadAnswer)>) {
     if reads.iter().any(|read| read.deadline <= now) {
         for read in std::mem::take(reads) {
             if read.deadline <= now {
@@ -183,8 +183,8 @@ mod tests {
         Reads::new(10, 1, 7)
     }
 
-    fn read(reply: u32) -> Read<u32> {
-        Read { deadline: clock::now() + Duration::from_secs(60), reply }
+    fn read(reply: u32) -> PendingRead<u32> {
+        PendingRead { deadline: clock::now() + Duration::from_secs(60), reply }
     }
 
     #[test]
@@ -211,7 +211,7 @@ mod tests {
         let mut reads = reads();
         reads.take(read(1));
         let first = reads.ask().unwrap();
-        for _ in 0..PATIENCE_MIN {
+        for _ in 0..RETRY_TICKS_MIN {
             assert_eq!(reads.tick(clock::now()), []);
         }
         let second = reads.ask().unwrap();
@@ -225,7 +225,7 @@ mod tests {
     fn answers_that_always_take_long_are_waited_for() {
         let mut reads = reads();
         reads.take(read(1));
-        let late = 5 * PATIENCE_MIN;
+        let late = 5 * RETRY_TICKS_MIN;
         let mut asked: Vec<(u32, Vec<u8>)> = Vec::new();
         let answered = (0..20 * late).find(|tick| {
             asked.extend(reads.ask().map(|context| (*tick, context)));
@@ -258,7 +258,7 @@ mod tests {
         let mut reads = reads();
         let now = clock::now();
         for reply in 0..10 {
-            assert!(reads.take(Read { deadline: now, reply }).is_none());
+            assert!(reads.take(PendingRead { deadline: now, reply }).is_none());
         }
         assert_eq!(reads.take(read(10)), Some((10, Err(ReadError::Full))));
         assert_eq!(reads.tick(now).len(), 10);

@@ -5,7 +5,7 @@ use raft::{ReadState, Ready};
 
 use berth_wire::planted::{self, Bug};
 
-use super::{Core, End, Input};
+use super::{Core, CoreInput, LoopExit};
 use crate::batch::Batch;
 use crate::log::Position;
 use crate::log::writer::Append;
@@ -16,7 +16,7 @@ use crate::options::ReplicaId;
 use crate::status::StopReason;
 
 impl<M: StateMachine> Core<M> {
-    pub(super) fn readies(&mut self) -> Result<(), End> {
+    pub(super) fn readies(&mut self) -> Result<(), LoopExit> {
         while self.node.has_ready() {
             self.ready()?;
         }
@@ -30,7 +30,7 @@ impl<M: StateMachine> Core<M> {
         let (log, own) = (store.log().clone(), self.own.clone());
         let work = move || {
             // The loop may have ended.
-            let _ = own.push(Input::Fetched(Box::new(fetch.read(&*log))));
+            let _ = own.push(CoreInput::Fetched(Box::new(fetch.read(&*log))));
         };
         match self.aside.begin("raft-fetch", Box::new(work)) {
             Ok(task) => {
@@ -50,12 +50,12 @@ impl<M: StateMachine> Core<M> {
     ///
     /// So do those of a leader whose term is not on disk yet, as that of an only voter is at first: it
     /// could forget it, lead in the same term again, and send other entries under the same numbers.
-    fn ready(&mut self) -> Result<(), End> {
+    fn ready(&mut self) -> Result<(), LoopExit> {
         let mut ready = self.node.ready();
         if ready.hs().is_some_and(|state| state.term != self.durable.term) {
             self.progress.term_write = Some(ready.number());
         }
-        let mut mail = self.mail(ready.take_messages());
+        let mut mail = self.to_peer_messages(ready.take_messages());
         if self.progress.term_write.is_none() {
             for (to, message) in mail.drain(..) {
                 self.outbox.send(to, message);
@@ -93,7 +93,7 @@ impl<M: StateMachine> Core<M> {
     fn store(&mut self, mut ready: Ready, mut messages: Vec<(ReplicaId, PeerMessage)>) {
         let number = ready.number();
         let entries = ready.take_entries();
-        messages.extend(self.mail(ready.take_persisted_messages()));
+        messages.extend(self.to_peer_messages(ready.take_persisted_messages()));
         if planted::is(Bug::PromiseBeforeSync) {
             for (to, message) in messages.drain(..) {
                 self.outbox.send(to, message);
@@ -120,7 +120,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Turns raft's messages into what travels. Snapshots go another way, on a link of their own.
-    pub(super) fn mail(&self, messages: Vec<Message>) -> Vec<(ReplicaId, PeerMessage)> {
+    pub(super) fn to_peer_messages(&self, messages: Vec<Message>) -> Vec<(ReplicaId, PeerMessage)> {
         let mut mail = Vec::with_capacity(messages.len());
         for message in messages {
             let to = message.to;
@@ -130,7 +130,7 @@ impl<M: StateMachine> Core<M> {
                 continue;
             };
             if is_snapshot {
-                self.mail_snapshot(to, message);
+                self.queue_snapshot(to, message);
             } else {
                 mail.push((to, PeerMessage::Raft(message)));
             }
@@ -139,7 +139,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// The outcome comes back as an input in any case, for raft sends that peer nothing until then.
-    fn mail_snapshot(&self, to: ReplicaId, message: RaftMessage) {
+    fn queue_snapshot(&self, to: ReplicaId, message: RaftMessage) {
         let path = message.snapshot_position().map(|position| self.snapshots.path(position));
         let Some(path) = path else { return };
         let offer = SendSnapshot::new(to, message, path, self.own.clone());
@@ -147,7 +147,7 @@ impl<M: StateMachine> Core<M> {
         let _ = self.send_snapshot.send(offer);
     }
 
-    pub(super) fn apply(&mut self, committed: Vec<Entry>) -> Result<(), End> {
+    pub(super) fn apply(&mut self, committed: Vec<Entry>) -> Result<(), LoopExit> {
         if committed.is_empty() {
             return Ok(());
         }
@@ -179,7 +179,7 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    fn apply_entry(&mut self, entry: &Entry) -> Result<Vec<Vec<u8>>, End> {
+    fn apply_entry(&mut self, entry: &Entry) -> Result<Vec<Vec<u8>>, LoopExit> {
         let unreadable =
             |detail: String| StopReason::UnreadableEntry { index: entry.index, detail };
         match entry.get_entry_type() {

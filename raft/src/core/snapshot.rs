@@ -3,7 +3,7 @@
 use berth_wire::planted::{self, Bug};
 use raft::{Ready, SnapshotStatus, StateRole};
 
-use super::{Core, End, Incoming, Input, ReceivedSnapshot, Since};
+use super::{Core, CoreInput, LoopExit, PendingSnapshot, ReceivedSnapshot, SinceSnapshot};
 use crate::log::Position;
 use crate::machine::StateMachine;
 use crate::members::Members;
@@ -41,12 +41,12 @@ impl<M: StateMachine> Core<M> {
             let outcome = snapshots.write(position, &members, time_ms, &encode());
             let members = Box::new(members);
             // The loop may have ended; then nobody needs it.
-            let _ = own.push(Input::SnapshotMade { position, members, outcome });
+            let _ = own.push(CoreInput::SnapshotMade { position, members, outcome });
         };
         match self.aside.begin("raft-snapshot", Box::new(write)) {
             Ok(task) => {
                 self.progress.snapshot_task = Some(task);
-                self.progress.since_snapshot = Since::default();
+                self.progress.since_snapshot = SinceSnapshot::default();
             }
             Err(error) => tracing::error!(%error, "cannot start a snapshot thread; retrying later"),
         }
@@ -112,7 +112,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Shows a peer's snapshot to raft, which installs it or has no use for it.
-    pub(super) fn snapshot_received(&mut self, received: ReceivedSnapshot) -> Result<(), End> {
+    pub(super) fn snapshot_received(&mut self, received: ReceivedSnapshot) -> Result<(), LoopExit> {
         let ReceivedSnapshot { from, message, path, header, bytes, accepted } = received;
         let position = header.position;
         // What was ready before must not be mixed up with what this brings.
@@ -122,7 +122,7 @@ impl<M: StateMachine> Core<M> {
                 // One truth about the group: the header, which was checked with the bytes.
                 let conf_state = header.members.conf_state();
                 message.mut_snapshot().mut_metadata().set_conf_state(conf_state);
-                self.progress.incoming = Some(Incoming { position, path, header, bytes });
+                self.progress.incoming = Some(PendingSnapshot { position, path, header, bytes });
                 self.step(message)?;
                 self.readies()?;
                 self.progress.applied >= position.index
@@ -147,14 +147,14 @@ impl<M: StateMachine> Core<M> {
 
     /// Replaces state and log by the snapshot that raft took. Waits for the disk: raft must not
     /// step on before a snapshot is there.
-    pub(super) fn install(&mut self, mut ready: Ready) -> Result<(), End> {
+    pub(super) fn install(&mut self, mut ready: Ready) -> Result<(), LoopExit> {
         let number = ready.number();
         let metadata = ready.snapshot().get_metadata();
         let position = Position { index: metadata.index, term: metadata.term };
         let unusable =
             |detail: String| StopReason::UnusableSnapshot { index: position.index, detail };
         let incoming = self.progress.incoming.take().filter(|i| i.position == position);
-        let Some(Incoming { path, header, bytes, .. }) = incoming else {
+        let Some(PendingSnapshot { path, header, bytes, .. }) = incoming else {
             return Err(unusable("its data was never received".into()).into());
         };
         self.snapshots.place(&path, position).map_err(|error| unusable(error.to_string()))?;
@@ -163,10 +163,10 @@ impl<M: StateMachine> Core<M> {
         self.durable.snapshot = Some(position);
         self.durable.members = header.members.clone();
         let entries = ready.take_entries();
-        let messages = self.mail(ready.take_persisted_messages());
+        let messages = self.to_peer_messages(ready.take_persisted_messages());
         if !self.writer.reset(self.durable.clone(), entries.clone()) {
             // The process ends; until it has, nothing may be said that is not on disk.
-            return Err(End::Crash);
+            return Err(LoopExit::Crash);
         }
         self.node.mut_store().reset(&self.durable);
         self.node.mut_store().append(&entries, number);
@@ -176,7 +176,7 @@ impl<M: StateMachine> Core<M> {
         self.progress.applied = position.index;
         self.progress.applied_ms = self.progress.applied_ms.max(header.time_ms);
         self.clocks.stamped(self.progress.applied_ms, self.now.at);
-        self.progress.since_snapshot = Since::default();
+        self.progress.since_snapshot = SinceSnapshot::default();
         self.progress.snapshot_bytes = bytes.len() as u64;
         self.metrics.snapshots_received.inc();
         self.metrics.snapshot_bytes.set(bytes.len() as i64);

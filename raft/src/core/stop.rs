@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use raft::StateRole;
 
-use super::{Core, End, Input};
-use crate::aside::Task;
+use super::{Core, CoreInput, LoopExit};
+use crate::background::BackgroundTask;
 use crate::handle::{ProposeError, ReadError};
 use crate::machine::StateMachine;
 use crate::status::StopReason;
@@ -27,7 +27,7 @@ impl<M: StateMachine> Core<M> {
         self.hand_over(&voters);
     }
 
-    pub(super) fn check_stop(&mut self, now: Instant) -> Result<(), End> {
+    pub(super) fn check_stop(&mut self, now: Instant) -> Result<(), LoopExit> {
         let Some(patience) = self.progress.stopping else { return Ok(()) };
         let alone = self.members.now().voters.len() <= 1;
         let led = self.node.raft.state == StateRole::Leader && !alone;
@@ -37,16 +37,16 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    pub(super) fn finish(&mut self, end: End, inbox: &Receiver<Input>) -> StopReason {
+    pub(super) fn finish(&mut self, end: LoopExit, inbox: &Receiver<CoreInput>) -> StopReason {
         let reason = match end {
-            End::Reason(reason) => reason,
-            End::Crash => {
+            LoopExit::Reason(reason) => reason,
+            LoopExit::Crash => {
                 self.writer.abandon();
                 StopReason::Asked
             }
         };
         let tasks = [self.progress.snapshot_task.take(), self.progress.fetch_task.take()];
-        tasks.into_iter().flatten().for_each(Task::join);
+        tasks.into_iter().flatten().for_each(BackgroundTask::join);
         for input in inbox.try_iter() {
             self.take_last(input);
         }
@@ -61,31 +61,31 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// What still came: nobody is left without an answer, and a snapshot that was made is used.
-    fn take_last(&mut self, input: Input) {
+    fn take_last(&mut self, input: CoreInput) {
         match input {
-            Input::Propose(proposal) => {
+            CoreInput::Propose(proposal) => {
                 self.deliver([(proposal.reply, Err(ProposeError::Stopped))]);
             }
-            Input::Read(read) => {
+            CoreInput::Read(read) => {
                 // Whoever asked may have given up.
                 let _ = read.reply.send(Err(ReadError::Stopped));
             }
-            Input::SnapshotMade { position, members, outcome } => {
+            CoreInput::SnapshotMade { position, members, outcome } => {
                 self.snapshot_made(position, *members, outcome);
             }
-            Input::Peer { .. }
-            | Input::LinkUp
-            | Input::LinkDown(_)
-            | Input::Persisted(_)
-            | Input::SnapshotReceived(_)
-            | Input::Fetched(_)
-            | Input::SnapshotSent { .. }
-            | Input::Transfer(_)
-            | Input::LowSpace(_)
-            | Input::Group(_)
-            | Input::Met { .. }
-            | Input::Stop
-            | Input::Crash => {}
+            CoreInput::Peer { .. }
+            | CoreInput::LinkUp
+            | CoreInput::LinkDown(_)
+            | CoreInput::Persisted(_)
+            | CoreInput::SnapshotReceived(_)
+            | CoreInput::Fetched(_)
+            | CoreInput::SnapshotSent { .. }
+            | CoreInput::Transfer(_)
+            | CoreInput::LowSpace(_)
+            | CoreInput::Group(_)
+            | CoreInput::Met { .. }
+            | CoreInput::Stop
+            | CoreInput::Crash => {}
         }
     }
 }

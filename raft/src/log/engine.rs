@@ -22,7 +22,7 @@ use raft_engine::{
 use super::block_cache::CacheUser;
 use super::damage;
 use super::guarded::Guarded;
-use super::written::{LENGTH, Secret, Written};
+use super::written::{LENGTH, MarkerSecret, WriteMarker};
 use super::{Durable, LogError, LogStore};
 use crate::clock;
 use crate::options::Options;
@@ -39,12 +39,12 @@ pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     engine: Engine<Guarded<F>>,
     files: Arc<Guarded<F>>,
     cache: CacheUser,
-    secret: Secret,
+    secret: MarkerSecret,
     synced: Mutex<Synced<F>>,
 }
 
 struct Synced<F: FileSystem> {
-    written: Written,
+    written: WriteMarker,
     file: F::Writer,
 }
 
@@ -75,14 +75,14 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         let engine = open_engine(config(directory, options), &guarded)?;
         guarded.begin();
         let record = engine.get(GROUP, WRITTEN_KEY);
-        let (secret, written) = match record.as_deref().map(Written::decode) {
+        let (secret, written) = match record.as_deref().map(WriteMarker::decode) {
             // Its own, should the file beside it have been lost.
             Some(Some(own)) => own,
             Some(None) => {
                 return Err(LogError::Damaged("its write marker is incomplete".to_owned()));
             }
             // New, or of a release that kept no record.
-            None => (secret, Written::default()),
+            None => (secret, WriteMarker::default()),
         };
         if written.batches < synced.batches {
             return Err(LogError::Damaged(format!(
@@ -109,7 +109,7 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         let mut synced = self.synced();
         let state = state.encode();
         let batches = synced.written.batches + 1;
-        let written = Written { batches, last, state: crc32fast::hash(&state) };
+        let written = WriteMarker { batches, last, state: crc32fast::hash(&state) };
         let record = written.encode(self.secret).to_vec();
         batch.put(GROUP, STATE_KEY.to_vec(), state).map_err(failed("written"))?;
         batch.put(GROUP, WRITTEN_KEY.to_vec(), record).map_err(failed("written"))?;
@@ -194,7 +194,7 @@ fn open_engine<F: FileSystem>(
 fn remembered<F: FileSystem>(
     files: &F,
     path: &Path,
-) -> Result<(Secret, Written, F::Writer), LogError> {
+) -> Result<(MarkerSecret, WriteMarker, F::Writer), LogError> {
     let read = || -> io::Result<_> {
         let file = match files.open(path, Permission::ReadWrite) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => files.create(path)?,
@@ -204,13 +204,13 @@ fn remembered<F: FileSystem>(
         let mut bytes = Vec::with_capacity(LENGTH);
         files.new_reader(file.clone())?.read_to_end(&mut bytes)?;
         let mut writer = files.new_writer(file.clone())?;
-        if let Some((secret, written)) = Written::decode(&bytes) {
+        if let Some((secret, written)) = WriteMarker::decode(&bytes) {
             return Ok((secret, written, writer));
         }
         if !bytes.is_empty() {
             tracing::warn!(path = %path.display(), "file is unreadable; recreating it");
         }
-        let (secret, written) = (Secret(clock::start_nonce()), Written::default());
+        let (secret, written) = (MarkerSecret(clock::start_nonce()), WriteMarker::default());
         note(&mut writer, written, secret)?;
         file.sync()?;
         Ok((secret, written, writer))
@@ -218,7 +218,11 @@ fn remembered<F: FileSystem>(
     read().map_err(|error| failed("opened")(Error::Io(error)))
 }
 
-fn note(file: &mut (impl Write + Seek), written: Written, secret: Secret) -> io::Result<()> {
+fn note(
+    file: &mut (impl Write + Seek),
+    written: WriteMarker,
+    secret: MarkerSecret,
+) -> io::Result<()> {
     file.rewind()?;
     file.write_all(&written.encode(secret))
 }

@@ -19,37 +19,43 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use berth_wire::planted::{self, Bug};
 use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
-use super::written::{Secret, Written};
+use super::written::{MarkerSecret, WriteMarker};
 
 pub(super) struct Guarded<F: FileSystem> {
     files: Arc<F>,
-    watch: Arc<Watch>,
+    watch: Arc<GuardState>,
 }
 
 /// The state that all guarded files share.
-struct Watch {
+struct GuardState {
     directory: PathBuf,
-    secret: Secret,
+    secret: MarkerSecret,
     /// So many batches were synced when the log was opened, or more.
     synced: u64,
     /// All that there was is read: what is opened now is used anew.
     is_read: AtomicBool,
     ended: AtomicBool,
-    seen: Mutex<Seen>,
+    seen: Mutex<GuardObservations>,
 }
 
 /// The observations of file operations so far.
 #[derive(Default)]
-struct Seen {
+struct GuardObservations {
     failure: Option<io::Error>,
     damage: Option<String>,
     last_read: Option<Arc<Path>>,
 }
 
 impl<F: FileSystem> Guarded<F> {
-    pub(super) fn new(files: Arc<F>, directory: PathBuf, secret: Secret, synced: u64) -> Self {
+    pub(super) fn new(
+        files: Arc<F>,
+        directory: PathBuf,
+        secret: MarkerSecret,
+        synced: u64,
+    ) -> Self {
         let (is_read, ended) = (AtomicBool::new(false), AtomicBool::new(false));
-        let watch = Watch { directory, secret, synced, is_read, ended, seen: Mutex::default() };
+        let watch =
+            GuardState { directory, secret, synced, is_read, ended, seen: Mutex::default() };
         Self { files, watch: Arc::new(watch) }
     }
 
@@ -93,8 +99,8 @@ impl<F: FileSystem> Guarded<F> {
     }
 }
 
-impl Watch {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+impl GuardState {
+    fn seen(&self) -> MutexGuard<'_, GuardObservations> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -151,7 +157,7 @@ pub(super) struct GuardedFile<F: FileSystem> {
     file: Arc<F::Handle>,
     path: Arc<Path>,
     files: Arc<F>,
-    watch: Arc<Watch>,
+    watch: Arc<GuardState>,
 }
 
 impl<F: FileSystem> Handle for GuardedFile<F> {
@@ -202,7 +208,7 @@ impl<F: FileSystem> GuardedFile<F> {
     /// the power.
     fn write_again(&self) -> io::Result<()> {
         let bytes = self.read(&self.file)?;
-        let newest = Written::newest(&bytes, self.watch.secret);
+        let newest = WriteMarker::newest(&bytes, self.watch.secret);
         let synced = self.is_appended() && (1..=self.watch.synced).contains(&newest);
         if synced || planted::is(Bug::FsyncBelieved) {
             return Ok(());
@@ -236,11 +242,11 @@ impl<F: FileSystem> GuardedFile<F> {
         let bytes = self.read(&self.file)?;
         let (kept, cut) = bytes.split_at(offset.min(bytes.len()));
         let secret = self.watch.secret;
-        let mut readable = Written::newest(kept, secret);
+        let mut readable = WriteMarker::newest(kept, secret);
         if readable == 0 {
             readable = self.written_elsewhere()?;
         }
-        let begun = Written::newest(cut, secret);
+        let begun = WriteMarker::newest(cut, secret);
         // The head of a file is synced before its first batch is begun, and all of a file before the
         // next is.
         let whole = offset == 0 || self.next().is_some_and(|next| next.exists());
@@ -272,7 +278,7 @@ impl<F: FileSystem> GuardedFile<F> {
                 |extension: &std::ffi::OsStr| extension == "raftlog" || extension == "rewrite";
             if path != *self.path && path.extension().is_some_and(holds) {
                 let file = Arc::new(self.files.open(&path, Permission::ReadOnly)?);
-                newest = newest.max(Written::newest(&self.read(&file)?, self.watch.secret));
+                newest = newest.max(WriteMarker::newest(&self.read(&file)?, self.watch.secret));
             }
         }
         Ok(newest)
@@ -288,7 +294,7 @@ impl<F: FileSystem> GuardedFile<F> {
 pub(super) struct GuardedReader<F: FileSystem> {
     reader: F::Reader,
     path: Arc<Path>,
-    watch: Arc<Watch>,
+    watch: Arc<GuardState>,
 }
 
 impl<F: FileSystem> Read for GuardedReader<F> {

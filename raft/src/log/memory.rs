@@ -14,12 +14,12 @@ use super::{Durable, LogError, LogStore};
 /// A log whose clones share one content, so that a "restart" finds it again.
 #[derive(Clone, Default)]
 pub struct MemoryLog {
-    content: Arc<Mutex<Content>>,
+    content: Arc<Mutex<MemoryLogContent>>,
 }
 
 /// The data that all clones of a log share.
 #[derive(Default)]
-struct Content {
+struct MemoryLogContent {
     state: Option<Durable>,
     entries: Vec<Entry>,
     failing: Option<Failing>,
@@ -50,7 +50,7 @@ impl MemoryLog {
         self.content().has_failed
     }
 
-    fn write(&self, write: impl FnOnce(&mut Content)) -> Result<(), LogError> {
+    fn write(&self, write: impl FnOnce(&mut MemoryLogContent)) -> Result<(), LogError> {
         let mut content = self.content();
         let failing = content.failing.take();
         content.has_failed = failing.is_some();
@@ -66,7 +66,7 @@ impl MemoryLog {
         }
     }
 
-    fn content(&self) -> MutexGuard<'_, Content> {
+    fn content(&self) -> MutexGuard<'_, MemoryLogContent> {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -39,7 +39,7 @@ pub(super) fn state(commit: u64, truncated: (u64, u64)) -> Durable {
     Durable {
         cell: "cell-1".into(),
         replica: 1,
-        members: Members::founding(&peers),
+        members: Members::initial(&peers),
         term: 5,
         vote: 2,
         commit,

@@ -40,7 +40,7 @@ pub(crate) struct Append {
 }
 
 /// A job for the writer.
-enum Work {
+enum WriteJob {
     Append(Append),
     Compact(Durable),
     Reset(Durable, Vec<Entry>, SyncSender<()>),
@@ -48,20 +48,20 @@ enum Work {
 }
 
 /// The loop's handle to the writer.
-pub(crate) struct Writer {
-    work: Sender<Work>,
+pub(crate) struct LogWriter {
+    work: Sender<WriteJob>,
     abandoned: Arc<AtomicBool>,
-    hand: Hand,
+    hand: WriterMode,
 }
 
 /// Selects whether a thread or the caller does the writing.
-enum Hand {
+enum WriterMode {
     Thread(Option<JoinHandle<()>>),
-    Shared(Arc<Mutex<Scribe>>),
+    Shared(Arc<Mutex<WriteWorker>>),
 }
 
 /// The log that the writer writes to, and the recipients of its results.
-pub(crate) struct Desk {
+pub(crate) struct WriterContext {
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Snapshots,
     pub(crate) outbox: Outbox,
@@ -69,10 +69,10 @@ pub(crate) struct Desk {
     pub(crate) metrics: RaftMetrics,
 }
 
-impl Writer {
+impl LogWriter {
     /// On a thread of its own.
-    pub(crate) fn start(desk: Desk, fatal: Fatal) -> std::io::Result<Self> {
-        let (work, abandoned, mut scribe) = Scribe::new(desk);
+    pub(crate) fn start(desk: WriterContext, fatal: Fatal) -> std::io::Result<Self> {
+        let (work, abandoned, mut scribe) = WriteWorker::new(desk);
         let thread = std::thread::Builder::new().name("raft-log".into()).spawn(move || {
             let outcome = catch_unwind(AssertUnwindSafe(|| scribe.run()));
             match outcome {
@@ -88,30 +88,30 @@ impl Writer {
                 ),
             }
         })?;
-        Ok(Self { work, abandoned, hand: Hand::Thread(Some(thread)) })
+        Ok(Self { work, abandoned, hand: WriterMode::Thread(Some(thread)) })
     }
 
     /// Written by whoever holds the scribe.
-    pub(crate) fn by_hand(desk: Desk) -> (Self, Arc<Mutex<Scribe>>) {
-        let (work, abandoned, scribe) = Scribe::new(desk);
+    pub(crate) fn by_hand(desk: WriterContext) -> (Self, Arc<Mutex<WriteWorker>>) {
+        let (work, abandoned, scribe) = WriteWorker::new(desk);
         let scribe = Arc::new(Mutex::new(scribe));
-        (Self { work, abandoned, hand: Hand::Shared(scribe.clone()) }, scribe)
+        (Self { work, abandoned, hand: WriterMode::Shared(scribe.clone()) }, scribe)
     }
 
     pub(crate) fn append(&self, append: Append) {
-        self.send(Work::Append(append));
+        self.send(WriteJob::Append(append));
     }
 
     pub(crate) fn compact(&self, state: Durable) {
-        self.send(Work::Compact(state));
+        self.send(WriteJob::Compact(state));
     }
 
     /// Replaces the log by a snapshot; waits, for raft must not step on before that is on disk.
     /// False if the writer failed, and with it the process.
     pub(crate) fn reset(&self, state: Durable, entries: Vec<Entry>) -> bool {
         let (done, wait) = sync_channel(1);
-        self.send(Work::Reset(state, entries, done));
-        if let Hand::Shared(scribe) = &self.hand {
+        self.send(WriteJob::Reset(state, entries, done));
+        if let WriterMode::Shared(scribe) = &self.hand {
             let mut scribe = scribe.lock().unwrap_or_else(PoisonError::into_inner);
             while let Ok(true) = scribe.step() {}
             return wait.try_recv().is_ok();
@@ -126,31 +126,31 @@ impl Writer {
 
     /// Finishes what was handed in and ends the thread.
     pub(crate) fn stop(&mut self) {
-        self.send(Work::Stop);
+        self.send(WriteJob::Stop);
         match &mut self.hand {
             // The thread catches its own panics.
-            Hand::Thread(thread) => drop(thread.take().map(JoinHandle::join)),
-            Hand::Shared(_) => {}
+            WriterMode::Thread(thread) => drop(thread.take().map(JoinHandle::join)),
+            WriterMode::Shared(_) => {}
         }
     }
 
     /// A failed send means that the writer ended by a failure, which ends the process.
-    fn send(&self, work: Work) {
+    fn send(&self, work: WriteJob) {
         let _ = self.work.send(work);
     }
 }
 
 /// The worker that processes write jobs in order.
-pub(crate) struct Scribe {
-    desk: Desk,
+pub(crate) struct WriteWorker {
+    desk: WriterContext,
     abandoned: Arc<AtomicBool>,
-    inbox: Receiver<Work>,
+    inbox: Receiver<WriteJob>,
     /// Taken from the inbox, but it did not fit to what was written then.
-    held: Option<Work>,
+    held: Option<WriteJob>,
 }
 
-impl Scribe {
-    fn new(desk: Desk) -> (Sender<Work>, Arc<AtomicBool>, Self) {
+impl WriteWorker {
+    fn new(desk: WriterContext) -> (Sender<WriteJob>, Arc<AtomicBool>, Self) {
         let (work, inbox) = channel();
         let abandoned = Arc::new(AtomicBool::new(false));
         let scribe = Self { desk, abandoned: abandoned.clone(), inbox, held: None };
@@ -189,20 +189,20 @@ impl Scribe {
     }
 
     /// False if this was the end.
-    fn write(&mut self, work: Work) -> Result<bool, LogError> {
+    fn write(&mut self, work: WriteJob) -> Result<bool, LogError> {
         if self.abandoned.load(Ordering::Acquire) {
             return Ok(false);
         }
-        let Desk { log, snapshots, metrics, .. } = &self.desk;
+        let WriterContext { log, snapshots, metrics, .. } = &self.desk;
         match work {
-            Work::Append(first) => self.held = self.append(first)?,
-            Work::Compact(state) => {
+            WriteJob::Append(first) => self.held = self.append(first)?,
+            WriteJob::Compact(state) => {
                 log.compact(&state)?;
                 // Only now does nothing on disk name the older snapshot any more.
                 snapshots.remove_older(&state);
                 metrics.log_bytes.set(log.used_bytes() as i64);
             }
-            Work::Reset(state, entries, done) => {
+            WriteJob::Reset(state, entries, done) => {
                 log.reset(&state)?;
                 if !entries.is_empty() {
                     log.append(&entries, &state)?;
@@ -211,19 +211,19 @@ impl Scribe {
                 // The loop waits for this; if it is gone, nobody needs to know.
                 let _ = done.send(());
             }
-            Work::Stop => return Ok(false),
+            WriteJob::Stop => return Ok(false),
         }
         Ok(true)
     }
 
     /// Writes `first` and what follows it in the inbox as one; answers the work that did not fit.
-    fn append(&self, first: Append) -> Result<Option<Work>, LogError> {
+    fn append(&self, first: Append) -> Result<Option<WriteJob>, LogError> {
         let Append { mut number, mut entries, mut state, mut messages } = first;
         let mut bytes = bytes_of(&entries);
         let mut held = None;
         while bytes < GROUP_BYTES {
             match self.inbox.try_recv() {
-                Ok(Work::Append(next)) if follows(&entries, &next.entries) => {
+                Ok(WriteJob::Append(next)) if follows(&entries, &next.entries) => {
                     bytes += bytes_of(&next.entries);
                     number = next.number;
                     entries.extend(next.entries);
@@ -238,7 +238,7 @@ impl Scribe {
                 Err(_) => break,
             }
         }
-        let Desk { log, outbox, persisted, metrics, .. } = &self.desk;
+        let WriterContext { log, outbox, persisted, metrics, .. } = &self.desk;
         if let Some(state) = state {
             let started = clock::now();
             log.append(&entries, &state)?;

@@ -13,7 +13,7 @@
 
 /// A marker that records how far the log was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Written {
+pub(super) struct WriteMarker {
     /// Batches so far.
     pub(super) batches: u64,
     /// Index of the last entry after this one.
@@ -24,12 +24,12 @@ pub(super) struct Written {
 
 /// The number with which all markers of one log start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Secret(pub(super) u64);
+pub(super) struct MarkerSecret(pub(super) u64);
 
 pub(super) const LENGTH: usize = 32;
 
-impl Written {
-    pub(super) fn encode(self, secret: Secret) -> [u8; LENGTH] {
+impl WriteMarker {
+    pub(super) fn encode(self, secret: MarkerSecret) -> [u8; LENGTH] {
         let mut bytes = [0; LENGTH];
         bytes[..8].copy_from_slice(&secret.0.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.batches.to_le_bytes());
@@ -41,18 +41,18 @@ impl Written {
     }
 
     /// `None` if the bytes are no whole record.
-    pub(super) fn decode(bytes: &[u8]) -> Option<(Secret, Self)> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<(MarkerSecret, Self)> {
         let (body, checksum) = bytes.get(..LENGTH)?.split_at(LENGTH - 4);
         if crc32fast::hash(body).to_le_bytes() != checksum {
             return None;
         }
         let number = |at: usize| body[at..].first_chunk().copied().map(u64::from_le_bytes);
         let state = u32::from_le_bytes(*body.last_chunk()?);
-        Some((Secret(number(0)?), Self { batches: number(8)?, last: number(16)?, state }))
+        Some((MarkerSecret(number(0)?), Self { batches: number(8)?, last: number(16)?, state }))
     }
 
     /// The highest number of batches that any record in `bytes` tells of; 0 if there is none.
-    pub(super) fn newest(bytes: &[u8], secret: Secret) -> u64 {
+    pub(super) fn newest(bytes: &[u8], secret: MarkerSecret) -> u64 {
         let [first, rest @ ..] = secret.0.to_le_bytes();
         let mut newest = 0;
         let mut left = bytes;
@@ -73,17 +73,18 @@ impl Written {
 mod tests {
     use super::*;
 
-    const SECRET: Secret = Secret(0x1122_3344_5566_7788);
+    const SECRET: MarkerSecret = MarkerSecret(0x1122_3344_5566_7788);
 
     #[test]
     fn records_are_found_among_other_bytes() {
-        let record = |batches| Written { batches, last: 5, state: 6 }.encode(SECRET).to_vec();
-        let foreign = Written { batches: 99, last: 5, state: 6 }.encode(Secret(1)).to_vec();
+        let record = |batches| WriteMarker { batches, last: 5, state: 6 }.encode(SECRET).to_vec();
+        let foreign =
+            WriteMarker { batches: 99, last: 5, state: 6 }.encode(MarkerSecret(1)).to_vec();
         let mut broken = record(88);
         broken[9] ^= 1;
         let bytes = [vec![0x88; 3], record(7), foreign, record(3), broken, record(9)].concat();
-        assert_eq!(Written::newest(&bytes, SECRET), 9);
-        assert_eq!(Written::newest(&bytes[..bytes.len() - 1], SECRET), 7);
-        assert_eq!(Written::newest(&[], SECRET), 0);
+        assert_eq!(WriteMarker::newest(&bytes, SECRET), 9);
+        assert_eq!(WriteMarker::newest(&bytes[..bytes.len() - 1], SECRET), 7);
+        assert_eq!(WriteMarker::newest(&[], SECRET), 0);
     }
 }

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Joining, Members, Past};
+use super::{FormerRole, Joining, Members};
 use crate::options::ReplicaId;
 
 /// A membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum MembershipChange {
     /// A replica that was started with an empty disk learns the log, then gets a vote.
     Add {
         id: ReplicaId,
@@ -35,7 +35,7 @@ pub enum Change {
 
 /// The decision on a requested change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ChangeDecision {
     /// It is so, or on its way.
     Nothing,
     Change(Members),
@@ -46,7 +46,7 @@ pub(crate) enum Verdict {
 
 /// The reason why a membership change is refused. The texts say what to do instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum MembershipRefusal {
     #[error("replica {0} is not in this group; list the replicas to see its members")]
     Unknown(ReplicaId),
     #[error(
@@ -81,12 +81,14 @@ pub enum Refusal {
     OnlyLoopback { address: SocketAddr },
 }
 
-impl Change {
+impl MembershipChange {
     /// Whether a replica that was removed knows by that alone that it is complete.
     pub(crate) fn dismisses(self, replica: ReplicaId) -> bool {
         match self {
-            Change::Remove { id } | Change::Replace { old: id, .. } => id == replica,
-            Change::Add { .. } | Change::Transfer { .. } => false,
+            MembershipChange::Remove { id } | MembershipChange::Replace { old: id, .. } => {
+                id == replica
+            }
+            MembershipChange::Add { .. } | MembershipChange::Transfer { .. } => false,
         }
     }
 
@@ -94,47 +96,57 @@ impl Change {
     pub fn is_complete(self, members: &Members, leader: Option<ReplicaId>) -> bool {
         let votes = |id| members.outgoing.is_empty() && members.voters.contains(&id);
         match self {
-            Change::Add { id, .. } => votes(id),
-            Change::Remove { id } => !members.contains(id),
-            Change::Replace { old, new, .. } => votes(new) && !members.contains(old),
-            Change::Transfer { to } => leader == Some(to),
+            MembershipChange::Add { id, .. } => votes(id),
+            MembershipChange::Remove { id } => !members.contains(id),
+            MembershipChange::Replace { old, new, .. } => votes(new) && !members.contains(old),
+            MembershipChange::Transfer { to } => leader == Some(to),
         }
     }
 }
 
 impl Members {
     /// Judges a change on the leader `own`; `runs` says on whom the group can count after it.
-    pub(crate) fn judge(
+    pub(crate) fn decide_change(
         &self,
-        change: Change,
+        change: MembershipChange,
         own: ReplicaId,
         runs: impl Fn(ReplicaId) -> bool,
-    ) -> Result<Verdict, Refusal> {
+    ) -> Result<ChangeDecision, MembershipRefusal> {
         match change {
-            Change::Add { id, address } => {
+            MembershipChange::Add { id, address } => {
                 self.admit(Joining { replica: id, replaces: None }, address)
             }
-            Change::Replace { old, new, address } => {
+            MembershipChange::Replace { old, new, address } => {
                 let was_replaced = self.removed.contains_key(&old) && self.voters.contains(&new);
                 let is_leaving = self.outgoing.contains(&old) && !self.voters.contains(&old);
                 if was_replaced || is_leaving && self.voters.contains(&new) {
-                    return Ok(Verdict::Nothing);
+                    return Ok(ChangeDecision::Nothing);
                 }
                 if !self.voters.contains(&old) {
-                    return Err(Refusal::Unknown(old));
+                    return Err(MembershipRefusal::Unknown(old));
                 }
                 self.admit(Joining { replica: new, replaces: Some(old) }, address)
             }
-            Change::Remove { id } => self.dismiss(id, own, runs),
-            Change::Transfer { to } if to == own => Ok(Verdict::Nothing),
-            Change::Transfer { to } if !self.contains(to) => Err(Refusal::Unknown(to)),
-            Change::Transfer { to } if !self.voters.contains(&to) => Err(Refusal::NoVote(to)),
-            Change::Transfer { to } if !runs(to) => Err(Refusal::NotRunning(to)),
-            Change::Transfer { to } => Ok(Verdict::Transfer(to)),
+            MembershipChange::Remove { id } => self.dismiss(id, own, runs),
+            MembershipChange::Transfer { to } if to == own => Ok(ChangeDecision::Nothing),
+            MembershipChange::Transfer { to } if !self.contains(to) => {
+                Err(MembershipRefusal::Unknown(to))
+            }
+            MembershipChange::Transfer { to } if !self.voters.contains(&to) => {
+                Err(MembershipRefusal::NoVote(to))
+            }
+            MembershipChange::Transfer { to } if !runs(to) => {
+                Err(MembershipRefusal::NotRunning(to))
+            }
+            MembershipChange::Transfer { to } => Ok(ChangeDecision::Transfer(to)),
         }
     }
 
-    fn admit(&self, joining: Joining, address: SocketAddr) -> Result<Verdict, Refusal> {
+    fn admit(
+        &self,
+        joining: Joining,
+        address: SocketAddr,
+    ) -> Result<ChangeDecision, MembershipRefusal> {
         let id = joining.replica;
         if let Some(present) = self.addresses.get(&id) {
             let is_coming = self.joining.is_some_and(|now| {
@@ -142,24 +154,24 @@ impl Members {
             });
             let is_voter = joining.replaces.is_none() && self.voters.contains(&id);
             let is_so = *present == address && (is_voter || is_coming);
-            let refusal = Refusal::Present { id, address: *present };
-            return if is_so { Ok(Verdict::Nothing) } else { Err(refusal) };
+            let refusal = MembershipRefusal::Present { id, address: *present };
+            return if is_so { Ok(ChangeDecision::Nothing) } else { Err(refusal) };
         }
-        if self.removed.get(&id) == Some(&Past::Voter) {
-            return Err(Refusal::Reused { used: id, free: self.free_id() });
+        if self.removed.get(&id) == Some(&FormerRole::Voter) {
+            return Err(MembershipRefusal::Reused { used: id, free: self.free_id() });
         }
         // A new machine may listen where the one that it replaces did.
         let mut others =
             self.addresses.iter().filter(|(other, _)| Some(**other) != joining.replaces);
         if let Some((holder, _)) = others.find(|(_, taken)| **taken == address) {
-            return Err(Refusal::SharedAddress { holder: *holder, address });
+            return Err(MembershipRefusal::SharedAddress { holder: *holder, address });
         }
         let is_local = |address: &SocketAddr| address.ip().is_loopback();
         if !is_local(&address) && self.addresses.values().any(is_local) {
-            return Err(Refusal::OnlyLoopback { address });
+            return Err(MembershipRefusal::OnlyLoopback { address });
         }
         self.check_idle()?;
-        Ok(Verdict::Change(self.with_learner(joining, address)))
+        Ok(ChangeDecision::Change(self.with_learner(joining, address)))
     }
 
     fn dismiss(
@@ -167,15 +179,15 @@ impl Members {
         id: ReplicaId,
         own: ReplicaId,
         runs: impl Fn(ReplicaId) -> bool,
-    ) -> Result<Verdict, Refusal> {
+    ) -> Result<ChangeDecision, MembershipRefusal> {
         if self.removed.contains_key(&id) {
-            return Ok(Verdict::Nothing);
+            return Ok(ChangeDecision::Nothing);
         }
         if !self.contains(id) {
-            return Err(Refusal::Unknown(id));
+            return Err(MembershipRefusal::Unknown(id));
         }
         if !self.outgoing.is_empty() {
-            return Err(Refusal::Underway);
+            return Err(MembershipRefusal::Underway);
         }
         // A learner may go at any time: that is how a replica that never comes is given up.
         if self.voters.contains(&id) {
@@ -183,24 +195,24 @@ impl Members {
             let left = self.voters.iter().filter(|voter| **voter != id);
             let voters = left.clone().count();
             if voters == 0 {
-                return Err(Refusal::LastVoter(id));
+                return Err(MembershipRefusal::LastVoter(id));
             }
             let running = left.filter(|voter| **voter == own || runs(**voter)).count();
             let needed = voters / 2 + 1;
             if running < needed {
-                return Err(Refusal::NoQuorum { id, voters, running, needed });
+                return Err(MembershipRefusal::NoQuorum { id, voters, running, needed });
             }
             if id == own {
-                return Ok(Verdict::HandOver);
+                return Ok(ChangeDecision::HandOver);
             }
         }
-        Ok(Verdict::Change(self.without(id)))
+        Ok(ChangeDecision::Change(self.without(id)))
     }
 
-    fn check_idle(&self) -> Result<(), Refusal> {
+    fn check_idle(&self) -> Result<(), MembershipRefusal> {
         match self.joining {
-            Some(joining) => Err(Refusal::Joining { replica: joining.replica }),
-            None if !self.outgoing.is_empty() => Err(Refusal::Underway),
+            Some(joining) => Err(MembershipRefusal::Joining { replica: joining.replica }),
+            None if !self.outgoing.is_empty() => Err(MembershipRefusal::Underway),
             None => Ok(()),
         }
     }

@@ -16,8 +16,8 @@
 //!
 //! Does not: validate requested changes; `change` does.
 
+mod caller;
 mod change;
-mod standing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,9 +31,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::options::ReplicaId;
 
-pub(crate) use change::Verdict;
-pub use change::{Change, Refusal};
-pub(crate) use standing::Standing;
+pub(crate) use caller::CallerStatus;
+pub(crate) use change::ChangeDecision;
+pub use change::{MembershipChange, MembershipRefusal};
 
 const FORMAT: Format = Format(0x5204);
 const VERSION: u16 = 1;
@@ -52,7 +52,7 @@ pub struct Members {
     /// They get the log but have no vote yet.
     pub learners: BTreeSet<ReplicaId>,
     pub joining: Option<Joining>,
-    pub removed: BTreeMap<ReplicaId, Past>,
+    pub removed: BTreeMap<ReplicaId, FormerRole>,
 }
 
 /// A learner that becomes a voter by itself, as soon as it has caught up.
@@ -65,7 +65,7 @@ pub struct Joining {
 
 /// The role that a removed replica had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Past {
+pub enum FormerRole {
     /// It has promised votes and entries under its id, which must therefore not come back.
     Voter,
     /// Nothing was ever built on its word.
@@ -83,19 +83,19 @@ pub(crate) enum MembersError {
 
 impl Members {
     /// Those that a group begins with: voters all.
-    pub(crate) fn founding(peers: &BTreeMap<ReplicaId, SocketAddr>) -> Self {
+    pub(crate) fn initial(peers: &BTreeMap<ReplicaId, SocketAddr>) -> Self {
         let voters = peers.keys().copied().collect();
         Self { addresses: peers.clone(), voters, ..Self::default() }
     }
 
     /// The one voter of a group that goes on from an older state, without those of `past`.
-    pub(crate) fn founding_anew(
+    pub(crate) fn initial_after_recovery(
         first: (ReplicaId, SocketAddr),
         past: &BTreeSet<ReplicaId>,
     ) -> Self {
         let others = past.iter().filter(|id| **id != first.0);
-        let removed = others.map(|id| (*id, Past::Voter)).collect();
-        Self { removed, ..Self::founding(&[first].into()) }
+        let removed = others.map(|id| (*id, FormerRole::Voter)).collect();
+        Self { removed, ..Self::initial(&[first].into()) }
     }
 
     /// Whoever is or was in the group.
@@ -189,7 +189,7 @@ impl Members {
         let mut next = self.clone();
         next.joining = self.joining.filter(|joining| joining.replica != id);
         next.addresses.remove(&id);
-        let past = if next.learners.remove(&id) { Past::Learner } else { Past::Voter };
+        let past = if next.learners.remove(&id) { FormerRole::Learner } else { FormerRole::Voter };
         next.voters.remove(&id);
         next.removed.insert(id, past);
         next
@@ -220,7 +220,7 @@ impl Members {
         for id in std::mem::take(&mut next.outgoing) {
             if !next.voters.contains(&id) {
                 next.addresses.remove(&id);
-                next.removed.insert(id, Past::Voter);
+                next.removed.insert(id, FormerRole::Voter);
             }
         }
         next

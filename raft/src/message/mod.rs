@@ -1,6 +1,6 @@
-//! The protocol between replicas: Raft messages (see `mirror`) and berth's own requests.
+//! The protocol between replicas: Raft messages (see `raft_message`) and berth's own requests.
 
-mod mirror;
+mod raft_message;
 
 use std::net::SocketAddr;
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::batch::Blob;
 use crate::group::Group;
 use crate::handle::Urgency;
-use crate::members::{Change, Members, Refusal};
+use crate::members::{Members, MembershipChange, MembershipRefusal};
 use crate::options::ReplicaId;
 
-pub(crate) use mirror::RaftMessage;
+pub(crate) use raft_message::RaftMessage;
 
 /// Protocol versions of the links between replicas; the second has [`PeerMessage::Machine`] and
 /// [`PeerMessage::OwnHash`].
@@ -21,16 +21,16 @@ pub(crate) const PROTOCOL_MAX: u16 = 2;
 
 /// The first message on an outgoing link, after Hello.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Open {
+pub(crate) struct OpenLink {
     pub(crate) from: ReplicaId,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: LinkPurpose,
     /// Where the caller listens, for a replica that waits to join and knows nobody yet.
     pub(crate) address: Option<SocketAddr>,
 }
 
 /// The purpose for which a link is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Purpose {
+pub(crate) enum LinkPurpose {
     /// Frames of `Vec<PeerMessage>` one way, pulses the other.
     Messages,
     /// One [`SnapshotOffer`]; the offset to begin at comes back; then frames of a chunk's CRC-32 and
@@ -61,7 +61,7 @@ pub(crate) enum PeerMessage {
     },
     Proposed {
         request: u64,
-        outcome: Outcome,
+        outcome: ForwardOutcome,
     },
     /// The leader's hash of its state after `index`.
     StateHash {
@@ -72,7 +72,7 @@ pub(crate) enum PeerMessage {
     /// also answers with `Members`.
     Group {
         request: u64,
-        change: Option<Change>,
+        change: Option<MembershipChange>,
     },
     Granted {
         request: u64,
@@ -102,7 +102,7 @@ pub(crate) enum PeerMessage {
 pub(crate) enum Granted {
     /// The group now; a change has begun, or was there already.
     Group(Box<Group>),
-    Refused(Refusal),
+    Refused(MembershipRefusal),
     /// The receiver does not lead, or is handing over.
     NoLeader,
 }
@@ -127,12 +127,12 @@ impl PeerMessage {
             PeerMessage::Raft(message) => message.weight(),
             PeerMessage::Propose { command, .. } => 32 + command.0.len(),
             PeerMessage::Proposed { outcome, .. } => match outcome {
-                Outcome::Applied { answer, .. } => 32 + answer.0.len(),
-                Outcome::NotLeader
-                | Outcome::Full
-                | Outcome::TooLarge
-                | Outcome::Unknown
-                | Outcome::LowSpace => 16,
+                ForwardOutcome::Applied { answer, .. } => 32 + answer.0.len(),
+                ForwardOutcome::NotLeader
+                | ForwardOutcome::Full
+                | ForwardOutcome::TooLarge
+                | ForwardOutcome::Unknown
+                | ForwardOutcome::LowSpace => 16,
             },
         }
     }
@@ -140,7 +140,7 @@ impl PeerMessage {
 
 /// The outcome of a forwarded command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Outcome {
+pub(crate) enum ForwardOutcome {
     Applied {
         index: u64,
         answer: Blob,

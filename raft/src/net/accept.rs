@@ -5,16 +5,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use berth_wire::link::Link;
-use berth_wire::strangers::Strangers;
 use berth_wire::tls::Role;
+use berth_wire::unauthenticated::UnauthenticatedLimit;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::{Context, FRAME_LIMIT, PULSE, PeerError, SILENCE, hello, snapshot};
-use crate::core::Input;
-use crate::handle::Refused;
-use crate::members::Standing;
-use crate::message::{Open, PeerMessage, Purpose};
+use super::{FRAME_LIMIT, IDLE_TIMEOUT, NetContext, PULSE, PeerError, hello, snapshot};
+use crate::core::CoreInput;
+use crate::handle::InboxRefusal;
+use crate::members::CallerStatus;
+use crate::message::{LinkPurpose, OpenLink, PeerMessage};
 use crate::options::ReplicaId;
 
 /// Connections that may be in their handshake at once.
@@ -22,8 +22,8 @@ const HANDSHAKES: usize = 64;
 /// How long the listener rests when the process has no file handle left.
 const REST: Duration = Duration::from_millis(100);
 
-pub(super) async fn run(context: Context, listener: TcpListener) {
-    let strangers = Strangers::new(HANDSHAKES);
+pub(super) async fn run(context: NetContext, listener: TcpListener) {
+    let strangers = UnauthenticatedLimit::new(HANDSHAKES);
     let outsiders = Arc::new(Outsiders::default());
     loop {
         match listener.accept().await {
@@ -38,15 +38,15 @@ pub(super) async fn run(context: Context, listener: TcpListener) {
                     let opened = open(&context, tcp).await;
                     drop(stranger);
                     let served = match opened {
-                        Ok((link, peer, Purpose::Messages)) => {
+                        Ok((link, peer, LinkPurpose::Messages)) => {
                             context.called.notify_waiters();
-                            hear(&context, link, peer).await
+                            receive_messages(&context, link, peer).await
                         }
-                        Ok((link, peer, Purpose::Snapshot)) => {
+                        Ok((link, peer, LinkPurpose::Snapshot)) => {
                             snapshot::receive(&context, link, peer).await
                         }
                         Err(error) => {
-                            let known = outsiders.know(&error);
+                            let known = outsiders.is_repeated(&error);
                             let error = &error as &dyn std::error::Error;
                             if known {
                                 tracing::debug!(%address, error, "connection rejected");
@@ -77,46 +77,53 @@ struct Outsiders(Mutex<BTreeSet<ReplicaId>>);
 
 impl Outsiders {
     /// Whether this is a refusal of one that was refused before.
-    fn know(&self, error: &PeerError) -> bool {
+    fn is_repeated(&self, error: &PeerError) -> bool {
         let (PeerError::Stranger(id) | PeerError::Removed(id)) = error else { return false };
         !self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(*id)
     }
 }
 
 /// Handshake, Hello, and who wants what.
-async fn open(context: &Context, tcp: TcpStream) -> Result<(Link, ReplicaId, Purpose), PeerError> {
+async fn open(
+    context: &NetContext,
+    tcp: TcpStream,
+) -> Result<(Link, ReplicaId, LinkPurpose), PeerError> {
     let (mut link, identity) = context.tls.accept(tcp, &[Role::Scheduler]).await?;
     link.set_limit(FRAME_LIMIT);
     link.hello(&hello()).await?;
-    let opened = timeout(SILENCE, link.receive::<Open>()).await;
-    let Open { from, purpose, address } =
+    let opened = timeout(IDLE_TIMEOUT, link.receive::<OpenLink>()).await;
+    let OpenLink { from, purpose, address } =
         opened.map_err(|_| PeerError::Silent)??.ok_or(PeerError::Closed)?;
     if identity.id != from.to_string() {
         return Err(PeerError::NotItself { named: from, identity });
     }
-    let standing = context.members.borrow().standing(from);
+    let standing = context.members.borrow().caller_status(from);
     match standing {
-        Standing::Member if from != context.id => {}
+        CallerStatus::Member if from != context.id => {}
         // Whoever has our certificate authority's word may let us in; we answer where it listens.
-        Standing::Host => {
+        CallerStatus::Host => {
             let address = address.ok_or(PeerError::Stranger(from))?;
             context
                 .inbox
-                .push(Input::Met { peer: from, address })
+                .push(CoreInput::Met { peer: from, address })
                 .map_err(|_| PeerError::Ending)?;
         }
-        Standing::Removed { at } => {
+        CallerStatus::Removed { at } => {
             link.send(&PeerMessage::Removed { at }).await?;
             link.close().await?;
             return Err(PeerError::Removed(from));
         }
-        Standing::Member | Standing::Stranger => return Err(PeerError::Stranger(from)),
+        CallerStatus::Member | CallerStatus::Stranger => return Err(PeerError::Stranger(from)),
     }
     Ok((link, from, purpose))
 }
 
 /// Passes a peer's messages on until its link ends.
-async fn hear(context: &Context, link: Link, from: ReplicaId) -> Result<(), PeerError> {
+async fn receive_messages(
+    context: &NetContext,
+    link: Link,
+    from: ReplicaId,
+) -> Result<(), PeerError> {
     let (mut sender, mut receiver) = link.split();
     let mut pulse = interval(PULSE);
     pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -133,35 +140,35 @@ async fn hear(context: &Context, link: Link, from: ReplicaId) -> Result<(), Peer
             }
             changed = members.changed() => {
                 changed.map_err(|_| PeerError::Ending)?;
-                let standing = members.borrow_and_update().standing(from);
-                if let Standing::Removed { at } = standing {
-                    let told = timeout(SILENCE, sender.send(&PeerMessage::Removed { at })).await;
+                let standing = members.borrow_and_update().caller_status(from);
+                if let CallerStatus::Removed { at } = standing {
+                    let told = timeout(IDLE_TIMEOUT, sender.send(&PeerMessage::Removed { at })).await;
                     told.map_err(|_| PeerError::Silent)??;
                     return Err(PeerError::Removed(from));
                 }
             }
             _ = pulse.tick() => {
-                if heard.elapsed() > SILENCE {
+                if heard.elapsed() > IDLE_TIMEOUT {
                     return Err(PeerError::Silent);
                 }
-                let sent = timeout(SILENCE, sender.send(&PeerMessage::Pulse)).await;
+                let sent = timeout(IDLE_TIMEOUT, sender.send(&PeerMessage::Pulse)).await;
                 sent.map_err(|_| PeerError::Silent)??;
             }
         }
     }
 }
 
-fn take(context: &Context, from: ReplicaId, message: PeerMessage) -> Result<(), PeerError> {
+fn take(context: &NetContext, from: ReplicaId, message: PeerMessage) -> Result<(), PeerError> {
     if matches!(message, PeerMessage::Pulse) {
         return Ok(());
     }
     context.metrics.messages_received.inc();
-    match context.inbox.offer(Input::Peer { from, message }) {
+    match context.inbox.offer(CoreInput::Peer { from, message }) {
         Ok(()) => Ok(()),
-        Err(Refused::Full) => {
+        Err(InboxRefusal::Full) => {
             context.metrics.messages_dropped.inc();
             Ok(())
         }
-        Err(Refused::Gone) => Err(PeerError::Ending),
+        Err(InboxRefusal::Gone) => Err(PeerError::Ending),
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::{Context, PULSE, PeerError, SILENCE};
-use crate::core::Input;
-use crate::message::{PeerMessage, Purpose};
+use super::{IDLE_TIMEOUT, NetContext, PULSE, PeerError};
+use crate::core::CoreInput;
+use crate::message::{LinkPurpose, PeerMessage};
 use crate::options::ReplicaId;
 use crate::outbox::PeerQueue;
 
@@ -17,13 +17,13 @@ const BACKOFF_LAST: Duration = Duration::from_secs(1);
 /// Messages travel together up to about this many bytes.
 const FRAME_BYTES: usize = 1 << 20;
 
-pub(super) async fn run(context: Context, mut queue: PeerQueue) {
+pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
     let (peer, address) = (queue.peer, queue.address);
     let mut backoff = BACKOFF_FIRST;
     let mut told = false;
     // Closed once the peer is no longer in the group.
     while !queue.queue.is_closed() {
-        let opened = match context.connect(peer, address, Purpose::Messages).await {
+        let opened = match context.connect(peer, address, LinkPurpose::Messages).await {
             Ok((link, protocol)) => {
                 welcomed(&context, peer, link).await.map(|ends| (ends, protocol))
             }
@@ -38,11 +38,11 @@ pub(super) async fn run(context: Context, mut queue: PeerQueue) {
                 queue.connected.store(true, Ordering::Release);
                 context.metrics.peers_connected.inc();
                 // The loop may have ended; then this task soon does.
-                let _ = context.inbox.push(Input::LinkUp);
+                let _ = context.inbox.push(CoreInput::LinkUp);
                 let error = carry(&context, &mut queue, ends, protocol).await;
                 queue.connected.store(false, Ordering::Release);
                 context.metrics.peers_connected.dec();
-                let _ = context.inbox.push(Input::LinkDown(peer));
+                let _ = context.inbox.push(CoreInput::LinkDown(peer));
                 tracing::info!(id = context.id, peer, %error, "link to a replica closed");
             }
             Err(error) if told => {
@@ -68,22 +68,27 @@ pub(super) async fn run(context: Context, mut queue: PeerQueue) {
 
 /// Whoever lets us in sends a pulse at once. Until then it may yet turn us away.
 async fn welcomed(
-    context: &Context,
+    context: &NetContext,
     peer: ReplicaId,
     link: Link,
 ) -> Result<(LinkSender, LinkReceiver), PeerError> {
     let (sender, mut receiver) = link.split();
-    let first = timeout(SILENCE, receiver.receive()).await.map_err(|_| PeerError::Silent)??;
-    hear(context, peer, first)?;
+    let first =
+        timeout(IDLE_TIMEOUT, receiver.receive()).await.map_err(|_| PeerError::Silent)??;
+    receive_pulses(context, peer, first)?;
     Ok((sender, receiver))
 }
 
 /// Peers say nothing but that they live, or that we are removed.
-fn hear(context: &Context, from: ReplicaId, said: Option<PeerMessage>) -> Result<(), PeerError> {
+fn receive_pulses(
+    context: &NetContext,
+    from: ReplicaId,
+    said: Option<PeerMessage>,
+) -> Result<(), PeerError> {
     let message = said.ok_or(PeerError::Closed)?;
     if matches!(message, PeerMessage::Removed { .. }) {
         // The loop may have ended.
-        let _ = context.inbox.push(Input::Peer { from, message });
+        let _ = context.inbox.push(CoreInput::Peer { from, message });
         return Err(PeerError::WeAreRemoved);
     }
     Ok(())
@@ -91,7 +96,7 @@ fn hear(context: &Context, from: ReplicaId, said: Option<PeerMessage>) -> Result
 
 /// Carries messages until the link ends; answers why it did.
 async fn carry(
-    context: &Context,
+    context: &NetContext,
     queue: &mut PeerQueue,
     (mut sender, mut receiver): (LinkSender, LinkReceiver),
     protocol: u16,
@@ -106,14 +111,14 @@ async fn carry(
                 None => return PeerError::Ending,
             },
             _ = pulse.tick() => {
-                if heard.elapsed() > SILENCE {
+                if heard.elapsed() > IDLE_TIMEOUT {
                     return PeerError::Silent;
                 }
                 vec![PeerMessage::Pulse]
             }
             received = receiver.receive() => {
                 let said = received.map_err(PeerError::from);
-                if let Err(error) = said.and_then(|said| hear(context, queue.peer, said)) {
+                if let Err(error) = said.and_then(|said| receive_pulses(context, queue.peer, said)) {
                     return error;
                 }
                 heard = Instant::now();
@@ -121,7 +126,7 @@ async fn carry(
             }
         };
         messages.retain(|message| message.protocol() <= protocol);
-        match timeout(SILENCE, sender.send(&messages)).await {
+        match timeout(IDLE_TIMEOUT, sender.send(&messages)).await {
             Ok(Ok(())) => {}
             // Not the link's fault, and never raft's: entries are bounded far below the limit.
             Ok(Err(LinkError::TooLong { length, limit })) => {

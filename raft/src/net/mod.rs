@@ -32,7 +32,7 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::handle::Inbox;
 use crate::members::Members;
-use crate::message::{Open, PROTOCOL_MAX, PROTOCOL_MIN, Purpose};
+use crate::message::{LinkPurpose, OpenLink, PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::options::ReplicaId;
 use crate::outbox::PeerQueue;
 use crate::snapshots::Snapshots;
@@ -45,11 +45,11 @@ const FRAME_LIMIT: usize = 32 << 20;
 /// Each side of a link says something at least this often.
 const PULSE: Duration = Duration::from_secs(1);
 /// A link that was silent for this long is dead.
-const SILENCE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The dependencies that all links share.
 #[derive(Clone)]
-pub(crate) struct Context {
+pub(crate) struct NetContext {
     pub(crate) id: ReplicaId,
     pub(crate) tls: Tls,
     pub(crate) members: watch::Receiver<Members>,
@@ -103,7 +103,7 @@ pub(crate) struct Net {
 
 impl Net {
     pub(crate) fn start(
-        context: Context,
+        context: NetContext,
         listener: TcpListener,
         mut queues: UnboundedReceiver<PeerQueue>,
         snapshots: UnboundedReceiver<SendSnapshot>,
@@ -153,13 +153,13 @@ fn hello() -> Hello {
     }
 }
 
-impl Context {
+impl NetContext {
     /// Dials a peer for one purpose; answers the protocol version, too.
     async fn connect(
         &self,
         peer: ReplicaId,
         address: SocketAddr,
-        purpose: Purpose,
+        purpose: LinkPurpose,
     ) -> Result<(Link, u16), PeerError> {
         let (mut link, identity) = self.tls.connect(address, Role::Scheduler).await?;
         if identity.id != peer.to_string() {
@@ -168,7 +168,7 @@ impl Context {
         link.set_limit(FRAME_LIMIT);
         let protocol = link.hello(&hello()).await?;
         let own = self.members.borrow().addresses.get(&self.id).copied();
-        link.send(&Open { from: self.id, purpose, address: own }).await?;
+        link.send(&OpenLink { from: self.id, purpose, address: own }).await?;
         Ok((link, protocol))
     }
 }

@@ -15,10 +15,10 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Context, PeerError};
-use crate::core::{Input, ReceivedSnapshot};
+use super::{NetContext, PeerError};
+use crate::core::{CoreInput, ReceivedSnapshot};
 use crate::handle::Inbox;
-use crate::message::{Purpose, RaftMessage, SnapshotOffer};
+use crate::message::{LinkPurpose, RaftMessage, SnapshotOffer};
 use crate::options::ReplicaId;
 use crate::snapshots;
 
@@ -26,9 +26,9 @@ const CHUNK: usize = 256 << 10;
 /// Bytes of the checksum before each chunk.
 const CHECKSUM: usize = 4;
 /// One chunk, and the offer, must get through in this time.
-const CHUNK_PATIENCE: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The receiver checks and restores in this time.
-const RESTORE_PATIENCE: Duration = Duration::from_secs(120);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A snapshot for a peer. Reports that it was not delivered when it is dropped before it was.
 pub(crate) struct SendSnapshot {
@@ -53,11 +53,11 @@ impl SendSnapshot {
 impl Drop for SendSnapshot {
     fn drop(&mut self) {
         // The loop may have ended.
-        let _ = self.inbox.push(Input::SnapshotSent { to: self.to, delivered: self.delivered });
+        let _ = self.inbox.push(CoreInput::SnapshotSent { to: self.to, delivered: self.delivered });
     }
 }
 
-pub(super) async fn send_all(context: Context, mut queue: UnboundedReceiver<SendSnapshot>) {
+pub(super) async fn send_all(context: NetContext, mut queue: UnboundedReceiver<SendSnapshot>) {
     while let Some(snapshot) = queue.recv().await {
         let context = context.clone();
         tokio::spawn(async move {
@@ -72,13 +72,13 @@ pub(super) async fn send_all(context: Context, mut queue: UnboundedReceiver<Send
     }
 }
 
-async fn send(context: &Context, snapshot: &SendSnapshot) -> Result<(), PeerError> {
+async fn send(context: &NetContext, snapshot: &SendSnapshot) -> Result<(), PeerError> {
     // Open before anything else: the file may be replaced, what is open stays readable.
     let mut file = File::open(&snapshot.path).await.map_err(PeerError::File)?;
     let length = file.metadata().await.map_err(PeerError::File)?.len();
     let address = context.members.borrow().addresses.get(&snapshot.to).copied();
     let address = address.ok_or(PeerError::Stranger(snapshot.to))?;
-    let (mut link, _) = context.connect(snapshot.to, address, Purpose::Snapshot).await?;
+    let (mut link, _) = context.connect(snapshot.to, address, LinkPurpose::Snapshot).await?;
     let offer = SnapshotOffer { message: snapshot.message.clone(), length };
     in_time(link.send(&offer)).await?;
     let (mut sender, mut receiver) = link.split();
@@ -100,7 +100,7 @@ async fn send(context: &Context, snapshot: &SendSnapshot) -> Result<(), PeerErro
         // Behind the plan, it does not hurry to make up for it.
         due = due.max(Instant::now()) + duration_of(count, context.snapshot_rate);
     }
-    let answer = timeout(RESTORE_PATIENCE, receiver.receive::<bool>()).await;
+    let answer = timeout(RESTORE_TIMEOUT, receiver.receive::<bool>()).await;
     match answer.map_err(|_| PeerError::Silent)?? {
         Some(true) => Ok(()),
         Some(false) => Err(PeerError::WrongSnapshot),
@@ -115,7 +115,7 @@ fn duration_of(bytes: usize, rate: u64) -> Duration {
 
 /// Takes a peer's snapshot, unless another is being taken.
 pub(super) async fn receive(
-    context: &Context,
+    context: &NetContext,
     mut link: Link,
     from: ReplicaId,
 ) -> Result<(), PeerError> {
@@ -130,7 +130,7 @@ pub(super) async fn receive(
 }
 
 async fn receive_one(
-    context: &Context,
+    context: &NetContext,
     link: &mut Link,
     from: ReplicaId,
 ) -> Result<bool, PeerError> {
@@ -158,7 +158,7 @@ async fn receive_one(
     let received = ReceivedSnapshot { from, message, path, header, bytes, accepted };
     context
         .inbox
-        .push(Input::SnapshotReceived(Box::new(received)))
+        .push(CoreInput::SnapshotReceived(Box::new(received)))
         .map_err(|_| PeerError::Ending)?;
     answer.await.map_err(|_| PeerError::Ending)
 }
@@ -195,7 +195,7 @@ async fn receive_chunks(link: &mut Link, file: &mut File, mut left: u64) -> Resu
 }
 
 async fn in_time<T>(step: impl Future<Output = Result<T, LinkError>>) -> Result<T, PeerError> {
-    Ok(timeout(CHUNK_PATIENCE, step).await.map_err(|_| PeerError::Silent)??)
+    Ok(timeout(CHUNK_TIMEOUT, step).await.map_err(|_| PeerError::Silent)??)
 }
 
 #[cfg(test)]

@@ -13,8 +13,10 @@ use berth_metrics::raft::RaftMetrics;
 
 use super::group::{Journal, PATIENCE, Seen};
 use crate::clock::{self, Moment};
-use crate::stepped::{Disk, Ended, Stepped};
-use crate::{Change, GroupError, Options, Refusal, ReplicaId, Role, StopReason, Urgency};
+use crate::stepped::{Stepped, SteppedDisk, SteppedExit};
+use crate::{
+    GroupError, MembershipChange, MembershipRefusal, Options, ReplicaId, Role, StopReason, Urgency,
+};
 
 const TURN: Duration = Duration::from_millis(10);
 /// More turns than anything here may take: two minutes.
@@ -25,7 +27,7 @@ const SLOW: u64 = 100;
 struct ByHand {
     founders: BTreeSet<ReplicaId>,
     trailing_max: u64,
-    disks: BTreeMap<ReplicaId, Disk>,
+    disks: BTreeMap<ReplicaId, SteppedDisk>,
     replicas: BTreeMap<ReplicaId, Stepped<Journal>>,
     seen: BTreeMap<ReplicaId, Arc<Seen>>,
     now: Moment,
@@ -52,7 +54,7 @@ impl ByHand {
         let mut group = ByHand {
             founders: founders.into(),
             trailing_max,
-            disks: (1..=5).map(|id| (id, Disk::default())).collect(),
+            disks: (1..=5).map(|id| (id, SteppedDisk::default())).collect(),
             replicas: BTreeMap::new(),
             seen: BTreeMap::new(),
             now: clock::moment(),
@@ -105,7 +107,7 @@ impl ByHand {
         for id in ids {
             let replica = self.replicas.get_mut(&id).unwrap();
             let turned = replica.turn(self.now);
-            if matches!(turned, Err(Ended::Stopped(StopReason::Removed))) {
+            if matches!(turned, Err(SteppedExit::Stopped(StopReason::Removed))) {
                 self.replicas.remove(&id);
                 continue;
             }
@@ -159,7 +161,7 @@ impl ByHand {
     }
 
     /// Asks whichever replica leads until the change is complete.
-    fn complete(&mut self, change: Change) {
+    fn complete(&mut self, change: MembershipChange) {
         for _ in 0..TURNS_MAX {
             let mut present = self.replicas.keys().copied().filter(|id| self.away != Some(*id));
             if let Some(id) = present.find(|id| self.leads(*id)) {
@@ -237,14 +239,15 @@ fn a_replica_whose_disk_hangs_does_not_count_when_another_is_to_go() {
     group.propose(leader, 1);
     group.until(|group| group.applied(hangs) == 1 && group.applied(other) == 1);
     let remove = |group: &mut ByHand, id| {
-        let mut asking = group.replicas.get_mut(&leader).unwrap().change(Change::Remove { id });
+        let mut asking =
+            group.replicas.get_mut(&leader).unwrap().change(MembershipChange::Remove { id });
         group.turn();
         asking.outcome().unwrap()
     };
     group.stuck = Some(hangs);
     group.propose(leader, 1);
     (0..500).for_each(|_| group.turn());
-    let reason = Refusal::NoQuorum { id: other, voters: 2, running: 1, needed: 2 };
+    let reason = MembershipRefusal::NoQuorum { id: other, voters: 2, running: 1, needed: 2 };
     assert_eq!(remove(&mut group, other), Err(GroupError::Refused(reason)));
     assert!(remove(&mut group, hangs).is_ok());
 }
@@ -258,7 +261,7 @@ fn an_only_voter_is_not_heard_before_its_term_is_on_disk() {
     group.start(2, 2);
     group.take_away(2);
     let address = ([127, 0, 0, 1], 7002).into();
-    group.replicas.get_mut(&1).unwrap().change(Change::Add { id: 2, address });
+    group.replicas.get_mut(&1).unwrap().change(MembershipChange::Add { id: 2, address });
     group.until(|group| group.replicas[&1].members().learners.contains(&2));
     let term = group.replicas[&1].status().term;
     group.stuck = Some(1);
@@ -283,7 +286,7 @@ fn whoever_lost_its_disk_does_not_lead_before_it_knows_all() {
     group.take_away(behind);
     group.propose(leader, 69);
     group.take_away(lost);
-    group.disks.insert(lost, Disk::default());
+    group.disks.insert(lost, SteppedDisk::default());
     group.start(lost, 9);
     // It asks the lost one for nothing that it had before.
     group.take_away(leader);
@@ -308,7 +311,11 @@ fn whoever_lost_its_disk_does_not_lead_before_it_knows_all() {
 fn a_replica_that_missed_its_promotion_finds_a_leader_that_joined_later() {
     let (mut group, leader) = ByHand::new(10_000);
     group.start(4, 4);
-    group.replicas.get_mut(&leader).unwrap().change(Change::Add { id: 4, address: address(4) });
+    group
+        .replicas
+        .get_mut(&leader)
+        .unwrap()
+        .change(MembershipChange::Add { id: 4, address: address(4) });
     group.until(|group| group.replicas[&4].members().learners.contains(&4));
     group.stuck = Some(4);
     group.until(|group| group.replicas[&leader].members().voters.contains(&4));
@@ -316,8 +323,8 @@ fn a_replica_that_missed_its_promotion_finds_a_leader_that_joined_later() {
     group.start(4, 9);
     group.stuck = None;
     group.start(5, 5);
-    group.complete(Change::Add { id: 5, address: address(5) });
-    group.complete(Change::Transfer { to: 5 });
+    group.complete(MembershipChange::Add { id: 5, address: address(5) });
+    group.complete(MembershipChange::Transfer { to: 5 });
     group.propose(5, 1);
     assert_eq!(group.replicas[&4].status().role, Role::Learner);
     group.away = None;
@@ -334,14 +341,14 @@ fn a_voter_finds_the_leader_through_a_replica_that_it_knows_as_a_learner() {
     group.start(4, 4);
     group.take_away(4);
     group.propose(leader, 1);
-    let first = Change::Replace { old: other, new: 4, address: address(4) };
+    let first = MembershipChange::Replace { old: other, new: 4, address: address(4) };
     group.replicas.get_mut(&leader).unwrap().change(first);
     group.until(|group| group.replicas[&stale].members().learners.contains(&4));
     group.take_away(stale);
     group.complete(first);
     group.start(5, 5);
-    group.complete(Change::Replace { old: leader, new: 5, address: address(5) });
-    group.complete(Change::Transfer { to: 5 });
+    group.complete(MembershipChange::Replace { old: leader, new: 5, address: address(5) });
+    group.complete(MembershipChange::Transfer { to: 5 });
     group.propose(5, 1);
     group.replicas.retain(|id, _| ![leader, other].contains(id));
     group.away = None;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::group::{Group, PATIENCE};
-use crate::founding::{FoundingError, found, found_again, last_state};
-use crate::{Change, ProposeError, Refusal, StateMachine};
+use crate::bootstrap::{GroupBootstrapError, bootstrap_group, last_state, rebootstrap_group};
+use crate::{MembershipChange, MembershipRefusal, ProposeError, StateMachine};
 
 /// Several elections in a test's group.
 const SHORT: Duration = Duration::from_secs(2);
@@ -19,7 +19,7 @@ async fn one_survivor_goes_on_alone_with_all_that_its_files_hold() {
     let before = group.read(survivor).await;
     let directory = group.options(survivor).directory;
     let mut journal = group.journal(survivor);
-    assert!(matches!(last_state(&directory, &mut journal), Err(FoundingError::Open(_))));
+    assert!(matches!(last_state(&directory, &mut journal), Err(GroupBootstrapError::Open(_))));
     group.crash_all().await;
 
     let mut journal = group.journal(survivor);
@@ -27,7 +27,7 @@ async fn one_survivor_goes_on_alone_with_all_that_its_files_hold() {
     assert_eq!((past.replica, past.voters.len()), (survivor, 3));
     assert!(past.index >= 12 && past.time_ms > 0);
     journal.apply(past.index + 1, past.time_ms, b"recovered");
-    found_again(&directory, &past, &journal.snapshot()()).unwrap();
+    rebootstrap_group(&directory, &past, &journal.snapshot()()).unwrap();
 
     group.keep_only(survivor);
     group.start(survivor).await;
@@ -46,22 +46,22 @@ async fn a_group_begins_with_a_given_state_in_an_empty_directory_only() {
     let mut group = Group::new(1, |_| {});
     let (directory, address) = (group.options(1).directory, group.options(1).listen);
     let mut journal = group.journal(1);
-    assert!(matches!(last_state(&directory, &mut journal), Err(FoundingError::Nothing(_))));
+    assert!(matches!(last_state(&directory, &mut journal), Err(GroupBootstrapError::Nothing(_))));
     journal.apply(1, 7, b"old");
     let state = journal.snapshot()();
     let past = [1, 2].into();
-    found(&directory, "cell-1", (1, address), &past, (100, 7), &state).unwrap();
-    let again = found(&directory, "cell-1", (1, address), &past, (100, 7), &state);
-    assert!(matches!(again, Err(FoundingError::Taken(_))));
+    bootstrap_group(&directory, "cell-1", (1, address), &past, (100, 7), &state).unwrap();
+    let again = bootstrap_group(&directory, "cell-1", (1, address), &past, (100, 7), &state);
+    assert!(matches!(again, Err(GroupBootstrapError::Taken(_))));
     group.start(1).await;
     let applied = group.handle(1).propose(b"new".to_vec(), PATIENCE).await.unwrap();
     assert!(applied.index > 100);
     assert_eq!(group.read(1).await, ["old", "new"]);
     let address = group.invite(2);
-    let back = group.handle(1).change(Change::Add { id: 2, address }, PATIENCE).await;
+    let back = group.handle(1).change(MembershipChange::Add { id: 2, address }, PATIENCE).await;
     assert_eq!(
         back,
-        Err(Refusal::Reused { used: 2, free: 3 }.into()),
+        Err(MembershipRefusal::Reused { used: 2, free: 3 }.into()),
         "its disk may be the old one"
     );
 }

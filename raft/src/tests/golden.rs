@@ -16,10 +16,12 @@ use serde::de::DeserializeOwned;
 
 use super::parsers::{ADDRESS, members, message};
 use crate::batch::Blob;
-use crate::group::{Group, Seen};
+use crate::group::{Group, PeerProgress};
 use crate::handle::Urgency;
-use crate::members::{Change, Past, Refusal};
-use crate::message::{Granted, Open, Outcome, PeerMessage, Purpose, RaftMessage, SnapshotOffer};
+use crate::members::{FormerRole, MembershipChange, MembershipRefusal};
+use crate::message::{
+    ForwardOutcome, Granted, LinkPurpose, OpenLink, PeerMessage, RaftMessage, SnapshotOffer,
+};
 
 /// Holds the bytes of every variant of an enum, in their order; or of a struct that begins with one.
 #[track_caller]
@@ -49,7 +51,7 @@ fn blob() -> Blob {
 #[test]
 fn messages_of_peers() {
     let raft = PeerMessage::Raft(message(MessageType::MsgAppend));
-    let change = Some(Change::Remove { id: 2 });
+    let change = Some(MembershipChange::Remove { id: 2 });
     let messages = [
         PeerMessage::Pulse,
         raft,
@@ -59,7 +61,7 @@ fn messages_of_peers() {
             deadline_ms: 2,
             command: blob(),
         },
-        PeerMessage::Proposed { request: 1, outcome: Outcome::Full },
+        PeerMessage::Proposed { request: 1, outcome: ForwardOutcome::Full },
         PeerMessage::StateHash { index: 1, hash: 2 },
         PeerMessage::Group { request: 1, change },
         PeerMessage::Granted { request: 1, granted: Granted::NoLeader },
@@ -97,12 +99,12 @@ fn proposals_that_are_passed_on() {
     "#]],
     );
     let outcomes = [
-        Outcome::Applied { index: 1, answer: blob() },
-        Outcome::NotLeader,
-        Outcome::Full,
-        Outcome::TooLarge,
-        Outcome::Unknown,
-        Outcome::LowSpace,
+        ForwardOutcome::Applied { index: 1, answer: blob() },
+        ForwardOutcome::NotLeader,
+        ForwardOutcome::Full,
+        ForwardOutcome::TooLarge,
+        ForwardOutcome::Unknown,
+        ForwardOutcome::LowSpace,
     ];
     check(
         &outcomes,
@@ -121,10 +123,10 @@ fn proposals_that_are_passed_on() {
 fn changes_of_the_group() {
     let (id, address) = (1, ADDRESS);
     let changes = [
-        Change::Add { id, address },
-        Change::Remove { id },
-        Change::Replace { old: 1, new: 2, address },
-        Change::Transfer { to: 1 },
+        MembershipChange::Add { id, address },
+        MembershipChange::Remove { id },
+        MembershipChange::Replace { old: 1, new: 2, address },
+        MembershipChange::Transfer { to: 1 },
     ];
     check(
         &changes,
@@ -139,10 +141,13 @@ fn changes_of_the_group() {
         leader: Some(1),
         commit: 2,
         members: members(),
-        seen: [(3, Seen { runs: true, matched: 4 })].into(),
+        seen: [(3, PeerProgress { runs: true, matched: 4 })].into(),
     };
-    let granted =
-        [Granted::Group(Box::new(group)), Granted::Refused(Refusal::Underway), Granted::NoLeader];
+    let granted = [
+        Granted::Group(Box::new(group)),
+        Granted::Refused(MembershipRefusal::Underway),
+        Granted::NoLeader,
+    ];
     check(
         &granted,
         &expect![[r#"
@@ -152,17 +157,17 @@ fn changes_of_the_group() {
     "#]],
     );
     let refusals = [
-        Refusal::Unknown(1),
-        Refusal::Reused { used: 1, free: 2 },
-        Refusal::Present { id, address },
-        Refusal::SharedAddress { holder: 1, address },
-        Refusal::Joining { replica: 1 },
-        Refusal::Underway,
-        Refusal::NoQuorum { id, voters: 2, running: 3, needed: 4 },
-        Refusal::LastVoter(1),
-        Refusal::NoVote(1),
-        Refusal::NotRunning(1),
-        Refusal::OnlyLoopback { address },
+        MembershipRefusal::Unknown(1),
+        MembershipRefusal::Reused { used: 1, free: 2 },
+        MembershipRefusal::Present { id, address },
+        MembershipRefusal::SharedAddress { holder: 1, address },
+        MembershipRefusal::Joining { replica: 1 },
+        MembershipRefusal::Underway,
+        MembershipRefusal::NoQuorum { id, voters: 2, running: 3, needed: 4 },
+        MembershipRefusal::LastVoter(1),
+        MembershipRefusal::NoVote(1),
+        MembershipRefusal::NotRunning(1),
+        MembershipRefusal::OnlyLoopback { address },
     ];
     check(
         &refusals,
@@ -181,7 +186,7 @@ fn changes_of_the_group() {
     "#]],
     );
     check(
-        &[Past::Voter, Past::Learner],
+        &[FormerRole::Voter, FormerRole::Learner],
         &expect![[r#"
         Voter 00
         Learner 01
@@ -266,13 +271,13 @@ fn fields_of_raft() {
 #[test]
 fn what_a_link_is_for() {
     check(
-        &[Purpose::Messages, Purpose::Snapshot],
+        &[LinkPurpose::Messages, LinkPurpose::Snapshot],
         &expect![[r#"
         Messages 00
         Snapshot 01
     "#]],
     );
-    let open = Open { from: 1, purpose: Purpose::Snapshot, address: Some(ADDRESS) };
+    let open = OpenLink { from: 1, purpose: LinkPurpose::Snapshot, address: Some(ADDRESS) };
     let hex: String = codec::encode(&open).iter().map(|byte| format!("{byte:02x}")).collect();
     expect!["010101007f000001fb5c1b"].assert_eq(&hex);
 }

@@ -1,10 +1,12 @@
 //! Replicas come and go while the group works.
 
 use super::group::{Group, PATIENCE, calm};
-use crate::{Change, GroupError, Members, Options, Refusal, ReplicaId, StopReason};
+use crate::{
+    GroupError, Members, MembershipChange, MembershipRefusal, Options, ReplicaId, StopReason,
+};
 
 impl Group {
-    async fn change(&self, through: ReplicaId, change: Change) -> Result<(), GroupError> {
+    async fn change(&self, through: ReplicaId, change: MembershipChange) -> Result<(), GroupError> {
         self.handle(through).change(change, PATIENCE).await
     }
 
@@ -13,7 +15,7 @@ impl Group {
         let address = self.invite(id);
         self.start(id).await;
         let through = *self.replicas.keys().next().unwrap();
-        self.change(through, Change::Add { id, address }).await.unwrap();
+        self.change(through, MembershipChange::Add { id, address }).await.unwrap();
     }
 
     /// Waits until the members that a replica knows are as wanted.
@@ -75,21 +77,21 @@ async fn a_removed_replica_is_told_ends_and_is_not_let_in_again() {
     let mut group = Group::started(3, |_| {}).await;
     let leader = group.leader().await;
     let gone = group.follower().await;
-    group.change(leader, Change::Remove { id: gone }).await.unwrap();
+    group.change(leader, MembershipChange::Remove { id: gone }).await.unwrap();
     assert_eq!(group.stop_reason(gone).await, StopReason::Removed);
     group.start(gone).await;
     assert_eq!(group.stop_reason(gone).await, StopReason::Removed);
     group.propose(leader, "the others go on").await;
     let address = group.options(gone).listen;
-    let again = group.change(leader, Change::Add { id: gone, address }).await;
-    assert_eq!(again, Err(Refusal::Reused { used: gone, free: 4 }.into()));
+    let again = group.change(leader, MembershipChange::Add { id: gone, address }).await;
+    assert_eq!(again, Err(MembershipRefusal::Reused { used: gone, free: 4 }.into()));
 }
 
 #[tokio::test]
 async fn a_leader_that_is_removed_hands_over_first() {
     let mut group = Group::started(3, |_| {}).await;
     let first = group.leader().await;
-    group.change(first, Change::Remove { id: first }).await.unwrap();
+    group.change(first, MembershipChange::Remove { id: first }).await.unwrap();
     assert_eq!(group.stop_reason(first).await, StopReason::Removed);
     group.replicas.remove(&first);
     let second = group.leader().await;
@@ -113,7 +115,7 @@ async fn a_dead_replica_is_replaced_by_an_empty_one_in_one_call() {
     let address = group.invite(4);
     group.start(4).await;
     let other = *group.replicas.keys().find(|id| ![leader, 4].contains(*id)).unwrap();
-    group.change(other, Change::Replace { old: dead, new: 4, address }).await.unwrap();
+    group.change(other, MembershipChange::Replace { old: dead, new: 4, address }).await.unwrap();
     assert_eq!(group.read(4).await.len(), 50);
     group.crash(leader).await;
     // What is passed on to one that died is neither done nor refused.
@@ -129,7 +131,7 @@ async fn a_leader_that_runs_can_be_replaced() {
     let address = group.invite(4);
     group.start(4).await;
     let other = group.follower().await;
-    group.change(other, Change::Replace { old: first, new: 4, address }).await.unwrap();
+    group.change(other, MembershipChange::Replace { old: first, new: 4, address }).await.unwrap();
     assert_eq!(group.stop_reason(first).await, StopReason::Removed);
     group.replicas.remove(&first);
     group.propose(4, "after").await;
@@ -142,7 +144,7 @@ async fn the_only_replica_can_be_replaced() {
     group.propose(1, "before").await;
     let address = group.invite(2);
     group.start(2).await;
-    group.change(1, Change::Replace { old: 1, new: 2, address }).await.unwrap();
+    group.change(1, MembershipChange::Replace { old: 1, new: 2, address }).await.unwrap();
     assert_eq!(group.stop_reason(1).await, StopReason::Removed);
     group.replicas.remove(&1);
     group.propose(2, "after").await;
@@ -164,7 +166,7 @@ async fn a_replacement_goes_on_whichever_step_its_leader_is_lost_at() {
         group.crash(3).await;
         let leader = group.leader().await;
         let address = group.invite(4);
-        let replace = Change::Replace { old: 3, new: 4, address };
+        let replace = MembershipChange::Replace { old: 3, new: 4, address };
         group.handle(leader).begin(replace, PATIENCE).await.unwrap();
         if step > 0 {
             group.start(4).await;
@@ -192,7 +194,7 @@ async fn a_replica_that_was_away_hears_a_leader_that_came_meanwhile() {
     group.crash(away).await;
     group.add(4).await;
     let leader = group.leader().await;
-    group.change(leader, Change::Transfer { to: 4 }).await.unwrap();
+    group.change(leader, MembershipChange::Transfer { to: 4 }).await.unwrap();
     group.propose(4, "under the new one").await;
     group.start(away).await;
     group.wait_members(away, |members| members.voters.contains(&4)).await;
@@ -205,7 +207,7 @@ async fn a_replica_that_was_away_hears_a_leader_that_came_meanwhile() {
 async fn a_power_failure_after_a_removal_brings_nobody_back() {
     let mut group = Group::started(2, |_| {}).await;
     let (stays, goes) = (group.leader().await, group.follower().await);
-    group.change(stays, Change::Remove { id: goes }).await.unwrap();
+    group.change(stays, MembershipChange::Remove { id: goes }).await.unwrap();
     assert_eq!(group.stop_reason(goes).await, StopReason::Removed);
     group.crash_all().await;
     group.start(stays).await;
@@ -221,11 +223,11 @@ async fn a_change_that_would_stop_the_group_is_refused_with_the_reason() {
     let other = *group.replicas.keys().find(|id| **id != leader).unwrap();
     let missed = async { while group.handle(leader).group(PATIENCE).await.seen[&dead].runs {} };
     tokio::time::timeout(PATIENCE, missed).await.expect("the leader misses it");
-    let refused = group.change(other, Change::Remove { id: other }).await;
-    let reason = Refusal::NoQuorum { id: other, voters: 2, running: 1, needed: 2 };
+    let refused = group.change(other, MembershipChange::Remove { id: other }).await;
+    let reason = MembershipRefusal::NoQuorum { id: other, voters: 2, running: 1, needed: 2 };
     assert_eq!(refused, Err(reason.into()));
     group.propose(other, "nothing changed").await;
-    group.change(other, Change::Remove { id: dead }).await.unwrap();
+    group.change(other, MembershipChange::Remove { id: dead }).await.unwrap();
     group.propose(other, "two of two").await;
 }
 
@@ -234,11 +236,11 @@ async fn a_learner_that_never_comes_has_no_vote_and_can_be_given_up() {
     let mut group = Group::started(1, |_| {}).await;
     group.leader().await;
     let address = group.invite(2);
-    let add = Change::Add { id: 2, address };
+    let add = MembershipChange::Add { id: 2, address };
     let unfinished = group.handle(1).change(add, std::time::Duration::from_secs(2)).await;
     assert_eq!(unfinished, Err(GroupError::Unfinished));
     group.propose(1, "alone still").await;
-    group.change(1, Change::Remove { id: 2 }).await.unwrap();
+    group.change(1, MembershipChange::Remove { id: 2 }).await.unwrap();
     group.add(2).await;
     assert_eq!(group.read(2).await, ["alone still"]);
 }
@@ -251,6 +253,6 @@ async fn the_group_is_seen_through_any_replica() {
     let seen = group.handle(follower).group(PATIENCE).await;
     assert_eq!((seen.leader, voters(&seen.members)), (Some(leader), vec![1, 2, 3]));
     assert!(seen.seen[&follower].runs && seen.seen.len() == 3);
-    group.change(follower, Change::Transfer { to: follower }).await.unwrap();
+    group.change(follower, MembershipChange::Transfer { to: follower }).await.unwrap();
     group.wait(leader, |status| status.leader == Some(follower)).await;
 }

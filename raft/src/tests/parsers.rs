@@ -14,8 +14,12 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use crate::batch::{Batch, Blob};
 use crate::handle::Urgency;
 use crate::log::{Durable, LogError, Position};
-use crate::members::{Change, Joining, Members, MembersError, Past, Refusal};
-use crate::message::{Granted, Open, Outcome, PeerMessage, Purpose, RaftMessage, SnapshotOffer};
+use crate::members::{
+    FormerRole, Joining, Members, MembersError, MembershipChange, MembershipRefusal,
+};
+use crate::message::{
+    ForwardOutcome, Granted, LinkPurpose, OpenLink, PeerMessage, RaftMessage, SnapshotOffer,
+};
 use crate::snapshots::{self, Snapshots};
 
 const LIMIT: usize = 1 << 20;
@@ -23,11 +27,11 @@ pub(super) const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCA
 
 /// A group in which one joins and one has been.
 pub(super) fn members() -> Members {
-    let mut members = Members::founding(&(1..=3).map(|id| (id, ADDRESS)).collect());
+    let mut members = Members::initial(&(1..=3).map(|id| (id, ADDRESS)).collect());
     members.learners.insert(4);
     members.addresses.insert(4, ADDRESS);
     members.joining = Some(Joining { replica: 4, replaces: Some(3) });
-    members.removed.insert(5, Past::Voter);
+    members.removed.insert(5, FormerRole::Voter);
     members
 }
 
@@ -61,15 +65,15 @@ fn messages_of_a_peer() {
         },
         PeerMessage::Proposed {
             request: 1,
-            outcome: Outcome::Applied { index: 9, answer: blob() },
+            outcome: ForwardOutcome::Applied { index: 9, answer: blob() },
         },
         PeerMessage::StateHash { index: 300, hash: u64::MAX },
         PeerMessage::OwnHash { index: 300, hash: u64::MAX },
         PeerMessage::Group {
             request: 2,
-            change: Some(Change::Replace { old: 3, new: 4, address: ADDRESS }),
+            change: Some(MembershipChange::Replace { old: 3, new: 4, address: ADDRESS }),
         },
-        PeerMessage::Granted { request: 2, granted: Granted::Refused(Refusal::Underway) },
+        PeerMessage::Granted { request: 2, granted: Granted::Refused(MembershipRefusal::Underway) },
         PeerMessage::Removed { at: 300 },
         PeerMessage::Members(Box::new(members())),
     ]);
@@ -88,8 +92,8 @@ fn messages_of_a_peer() {
 /// The first message of who dials.
 #[test]
 fn what_a_link_is_for() {
-    let open = Open { from: 300, purpose: Purpose::Snapshot, address: Some(ADDRESS) };
-    Fuzz::new([codec::encode(&open)]).run(|input| codec::decode::<Open>(input, LIMIT));
+    let open = OpenLink { from: 300, purpose: LinkPurpose::Snapshot, address: Some(ADDRESS) };
+    Fuzz::new([codec::encode(&open)]).run(|input| codec::decode::<OpenLink>(input, LIMIT));
 }
 
 #[test]

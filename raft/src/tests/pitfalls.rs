@@ -38,7 +38,7 @@ fn durable(size: u64, snapshot: Option<Position>) -> Durable {
     Durable {
         cell: "cell-1".into(),
         replica: 1,
-        members: Members::founding(&peers),
+        members: Members::initial(&peers),
         term: first.term,
         vote: 0,
         commit: first.index,
@@ -195,7 +195,11 @@ async fn a_leader_whose_disk_hangs_stalls_no_tick_and_lets_another_lead() {
     group.start(2).await;
     group.start(3).await;
     let leader = group.leader().await;
-    group.handle(leader).change(crate::Change::Transfer { to: 1 }, PATIENCE).await.unwrap();
+    group
+        .handle(leader)
+        .change(crate::MembershipChange::Transfer { to: 1 }, PATIENCE)
+        .await
+        .unwrap();
     group.wait(1, |status| status.settled).await;
     let term = group.handle(1).status().borrow().term;
     let applied = group.handle(2).status().borrow().applied;

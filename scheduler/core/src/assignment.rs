@@ -18,16 +18,16 @@ pub fn assignment_for(fleet: &Fleet, host: HostId) -> Assignment {
     let mut vms: BTreeMap<ContainerId, VmOrder> =
         fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm)).collect();
     let coming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
-    vms.extend(coming.filter_map(|vm| passage(fleet, host, vm)));
+    vms.extend(coming.filter_map(|vm| migration_order(fleet, host, vm)));
     // That of one which is here again waits until it has left.
-    for (id, order) in leftovers(fleet, host) {
+    for (id, order) in orphaned_disks(fleet, host) {
         vms.entry(id).or_insert(order);
     }
     Assignment { generation: Generation(fleet.index()), vms }
 }
 
 /// Deltas that were replaced, or left by a migration, as far as it still reaches them.
-fn leftovers(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (ContainerId, VmOrder)> {
+fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (ContainerId, VmOrder)> {
     let reaches = move |datastore| {
         fleet.host(host).is_some_and(|host| host.facts.datastores.contains_key(&datastore))
     };
@@ -41,7 +41,11 @@ fn leftovers(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (ContainerId, 
 
 /// What either end of a live migration is told, whatever else is wanted of the run: that has to wait until it is
 /// known where the run is.
-fn passage(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, VmOrder)> {
+fn migration_order(
+    fleet: &Fleet,
+    host: HostId,
+    vm: &ContainerVm,
+) -> Option<(ContainerId, VmOrder)> {
     let migration = fleet.migration_of(vm.id).filter(|one| one.manner == Manner::Live)?;
     let (mut run, order) = (Box::new(run_order(fleet, host, vm)?), Box::new(migration.order()));
     let (copies, mut datastore) = (&migration.copies, vm.datastore?);
@@ -63,7 +67,7 @@ fn passage(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId
 }
 
 fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, VmOrder)> {
-    if let Some(passage) = passage(fleet, host, vm) {
+    if let Some(passage) = migration_order(fleet, host, vm) {
         return Some(passage);
     }
     let want = match &vm.state {

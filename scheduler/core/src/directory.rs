@@ -7,7 +7,7 @@
 //!
 //! Does not: send; the session does.
 
-use crate::fleet::{Fleet, Published, Whereabouts};
+use crate::fleet::{Fleet, NetworkLocations, PublishedPorts};
 use berth_model::network::{DirectoryUpdate, HostAddresses, Neighbour, PortTarget};
 use berth_model::{Cluster, ClusterId, HostId, HostPort, Network, NetworkId, SwitchAddress};
 use imbl::OrdMap;
@@ -18,30 +18,30 @@ use std::sync::Arc;
 
 /// The directory that a host was last sent.
 #[derive(Clone, Debug)]
-pub struct Sent {
-    seen: Whereabouts,
-    place: Place,
+pub struct SentDirectory {
+    seen: NetworkLocations,
+    place: PortScope,
     /// Networks that its container VMs are on.
     on: BTreeSet<NetworkId>,
 }
 
 /// Determines which published ports a host is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct PortScope {
     cluster: ClusterId,
     /// Each host of the cluster serves the published ports of its own container VMs alone.
     alone: bool,
 }
 
-impl Place {
-    fn of(fleet: &Fleet, seen: &Whereabouts, host: HostId) -> Option<Place> {
+impl PortScope {
+    fn of(fleet: &Fleet, seen: &NetworkLocations, host: HostId) -> Option<PortScope> {
         let cluster = fleet.host(host)?.cluster;
         let alone = seen.clusters.get(&cluster).is_some_and(serves_alone);
-        Some(Place { cluster, alone })
+        Some(PortScope { cluster, alone })
     }
 
     /// Where a port leads, if it is one of the cluster's.
-    fn target(&self, published: Option<&Arc<Published>>) -> Option<PortTarget> {
+    fn target(&self, published: Option<&Arc<PublishedPorts>>) -> Option<PortTarget> {
         let (cluster, target) = published?.at.as_ref()?;
         let is_known = *cluster == self.cluster;
         is_known.then(|| PortTarget { alone: self.alone, ..target.clone() })
@@ -53,14 +53,15 @@ impl Place {
 pub fn directory_for(
     fleet: &Fleet,
     host: HostId,
-    sent: &mut Option<Sent>,
+    sent: &mut Option<SentDirectory>,
 ) -> Option<DirectoryUpdate> {
-    let seen = fleet.whereabouts();
-    let place = Place::of(fleet, &seen, host)?;
-    let now = Sent { seen, place, on: networks_on(fleet, host) };
+    let seen = fleet.network_locations();
+    let place = PortScope::of(fleet, &seen, host)?;
+    let now = SentDirectory { seen, place, on: networks_on(fleet, host) };
     let before = sent.take().filter(|sent| sent.place == place);
     let whole = before.is_none();
-    let nothing = || Sent { seen: Whereabouts::default(), place, on: BTreeSet::new() };
+    let nothing =
+        || SentDirectory { seen: NetworkLocations::default(), place, on: BTreeSet::new() };
     let before = before.unwrap_or_else(nothing);
     let update = DirectoryUpdate {
         whole,
@@ -77,8 +78,8 @@ pub fn directory_for(
 
 /// Hosts for which there may be something new since `seen`, which is brought up to date. Those that came to a
 /// network or left one are found by their assignments.
-pub fn hosts_concerned(fleet: &Fleet, seen: &mut Whereabouts) -> BTreeSet<HostId> {
-    let now = fleet.whereabouts();
+pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<HostId> {
+    let now = fleet.network_locations();
     let before = std::mem::replace(seen, now.clone());
     if changes(&before.addresses, &now.addresses).next().is_some() {
         return fleet.hosts().map(|host| host.id).collect();
@@ -98,10 +99,10 @@ pub fn hosts_concerned(fleet: &Fleet, seen: &mut Whereabouts) -> BTreeSet<HostId
 }
 
 /// Those whose hosts serve other ports than before, or speak to other switches.
-fn clusters_concerned(before: &Whereabouts, now: &Whereabouts) -> BTreeSet<ClusterId> {
+fn clusters_concerned(before: &NetworkLocations, now: &NetworkLocations) -> BTreeSet<ClusterId> {
     let mut clusters = BTreeSet::new();
     for (port, new) in changes(&before.published, &now.published) {
-        let at = |published: Option<&Arc<Published>>| published.and_then(|one| one.at.clone());
+        let at = |published: Option<&Arc<PublishedPorts>>| published.and_then(|one| one.at.clone());
         let (old, new) = (at(before.published.get(&port)), at(new));
         if old != new {
             clusters.extend([old, new].into_iter().flatten().map(|(cluster, _)| cluster));
@@ -132,7 +133,7 @@ fn networks_on(fleet: &Fleet, host: HostId) -> BTreeSet<NetworkId> {
     networks.filter(|network| fleet.network(*network).is_some()).collect()
 }
 
-fn networks(before: &Sent, now: &Sent) -> Vec<(NetworkId, Option<Box<Network>>)> {
+fn networks(before: &SentDirectory, now: &SentDirectory) -> Vec<(NetworkId, Option<Box<Network>>)> {
     let left = before.on.difference(&now.on).map(|id| (*id, None));
     let there = now.on.iter().filter_map(|id| {
         let network = now.seen.networks.get(id)?;
@@ -142,7 +143,10 @@ fn networks(before: &Sent, now: &Sent) -> Vec<(NetworkId, Option<Box<Network>>)>
     left.chain(there).collect()
 }
 
-fn neighbours(before: &Sent, now: &Sent) -> Vec<((NetworkId, Ipv4Addr), Option<Neighbour>)> {
+fn neighbours(
+    before: &SentDirectory,
+    now: &SentDirectory,
+) -> Vec<((NetworkId, Ipv4Addr), Option<Neighbour>)> {
     let mut news = Vec::new();
     for network in before.on.difference(&now.on) {
         news.extend(all_on(&before.seen, *network).map(|(key, _)| (key, None)));
@@ -159,14 +163,14 @@ fn neighbours(before: &Sent, now: &Sent) -> Vec<((NetworkId, Ipv4Addr), Option<N
 }
 
 fn all_on(
-    seen: &Whereabouts,
+    seen: &NetworkLocations,
     network: NetworkId,
 ) -> impl Iterator<Item = ((NetworkId, Ipv4Addr), &Arc<Neighbour>)> {
     let range = (network, Ipv4Addr::UNSPECIFIED)..=(network, Ipv4Addr::BROADCAST);
     seen.neighbours.range(range).map(|(key, neighbour)| (*key, neighbour))
 }
 
-fn ports(before: &Sent, now: &Sent) -> Vec<(HostPort, Option<PortTarget>)> {
+fn ports(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostPort, Option<PortTarget>)> {
     let changed = changes(&before.seen.published, &now.seen.published);
     let news = changed.filter_map(|(port, new)| {
         let old = now.place.target(before.seen.published.get(&port));
@@ -176,7 +180,7 @@ fn ports(before: &Sent, now: &Sent) -> Vec<(HostPort, Option<PortTarget>)> {
     news.collect()
 }
 
-fn hosts(before: &Sent, now: &Sent) -> Vec<(HostId, Option<SwitchAddress>)> {
+fn hosts(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<SwitchAddress>)> {
     let switch = |reached: Option<&(ClusterId, SwitchAddress)>| {
         reached.filter(|(cluster, _)| *cluster == now.place.cluster).map(|(_, switch)| *switch)
     };
@@ -189,8 +193,8 @@ fn hosts(before: &Sent, now: &Sent) -> Vec<(HostId, Option<SwitchAddress>)> {
 }
 
 /// Guests do not reach hosts, so a host without any need not know where they are.
-fn addresses(before: &Sent, now: &Sent) -> Vec<(HostId, Option<HostAddresses>)> {
-    let needed = |sent: &Sent| {
+fn addresses(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<HostAddresses>)> {
+    let needed = |sent: &SentDirectory| {
         if sent.on.is_empty() { OrdMap::new() } else { sent.seen.addresses.clone() }
     };
     let (before, now) = (needed(before), needed(now));
@@ -218,7 +222,7 @@ mod tests {
 
     #[derive(Default)]
     struct Switch {
-        sent: Option<Sent>,
+        sent: Option<SentDirectory>,
         told: Directory,
     }
 
@@ -277,7 +281,7 @@ mod tests {
             })
         };
         assert_eq!(ports(&cell), [[false], [false]]);
-        let mut seen = cell.fleet.whereabouts();
+        let mut seen = cell.fleet.network_locations();
         let policy = cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
         let set_up = |ports_where_it_runs| CommandBody::SetUpCluster {
             cluster: CLUSTER,
@@ -295,7 +299,7 @@ mod tests {
     fn those_are_concerned_who_share_a_network_and_a_cluster_by_its_ports_and_hosts() {
         let mut cell = Cell::with_networks(3);
         cell.host(5, switched(5, facts(5, "side", &[100])));
-        let mut seen = cell.fleet.whereabouts();
+        let mut seen = cell.fleet.network_locations();
         let mut concerned = |cell: &Cell| hosts_concerned(&cell.fleet, &mut seen).len();
         cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
         cell.create_spec(2, 100, attached(vec![nic(1)], vec![port(80, 80)]));

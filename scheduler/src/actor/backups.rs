@@ -8,9 +8,9 @@
 //! Does not: decide when; `backup::schedule` does.
 
 use super::clock;
-use super::reader::Reader;
+use super::reader::FleetReader;
 use crate::backup;
-use crate::backup::schedule::{self, BackupOptions, Kept};
+use crate::backup::schedule::{self, BackupFile, BackupOptions};
 use berth_metrics::backup::BackupMetrics;
 use berth_model::{CellId, Timestamp};
 use berth_raft::{Members, ReplicaId};
@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// Between two looks, and before what failed is tried again. The cell has as long to say how far it is.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Clocks of machines differ by so much without anything being wrong, in milliseconds.
 const AHEAD_MS: u64 = 60_000;
@@ -34,7 +34,7 @@ pub(super) async fn run(
     cell: CellId,
     id: ReplicaId,
     members: watch::Receiver<Members>,
-    reader: Reader,
+    reader: FleetReader,
     metrics: BackupMetrics,
 ) {
     let options = Arc::new(options);
@@ -42,29 +42,30 @@ pub(super) async fn run(
     let mut last = None;
     loop {
         // It may know a leader, and have a state of days ago.
-        let fleet = reader.newest(LOOK).await.is_ok().then(|| reader.fleet());
+        let fleet = reader.newest(CHECK_INTERVAL).await.is_ok().then(|| reader.fleet());
         let (options, counts) = (Arc::clone(&options), metrics.clone());
         let turn = turn_of(id, &members.borrow());
-        let look =
-            move || look(&options, cell, turn, fleet.as_deref(), &counts, last, clock::wall());
+        let look = move || {
+            check_backups(&options, cell, turn, fleet.as_deref(), &counts, last, clock::wall())
+        };
         let mut looking = tokio::task::spawn_blocking(look);
         let seen = loop {
-            match tokio::time::timeout(LOOK, &mut looking).await {
+            match tokio::time::timeout(CHECK_INTERVAL, &mut looking).await {
                 Ok(seen) => break seen,
                 // A directory hangs for as long as the server is gone that has it.
-                Err(_) => tell_age(&metrics, last, clock::wall()),
+                Err(_) => report_age(&metrics, last, clock::wall()),
             }
         };
         match seen {
             Ok(seen) => last = seen,
             Err(panic) => tracing::error!(%panic, "the backup task panicked"),
         }
-        tell_age(&metrics, last, clock::wall());
-        tokio::time::sleep(LOOK).await;
+        report_age(&metrics, last, clock::wall());
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-fn tell_age(metrics: &BackupMetrics, newest: Option<Timestamp>, now: Timestamp) {
+fn report_age(metrics: &BackupMetrics, newest: Option<Timestamp>, now: Timestamp) {
     let age = |newest: Timestamp| i64::try_from(now.0.saturating_sub(newest.0) / 1000);
     metrics.age_seconds.set(newest.map_or(-1, |newest| age(newest).unwrap_or(i64::MAX)));
 }
@@ -76,7 +77,7 @@ fn turn_of(id: ReplicaId, members: &Members) -> (usize, usize) {
 }
 
 /// Answers when the newest was taken; what was known `before` if that cannot be seen.
-fn look(
+fn check_backups(
     options: &BackupOptions,
     cell: CellId,
     turn: (usize, usize),
@@ -86,7 +87,7 @@ fn look(
     now: Timestamp,
 ) -> Option<Timestamp> {
     let directory = options.directory.as_path();
-    if let Err(error) = tend(options, cell, turn, fleet, metrics, now) {
+    if let Err(error) = maintain(options, cell, turn, fleet, metrics, now) {
         metrics.failed.inc();
         let directory = directory.display();
         tracing::error!(%error, %directory, "cannot write the backup; retrying shortly");
@@ -95,7 +96,7 @@ fn look(
 }
 
 /// Without a fleet it only sees to the directory.
-fn tend(
+fn maintain(
     options: &BackupOptions,
     cell: CellId,
     turn: (usize, usize),
@@ -128,7 +129,7 @@ fn tend(
 }
 
 /// When the newest was taken. One of a machine whose clock was ahead says nothing of that.
-fn newest(kept: &[Kept], now: Timestamp) -> Option<Timestamp> {
+fn newest(kept: &[BackupFile], now: Timestamp) -> Option<Timestamp> {
     let taken = kept.iter().map(|kept| kept.taken);
     taken.filter(|taken| taken.0 <= now.0.saturating_add(AHEAD_MS)).max()
 }
@@ -156,8 +157,8 @@ fn remove(directory: &Path, name: &str, kind: &str) -> bool {
     false
 }
 
-fn list(directory: &Path, cell: CellId) -> io::Result<Vec<Kept>> {
-    Ok(schedule::kept(cell, names(directory)?.iter().map(String::as_str)))
+fn list(directory: &Path, cell: CellId) -> io::Result<Vec<BackupFile>> {
+    Ok(schedule::backup_files(cell, names(directory)?.iter().map(String::as_str)))
 }
 
 fn names(directory: &Path) -> io::Result<Vec<String>> {
@@ -211,7 +212,7 @@ mod tests {
         let metrics = BackupMetrics::register(&berth_metrics::Registry::new()).unwrap();
         let at = |hours: u64| {
             let now = Timestamp(1_700_006_400_000 + hours * HOUR);
-            tend(&options, cell, (0, 1), Some(&fleet), &metrics, now).unwrap();
+            maintain(&options, cell, (0, 1), Some(&fleet), &metrics, now).unwrap();
             list(&options.directory, cell).unwrap().len()
         };
         assert_eq!([at(0), at(0), at(1), at(2), at(3)], [1, 1, 2, 2, 2]);
@@ -263,10 +264,11 @@ mod tests {
         // Something else stands where the next one is to be written.
         let draft = schedule::draft(&schedule::name(cell, at(4), fleet.index()));
         fs::create_dir(directory.join(draft)).unwrap();
-        let look = |before| look(&options, cell, (0, 1), Some(&fleet), &metrics, before, at(4));
+        let look =
+            |before| check_backups(&options, cell, (0, 1), Some(&fleet), &metrics, before, at(4));
         let seen = look(None);
         assert_eq!((metrics.failed.get(), list(&directory, cell).unwrap().len()), (1, 1));
-        tell_age(&metrics, seen, at(4));
+        report_age(&metrics, seen, at(4));
         assert_eq!(metrics.age_seconds.get(), 3 * 3600);
 
         // The directory cannot be read any more.

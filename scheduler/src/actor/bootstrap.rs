@@ -1,6 +1,6 @@
 //! Bootstraps a new cell: the first leader proposes the configured clusters and endpoints.
 
-use super::machine::Published;
+use super::machine::PublishedState;
 use super::proposer::Proposer;
 use crate::options::BootstrapOptions;
 use berth_model::command::{Bootstrap, CommandBody, Principal};
@@ -15,12 +15,12 @@ pub(super) async fn run(
     cell: CellId,
     id: ReplicaId,
     options: BootstrapOptions,
-    mut published: Published,
+    mut published: PublishedState,
     proposer: Proposer,
 ) {
     // Whoever founds a cell reads its own level; `docs/replicas.md` says what that asks of the others.
     let level = FeatureLevel::NEWEST;
-    let command = CommandBody::FoundCell { bootstrap: draw(cell, options), level };
+    let command = CommandBody::FoundCell { bootstrap: bootstrap_command(cell, options), level };
     loop {
         // In this order: a leader shows its fleet first. An older replica cannot read this command, so a
         // cell that exists must never get it.
@@ -49,7 +49,7 @@ pub(super) async fn run(
 }
 
 /// Every replica draws its own ids; those of the first to be applied count.
-fn draw(cell: CellId, options: BootstrapOptions) -> Bootstrap {
+fn bootstrap_command(cell: CellId, options: BootstrapOptions) -> Bootstrap {
     let mut source = rand::rng();
     Bootstrap {
         cell,

@@ -1,6 +1,6 @@
 //! Exports datastore metrics: allocation, limit and alarms.
 
-use super::machine::Published;
+use super::machine::PublishedState;
 use berth_metrics::scheduler::DatastoreMetrics;
 use berth_scheduler_core::fleet::Fleet;
 use std::collections::BTreeSet;
@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Between two looks.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is aborted.
-pub(super) async fn run(published: Published, metrics: DatastoreMetrics) {
+pub(super) async fn run(published: PublishedState, metrics: DatastoreMetrics) {
     let mut shown = BTreeSet::new();
     loop {
         let fleet = Arc::clone(&published.fleet.borrow());
@@ -21,13 +21,13 @@ pub(super) async fn run(published: Published, metrics: DatastoreMetrics) {
             metrics.clear();
             shown = names;
         }
-        show(&fleet, &metrics);
+        export_metrics(&fleet, &metrics);
         drop(fleet);
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-fn show(fleet: &Fleet, metrics: &DatastoreMetrics) {
+fn export_metrics(fleet: &Fleet, metrics: &DatastoreMetrics) {
     let troubles = fleet.datastore_troubles();
     for datastore in fleet.datastores() {
         let (charged, limit) = (datastore.charged, fleet.limit_by_policy(datastore));

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Between two looks. What a replica writes in that time is far below any sensible mark.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until it is aborted.
 pub(super) async fn run(
@@ -22,7 +22,7 @@ pub(super) async fn run(
 ) {
     let SpaceOptions { low_water, probe } = options;
     let mut low = false;
-    let mut looks = tokio::time::interval(LOOK);
+    let mut looks = tokio::time::interval(CHECK_INTERVAL);
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         looks.tick().await;

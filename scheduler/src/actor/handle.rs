@@ -8,25 +8,25 @@
 //! Does not: authorize callers; the listeners do.
 
 use super::clock;
-use super::machine::Published;
+use super::machine::PublishedState;
 use super::placer::{PlaceRequest, Placers};
 use super::proposer::decode_answer;
-use super::reader::Reader;
-use super::start::Running;
-use super::watching::Fleets;
+use super::reader::FleetReader;
+use super::start::SchedulerTasks;
+use super::watchers::Fleets;
 use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Condition, Principal};
 use berth_model::{
-    CellId, ClusterId, EndpointId, Explanation, HostId, IdempotencyKey, Place, Rejection,
+    CellId, ClusterId, EndpointId, Explanation, HostId, IdempotencyKey, Placement, Rejection,
     RequestId, Revision, Timestamp,
 };
 use berth_raft::{ProposeError, ReplicaHandle, Urgency};
 use berth_scheduler_core::fleet::{self, Fleet, format};
 use berth_scheduler_core::mobility::{self, Advice, DrainStatus, Usage};
-use berth_scheduler_core::placement::{self, Ask, Guides};
+use berth_scheduler_core::placement::{self, Guides, PlacementQuery};
 use berth_scheduler_core::planner::placing::PlaceAnswer;
-use berth_scheduler_core::whatif::{self, Question};
+use berth_scheduler_core::whatif::{self, WhatIfQuery};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -114,34 +114,34 @@ pub enum ReadError {
 /// Cheap to clone; every clone is the same scheduler.
 #[derive(Clone)]
 pub struct Scheduler {
-    shared: Arc<Shared>,
+    shared: Arc<SchedulerShared>,
 }
 
 /// The state that all clones of the handle share.
-struct Shared {
+struct SchedulerShared {
     cell: CellId,
     replica: ReplicaHandle,
-    published: Published,
-    reader: Reader,
+    published: PublishedState,
+    reader: FleetReader,
     placers: Placers,
     usage: watch::Receiver<Usage>,
     metrics: SchedulerMetrics,
     nodes_address: SocketAddr,
     /// Taken at shutdown.
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<SchedulerTasks>>,
 }
 
 /// The components that `start` created.
-pub(super) struct Parts {
+pub(super) struct SchedulerParts {
     pub cell: CellId,
     pub replica: ReplicaHandle,
-    pub published: Published,
-    pub reader: Reader,
+    pub published: PublishedState,
+    pub reader: FleetReader,
     pub placers: Placers,
     pub usage: watch::Receiver<Usage>,
     pub metrics: SchedulerMetrics,
     pub nodes_address: SocketAddr,
-    pub running: Running,
+    pub running: SchedulerTasks,
 }
 
 /// One try to commit; a commit that an election swallowed is tried again within the deadline.
@@ -152,8 +152,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Scheduler {
-    pub(super) fn new(parts: Parts) -> Self {
-        let shared = Shared {
+    pub(super) fn new(parts: SchedulerParts) -> Self {
+        let shared = SchedulerShared {
             cell: parts.cell,
             replica: parts.replica,
             published: parts.published,
@@ -199,7 +199,7 @@ impl Scheduler {
             Some(key) => (key, request.deadline),
             // The fleet forgets such a key soon after.
             None => {
-                (IdempotencyKey::fleeting(&mut rand::rng()), request.deadline.min(fleet::FLEETING))
+                (IdempotencyKey::fleeting(&mut rand::rng()), request.deadline.min(fleet::TRANSIENT))
             }
         };
         let readable = self.shared.published.fleet.borrow().check_level(request.body.level());
@@ -308,7 +308,7 @@ impl Scheduler {
 
     /// The newest fleet applied on this replica.
     pub fn watch(&self) -> Fleets {
-        let Published { fleet, watchers, .. } = &self.shared.published;
+        let PublishedState { fleet, watchers, .. } = &self.shared.published;
         Fleets::new(fleet.clone(), watchers.enter())
     }
 
@@ -324,16 +324,16 @@ impl Scheduler {
     pub fn explain(
         &self,
         fleet: &Fleet,
-        ask: &Ask<'_>,
+        ask: &PlacementQuery<'_>,
         hosts: usize,
-    ) -> Result<Place, Box<Explanation>> {
+    ) -> Result<Placement, Box<Explanation>> {
         placement::scan::decide(fleet, &Guides::learn(fleet), ask)
             .ok_or_else(|| Box::new(placement::explain(fleet, ask, hosts)))
     }
 
     /// What would be, on the newest fleet of this replica; nothing changes. It is computed beside
     /// everything else, and may take seconds where there are many hosts.
-    pub async fn what_if(&self, question: Question) -> Result<whatif::Answer, ReadError> {
+    pub async fn what_if(&self, question: WhatIfQuery) -> Result<whatif::WhatIfResult, ReadError> {
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
         let answering = tokio::task::spawn_blocking(move || whatif::answer(&fleet, &question));
         answering.await.map_err(|_| ReadError::Stopped)
@@ -415,12 +415,13 @@ impl From<berth_raft::ReadError> for ReadError {
 impl Scheduler {
     /// The same replica as if it had applied no more than this.
     pub(super) fn left_at(&self, applied: tokio::sync::watch::Receiver<u64>) -> Scheduler {
-        let Shared { cell, replica, published, metrics, nodes_address, .. } = &*self.shared;
-        let published = Published { applied, ..published.clone() };
-        let shared = Shared {
+        let SchedulerShared { cell, replica, published, metrics, nodes_address, .. } =
+            &*self.shared;
+        let published = PublishedState { applied, ..published.clone() };
+        let shared = SchedulerShared {
             cell: *cell,
             replica: replica.clone(),
-            reader: Reader::new(replica.clone(), published.clone()),
+            reader: FleetReader::new(replica.clone(), published.clone()),
             published,
             placers: Placers::new(1, 1).0,
             usage: self.shared.usage.clone(),

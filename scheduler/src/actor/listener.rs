@@ -4,14 +4,14 @@
 //! Guarantees: at most [`HANDSHAKES`] unauthenticated connections are open, each for a limited time.
 //! Only a certificate with role node reaches the Hello, and the certificate determines the host.
 
-use super::node_session::{NodeSession, Surroundings};
+use super::node_session::{NodeSession, NodeSessionContext};
 use actix::ArbiterHandle;
 use berth_model::HostId;
 use berth_model::session::{FromNode, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
 use berth_wire::hello::Hello;
 use berth_wire::link::LinkError;
-use berth_wire::strangers::Strangers;
 use berth_wire::tls::{Role, Tls};
+use berth_wire::unauthenticated::UnauthenticatedLimit;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -22,14 +22,14 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Everything that is needed to turn a connection into a session.
 #[derive(Clone)]
-pub(super) struct Door {
+pub(super) struct ListenerContext {
     pub tls: Tls,
-    pub around: Surroundings,
+    pub around: NodeSessionContext,
 }
 
 /// The reason why a connection did not register.
 #[derive(Debug, thiserror::Error)]
-enum Turned {
+enum RegistrationError {
     #[error("connection failed")]
     Io(#[from] std::io::Error),
     #[error(transparent)]
@@ -45,8 +45,12 @@ enum Turned {
 }
 
 /// Accepts until the process ends. Sessions live on `arbiters`, in turn.
-pub(super) async fn run(listener: TcpListener, door: Door, arbiters: Vec<ArbiterHandle>) {
-    let strangers = Strangers::new(HANDSHAKES);
+pub(super) async fn run(
+    listener: TcpListener,
+    door: ListenerContext,
+    arbiters: Vec<ArbiterHandle>,
+) {
+    let strangers = UnauthenticatedLimit::new(HANDSHAKES);
     for arbiter in arbiters.iter().cycle() {
         let (tcp, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -65,7 +69,7 @@ pub(super) async fn run(listener: TcpListener, door: Door, arbiters: Vec<Arbiter
         let Ok(tcp) = tcp.into_std() else { continue };
         let door = door.clone();
         let spawned = arbiter.spawn(async move {
-            if let Err(error) = welcome(tcp, &door).await {
+            if let Err(error) = accept_node(tcp, &door).await {
                 door.around.metrics.handshakes_failed.inc();
                 tracing::warn!(%peer, %error, cause = ?error, "node connection rejected");
             }
@@ -77,15 +81,19 @@ pub(super) async fn run(listener: TcpListener, door: Door, arbiters: Vec<Arbiter
     }
 }
 
-async fn welcome(tcp: std::net::TcpStream, door: &Door) -> Result<(), Turned> {
+async fn accept_node(
+    tcp: std::net::TcpStream,
+    door: &ListenerContext,
+) -> Result<(), RegistrationError> {
     let tcp = TcpStream::from_std(tcp)?;
     tcp.set_nodelay(true)?;
     let (mut link, identity) = door.tls.accept(tcp, &[Role::Node]).await?;
     link.set_limit(MESSAGE_MAX);
-    link.hello(&ours()).await?;
-    let host: HostId = identity.id.parse().map_err(|_| Turned::NotAHost(identity.id.clone()))?;
+    link.hello(&local_hello()).await?;
+    let host: HostId =
+        identity.id.parse().map_err(|_| RegistrationError::NotAHost(identity.id.clone()))?;
     let first = tokio::time::timeout(REGISTER_TIMEOUT, link.receive::<FromNode>()).await;
-    match first.map_err(|_| Turned::TimedOut)?? {
+    match first.map_err(|_| RegistrationError::TimedOut)?? {
         // What the node holds does not matter: a session's first assignment is whole.
         Some(FromNode::Register { facts, held: _ }) => {
             NodeSession::open(host, link, *facts, door.around.clone());
@@ -99,12 +107,12 @@ async fn welcome(tcp: std::net::TcpStream, door: &Door) -> Result<(), Turned> {
             | FromNode::Sightings(_)
             | FromNode::Usage(_)
             | FromNode::WholeWanted { .. },
-        ) => Err(Turned::NotARegistration),
-        None => Err(Turned::ClosedEarly),
+        ) => Err(RegistrationError::NotARegistration),
+        None => Err(RegistrationError::ClosedEarly),
     }
 }
 
-fn ours() -> Hello {
+fn local_hello() -> Hello {
     Hello {
         protocol_min: PROTOCOL_MIN,
         protocol_max: PROTOCOL_MAX,

@@ -1,7 +1,7 @@
 //! The fleet as the replica's state machine: decodes and applies commands, and publishes the
 //! result.
 //!
-//! Guarantees: a published fleet never contains a partly applied command. A [`Reign`] that makes this
+//! Guarantees: a published fleet never contains a partly applied command. A [`Leadership`] that makes this
 //! replica the leader is published after the fleet that it leads with. A watched fleet is published
 //! immediately. A busy follower without watchers publishes a few times per second, because each
 //! published fleet forces later commands to copy the data that they change. An unreadable command
@@ -9,7 +9,7 @@
 //! lines give the reason.
 
 use super::clock;
-use super::watching::Watchers;
+use super::watchers::Watchers;
 use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::auth::certificate::Revocations;
 use berth_model::{Timestamp, VmState};
@@ -23,27 +23,27 @@ use tokio::sync::watch;
 
 /// The current leader, as far as this replica knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reign {
+pub enum Leadership {
     /// This replica, with everything applied that earlier leaders committed.
     Ours { term: u64 },
     /// Another, or none, or this one but not settled yet.
     Other { leader: Option<ReplicaId> },
 }
 
-impl Reign {
+impl Leadership {
     pub fn is_ours(self) -> bool {
         match self {
-            Reign::Ours { .. } => true,
-            Reign::Other { .. } => false,
+            Leadership::Ours { .. } => true,
+            Leadership::Other { .. } => false,
         }
     }
 
-    fn of(status: &Status) -> Reign {
+    fn of(status: &Status) -> Leadership {
         match status.role {
-            Role::Leader if status.settled => Reign::Ours { term: status.term },
-            Role::Leader => Reign::Other { leader: None },
+            Role::Leader if status.settled => Leadership::Ours { term: status.term },
+            Role::Leader => Leadership::Other { leader: None },
             Role::Follower | Role::Candidate | Role::Learner => {
-                Reign::Other { leader: status.leader }
+                Leadership::Other { leader: status.leader }
             }
         }
     }
@@ -51,11 +51,11 @@ impl Reign {
 
 /// The values that the state machine publishes.
 #[derive(Clone, Debug)]
-pub struct Published {
+pub struct PublishedState {
     pub fleet: watch::Receiver<Arc<Fleet>>,
     /// Everything up to this index is in the published fleet, or changed nothing.
     pub applied: watch::Receiver<u64>,
-    pub reign: watch::Receiver<Reign>,
+    pub reign: watch::Receiver<Leadership>,
     /// Changes seldom.
     pub revoked: watch::Receiver<Arc<Revocations>>,
     /// Whoever awaits a fleet is one of them meanwhile.
@@ -63,12 +63,12 @@ pub struct Published {
 }
 
 /// The recent apply rate of a follower.
-struct Pace {
+struct ApplyRate {
     since: Instant,
     bytes: usize,
 }
 
-impl Pace {
+impl ApplyRate {
     const WINDOW: Duration = Duration::from_millis(100);
     /// Ordinary commands have some hundred bytes; placements in batches a hundred times that.
     const BUSY_BYTES: usize = 64 << 10;
@@ -77,7 +77,7 @@ impl Pace {
     fn allows(&mut self) -> bool {
         let now = clock::now();
         if now - self.since >= Self::WINDOW {
-            *self = Pace { since: now, bytes: 0 };
+            *self = ApplyRate { since: now, bytes: 0 };
             return true;
         }
         self.bytes <= Self::BUSY_BYTES
@@ -93,20 +93,20 @@ pub struct SchedulerMachine {
     index: u64,
     /// This replica leads, or believes so.
     leads: bool,
-    pace: Pace,
+    pace: ApplyRate,
     watchers: Watchers,
     fleet: watch::Sender<Arc<Fleet>>,
     applied: watch::Sender<u64>,
-    reign: watch::Sender<Reign>,
+    reign: watch::Sender<Leadership>,
     revoked: watch::Sender<Arc<Revocations>>,
     metrics: SchedulerMetrics,
 }
 
 impl SchedulerMachine {
-    pub fn new(metrics: SchedulerMetrics) -> (Self, Published) {
+    pub fn new(metrics: SchedulerMetrics) -> (Self, PublishedState) {
         let (fleet, fleet_receiver) = watch::channel(Arc::new(Fleet::default()));
         let (applied, applied_receiver) = watch::channel(0);
-        let (reign, reign_receiver) = watch::channel(Reign::Other { leader: None });
+        let (reign, reign_receiver) = watch::channel(Leadership::Other { leader: None });
         let (revoked, revoked_receiver) = watch::channel(Arc::default());
         let watchers = Watchers::default();
         let machine = Self {
@@ -114,7 +114,7 @@ impl SchedulerMachine {
             fresh: false,
             index: 0,
             leads: false,
-            pace: Pace { since: clock::now(), bytes: 0 },
+            pace: ApplyRate { since: clock::now(), bytes: 0 },
             watchers: watchers.clone(),
             fleet,
             applied,
@@ -122,7 +122,7 @@ impl SchedulerMachine {
             revoked,
             metrics,
         };
-        let published = Published {
+        let published = PublishedState {
             fleet: fleet_receiver,
             applied: applied_receiver,
             reign: reign_receiver,
@@ -206,7 +206,7 @@ impl StateMachine for SchedulerMachine {
     fn role_changed(&mut self, status: &Status) {
         self.leads = status.role == Role::Leader;
         self.publish();
-        let reign = Reign::of(status);
+        let reign = Leadership::of(status);
         self.reign.send_if_modified(|held| {
             let changed = *held != reign;
             *held = reign;

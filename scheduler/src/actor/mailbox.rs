@@ -16,13 +16,13 @@ pub(super) struct Mailbox {
 /// A message that counts as waiting until it is taken out or lost with its actor.
 pub(super) struct Posted<M> {
     pub message: M,
-    _ticket: Ticket,
+    _ticket: MailboxPermit,
 }
 
 /// Counts one message as queued until it is dropped.
-struct Ticket(IntGauge);
+struct MailboxPermit(IntGauge);
 
-impl Drop for Ticket {
+impl Drop for MailboxPermit {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -46,7 +46,7 @@ impl Mailbox {
         M: Send + 'static,
     {
         self.waiting.inc();
-        let posted = Posted { message, _ticket: Ticket(self.waiting.clone()) };
+        let posted = Posted { message, _ticket: MailboxPermit(self.waiting.clone()) };
         let taken = to.try_send(posted).is_ok();
         if !taken {
             self.dropped.inc();

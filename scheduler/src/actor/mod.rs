@@ -31,14 +31,14 @@ pub mod placer;
 mod planner;
 mod proposer;
 mod reader;
+mod replica_info;
 mod replicas;
 mod reports;
-mod revoking;
-mod speaking;
+mod revocations;
 pub mod start;
 #[cfg(test)]
 mod tests;
-pub mod watching;
+pub mod watchers;
 
 use futures_util::stream::{self, Stream};
 use tokio::sync::watch;
@@ -59,9 +59,9 @@ fn changes<T: Send + Sync + 'static>(
 
 /// A guard held by the actors that a leader needs. Nothing restarts an actor that panics, so the
 /// guard ends the process and another replica becomes the leader.
-struct EndsTheProcess;
+struct AbortOnPanic;
 
-impl Drop for EndsTheProcess {
+impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             tracing::error!("an actor panicked; the scheduler is exiting");

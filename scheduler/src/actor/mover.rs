@@ -2,17 +2,17 @@
 //! `mobility` twice per second and proposes the resulting moves. It has its own thread because
 //! planning is CPU-bound.
 
-use super::EndsTheProcess;
+use super::AbortOnPanic;
 use super::clock::Ticker;
-use super::machine::{Published, Reign};
-use super::proposer::{Done, Proposer};
+use super::machine::{Leadership, PublishedState};
+use super::proposer::{AppliedProposal, Proposer};
 use berth_metrics::scheduler::MigrationMetrics;
 use berth_model::command::Principal;
-use berth_model::mobility::{Manner, Migration, Outcome};
+use berth_model::mobility::{Manner, Migration, MigrationOutcome};
 use berth_model::{ContainerId, HostId, Resources, Timestamp};
 use berth_raft::ReplicaId;
 use berth_scheduler_core::fleet::Fleet;
-use berth_scheduler_core::mobility::{Mover, Proposal, Usage};
+use berth_scheduler_core::mobility::{MoveProposal, Mover, Usage};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,22 +27,22 @@ const INBOX: usize = 16_384;
 const SHOWN: Duration = Duration::from_secs(5);
 
 /// The resource usage that one host reported.
-pub(super) type Measured = (HostId, Vec<(ContainerId, Resources)>);
+pub(super) type HostUsageReport = (HostId, Vec<(ContainerId, Resources)>);
 
 pub(super) struct MoverLoop {
     id: ReplicaId,
-    published: Published,
+    published: PublishedState,
     proposer: Proposer,
     metrics: MigrationMetrics,
-    inbox: mpsc::Receiver<Measured>,
+    inbox: mpsc::Receiver<HostUsageReport>,
     /// For those who ask for advice.
     shown: watch::Sender<Usage>,
     ticker: Ticker,
 }
 
 /// State that lasts for one leadership term.
-struct Ruling {
-    reign: Reign,
+struct MoverTerm {
+    reign: Leadership,
     mover: Mover,
     usage: Usage,
     /// So many migrations had ended when they were last counted.
@@ -56,10 +56,10 @@ impl MoverLoop {
     /// With the way in for measurements, and the way out.
     pub fn new(
         id: ReplicaId,
-        published: Published,
+        published: PublishedState,
         proposer: Proposer,
         metrics: MigrationMetrics,
-    ) -> (Self, mpsc::Sender<Measured>, watch::Receiver<Usage>) {
+    ) -> (Self, mpsc::Sender<HostUsageReport>, watch::Receiver<Usage>) {
         let (measured, inbox) = mpsc::channel(INBOX);
         let (shown, usage) = watch::channel(Usage::default());
         let ticker = Ticker::new();
@@ -68,8 +68,8 @@ impl MoverLoop {
 
     /// Runs until its arbiter is stopped.
     pub async fn run(mut self) {
-        let _guard = EndsTheProcess;
-        let mut ruling: Option<Ruling> = None;
+        let _guard = AbortOnPanic;
+        let mut ruling: Option<MoverTerm> = None;
         loop {
             let reign = *self.published.reign.borrow_and_update();
             let fleet = Arc::clone(&self.published.fleet.borrow());
@@ -78,7 +78,8 @@ impl MoverLoop {
                 self.metrics.show(0, 0);
             }
             if reign.is_ours() {
-                self.tick(ruling.get_or_insert_with(|| Ruling::new(reign, &fleet)), &fleet).await;
+                self.tick(ruling.get_or_insert_with(|| MoverTerm::new(reign, &fleet)), &fleet)
+                    .await;
             }
             drop(fleet);
             if let Ok(Err(_)) = tokio::time::timeout(TICK, self.published.reign.changed()).await {
@@ -87,7 +88,7 @@ impl MoverLoop {
         }
     }
 
-    async fn tick(&mut self, ruling: &mut Ruling, fleet: &Fleet) {
+    async fn tick(&mut self, ruling: &mut MoverTerm, fleet: &Fleet) {
         let ms = self.ticker.ms();
         ruling.offset_ms = ruling.offset_ms.max(fleet.time().0.saturating_sub(ms));
         let now = Timestamp(ruling.offset_ms.saturating_add(ms));
@@ -112,14 +113,14 @@ impl MoverLoop {
     }
 
     /// Says whether it was taken, once the fleet shows that.
-    async fn propose(&self, proposal: &Proposal) -> bool {
-        let Proposal { moves, reason } = proposal;
+    async fn propose(&self, proposal: &MoveProposal) -> bool {
+        let MoveProposal { moves, reason } = proposal;
         let (cause, why) = (reason.cause.name(), reason.text.as_str());
         let outcome =
             self.proposer.propose(Principal::Scheduler(self.id), proposal.command()).await;
         self.metrics.proposed(cause, outcome.is_ok());
         match outcome {
-            Ok(Done { index, .. }) => {
+            Ok(AppliedProposal { index, .. }) => {
                 for one in moves {
                     let (container, to, manner) = (one.container, one.to, one.manner.name());
                     tracing::info!(%container, %to, manner, cause, why, "migration started");
@@ -141,7 +142,7 @@ impl MoverLoop {
         let Some(outcome) = migration.outcome() else { return };
         self.metrics.ended(manner.name(), reason.cause.name(), outcome.name());
         match outcome {
-            Outcome::Moved(cost) => {
+            MigrationOutcome::Moved(cost) => {
                 let (total_ms, downtime_ms) = (cost.total_ms, cost.downtime_ms);
                 // Of one that a restored cell found, nothing was measured.
                 if *manner == Manner::Live && total_ms > 0 {
@@ -149,7 +150,7 @@ impl MoverLoop {
                 }
                 tracing::info!(%number, %container, %from, %to, total_ms, downtime_ms, "migrated");
             }
-            Outcome::Failed { why } | Outcome::Cancelled { why } => {
+            MigrationOutcome::Failed { why } | MigrationOutcome::Cancelled { why } => {
                 tracing::warn!(
                     %number, %container, %from, %to, %why,
                     "migration failed or was cancelled"
@@ -159,10 +160,10 @@ impl MoverLoop {
     }
 }
 
-impl Ruling {
-    fn new(reign: Reign, fleet: &Fleet) -> Ruling {
+impl MoverTerm {
+    fn new(reign: Leadership, fleet: &Fleet) -> MoverTerm {
         let (mover, usage) = (Mover::default(), Usage::default());
-        Ruling {
+        MoverTerm {
             reign,
             mover,
             usage,

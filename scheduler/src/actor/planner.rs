@@ -3,9 +3,9 @@
 //! in flight. It has its own thread because planning is CPU-bound.
 
 use super::clock::{self, Ticker};
-use super::machine::{Published, Reign};
-use super::proposer::{Done, ProposeFailure, Proposer};
-use super::{Changed, EndsTheProcess, changes};
+use super::machine::{Leadership, PublishedState};
+use super::proposer::{AppliedProposal, ProposeFailure, Proposer};
+use super::{AbortOnPanic, Changed, changes};
 use actix::{
     Actor, ActorContext, ActorFutureExt, AsyncContext, Context, StreamHandler, WrapFuture,
 };
@@ -15,7 +15,7 @@ use berth_model::command::{CommandBody, Decision, PlaceItem, Planned, Principal}
 use berth_model::{ContainerId, Rejection};
 use berth_raft::ReplicaId;
 use berth_scheduler_core::fleet::Fleet;
-use berth_scheduler_core::planner::{Outcome, Plan, Planner, Share};
+use berth_scheduler_core::planner::{Plan, PlanOutcome, Planner, Share};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ const SHOWN: Duration = Duration::from_secs(5);
 pub(super) struct PlannerActor {
     id: ReplicaId,
     share: Share,
-    published: Published,
+    published: PublishedState,
     proposer: Proposer,
     metrics: SchedulerMetrics,
     planner: Planner,
@@ -43,14 +43,14 @@ pub(super) struct PlannerActor {
     ticker: Ticker,
     /// Something was planned since the last rest.
     worked: bool,
-    _guard: EndsTheProcess,
+    _guard: AbortOnPanic,
 }
 
 impl PlannerActor {
     pub fn new(
         id: ReplicaId,
         share: Share,
-        published: Published,
+        published: PublishedState,
         proposer: Proposer,
         metrics: SchedulerMetrics,
     ) -> Self {
@@ -66,7 +66,7 @@ impl PlannerActor {
             pausing: false,
             ticker: Ticker::new(),
             worked: false,
-            _guard: EndsTheProcess,
+            _guard: AbortOnPanic,
         }
     }
 
@@ -74,9 +74,9 @@ impl PlannerActor {
         let reign = *self.published.reign.borrow();
         let fleet = Arc::clone(&self.published.fleet.borrow());
         match reign {
-            Reign::Other { .. } => self.forget(),
-            Reign::Ours { .. } if self.pausing || fleet.roll_call().is_some() => {}
-            Reign::Ours { .. } => self.plan(&fleet, context),
+            Leadership::Other { .. } => self.forget(),
+            Leadership::Ours { .. } if self.pausing || fleet.roll_call().is_some() => {}
+            Leadership::Ours { .. } => self.plan(&fleet, context),
         }
     }
 
@@ -125,7 +125,7 @@ impl PlannerActor {
         let mut applied = self.published.applied.clone();
         let proposal = async move {
             let outcome = proposer.propose(principal, body).await;
-            if let Ok(Done { index, .. }) = &outcome {
+            if let Ok(AppliedProposal { index, .. }) = &outcome {
                 let shown = applied.wait_for(|applied| applied >= index);
                 // If it lags, the plan is settled early and the next may meet a conflict.
                 let _ = tokio::time::timeout(SHOWN, shown).await;
@@ -145,26 +145,26 @@ impl PlannerActor {
         number: u64,
         items: &[PlaceItem],
         since: &[u64],
-        outcome: Result<Done, ProposeFailure>,
+        outcome: Result<AppliedProposal, ProposeFailure>,
         context: &mut Context<Self>,
     ) {
         let fleet = Arc::clone(&self.published.fleet.borrow());
         let now = self.ticker.ms();
         let taken = match outcome {
-            Ok(Done { change: Change::Placed { items: answers }, .. }) => {
-                let outcome = Outcome::Applied(&answers);
+            Ok(AppliedProposal { change: Change::Placed { items: answers }, .. }) => {
+                let outcome = PlanOutcome::Applied(&answers);
                 let conflicts = self.planner.settle(number, &outcome, &fleet, now);
                 self.metrics.conflicts("container_vms", conflicts);
                 self.count_placements(items, since, &answers)
             }
-            Ok(Done { change, .. }) => {
+            Ok(AppliedProposal { change, .. }) => {
                 tracing::error!(?change, "unexpected response to a placement plan");
-                self.planner.settle(number, &Outcome::Lost, &fleet, now);
+                self.planner.settle(number, &PlanOutcome::Lost, &fleet, now);
                 false
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot commit a placement plan; replanning");
-                self.planner.settle(number, &Outcome::Lost, &fleet, now);
+                self.planner.settle(number, &PlanOutcome::Lost, &fleet, now);
                 false
             }
         };

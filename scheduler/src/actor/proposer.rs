@@ -35,7 +35,7 @@ pub(super) enum ProposeFailure {
 
 /// A command that the scheduler proposed and that was applied.
 #[derive(Debug)]
-pub(super) struct Done {
+pub(super) struct AppliedProposal {
     pub index: u64,
     pub change: Change,
 }
@@ -59,7 +59,7 @@ impl Proposer {
         &self,
         principal: Principal,
         body: CommandBody,
-    ) -> Result<Done, ProposeFailure> {
+    ) -> Result<AppliedProposal, ProposeFailure> {
         let command = self.encode(principal, body)?;
         let began = clock::now();
         let applied = self.replica.propose_as(Urgency::Urgent, command, self.timeout).await?;
@@ -71,7 +71,7 @@ impl Proposer {
         &self,
         principal: Principal,
         body: CommandBody,
-    ) -> Result<Done, ProposeFailure> {
+    ) -> Result<AppliedProposal, ProposeFailure> {
         let command = self.encode(principal, body)?;
         let began = clock::now();
         let applied = self.replica.propose(command, self.timeout).await?;
@@ -98,9 +98,9 @@ impl Proposer {
     }
 }
 
-fn finish(applied: berth_raft::Applied) -> Result<Done, ProposeFailure> {
+fn finish(applied: berth_raft::Applied) -> Result<AppliedProposal, ProposeFailure> {
     match decode_answer(&applied.answer) {
-        Ok(change) => Ok(Done { index: applied.index, change }),
+        Ok(change) => Ok(AppliedProposal { index: applied.index, change }),
         Err(rejection) => Err(ProposeFailure::Rejected(rejection)),
     }
 }

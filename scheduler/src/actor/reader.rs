@@ -1,12 +1,12 @@
 //! Tracks the freshness of this replica's state, and waits for a fresh one.
 //!
-//! Guarantees: after [`Reader::newest`], the published fleet contains everything that the cell
+//! Guarantees: after [`FleetReader::newest`], the published fleet contains everything that the cell
 //! acknowledged before the call. The age is measured on a monotonic clock from the last
 //! confirmation by the cell.
 
 use super::clock;
 use super::handle::ReadError;
-use super::machine::Published;
+use super::machine::PublishedState;
 use berth_raft::ReplicaHandle;
 use berth_scheduler_core::fleet::Fleet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,20 +14,20 @@ use std::time::{Duration, Instant};
 
 /// How often the cell is asked where nobody else asks, so that the age is known.
 const EVERY: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks how fresh this replica's state is. Cheap to clone; clones share their state.
 #[derive(Clone)]
-pub(super) struct Reader {
+pub(super) struct FleetReader {
     replica: ReplicaHandle,
-    published: Published,
+    published: PublishedState,
     began: Instant,
     /// The state holds everything that was acknowledged before.
     confirmed: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Reader {
-    pub fn new(replica: ReplicaHandle, published: Published) -> Self {
+impl FleetReader {
+    pub fn new(replica: ReplicaHandle, published: PublishedState) -> Self {
         Self { replica, published, began: clock::now(), confirmed: Arc::default() }
     }
 
@@ -74,7 +74,7 @@ impl Reader {
     pub async fn keep_asking(self) {
         loop {
             // Without an answer the state grows older.
-            let _ = self.newest(PATIENCE).await;
+            let _ = self.newest(CONFIRM_TIMEOUT).await;
             tokio::time::sleep(EVERY).await;
         }
     }

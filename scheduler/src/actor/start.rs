@@ -1,17 +1,17 @@
 //! Puts a scheduler together: replica, machine, planner, dispatcher, nodes listener.
 
 use super::clock::millis;
-use super::dispatcher::{Dispatcher, Dissolve};
-use super::handle::{Parts, Scheduler};
-use super::listener::{self, Door};
+use super::dispatcher::{Dispatcher, StopDispatcher};
+use super::handle::{Scheduler, SchedulerParts};
+use super::listener::{self, ListenerContext};
 use super::machine::SchedulerMachine;
 use super::mover::MoverLoop;
-use super::node_session::Surroundings;
+use super::node_session::NodeSessionContext;
 use super::placer::{Around, Placer, Placers};
 use super::planner::PlannerActor;
 use super::proposer::Proposer;
-use super::reader::Reader;
-use super::{backups, bootstrap, datastores, disk_space, revoking, speaking};
+use super::reader::FleetReader;
+use super::{backups, bootstrap, datastores, disk_space, replica_info, revocations};
 use crate::options::{Options, OptionsError};
 use actix::{Actor, Addr, Arbiter};
 use berth_metrics::backup::BackupMetrics;
@@ -21,10 +21,10 @@ use berth_metrics::scheduler::SchedulerMetrics;
 use berth_metrics::{Registry, certificate};
 use berth_model::{CellId, FeatureLevel, Timestamp};
 use berth_raft::Replica;
-use berth_scheduler_core::fleet::Speaker;
+use berth_scheduler_core::fleet::ReplicaInfo;
 use berth_scheduler_core::fleet::format::COMMAND_MAX;
 use berth_scheduler_core::planner::Share;
-use berth_scheduler_core::planner::placing::Limits;
+use berth_scheduler_core::planner::placing::WorkerLimits;
 use berth_wire::tls::{Role, Tls};
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
@@ -79,7 +79,7 @@ pub async fn start(
     let directory = options.raft.directory.clone();
     let (machine, published) = SchedulerMachine::new(metrics.clone());
     let replica = Replica::start(options.raft, tls.clone(), machine, raft_metrics).await?;
-    let reader = Reader::new(replica.clone(), published.clone());
+    let reader = FleetReader::new(replica.clone(), published.clone());
     let proposer = Proposer::new(
         replica.clone(),
         published.fleet.clone(),
@@ -101,9 +101,9 @@ pub async fn start(
         arbiters.push(planning);
     }
     let max_hold_ms = options.max_hold.map(millis);
-    let limits = Limits::new(id, command_limit.min(COMMAND_MAX), max_hold_ms);
+    let limits = WorkerLimits::new(id, command_limit.min(COMMAND_MAX), max_hold_ms);
     // This replica may lag behind the cell.
-    let limits = Limits { confirms: true, ..limits };
+    let limits = WorkerLimits { confirms: true, ..limits };
     let (placers, inboxes) = Placers::new(options.planners, options.placement_queue);
     for inbox in inboxes {
         let around = Around {
@@ -115,7 +115,7 @@ pub async fn start(
             metrics: metrics.clone(),
         };
         let placing = Arbiter::new();
-        let limits = Limits { planner: rand::random(), ..limits };
+        let limits = WorkerLimits { planner: rand::random(), ..limits };
         placing.spawn(Placer::new(limits, around).run());
         arbiters.push(placing);
     }
@@ -142,7 +142,7 @@ pub async fn start(
     let dispatcher = Dispatcher::start_in_arbiter(&dispatching.handle(), |_| dispatcher);
 
     let sessions: Vec<Arbiter> = (0..SESSION_ARBITERS).map(|_| Arbiter::new()).collect();
-    let around = Surroundings {
+    let around = NodeSessionContext {
         published: published.clone(),
         proposer: proposer.clone(),
         metrics: metrics.clone(),
@@ -150,7 +150,7 @@ pub async fn start(
         measured,
         silent_after: options.silent_after,
     };
-    let door = Door { tls: tls.clone(), around };
+    let door = ListenerContext { tls: tls.clone(), around };
     let handles = sessions.iter().map(Arbiter::handle).collect();
     let listening = tokio::spawn(listener::run(nodes, door, handles)).abort_handle();
     let bootstrapping = tokio::spawn(bootstrap::run(
@@ -164,8 +164,8 @@ pub async fn start(
 
     let nodes = options.nodes_advertise.unwrap_or(nodes_address);
     let certified_at = Timestamp(tls.issued_at_ms());
-    let speaker = Speaker { newest: FeatureLevel::NEWEST, nodes, certified_at };
-    let speaking = speaking::run(
+    let speaker = ReplicaInfo { newest: FeatureLevel::NEWEST, nodes, certified_at };
+    let speaking = replica_info::run(
         id,
         speaker,
         replica.members(),
@@ -175,7 +175,7 @@ pub async fn start(
     let disk_metrics =
         DiskMetrics::register(registry).map_err(|error| StartError::Metrics(Box::new(error)))?;
     let looking = disk_space::run(options.space, directory, replica.clone(), disk_metrics);
-    let revoking = tokio::spawn(revoking::run(tls, published.revoked.clone()));
+    let revoking = tokio::spawn(revocations::run(tls, published.revoked.clone()));
     let asking = tokio::spawn(reader.clone().keep_asking()).abort_handle();
     let mut tasks = vec![listening, bootstrapping, revoking.abort_handle(), asking];
     tasks.extend([tokio::spawn(speaking), tokio::spawn(looking)].map(|task| task.abort_handle()));
@@ -190,27 +190,36 @@ pub async fn start(
 
     arbiters.push(dispatching);
     arbiters.extend(sessions);
-    let running = Running { dispatcher, tasks, arbiters };
-    let parts =
-        Parts { cell, replica, published, reader, placers, usage, metrics, nodes_address, running };
+    let running = SchedulerTasks { dispatcher, tasks, arbiters };
+    let parts = SchedulerParts {
+        cell,
+        replica,
+        published,
+        reader,
+        placers,
+        usage,
+        metrics,
+        nodes_address,
+        running,
+    };
     Ok(Scheduler::new(parts))
 }
 
 /// The tasks and threads that must stop with the scheduler.
-pub(super) struct Running {
+pub(super) struct SchedulerTasks {
     dispatcher: Addr<Dispatcher>,
     tasks: Vec<AbortHandle>,
     arbiters: Vec<Arbiter>,
 }
 
-impl Running {
+impl SchedulerTasks {
     /// No new sessions, and the present ones are told to go elsewhere.
     pub async fn dissolve(&self) {
         for task in &self.tasks {
             task.abort();
         }
         // An error means that the dispatcher is gone already.
-        let _ = self.dispatcher.send(Dissolve).await;
+        let _ = self.dispatcher.send(StopDispatcher).await;
     }
 
     pub fn stop(self) {

@@ -42,7 +42,7 @@ const RECORD_MAX: usize = CHUNK_BYTES + 64;
 
 /// Identifies the state in a backup. Version 1, frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub struct BackupHeader {
     pub cell: CellId,
     pub incarnation: Incarnation,
     /// Everything up to here in the cell's log is in it.
@@ -57,7 +57,7 @@ pub struct Header {
 
 /// The last record of a backup. Version 1, frozen.
 #[derive(Serialize, Deserialize)]
-struct End {
+struct BackupTrailer {
     chunks: u32,
     sha256: [u8; 32],
 }
@@ -65,14 +65,14 @@ struct End {
 /// A backup that was read whole.
 #[derive(Clone, Debug)]
 pub struct Backup {
-    pub header: Header,
+    pub header: BackupHeader,
     pub fleet: Fleet,
 }
 
 /// A backup of `fleet`, piece by piece; `None` of a cell that is not set up. Encodes the fleet
 /// first, which takes a second for 1,000,000 container VMs.
 pub fn write(fleet: &Fleet) -> Option<impl Iterator<Item = Vec<u8>> + Send + use<>> {
-    let header = Header {
+    let header = BackupHeader {
         cell: fleet.cell()?,
         incarnation: fleet.incarnation(),
         index: fleet.index(),
@@ -92,7 +92,7 @@ pub fn write(fleet: &Fleet) -> Option<impl Iterator<Item = Vec<u8>> + Send + use
         payload.extend_from_slice(&snapshot[start..end]);
         record(CHUNK, &payload)
     });
-    let last = record(END, &codec::encode(&End { chunks, sha256 }));
+    let last = record(END, &codec::encode(&BackupTrailer { chunks, sha256 }));
     Some(std::iter::once(first).chain(pieces).chain(std::iter::once(last)))
 }
 
@@ -105,10 +105,10 @@ pub fn read(mut input: impl Read) -> Result<Backup, BackupError> {
     }
     let mut at = MAGIC.len() as u64;
     let payload = next(&mut input, HEADER, &mut at)?;
-    let header: Header = codec::decode(&payload, RECORD_MAX).map_err(FormatError::from)?;
+    let header: BackupHeader = codec::decode(&payload, RECORD_MAX).map_err(FormatError::from)?;
     let mut snapshot = Vec::new();
     let mut chunks = 0_u32;
-    let end: End = loop {
+    let end: BackupTrailer = loop {
         let from = at;
         let record = next_record(&mut input, &mut at)?;
         match open(CHUNK, &record, from) {

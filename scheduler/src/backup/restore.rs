@@ -9,7 +9,7 @@
 
 use super::Backup;
 use berth_model::{CellId, Incarnation, Timestamp};
-use berth_raft::founding::{self, FoundingError, Standing};
+use berth_raft::bootstrap::{self, GroupBootstrapError, GroupPosition};
 use berth_raft::{ReplicaId, StateMachine, Status};
 use berth_scheduler_core::fleet::Fleet;
 use berth_scheduler_core::fleet::format::{self, FormatError};
@@ -18,7 +18,7 @@ use std::path::Path;
 
 /// A restored cell that is ready to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Begun {
+pub struct RestoredCell {
     pub cell: CellId,
     pub incarnation: Incarnation,
     pub replica: ReplicaId,
@@ -32,7 +32,7 @@ pub struct Begun {
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(transparent)]
-    Files(#[from] FoundingError),
+    Files(#[from] GroupBootstrapError),
     #[error("this build cannot continue from the command at index {index}")]
     Unreadable { index: u64, source: FormatError },
     #[error("the replica's files contain no cell; restore a backup instead")]
@@ -48,36 +48,47 @@ pub fn restore(
     directory: &Path,
     (replica, address): (ReplicaId, SocketAddr),
     now: Timestamp,
-) -> Result<Begun, RestoreError> {
+) -> Result<RestoredCell, RestoreError> {
     let Backup { header, mut fleet } = backup;
     let past = fleet.speakers().collect();
     let index = fleet.index() + 1;
     fleet.begin_anew(index, fleet.incarnation().next(now));
     let at = (index, fleet.time().0);
     let first = (replica, address);
-    founding::found(directory, &header.cell.to_string(), first, &past, at, &fleet.encode())?;
-    begun(&fleet, replica, 0)
+    bootstrap::bootstrap_group(
+        directory,
+        &header.cell.to_string(),
+        first,
+        &past,
+        at,
+        &fleet.encode(),
+    )?;
+    restored_cell(&fleet, replica, 0)
 }
 
 /// Makes the replica whose files are in `directory` go on alone, with all that they hold.
-pub fn recover(directory: &Path, now: Timestamp) -> Result<Begun, RestoreError> {
-    let mut remains = Remains::default();
-    let past = founding::last_state(directory, &mut remains)?;
-    let mut fleet = remains.whole()?;
+pub fn recover(directory: &Path, now: Timestamp) -> Result<RestoredCell, RestoreError> {
+    let mut remains = OfflineMachine::default();
+    let past = bootstrap::last_state(directory, &mut remains)?;
+    let mut fleet = remains.into_fleet()?;
     if past.voters == [past.replica] {
         return Err(RestoreError::Alone);
     }
-    let Standing { replica, index, commit, .. } = past;
+    let GroupPosition { replica, index, commit, .. } = past;
     if fleet.cell().is_none() {
         return Err(RestoreError::NoCell);
     }
     fleet.begin_anew(index + 1, fleet.incarnation().next(now));
-    founding::found_again(directory, &past, &fleet.encode())?;
-    begun(&fleet, replica, index.saturating_sub(commit))
+    bootstrap::rebootstrap_group(directory, &past, &fleet.encode())?;
+    restored_cell(&fleet, replica, index.saturating_sub(commit))
 }
 
-fn begun(fleet: &Fleet, replica: ReplicaId, unconfirmed: u64) -> Result<Begun, RestoreError> {
-    Ok(Begun {
+fn restored_cell(
+    fleet: &Fleet,
+    replica: ReplicaId,
+    unconfirmed: u64,
+) -> Result<RestoredCell, RestoreError> {
+    Ok(RestoredCell {
         cell: fleet.cell().ok_or(RestoreError::NoCell)?,
         incarnation: fleet.incarnation(),
         replica,
@@ -89,14 +100,14 @@ fn begun(fleet: &Fleet, replica: ReplicaId, unconfirmed: u64) -> Result<Begun, R
 
 /// The fleet as a state machine that publishes nothing, for offline recovery.
 #[derive(Default)]
-struct Remains {
+struct OfflineMachine {
     fleet: Fleet,
     /// The first command that this build cannot use. Nothing behind it is applied.
     unreadable: Option<(u64, FormatError)>,
 }
 
-impl Remains {
-    fn whole(self) -> Result<Fleet, RestoreError> {
+impl OfflineMachine {
+    fn into_fleet(self) -> Result<Fleet, RestoreError> {
         match self.unreadable {
             None => Ok(self.fleet),
             Some((index, source)) => Err(RestoreError::Unreadable { index, source }),
@@ -111,7 +122,7 @@ impl Remains {
     }
 }
 
-impl StateMachine for Remains {
+impl StateMachine for OfflineMachine {
     fn apply(&mut self, index: u64, time_ms: u64, command: &[u8]) -> Vec<u8> {
         if self.unreadable.is_none()
             && let Err(error) = self.take(index, Timestamp(time_ms), command)
@@ -153,11 +164,11 @@ mod tests {
         cell.raise_level(FeatureLevel(FeatureLevel::NEWEST.0 + 1));
         let raised = cell.index;
         cell.log.push((raised + 1, cell.time, b"of that release".to_vec()));
-        let mut remains = Remains::default();
+        let mut remains = OfflineMachine::default();
         for (index, time_ms, command) in &cell.log {
             remains.apply(*index, *time_ms, command);
         }
-        match remains.whole() {
+        match remains.into_fleet() {
             Err(RestoreError::Unreadable { index, source: FormatError::FeatureLevel { .. } }) => {
                 assert_eq!(index, raised);
             }

@@ -34,7 +34,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A backup file in the directory, as described by its name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Kept {
+pub struct BackupFile {
     pub taken: Timestamp,
     pub name: String,
 }
@@ -45,15 +45,15 @@ pub fn name(cell: CellId, taken: Timestamp, index: u64) -> String {
 }
 
 /// The cell's backups among the names in a directory, the oldest first.
-pub fn kept<'a>(cell: CellId, names: impl IntoIterator<Item = &'a str>) -> Vec<Kept> {
+pub fn backup_files<'a>(cell: CellId, names: impl IntoIterator<Item = &'a str>) -> Vec<BackupFile> {
     let prefix = format!("{cell}-");
     let read = |name: &str| {
         let rest = name.strip_prefix(&prefix)?.strip_suffix(EXTENSION)?.strip_suffix('.')?;
         let (taken, index) = rest.split_once('-')?;
         index.parse::<u64>().ok()?;
-        Some(Kept { taken: read_stamp(taken)?, name: name.to_owned() })
+        Some(BackupFile { taken: read_stamp(taken)?, name: name.to_owned() })
     };
-    let mut kept: Vec<Kept> = names.into_iter().filter_map(read).collect();
+    let mut kept: Vec<BackupFile> = names.into_iter().filter_map(read).collect();
     kept.sort();
     kept
 }
@@ -70,10 +70,10 @@ pub fn abandoned<'a>(
     now: Timestamp,
 ) -> Vec<&'a str> {
     let is_old =
-        |one: Kept| u128::from(now.0.saturating_sub(one.taken.0)) > WRITING_MAX.as_millis();
+        |one: BackupFile| u128::from(now.0.saturating_sub(one.taken.0)) > WRITING_MAX.as_millis();
     let is_abandoned = |draft: &&str| {
         let name = draft.strip_prefix('.').and_then(|rest| rest.strip_suffix(".partial"));
-        kept(cell, name).into_iter().any(is_old)
+        backup_files(cell, name).into_iter().any(is_old)
     };
     names.into_iter().filter(is_abandoned).collect()
 }
@@ -93,11 +93,11 @@ pub fn is_due(
     in_window && newest.is_none_or(|newest| newest.0 + every < began + window)
 }
 
-/// Names of those that go; `kept` is as [`kept`] gives it.
-pub fn expired(options: &BackupOptions, kept: &[Kept], now: Timestamp) -> Vec<String> {
+/// Names of those that go; `kept` is as [`backup_files`] gives it.
+pub fn expired(options: &BackupOptions, kept: &[BackupFile], now: Timestamp) -> Vec<String> {
     let keep_ms = u64::try_from(options.keep_for.as_millis()).unwrap_or(u64::MAX);
     let old = kept.len().saturating_sub(options.keep.max(1));
-    let is_old = |one: &&Kept| now.0.saturating_sub(one.taken.0) > keep_ms;
+    let is_old = |one: &&BackupFile| now.0.saturating_sub(one.taken.0) > keep_ms;
     kept[..old].iter().filter(is_old).map(|one| one.name.clone()).collect()
 }
 
@@ -163,9 +163,9 @@ mod tests {
         let other = name(CellId::from_bytes([2; 16]), at, 77);
         let later = name(CELL, Timestamp(at.0 + 1000), 78);
         let partial = format!("{ours}.partial");
-        let found = kept(CELL, [later.as_str(), &other, "notes.txt", &partial, &ours]);
+        let found = backup_files(CELL, [later.as_str(), &other, "notes.txt", &partial, &ours]);
         let expected = [(at, ours), (Timestamp(at.0 + 1000), later)];
-        assert_eq!(found, expected.map(|(taken, name)| Kept { taken, name }));
+        assert_eq!(found, expected.map(|(taken, name)| BackupFile { taken, name }));
     }
 
     #[test]
@@ -233,7 +233,7 @@ mod tests {
             keep_for: Duration::from_secs(3 * 3600),
         };
         let now = Timestamp(1_700_000_000_000);
-        let aged = |hours: u64| Kept {
+        let aged = |hours: u64| BackupFile {
             taken: Timestamp(now.0 - hours * 60 * MINUTE),
             name: hours.to_string(),
         };

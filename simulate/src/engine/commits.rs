@@ -1,13 +1,13 @@
 //! The replicated half: one fleet, and commands applied to it one after the other.
 
-use super::{EngineError, Held};
+use super::{EngineError, HeldPlacement};
 use crate::cell::{Cell, ENDPOINT};
 use berth_model::change::Answer;
 use berth_model::command::{
     Command, CommandBody, NewRule, Planned, Principal, Reserve, ReserveItem,
 };
 use berth_model::{
-    Change, FeatureLevel, PlacementWish, Rejection, RequestId, ReservationId, RuleId, RuleSpec,
+    Change, FeatureLevel, PlacementSpec, Rejection, RequestId, ReservationId, RuleId, RuleSpec,
     Timestamp,
 };
 use berth_scheduler::Fleet;
@@ -93,7 +93,11 @@ impl Commits {
     }
 
     /// Holds one place that was decided elsewhere.
-    pub fn hold(&mut self, wish: &Arc<PlacementWish>, held: &Held) -> Result<(), EngineError> {
+    pub fn hold(
+        &mut self,
+        wish: &Arc<PlacementSpec>,
+        held: &HeldPlacement,
+    ) -> Result<(), EngineError> {
         let item = ReserveItem {
             id: held.id,
             wish: 0,

@@ -19,11 +19,14 @@ pub use commits::Commits;
 use crate::cell::{Cell, ENDPOINT};
 use crate::clock;
 use berth_model::command::Principal;
-use berth_model::{Change, Place, PlacementWish, Rejection, RequestId, ReservationId, Timestamp};
+use berth_model::{
+    Change, Placement, PlacementSpec, Rejection, RequestId, ReservationId, Timestamp,
+};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::format::{COMMAND_MAX, FormatError};
 use berth_scheduler_core::planner::placing::{
-    Desk, Limits, Now, Outcome, PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Wanted,
+    Now, PlaceAnswer, PlaceBatch, PlaceFailure, PlaceItemRequest, PlaceMode, PlacementWorker,
+    ReserveOutcome, WorkerLimits,
 };
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -43,7 +46,7 @@ pub enum EngineError {
     #[error("unexpected response to a command: {0:?}")]
     OddAnswer(Box<Change>),
     #[error("a batch of placements failed: {0:?}")]
-    Trouble(PlaceTrouble),
+    Trouble(PlaceFailure),
     #[error("the placement worker is stuck: it returns no response and no proposal")]
     Stuck,
     #[error("cannot decode a command of the benchmark")]
@@ -52,7 +55,7 @@ pub enum EngineError {
 
 /// The CPU time of each part.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Spent {
+pub struct CpuSpent {
     /// Queueing, choosing places, making and encoding the commands.
     pub decide: Duration,
     /// Decoding and applying them.
@@ -69,7 +72,7 @@ pub struct Spent {
     pub conflicts: u64,
 }
 
-impl Spent {
+impl CpuSpent {
     /// All but the explanations, which are of refusals.
     pub fn cpu(&self) -> Duration {
         self.decide + self.apply + self.sync
@@ -78,25 +81,25 @@ impl Spent {
 
 /// A placement that is reserved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct HeldPlacement {
     pub id: ReservationId,
-    pub place: Place,
+    pub place: Placement,
 }
 
 pub struct Engine {
     commits: Commits,
-    desk: Desk<()>,
+    desk: PlacementWorker<()>,
     /// Draws the reservations' ids.
     source: StdRng,
-    pub spent: Spent,
+    pub spent: CpuSpent,
 }
 
 impl Engine {
     pub fn new(cell: Cell, seed: u64) -> Result<Engine, EngineError> {
         let commits = Commits::new(cell)?;
-        let desk = Desk::new(limits());
+        let desk = PlacementWorker::new(limits());
         let source = StdRng::seed_from_u64(seed);
-        Ok(Engine { commits, desk, source, spent: Spent::default() })
+        Ok(Engine { commits, desk, source, spent: CpuSpent::default() })
     }
 
     pub fn fleet(&self) -> &Fleet {
@@ -115,8 +118,8 @@ impl Engine {
     /// is a refusal.
     pub fn place(
         &mut self,
-        wishes: &[Arc<PlacementWish>],
-    ) -> Result<Vec<Option<Held>>, EngineError> {
+        wishes: &[Arc<PlacementSpec>],
+    ) -> Result<Vec<Option<HeldPlacement>>, EngineError> {
         if wishes.is_empty() {
             return Ok(Vec::new());
         }
@@ -137,7 +140,7 @@ impl Engine {
                 snapshot = self.commits.snapshot();
                 self.desk.follow(&snapshot);
                 lap.end(&mut self.spent.sync);
-                let outcome = Outcome::Answered { index, answer };
+                let outcome = ReserveOutcome::Answered { index, answer };
                 self.desk.settle(proposal.number, outcome, &snapshot, NOW);
                 lap.end(&mut self.spent.decide);
             }
@@ -159,8 +162,8 @@ impl Engine {
 
     fn told(
         &mut self,
-        answer: Result<PlaceAnswer, PlaceTrouble>,
-    ) -> Result<Vec<Option<Held>>, EngineError> {
+        answer: Result<PlaceAnswer, PlaceFailure>,
+    ) -> Result<Vec<Option<HeldPlacement>>, EngineError> {
         self.spent.conflicts += self.desk.take_counts().conflicts;
         let held = held(answer.map_err(EngineError::Trouble)?);
         let found = held.iter().flatten().count() as u64;
@@ -182,15 +185,15 @@ impl Engine {
     }
 }
 
-pub fn limits() -> Limits {
-    Limits::new(1, COMMAND_MAX, None)
+pub fn limits() -> WorkerLimits {
+    WorkerLimits::new(1, COMMAND_MAX, None)
 }
 
 /// One request for places that are held until they are released.
-pub fn wanted(wishes: &[Arc<PlacementWish>], source: &mut StdRng) -> Wanted {
+pub fn wanted(wishes: &[Arc<PlacementSpec>], source: &mut StdRng) -> PlaceBatch {
     let mut request = [0; 16];
     source.fill_bytes(&mut request);
-    let mut positions: BTreeMap<*const PlacementWish, u32> = BTreeMap::new();
+    let mut positions: BTreeMap<*const PlacementSpec, u32> = BTreeMap::new();
     let mut shapes = Vec::new();
     let items = wishes.iter().map(|wish| {
         let wish = *positions.entry(Arc::as_ptr(wish)).or_insert_with(|| {
@@ -199,13 +202,13 @@ pub fn wanted(wishes: &[Arc<PlacementWish>], source: &mut StdRng) -> Wanted {
         });
         (wish, ENDPOINT)
     });
-    let items = items.zip(0..).map(|((wish, endpoint), position)| PlaceWish {
+    let items = items.zip(0..).map(|((wish, endpoint), position)| PlaceItemRequest {
         wish,
         endpoint,
         id: ReservationId::of_request(&request, position).once(),
     });
     let items = items.collect();
-    Wanted {
+    PlaceBatch {
         principal: Principal::Local,
         request_id: RequestId::from_bytes([0; 16]),
         traceparent: None,
@@ -218,9 +221,9 @@ pub fn wanted(wishes: &[Arc<PlacementWish>], source: &mut StdRng) -> Wanted {
 }
 
 /// In the order of the wishes; `None` where there was no place.
-pub fn held(answer: PlaceAnswer) -> Vec<Option<Held>> {
-    let place = |placed: berth_scheduler_core::planner::placing::Placed| {
-        Some(Held { id: placed.reservation?, place: placed.place })
+pub fn held(answer: PlaceAnswer) -> Vec<Option<HeldPlacement>> {
+    let place = |placed: berth_scheduler_core::planner::placing::PlacedItem| {
+        Some(HeldPlacement { id: placed.reservation?, place: placed.place })
     };
     answer.items.into_iter().map(|item| item.ok().and_then(place)).collect()
 }

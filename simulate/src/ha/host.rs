@@ -4,10 +4,12 @@
 //! keeper stands between its runs and second ones. Does not: take time for a write or a message.
 
 use berth_model::availability::Promise;
-use berth_model::availability::witness::{Fence, Sighting, Standing, Watch};
+use berth_model::availability::witness::{Fence, HostConnectivity, LeaseObservation, LeaseWatch};
 use berth_model::{Assignment, DatastoreId, Exit, Fact, HostFacts, HostId, Timestamp, Want};
-use berth_node::keeper::decide::{self, Activity, Keeper, Policy, RunId, Step, Survey};
-use berth_node::witness::judge::{Judge, Reading};
+use berth_node::keeper::decide::{
+    self, Activity, Keeper, KeeperPolicy, KeeperStep, RunId, RunSurvey,
+};
+use berth_node::witness::judge::{LeaseJudge, LeaseReading};
 use berth_node_base::clock::Millis;
 use std::collections::BTreeMap;
 
@@ -15,14 +17,15 @@ use std::collections::BTreeMap;
 pub const DATASTORE: DatastoreId = DatastoreId::from_bytes([1; 16]);
 const START_MS: Millis = 1000;
 const STOP_MS: Millis = 1000;
-const KEEPER: Policy = Policy { lease_ms: 10_000, slow_after_ms: 3000, node_silent_after_ms: 5000 };
+const KEEPER: KeeperPolicy =
+    KeeperPolicy { lease_ms: 10_000, slow_after_ms: 3000, node_silent_after_ms: 5000 };
 /// The code of a run whose machine ended without telling.
-const UNTOLD: i32 = 255;
+const UNKNOWN_EXIT_CODE: i32 = 255;
 
 /// What lies on the datastore, by the host that it is of.
 #[derive(Debug, Default)]
 pub struct Datastore {
-    leases: BTreeMap<HostId, Reading>,
+    leases: BTreeMap<HostId, LeaseReading>,
     fences: BTreeMap<HostId, Vec<Fence>>,
 }
 
@@ -36,10 +39,10 @@ pub struct Host {
     /// What the leader has yet to hear.
     pub outbox: Vec<Fact>,
     pub runs: BTreeMap<RunId, Run>,
-    pub watch: Watch,
+    pub watch: LeaseWatch,
     /// `None` without power.
     keeper: Option<Keeper>,
-    judges: BTreeMap<HostId, Judge>,
+    judges: BTreeMap<HostId, LeaseJudge>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +67,7 @@ enum Stage {
 
 /// An action that an outside observer would see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum ObservedAction {
     Started,
     Failed,
     Stopped,
@@ -72,7 +75,7 @@ pub enum Deed {
 
 /// The ways in which a service misbehaves.
 #[derive(Clone, Debug, Default)]
-pub struct Habits {
+pub struct Misbehaviour {
     /// By [`Attempt`]: how many in a row fail, and how many have.
     failures: [(u32, u32); 2],
     ignores_stop: bool,
@@ -86,11 +89,11 @@ pub enum Attempt {
 }
 
 /// The misbehaviour of all services.
-pub type AllHabits = BTreeMap<berth_model::ContainerId, Habits>;
+pub type Misbehaviours = BTreeMap<berth_model::ContainerId, Misbehaviour>;
 
-impl Habits {
-    pub fn new(failures: [u32; 2], ignores_stop: bool, only_on: Option<String>) -> Habits {
-        Habits { failures: failures.map(|most| (most, 0)), ignores_stop, only_on }
+impl Misbehaviour {
+    pub fn new(failures: [u32; 2], ignores_stop: bool, only_on: Option<String>) -> Misbehaviour {
+        Misbehaviour { failures: failures.map(|most| (most, 0)), ignores_stop, only_on }
     }
 
     pub fn fails(&mut self, attempt: Attempt, host: &str) -> bool {
@@ -122,7 +125,7 @@ impl Host {
             in_session: false,
             outbox: Vec::new(),
             runs: BTreeMap::new(),
-            watch: Watch::default(),
+            watch: LeaseWatch::default(),
             keeper: None,
             judges: BTreeMap::new(),
         }
@@ -152,7 +155,7 @@ impl Host {
     }
 
     /// Migrations are `World`'s: they need both hosts.
-    pub fn obey(&mut self, assignment: &Assignment, habits: &AllHabits, now: Millis) {
+    pub fn obey(&mut self, assignment: &Assignment, habits: &Misbehaviours, now: Millis) {
         self.runs.retain(|id, _| {
             assignment.vms.get(&id.container).is_some_and(|order| order.epoch == id.epoch)
         });
@@ -180,7 +183,7 @@ impl Host {
     }
 
     /// Lets machines go on that are not frozen.
-    pub fn run(&mut self, habits: &mut AllHabits, now: Millis) -> Vec<(RunId, Deed)> {
+    pub fn run(&mut self, habits: &mut Misbehaviours, now: Millis) -> Vec<(RunId, ObservedAction)> {
         let mut deeds = Vec::new();
         for (id, run) in self.runs.iter_mut().filter(|(_, run)| !run.frozen) {
             match run.stage {
@@ -192,16 +195,18 @@ impl Host {
                         run.stage = Stage::Failing;
                     } else {
                         run.stage = Stage::Up;
-                        deeds.push((*id, Deed::Started));
+                        deeds.push((*id, ObservedAction::Started));
                     }
                 }
-                Stage::Failing => deeds.push((*id, Deed::Failed)),
-                Stage::Stopping { until } if until <= now => deeds.push((*id, Deed::Stopped)),
+                Stage::Failing => deeds.push((*id, ObservedAction::Failed)),
+                Stage::Stopping { until } if until <= now => {
+                    deeds.push((*id, ObservedAction::Stopped))
+                }
                 Stage::Starting { .. } | Stage::Up | Stage::Stopping { .. } | Stage::Over => {}
             }
         }
-        for (id, deed) in deeds.iter().filter(|(_, deed)| *deed != Deed::Started) {
-            self.end(*id, exit(i32::from(*deed == Deed::Failed)), now);
+        for (id, deed) in deeds.iter().filter(|(_, deed)| *deed != ObservedAction::Started) {
+            self.end(*id, exit(i32::from(*deed == ObservedAction::Failed)), now);
         }
         deeds
     }
@@ -209,7 +214,8 @@ impl Host {
     /// One turn of its keeper.
     pub fn keep(&mut self, datastore: &mut Datastore, now: Millis) {
         let Some(keeper) = &mut self.keeper else { return };
-        let standing = if self.network { Standing::Connected } else { Standing::Isolated };
+        let standing =
+            if self.network { HostConnectivity::Connected } else { HostConnectivity::Isolated };
         let lease_ms = Some(Millis::from(self.watch.lease_seconds) * 1000).filter(|ms| *ms > 0);
         keeper.hear(standing, lease_ms, now);
         for renewal in keeper.renewals(now) {
@@ -219,7 +225,7 @@ impl Host {
                 keeper.renewed(renewal.datastore, None, now);
                 continue;
             };
-            let reading = Reading {
+            let reading = LeaseReading {
                 counter: now,
                 lease_ms,
                 standing: renewal.standing,
@@ -236,20 +242,27 @@ impl Host {
                 (false, true) => Activity::Frozen,
                 (false, false) => Activity::Executing,
             };
-            decide::Run { id: *id, promise: Promise::ExactlyOne, datastores: vec![0], activity }
+            decide::SurveyedRun {
+                id: *id,
+                promise: Promise::ExactlyOne,
+                datastores: vec![0],
+                activity,
+            }
         };
-        let survey = Survey { began: now, runs: self.runs.iter().map(surveyed).collect() };
+        let survey = RunSurvey { began: now, runs: self.runs.iter().map(surveyed).collect() };
         for (id, step) in keeper.decide(&survey, now).steps {
             match (step, self.runs.get_mut(&id)) {
-                (Step::Kill, _) => self.end(id, exit(UNTOLD), now),
-                (Step::Freeze | Step::Thaw, Some(run)) => run.frozen = step == Step::Freeze,
-                (Step::Freeze | Step::Thaw, None) => {}
+                (KeeperStep::Kill, _) => self.end(id, exit(UNKNOWN_EXIT_CODE), now),
+                (KeeperStep::Freeze | KeeperStep::Thaw, Some(run)) => {
+                    run.frozen = step == KeeperStep::Freeze
+                }
+                (KeeperStep::Freeze | KeeperStep::Thaw, None) => {}
             }
         }
     }
 
     /// One turn of its witness.
-    pub fn witness(&mut self, datastore: &mut Datastore, now: Millis) -> Vec<Sighting> {
+    pub fn witness(&mut self, datastore: &mut Datastore, now: Millis) -> Vec<LeaseObservation> {
         let watched = &self.watch.watched;
         self.judges.retain(|host, _| watched.iter().any(|one| one.host == *host));
         let mut sightings = Vec::new();

@@ -12,10 +12,10 @@ use berth_model::{
 };
 use berth_node_base::clock::Millis;
 use berth_scheduler::{Fleet, Options};
-use berth_scheduler_core::detection::{Detector, QUIET_MS, Step};
+use berth_scheduler_core::detection::{Detector, DetectorAction, QUIET_MS};
 use berth_scheduler_core::liveness::Liveness;
 use berth_scheduler_core::mobility::{Mover, Usage};
-use berth_scheduler_core::planner::{Outcome, Planner};
+use berth_scheduler_core::planner::{PlanOutcome, Planner};
 use std::sync::Arc;
 
 /// The dispatcher's.
@@ -90,9 +90,9 @@ impl Leader {
         let quiet = self.liveness.quiet(QUIET_MS / TICK_MS);
         for step in self.detector.look(&self.fleet, now.0, &quiet, is_present) {
             match step {
-                Step::Propose(command) => drop(self.apply(command)?),
+                DetectorAction::Propose(command) => drop(self.apply(command)?),
                 // No host has a fence command, and this leader is never late.
-                Step::SwitchOff { .. } | Step::Stalled { .. } => {}
+                DetectorAction::SwitchOff { .. } | DetectorAction::Stalled { .. } => {}
             }
         }
         self.place()?;
@@ -113,7 +113,7 @@ impl Leader {
         if let Change::Placed { items } =
             self.apply(CommandBody::Place { planned, items: plan.items })?
         {
-            self.planner.settle(plan.number, &Outcome::Applied(&items), &self.fleet, self.now);
+            self.planner.settle(plan.number, &PlanOutcome::Applied(&items), &self.fleet, self.now);
             items.into_iter().try_for_each(|item| item.map(drop))?;
         }
         Ok(())

@@ -38,9 +38,9 @@ const AFTERMATH_SECONDS: u64 = 600;
 
 /// The result of one scenario.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Report {
+pub struct ScenarioReport {
     pub scenario: String,
-    pub verdict: Verdict,
+    pub verdict: ScenarioVerdict,
     /// Empty for one that passes.
     pub reason: String,
     /// Where each service runs at the end.
@@ -65,7 +65,7 @@ pub struct Report {
 /// Whether a scenario passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verdict {
+pub enum ScenarioVerdict {
     Pass,
     Fail,
     NotApplicable,
@@ -73,7 +73,7 @@ pub enum Verdict {
 
 /// The reason why a scenario ends early.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum ScenarioError {
     /// A command has no counterpart here.
     #[error("{0}")]
     Foreign(String),
@@ -100,7 +100,7 @@ pub fn read(text: &str) -> Result<Vec<Scenario>, serde_json::Error> {
     serde_json::from_str(text)
 }
 
-pub fn run(scenario: &Scenario) -> Report {
+pub fn run(scenario: &Scenario) -> ScenarioReport {
     let (mut events, mut layout, mut services) = (Vec::new(), Layout::new(), Vec::new());
     let played = Operator::new(scenario).and_then(|mut operator| {
         let played = play(&mut operator, scenario);
@@ -108,15 +108,15 @@ pub fn run(scenario: &Scenario) -> Report {
         events = operator.world.events;
         played
     });
-    let judged =
-        played.and_then(|()| verdict::judge(scenario, &events, &layout).map_err(Trouble::Broken));
+    let judged = played
+        .and_then(|()| verdict::judge(scenario, &events, &layout).map_err(ScenarioError::Broken));
     let verdict = match &judged {
-        Ok(()) => Verdict::Pass,
-        Err(Trouble::Foreign(_)) => Verdict::NotApplicable,
-        Err(Trouble::Broken(_) | Trouble::Refused(_)) => Verdict::Fail,
+        Ok(()) => ScenarioVerdict::Pass,
+        Err(ScenarioError::Foreign(_)) => ScenarioVerdict::NotApplicable,
+        Err(ScenarioError::Broken(_) | ScenarioError::Refused(_)) => ScenarioVerdict::Fail,
     };
     let fences = events.iter().filter(|event| event.what == "fenced");
-    let mut report = Report {
+    let mut report = ScenarioReport {
         scenario: scenario.name.clone(),
         verdict,
         reason: judged.err().map(|trouble| trouble.to_string()).unwrap_or_default(),
@@ -137,27 +137,29 @@ pub fn run(scenario: &Scenario) -> Report {
         report.peer_recovery_seconds.remove(&loss.service);
         report
             .peer_recovery_seconds
-            .extend(verdict::bar(&loss, &theirs).map(|bar| (loss.service.clone(), bar)));
+            .extend(verdict::peer_time(&loss, &theirs).map(|bar| (loss.service.clone(), bar)));
         report.recovery_seconds.insert(loss.service, seconds);
     }
     report
 }
 
 /// For people: a line for each scenario and for each of its recoveries, and the sums.
-pub fn text(reports: &[Report]) -> String {
+pub fn text(reports: &[ScenarioReport]) -> String {
     let width = reports.iter().map(|report| report.scenario.len()).max().unwrap_or(0);
     let (mut lines, mut compared, mut halved) = (Vec::new(), 0, 0);
     for report in reports {
-        let Report { scenario, moves, peer_moves, reason, .. } = report;
+        let ScenarioReport { scenario, moves, peer_moves, reason, .. } = report;
         let peer = |figure: String| {
             if report.has_peer { format!(" (peer {figure})") } else { String::new() }
         };
         lines.push(match report.verdict {
-            Verdict::Pass => {
+            ScenarioVerdict::Pass => {
                 format!("{scenario:<width$}  pass, moves {moves}{}", peer(peer_moves.to_string()))
             }
-            Verdict::Fail => format!("{scenario:<width$}  FAILED: {reason}"),
-            Verdict::NotApplicable => format!("{scenario:<width$}  not applicable: {reason}"),
+            ScenarioVerdict::Fail => format!("{scenario:<width$}  FAILED: {reason}"),
+            ScenarioVerdict::NotApplicable => {
+                format!("{scenario:<width$}  not applicable: {reason}")
+            }
         });
         for (service, seconds) in &report.recovery_seconds {
             let theirs = report.peer_recovery_seconds.get(service);
@@ -172,7 +174,8 @@ pub fn text(reports: &[Report]) -> String {
         }
     }
     let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
-    let [pass, fail, foreign] = [Verdict::Pass, Verdict::Fail, Verdict::NotApplicable].map(count);
+    let [pass, fail, foreign] =
+        [ScenarioVerdict::Pass, ScenarioVerdict::Fail, ScenarioVerdict::NotApplicable].map(count);
     let mut sums = format!("{pass} pass, {fail} fail, {foreign} not applicable");
     if reports.iter().any(|report| report.has_peer) {
         sums += &format!("; {halved} of {compared} recoveries take at most half the peer's time");
@@ -181,14 +184,14 @@ pub fn text(reports: &[Report]) -> String {
     lines.join("\n")
 }
 
-fn play(operator: &mut Operator<'_>, scenario: &Scenario) -> Result<(), Trouble> {
+fn play(operator: &mut Operator<'_>, scenario: &Scenario) -> Result<(), ScenarioError> {
     let rounds = scenario.timetable();
     let end = rounds.last().map_or(0, |(second, _)| *second) + AFTERMATH_SECONDS;
     for (second, round) in rounds.into_iter().chain([(end, &[][..])]) {
         while operator.world.leader.now < second * 1000 {
             operator.tick()?;
         }
-        operator.world.leader.fleet.check_invariants().map_err(Trouble::Broken)?;
+        operator.world.leader.fleet.check_invariants().map_err(ScenarioError::Broken)?;
         operator.carry_out(round)?;
     }
     Ok(())

@@ -9,13 +9,13 @@ use super::leader::Leader;
 use super::scenario::{
     HostOrder, Layout, Order, Scenario, Service, ServiceOrder, Size, State, Switch,
 };
-use super::world::World;
-use super::{Trouble, translate};
-use crate::{cell, made_up};
+use super::world::ScenarioWorld;
+use super::{ScenarioError, translate};
+use crate::{cell, synthetic};
 use berth_model::availability::AvailabilityPolicy;
 use berth_model::command::{CommandBody, Decision, NewContainer, NewRule, PlaceItem, Planned};
 use berth_model::container::StopOrder;
-use berth_model::mobility::{Cause, Reason};
+use berth_model::mobility::{Cause, MigrationReason};
 use berth_model::{ContainerId, HostId, Resources, RuleId, VmState};
 use berth_node_base::clock::Millis;
 use berth_scheduler_core::mobility::moves_for;
@@ -27,7 +27,7 @@ const REBOOT_MS: Millis = 20_000;
 const SIGTERM: u8 = 15;
 
 pub struct Operator<'a> {
-    pub world: World,
+    pub world: ScenarioWorld,
     scenario: &'a Scenario,
     services: BTreeMap<String, Managed>,
     armed: bool,
@@ -54,16 +54,18 @@ struct Managed {
 
 impl<'a> Operator<'a> {
     /// Hosts, image, policy and rules are set up.
-    pub fn new(scenario: &'a Scenario) -> Result<Operator<'a>, Trouble> {
+    pub fn new(scenario: &'a Scenario) -> Result<Operator<'a>, ScenarioError> {
         let hosts = (0..).zip(&scenario.hosts).map(|(number, (name, told))| {
             let mut host = Host::new(cell::host_id(number), translate::facts(name, told.size));
             host.switch(told.power == Switch::On, 0);
             host.network &= told.network == Switch::On;
             host
         });
-        let mut world =
-            World::new(Leader::found(translate::cluster_policy(scenario))?, hosts.collect())?;
-        world.leader.apply(CommandBody::RecordImage(Box::new(made_up::image(DATASTORE))))?;
+        let mut world = ScenarioWorld::new(
+            Leader::found(translate::cluster_policy(scenario))?,
+            hosts.collect(),
+        )?;
+        world.leader.apply(CommandBody::RecordImage(Box::new(synthetic::image(DATASTORE))))?;
         for (number, spec) in (1_u128..).zip(scenario.enabled_rules().flat_map(translate::rules)) {
             let (id, name) = (RuleId::from_bytes(number.to_be_bytes()), format!("rule-{number}"));
             let rule = NewRule { id, name, spec, labels: BTreeMap::new() };
@@ -83,7 +85,7 @@ impl<'a> Operator<'a> {
         self.services.keys()
     }
 
-    pub fn carry_out(&mut self, round: &[Order]) -> Result<(), Trouble> {
+    pub fn carry_out(&mut self, round: &[Order]) -> Result<(), ScenarioError> {
         for order in round {
             match order {
                 Order::Delay(_) => {}
@@ -95,14 +97,14 @@ impl<'a> Operator<'a> {
                     *leader = Leader::elected(Arc::clone(&leader.fleet), leader.now);
                     self.world.hosts.iter_mut().for_each(Host::end_session);
                 }
-                Order::Foreign(why) => return Err(Trouble::Foreign(why.clone())),
+                Order::Foreign(why) => return Err(ScenarioError::Foreign(why.clone())),
             }
         }
         self.set_policy()
     }
 
     /// One tick of the world, and what had to wait for it.
-    pub fn tick(&mut self) -> Result<(), Trouble> {
+    pub fn tick(&mut self) -> Result<(), ScenarioError> {
         self.switch_hosts();
         self.world.let_hosts_work()?;
         self.create()?;
@@ -113,7 +115,7 @@ impl<'a> Operator<'a> {
 
     /// Whether a container VM fails over is a label, and cannot change. So services are ignored all at once, by
     /// disarming the cluster, or else only as long as nothing befalls them.
-    fn set_policy(&mut self) -> Result<(), Trouble> {
+    fn set_policy(&mut self) -> Result<(), ScenarioError> {
         let is_needed = self.services.values().any(|one| one.service.state != State::Ignored);
         let armed = self.armed && (is_needed || self.services.is_empty());
         let policy =
@@ -126,7 +128,7 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    fn follow_events(&mut self) -> Result<(), Trouble> {
+    fn follow_events(&mut self) -> Result<(), ScenarioError> {
         let seen = std::mem::replace(&mut self.seen, self.world.events.len());
         for event in &self.world.events[seen..] {
             let Some((name, one)) = self.services.iter_mut().find(|(name, _)| event.is_of(name))
@@ -139,7 +141,7 @@ impl<'a> Operator<'a> {
             let is_unasked =
                 event.what == "recover" || event.is_move() && !std::mem::take(&mut one.named);
             if is_unasked && one.service.state == State::Ignored {
-                return Err(Trouble::Foreign(format!(
+                return Err(ScenarioError::Foreign(format!(
                     "{name} is ignored or deleted while it runs; berth.ha=off can be set only \
                      when a container is created"
                 )));
@@ -148,8 +150,8 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    fn command_host(&mut self, name: &str, order: HostOrder) -> Result<(), Trouble> {
-        let World { hosts, leader, .. } = &mut self.world;
+    fn command_host(&mut self, name: &str, order: HostOrder) -> Result<(), ScenarioError> {
+        let ScenarioWorld { hosts, leader, .. } = &mut self.world;
         let found =
             hosts.iter_mut().find(|host| host.facts.name == name).ok_or_else(|| unknown(name))?;
         let host = found.id;
@@ -173,7 +175,7 @@ impl<'a> Operator<'a> {
     }
 
     fn switch_hosts(&mut self) {
-        let World { hosts, leader, .. } = &mut self.world;
+        let ScenarioWorld { hosts, leader, .. } = &mut self.world;
         for host in hosts {
             let is_empty = |_: &&bool| leader.fleet.placed_on(host.id).next().is_none();
             if let Some(&reboot) = self.closing.get(&host.id).filter(is_empty) {
@@ -205,7 +207,7 @@ impl<'a> Operator<'a> {
         (one.due, one.service) = (service.state == State::Started, service);
     }
 
-    fn command_service(&mut self, name: &str, order: &ServiceOrder) -> Result<(), Trouble> {
+    fn command_service(&mut self, name: &str, order: &ServiceOrder) -> Result<(), ScenarioError> {
         if let ServiceOrder::Add { service, runs } = order {
             self.add(name, service, *runs);
         }
@@ -233,7 +235,7 @@ impl<'a> Operator<'a> {
                 if let Ok(moves) = moves_for(&leader.fleet, id, Some(host.id), *cold) {
                     leader.apply(CommandBody::Migrate {
                         moves,
-                        reason: Reason::new(Cause::Operator, ""),
+                        reason: MigrationReason::new(Cause::Operator, ""),
                     })?;
                     one.named = true;
                 } else if one.service.state == State::Stopped {
@@ -245,7 +247,7 @@ impl<'a> Operator<'a> {
                     "`service {name} set-static-stats` resizes an existing VM; container VMs keep \
                      their memory"
                 );
-                return Err(Trouble::Foreign(why));
+                return Err(ScenarioError::Foreign(why));
             }
             ServiceOrder::Resize(size) => one.size = size.or(one.size),
             ServiceOrder::Use(used) => {
@@ -256,8 +258,8 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    fn create(&mut self) -> Result<(), Trouble> {
-        let World { leader, habits, used, .. } = &mut self.world;
+    fn create(&mut self) -> Result<(), ScenarioError> {
+        let ScenarioWorld { leader, habits, used, .. } = &mut self.world;
         if leader.fleet.containers().count() == self.services.len() {
             return Ok(());
         }
@@ -272,14 +274,14 @@ impl<'a> Operator<'a> {
                     reservation: None,
                 };
                 leader.apply(CommandBody::CreateContainer(Box::new(new)))?;
-                habits.insert(id, translate::habits(name));
+                habits.insert(id, translate::misbehaviour(name));
                 used.insert(id, translate::resources(one.used, Resources::default()));
             }
         }
         Ok(leader.place()?)
     }
 
-    fn start(&mut self) -> Result<(), Trouble> {
+    fn start(&mut self) -> Result<(), ScenarioError> {
         let leader = &mut self.world.leader;
         let mut starting = Layout::new();
         for (name, one) in self.services.iter_mut().filter(|(_, one)| one.due) {
@@ -309,7 +311,7 @@ impl<'a> Operator<'a> {
     }
 
     /// Where the fleet refuses that, the container VM goes on waiting for the planner.
-    fn start_at_home(&mut self, starting: &Layout) -> Result<(), Trouble> {
+    fn start_at_home(&mut self, starting: &Layout) -> Result<(), ScenarioError> {
         let mut layout = self.world.layout();
         layout.extend(starting.clone());
         let misplaced = misplaced(self.scenario, &layout);
@@ -333,7 +335,7 @@ impl<'a> Operator<'a> {
 }
 
 impl Managed {
-    fn stop(&mut self, leader: &mut Leader, order: Option<StopOrder>) -> Result<(), Trouble> {
+    fn stop(&mut self, leader: &mut Leader, order: Option<StopOrder>) -> Result<(), ScenarioError> {
         (self.service.state, self.due) = (State::Stopped, false);
         if leader.fleet.container(self.id).is_some() {
             leader.apply(CommandBody::StopContainer { id: self.id, order })?;
@@ -359,6 +361,6 @@ fn misplaced<'a>(scenario: &'a Scenario, layout: &Layout) -> BTreeSet<&'a String
     }
 }
 
-fn unknown(name: &str) -> Trouble {
-    Trouble::Broken(format!("a command refers to {name}, which is not in the scenario"))
+fn unknown(name: &str) -> ScenarioError {
+    ScenarioError::Broken(format!("a command refers to {name}, which is not in the scenario"))
 }

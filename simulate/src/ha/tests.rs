@@ -7,9 +7,10 @@ const SCENARIOS: &str = include_str!("../../scenarios/availability.json");
 
 #[test]
 fn every_scenario_of_the_availability_guide_passes() {
-    let reports: Vec<Report> = read(SCENARIOS).unwrap().iter().map(run).collect();
+    let reports: Vec<ScenarioReport> = read(SCENARIOS).unwrap().iter().map(run).collect();
     let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
-    let counts = [Verdict::Pass, Verdict::Fail, Verdict::NotApplicable].map(count);
+    let counts =
+        [ScenarioVerdict::Pass, ScenarioVerdict::Fail, ScenarioVerdict::NotApplicable].map(count);
     assert_eq!(counts, [44, 0, 0], "{}", text(&reports));
 }
 
@@ -88,7 +89,7 @@ fn scenario(rounds: &[&str], rules: &Value) -> Scenario {
     serde_json::from_value(scenario).unwrap()
 }
 
-fn check(rounds: &[&str]) -> Report {
+fn check(rounds: &[&str]) -> ScenarioReport {
     run(&scenario(rounds, &json!([])))
 }
 
@@ -96,7 +97,7 @@ fn check(rounds: &[&str]) -> Report {
 fn what_a_lost_host_ran_is_back_within_fifteen_seconds() {
     for fault in ["power a off", "network a off"] {
         let report = check(&["", fault, "power a on"]);
-        assert_eq!((report.verdict, report.fences.len()), (Verdict::Pass, 1), "{report:?}");
+        assert_eq!((report.verdict, report.fences.len()), (ScenarioVerdict::Pass, 1), "{report:?}");
         assert!(report.recovery_seconds["vm-1"] <= 15, "{report:?}");
         assert_eq!(report.peer_recovery_seconds["vm-1"], 121);
     }
@@ -119,7 +120,7 @@ fn a_line_has_the_agreed_keys() {
 #[test]
 fn a_command_without_counterpart_is_named_and_an_unknown_one_is_an_error() {
     let report = check(&["skip-round crm 2"]);
-    assert_eq!(report.verdict, Verdict::NotApplicable);
+    assert_eq!(report.verdict, ScenarioVerdict::NotApplicable);
     assert!(report.reason.contains("skip-round crm 2"), "{report:?}");
     let error = read(&SCENARIOS.replace("power h1 on", "power h1 up")).unwrap_err();
     assert!(error.to_string().contains("`power h1 up` is not a scenario command"), "{error}");

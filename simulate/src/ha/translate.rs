@@ -2,9 +2,9 @@
 //!
 //! Guarantees: rules are taken one by one, without what follows from several together. Does not: apply anything.
 
-use super::host::{DATASTORE, Habits};
+use super::host::{DATASTORE, Misbehaviour};
 use super::scenario::{Affinity, PASS, Rule, RuleKind, Scenario, Service, Size};
-use crate::{cell, made_up};
+use crate::{cell, synthetic};
 use berth_model::availability::{
     AvailabilityPolicy, BalancingGoal, BalancingMode, FENCES_LABEL, FENCES_WEAK, ShutdownPolicy,
 };
@@ -112,17 +112,17 @@ pub fn spec(name: &str, service: &Service, size: Size) -> ContainerSpec {
         ("berth.ha.relocations", service.max_relocate.unwrap_or(1).to_string()),
     ];
     let labels = labels.into_iter().map(|(label, value)| (label.to_owned(), value)).collect();
-    ContainerSpec { labels, restart: RestartPolicy::Always, ..made_up::spec(demand) }
+    ContainerSpec { labels, restart: RestartPolicy::Always, ..synthetic::spec(demand) }
 }
 
 /// Of `fa-abcdef`: `b` starts and `c` migrations fail before one succeeds, unless `f` names another host than the
 /// one that tries; with `d` it does not stop when it is asked to.
-pub fn habits(name: &str) -> Habits {
+pub fn misbehaviour(name: &str) -> Misbehaviour {
     let number = name.strip_prefix("fa-").unwrap_or_default();
     let digit =
         |position| number.chars().nth(position).and_then(|digit| digit.to_digit(10)).unwrap_or(0);
     let only_on = Some(digit(5)).filter(|host| *host > 0).map(|host| format!("node{host}"));
-    Habits::new([digit(1), digit(2)], digit(3) > 0, only_on)
+    Misbehaviour::new([digit(1), digit(2)], digit(3) > 0, only_on)
 }
 
 /// What is missing, or zero for "no limit", is as `usual`.

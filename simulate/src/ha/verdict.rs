@@ -37,7 +37,7 @@ pub fn judge(scenario: &Scenario, events: &[Event], layout: &Layout) -> Result<(
     }
     let theirs = losses(scenario, &scenario.peer.events);
     for loss in losses(scenario, events) {
-        let Some(bar) = bar(&loss, &theirs) else { continue };
+        let Some(bar) = peer_time(&loss, &theirs) else { continue };
         if loss.seconds.is_none_or(|seconds| seconds > bar) {
             let Loss { service, fault: (second, host), .. } = loss;
             return Err(format!(
@@ -80,7 +80,7 @@ pub fn losses(scenario: &Scenario, events: &[Event]) -> Vec<Loss> {
 
 /// What the peer took for the same loss. If it had the service on another host then, the longest that it took
 /// for any of that fault.
-pub fn bar(loss: &Loss, theirs: &[Loss]) -> Option<u64> {
+pub fn peer_time(loss: &Loss, theirs: &[Loss]) -> Option<u64> {
     let at_once = || theirs.iter().filter(|one| one.fault == loss.fault);
     match at_once().find(|one| one.service == loss.service) {
         Some(same) => same.seconds,

@@ -3,11 +3,11 @@
 //! Guarantees: events tell what machines did, and what the fleet decided, in the order in which it happened. After each
 //! tick no service executes on two hosts, or the run ends with that.
 
-use super::Trouble;
-use super::host::{AllHabits, Attempt, Datastore, Deed, Host};
+use super::ScenarioError;
+use super::host::{Attempt, Datastore, Host, Misbehaviours, ObservedAction};
 use super::leader::{Leader, TICK_MS};
 use super::scenario::{Event, Layout};
-use berth_model::availability::Fate;
+use berth_model::availability::RecoveryState;
 use berth_model::command::CommandBody;
 use berth_model::migration::{MigrationCost, MigrationNumber};
 use berth_model::mobility::{Manner, Migration};
@@ -25,10 +25,10 @@ const MIGRATION_MS: Millis = 5000;
 const USAGE_MS: Millis = 5000;
 
 /// The leader and the hosts of one running scenario.
-pub struct World {
+pub struct ScenarioWorld {
     pub leader: Leader,
     pub hosts: Vec<Host>,
-    pub habits: AllHabits,
+    pub habits: Misbehaviours,
     /// What each is measured to use.
     pub used: BTreeMap<ContainerId, Resources>,
     pub events: Vec<Event>,
@@ -39,9 +39,9 @@ pub struct World {
     told: Arc<Fleet>,
 }
 
-impl World {
+impl ScenarioWorld {
     /// The fleet knows the hosts, and calls them silent until they are heard.
-    pub fn new(mut leader: Leader, hosts: Vec<Host>) -> Result<World, Trouble> {
+    pub fn new(mut leader: Leader, hosts: Vec<Host>) -> Result<ScenarioWorld, ScenarioError> {
         for host in &hosts {
             leader.apply(CommandBody::HostSeen {
                 host: host.id,
@@ -51,11 +51,11 @@ impl World {
         for host in hosts.iter().filter(|host| !host.is_heard()) {
             leader.apply(CommandBody::HostSilent { host: host.id })?;
         }
-        Ok(World {
+        Ok(ScenarioWorld {
             told: Arc::clone(&leader.fleet),
             leader,
             hosts,
-            habits: AllHabits::new(),
+            habits: Misbehaviours::new(),
             used: BTreeMap::new(),
             events: Vec::new(),
             datastore: Datastore::default(),
@@ -64,7 +64,7 @@ impl World {
     }
 
     /// Hosts go on, and those that can tell the leader of it.
-    pub fn let_hosts_work(&mut self) -> Result<(), Trouble> {
+    pub fn let_hosts_work(&mut self) -> Result<(), ScenarioError> {
         let now = self.leader.now;
         self.settle_migrations();
         for position in 0..self.hosts.len() {
@@ -73,10 +73,10 @@ impl World {
             let id = host.id;
             for (run, deed) in host.run(&mut self.habits, now) {
                 match deed {
-                    Deed::Started => self.note("started", run.container, &[id]),
-                    Deed::Stopped => self.note("stopped", run.container, &[id]),
+                    ObservedAction::Started => self.note("started", run.container, &[id]),
+                    ObservedAction::Stopped => self.note("stopped", run.container, &[id]),
                     // As for the peer, a start that fails is no event.
-                    Deed::Failed => {}
+                    ObservedAction::Failed => {}
                 }
             }
             self.report(position)?;
@@ -85,7 +85,7 @@ impl World {
     }
 
     /// The leader decides, and tells the hosts that hear it.
-    pub fn let_leader_work(&mut self) -> Result<(), Trouble> {
+    pub fn let_leader_work(&mut self) -> Result<(), ScenarioError> {
         let hosts = &self.hosts;
         self.leader.lead(|id| hosts.iter().any(|host| host.id == id && host.in_session))?;
         let (fleet, now) = (Arc::clone(&self.leader.fleet), self.leader.now);
@@ -120,8 +120,8 @@ impl World {
         layout
     }
 
-    fn report(&mut self, position: usize) -> Result<(), Trouble> {
-        let World { leader, hosts, datastore, used, .. } = self;
+    fn report(&mut self, position: usize) -> Result<(), ScenarioError> {
+        let ScenarioWorld { leader, hosts, datastore, used, .. } = self;
         let (host, now) = (&mut hosts[position], leader.now);
         if !host.is_heard() {
             host.end_session();
@@ -184,14 +184,14 @@ impl World {
         }
     }
 
-    fn check_once(&self) -> Result<(), Trouble> {
+    fn check_once(&self) -> Result<(), ScenarioError> {
         let mut executing = BTreeMap::new();
         for host in &self.hosts {
             for (id, _) in host.runs.iter().filter(|(_, run)| run.executes()) {
                 if let Some(other) = executing.insert(id.container, &host.facts.name) {
                     let (service, second) = (self.name_of(id.container), self.second());
                     let both = format!("{other} and {}", host.facts.name);
-                    return Err(Trouble::Broken(format!(
+                    return Err(ScenarioError::Broken(format!(
                         "(a) {service} runs on {both} at second {second}"
                     )));
                 }
@@ -236,7 +236,7 @@ impl World {
             && vm.epoch != older.epoch
         {
             let fate = fleet.casualty(vm.id).map(|(_, casualty)| casualty.fate);
-            if matches!(fate, Some(Fate::Restarting { .. })) {
+            if matches!(fate, Some(RecoveryState::Restarting { .. })) {
                 self.note("recover", vm.id, &[from, to]);
             } else if !vm.failed_on.is_empty() {
                 self.note("relocate", vm.id, &[from, to]);

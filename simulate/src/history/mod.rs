@@ -25,7 +25,7 @@ mod tests;
 
 pub use violation::Violation;
 
-use search::{NOTHING, Sight, Step, Verdict};
+use search::{NOTHING, ObservedValue, SearchOutcome, SearchStep};
 use std::collections::BTreeMap;
 
 /// What clients did to many keys.
@@ -38,7 +38,7 @@ pub struct History<K, V> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<V> {
     pub span: Span,
-    pub deed: Deed<V>,
+    pub deed: RegisterAction<V>,
 }
 
 /// When it was under way. What ends at the instant at which another begins is at once with it.
@@ -51,7 +51,7 @@ pub struct Span {
 
 /// An operation and its result, or only the request if there was no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Deed<V> {
+pub enum RegisterAction<V> {
     /// The key held this, or nothing. A removal refused for want of the object is `Read(None)`.
     Read(Option<V>),
     /// The key held something, no matter what: a creation that was refused.
@@ -70,7 +70,7 @@ pub enum Deed<V> {
 
 /// The reason why a history was not shown to be linearizable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault<K: std::fmt::Debug, V: std::fmt::Debug> {
+pub enum HistoryError<K: std::fmt::Debug, V: std::fmt::Debug> {
     #[error(transparent)]
     Violation(Box<Violation<K, V>>),
     /// Use fewer operations a key, or fewer at once.
@@ -92,7 +92,7 @@ where
     V: Ord + Clone + std::fmt::Debug,
 {
     /// Adds one operation; they may come in any order.
-    pub fn record(&mut self, key: K, span: Span, deed: Deed<V>) {
+    pub fn record(&mut self, key: K, span: Span, deed: RegisterAction<V>) {
         self.keys.entry(key).or_default().push(Operation { span, deed });
     }
 
@@ -117,17 +117,17 @@ where
     }
 
     /// Each key begins empty.
-    pub fn check(&self) -> Result<(), Fault<K, V>> {
+    pub fn check(&self) -> Result<(), HistoryError<K, V>> {
         for (key, operations) in &self.keys {
             match search::search(&steps(operations)) {
-                Verdict::Linearizable => {}
-                Verdict::Broken => {
+                SearchOutcome::Linearizable => {}
+                SearchOutcome::Broken => {
                     let violation = violation::first(key, operations);
-                    return Err(Fault::Violation(Box::new(violation)));
+                    return Err(HistoryError::Violation(Box::new(violation)));
                 }
-                Verdict::Undecided => {
+                SearchOutcome::Undecided => {
                     let (key, operations) = (key.clone(), operations.len());
-                    return Err(Fault::Undecided { key, operations });
+                    return Err(HistoryError::Undecided { key, operations });
                 }
             }
         }
@@ -136,7 +136,7 @@ where
 }
 
 /// The operations with their values numbered.
-fn steps<V: Ord>(operations: &[Operation<V>]) -> Vec<Step> {
+fn steps<V: Ord>(operations: &[Operation<V>]) -> Vec<SearchStep> {
     let mut numbers = BTreeMap::new();
     let mut number = |value| {
         let next = numbers.len() + 1;
@@ -145,16 +145,18 @@ fn steps<V: Ord>(operations: &[Operation<V>]) -> Vec<Step> {
     let mut steps = Vec::with_capacity(operations.len());
     for Operation { span, deed } in operations {
         let (sight, leaves) = match deed {
-            Deed::Read(None) => (Sight::Is(NOTHING), None),
-            Deed::Read(Some(value)) => (Sight::Is(number(value)), None),
-            Deed::Occupied => (Sight::IsNot(NOTHING), None),
-            Deed::Differs(value) => (Sight::IsNot(number(value)), None),
-            Deed::Write(value) => (Sight::Unseen, Some(number(value))),
-            Deed::Create(value) => (Sight::Is(NOTHING), Some(number(value))),
-            Deed::Replace { from, to } => (Sight::Is(number(from)), Some(number(to))),
-            Deed::Remove => (Sight::IsNot(NOTHING), Some(NOTHING)),
+            RegisterAction::Read(None) => (ObservedValue::Is(NOTHING), None),
+            RegisterAction::Read(Some(value)) => (ObservedValue::Is(number(value)), None),
+            RegisterAction::Occupied => (ObservedValue::IsNot(NOTHING), None),
+            RegisterAction::Differs(value) => (ObservedValue::IsNot(number(value)), None),
+            RegisterAction::Write(value) => (ObservedValue::Unseen, Some(number(value))),
+            RegisterAction::Create(value) => (ObservedValue::Is(NOTHING), Some(number(value))),
+            RegisterAction::Replace { from, to } => {
+                (ObservedValue::Is(number(from)), Some(number(to)))
+            }
+            RegisterAction::Remove => (ObservedValue::IsNot(NOTHING), Some(NOTHING)),
         };
-        steps.push(Step { called: span.called, answered: span.answered, sight, leaves });
+        steps.push(SearchStep { called: span.called, answered: span.answered, sight, leaves });
     }
     steps
 }

@@ -34,17 +34,17 @@ const POSITIONS_MAX: usize = 1 << 18;
 
 /// An operation on a key whose values are numbered from 1.
 #[derive(Clone, Copy, Debug)]
-pub struct Step {
+pub struct SearchStep {
     pub called: u64,
     pub answered: Option<u64>,
-    pub sight: Sight,
+    pub sight: ObservedValue,
     /// What the key holds afterwards, if that changes.
     pub leaves: Option<usize>,
 }
 
 /// The value that an operation observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Sight {
+pub enum ObservedValue {
     Unseen,
     Is(usize),
     IsNot(usize),
@@ -52,27 +52,27 @@ pub enum Sight {
 
 /// The outcome of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum SearchOutcome {
     Linearizable,
     Broken,
     Undecided,
 }
 
-impl Sight {
+impl ObservedValue {
     fn fits(self, value: usize) -> bool {
         match self {
-            Sight::Unseen => true,
-            Sight::Is(seen) => seen == value,
-            Sight::IsNot(other) => other != value,
+            ObservedValue::Unseen => true,
+            ObservedValue::Is(seen) => seen == value,
+            ObservedValue::IsNot(other) => other != value,
         }
     }
 }
 
 /// Whether there is an order. The key holds nothing at first.
-pub fn search(steps: &[Step]) -> Verdict {
-    let mut at = Position::new(steps);
+pub fn search(steps: &[SearchStep]) -> SearchOutcome {
+    let mut at = SearchState::new(steps);
     if at.has_value_from_nowhere() {
-        return Verdict::Broken;
+        return SearchOutcome::Broken;
     }
     let mut seen = BTreeSet::new();
     // For each step taken, how long the trail was before, and what else could have been taken.
@@ -80,7 +80,7 @@ pub fn search(steps: &[Step]) -> Verdict {
     loop {
         let open = at.look();
         if at.to_come == 0 {
-            return Verdict::Linearizable;
+            return SearchOutcome::Linearizable;
         }
         if at.is_settled()
             && let Some((_, others)) = forks.last_mut()
@@ -89,11 +89,11 @@ pub fn search(steps: &[Step]) -> Verdict {
         }
         let choices = if seen.insert(at.fingerprint()) { at.choices(&open) } else { Vec::new() };
         if seen.len() > POSITIONS_MAX {
-            return Verdict::Undecided;
+            return SearchOutcome::Undecided;
         }
         forks.push((at.trail.len(), choices));
         loop {
-            let Some((length, choices)) = forks.last_mut() else { return Verdict::Broken };
+            let Some((length, choices)) = forks.last_mut() else { return SearchOutcome::Broken };
             at.go_back(*length);
             if let Some(step) = choices.pop() {
                 at.take(step);
@@ -105,9 +105,9 @@ pub fn search(steps: &[Step]) -> Verdict {
 }
 
 /// The completed operations and the resulting value of the key.
-struct Position {
+struct SearchState {
     /// In the order of their calls; those that were answered first.
-    steps: Vec<Step>,
+    steps: Vec<SearchStep>,
     /// How many were answered.
     answered: usize,
     /// A bit for each step.
@@ -124,11 +124,11 @@ struct Position {
     writers: Vec<u32>,
     /// Only reads that tell the value, and writes that do not look.
     is_plain: bool,
-    trail: Vec<Taken>,
+    trail: Vec<UndoStep>,
 }
 
 /// The data needed to undo one step.
-struct Taken {
+struct UndoStep {
     step: usize,
     first: usize,
     value: usize,
@@ -136,13 +136,13 @@ struct Taken {
 }
 
 /// The completed steps that may come next, and the earliest response time of the remaining ones.
-struct Open {
+struct Frontier {
     steps: Vec<usize>,
     until: u64,
 }
 
-impl Position {
-    fn new(steps: &[Step]) -> Self {
+impl SearchState {
+    fn new(steps: &[SearchStep]) -> Self {
         let mut steps = steps.to_vec();
         // Nobody knows what a read without an answer saw.
         steps.retain(|step| step.answered.is_some() || step.leaves.is_some());
@@ -151,7 +151,7 @@ impl Position {
         let values = steps.iter().map(|step| step.values()).max().unwrap_or_default() + 1;
         let (mut readers, mut writers) = (vec![0; values], vec![0; values]);
         for step in &steps {
-            if let (Sight::Is(value), Some(_)) = (step.sight, step.answered) {
+            if let (ObservedValue::Is(value), Some(_)) = (step.sight, step.answered) {
                 readers[value] += 1;
             }
             if let Some(value) = step.leaves {
@@ -159,9 +159,9 @@ impl Position {
             }
         }
         let is_plain = steps.iter().all(|step| match step.sight {
-            Sight::Unseen => step.leaves.is_some(),
-            Sight::Is(_) => step.leaves.is_none(),
-            Sight::IsNot(_) => false,
+            ObservedValue::Unseen => step.leaves.is_some(),
+            ObservedValue::Is(_) => step.leaves.is_none(),
+            ObservedValue::IsNot(_) => false,
         });
         Self {
             done: vec![0; steps.len().div_ceil(64)],
@@ -188,7 +188,7 @@ impl Position {
     }
 
     /// Does every read that fits; answers what may come next then.
-    fn look(&mut self) -> Open {
+    fn look(&mut self) -> Frontier {
         loop {
             let open = self.open();
             let before = self.trail.len();
@@ -204,8 +204,8 @@ impl Position {
         }
     }
 
-    fn open(&self) -> Open {
-        let mut open = Open { steps: Vec::new(), until: u64::MAX };
+    fn open(&self) -> Frontier {
+        let mut open = Frontier { steps: Vec::new(), until: u64::MAX };
         for at in self.first..self.answered {
             if self.is_done(at) {
                 continue;
@@ -221,7 +221,7 @@ impl Position {
     }
 
     /// Steps that change the value and may come next; the most promising one last.
-    fn choices(&self, open: &Open) -> Vec<usize> {
+    fn choices(&self, open: &Frontier) -> Vec<usize> {
         let mut choices: Vec<usize> = Vec::new();
         let mut answered = open.steps.clone();
         answered.sort_by_key(|at| self.steps[*at].answered);
@@ -243,18 +243,18 @@ impl Position {
         choices
     }
 
-    fn may_follow(&self, step: Step) -> bool {
+    fn may_follow(&self, step: SearchStep) -> bool {
         let Some(left) = step.leaves else { return false };
         let keeps_readers =
             left == self.value || self.readers_left(step) == 0 || self.writers[self.value] > 0;
         step.sight.fits(self.value)
-            && !(self.is_owed && step.sight == Sight::Unseen)
+            && !(self.is_owed && step.sight == ObservedValue::Unseen)
             && keeps_readers
     }
 
     /// Who must still find the present value, once `step` has.
-    fn readers_left(&self, step: Step) -> u32 {
-        let itself = step.answered.is_some() && step.sight == Sight::Is(self.value);
+    fn readers_left(&self, step: SearchStep) -> u32 {
+        let itself = step.answered.is_some() && step.sight == ObservedValue::Is(self.value);
         self.readers[self.value] - u32::from(itself)
     }
 
@@ -265,7 +265,7 @@ impl Position {
 
     fn take(&mut self, at: usize) {
         let (step, first) = (self.steps[at], self.first);
-        self.trail.push(Taken { step: at, first, value: self.value, is_owed: self.is_owed });
+        self.trail.push(UndoStep { step: at, first, value: self.value, is_owed: self.is_owed });
         self.done[at / 64] |= 1 << (at % 64);
         self.count(step, |count| count - 1);
         self.is_owed = step.answered.is_none();
@@ -285,10 +285,10 @@ impl Position {
         }
     }
 
-    fn count(&mut self, step: Step, change: fn(u32) -> u32) {
+    fn count(&mut self, step: SearchStep, change: fn(u32) -> u32) {
         if step.answered.is_some() {
             self.to_come = change(self.to_come);
-            if let Sight::Is(value) = step.sight {
+            if let ObservedValue::Is(value) = step.sight {
                 self.readers[value] = change(self.readers[value]);
             }
         }
@@ -304,12 +304,12 @@ impl Position {
     }
 }
 
-impl Step {
+impl SearchStep {
     /// The highest value that it speaks of.
     fn values(&self) -> usize {
         let seen = match self.sight {
-            Sight::Unseen => NOTHING,
-            Sight::Is(value) | Sight::IsNot(value) => value,
+            ObservedValue::Unseen => NOTHING,
+            ObservedValue::Is(value) | ObservedValue::IsNot(value) => value,
         };
         seen.max(self.leaves.unwrap_or_default())
     }

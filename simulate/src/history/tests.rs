@@ -1,13 +1,13 @@
 //! The search held against trying every order, and against histories broken on purpose.
 
-use super::search::{NOTHING, Sight, Step, Verdict, search};
-use super::{Deed, Fault, History, Span, steps};
+use super::search::{NOTHING, ObservedValue, SearchOutcome, SearchStep, search};
+use super::{History, HistoryError, RegisterAction, Span, steps};
 use proptest::prelude::*;
 
-type Told = (u64, Option<u64>, Deed<u32>);
+type Told = (u64, Option<u64>, RegisterAction<u32>);
 
 /// Checks the history of one key.
-fn check(told: &[Told]) -> Result<(), Fault<&'static str, u32>> {
+fn check(told: &[Told]) -> Result<(), HistoryError<&'static str, u32>> {
     let mut history = History::default();
     for (called, answered, deed) in told {
         history.record("x", Span { called: *called, answered: *answered }, deed.clone());
@@ -16,9 +16,9 @@ fn check(told: &[Told]) -> Result<(), Fault<&'static str, u32>> {
 }
 
 /// The answer at which the history stops making sense.
-fn violation(told: &[Told]) -> Deed<u32> {
+fn violation(told: &[Told]) -> RegisterAction<u32> {
     match check(told) {
-        Err(Fault::Violation(violation)) => violation.answer.deed,
+        Err(HistoryError::Violation(violation)) => violation.answer.deed,
         other => panic!("a broken history was taken for {other:?}"),
     }
 }
@@ -26,11 +26,11 @@ fn violation(told: &[Told]) -> Deed<u32> {
 #[test]
 fn what_was_under_way_at_once_may_have_come_in_any_order() {
     let history = [
-        (0, Some(10), Deed::Write(1)),
-        (1, Some(9), Deed::Write(2)),
-        (2, Some(3), Deed::Read(None)),
-        (4, Some(5), Deed::Read(Some(2))),
-        (11, Some(12), Deed::Read(Some(1))),
+        (0, Some(10), RegisterAction::Write(1)),
+        (1, Some(9), RegisterAction::Write(2)),
+        (2, Some(3), RegisterAction::Read(None)),
+        (4, Some(5), RegisterAction::Read(Some(2))),
+        (11, Some(12), RegisterAction::Read(Some(1))),
     ];
     assert_eq!(check(&history), Ok(()));
 }
@@ -38,87 +38,90 @@ fn what_was_under_way_at_once_may_have_come_in_any_order() {
 #[test]
 fn a_stale_read_is_found() {
     let history = [
-        (0, Some(1), Deed::Write(1)),
-        (2, Some(3), Deed::Write(2)),
-        (4, Some(5), Deed::Read(Some(1))),
-        (6, Some(7), Deed::Read(Some(2))),
+        (0, Some(1), RegisterAction::Write(1)),
+        (2, Some(3), RegisterAction::Write(2)),
+        (4, Some(5), RegisterAction::Read(Some(1))),
+        (6, Some(7), RegisterAction::Read(Some(2))),
     ];
-    assert_eq!(violation(&history), Deed::Read(Some(1)));
+    assert_eq!(violation(&history), RegisterAction::Read(Some(1)));
 }
 
 #[test]
 fn a_read_that_goes_back_behind_another_is_found() {
     let history = [
-        (0, Some(1), Deed::Write(1)),
-        (2, Some(20), Deed::Write(2)),
-        (3, Some(4), Deed::Read(Some(2))),
-        (5, Some(6), Deed::Read(Some(1))),
+        (0, Some(1), RegisterAction::Write(1)),
+        (2, Some(20), RegisterAction::Write(2)),
+        (3, Some(4), RegisterAction::Read(Some(2))),
+        (5, Some(6), RegisterAction::Read(Some(1))),
     ];
-    assert_eq!(violation(&history), Deed::Read(Some(1)));
+    assert_eq!(violation(&history), RegisterAction::Read(Some(1)));
 }
 
 #[test]
 fn a_lost_write_is_found() {
-    let history = [(0, Some(1), Deed::Create(1)), (2, Some(3), Deed::Read(None))];
-    assert_eq!(violation(&history), Deed::Read(None));
+    let history =
+        [(0, Some(1), RegisterAction::Create(1)), (2, Some(3), RegisterAction::Read(None))];
+    assert_eq!(violation(&history), RegisterAction::Read(None));
 }
 
 #[test]
 fn a_write_that_happened_twice_is_found() {
     let history = [
-        (0, None, Deed::Write(1)),
-        (2, Some(3), Deed::Read(Some(1))),
-        (4, Some(5), Deed::Write(2)),
-        (6, Some(7), Deed::Read(Some(1))),
+        (0, None, RegisterAction::Write(1)),
+        (2, Some(3), RegisterAction::Read(Some(1))),
+        (4, Some(5), RegisterAction::Write(2)),
+        (6, Some(7), RegisterAction::Read(Some(1))),
     ];
-    assert_eq!(violation(&history), Deed::Read(Some(1)));
+    assert_eq!(violation(&history), RegisterAction::Read(Some(1)));
 }
 
 #[test]
 fn a_value_from_nowhere_is_found() {
-    let history = [(0, Some(1), Deed::Write(1)), (0, Some(3), Deed::Read(Some(7)))];
-    assert_eq!(violation(&history), Deed::Read(Some(7)));
+    let history =
+        [(0, Some(1), RegisterAction::Write(1)), (0, Some(3), RegisterAction::Read(Some(7)))];
+    assert_eq!(violation(&history), RegisterAction::Read(Some(7)));
 }
 
 #[test]
 fn a_name_given_away_twice_is_found() {
-    let history = [(0, Some(9), Deed::Create(1)), (0, Some(9), Deed::Create(2))];
-    assert!(matches!(violation(&history), Deed::Create(_)));
+    let history =
+        [(0, Some(9), RegisterAction::Create(1)), (0, Some(9), RegisterAction::Create(2))];
+    assert!(matches!(violation(&history), RegisterAction::Create(_)));
 }
 
 #[test]
 fn an_update_lost_between_two_that_saw_the_same_is_found() {
     let history = [
-        (0, Some(1), Deed::Create(1)),
-        (2, Some(9), Deed::Replace { from: 1, to: 2 }),
-        (2, Some(8), Deed::Replace { from: 1, to: 3 }),
+        (0, Some(1), RegisterAction::Create(1)),
+        (2, Some(9), RegisterAction::Replace { from: 1, to: 2 }),
+        (2, Some(8), RegisterAction::Replace { from: 1, to: 3 }),
     ];
-    assert_eq!(violation(&history), Deed::Replace { from: 1, to: 2 });
+    assert_eq!(violation(&history), RegisterAction::Replace { from: 1, to: 2 });
 }
 
 #[test]
 fn a_write_of_unknown_outcome_may_come_late_or_never() {
     let late = [
-        (0, None, Deed::Write(1)),
-        (2, Some(3), Deed::Write(2)),
-        (4, Some(5), Deed::Read(Some(2))),
-        (6, Some(7), Deed::Read(Some(1))),
+        (0, None, RegisterAction::Write(1)),
+        (2, Some(3), RegisterAction::Write(2)),
+        (4, Some(5), RegisterAction::Read(Some(2))),
+        (6, Some(7), RegisterAction::Read(Some(1))),
     ];
     assert_eq!(check(&late), Ok(()));
     assert_eq!(check(&late[..3]), Ok(()));
-    let early = [(0, Some(1), Deed::Read(Some(1))), (2, None, Deed::Write(1))];
-    assert_eq!(violation(&early), Deed::Read(Some(1)));
+    let early = [(0, Some(1), RegisterAction::Read(Some(1))), (2, None, RegisterAction::Write(1))];
+    assert_eq!(violation(&early), RegisterAction::Read(Some(1)));
 }
 
 #[test]
 fn each_key_is_a_history_of_its_own() {
     let span = |called| Span { called, answered: Some(called + 1) };
     let (mut one, mut other) = (History::default(), History::default());
-    one.record("a", span(0), Deed::Write(1));
-    other.record("b", span(2), Deed::Read(None));
+    one.record("a", span(0), RegisterAction::Write(1));
+    other.record("b", span(2), RegisterAction::Read(None));
     one.extend(other);
     assert_eq!(one.check(), Ok(()));
-    one.record("b", span(4), Deed::Read(Some(1)));
+    one.record("b", span(4), RegisterAction::Read(Some(1)));
     let fault = one.check().expect_err("the value is that of another key");
     let expected =
         "no order explains what \"b\" answered: Read(Some(1)), called at 4, answered at 5";
@@ -137,16 +140,18 @@ fn of_a_register(operations: u32, clients: u64, deaf: u32, conditional: bool) ->
         let at = 10 * u64::from(instant);
         let span = (at.saturating_sub(draw(10 * clients)), at + draw(10 * clients));
         let deed = match (draw(4), value) {
-            (0 | 1, _) => Deed::Read(value),
-            (2, Some(_)) if conditional => Deed::Remove,
-            (_, Some(from)) if conditional => Deed::Replace { from, to: instant },
-            (_, None) if conditional => Deed::Create(instant),
-            _ => Deed::Write(instant),
+            (0 | 1, _) => RegisterAction::Read(value),
+            (2, Some(_)) if conditional => RegisterAction::Remove,
+            (_, Some(from)) if conditional => RegisterAction::Replace { from, to: instant },
+            (_, None) if conditional => RegisterAction::Create(instant),
+            _ => RegisterAction::Write(instant),
         };
         match &deed {
-            Deed::Read(_) | Deed::Occupied | Deed::Differs(_) => {}
-            Deed::Remove => value = None,
-            Deed::Write(to) | Deed::Create(to) | Deed::Replace { to, .. } => value = Some(*to),
+            RegisterAction::Read(_) | RegisterAction::Occupied | RegisterAction::Differs(_) => {}
+            RegisterAction::Remove => value = None,
+            RegisterAction::Write(to)
+            | RegisterAction::Create(to)
+            | RegisterAction::Replace { to, .. } => value = Some(*to),
         }
         let heard = draw(u64::from(deaf)) > 0;
         told.push((span.0, heard.then_some(span.1), deed));
@@ -160,24 +165,24 @@ fn thousands_of_operations_on_one_key_are_decided() {
         let mut told = of_a_register(4000, clients, 40, conditional);
         assert_eq!(check(&told), Ok(()), "{clients} clients, conditional: {conditional}");
         let end = told.iter().filter_map(|(_, answered, _)| *answered).max().unwrap_or_default();
-        told.push((end + 1, Some(end + 2), Deed::Write(9999)));
-        told.push((end + 3, Some(end + 4), Deed::Read(Some(1))));
-        assert_eq!(violation(&told), Deed::Read(Some(1)));
+        told.push((end + 1, Some(end + 2), RegisterAction::Write(9999)));
+        told.push((end + 3, Some(end + 4), RegisterAction::Read(Some(1))));
+        assert_eq!(violation(&told), RegisterAction::Read(Some(1)));
     }
 }
 
 /// Whether any order of `left` explains them: the definition, tried out.
-fn tried_out(left: &[Step], value: usize) -> bool {
+fn tried_out(left: &[SearchStep], value: usize) -> bool {
     if left.iter().all(|step| step.answered.is_none()) {
         return true;
     }
-    let may_come_first = |step: &Step| {
+    let may_come_first = |step: &SearchStep| {
         left.iter().all(|other| other.answered.is_none_or(|answered| step.called <= answered))
     };
-    let fits = |step: &Step| match step.sight {
-        Sight::Unseen => true,
-        Sight::Is(seen) => seen == value,
-        Sight::IsNot(other) => other != value,
+    let fits = |step: &SearchStep| match step.sight {
+        ObservedValue::Unseen => true,
+        ObservedValue::Is(seen) => seen == value,
+        ObservedValue::IsNot(other) => other != value,
     };
     (0..left.len()).any(|at| {
         let mut rest = left.to_vec();
@@ -186,25 +191,28 @@ fn tried_out(left: &[Step], value: usize) -> bool {
     })
 }
 
-fn deeds() -> impl Strategy<Value = Deed<u32>> {
+fn deeds() -> impl Strategy<Value = RegisterAction<u32>> {
     let value = 1..4_u32;
     prop_oneof![
-        4 => prop::option::of(value.clone()).prop_map(Deed::Read),
-        3 => value.clone().prop_map(Deed::Write),
-        1 => value.clone().prop_map(Deed::Create),
-        1 => (value.clone(), value.clone()).prop_map(|(from, to)| Deed::Replace { from, to }),
-        1 => value.prop_map(Deed::Differs),
-        1 => Just(Deed::Occupied),
-        1 => Just(Deed::Remove),
+        4 => prop::option::of(value.clone()).prop_map(RegisterAction::Read),
+        3 => value.clone().prop_map(RegisterAction::Write),
+        1 => value.clone().prop_map(RegisterAction::Create),
+        1 => (value.clone(), value.clone()).prop_map(|(from, to)| RegisterAction::Replace { from, to }),
+        1 => value.prop_map(RegisterAction::Differs),
+        1 => Just(RegisterAction::Occupied),
+        1 => Just(RegisterAction::Remove),
     ]
 }
 
-fn plain_deeds() -> impl Strategy<Value = Deed<u32>> {
+fn plain_deeds() -> impl Strategy<Value = RegisterAction<u32>> {
     let value = 1..5_u32;
-    prop_oneof![prop::option::of(value.clone()).prop_map(Deed::Read), value.prop_map(Deed::Write),]
+    prop_oneof![
+        prop::option::of(value.clone()).prop_map(RegisterAction::Read),
+        value.prop_map(RegisterAction::Write),
+    ]
 }
 
-fn histories(deed: impl Strategy<Value = Deed<u32>>) -> impl Strategy<Value = Vec<Told>> {
+fn histories(deed: impl Strategy<Value = RegisterAction<u32>>) -> impl Strategy<Value = Vec<Told>> {
     let told = (0..12_u64, 0..8_u64, prop::bool::weighted(0.8), deed)
         .prop_map(|(called, length, heard, deed)| (called, heard.then_some(called + length), deed));
     prop::collection::vec(told, 1..8)
@@ -219,7 +227,11 @@ fn agrees(told: &[Told]) -> Result<(), TestCaseError> {
         })
         .collect();
     let steps = steps(&operations);
-    let expected = if tried_out(&steps, NOTHING) { Verdict::Linearizable } else { Verdict::Broken };
+    let expected = if tried_out(&steps, NOTHING) {
+        SearchOutcome::Linearizable
+    } else {
+        SearchOutcome::Broken
+    };
     prop_assert_eq!(search(&steps), expected);
     Ok(())
 }

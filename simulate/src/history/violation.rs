@@ -3,8 +3,8 @@
 //! Every beginning of a linearizable history is linearizable, if what was under way at its end
 //! counts as without an answer. So the shortest beginning that is not can be found by halving.
 
-use super::search::{self, Verdict};
-use super::{Deed, Operation, steps};
+use super::search::{self, SearchOutcome};
+use super::{Operation, RegisterAction, steps};
 use std::fmt;
 
 /// Changes that are shown beside an answer.
@@ -26,7 +26,7 @@ pub fn first<K: Clone, V: Ord + Clone>(key: &K, operations: &[Operation<V>]) -> 
     answered.sort_by_key(|operation| operation.span.answered);
     let explained = answered.partition_point(|operation| {
         let end = operation.span.answered.unwrap_or_default();
-        search::search(&steps(&until(operations, end))) != Verdict::Broken
+        search::search(&steps(&until(operations, end))) != SearchOutcome::Broken
     });
     let answer = answered[explained.min(answered.len() - 1)].clone();
     let mut changes = until(operations, answer.span.answered.unwrap_or_default());
@@ -46,11 +46,16 @@ fn until<V: Clone>(operations: &[Operation<V>], end: u64) -> Vec<Operation<V>> {
     known
 }
 
-impl<V> Deed<V> {
+impl<V> RegisterAction<V> {
     fn is_change(&self) -> bool {
         match self {
-            Deed::Read(_) | Deed::Occupied | Deed::Differs(_) => false,
-            Deed::Write(_) | Deed::Create(_) | Deed::Replace { .. } | Deed::Remove => true,
+            RegisterAction::Read(_) | RegisterAction::Occupied | RegisterAction::Differs(_) => {
+                false
+            }
+            RegisterAction::Write(_)
+            | RegisterAction::Create(_)
+            | RegisterAction::Replace { .. }
+            | RegisterAction::Remove => true,
         }
     }
 }

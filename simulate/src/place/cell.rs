@@ -3,8 +3,8 @@
 //! Guarantees: everything lies in one directory, and no process outlives this one: replicas end with
 //! their standard input.
 
-use super::node::{Node, Tally};
-use super::orders::{Checked, Configuration, Order, Told};
+use super::node::{Node, NodeTotals};
+use super::orders::{Checked, Configuration, ReplicaCommand, ReplicaResponse};
 use super::{Options, PlaceError};
 use crate::{clock, memory};
 use berth_model::CellId;
@@ -30,7 +30,7 @@ const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
 pub struct Cell {
     replicas: BTreeMap<u64, Replica>,
-    pub tally: Rc<Tally>,
+    pub tally: Rc<NodeTotals>,
     directory: PathBuf,
 }
 
@@ -59,7 +59,7 @@ impl Cell {
         let mut replicas = BTreeMap::new();
         for (id, nodes_listen) in &nodes {
             let folder = directory.join(format!("scheduler-{id}"));
-            std::fs::create_dir_all(&folder).map_err(PlaceError::file("make", &folder))?;
+            std::fs::create_dir_all(&folder).map_err(PlaceError::file_error("make", &folder))?;
             let identity = Identity::new(authority.cell(), Role::Scheduler, id.to_string());
             let files = authority.issue_files(&identity, &["127.0.0.1"], &folder, "scheduler")?;
             let configuration = Configuration {
@@ -74,10 +74,10 @@ impl Cell {
             };
             let file = folder.join(CONFIGURATION);
             let text = serde_json::to_vec(&configuration).map_err(PlaceError::Configuration)?;
-            std::fs::write(&file, text).map_err(PlaceError::file("write", &file))?;
+            std::fs::write(&file, text).map_err(PlaceError::file_error("write", &file))?;
             replicas.insert(*id, Replica::start(*id, &folder, program)?);
         }
-        let tally = Rc::new(Tally::default());
+        let tally = Rc::new(NodeTotals::default());
         if options.has_sessions() {
             start_nodes(options, &authority, directory, &nodes, &tally)?;
         }
@@ -88,17 +88,23 @@ impl Cell {
         self.replicas.keys().copied().collect()
     }
 
-    pub async fn order(&mut self, replica: u64, order: &Order) -> Result<Told, PlaceError> {
+    pub async fn order(
+        &mut self,
+        replica: u64,
+        order: &ReplicaCommand,
+    ) -> Result<ReplicaResponse, PlaceError> {
         let replica = self.replicas.get_mut(&replica).ok_or(PlaceError::NoLeader)?;
         match replica.order(order).await {
-            Ok(Told::Failed(trouble)) => Err(replica.trouble(trouble)),
+            Ok(ReplicaResponse::Failed(trouble)) => Err(replica.replica_error(trouble)),
             Ok(told) => Ok(told),
-            Err(trouble) => Err(replica.trouble(trouble)),
+            Err(trouble) => Err(replica.replica_error(trouble)),
         }
     }
 
     pub async fn check(&mut self, replica: u64, index: u64) -> Result<Checked, PlaceError> {
-        let Told::Checked(checked) = self.order(replica, &Order::Check { index }).await? else {
+        let ReplicaResponse::Checked(checked) =
+            self.order(replica, &ReplicaCommand::Check { index }).await?
+        else {
             return Err(PlaceError::OddAnswer);
         };
         Ok(checked)
@@ -150,7 +156,7 @@ impl Cell {
 impl Replica {
     fn start(id: u64, folder: &Path, program: &Path) -> Result<Replica, PlaceError> {
         let log = folder.join("log");
-        let stderr = std::fs::File::create(&log).map_err(PlaceError::file("make", &log))?;
+        let stderr = std::fs::File::create(&log).map_err(PlaceError::file_error("make", &log))?;
         let mut child = Command::new(program)
             .args(["bench", "replica"])
             .arg(folder.join(CONFIGURATION))
@@ -169,7 +175,7 @@ impl Replica {
         Ok(Replica { id, folder, program, child, orders, answers, log })
     }
 
-    async fn order(&mut self, order: &Order) -> Result<Told, String> {
+    async fn order(&mut self, order: &ReplicaCommand) -> Result<ReplicaResponse, String> {
         let exchange = async {
             let mut line = serde_json::to_string(order).map_err(|error| error.to_string())?;
             line.push('\n');
@@ -188,7 +194,7 @@ impl Replica {
         }
     }
 
-    fn trouble(&self, trouble: String) -> PlaceError {
+    fn replica_error(&self, trouble: String) -> PlaceError {
         let text = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let log = lines[lines.len().saturating_sub(5)..].join("\n");
@@ -202,7 +208,7 @@ pub fn start_nodes(
     authority: &Authority,
     directory: &Path,
     schedulers: &BTreeMap<u64, SocketAddr>,
-    tally: &Rc<Tally>,
+    tally: &Rc<NodeTotals>,
 ) -> Result<(), PlaceError> {
     let folder = directory.join("nodes");
     for (id, facts) in options.made_up().hosts() {

@@ -3,7 +3,7 @@
 
 use super::{LIFE_BATCH, LIFE_IN_FLIGHT, Options, STALL};
 use crate::clock::{self, milliseconds};
-use crate::made_up::MadeUp;
+use crate::synthetic::SyntheticCell;
 use berth_model::command::{CommandBody, Principal};
 use berth_model::{ContainerId, ContainerVm, VmState};
 use berth_scheduler::{Fleet, Scheduler};
@@ -22,7 +22,7 @@ const LOOKAHEAD: usize = 2048;
 
 /// The result of one load phase.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Step {
+pub struct LoadResult {
     /// From submit to answer, of each accepted command.
     pub commit_ms: Vec<f64>,
     /// From the first submit to the last answer.
@@ -36,7 +36,7 @@ pub struct Step {
 
 /// The latencies of container VMs that were started one at a time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Alone {
+pub struct SingleVmTimes {
     /// Of creates and starts.
     pub commit_ms: Vec<f64>,
     /// From the create's submit until it had a datastore.
@@ -48,7 +48,7 @@ pub struct Alone {
 
 pub struct Load {
     pub scheduler: Scheduler,
-    pub made_up: MadeUp,
+    pub made_up: SyntheticCell,
     pub options: Options,
 }
 
@@ -60,7 +60,7 @@ impl Load {
         Ok(())
     }
 
-    pub async fn create(&self, from: u32, to: u32) -> Step {
+    pub async fn create(&self, from: u32, to: u32) -> LoadResult {
         let body = |number| {
             let new = self.made_up.container(number);
             (new.id, CommandBody::CreateContainer(Box::new(new)))
@@ -68,7 +68,7 @@ impl Load {
         self.flood(from, to, body, is_placed).await
     }
 
-    pub async fn start(&self, from: u32, to: u32) -> Step {
+    pub async fn start(&self, from: u32, to: u32) -> LoadResult {
         let body = |number| {
             let id = self.made_up.container_id(number);
             (id, CommandBody::StartContainer { id })
@@ -76,8 +76,8 @@ impl Load {
         self.flood(from, to, body, is_running).await
     }
 
-    pub async fn one_at_a_time(&self, from: u32, to: u32) -> Alone {
-        let mut alone = Alone::default();
+    pub async fn one_at_a_time(&self, from: u32, to: u32) -> SingleVmTimes {
+        let mut alone = SingleVmTimes::default();
         for number in from..to {
             if let Err(reason) = self.one(number, &mut alone).await {
                 *alone.failed.entry(reason).or_default() += 1;
@@ -86,7 +86,7 @@ impl Load {
         alone
     }
 
-    async fn one(&self, number: u32, alone: &mut Alone) -> Result<(), String> {
+    async fn one(&self, number: u32, alone: &mut SingleVmTimes) -> Result<(), String> {
         let new = self.made_up.container(number);
         let id = new.id;
         let began = clock::now();
@@ -147,7 +147,7 @@ impl Load {
         to: u32,
         body: impl Fn(u32) -> (ContainerId, CommandBody),
         is_so: fn(&ContainerVm) -> bool,
-    ) -> Step {
+    ) -> LoadResult {
         let tracker = Tracker::default();
         let began = clock::now();
         let numbers: Vec<u32> = (from..to).collect();
@@ -197,7 +197,7 @@ fn is_running(vm: &ContainerVm) -> bool {
 
 #[derive(Default)]
 struct Tracker {
-    step: RefCell<Step>,
+    step: RefCell<LoadResult>,
     /// Submitted, and not yet seen as asked for.
     waiting: RefCell<VecDeque<(ContainerId, Instant)>>,
     last_reached: RefCell<Option<Instant>>,

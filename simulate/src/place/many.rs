@@ -2,13 +2,13 @@
 //! and placements evenly: as a federation of cells holds more than one cell should.
 
 use super::cell::Cell;
-use super::orders::{Checked, Order, Told};
+use super::orders::{Checked, ReplicaCommand, ReplicaResponse};
+use super::phases::{BENCH, get_ready, quantiles};
 use super::placing::{Placings, Wave};
-use super::story::{BENCH, get_ready, quantiles};
 use super::{Options, PlaceError};
 use crate::checks::none_of;
 use crate::clock;
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use futures_util::future::try_join_all;
 use std::path::Path;
 use std::time::Duration;
@@ -34,7 +34,11 @@ struct Filled {
     cpu: Duration,
 }
 
-pub async fn tell(options: Options, program: &Path, directory: &Path) -> Result<Sheet, PlaceError> {
+pub async fn run_bench(
+    options: Options,
+    program: &Path,
+    directory: &Path,
+) -> Result<BenchReport, PlaceError> {
     let mut members = Vec::new();
     // One after the other: their elections would only disturb each other.
     for number in 0..options.cells {
@@ -85,8 +89,8 @@ impl Member {
         let Options { vms, batch, .. } = self.options;
         let wave = Wave { from: 0, to: vms, batch, in_flight: self.options.batches() };
         let cpu = self.cell.cpu();
-        let told = self.cell.order(self.leader, &Order::Place(wave)).await?;
-        let Told::Placed(found) = told else { return Err(PlaceError::OddAnswer) };
+        let told = self.cell.order(self.leader, &ReplicaCommand::Place(wave)).await?;
+        let ReplicaResponse::Placed(found) = told else { return Err(PlaceError::OddAnswer) };
         Ok((found, self.cell.cpu().saturating_sub(cpu)))
     }
 
@@ -102,14 +106,14 @@ impl Member {
     }
 }
 
-fn figures(options: Options, seconds: f64, filled: &[Filled]) -> Sheet {
+fn figures(options: Options, seconds: f64, filled: &[Filled]) -> BenchReport {
     let Options { hosts, vms, replicas, cells, batch, .. } = options;
     let about = format!(
         "{cells} cells of {replicas} replicas each on this machine, {hosts} hosts in total \
          without sessions, {vms} placements in total, {batch} per request; fsync on; requested \
          concurrently inside the leader processes; no hypervisor, no HTTP"
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     let placed: u64 = filled.iter().map(|filled| filled.found.placed).sum();
     let wanted: u64 = filled.iter().map(|filled| u64::from(filled.wanted)).sum();
     let refused: u64 = filled.iter().map(|filled| filled.found.refused).sum();

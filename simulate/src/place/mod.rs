@@ -21,20 +21,20 @@
 
 mod cell;
 mod http;
-mod lives;
+mod lifecycle;
 mod load;
 mod many;
 mod node;
 mod orders;
+mod phases;
 mod placing;
 mod replica;
 mod restart;
-mod story;
 
 pub use replica::run as run_replica;
 
-use crate::made_up::MadeUp;
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
+use crate::synthetic::SyntheticCell;
 use rustix::process::{WaitOptions, wait};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -140,7 +140,10 @@ pub enum PlaceError {
 }
 
 impl PlaceError {
-    fn file(verb: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> PlaceError + use<> {
+    fn file_error(
+        verb: &'static str,
+        path: &Path,
+    ) -> impl FnOnce(std::io::Error) -> PlaceError + use<> {
         let path = path.to_owned();
         move |source| PlaceError::File { verb, path, source }
     }
@@ -188,23 +191,27 @@ impl Options {
         (BATCH_ITEMS / self.batch.max(1)).clamp(1, 64)
     }
 
-    fn made_up(&self) -> MadeUp {
-        MadeUp::new(self.hosts, self.vms, berth_model::Permille(500), self.seed)
+    fn made_up(&self) -> SyntheticCell {
+        SyntheticCell::new(self.hosts, self.vms, berth_model::Permille(500), self.seed)
     }
 }
 
 /// Runs the benchmark. `program` is `berth`: with `bench replica FILE` it must end up in
 /// [`run_replica`] with that path. Everything is kept below `directory` and removed at the end.
-pub async fn run(options: Options, program: &Path, directory: &Path) -> Result<Sheet, PlaceError> {
+pub async fn run(
+    options: Options,
+    program: &Path,
+    directory: &Path,
+) -> Result<BenchReport, PlaceError> {
     options.validate()?;
     within(directory, async |own| {
         if options.cells > 1 {
-            many::tell(options, program, own).await
+            many::run_bench(options, program, own).await
         } else if options.http {
-            http::tell(options, program, own).await
+            http::run_bench(options, program, own).await
         } else {
             let cell = cell::Cell::start(options, program, own).await?;
-            story::tell(options, cell).await
+            phases::run_bench(options, cell).await
         }
     })
     .await
@@ -217,11 +224,11 @@ pub async fn run_restart(
     rounds: u32,
     program: &Path,
     directory: &Path,
-) -> Result<Sheet, PlaceError> {
+) -> Result<BenchReport, PlaceError> {
     options.validate()?;
     within(directory, async |own| {
         let cell = cell::Cell::start(options, program, own).await?;
-        restart::tell(options, rounds, cell).await
+        restart::run_bench(options, rounds, cell).await
     })
     .await
 }
@@ -232,23 +239,24 @@ pub async fn run_beside_etcd(
     program: &Path,
     etcd: &Path,
     directory: &Path,
-) -> Result<Sheet, PlaceError> {
-    within(directory, async |own| http::beside::tell(writes, program, etcd, own).await).await
+) -> Result<BenchReport, PlaceError> {
+    within(directory, async |own| http::comparison::run_bench(writes, program, etcd, own).await)
+        .await
 }
 
 /// Does `work` in a directory made for it below `directory`. Neither that nor a process that was
 /// started is left behind, however the work ends, and also if SIGINT or SIGTERM ends it.
 async fn within(
     directory: &Path,
-    work: impl AsyncFnOnce(&Path) -> Result<Sheet, PlaceError>,
-) -> Result<Sheet, PlaceError> {
+    work: impl AsyncFnOnce(&Path) -> Result<BenchReport, PlaceError>,
+) -> Result<BenchReport, PlaceError> {
     let listen = |kind| signal(kind).map_err(PlaceError::Signals);
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     let own = tempfile::Builder::new()
         .prefix("berth-bench-")
         .tempdir_in(directory)
-        .map_err(PlaceError::file("create a directory in", directory))?;
+        .map_err(PlaceError::file_error("create a directory in", directory))?;
     let outcome = tokio::select! {
         outcome = work(own.path()) => outcome,
         _ = interrupt.recv() => Err(PlaceError::Interrupted),

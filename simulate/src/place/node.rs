@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 const DIALS: usize = 64;
 
 /// The totals over all nodes.
-pub struct Tally {
+pub struct NodeTotals {
     dials: Semaphore,
     /// Sessions that ended after their welcome.
     pub lost: Cell<u64>,
@@ -37,10 +37,10 @@ pub struct Tally {
     pub running: Cell<u64>,
 }
 
-impl Default for Tally {
+impl Default for NodeTotals {
     fn default() -> Self {
         let (lost, sessions, running) = Default::default();
-        Tally { dials: Semaphore::new(DIALS), lost, sessions, running }
+        NodeTotals { dials: Semaphore::new(DIALS), lost, sessions, running }
     }
 }
 
@@ -50,7 +50,7 @@ pub struct Node {
     schedulers: Vec<(u64, SocketAddr)>,
     /// Which of them is dialled next.
     next: usize,
-    tally: Rc<Tally>,
+    tally: Rc<NodeTotals>,
     held: Assignment,
     runs: Runs,
 }
@@ -113,14 +113,14 @@ impl Runs {
 }
 
 /// The reason why a session ended.
-enum End {
+enum SimulatedSessionEnd {
     Redirected(Option<u64>),
     Lost(String),
 }
 
-impl From<LinkError> for End {
+impl From<LinkError> for SimulatedSessionEnd {
     fn from(error: LinkError) -> Self {
-        End::Lost(error.to_string())
+        SimulatedSessionEnd::Lost(error.to_string())
     }
 }
 
@@ -129,7 +129,7 @@ impl Node {
         tls: Tls,
         facts: HostFacts,
         schedulers: BTreeMap<u64, SocketAddr>,
-        tally: Rc<Tally>,
+        tally: Rc<NodeTotals>,
     ) -> Node {
         let schedulers = schedulers.into_iter().collect();
         let (held, runs) = (Assignment::default(), Runs::default());
@@ -140,7 +140,7 @@ impl Node {
     pub async fn run(mut self) {
         loop {
             match self.session().await {
-                End::Redirected(leader) => {
+                SimulatedSessionEnd::Redirected(leader) => {
                     let known = |(id, _): &(u64, SocketAddr)| Some(*id) == leader;
                     let next = self.schedulers.iter().position(known);
                     self.next = next.unwrap_or(self.next + 1);
@@ -148,7 +148,7 @@ impl Node {
                         tokio::time::sleep(PAUSE).await;
                     }
                 }
-                End::Lost(reason) => {
+                SimulatedSessionEnd::Lost(reason) => {
                     tracing::debug!(host = self.facts.name, reason, "no session");
                     self.next += 1;
                     tokio::time::sleep(PAUSE).await;
@@ -157,10 +157,10 @@ impl Node {
         }
     }
 
-    async fn session(&mut self) -> End {
+    async fn session(&mut self) -> SimulatedSessionEnd {
         let tally = Rc::clone(&self.tally);
         let Ok(dial) = tally.dials.acquire().await else {
-            return End::Lost("no more dialling".to_owned());
+            return SimulatedSessionEnd::Lost("no more dialling".to_owned());
         };
         match self.register().await {
             Err(end) => end,
@@ -178,7 +178,7 @@ impl Node {
     }
 
     /// Dials and registers, up to the welcome.
-    async fn register(&mut self) -> Result<(LinkSender, LinkReceiver), End> {
+    async fn register(&mut self) -> Result<(LinkSender, LinkReceiver), SimulatedSessionEnd> {
         let (_, address) = self.schedulers[self.next % self.schedulers.len()];
         let (mut link, _) = self.tls.connect(address, Role::Scheduler).await?;
         link.set_limit(MESSAGE_MAX);
@@ -197,8 +197,10 @@ impl Node {
         }
         match answer {
             Some(FromScheduler::Welcome { .. }) => Ok(link.split()),
-            Some(FromScheduler::Redirect { leader }) => Err(End::Redirected(leader)),
-            Some(FromScheduler::Refused { reason }) => Err(End::Lost(reason)),
+            Some(FromScheduler::Redirect { leader }) => {
+                Err(SimulatedSessionEnd::Redirected(leader))
+            }
+            Some(FromScheduler::Refused { reason }) => Err(SimulatedSessionEnd::Lost(reason)),
             Some(
                 FromScheduler::Assignment(_)
                 | FromScheduler::Heard { .. }
@@ -206,8 +208,8 @@ impl Node {
                 | FromScheduler::Schedulers(_)
                 | FromScheduler::Directory(_)
                 | FromScheduler::Watch(_),
-            ) => Err(End::Lost("addressed before the welcome".to_owned())),
-            None => Err(End::Lost("closed".to_owned())),
+            ) => Err(SimulatedSessionEnd::Lost("addressed before the welcome".to_owned())),
+            None => Err(SimulatedSessionEnd::Lost("closed".to_owned())),
         }
     }
 
@@ -215,7 +217,7 @@ impl Node {
         &mut self,
         mut sender: LinkSender,
         mut receiver: LinkReceiver,
-    ) -> Result<End, End> {
+    ) -> Result<SimulatedSessionEnd, SimulatedSessionEnd> {
         for report in &self.runs.unkept {
             sender.send(&FromNode::Report(report.clone())).await?;
         }
@@ -232,9 +234,13 @@ impl Node {
                 }
             };
             match message {
-                None => return Ok(End::Lost("closed".to_owned())),
-                Some(FromScheduler::Redirect { leader }) => return Ok(End::Redirected(leader)),
-                Some(FromScheduler::Refused { reason }) => return Ok(End::Lost(reason)),
+                None => return Ok(SimulatedSessionEnd::Lost("closed".to_owned())),
+                Some(FromScheduler::Redirect { leader }) => {
+                    return Ok(SimulatedSessionEnd::Redirected(leader));
+                }
+                Some(FromScheduler::Refused { reason }) => {
+                    return Ok(SimulatedSessionEnd::Lost(reason));
+                }
                 Some(
                     FromScheduler::Welcome { .. }
                     | FromScheduler::Heard { .. }
@@ -258,7 +264,11 @@ impl Node {
         }
     }
 
-    async fn obey(&mut self, next: Assignment, sender: &mut LinkSender) -> Result<(), End> {
+    async fn obey(
+        &mut self,
+        next: Assignment,
+        sender: &mut LinkSender,
+    ) -> Result<(), SimulatedSessionEnd> {
         let generation = next.generation;
         self.held = next;
         let before = self.runs.running.len() as u64;
@@ -281,7 +291,7 @@ mod tests {
     use std::sync::Arc;
 
     fn assignment(want: fn(Box<RunOrder>) -> Want) -> Assignment {
-        let new = crate::made_up::MadeUp::new(1, 1, Permille(500), 1).container(0);
+        let new = crate::synthetic::SyntheticCell::new(1, 1, Permille(500), 1).container(0);
         let datastore = DatastoreId::from_bytes([1; 16]);
         let run = RunOrder {
             name: new.name,

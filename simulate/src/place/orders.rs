@@ -2,7 +2,7 @@
 //! answer for each order. The end of the orders ends the replica.
 
 use super::Options;
-use super::load::{Alone, Step};
+use super::load::{LoadResult, SingleVmTimes};
 use super::placing::{Placings, Wave};
 use berth_wire::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ impl Configuration {
 
 /// A command from the benchmark to a replica process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Order {
+pub enum ReplicaCommand {
     /// Wait until the cell is set up and this replica knows its leader.
     Ready,
     /// Wait until so many hosts are connected.
@@ -66,12 +66,12 @@ pub enum Order {
 
 /// A replica process's response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Told {
+pub enum ReplicaResponse {
     Done,
     Ready { leader: u64, term: u64 },
-    Stepped(Step),
+    Stepped(LoadResult),
     Placed(Placings),
-    WentAlone(Alone),
+    WentAlone(SingleVmTimes),
     Checked(Checked),
     Snapshot { bytes: u64, encode_ms: f64, decode_ms: f64 },
     Failed(String),

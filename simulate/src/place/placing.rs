@@ -8,9 +8,9 @@ use super::{COMMAND_DEADLINE, ENDPOINT};
 use crate::clock::{self, milliseconds};
 use crate::mix::Mix;
 use berth_model::command::{CommandBody, Principal};
-use berth_model::{EndpointId, PlacementWish, RequestId, ReservationId};
+use berth_model::{EndpointId, PlacementSpec, RequestId, ReservationId};
 use berth_scheduler::{PlaceRequest, SubmitError};
-use berth_scheduler_core::planner::placing::{PlaceMode, PlaceWish};
+use berth_scheduler_core::planner::placing::{PlaceItemRequest, PlaceMode};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -87,7 +87,7 @@ impl Load {
         numbers: &[u32],
         batch: u32,
     ) -> PlaceRequest {
-        let mut positions: BTreeMap<*const PlacementWish, u32> = BTreeMap::new();
+        let mut positions: BTreeMap<*const PlacementSpec, u32> = BTreeMap::new();
         let mut wishes = Vec::new();
         let items = numbers.iter().map(|number| {
             let wish = mix.wish(u64::from(*number));
@@ -95,7 +95,7 @@ impl Load {
                 wishes.push(wish);
                 u32::try_from(wishes.len() - 1).unwrap_or(u32::MAX)
             });
-            PlaceWish { wish: position, endpoint, id: self.reservation_id(*number, batch) }
+            PlaceItemRequest { wish: position, endpoint, id: self.reservation_id(*number, batch) }
         });
         let items = items.collect();
         PlaceRequest {

@@ -4,7 +4,7 @@
 //! Guarantees: it ends when the orders end, so that none outlives the benchmark.
 
 use super::load::Load;
-use super::orders::{Checked, Configuration, Order, Told};
+use super::orders::{Checked, Configuration, ReplicaCommand, ReplicaResponse};
 use super::{ENDPOINT, PlaceError};
 use crate::checks::over_capacity;
 use crate::clock::{self, milliseconds};
@@ -24,8 +24,8 @@ const SILENT_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// Runs until standard input ends. Must be called inside an actix system.
 pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
-    let text =
-        std::fs::read_to_string(configuration).map_err(PlaceError::file("read", configuration))?;
+    let text = std::fs::read_to_string(configuration)
+        .map_err(PlaceError::file_error("read", configuration))?;
     let configuration: Configuration =
         serde_json::from_str(&text).map_err(PlaceError::Configuration)?;
     let tls = Tls::load(&configuration.tls_files())?;
@@ -66,7 +66,7 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
 }
 
 /// Standard input, read on a thread of its own: a read of it cannot be cancelled.
-fn orders() -> mpsc::UnboundedReceiver<Result<Order, PlaceError>> {
+fn orders() -> mpsc::UnboundedReceiver<Result<ReplicaCommand, PlaceError>> {
     let (sender, receiver) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines() {
@@ -80,48 +80,60 @@ fn orders() -> mpsc::UnboundedReceiver<Result<Order, PlaceError>> {
     receiver
 }
 
-fn answer(told: &Told) -> Result<(), PlaceError> {
+fn answer(told: &ReplicaResponse) -> Result<(), PlaceError> {
     let mut line = serde_json::to_string(told).map_err(PlaceError::Order)?;
     line.push('\n');
     let mut out = std::io::stdout().lock();
     out.write_all(line.as_bytes())
         .and_then(|()| out.flush())
-        .map_err(PlaceError::file("write to", Path::new("standard output")))
+        .map_err(PlaceError::file_error("write to", Path::new("standard output")))
 }
 
-async fn carry_out(load: &Load, order: Order) -> Told {
+async fn carry_out(load: &Load, order: ReplicaCommand) -> ReplicaResponse {
     let outcome = match order {
-        Order::Ready => ready(&load.scheduler).await,
-        Order::AwaitHosts(count) => hosts_connected(&load.scheduler, count).await,
-        Order::RecordImages => load.record_images().await.map(|()| Told::Done),
-        Order::RegisterHosts => load.register_hosts().await.map(|()| Told::Done),
-        Order::Place(wave) => Ok(Told::Placed(load.place(wave).await)),
-        Order::Release(wave) => load.release(wave).await.map(|()| Told::Done),
-        Order::Create { from, to } => Ok(Told::Stepped(load.create(from, to).await)),
-        Order::Start { from, to } => Ok(Told::Stepped(load.start(from, to).await)),
-        Order::OneAtATime { from, to } => Ok(Told::WentAlone(load.one_at_a_time(from, to).await)),
-        Order::Check { index } => checked(&load.scheduler, index).await,
-        Order::Applied { index } => applied(&load.scheduler, index).await.map(|()| Told::Done),
-        Order::Insist { number } => load.insist(number).await.map(|()| Told::Done),
-        Order::Snapshot => snapshot(&load.scheduler),
+        ReplicaCommand::Ready => ready(&load.scheduler).await,
+        ReplicaCommand::AwaitHosts(count) => hosts_connected(&load.scheduler, count).await,
+        ReplicaCommand::RecordImages => load.record_images().await.map(|()| ReplicaResponse::Done),
+        ReplicaCommand::RegisterHosts => {
+            load.register_hosts().await.map(|()| ReplicaResponse::Done)
+        }
+        ReplicaCommand::Place(wave) => Ok(ReplicaResponse::Placed(load.place(wave).await)),
+        ReplicaCommand::Release(wave) => load.release(wave).await.map(|()| ReplicaResponse::Done),
+        ReplicaCommand::Create { from, to } => {
+            Ok(ReplicaResponse::Stepped(load.create(from, to).await))
+        }
+        ReplicaCommand::Start { from, to } => {
+            Ok(ReplicaResponse::Stepped(load.start(from, to).await))
+        }
+        ReplicaCommand::OneAtATime { from, to } => {
+            Ok(ReplicaResponse::WentAlone(load.one_at_a_time(from, to).await))
+        }
+        ReplicaCommand::Check { index } => checked(&load.scheduler, index).await,
+        ReplicaCommand::Applied { index } => {
+            applied(&load.scheduler, index).await.map(|()| ReplicaResponse::Done)
+        }
+        ReplicaCommand::Insist { number } => {
+            load.insist(number).await.map(|()| ReplicaResponse::Done)
+        }
+        ReplicaCommand::Snapshot => snapshot(&load.scheduler),
     };
-    outcome.unwrap_or_else(Told::Failed)
+    outcome.unwrap_or_else(ReplicaResponse::Failed)
 }
 
-async fn ready(scheduler: &Scheduler) -> Result<Told, String> {
+async fn ready(scheduler: &Scheduler) -> Result<ReplicaResponse, String> {
     let mut fleets = scheduler.watch();
     let set_up = fleets.wait_for(|fleet| fleet.cell().is_some());
     in_time("the cell is not set up", set_up).await?;
     let status = scheduler.replica();
     let leader = status.leader.ok_or("no leader is known")?;
-    Ok(Told::Ready { leader, term: status.term })
+    Ok(ReplicaResponse::Ready { leader, term: status.term })
 }
 
-async fn hosts_connected(scheduler: &Scheduler, count: u64) -> Result<Told, String> {
+async fn hosts_connected(scheduler: &Scheduler, count: u64) -> Result<ReplicaResponse, String> {
     let mut fleets = scheduler.watch();
     let connected = fleets.wait_for(|fleet| fleet.host_counts().connected >= count);
     in_time("not all hosts are connected", connected).await?;
-    Ok(Told::Done)
+    Ok(ReplicaResponse::Done)
 }
 
 async fn applied(scheduler: &Scheduler, index: u64) -> Result<(), String> {
@@ -130,7 +142,7 @@ async fn applied(scheduler: &Scheduler, index: u64) -> Result<(), String> {
     in_time("the replica lags behind", applied).await
 }
 
-fn snapshot(scheduler: &Scheduler) -> Result<Told, String> {
+fn snapshot(scheduler: &Scheduler) -> Result<ReplicaResponse, String> {
     let fleet = scheduler.watch().borrow().clone();
     let began = clock::now();
     let bytes = fleet.encode();
@@ -141,14 +153,14 @@ fn snapshot(scheduler: &Scheduler) -> Result<Told, String> {
     if read.state_hash() != fleet.state_hash() {
         return Err("the snapshot decodes to a different state".to_owned());
     }
-    Ok(Told::Snapshot { bytes: bytes.len() as u64, encode_ms, decode_ms })
+    Ok(ReplicaResponse::Snapshot { bytes: bytes.len() as u64, encode_ms, decode_ms })
 }
 
-async fn checked(scheduler: &Scheduler, index: u64) -> Result<Told, String> {
+async fn checked(scheduler: &Scheduler, index: u64) -> Result<ReplicaResponse, String> {
     applied(scheduler, index).await?;
     let fleet = scheduler.watch().borrow().clone();
     let counts = VmState::NAMES.iter().zip(fleet.counts());
-    Ok(Told::Checked(Checked {
+    Ok(ReplicaResponse::Checked(Checked {
         index: fleet.index(),
         term: scheduler.replica().term,
         state_hash: fleet.state_hash(),

@@ -5,31 +5,35 @@
 //! serves once it holds everything that was applied when it died.
 
 use super::cell::Cell;
-use super::load::Step;
-use super::orders::{Order, Told};
-use super::story::get_ready;
+use super::load::LoadResult;
+use super::orders::{ReplicaCommand, ReplicaResponse};
+use super::phases::get_ready;
 use super::{Options, PlaceError};
 use crate::clock::{self, milliseconds};
-use crate::sheet::Sheet;
-use crate::spread::quantile;
+use crate::percentiles::quantile;
+use crate::report::BenchReport;
 use std::collections::BTreeMap;
 
 const BENCH: &str = "restart";
 
-pub async fn tell(options: Options, rounds: u32, mut cell: Cell) -> Result<Sheet, PlaceError> {
+pub async fn run_bench(
+    options: Options,
+    rounds: u32,
+    mut cell: Cell,
+) -> Result<BenchReport, PlaceError> {
     let outcome = steps(options, rounds, &mut cell).await;
     cell.stop().await;
     outcome
 }
 
-async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<Sheet, PlaceError> {
+async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<BenchReport, PlaceError> {
     let Options { hosts, vms, replicas, .. } = options;
     let (mut leader, _) = get_ready(options, cell).await?;
     let about = format!(
         "{hosts} simulated hosts with one session each, {vms} running container VMs, {replicas} \
          replicas in separate processes on this machine, fsync on; no hypervisor, no HTTP"
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     fill(options, cell, leader, &mut sheet).await?;
     weigh(cell, leader, &mut sheet).await?;
     let (mut failovers, mut restarts) = (Vec::new(), Vec::new());
@@ -39,14 +43,14 @@ async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<Sheet, 
         let other = cell.ids().into_iter().find(|id| *id != killed).ok_or(PlaceError::NoLeader)?;
         let began = clock::now();
         cell.kill(killed).await?;
-        cell.order(other, &Order::Insist { number: vms + round }).await?;
+        cell.order(other, &ReplicaCommand::Insist { number: vms + round }).await?;
         failovers.push(milliseconds(began.elapsed()));
         // A machine of its own would not share its CPUs with all nodes that look for the new leader.
         leader = led_by(cell, other).await?;
-        cell.order(leader, &Order::AwaitHosts(u64::from(hosts))).await?;
+        cell.order(leader, &ReplicaCommand::AwaitHosts(u64::from(hosts))).await?;
         let began = clock::now();
         cell.start_again(killed)?;
-        cell.order(killed, &Order::Applied { index }).await?;
+        cell.order(killed, &ReplicaCommand::Applied { index }).await?;
         led_by(cell, killed).await?;
         restarts.push(milliseconds(began.elapsed()));
     }
@@ -63,7 +67,8 @@ async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<Sheet, 
 
 /// The leader that a replica knows.
 async fn led_by(cell: &mut Cell, replica: u64) -> Result<u64, PlaceError> {
-    let Told::Ready { leader, .. } = cell.order(replica, &Order::Ready).await? else {
+    let ReplicaResponse::Ready { leader, .. } = cell.order(replica, &ReplicaCommand::Ready).await?
+    else {
         return Err(PlaceError::OddAnswer);
     };
     Ok(leader)
@@ -73,16 +78,18 @@ async fn fill(
     options: Options,
     cell: &mut Cell,
     leader: u64,
-    sheet: &mut Sheet,
+    sheet: &mut BenchReport,
 ) -> Result<(), PlaceError> {
     let all = 0..options.vms;
-    cell.order(leader, &Order::RecordImages).await?;
+    cell.order(leader, &ReplicaCommand::RecordImages).await?;
     let mut failed: BTreeMap<String, u64> = BTreeMap::new();
     for order in [
-        Order::Create { from: all.start, to: all.end },
-        Order::Start { from: all.start, to: all.end },
+        ReplicaCommand::Create { from: all.start, to: all.end },
+        ReplicaCommand::Start { from: all.start, to: all.end },
     ] {
-        let Told::Stepped(Step { failed: these, .. }) = cell.order(leader, &order).await? else {
+        let ReplicaResponse::Stepped(LoadResult { failed: these, .. }) =
+            cell.order(leader, &order).await?
+        else {
             return Err(PlaceError::OddAnswer);
         };
         failed.extend(these);
@@ -92,15 +99,15 @@ async fn fill(
     Ok(())
 }
 
-async fn weigh(cell: &mut Cell, leader: u64, sheet: &mut Sheet) -> Result<(), PlaceError> {
+async fn weigh(cell: &mut Cell, leader: u64, sheet: &mut BenchReport) -> Result<(), PlaceError> {
     let other = cell.ids().into_iter().find(|id| *id != leader).unwrap_or(leader);
     for (case, id) in [("leader", leader), ("follower", other)] {
         if let Some(resident) = cell.resident(id) {
             sheet.figure(case, "resident", resident as f64 / f64::from(1 << 20), "MiB");
         }
     }
-    let Told::Snapshot { bytes, encode_ms, decode_ms } =
-        cell.order(other, &Order::Snapshot).await?
+    let ReplicaResponse::Snapshot { bytes, encode_ms, decode_ms } =
+        cell.order(other, &ReplicaCommand::Snapshot).await?
     else {
         return Err(PlaceError::OddAnswer);
     };
@@ -115,7 +122,7 @@ async fn checks(
     rounds: u32,
     cell: &mut Cell,
     leader: u64,
-    sheet: &mut Sheet,
+    sheet: &mut BenchReport,
 ) -> Result<(), PlaceError> {
     let last = cell.check(leader, 0).await?;
     let (runs, all) = (last.running, u64::from(options.vms));

@@ -5,14 +5,14 @@
 
 use crate::cell::ENDPOINT;
 use crate::checks::{fill_percent, none_of, over_capacity};
-use crate::engine::{Commits, Engine, EngineError, Held, Spent};
+use crate::engine::{Commits, CpuSpent, Engine, EngineError, HeldPlacement};
 use crate::mix::{Mix, Workload};
-use crate::sheet::Sheet;
-use crate::watch::Watch;
+use crate::observer::PlacementObserver;
+use crate::report::BenchReport;
 use crate::{clock, memory};
-use berth_model::{HostId, PlacementWish, ReservationId, RuleSpec};
+use berth_model::{HostId, PlacementSpec, ReservationId, RuleSpec};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::placement::{Ask, Guides, scan};
+use berth_scheduler_core::placement::{Guides, PlacementQuery, scan};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -56,8 +56,8 @@ pub struct Churn<W> {
 
 /// The results of all rounds.
 #[derive(Debug, Default)]
-pub struct Measured {
-    pub spent: Spent,
+pub struct ChurnResults {
+    pub spent: CpuSpent,
     pub wall: Duration,
     pub fill: f64,
     pub population: u64,
@@ -72,19 +72,19 @@ pub struct Measured {
 
 impl Churn<()> {
     /// Fills the cell, then measures.
-    pub fn run(workload: Workload, load: Load) -> Result<Measured, EngineError> {
+    pub fn run(workload: Workload, load: Load) -> Result<ChurnResults, EngineError> {
         Ok(Churn::run_watched(workload, load, &[], |_| ())?.0)
     }
 }
 
-impl<W: Watch> Churn<W> {
+impl<W: PlacementObserver> Churn<W> {
     /// The same under rules, with somebody looking on.
     pub fn run_watched(
         workload: Workload,
         load: Load,
         rules: &[(&str, RuleSpec)],
         watch: impl FnOnce(&Fleet) -> W,
-    ) -> Result<(Measured, W), EngineError> {
+    ) -> Result<(ChurnResults, W), EngineError> {
         let (hosts, at_start) = (workload.cell.hosts.len(), memory::own());
         let mut engine = Engine::new(workload.cell, load.seed)?;
         for (name, rule) in rules {
@@ -102,14 +102,14 @@ impl<W: Watch> Churn<W> {
             population: 0,
         };
         churn.fill(load.vms)?;
-        let mut measured = Measured {
+        let mut measured = ChurnResults {
             fill: fill_percent(churn.engine.fleet()),
             population: churn.population,
             bytes_per_host: with_hosts.saturating_sub(at_start) as f64 / hosts.max(1) as f64,
             bytes_per_vm: memory::own().saturating_sub(with_hosts) as f64
                 / churn.population.max(1) as f64,
             broken: churn.engine.fleet().check_invariants().err(),
-            ..Measured::default()
+            ..ChurnResults::default()
         };
         churn.rounds(&mut measured)?;
         measured.spent = churn.engine.spent;
@@ -135,11 +135,11 @@ impl<W: Watch> Churn<W> {
             }
         }
         self.population = self.placed.len() as u64;
-        self.engine.spent = Spent::default();
+        self.engine.spent = CpuSpent::default();
         Ok(())
     }
 
-    fn rounds(&mut self, measured: &mut Measured) -> Result<(), EngineError> {
+    fn rounds(&mut self, measured: &mut ChurnResults) -> Result<(), EngineError> {
         let batch = self.batch.min(self.population.max(1));
         let rounds = self.population.div_ceil(batch).clamp(ROUNDS_MIN, ROUNDS_MAX);
         let recounts = (RECOUNTED / self.population.max(1)).clamp(1, RECOUNTS);
@@ -169,7 +169,7 @@ impl<W: Watch> Churn<W> {
         Ok(())
     }
 
-    fn keep(&mut self, wishes: &[Arc<PlacementWish>], held: &[Option<Held>]) {
+    fn keep(&mut self, wishes: &[Arc<PlacementSpec>], held: &[Option<HeldPlacement>]) {
         let fleet = self.engine.fleet();
         let both = wishes.iter().zip(held).filter_map(|(wish, held)| Some((wish, held.as_ref()?)));
         // As they were held: one that was refused at first may have found its place later.
@@ -194,7 +194,7 @@ impl<W: Watch> Churn<W> {
 }
 
 /// The index of the command that holds the place.
-fn command_of(fleet: &Fleet, held: &Held) -> Option<u64> {
+fn command_of(fleet: &Fleet, held: &HeldPlacement) -> Option<u64> {
     fleet.reservation(held.id).map(|found| found.meta.created)
 }
 
@@ -204,13 +204,13 @@ fn command_of(fleet: &Fleet, held: &Held) -> Option<u64> {
 /// The desk decides again what it refused while others were under way, so places were not always
 /// held in the order of the wishes: they are held here, command by command, as they were in `after`.
 fn check_refusals(
-    measured: &mut Measured,
+    measured: &mut ChurnResults,
     mut trial: Commits,
     after: &Fleet,
-    wishes: &[Arc<PlacementWish>],
-    held: &[Option<Held>],
+    wishes: &[Arc<PlacementSpec>],
+    held: &[Option<HeldPlacement>],
 ) -> Result<(), EngineError> {
-    let command = |held: &Held| command_of(after, held);
+    let command = |held: &HeldPlacement| command_of(after, held);
     let mut commands: Vec<u64> = held.iter().flatten().filter_map(command).collect();
     commands.sort_unstable();
     commands.dedup();
@@ -228,7 +228,7 @@ fn check_refusals(
                 alone = false;
             } else if (alone || round >= REFUSALS_MAX) && doubted.contains_key(&position) {
                 // Which host is the best does not matter here.
-                let ask = Ask::hold(ENDPOINT, wish);
+                let ask = PlacementQuery::hold(ENDPOINT, wish);
                 match scan::decide(trial.fleet(), &Guides::default(), &ask) {
                     Some(place) => drop(doubted.insert(position, Some(place.host))),
                     None => drop(doubted.remove(&position)),
@@ -243,13 +243,13 @@ fn check_refusals(
     Ok(())
 }
 
-impl Measured {
+impl ChurnResults {
     pub fn cpu_us_per_decision(&self) -> f64 {
         self.spent.cpu().as_secs_f64() * 1e6 / self.spent.decisions.max(1) as f64
     }
 
-    pub fn tell(&self, sheet: &mut Sheet, case: &str) {
-        let Measured { spent, .. } = self;
+    pub fn tell(&self, sheet: &mut BenchReport, case: &str) {
+        let ChurnResults { spent, .. } = self;
         let decisions = spent.decisions.max(1) as f64;
         let each = |time: Duration| time.as_secs_f64() * 1e6 / decisions;
         sheet.figure(case, "cpu_us_per_decision", self.cpu_us_per_decision(), "us");
@@ -269,7 +269,7 @@ impl Measured {
         sheet.figure(case, "bytes_per_vm", self.bytes_per_vm, "bytes");
     }
 
-    pub fn check(&self, sheet: &mut Sheet, case: &str) {
+    pub fn check(&self, sheet: &mut BenchReport, case: &str) {
         let detail = format!("all hosts and datastores recounted {} times", self.recounts);
         sheet.check(case, "nothing_over_capacity", none_of(&self.over, detail));
         let detail = "sums, references and indexes, when full and at the end".to_owned();

@@ -10,12 +10,12 @@ use super::{CONTAINERS as CASE, FILL};
 use crate::checks::{fill_percent, has_place, none_of, over_capacity};
 use crate::clock;
 use crate::engine::{Commits, EngineError};
-use crate::made_up::MadeUp;
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
+use crate::synthetic::SyntheticCell;
 use berth_model::command::{CommandBody, Decision, Planned};
 use berth_model::report::Fact;
 use berth_model::{Change, ContainerId, Epoch, HostId, Strategy, Timestamp, VmState};
-use berth_scheduler_core::planner::{Outcome, Planner};
+use berth_scheduler_core::planner::{PlanOutcome, Planner};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -33,8 +33,8 @@ const RECOUNTS: u32 = 8;
 /// Of those that wait, so many each time.
 const WAITING_CHECKED: usize = 16;
 
-pub fn run(sheet: &mut Sheet, hosts: u32, vms: u32, seed: u64) -> Result<(), EngineError> {
-    let mut bench = Bench::new(MadeUp::new(hosts, vms, FILL, seed))?;
+pub fn run(sheet: &mut BenchReport, hosts: u32, vms: u32, seed: u64) -> Result<(), EngineError> {
+    let mut bench = ContainerBench::new(SyntheticCell::new(hosts, vms, FILL, seed))?;
     while bench.next < vms {
         bench.arrive(ROUND.min(vms - bench.next))?;
     }
@@ -78,8 +78,8 @@ pub fn run(sheet: &mut Sheet, hosts: u32, vms: u32, seed: u64) -> Result<(), Eng
 }
 
 /// The state of the benchmark.
-struct Bench {
-    made_up: MadeUp,
+struct ContainerBench {
+    made_up: SyntheticCell,
     commits: Commits,
     planner: Planner,
     /// Number of the next container VM that is created.
@@ -91,13 +91,13 @@ struct Bench {
     refused: u64,
 }
 
-impl Bench {
-    fn new(made_up: MadeUp) -> Result<Self, EngineError> {
+impl ContainerBench {
+    fn new(made_up: SyntheticCell) -> Result<Self, EngineError> {
         let mut commits = Commits::new(made_up.cell(Strategy::Spread))?;
         for image in made_up.images() {
             commits.apply(CommandBody::RecordImage(Box::new(image)))?;
         }
-        Ok(Bench {
+        Ok(ContainerBench {
             made_up,
             commits,
             planner: Planner::default(),
@@ -168,7 +168,7 @@ impl Bench {
             return Err(EngineError::OddAnswer(Box::new(change)));
         };
         let cpu = clock::process_cpu();
-        let (outcome, fleet) = (Outcome::Applied(&answers), self.commits.snapshot());
+        let (outcome, fleet) = (PlanOutcome::Applied(&answers), self.commits.snapshot());
         self.planner.settle(plan.number, &outcome, &fleet, index);
         self.planning += clock::process_cpu().saturating_sub(cpu);
         for (item, answer) in items.into_iter().zip(answers) {

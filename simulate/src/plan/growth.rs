@@ -2,7 +2,7 @@
 //! each in a process of its own, so that none finds the memory of the one before.
 
 use super::{BENCH, CHURN, Options, PlanError};
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use std::path::Path;
 use std::process::Command;
 
@@ -18,14 +18,18 @@ const COLUMNS: [&str; 7] = [
 ];
 
 /// `program` with `arguments` must end up in [`super::run`] without growth and write JSON.
-pub fn run(options: &Options, program: &Path, arguments: &[String]) -> Result<Sheet, PlanError> {
+pub fn run(
+    options: &Options,
+    program: &Path,
+    arguments: &[String],
+) -> Result<BenchReport, PlanError> {
     let per_host = options.vms.div_ceil(options.hosts.max(1)).max(1);
     let about = format!(
         "{per_host} container VMs per host, 85 % full, cells of {} to {} hosts, one process each",
         SIZES[0],
         SIZES[SIZES.len() - 1]
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     let mut cases = Vec::new();
     for hosts in SIZES {
         let case = format!("hosts-{hosts}");

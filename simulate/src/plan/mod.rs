@@ -22,12 +22,12 @@ mod parallel;
 mod quality;
 mod replay;
 
-pub use churn::{Churn, Load, Measured};
+pub use churn::{Churn, ChurnResults, Load};
 pub use quality::hosts_used;
 
 use crate::engine::EngineError;
 use crate::mix::Workload;
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use crate::trace::{Source, Trace, TraceError};
 use berth_model::{Permille, Resources, Strategy};
 use std::path::Path;
@@ -79,7 +79,7 @@ pub enum PlanError {
     NoCase(String),
 }
 
-pub fn run(options: &Options) -> Result<Sheet, PlanError> {
+pub fn run(options: &Options) -> Result<BenchReport, PlanError> {
     const CASES: [&str; 6] = ["", CHURN, CONTAINERS, "planners", "replay", "quality"];
     if !CASES.contains(&options.only.as_str()) {
         return Err(PlanError::NoCase(options.only.clone()));
@@ -93,7 +93,7 @@ pub fn run(options: &Options) -> Result<Sheet, PlanError> {
          in memory, no log, no network",
         workload.about, options.batch
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     let wanted = |case: &str| options.only.is_empty() || options.only == case;
     if wanted(CHURN) {
         let measured =
@@ -102,7 +102,7 @@ pub fn run(options: &Options) -> Result<Sheet, PlanError> {
         measured.check(&mut sheet, CHURN);
     }
     if wanted("planners") && options.planners > 1 {
-        let ground = parallel::Ground::fill(workload, vms.into(), batch.0, seed)?;
+        let ground = parallel::ParallelFixture::fill(workload, vms.into(), batch.0, seed)?;
         parallel::run(&mut sheet, ground, batch.0, options.planners, seed)?;
     }
     if wanted(CONTAINERS) {
@@ -126,14 +126,14 @@ pub fn run_growth(
     options: &Options,
     program: &Path,
     arguments: &[String],
-) -> Result<Sheet, PlanError> {
+) -> Result<BenchReport, PlanError> {
     growth::run(options, program, arguments)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sheet::Line;
+    use crate::report::Line;
     use crate::trace::generated;
 
     fn options() -> Options {

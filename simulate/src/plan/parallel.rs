@@ -13,11 +13,13 @@ use crate::checks::{none_of, over_capacity};
 use crate::clock;
 use crate::engine::{Commits, Engine, EngineError, NOW, held, limits, wanted};
 use crate::mix::{Mix, Workload};
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use berth_model::change::Answer;
-use berth_model::{PlacementWish, ReservationId};
+use berth_model::{PlacementSpec, ReservationId};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::planner::placing::{Desk, Outcome, PlaceAnswer, PlaceTrouble};
+use berth_scheduler_core::planner::placing::{
+    PlaceAnswer, PlaceFailure, PlacementWorker, ReserveOutcome,
+};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;
@@ -28,26 +30,26 @@ use std::time::Duration;
 const BATCHES_MAX: u64 = 400;
 
 /// A message to a planner.
-enum Order {
-    Place { fleet: Arc<Fleet>, wishes: Vec<Arc<PlacementWish>> },
+enum PlannerInput {
+    Place { fleet: Arc<Fleet>, wishes: Vec<Arc<PlacementSpec>> },
     Applied { fleet: Arc<Fleet>, number: u64, index: u64, answer: Answer },
 }
 
 /// A message from a planner, starting with its number.
-enum Told {
+enum PlannerOutput {
     Proposed(usize, u64, Vec<u8>),
-    Done(usize, Result<PlaceAnswer, PlaceTrouble>, u64),
+    Done(usize, Result<PlaceAnswer, PlaceFailure>, u64),
 }
 
 /// A filled cell and the requests still to come.
-pub struct Ground {
+pub struct ParallelFixture {
     commits: Commits,
     mix: Mix,
     next: u64,
     placed: Vec<ReservationId>,
 }
 
-impl Ground {
+impl ParallelFixture {
     pub fn fill(workload: Workload, vms: u64, batch: u64, seed: u64) -> Result<Self, EngineError> {
         let mut engine = Engine::new(workload.cell, seed)?;
         let (mut next, mut placed) = (0, Vec::new());
@@ -57,13 +59,13 @@ impl Ground {
             placed.extend(held.into_iter().flatten().map(|held| held.id));
             next += count;
         }
-        Ok(Ground { commits: engine.into_commits(), mix: workload.mix, next, placed })
+        Ok(ParallelFixture { commits: engine.into_commits(), mix: workload.mix, next, placed })
     }
 }
 
 /// The results of one case.
 #[derive(Debug, Default)]
-struct Found {
+struct ParallelResults {
     cpu: Duration,
     wall: Duration,
     decisions: u64,
@@ -73,8 +75,8 @@ struct Found {
 
 /// Measures 1, 2, 4 … up to `planners` threads on the same ground, one after the other.
 pub fn run(
-    sheet: &mut Sheet,
-    mut ground: Ground,
+    sheet: &mut BenchReport,
+    mut ground: ParallelFixture,
     batch: u64,
     planners: u32,
     seed: u64,
@@ -106,14 +108,14 @@ pub fn run(
 }
 
 fn measure(
-    ground: &mut Ground,
+    ground: &mut ParallelFixture,
     batch: u64,
     planners: u32,
     seed: u64,
-) -> Result<Found, EngineError> {
+) -> Result<ParallelResults, EngineError> {
     let (sender, told) = channel();
     std::thread::scope(|scope| {
-        let orders: Vec<Sender<Order>> = (0..planners)
+        let orders: Vec<Sender<PlannerInput>> = (0..planners)
             .map(|number| {
                 let (orders, given) = channel();
                 let sender = sender.clone();
@@ -124,7 +126,7 @@ fn measure(
             .collect();
         drop(sender);
         let source = StdRng::seed_from_u64(seed);
-        let mut committer = Committer { ground, batch, source, found: Found::default() };
+        let mut committer = Committer { ground, batch, source, found: ParallelResults::default() };
         committer.run(&orders, &told)?;
         Ok(committer.found)
     })
@@ -132,28 +134,28 @@ fn measure(
 
 struct Planner {
     number: usize,
-    desk: Desk<()>,
+    desk: PlacementWorker<()>,
     source: StdRng,
-    told: Sender<Told>,
+    told: Sender<PlannerOutput>,
 }
 
 impl Planner {
-    fn new(number: usize, seed: u64, told: Sender<Told>) -> Planner {
+    fn new(number: usize, seed: u64, told: Sender<PlannerOutput>) -> Planner {
         let source = StdRng::seed_from_u64(seed);
-        Planner { number, desk: Desk::new(limits()), source, told }
+        Planner { number, desk: PlacementWorker::new(limits()), source, told }
     }
 
     /// Until nobody gives orders or listens any more.
-    fn run(mut self, orders: &Receiver<Order>) {
+    fn run(mut self, orders: &Receiver<PlannerInput>) {
         for order in orders {
             let fleet = match order {
-                Order::Place { fleet, wishes } => {
+                PlannerInput::Place { fleet, wishes } => {
                     let wanted = wanted(&wishes, &mut self.source);
                     self.desk.submit(wanted, (), u64::MAX / 2, 0);
                     fleet
                 }
-                Order::Applied { fleet, number, index, answer } => {
-                    let outcome = Outcome::Answered { index, answer };
+                PlannerInput::Applied { fleet, number, index, answer } => {
+                    let outcome = ReserveOutcome::Answered { index, answer };
                     self.desk.settle(number, outcome, &fleet, NOW);
                     fleet
                 }
@@ -171,26 +173,30 @@ impl Planner {
             self.desk.explained(&task.run());
         }
         for proposal in self.desk.take_proposals() {
-            let told = Told::Proposed(self.number, proposal.number, proposal.bytes);
+            let told = PlannerOutput::Proposed(self.number, proposal.number, proposal.bytes);
             self.told.send(told).ok()?;
         }
         for ((), answer) in self.desk.take_done() {
             let conflicts = self.desk.take_counts().conflicts;
-            self.told.send(Told::Done(self.number, answer, conflicts)).ok()?;
+            self.told.send(PlannerOutput::Done(self.number, answer, conflicts)).ok()?;
         }
         Some(())
     }
 }
 
 struct Committer<'a> {
-    ground: &'a mut Ground,
+    ground: &'a mut ParallelFixture,
     batch: u64,
     source: StdRng,
-    found: Found,
+    found: ParallelResults,
 }
 
 impl Committer<'_> {
-    fn run(&mut self, orders: &[Sender<Order>], told: &Receiver<Told>) -> Result<(), EngineError> {
+    fn run(
+        &mut self,
+        orders: &[Sender<PlannerInput>],
+        told: &Receiver<PlannerOutput>,
+    ) -> Result<(), EngineError> {
         let batches = (self.ground.placed.len() as u64 / self.batch).clamp(8, BATCHES_MAX);
         let (cpu, began) = (clock::process_cpu(), clock::now());
         for planner in orders {
@@ -201,15 +207,16 @@ impl Committer<'_> {
             // All planners ended only where one panicked; leaving the scope says so.
             let Ok(told) = told.recv() else { break };
             match told {
-                Told::Proposed(planner, number, bytes) => {
+                PlannerOutput::Proposed(planner, number, bytes) => {
                     let (index, answer) = self.ground.commits.apply_bytes(&bytes)?;
                     let fleet = self.ground.commits.snapshot();
                     if let Some(planner) = orders.get(planner) {
                         // One that has ended misses nothing.
-                        let _ = planner.send(Order::Applied { fleet, number, index, answer });
+                        let _ =
+                            planner.send(PlannerInput::Applied { fleet, number, index, answer });
                     }
                 }
-                Told::Done(planner, answer, conflicts) => {
+                PlannerOutput::Done(planner, answer, conflicts) => {
                     self.count(answer.map_err(EngineError::Trouble)?, conflicts);
                     owed -= 1;
                     if given < batches
@@ -241,7 +248,7 @@ impl Committer<'_> {
     }
 
     /// Some leave, as many come.
-    fn give(&mut self, planner: &Sender<Order>) -> Result<(), EngineError> {
+    fn give(&mut self, planner: &Sender<PlannerInput>) -> Result<(), EngineError> {
         let ground = &mut *self.ground;
         let mut leaving = Vec::new();
         for _ in 0..self.batch.min(ground.placed.len() as u64) {
@@ -251,7 +258,7 @@ impl Committer<'_> {
         ground.commits.release(leaving)?;
         let wishes = ground.mix.batch(ground.next, self.batch);
         ground.next += self.batch;
-        let _ = planner.send(Order::Place { fleet: ground.commits.snapshot(), wishes });
+        let _ = planner.send(PlannerInput::Place { fleet: ground.commits.snapshot(), wishes });
         Ok(())
     }
 }

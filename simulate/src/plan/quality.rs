@@ -8,13 +8,13 @@
 //! inequality).
 
 use crate::cell::ENDPOINT;
-use crate::engine::{Commits, Engine, EngineError, Held};
+use crate::engine::{Commits, Engine, EngineError, HeldPlacement};
 use crate::mix::Workload;
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use crate::trace::Trace;
 use berth_model::{Host, Permille, ReservationId, Resources, Strategy};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::placement::{Ask, Guides, scan};
+use berth_scheduler_core::placement::{Guides, PlacementQuery, scan};
 use berth_scheduler_solvers::packing;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -27,7 +27,7 @@ const FILLED: u64 = 70;
 const BATCH: u64 = 50;
 
 pub fn run(
-    sheet: &mut Sheet,
+    sheet: &mut BenchReport,
     trace: Option<&Trace>,
     hosts: u32,
     seed: u64,
@@ -102,13 +102,16 @@ impl Pair {
             let held = pair.engine.place(&wishes)?;
             guides = guides.learn_again(pair.plain.fleet());
             for (wish, ours) in wishes.iter().zip(held) {
-                let ask = Ask::hold(ENDPOINT, wish);
+                let ask = PlacementQuery::hold(ENDPOINT, wish);
                 let place = scan::decide(pair.plain.fleet(), &guides, &ask);
                 let mut id = None;
                 if let Some(place) = place {
                     // Other ids than the engine's: these are of a fleet of their own.
                     let number = u128::from(next) << 64 | u128::from(pair.decided);
-                    let held = Held { id: ReservationId::from_bytes(number.to_be_bytes()), place };
+                    let held = HeldPlacement {
+                        id: ReservationId::from_bytes(number.to_be_bytes()),
+                        place,
+                    };
                     pair.plain.hold(wish, &held)?;
                     let same = ours.as_ref().is_some_and(|ours| ours.place == held.place);
                     pair.same += u64::from(same);

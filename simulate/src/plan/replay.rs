@@ -11,7 +11,7 @@ use crate::checks::{none_of, over_capacity};
 use crate::clock;
 use crate::engine::{Engine, EngineError};
 use crate::mix::{Mix, sized};
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use crate::trace::azure::{Azure, Event};
 use berth_model::{ReservationId, Resources, Strategy};
 use berth_scheduler_solvers::packing;
@@ -37,7 +37,7 @@ pub struct Peak {
 }
 
 pub fn run(
-    sheet: &mut Sheet,
+    sheet: &mut BenchReport,
     azure: &Azure,
     size: Resources,
     batch: BatchSize,
@@ -52,7 +52,7 @@ pub fn run(
     sheet.figure(CASE, "hosts", hosts as f64, "hosts");
     sheet.figure(CASE, "vms_at_peak", peak.vms as f64, "count");
     let replayed = replay(azure, &events, size, hosts, batch.0, seed)?;
-    replayed.tell(sheet, hosts);
+    replayed.report(sheet, hosts);
     Ok(())
 }
 
@@ -68,7 +68,7 @@ struct Replayed {
 }
 
 impl Replayed {
-    fn tell(&self, sheet: &mut Sheet, hosts: u64) {
+    fn report(&self, sheet: &mut BenchReport, hosts: u64) {
         let each = self.cpu.as_secs_f64() * 1e6 / self.decisions.max(1) as f64;
         sheet.figure(CASE, "cpu_us_per_decision", each, "us");
         let per_second = self.decisions as f64 / self.wall.as_secs_f64().max(1e-9);

@@ -7,15 +7,15 @@
 use super::BENCH;
 use crate::cell::{self, Cell, ENDPOINT};
 use crate::checks::{none_of, over_capacity};
-use crate::engine::{Commits, Engine, EngineError, Held};
-use crate::sheet::Sheet;
+use crate::engine::{Commits, Engine, EngineError, HeldPlacement};
+use crate::report::BenchReport;
 use crate::trace::huawei::{Grouped, Huawei, RACK, Request};
 use berth_model::placement::rule::Term;
 use berth_model::{
-    Demand, Host, HostId, PlacementWish, RuleKind, RuleSpec, Scope, Selector, Strategy, Strength,
+    Demand, Host, HostId, PlacementSpec, RuleKind, RuleSpec, Scope, Selector, Strategy, Strength,
 };
 use berth_scheduler::Fleet;
-use berth_scheduler_core::placement::{Ask, Guides, scan};
+use berth_scheduler_core::placement::{Guides, PlacementQuery, scan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -41,20 +41,20 @@ impl Reason {
     ];
 }
 
-pub fn run(trace: &Huawei, batch: u32, seed: u64) -> Result<Sheet, EngineError> {
+pub fn run(trace: &Huawei, batch: u32, seed: u64) -> Result<BenchReport, EngineError> {
     let about = format!(
         "the Huawei trace: {} requests in file order on {} hosts with two NUMA nodes, with \
          affinity, anti-affinity and fault domains; in memory, no log, no network",
         trace.requests.len(),
         trace.hosts.len()
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     for (strategy, case) in [
         (Strategy::Pack, "huawei-pack"),
         (Strategy::Spread, "huawei-spread"),
         (Strategy::Balance, "huawei-balance"),
     ] {
-        Replay::new(trace, strategy, seed)?.run(batch)?.tell(&mut sheet, case);
+        Replay::new(trace, strategy, seed)?.run(batch)?.report(&mut sheet, case);
     }
     Ok(sheet)
 }
@@ -83,7 +83,7 @@ impl<'a> Replay<'a> {
         let batch = usize::try_from(batch.max(1)).unwrap_or(1);
         let trace = self.trace;
         for requests in trace.requests.chunks(batch) {
-            let wishes: Vec<_> = requests.iter().map(wish).collect();
+            let wishes: Vec<_> = requests.iter().map(placement_spec).collect();
             let before = self.engine.commits().snapshot();
             let held = self.engine.place(&wishes)?;
             let hosts = held.iter().map(|held| held.as_ref().map(|held| held.place.host));
@@ -100,22 +100,22 @@ impl<'a> Replay<'a> {
     fn sort_refusals(
         &mut self,
         mut trial: Commits,
-        wishes: &[Arc<PlacementWish>],
-        held: &[Option<Held>],
+        wishes: &[Arc<PlacementSpec>],
+        held: &[Option<HeldPlacement>],
     ) -> Result<(), EngineError> {
         for (wish, held) in wishes.iter().zip(held) {
             if let Some(held) = held {
                 trial.hold(wish, held)?;
                 continue;
             }
-            let fits = |wish: &PlacementWish| {
-                let ask = Ask::hold(ENDPOINT, wish);
+            let fits = |wish: &PlacementSpec| {
+                let ask = PlacementQuery::hold(ENDPOINT, wish);
                 scan::decide(trial.fleet(), &Guides::default(), &ask)
             };
             if let Some(place) = fits(wish) {
                 self.wrong.push(format!("{} could have taken a refused request", place.host));
             }
-            let mut free = PlacementWish { demand: wish.demand.clone(), labels: BTreeMap::new() };
+            let mut free = PlacementSpec { demand: wish.demand.clone(), labels: BTreeMap::new() };
             let reason = if fits(&free).is_some() {
                 Reason::Rule
             } else {
@@ -127,7 +127,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    fn tell(&self, sheet: &mut Sheet, case: &str) {
+    fn report(&self, sheet: &mut BenchReport, case: &str) {
         let (fleet, spent) = (self.engine.fleet(), self.engine.spent);
         let each = spent.cpu().as_secs_f64() * 1e6 / spent.decisions.max(1) as f64;
         sheet.figure(case, "cpu_us_per_decision", each, "us");
@@ -154,7 +154,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-fn wish(request: &Request) -> Arc<PlacementWish> {
+fn placement_spec(request: &Request) -> Arc<PlacementSpec> {
     let label = |name: &str, value: String| (name.to_owned(), value);
     let labels = match request.rule {
         None => BTreeMap::new(),
@@ -172,7 +172,7 @@ fn wish(request: &Request) -> Arc<PlacementWish> {
             label(DOMAIN, domain.to_string()),
         ]),
     };
-    Arc::new(PlacementWish { demand: request.demand(), labels })
+    Arc::new(PlacementSpec { demand: request.demand(), labels })
 }
 
 fn rules() -> [(&'static str, RuleSpec); 3] {

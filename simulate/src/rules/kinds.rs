@@ -3,7 +3,7 @@
 //! Ten requests that come one after the other are a group; the first of them is its anchor. Labels
 //! are the same whatever the rule, so that requests of every case are equally large.
 
-use crate::made_up::{FAST, FLASH, RACK};
+use crate::synthetic::{FAST, FLASH, RACK};
 use berth_model::placement::rule::{DatastoreSelector, HostSelector, Term};
 use berth_model::{RuleKind, RuleSpec, Scope, Selector, Strength};
 use std::collections::{BTreeMap, BTreeSet};

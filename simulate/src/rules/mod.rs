@@ -12,7 +12,7 @@ mod referee;
 use crate::engine::EngineError;
 use crate::mix::Workload;
 use crate::plan::{Churn, Load};
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
 use crate::trace::{Source, Trace, TraceError};
 use berth_model::{Permille, Strategy};
 use kinds::Kind;
@@ -46,7 +46,7 @@ pub enum RulesError {
     NoRules(&'static str),
 }
 
-pub fn run(options: &Options) -> Result<Sheet, RulesError> {
+pub fn run(options: &Options) -> Result<BenchReport, RulesError> {
     match options.trace.as_ref().map(Source::read).transpose()? {
         None => by_kind(options),
         Some(Trace::Huawei(trace)) => Ok(huawei::run(&trace, options.batch, options.seed)?),
@@ -56,14 +56,14 @@ pub fn run(options: &Options) -> Result<Sheet, RulesError> {
     }
 }
 
-fn by_kind(options: &Options) -> Result<Sheet, RulesError> {
+fn by_kind(options: &Options) -> Result<BenchReport, RulesError> {
     let Options { hosts, vms, seed, strategy, batch, .. } = *options;
     let about = format!(
         "{hosts} hosts in racks of 16, {vms} container VMs in groups of ten, 85 % full, with \
          churn; strategy {strategy:?}, {batch} decisions per command; in memory, no log, no \
          network"
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     let mut plain = None;
     for kind in Kind::ALL {
         let case = kind.name();

@@ -5,10 +5,10 @@
 //! what is broken afterwards by someone's leaving.
 
 use super::kinds::{ANCHOR, AT_MOST, GROUP, Kind, MAX_SKEW, QUICK, ROLE, TIER};
-use crate::engine::Held;
-use crate::made_up::{FAST, FLASH, RACK};
-use crate::watch::Watch;
-use berth_model::{DatastoreId, HostId, PlacementWish, ReservationId};
+use crate::engine::HeldPlacement;
+use crate::observer::PlacementObserver;
+use crate::synthetic::{FAST, FLASH, RACK};
+use berth_model::{DatastoreId, HostId, PlacementSpec, ReservationId};
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ struct Site {
 
 /// The current placements of one group.
 #[derive(Clone, Debug, Default)]
-struct Present {
+struct GroupPlacements {
     hosts: BTreeMap<HostId, u32>,
     racks: BTreeMap<String, u32>,
     anchor_hosts: BTreeMap<HostId, u32>,
@@ -35,7 +35,7 @@ pub struct Referee {
     /// Racks that there are.
     racks: usize,
     fast: BTreeSet<DatastoreId>,
-    groups: BTreeMap<String, Present>,
+    groups: BTreeMap<String, GroupPlacements>,
     placed: BTreeMap<ReservationId, (String, HostId, bool)>,
     pub violations: Vec<String>,
     /// Pairs of a group on one host that the preferred rule would rather not have.
@@ -72,10 +72,10 @@ impl Referee {
     /// What is wrong with one more of this group on this host.
     fn judge(
         &self,
-        wish: &PlacementWish,
-        present: &Present,
+        wish: &PlacementSpec,
+        present: &GroupPlacements,
         site: &Site,
-        held: &Held,
+        held: &HeldPlacement,
     ) -> Option<String> {
         let host = held.place.host;
         let here = present.hosts.get(&host).copied().unwrap_or(0);
@@ -105,8 +105,8 @@ impl Referee {
     }
 }
 
-impl Watch for Referee {
-    fn held(&mut self, wish: &PlacementWish, held: &Held) {
+impl PlacementObserver for Referee {
+    fn held(&mut self, wish: &PlacementSpec, held: &HeldPlacement) {
         let group = wish.labels.get(GROUP).cloned().unwrap_or_default();
         let host = held.place.host;
         let Some(site) = self.sites.get(&host).cloned() else {
@@ -167,23 +167,24 @@ fn fall<K: Ord + Clone>(counts: &mut BTreeMap<K, u32>, key: &K) {
 mod tests {
     use super::*;
     use crate::engine::Commits;
-    use crate::made_up::MadeUp;
     use crate::rules::kinds::labels;
-    use berth_model::{NumaNodes, Permille, Place, Strategy};
+    use crate::synthetic::SyntheticCell;
+    use berth_model::{NumaNodes, Permille, Placement, Strategy};
 
     /// Places of the first requests, each on the host with the number given.
     fn check(kind: Kind, hosts: &[usize]) -> usize {
-        let cell = MadeUp::new(64, 640, Permille(850), 1).cell(Strategy::Spread);
+        let cell = SyntheticCell::new(64, 640, Permille(850), 1).cell(Strategy::Spread);
         let fleet = Commits::new(cell).unwrap();
         let ids: Vec<HostId> = fleet.fleet().hosts().map(|host| host.id).collect();
         let slow = fleet.fleet().datastores().find(|store| store.class.is_empty()).unwrap().id;
         let mut referee = Referee::new(kind, fleet.fleet());
         for (number, host) in (0_u64..).zip(hosts) {
-            let wish = PlacementWish { labels: labels(number), ..PlacementWish::default() };
+            let wish = PlacementSpec { labels: labels(number), ..PlacementSpec::default() };
             let host = ids[*host];
-            let place = Place { host, numa: NumaNodes::NONE, delta: Some(slow), disks: Vec::new() };
+            let place =
+                Placement { host, numa: NumaNodes::NONE, delta: Some(slow), disks: Vec::new() };
             let id = ReservationId::from_bytes(u128::from(number).to_be_bytes());
-            referee.held(&wish, &Held { id, place });
+            referee.held(&wish, &HeldPlacement { id, place });
         }
         referee.violations.len()
     }
@@ -205,15 +206,15 @@ mod tests {
 
     #[test]
     fn who_has_left_is_not_in_the_way() {
-        let cell = MadeUp::new(2, 20, Permille(850), 1).cell(Strategy::Spread);
+        let cell = SyntheticCell::new(2, 20, Permille(850), 1).cell(Strategy::Spread);
         let fleet = Commits::new(cell).unwrap();
         let host = fleet.fleet().hosts().next().unwrap().id;
         let mut referee = Referee::new(Kind::Apart, fleet.fleet());
         for number in 0_u8..2 {
-            let wish = PlacementWish { labels: labels(number.into()), ..PlacementWish::default() };
-            let place = Place { host, numa: NumaNodes::NONE, delta: None, disks: Vec::new() };
+            let wish = PlacementSpec { labels: labels(number.into()), ..PlacementSpec::default() };
+            let place = Placement { host, numa: NumaNodes::NONE, delta: None, disks: Vec::new() };
             let id = ReservationId::from_bytes([number; 16]);
-            referee.held(&wish, &Held { id, place });
+            referee.held(&wish, &HeldPlacement { id, place });
             referee.ended(id);
         }
         assert!(referee.violations.is_empty() && referee.groups.is_empty());

@@ -68,7 +68,7 @@ impl Table {
         let Table { path, reader, header } = self;
         let mut rows = Vec::new();
         for (number, record) in (1..).zip(reader.into_byte_records()).skip(header.row + 1) {
-            let record = record.map_err(|error| trouble(&path, &error))?;
+            let record = record.map_err(|error| csv_error(&path, &error))?;
             // The reader counts too few lines where they end with CR or CRLF.
             let line = record.position().map_or(0, csv::Position::line).max(number);
             let width = width(&record);
@@ -204,7 +204,7 @@ fn unpacked(file: File) -> std::io::Result<Box<dyn Read>> {
     Ok(Box::new(Cursor::new(String::from_utf16_lossy(&units))))
 }
 
-fn trouble(path: &Path, error: &csv::Error) -> TraceError {
+fn csv_error(path: &Path, error: &csv::Error) -> TraceError {
     let line = error.position().map_or(1, csv::Position::line);
     TraceError::Line { path: path.to_owned(), line, trouble: error.to_string() }
 }

@@ -176,7 +176,7 @@ fn sums(payload: &[u8]) -> [u64; 2] {
 }
 
 /// The header of a frame.
-struct Header {
+struct FrameHeader {
     kind: u8,
     flags: u8,
     length: usize,
@@ -185,13 +185,13 @@ struct Header {
     checksum: u32,
 }
 
-impl Header {
+impl FrameHeader {
     /// `None` if these bytes open no frame.
-    fn read(bytes: &[u8; HEADER]) -> Option<Header> {
+    fn read(bytes: &[u8; HEADER]) -> Option<FrameHeader> {
         if bytes[..4] != MAGIC || bytes[6] != 0 || bytes[7] != 0 {
             return None;
         }
-        let header = Header {
+        let header = FrameHeader {
             kind: bytes[4],
             flags: bytes[5],
             length: u32_at(bytes, 8) as usize,
@@ -287,7 +287,8 @@ impl Decoder {
                 }
                 continue;
             };
-            let Some(header) = Header::read(first).filter(|header| wanted(header, mode)) else {
+            let Some(header) = FrameHeader::read(first).filter(|header| wanted(header, mode))
+            else {
                 self.start += 1;
                 if mode == Mode::InStep {
                     return Err(Damaged);
@@ -320,7 +321,7 @@ impl Decoder {
     }
 }
 
-fn wanted(header: &Header, mode: Mode) -> bool {
+fn wanted(header: &FrameHeader, mode: Mode) -> bool {
     match mode {
         Mode::InStep => true,
         Mode::SeekHello => header.kind == KIND_HELLO,

@@ -11,11 +11,11 @@ pub const PRIVATE: u32 = 0o600;
 pub const PUBLIC: u32 = 0o644;
 
 pub fn create_folder(path: &Path) -> Result<(), PkiError> {
-    fs::create_dir_all(path).map_err(trouble("create", path))
+    fs::create_dir_all(path).map_err(file_error("create", path))
 }
 
 pub fn read(path: &Path) -> Result<String, PkiError> {
-    fs::read_to_string(path).map_err(trouble("read", path))
+    fs::read_to_string(path).map_err(file_error("read", path))
 }
 
 /// The same, where there may be none.
@@ -23,7 +23,7 @@ pub fn read_if_there(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(trouble("read", path)(error)),
+        Err(error) => Err(file_error("read", path)(error)),
     }
 }
 
@@ -34,12 +34,12 @@ pub fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<(), PkiError>
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             return Err(PkiError::AlreadyThere(path.to_owned()));
         }
-        Err(error) => return Err(trouble("create", path)(error)),
+        Err(error) => return Err(file_error("create", path)(error)),
     };
     file.write_all(content).and_then(|()| file.sync_all()).map_err(|error| {
         // A part of it would be in the way of the next attempt. The first trouble is the one to tell.
         let _ = remove(path);
-        trouble("write", path)(error)
+        file_error("write", path)(error)
     })
 }
 
@@ -49,7 +49,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), PkiError> {
     let staged = PathBuf::from(staged);
     remove(&staged)?;
     write_new(&staged, content, mode)?;
-    fs::rename(&staged, path).map_err(trouble("replace", path))
+    fs::rename(&staged, path).map_err(file_error("replace", path))
 }
 
 /// Gone afterwards, whether it was there or not.
@@ -57,11 +57,11 @@ pub fn remove(path: &Path) -> Result<(), PkiError> {
     match fs::remove_file(path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(trouble("remove", path)(error)),
+        Err(error) => Err(file_error("remove", path)(error)),
     }
 }
 
-fn trouble(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PkiError + use<> {
+fn file_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PkiError + use<> {
     let path = path.to_owned();
     move |source| PkiError::File { verb, path, source }
 }

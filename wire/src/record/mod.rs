@@ -16,9 +16,9 @@
 //!
 //! Does not: resynchronise after other damage, interpret payloads, or do IO.
 
-mod mend;
+mod repair;
 
-use mend::{Mended, mend};
+use repair::{Repaired, repair};
 
 pub const HEADER: usize = 32;
 /// Largest payload of one record, in bytes.
@@ -186,8 +186,8 @@ impl RecordReader {
             return Err(RecordError { offset: self.offset, damage });
         }
         // A length that was torn may promise more bytes than ever come.
-        let mended = self.expected.map(|expected| mend(&self.buffer[self.start..], expected));
-        if let Some(Mended::Behind(repeated)) = mended {
+        let mended = self.expected.map(|expected| repair(&self.buffer[self.start..], expected));
+        if let Some(Repaired::Behind(repeated)) = mended {
             self.skip(repeated);
             return self.next();
         }
@@ -210,27 +210,32 @@ impl RecordReader {
             (Err(damage), Some(expected)) if damage.may_be_a_repeated_write() => (damage, expected),
             (Err(damage), _) => return Err(damage),
         };
-        match mend(bytes, expected) {
-            Mended::Behind(repeated) => {
+        match repair(bytes, expected) {
+            Repaired::Behind(repeated) => {
                 self.skip(repeated);
                 self.read()
             }
-            Mended::Within { at, repeated } => {
-                let header = Header::of(bytes).ok_or(damage)?;
+            Repaired::Within { at, repeated } => {
+                let header = RecordHeader::of(bytes).ok_or(damage)?;
                 let behind = at + repeated..header.whole() + repeated;
                 let payload = [&bytes[HEADER..at], &bytes[behind]].concat();
                 self.take(&header, payload, header.whole() + repeated).map(Some)
             }
-            Mended::NotYet => {
+            Repaired::NotYet => {
                 self.suspect = Some(damage);
                 Ok(None)
             }
-            Mended::Never => Err(damage),
+            Repaired::Never => Err(damage),
         }
     }
 
     /// A record that lies in the next `length` bytes.
-    fn take(&mut self, header: &Header, payload: Vec<u8>, length: usize) -> Result<Record, Damage> {
+    fn take(
+        &mut self,
+        header: &RecordHeader,
+        payload: Vec<u8>,
+        length: usize,
+    ) -> Result<Record, Damage> {
         let code = header.bytes[4];
         let stream = Stream::from_code(code).ok_or(Damage::UnknownStream(code))?;
         let (sequence, time_ns) = (header.sequence, u64_at(&header.bytes, 20));
@@ -242,12 +247,12 @@ impl RecordReader {
 }
 
 /// The header of the record at the front of `bytes`, if all of that record is there.
-fn first(bytes: &[u8], expected: Option<u64>) -> Result<Option<Header>, Damage> {
+fn first(bytes: &[u8], expected: Option<u64>) -> Result<Option<RecordHeader>, Damage> {
     let known = bytes.len().min(MAGIC.len());
     if bytes[..known] != MAGIC[..known] {
         return Err(Damage::NoMagic);
     }
-    let Some(header) = Header::of(bytes) else {
+    let Some(header) = RecordHeader::of(bytes) else {
         let Some(header) = bytes.first_chunk::<HEADER>() else { return Ok(None) };
         return Err(Damage::TooLong(u32_at(header, 8)));
     };
@@ -264,7 +269,7 @@ fn first(bytes: &[u8], expected: Option<u64>) -> Result<Option<Header>, Damage> 
 }
 
 impl Damage {
-    /// What a full disk may do to a log, see `mend`.
+    /// What a full disk may do to a log, see `repair`.
     fn may_be_a_repeated_write(self) -> bool {
         match self {
             Damage::NoMagic | Damage::TooLong(_) | Damage::Checksum => true,
@@ -276,18 +281,18 @@ impl Damage {
 
 /// The header before a payload.
 #[derive(Clone, Copy)]
-struct Header {
+struct RecordHeader {
     bytes: [u8; HEADER],
     length: usize,
     sequence: u64,
 }
 
-impl Header {
+impl RecordHeader {
     /// `None` unless a whole one stands at the front, with a length that may be.
-    fn of(bytes: &[u8]) -> Option<Header> {
+    fn of(bytes: &[u8]) -> Option<RecordHeader> {
         let bytes = *bytes.first_chunk::<HEADER>()?;
         let length = u32_at(&bytes, 8) as usize;
-        (bytes.starts_with(&MAGIC) && length <= PAYLOAD_MAX).then(|| Header {
+        (bytes.starts_with(&MAGIC) && length <= PAYLOAD_MAX).then(|| RecordHeader {
             bytes,
             length,
             sequence: u64_at(&bytes, 12),

@@ -139,7 +139,7 @@ proptest! {
             // The agent writes the end by itself.
             let end = (at + length).min(if at < exit { exit } else { whole.len() });
             let torn = at + torn.index(end - at);
-            // See what `mend` does not do.
+            // See what `repair` does not do.
             let record = borders.iter().rposition(|border| *border <= torn).unwrap();
             let border = borders[record];
             let hopeless = border < at && torn < border + HEADER

@@ -23,12 +23,12 @@ pub(super) fn is_revoked(revoked: &Revoked, peer: &Peer) -> bool {
 
 /// Lets a link check whether its peer's certificate has been revoked.
 #[derive(Debug)]
-pub(crate) struct Standing {
+pub(crate) struct RevocationCheck {
     pub peer: Peer,
     pub revoked: watch::Receiver<Arc<Revoked>>,
 }
 
-impl Standing {
+impl RevocationCheck {
     pub fn is_revoked(&self) -> bool {
         is_revoked(&self.revoked.borrow(), &self.peer)
     }

@@ -139,7 +139,7 @@ async fn a_peer_of_another_cell_is_refused_even_under_our_authority() {
     let mut foreign = Material::load(&pki.files(Role::Node, "n1")).unwrap();
     foreign.identity.cell = "cell-2".into();
     // A verifier of cell-2 that meets a certificate of cell-1.
-    let verifier = foreign.verifier(&Role::ALL, Clients::Certified);
+    let verifier = foreign.verifier(&Role::ALL, ClientVerifier::Certified);
     let own = &scheduler.certificate();
     assert!(verifier.admit(own).is_err());
     assert!(ClientCertVerifier::verify_client_cert(&*verifier, own, &[], UnixTime::now()).is_err());

@@ -3,7 +3,7 @@
 //! Guarantees: the server is verified against the cell's CA and must be a scheduler, as with mutual
 //! TLS. A [`Pin`] identifies a CA by its digest, for machines that do not have its files yet.
 
-use super::verifier::{Clients, PeerVerifier};
+use super::verifier::{ClientVerifier, PeerVerifier};
 use super::{Role, TlsError, read_certificates};
 use crate::pki::cell_of_authority;
 use rustls::client::Resumption;
@@ -44,7 +44,7 @@ impl Trust {
     /// Takes whoever answers: for the one question whose answer is held against a pin.
     pub fn anybody() -> Result<Self, rustls::Error> {
         let provider = Arc::new(ring::default_provider());
-        let verifier = Arc::new(Anybody(provider.signature_verification_algorithms));
+        let verifier = Arc::new(AcceptAnyServer(provider.signature_verification_algorithms));
         let config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
@@ -72,7 +72,7 @@ impl Trust {
         let verifier = PeerVerifier {
             cell,
             allow: vec![Role::Scheduler],
-            clients: Clients::Certified,
+            clients: ClientVerifier::Certified,
             roots,
             provider: provider.clone(),
             client_chain,
@@ -96,9 +96,9 @@ impl Trust {
 
 /// Accepts any server certificate. Used only for the request whose response is checked by a pin.
 #[derive(Debug)]
-struct Anybody(WebPkiSupportedAlgorithms);
+struct AcceptAnyServer(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

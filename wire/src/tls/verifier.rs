@@ -17,7 +17,7 @@ use tokio::sync::watch;
 pub struct PeerVerifier {
     pub cell: String,
     pub allow: Vec<Role>,
-    pub clients: Clients,
+    pub clients: ClientVerifier,
     pub roots: Arc<RootCertStore>,
     pub provider: Arc<CryptoProvider>,
     pub client_chain: Arc<dyn ClientCertVerifier>,
@@ -26,7 +26,7 @@ pub struct PeerVerifier {
 
 /// Verifies the certificates of a server's clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Clients {
+pub enum ClientVerifier {
     /// Those alone that show a certificate.
     Certified,
     /// Those without one, too.
@@ -112,7 +112,7 @@ impl ServerCertVerifier for PeerVerifier {
 
 impl ClientCertVerifier for PeerVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.clients == Clients::Certified
+        self.clients == ClientVerifier::Certified
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {

@@ -99,8 +99,9 @@ impl Bootstraps {
                 .collect();
             runs.into_iter()
                 .map(|(packages, run)| {
-                    let outcome =
-                        run.join().map_err(|_| anyhow!("the bootstrap of {packages:?} panicked"))?;
+                    let outcome = run
+                        .join()
+                        .map_err(|_| anyhow!("the bootstrap of {packages:?} panicked"))?;
                     Ok((packages, outcome?))
                 })
                 .collect::<Result<Vec<_>>>()

@@ -34,7 +34,7 @@ pub fn prepare(steps: &mut Steps, workspace: &Workspace, install: bool) -> Resul
     let apt = Apt::new(install);
     let cache = Cache::open()?;
     let borrowed = steps.step("borrowed programs", "Debian's archive must be reachable", || {
-        Borrowed::prepare(&cache, &apt)
+        TestProgram::prepare(&cache, &apt)
     })?;
     let schemathesis =
         steps.step("schemathesis", "the Python index must be reachable the first time", || {
@@ -75,7 +75,7 @@ fn can_virtualise(processor: &str) -> bool {
 
 /// A program that only tests run. Its Debian package would start a service, so it is unpacked into
 /// the cache unless the machine already has it.
-struct Borrowed {
+struct TestProgram {
     prometheus: PathBuf,
     promtool: PathBuf,
     registry: PathBuf,
@@ -84,8 +84,8 @@ struct Borrowed {
     path: OsString,
 }
 
-impl Borrowed {
-    fn prepare(cache: &Cache, apt: &Apt) -> Result<Borrowed> {
+impl TestProgram {
+    fn prepare(cache: &Cache, apt: &Apt) -> Result<TestProgram> {
         let borrow = |program, package| apt.borrow(cache, program, package);
         let prometheus = borrow("prometheus", "prometheus")?;
         let promtool = borrow("promtool", "prometheus")?;
@@ -97,7 +97,7 @@ impl Borrowed {
         folders.retain(|folder| seen.insert(folder.clone()));
         let path = std::env::join_paths(folders)?;
         let nfs_server = nfs_server(cache, apt)?;
-        Ok(Borrowed { prometheus, promtool, registry, nfs_server, path })
+        Ok(TestProgram { prometheus, promtool, registry, nfs_server, path })
     }
 }
 

@@ -16,7 +16,7 @@ fn verify(store: &str) -> VolumeWork {
     VolumeWork::Verify { store: store.to_owned(), backup: "data-1/a".to_owned() }
 }
 
-fn ordered(cell: &Cell) -> Option<Order> {
+fn ordered(cell: &Cell) -> Option<JobOrder> {
     order(&cell.fleet, cell.volume(), None)
 }
 
@@ -107,11 +107,11 @@ fn what_is_cancelled_ends_though_what_it_needed_is_gone() {
     assert_eq!(ordered(&cell), None);
     cell.tell(JobState::Cancelled);
     let order = ordered(&cell).unwrap();
-    assert!(order.cancelled && !waits_for_turn(&order));
+    assert!(order.cancelled && !needs_slot(&order));
     cell.done();
 
     cell.begin(VolumeWork::Move { to: store_id(102) });
-    assert!(waits_for_turn(&ordered(&cell).unwrap()));
+    assert!(needs_slot(&ordered(&cell).unwrap()));
     cell.apply(CommandBody::HostSilent { host: host_id(2) });
     assert_eq!(ordered(&cell), None, "no host reaches both");
     cell.tell(JobState::Cancelled);
@@ -137,8 +137,8 @@ fn the_end_of_a_move_is_not_that_of_what_follows_it() {
     cell.done();
     let cleared = ordered(&cell).unwrap();
     assert_eq!(moved.since, cleared.since);
-    let key = |order: &Order| key_of_end(volume_id(1), order);
-    assert_eq!(key(&moved), key(&Order { host: host_id(2), ..moved.clone() }));
+    let key = |order: &JobOrder| key_of_end(volume_id(1), order);
+    assert_eq!(key(&moved), key(&JobOrder { host: host_id(2), ..moved.clone() }));
     assert_ne!(key(&moved), key(&cleared));
 }
 

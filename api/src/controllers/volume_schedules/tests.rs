@@ -31,11 +31,11 @@ fn cell() -> Cell {
 
 /// Names of what is due so long after the cell's time, by volume.
 fn check(cell: &Cell, later: u64) -> Vec<(VolumeId, String)> {
-    check_after(cell, &Asked::new(), later)
+    check_after(cell, &LastAttempts::new(), later)
 }
 
 /// The same, where this was asked for before.
-fn check_after(cell: &Cell, asked: &Asked, later: u64) -> Vec<(VolumeId, String)> {
+fn check_after(cell: &Cell, asked: &LastAttempts, later: u64) -> Vec<(VolumeId, String)> {
     let due = due(&cell.fleet, asked, Timestamp(cell.time + later)).into_iter();
     due.map(|((id, schedule), work)| {
         let (VolumeWork::Snapshot { name, keep: 2 } | VolumeWork::BackUp { name, keep: 2, .. }) =
@@ -63,7 +63,7 @@ fn what_is_selected_and_idle_is_due_once_the_time_is_over() {
     hourly(&mut cell, "others", "web", None);
     let first = vec![(volume_id(1), "hourly".to_owned())];
     assert_eq!(check(&cell, 0), first);
-    let ((id, _), work) = due(&cell.fleet, &Asked::new(), Timestamp(cell.time)).remove(0);
+    let ((id, _), work) = due(&cell.fleet, &LastAttempts::new(), Timestamp(cell.time)).remove(0);
     let VolumeWork::Snapshot { name, .. } = work.clone() else { panic!("a snapshot") };
     cell.apply(CommandBody::StartVolumeJob { id, work: Box::new(work) });
     assert!(check(&cell, HOUR).is_empty(), "it goes on");
@@ -115,7 +115,7 @@ fn a_wish_that_comes_to_nothing_holds_up_no_other() {
     hourly(&mut cell, "a", "db", None);
     hourly(&mut cell, "b", "db", Some("vault"));
     let wish = |name: &str| (volume_id(1), name.to_owned());
-    let mut asked = Asked::from([(wish("a"), Timestamp(cell.time))]);
+    let mut asked = LastAttempts::from([(wish("a"), Timestamp(cell.time))]);
     assert_eq!(check_after(&cell, &asked, 1), [wish("b")]);
     asked.insert(wish("b"), Timestamp(cell.time + 1));
     assert!(check_after(&cell, &asked, 2).is_empty(), "both have a pause");

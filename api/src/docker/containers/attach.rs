@@ -12,10 +12,10 @@
 //! Does not: treat an upgraded client as disconnected when it closes its sending side. The stock
 //! client closes it immediately when it has no stdin.
 
-use super::awaited_run::{self, AwaitedRun, Present};
-use super::hijack::{AtEof, Left, Stdin, feed, gone, hijack};
-use super::output::{ClientGone, Output, Wishes};
-use super::{following, logs, websocket};
+use super::awaited_run::{self, AwaitedRun, RunPhase};
+use super::hijack::{AtEof, SessionEnd, Stdin, feed, gone, hijack};
+use super::output::{ClientGone, Output, OutputOptions};
+use super::{follow_migration, logs, websocket};
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
@@ -23,7 +23,7 @@ use crate::docker::takeover;
 use crate::streams::StreamError;
 use crate::translate::container::detach::DetachKeys;
 use berth_model::stream::{OutputFrom, StreamRequest};
-use berth_model::{ContainerVm, Deed, Epoch};
+use berth_model::{ContainerVm, DockerAction, Epoch};
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderMap};
 use tokio::sync::{Mutex, mpsc};
@@ -33,7 +33,7 @@ const BODY_MAX: usize = 64 << 10;
 
 /// How the client's connection is taken over from HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum AttachTransport {
     /// It asked for an upgrade.
     Upgrade,
     /// It did not, and means the same.
@@ -49,45 +49,52 @@ struct Attach {
     stdin: bool,
     at_eof: AtEof,
     keys: Option<DetachKeys>,
-    wishes: Wishes,
+    wishes: OutputOptions,
 }
 
 pub async fn attach(call: Call) -> Result<Answer, DockerError> {
-    let way = if wants_upgrade(call.request.headers()) { Way::Upgrade } else { Way::Plain };
+    let way = if wants_upgrade(call.request.headers()) {
+        AttachTransport::Upgrade
+    } else {
+        AttachTransport::Plain
+    };
     attach_by(way, call).await
 }
 
 pub async fn attach_websocket(call: Call) -> Result<Answer, DockerError> {
-    attach_by(Way::WebSocket, call).await
+    attach_by(AttachTransport::WebSocket, call).await
 }
 
-async fn attach_by(way: Way, mut call: Call) -> Result<Answer, DockerError> {
+async fn attach_by(way: AttachTransport, mut call: Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
     check_can_attach(vm, &call.name)?;
     let attach = read(way, &call, vm, view.fleet.index())?;
     let answer = match way {
-        Way::Upgrade => answer::upgraded(call.version.output_type(attach.wishes.raw)),
-        Way::Plain => answer::raw(),
-        Way::WebSocket => websocket::accept(call.request.headers())?,
+        AttachTransport::Upgrade => answer::upgraded(call.version.output_type(attach.wishes.raw)),
+        AttachTransport::Plain => answer::raw(),
+        AttachTransport::WebSocket => websocket::accept(call.request.headers())?,
     };
-    if way == Way::Plain && attach.stdin && call.request.body().size_hint().exact().is_none() {
+    if way == AttachTransport::Plain
+        && attach.stdin
+        && call.request.body().size_hint().exact().is_none()
+    {
         return Err(DockerError::bad(
             "stdin must follow the request and cannot be its body; send Content-Length: 0, or \
              request a connection upgrade",
         ));
     }
     call.body(BODY_MAX).await?;
-    call.tell(vm, Deed::Attached).await;
-    let taking = takeover::ask(&call.request);
+    call.tell(vm, DockerAction::Attached).await;
+    let taking = takeover::request_takeover(&call.request);
     tokio::spawn(async move {
         let Some(taken) = taking.done().await else { return };
         let (call, keys) = (&call, attach.keys.clone());
         let session = |output, stdin| run(call, attach, output, stdin);
         let serve = |taken| hijack(call, taken, keys, session);
         match way {
-            Way::Upgrade | Way::Plain => serve(taken).await,
-            Way::WebSocket => websocket::serve(call, taken, serve).await,
+            AttachTransport::Upgrade | AttachTransport::Plain => serve(taken).await,
+            AttachTransport::WebSocket => websocket::serve(call, taken, serve).await,
         }
     });
     Ok(answer)
@@ -107,11 +114,16 @@ fn check_can_attach(vm: &ContainerVm, name: &str) -> Result<(), DockerError> {
     Ok(())
 }
 
-fn read(way: Way, call: &Call, vm: &ContainerVm, index: u64) -> Result<Attach, DockerError> {
+fn read(
+    way: AttachTransport,
+    call: &Call,
+    vm: &ContainerVm,
+    index: u64,
+) -> Result<Attach, DockerError> {
     let query = &call.query;
     let keys = DetachKeys::parse(query.text("detachKeys"))?;
     // Websockets had all three before they could be chosen.
-    let all = way == Way::WebSocket && call.version.is_before(42);
+    let all = way == AttachTransport::WebSocket && call.version.is_before(42);
     let wants = |stream: &str| all || query.truth(stream);
     let stdin = wants("stdin") && vm.spec.open_stdin;
     let closes_stdin = vm.spec.stdin_once && !vm.spec.tty;
@@ -120,14 +132,14 @@ fn read(way: Way, call: &Call, vm: &ContainerVm, index: u64) -> Result<Attach, D
         logs: query.truth("logs"),
         stream: query.truth("stream"),
         stdin,
-        at_eof: AtEof::of(way == Way::Upgrade, stdin, closes_stdin),
+        at_eof: AtEof::of(way == AttachTransport::Upgrade, stdin, closes_stdin),
         keys: vm.spec.tty.then_some(keys),
-        wishes: Wishes {
+        wishes: OutputOptions {
             stdout: wants("stdout"),
             stderr: wants("stderr"),
-            raw: vm.spec.tty || way == Way::WebSocket,
+            raw: vm.spec.tty || way == AttachTransport::WebSocket,
             by_line: query.truth("logs") && !query.truth("stream"),
-            ..Wishes::default()
+            ..OutputOptions::default()
         },
     })
 }
@@ -154,7 +166,7 @@ async fn forward(
     mut stdin: mpsc::Receiver<Stdin>,
 ) -> Forwarded {
     if attach.logs
-        && let Err(error) = earlier(call, &attach, output).await?
+        && let Err(error) = forward_history(call, &attach, output).await?
     {
         return Ok(Err(error));
     }
@@ -179,29 +191,29 @@ async fn forward(
         let from = OutputFrom::Offset(offset);
         StreamRequest::Attach { container, epoch, from, stdin: attach.stdin }
     };
-    let forwarding = following::attached(call, container, from, (&sender, receiver), output);
+    let forwarding = follow_migration::attached(call, container, from, (&sender, receiver), output);
     let left = tokio::select! {
         forwarded = forwarding => return forwarded,
         left = feed(&sender, &mut stdin, attach.stdin, attach.at_eof, &call.peer) => left,
     };
     let fleet = call.docker.scheduler.watch().borrow().clone();
-    if left == Left::Detached
+    if left == SessionEnd::Detached
         && let Some(vm) = fleet.container(attach.run.container)
     {
-        call.tell(vm, Deed::Detached).await;
+        call.tell(vm, DockerAction::Detached).await;
     }
     Ok(Ok(()))
 }
 
 /// What was written before: with `stream`, only that of runs before the one attached to, which is
 /// then attached to from its start.
-async fn earlier(call: &Call, attach: &Attach, output: &mut Output) -> Forwarded {
+async fn forward_history(call: &Call, attach: &Attach, output: &mut Output) -> Forwarded {
     let fleet = call.docker.scheduler.watch().borrow().clone();
     let Some(vm) = fleet.container(attach.run.container) else { return Ok(Ok(())) };
     let epoch = attach.run.epoch;
     let upto = match attach.run.present {
-        Present::Running | Present::Starting if attach.stream => Epoch(epoch.0.saturating_sub(1)),
-        Present::Running | Present::Starting | Present::Down => epoch,
+        RunPhase::Running | RunPhase::Starting if attach.stream => Epoch(epoch.0.saturating_sub(1)),
+        RunPhase::Running | RunPhase::Starting | RunPhase::Down => epoch,
     };
     if upto == Epoch(0) {
         return Ok(Ok(()));

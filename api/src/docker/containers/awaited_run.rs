@@ -6,12 +6,12 @@
 
 use super::logs;
 use crate::docker::call::Call;
-use crate::outcome::{self, Ending};
+use crate::outcome::{self, SchedulerStopping};
 use crate::streams::{NodeStream, StreamError};
 use berth_model::stream::{OutputFrom, StreamRefusal, StreamRequest};
 use berth_model::{
-    ContainerId, ContainerVm, DatastoreId, Deed, Epoch, Happening, Host, HostId, HostState, Named,
-    Timestamp, VmState,
+    ContainerId, ContainerVm, DatastoreId, DockerAction, DockerEvent, DockerEventSubject, Epoch,
+    Host, HostId, HostState, Timestamp, VmState,
 };
 use berth_scheduler::Fleet;
 use futures_util::StreamExt as _;
@@ -20,9 +20,9 @@ use std::time::Duration;
 
 /// A node that has not yet got its assignment is asked again after this long, or at the next
 /// change of the fleet.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Hosts that are asked at once for a run that nobody saw here.
-const ASKED_MAX: usize = 64;
+const QUERIED_HOSTS_MAX: usize = 64;
 
 /// A run as its client found it.
 pub struct AwaitedRun {
@@ -32,13 +32,13 @@ pub struct AwaitedRun {
     /// The epoch at that time.
     pub epoch: Epoch,
     /// Whether that run goes on, and whether its process ran already.
-    pub present: Present,
+    pub present: RunPhase,
     datastore: Option<DatastoreId>,
 }
 
 /// The state of the run when the client attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Present {
+pub enum RunPhase {
     Running,
     Starting,
     /// The next one is awaited.
@@ -48,13 +48,13 @@ pub enum Present {
 impl AwaitedRun {
     pub fn new(vm: &ContainerVm, index: u64) -> Self {
         let present = match &vm.state {
-            VmState::Running { .. } => Present::Running,
-            VmState::Starting { .. } => Present::Starting,
+            VmState::Running { .. } => RunPhase::Running,
+            VmState::Starting { .. } => RunPhase::Starting,
             VmState::Pending { .. }
             | VmState::Created
             | VmState::Waiting { .. }
             | VmState::Exited { .. }
-            | VmState::Removing { .. } => Present::Down,
+            | VmState::Removing { .. } => RunPhase::Down,
         };
         Self { container: vm.id, index, epoch: vm.epoch, present, datastore: vm.datastore }
     }
@@ -62,7 +62,7 @@ impl AwaitedRun {
 
 /// The location of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Target {
+enum RunLocation {
     /// It has a host.
     On { host: HostId, epoch: Epoch, up: bool, started_at: Option<Timestamp> },
     /// It is over, and its container was removed before this replica saw it run.
@@ -72,10 +72,10 @@ enum Target {
 }
 
 /// `seen`: the index up to which it is known not to have ended.
-fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<Target> {
+fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
     let wanted = match run.present {
-        Present::Running | Present::Starting => run.epoch,
-        Present::Down => fleet.incarnation().epoch_after(run.epoch),
+        RunPhase::Running | RunPhase::Starting => run.epoch,
+        RunPhase::Down => fleet.incarnation().epoch_after(run.epoch),
     };
     let Some(vm) = fleet.container(run.container) else {
         let missed = match fleet.happenings_after(seen) {
@@ -83,31 +83,32 @@ fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<Target> {
             // Too much happened since to say.
             Err(_) => Some(wanted),
         };
-        return Some(missed.map_or(Target::Nothing, Target::Missed));
+        return Some(missed.map_or(RunLocation::Nothing, RunLocation::Missed));
     };
-    let on =
-        |host: HostId, up, started_at| Some(Target::On { host, epoch: vm.epoch, up, started_at });
+    let on = |host: HostId, up, started_at| {
+        Some(RunLocation::On { host, epoch: vm.epoch, up, started_at })
+    };
     if vm.epoch < wanted {
         let removed = matches!(vm.state, VmState::Removing { .. });
-        return removed.then_some(Target::Nothing);
+        return removed.then_some(RunLocation::Nothing);
     }
     match &vm.state {
         VmState::Starting { host, .. } => on(*host, true, None),
         VmState::Running { host, started_at, .. } => on(*host, true, Some(*started_at)),
         VmState::Exited { started_at, .. } => match vm.last_host {
             Some(host) => on(host, false, *started_at),
-            None => Some(Target::Nothing),
+            None => Some(RunLocation::Nothing),
         },
         VmState::Removing { host, .. } => match host.or(vm.last_host) {
             Some(host) => on(host, false, None),
-            None => Some(Target::Nothing),
+            None => Some(RunLocation::Nothing),
         },
         // It ran and is started again: its output is in the log.
         VmState::Waiting { ended, .. } => match vm.last_host {
             Some(host) => on(host, false, ended.as_ref().and_then(|ended| ended.started_at)),
-            None => Some(Target::Nothing),
+            None => Some(RunLocation::Nothing),
         },
-        VmState::Pending { .. } | VmState::Created => Some(Target::Nothing),
+        VmState::Pending { .. } | VmState::Created => Some(RunLocation::Nothing),
     }
 }
 
@@ -120,8 +121,8 @@ pub async fn open(
     stdin: bool,
 ) -> Result<Option<(NodeStream, Epoch)>, StreamError> {
     let from = match run.present {
-        Present::Running if !whole => OutputFrom::Now,
-        Present::Running | Present::Starting | Present::Down => OutputFrom::Start,
+        RunPhase::Running if !whole => OutputFrom::Now,
+        RunPhase::Running | RunPhase::Starting | RunPhase::Down => OutputFrom::Start,
     };
     let mut fleets = call.docker.scheduler.watch();
     let mut seen = run.index;
@@ -134,11 +135,11 @@ pub async fn open(
         let found = found.await.map_err(|ending| StreamError::Failed(ending.to_string()))?;
         let fleet = fleets.borrow_and_update().clone();
         let (host, epoch, up, started_at) = match found {
-            Target::On { host, epoch, up, started_at } => (host, epoch, up, started_at),
-            Target::Missed(epoch) => {
-                return Ok(Some((ask_all(call, &fleet, run, (epoch, from)).await?, epoch)));
+            RunLocation::On { host, epoch, up, started_at } => (host, epoch, up, started_at),
+            RunLocation::Missed(epoch) => {
+                return Ok(Some((query_all_hosts(call, &fleet, run, (epoch, from)).await?, epoch)));
             }
-            Target::Nothing => return Ok(None),
+            RunLocation::Nothing => return Ok(None),
         };
         let node = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;
         let request = StreamRequest::Attach { container: run.container, epoch, from, stdin };
@@ -148,8 +149,8 @@ pub async fn open(
             Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_)))
                 if up =>
             {
-                if let Ok(Err(_)) = tokio::time::timeout(ASK_AGAIN, fleets.changed()).await {
-                    return Err(StreamError::Failed(Ending.to_string()));
+                if let Ok(Err(_)) = tokio::time::timeout(RETRY_INTERVAL, fleets.changed()).await {
+                    return Err(StreamError::Failed(SchedulerStopping.to_string()));
                 }
             }
             // It is over; what it wrote is in the log.
@@ -194,7 +195,7 @@ async fn from_log(
 
 /// The output of a run that came and went unseen. Its host keeps that for some seconds. Which one it was
 /// is not told any more, so that all are asked that reach its datastore.
-async fn ask_all(
+async fn query_all_hosts(
     call: &Call,
     fleet: &Fleet,
     run: &AwaitedRun,
@@ -205,7 +206,7 @@ async fn ask_all(
             && run.datastore.is_some_and(|id| host.facts.datastores.contains_key(&id))
     };
     let request = StreamRequest::Attach { container: run.container, epoch, from, stdin: false };
-    let hosts = fleet.hosts().filter(may_know).take(ASKED_MAX);
+    let hosts = fleet.hosts().filter(may_know).take(QUERIED_HOSTS_MAX);
     let mut answers: FuturesUnordered<_> =
         hosts.map(|host| call.docker.streams.open(host, request.clone())).collect();
     while let Some(answer) = answers.next().await {
@@ -222,14 +223,14 @@ fn removed() -> StreamError {
 
 /// The first run from `wanted` on that has ended.
 fn first_end<'a>(
-    mut happenings: impl Iterator<Item = &'a Happening>,
+    mut happenings: impl Iterator<Item = &'a DockerEvent>,
     container: ContainerId,
     wanted: Epoch,
 ) -> Option<Epoch> {
     happenings.find_map(|happening| {
-        let Deed::Died { epoch, .. } = happening.told.deed else { return None };
+        let DockerAction::Died { epoch, .. } = happening.told.deed else { return None };
         let own =
-            matches!(&happening.told.subject, Named::Container { id, .. } if *id == container);
+            matches!(&happening.told.subject, DockerEventSubject::Container { id, .. } if *id == container);
         (own && epoch >= wanted).then_some(epoch)
     })
 }
@@ -238,12 +239,12 @@ fn first_end<'a>(
 mod tests {
     use super::*;
     use berth_model::container::NetworkMode;
-    use berth_model::{EndpointId, Told};
+    use berth_model::{DockerEventBody, EndpointId};
 
     #[test]
     fn a_run_that_came_and_went_unseen_is_no_run_that_never_was() {
         let happening = |container: u8, deed| {
-            let subject = Named::Container {
+            let subject = DockerEventSubject::Container {
                 id: ContainerId::from_bytes([container; 32]),
                 name: "web".to_owned(),
                 image: "busybox".to_owned(),
@@ -251,15 +252,20 @@ mod tests {
                 labels: Default::default(),
             };
             let endpoint = EndpointId::from_bytes([1; 16]);
-            Happening { index: 5, at: Timestamp(7), endpoint, told: Told { subject, deed } }
+            DockerEvent {
+                index: 5,
+                at: Timestamp(7),
+                endpoint,
+                told: DockerEventBody { subject, deed },
+            }
         };
-        let died = |epoch| Deed::Died { epoch: Epoch(epoch), code: 0, lasted_ms: 1 };
+        let died = |epoch| DockerAction::Died { epoch: Epoch(epoch), code: 0, lasted_ms: 1 };
         let all = [
             happening(1, died(1)),
             happening(2, died(2)),
-            happening(1, Deed::Started),
+            happening(1, DockerAction::Started),
             happening(1, died(2)),
-            happening(1, Deed::Removed),
+            happening(1, DockerAction::Removed),
         ];
         let check = |wanted| first_end(all.iter(), ContainerId::from_bytes([1; 32]), Epoch(wanted));
         assert_eq!((check(1), check(2), check(3)), (Some(Epoch(1)), Some(Epoch(2)), None));

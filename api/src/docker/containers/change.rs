@@ -1,6 +1,6 @@
 //! `docker pause`, `unpause` and `rename`. Their state is stored in the fleet.
 
-use super::signal::{carry_out, running_on};
+use super::signal::{running_on, send_to_host};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
@@ -22,7 +22,7 @@ pub async fn pause(call: &Call, paused: bool) -> Result<Answer, DockerError> {
     }
     call.submit(view.endpoint, CommandBody::PauseContainer { id: vm.id, paused }).await?;
     let request = StreamRequest::AwaitFrozen { container: vm.id, epoch: vm.epoch, frozen: paused };
-    carry_out(call, host, request).await?;
+    send_to_host(call, host, request).await?;
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
 

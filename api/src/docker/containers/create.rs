@@ -6,9 +6,9 @@ use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::fields;
 use crate::docker::networks::attaching;
-use crate::docker::volumes::mounting::Mounting;
+use crate::docker::volumes::mounting::MountPlan;
 use crate::docker::volumes::place;
-use crate::outcome::{self, Created};
+use crate::outcome::{self, CreateOutcome};
 use crate::translate::container::request::CreateRequest;
 use crate::translate::container::spec;
 use crate::translate::image::platform;
@@ -17,7 +17,7 @@ use berth_model::command::{CommandBody, NewContainer};
 use berth_model::container::NetworkMode;
 use berth_model::{ContainerId, Image, Rejection};
 use berth_scheduler::SubmitError;
-use berth_scheduler_core::placement::Ask;
+use berth_scheduler_core::placement::PlacementQuery;
 use hyper::StatusCode;
 use rand::Rng as _;
 use serde_json::{Value, json};
@@ -64,10 +64,10 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         let network = attaching::plan(&view, &request, image, call.version);
         wanted.network = Some(network.map_err(not_of_the_image)?);
     }
-    let mut mounting = Mounting::plan(&view, &request, image).map_err(not_of_the_image)?;
+    let mut mounting = MountPlan::plan(&view, &request, image).map_err(not_of_the_image)?;
     wanted.volumes = mounting.texts();
     let id = ContainerId::random(&mut rand::rng());
-    let within = spec::Within::default();
+    let within = spec::PlacementScope::default();
     let mut merged = spec::merge(id, wanted, image, reference, &defaults, within, body)?;
     merged.warnings.extend(attaching::warning(&view, &merged.spec.network));
     let new = NewContainer {
@@ -77,7 +77,9 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         labels: std::collections::BTreeMap::new(),
         reservation: None,
     };
-    if let Err(error) = make(&call, &view, image, new, wanted_name, &mut mounting).await {
+    if let Err(error) =
+        create_with_dependencies(&call, &view, image, new, wanted_name, &mut mounting).await
+    {
         mounting.take_back(&call, &view).await;
         return Err(error);
     }
@@ -108,20 +110,20 @@ fn body_to_keep(body: &str, document: &Value) -> Result<String, DockerError> {
 }
 
 /// Its volumes first and the network that it needs, then the container itself.
-async fn make(
+async fn create_with_dependencies(
     call: &Call,
     view: &View,
     image: &Image,
     mut new: NewContainer,
     wanted_name: Option<String>,
-    mounting: &mut Mounting,
+    mounting: &mut MountPlan,
 ) -> Result<(), DockerError> {
     mounting.make(call, view, &new.spec).await.map_err(not_of_the_image)?;
     new.spec.volumes = mounting.texts();
-    attaching::make(call, view, &new.spec.network).await?;
+    attaching::ensure_default(call, view, &new.spec.network).await?;
     let (id, fleet) = (new.id, call.newest());
     let demand = place::demand(&fleet, &new.spec);
-    let ask = Ask::create(view.endpoint, &demand, &new.spec.labels, None);
+    let ask = PlacementQuery::create(view.endpoint, &demand, &new.spec.labels, None);
     call.bringing().before_create(&fleet, image, &ask).await;
     let index = commit(call, view, new, wanted_name).await?;
     settle(call, view, id, index).await
@@ -154,7 +156,7 @@ async fn commit(
     let mut attempt = 0;
     loop {
         let draw = rand::rng().random();
-        match create(name::made_up(draw, attempt)).await {
+        match create(name::generate(draw, attempt)).await {
             Ok(accepted) => return Ok(accepted.revision.index),
             Err(SubmitError::Rejected(Rejection::NameTaken { .. })) if attempt < NAMES_MAX => {
                 attempt += 1;
@@ -169,19 +171,23 @@ async fn settle(call: &Call, view: &View, id: ContainerId, index: u64) -> Result
     let mut fleets = call.docker.scheduler.watch();
     let placed = outcome::settled(&mut fleets, index, |fleet| outcome::created(fleet, id));
     let error = match tokio::time::timeout(PLACE_DEADLINE, placed).await {
-        Ok(Ok(Created::Placed)) => return Ok(()),
-        Ok(Ok(Created::Removed)) => {
-            return Err(DockerError::conflict("the container was removed while it was being \
-                 created"));
+        Ok(Ok(CreateOutcome::Placed)) => return Ok(()),
+        Ok(Ok(CreateOutcome::Removed)) => {
+            return Err(DockerError::conflict(
+                "the container was removed while it was being \
+                 created",
+            ));
         }
-        Ok(Ok(Created::Refused(explanation))) => {
+        Ok(Ok(CreateOutcome::Refused(explanation))) => {
             let fleet = call.newest();
-            let lie = fleet.container(id).map(|vm| place::lie(&fleet, &vm.spec));
+            let lie = fleet.container(id).map(|vm| place::location_hint(&fleet, &vm.spec));
             DockerError::no_room("take the container", &explanation, &lie.unwrap_or_default())
         }
         Ok(Err(ending)) => ending.into(),
-        Err(_) => DockerError::unavailable("timed out waiting for the container to be placed; try \
-             again"),
+        Err(_) => DockerError::unavailable(
+            "timed out waiting for the container to be placed; try \
+             again",
+        ),
     };
     let remove = CommandBody::RemoveContainer { id, force: true };
     match call.submit(view.endpoint, remove).await {

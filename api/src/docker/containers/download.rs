@@ -9,12 +9,12 @@
 //!
 //! Does not: report the reason for an abort. A response that has started cannot carry an error.
 
-use super::following;
+use super::follow_migration;
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::call::Call;
-use crate::streams::{NodeStream, Piece, StreamError};
+use crate::streams::{NodeStream, StreamChunk, StreamError};
 use berth_model::ContainerVm;
-use berth_model::container::errand::Errand;
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::stream::StreamRequest;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
@@ -25,24 +25,24 @@ const TAR: &str = "application/x-tar";
 /// What a client has of an archive.
 #[derive(Default)]
 struct Sent {
-    all: Beginning,
+    all: ArchivePrefix,
     /// Of one that is packed again, until that has come as far.
-    again: Option<Beginning>,
+    again: Option<ArchivePrefix>,
 }
 
 /// The length and digest of a prefix of an archive.
 #[derive(Default)]
-struct Beginning {
+struct ArchivePrefix {
     length: u64,
     digest: Sha256,
 }
 
 /// The repeated archive does not start with the bytes that the client has received.
-struct Changed;
+struct ArchiveChanged;
 
 pub fn send_archive(stream: NodeStream) -> Answer {
     let (answer, sender) = answer::stream(TAR);
-    tokio::spawn(async move { see_through(forward(stream, &sender, Ok), &sender).await });
+    tokio::spawn(async move { send_while_connected(forward(stream, &sender, Ok), &sender).await });
     answer
 }
 
@@ -50,7 +50,7 @@ pub fn send_archive(stream: NodeStream) -> Answer {
 pub fn send_following(
     call: Call,
     vm: &ContainerVm,
-    errand: Errand,
+    errand: GuestOperation,
     mut stream: NodeStream,
 ) -> Answer {
     let (answer, sender) = answer::stream(TAR);
@@ -67,17 +67,20 @@ pub fn send_following(
                 };
                 tracing::info!(%container, sent = sent.all.length, "resuming an archive download \
                      after a migration");
-                sent.again = Some(Beginning::default());
-                stream = following::open(&call, container, to, &request).await?;
+                sent.again = Some(ArchivePrefix::default());
+                stream = follow_migration::open(&call, container, to, &request).await?;
             }
         };
-        see_through(sending, &sender).await;
+        send_while_connected(sending, &sender).await;
     });
     answer
 }
 
 /// As long as the client is there.
-async fn see_through(sending: impl Future<Output = Result<(), StreamError>>, sender: &BodySender) {
+async fn send_while_connected(
+    sending: impl Future<Output = Result<(), StreamError>>,
+    sender: &BodySender,
+) {
     let sent = tokio::select! {
         sent = sending => sent,
         () = sender.closed() => return,
@@ -93,13 +96,15 @@ async fn see_through(sending: impl Future<Output = Result<(), StreamError>>, sen
 async fn forward(
     stream: NodeStream,
     sender: &BodySender,
-    mut news: impl FnMut(Bytes) -> Result<Bytes, Changed>,
+    mut news: impl FnMut(Bytes) -> Result<Bytes, ArchiveChanged>,
 ) -> Result<(), StreamError> {
     let (_kept, mut receiver) = stream.split();
     loop {
         let data = match receiver.next().await? {
-            Some(Piece::Output { data, .. }) => news(data)?,
-            Some(Piece::NotStarted(failure)) => return Err(StreamError::Failed(failure.text)),
+            Some(StreamChunk::Output { data, .. }) => news(data)?,
+            Some(StreamChunk::NotStarted(failure)) => {
+                return Err(StreamError::Failed(failure.text));
+            }
             Some(_) => continue,
             None => return Ok(()),
         };
@@ -112,13 +117,13 @@ async fn forward(
 
 impl Sent {
     /// What the client lacks of the next piece.
-    fn news(&mut self, mut data: Bytes) -> Result<Bytes, Changed> {
+    fn news(&mut self, mut data: Bytes) -> Result<Bytes, ArchiveChanged> {
         if let Some(again) = &mut self.again {
             let behind = usize::try_from(self.all.length - again.length).unwrap_or(usize::MAX);
             again.add(&data.split_to(behind.min(data.len())));
             if again.length == self.all.length {
                 if again.digest.clone().finalize() != self.all.digest.clone().finalize() {
-                    return Err(Changed);
+                    return Err(ArchiveChanged);
                 }
                 self.again = None;
             }
@@ -127,20 +132,20 @@ impl Sent {
         Ok(data)
     }
 
-    fn end(&self) -> Result<(), Changed> {
-        if self.again.is_some() { Err(Changed) } else { Ok(()) }
+    fn end(&self) -> Result<(), ArchiveChanged> {
+        if self.again.is_some() { Err(ArchiveChanged) } else { Ok(()) }
     }
 }
 
-impl Beginning {
+impl ArchivePrefix {
     fn add(&mut self, data: &[u8]) {
         self.length += data.len() as u64;
         self.digest.update(data);
     }
 }
 
-impl From<Changed> for StreamError {
-    fn from(Changed: Changed) -> Self {
+impl From<ArchiveChanged> for StreamError {
+    fn from(ArchiveChanged: ArchiveChanged) -> Self {
         let text = "the container has moved to another host, and files that were already sent have \
              changed";
         StreamError::Failed(text.to_owned())
@@ -155,7 +160,7 @@ mod tests {
     fn check(hosts: &[&[&'static str]]) -> Option<String> {
         let (mut sent, mut got) = (Sent::default(), Vec::new());
         for (moves, pieces) in hosts.iter().enumerate() {
-            sent.again = (moves > 0).then(Beginning::default);
+            sent.again = (moves > 0).then(ArchivePrefix::default);
             for piece in *pieces {
                 got.extend(sent.news(Bytes::from_static(piece.as_bytes())).ok()?);
             }

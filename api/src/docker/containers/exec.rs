@@ -5,19 +5,19 @@
 //! Raft log.
 
 use super::attach::wants_upgrade;
-use super::following;
-use super::hijack::{AtEof, Left, Stdin, feed, hijack};
-use super::output::{Output, Wishes};
+use super::follow_migration;
+use super::hijack::{AtEof, SessionEnd, Stdin, feed, hijack};
+use super::output::{Output, OutputOptions};
 use super::signal::running_on;
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::{fields, takeover};
-use crate::streams::{NodeStream, Piece, StreamError};
+use crate::streams::{NodeStream, StreamChunk, StreamError};
 use crate::translate::container::detach::DetachKeys;
 use crate::translate::container::exec::{self, ExecCreate, ExecStart};
 use berth_model::stream::{ExecRequest, StreamRefusal, StreamRequest};
-use berth_model::{ContainerVm, Deed, ExecId, ExecSpec, ExecStanding, ExecState, Host};
+use berth_model::{ContainerVm, DockerAction, ExecId, ExecSpec, ExecState, ExecStatus, Host};
 use berth_scheduler_core::fleet::Prefixed;
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -27,7 +27,7 @@ use tokio::sync::{Mutex, mpsc};
 const BODY_MAX: usize = 128 << 10;
 
 /// An exec's id, and where to find the exec.
-struct Subject<'a> {
+struct ExecTarget<'a> {
     exec: ExecId,
     vm: &'a ContainerVm,
     host: &'a Host,
@@ -44,11 +44,11 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let exec = ExecId::within(vm.id, &mut rand::rng());
     let command = exec::command(&spec);
     let ask = ExecRequest::Create { epoch: vm.epoch, spec };
-    match following::exec(&call, host, (vm.id, exec), ask).await {
+    match follow_migration::exec(&call, host, (vm.id, exec), ask).await {
         Ok(stream) => {
             let (_sender, mut receiver) = stream.split();
             while receiver.next().await?.is_some() {}
-            call.tell(vm, Deed::ExecCreated { exec, command }).await;
+            call.tell(vm, DockerAction::ExecCreated { exec, command }).await;
             Ok(answer::json(StatusCode::CREATED, &json!({"Id": exec.to_string()})))
         }
         // It ended between our look and the node's.
@@ -85,10 +85,10 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     let ask = ExecRequest::Start { attach, size };
     if !attach {
         let stream = open(&call, &subject, ask).await?;
-        tell_started(&call, &subject, &spec).await;
+        publish_started(&call, &subject, &spec).await;
         return detached(stream).await;
     }
-    if standing != ExecStanding::Created {
+    if standing != ExecStatus::Created {
         return Err(StreamError::Refused(StreamRefusal::ExecStarted(subject.exec)).into());
     }
     let terminal = exec::has_terminal(&spec);
@@ -97,7 +97,7 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     let at_eof = AtEof::of(upgrade, spec.stdin, !terminal);
     let answer =
         if upgrade { answer::upgraded(call.version.output_type(raw)) } else { answer::raw() };
-    let taking = takeover::ask(&call.request);
+    let taking = takeover::request_takeover(&call.request);
     tokio::spawn(async move {
         let Some(taken) = taking.done().await else { return };
         let (call, view) = (&call, &view);
@@ -108,9 +108,9 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     Ok(answer)
 }
 
-async fn tell_started(call: &Call, subject: &Subject<'_>, spec: &ExecSpec) {
+async fn publish_started(call: &Call, subject: &ExecTarget<'_>, spec: &ExecSpec) {
     let command = exec::command(spec);
-    call.tell(subject.vm, Deed::ExecStarted { exec: subject.exec, command }).await;
+    call.tell(subject.vm, DockerAction::ExecStarted { exec: subject.exec, command }).await;
 }
 
 /// Starts the process for a client that has had its answer: some lose the output that comes with it.
@@ -126,13 +126,13 @@ async fn serve(
     // It was found before.
     let Ok(subject) = subject(view, &call.name) else { return };
     let (container, exec) = (subject.vm.id, subject.exec);
-    let wishes = Wishes { stdout: true, stderr: true, raw, ..Wishes::default() };
+    let wishes = OutputOptions { stdout: true, stderr: true, raw, ..OutputOptions::default() };
     let mut output = Output::new(wishes, output);
-    let stream = match following::exec(call, subject.host, (container, exec), ask).await {
+    let stream = match follow_migration::exec(call, subject.host, (container, exec), ask).await {
         Ok(stream) => stream,
         Err(error) => return output.fail(&error).await,
     };
-    tell_started(call, &subject, spec).await;
+    publish_started(call, &subject, spec).await;
     let (sender, receiver) = stream.split();
     let sender = Mutex::new(sender);
     let from = |leg| {
@@ -140,7 +140,7 @@ async fn serve(
         StreamRequest::Exec { container, exec, ask }
     };
     let left = tokio::select! {
-        forwarded = following::attached(call, container, from, (&sender, receiver), &mut output) => {
+        forwarded = follow_migration::attached(call, container, from, (&sender, receiver), &mut output) => {
             if let Ok(Err(error)) = forwarded {
                 output.fail(&error).await;
             }
@@ -148,8 +148,8 @@ async fn serve(
         }
         left = feed(&sender, &mut stdin, spec.stdin, at_eof, &call.peer) => left,
     };
-    if left == Left::Detached {
-        call.tell(subject.vm, Deed::ExecDetached { exec: subject.exec }).await;
+    if left == SessionEnd::Detached {
+        call.tell(subject.vm, DockerAction::ExecDetached { exec: subject.exec }).await;
     }
 }
 
@@ -157,7 +157,7 @@ async fn serve(
 async fn detached(stream: NodeStream) -> Result<Answer, DockerError> {
     let (_sender, mut receiver) = stream.split();
     while let Some(piece) = receiver.next().await? {
-        if let Piece::NotStarted(failure) = piece {
+        if let StreamChunk::NotStarted(failure) = piece {
             return Err(DockerError::bad(exec::not_started(&failure)));
         }
     }
@@ -191,28 +191,28 @@ async fn read_body(call: &mut Call) -> Result<Value, DockerError> {
         .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))
 }
 
-fn subject<'a>(view: &'a View, name: &str) -> Result<Subject<'a>, DockerError> {
+fn subject<'a>(view: &'a View, name: &str) -> Result<ExecTarget<'a>, DockerError> {
     let missing = || DockerError::no_such_exec(name);
     let exec: ExecId = name.parse().map_err(|_| missing())?;
     let found = view.fleet.container_by_prefix(view.endpoint, &exec.container_prefix());
     let Prefixed::One(vm) = found else { return Err(missing()) };
     let host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
     let host = host.and_then(|host| view.fleet.host(host)).ok_or_else(missing)?;
-    Ok(Subject { exec, vm, host })
+    Ok(ExecTarget { exec, vm, host })
 }
 
 async fn open(
     call: &Call,
-    subject: &Subject<'_>,
+    subject: &ExecTarget<'_>,
     ask: ExecRequest,
 ) -> Result<NodeStream, DockerError> {
-    Ok(following::exec(call, subject.host, (subject.vm.id, subject.exec), ask).await?)
+    Ok(follow_migration::exec(call, subject.host, (subject.vm.id, subject.exec), ask).await?)
 }
 
-async fn state(call: &Call, subject: &Subject<'_>) -> Result<ExecState, DockerError> {
+async fn state(call: &Call, subject: &ExecTarget<'_>) -> Result<ExecState, DockerError> {
     let (_sender, mut receiver) = open(call, subject, ExecRequest::Inspect).await?.split();
     while let Some(piece) = receiver.next().await? {
-        if let Piece::Exec(state) = piece {
+        if let StreamChunk::Exec(state) = piece {
             return Ok(*state);
         }
     }

@@ -6,7 +6,7 @@
 use crate::docker::answer::BodySender;
 use crate::docker::call::Call;
 use crate::docker::peer::Peer;
-use crate::docker::takeover::{Reader, Taken, Writer};
+use crate::docker::takeover::{RawConnection, Reader, Writer};
 use crate::listener::stopped;
 use crate::streams::StreamSender;
 use crate::translate::container::detach::DetachKeys;
@@ -57,7 +57,7 @@ impl AtEof {
 
 /// How a client's session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Left {
+pub enum SessionEnd {
     /// The process ended, or the client went.
     Over,
     Detached,
@@ -67,7 +67,7 @@ pub enum Left {
 /// it says; `keys` detach it.
 pub async fn hijack<S: Future<Output = ()>>(
     call: &Call,
-    taken: Taken,
+    taken: RawConnection,
     keys: Option<DetachKeys>,
     session: impl FnOnce(BodySender, mpsc::Receiver<Stdin>) -> S,
 ) {
@@ -119,10 +119,10 @@ pub async fn feed(
     wanted: bool,
     at_eof: AtEof,
     peer: &Peer,
-) -> Left {
+) -> SessionEnd {
     loop {
         let sent = match stdin.recv().await {
-            Some(Stdin::Detached) => return Left::Detached,
+            Some(Stdin::Detached) => return SessionEnd::Detached,
             Some(Stdin::Data(data)) if wanted => {
                 unless_gone(async { sender.lock().await.data(&data).await }, peer.lost()).await
             }
@@ -135,17 +135,17 @@ pub async fn feed(
                 AtEof::Leave => {
                     // What it has sent may be on its way after a run that moved.
                     drop(unless_gone(sender.lock(), peer.lost()).await);
-                    return Left::Over;
+                    return SessionEnd::Over;
                 }
             },
-            Some(Stdin::Gone) => return Left::Over,
+            Some(Stdin::Gone) => return SessionEnd::Over,
             None => break,
         };
         match sent {
             Some(Ok(())) => {}
             // The other half hears why.
             Some(Err(_)) => break,
-            None => return Left::Over,
+            None => return SessionEnd::Over,
         }
     }
     std::future::pending().await
@@ -245,6 +245,6 @@ mod tests {
         let sender = Mutex::new(StreamSender::to("host-2", sender));
         let feeding = feed(&sender, &mut stdin, true, AtEof::CloseStdin, &peer);
         let left = tokio::time::timeout(Duration::from_secs(100), feeding).await;
-        assert_eq!(left.expect("it is let go"), Left::Over);
+        assert_eq!(left.expect("it is let go"), SessionEnd::Over);
     }
 }

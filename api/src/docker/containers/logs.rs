@@ -1,7 +1,7 @@
 //! `docker logs`: output of all runs, from the datastore.
 
-use super::following;
-use super::output::{ClientGone, Output, Wishes};
+use super::follow_migration;
+use super::output::{ClientGone, Output, OutputOptions};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
@@ -31,7 +31,7 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     }
     let raw = vm.spec.tty;
     let (answer, sender) = answer::stream(call.version.output_type(raw));
-    let wishes = Wishes {
+    let wishes = OutputOptions {
         stdout,
         stderr,
         raw,
@@ -64,14 +64,14 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     tokio::spawn(async move {
         let from = |offset| StreamRequest::LogsFrom { container, datastore, epoch, offset, until };
         let forwarded = tokio::select! {
-            forwarded = following::logs(&call, container, stream, &mut output, from) => forwarded,
+            forwarded = follow_migration::logs(&call, container, stream, &mut output, from) => forwarded,
             () = call.peer.hung_up() => return,
             () = call.dismissed() => Ok(Err(
                 crate::streams::StreamError::Failed("your token has expired or was \
                      revoked".to_owned()),
             )),
             () = stopped(call.docker.stop.clone()) => Ok(Err(
-                crate::streams::StreamError::Failed(outcome::Ending.to_string()),
+                crate::streams::StreamError::Failed(outcome::SchedulerStopping.to_string()),
             )),
         };
         match forwarded {
@@ -88,19 +88,21 @@ pub fn source<'a>(
     fleet: &'a Fleet,
     vm: &ContainerVm,
 ) -> Result<(&'a Host, DatastoreId), DockerError> {
-    source_that(fleet, vm, |_| true)
+    source_matching(fleet, vm, |_| true)
 }
 
 /// The same of the hosts that fit.
-pub fn source_that<'a>(
+pub fn source_matching<'a>(
     fleet: &'a Fleet,
     vm: &ContainerVm,
     fits: impl Fn(&Host) -> bool,
 ) -> Result<(&'a Host, DatastoreId), DockerError> {
-    let datastore = vm
-        .datastore
-        .ok_or_else(|| DockerError::conflict("the container has no logs yet: it has not been \
-             placed on a datastore"))?;
+    let datastore = vm.datastore.ok_or_else(|| {
+        DockerError::conflict(
+            "the container has no logs yet: it has not been \
+             placed on a datastore",
+        )
+    })?;
     let own = match &vm.state {
         VmState::Starting { host, .. } | VmState::Running { host, .. } => Some(*host),
         VmState::Pending { .. }

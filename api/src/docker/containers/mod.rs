@@ -1,18 +1,18 @@
 //! Handlers of the container routes, with one file for each group of routes.
 
-pub mod answers;
 pub mod attach;
 mod awaited_run;
 pub mod change;
+pub mod compression;
 pub mod create;
 pub mod download;
-pub mod errand;
 pub mod exec;
-mod following;
+mod follow_migration;
+pub mod guest_operations;
+pub mod guest_replies;
 pub mod hijack;
 pub mod logs;
 mod output;
-pub mod packed;
 pub mod prune;
 pub mod run;
 pub mod show;

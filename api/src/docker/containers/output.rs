@@ -2,7 +2,7 @@
 //! optionally adds timestamps.
 
 use crate::docker::answer::BodySender;
-use crate::streams::{Piece, StreamError, StreamReceiver};
+use crate::streams::{StreamChunk, StreamError, StreamReceiver};
 use crate::translate::container::exec;
 use crate::translate::container::frame::{self, Channel, LineFrames, LineTimes};
 use crate::translate::time;
@@ -12,7 +12,7 @@ use std::io;
 
 /// The output that a client requested, and its format.
 #[derive(Clone, Debug, Default)]
-pub struct Wishes {
+pub struct OutputOptions {
     pub stdout: bool,
     pub stderr: bool,
     /// A terminal's output has no frames.
@@ -30,19 +30,19 @@ pub struct Wishes {
 
 /// Writes output for one client.
 pub struct Output {
-    wishes: Wishes,
-    stdout: Lines,
-    stderr: Lines,
+    wishes: OutputOptions,
+    stdout: LineState,
+    stderr: LineState,
     sender: BodySender,
 }
 
 /// The line state of stdout or stderr.
-struct Lines {
+struct LineState {
     times: LineTimes,
     frames: LineFrames,
 }
 
-impl Lines {
+impl LineState {
     fn new(channel: Channel) -> Self {
         Self { times: LineTimes::default(), frames: LineFrames::new(channel) }
     }
@@ -53,8 +53,8 @@ impl Lines {
 pub struct ClientGone;
 
 impl Output {
-    pub fn new(wishes: Wishes, sender: BodySender) -> Self {
-        let (stdout, stderr) = (Lines::new(Channel::Stdout), Lines::new(Channel::Stderr));
+    pub fn new(wishes: OutputOptions, sender: BodySender) -> Self {
+        let (stdout, stderr) = (LineState::new(Channel::Stdout), LineState::new(Channel::Stderr));
         Self { wishes, stdout, stderr, sender }
     }
 
@@ -87,25 +87,25 @@ impl Output {
                 () = sender.closed() => return Err(ClientGone),
             };
             match piece {
-                Ok(Some(Piece::Output { stream, time_ns, data })) => {
+                Ok(Some(StreamChunk::Output { stream, time_ns, data })) => {
                     self.write(stream, time_ns, data).await?;
                 }
                 // Loads go elsewhere; what a confused node sends is left out.
                 Ok(Some(
-                    Piece::Progress { .. }
-                    | Piece::Loaded(_)
-                    | Piece::Stats(_)
-                    | Piece::Exec(_)
-                    | Piece::Health(_)
-                    | Piece::DiskUse(_)
-                    | Piece::Layer { .. }
-                    | Piece::Pulling { .. }
-                    | Piece::Pushed { .. }
-                    | Piece::Distribution(_)
-                    | Piece::Collected { .. }
-                    | Piece::Found(_),
+                    StreamChunk::Progress { .. }
+                    | StreamChunk::Loaded(_)
+                    | StreamChunk::Stats(_)
+                    | StreamChunk::Exec(_)
+                    | StreamChunk::Health(_)
+                    | StreamChunk::DiskUse(_)
+                    | StreamChunk::Layer { .. }
+                    | StreamChunk::Pulling { .. }
+                    | StreamChunk::Pushed { .. }
+                    | StreamChunk::Distribution(_)
+                    | StreamChunk::Collected { .. }
+                    | StreamChunk::Found(_),
                 )) => {}
-                Ok(Some(Piece::NotStarted(failure))) => {
+                Ok(Some(StreamChunk::NotStarted(failure))) => {
                     let text = format!("{}\r\n", exec::not_started(&failure));
                     self.write(OutputStream::Stdout, 0, text.into()).await?;
                 }

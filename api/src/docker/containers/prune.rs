@@ -4,7 +4,7 @@ use crate::clock;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::docker::{disk_use, telling};
+use crate::docker::{disk_use, event_publisher};
 use crate::translate::filter::Filters;
 use berth_model::command::CommandBody;
 use berth_model::{Bytes, ContainerVm, VmState};
@@ -39,7 +39,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
             Err(error) => return Err(error.into()),
         }
     }
-    let told = telling::of_prune(Bytes(reclaimed));
+    let told = event_publisher::of_prune(Bytes(reclaimed));
     call.docker.teller.tell_all(&call.caller, view.endpoint, told).await;
     let shown = json!({"ContainersDeleted": removed, "SpaceReclaimed": reclaimed});
     Ok(answer::json(StatusCode::OK, &shown))

@@ -5,12 +5,14 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::volumes::{self, place};
-use crate::outcome::{self, Started};
+use crate::outcome::{self, StartOutcome};
 use crate::translate::container::{self, signal};
 use berth_model::command::CommandBody;
 use berth_model::container::StopOrder;
 use berth_model::stream::StreamRequest;
-use berth_model::{ContainerId, ContainerVm, Deed, Epoch, Exit, FeatureLevel, Rejection, VmState};
+use berth_model::{
+    ContainerId, ContainerVm, DockerAction, Epoch, Exit, FeatureLevel, Rejection, VmState,
+};
 use berth_scheduler::SubmitError;
 use hyper::StatusCode;
 use std::time::Duration;
@@ -26,7 +28,7 @@ const START_BODY_MAX: usize = 64 << 10;
 const GRACE_SECONDS: u32 = 10;
 
 /// The container to start, as it was before the start.
-struct Subject {
+struct StartTarget {
     id: ContainerId,
     name: String,
     epoch: Epoch,
@@ -61,7 +63,7 @@ async fn start_and_settle(
     vm: &ContainerVm,
     (command, deadline): (CommandBody, Duration),
 ) -> Result<Answer, DockerError> {
-    let subject = Subject {
+    let subject = StartTarget {
         id: vm.id,
         name: call.name.clone(),
         epoch: vm.epoch,
@@ -90,7 +92,7 @@ async fn start_and_settle(
             | Rejection::NoSuchNetwork(_)),
         )) if subject.auto_remove => {
             let refusal = refused(SubmitError::Rejected(held), &vm.name);
-            return Err(told(refusal, take_back(call, view, &subject).await));
+            return Err(start_error(refusal, cancel_start(call, view, &subject).await));
         }
         Err(error) => return Err(refused(error, &vm.name)),
     };
@@ -102,20 +104,20 @@ async fn start_and_settle(
         if ends { None } else { outcome::started(fleet, subject.id, index, Some(subject.epoch)) }
     });
     match tokio::time::timeout(deadline, started).await {
-        Ok(Ok(Started::Ran)) => {
+        Ok(Ok(StartOutcome::Ran)) => {
             set_console_size(call, subject.id, vm).await;
             Ok(answer::empty(StatusCode::NO_CONTENT))
         }
-        Ok(Ok(Started::Refused(explanation))) => {
-            let lie = place::lie(&view.fleet, &vm.spec);
+        Ok(Ok(StartOutcome::Refused(explanation))) => {
+            let lie = place::location_hint(&view.fleet, &vm.spec);
             let refusal = DockerError::no_room("run the container", &explanation, &lie);
-            Err(told(refusal, take_back(call, view, &subject).await))
+            Err(start_error(refusal, cancel_start(call, view, &subject).await))
         }
-        Ok(Ok(Started::Failed(exit))) => Err(failed(&exit)),
-        Ok(Ok(Started::TakenBack)) => {
+        Ok(Ok(StartOutcome::Failed(exit))) => Err(failed(&exit)),
+        Ok(Ok(StartOutcome::TakenBack)) => {
             Err(DockerError::conflict("the container was stopped before it started"))
         }
-        Ok(Ok(Started::Removed)) => Err(DockerError::no_such_container(&subject.name)),
+        Ok(Ok(StartOutcome::Removed)) => Err(DockerError::no_such_container(&subject.name)),
         Ok(Err(ending)) => Err(ending.into()),
         Err(_) => Err(DockerError::new(
             StatusCode::GATEWAY_TIMEOUT,
@@ -141,7 +143,7 @@ fn refused(error: SubmitError, name: &str) -> DockerError {
 
 /// A start that found no host is not left waiting: its client is told that it failed. What was to be
 /// removed at its end is removed, for the client waits for that.
-async fn take_back(call: &Call, view: &View, subject: &Subject) -> Result<(), SubmitError> {
+async fn cancel_start(call: &Call, view: &View, subject: &StartTarget) -> Result<(), SubmitError> {
     if !subject.auto_remove {
         let body = CommandBody::StopContainer { id: subject.id, order: None };
         return call.submit(view.endpoint, body).await.map(drop);
@@ -155,7 +157,7 @@ async fn take_back(call: &Call, view: &View, subject: &Subject) -> Result<(), Su
 }
 
 /// What a client hears of a refused start. One that may still wait for a host may yet run.
-fn told(refusal: DockerError, taken_back: Result<(), SubmitError>) -> DockerError {
+fn start_error(refusal: DockerError, taken_back: Result<(), SubmitError>) -> DockerError {
     match taken_back {
         Ok(())
         | Err(SubmitError::Rejected(Rejection::NoSuchContainer(_) | Rejection::BeingRemoved(_))) => {
@@ -215,7 +217,7 @@ pub async fn stop(call: &Call) -> Result<Answer, DockerError> {
     if !can_stop(vm) {
         return Ok(answer::empty(StatusCode::NOT_MODIFIED));
     }
-    bring_down(call, &view, vm, stop_order(call, vm)?).await?;
+    stop_and_wait(call, &view, vm, stop_order(call, vm)?).await?;
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
 
@@ -228,7 +230,7 @@ pub async fn restart(call: &Call) -> Result<Answer, DockerError> {
     if view.fleet.feature_level() < FeatureLevel::RESTARTS {
         // Some replica of the cell does not know it yet.
         if can_stop(vm) {
-            bring_down(call, &view, vm, order).await?;
+            stop_and_wait(call, &view, vm, order).await?;
         }
         view = call.view().await?;
         command = CommandBody::StartContainer { id };
@@ -237,7 +239,7 @@ pub async fn restart(call: &Call) -> Result<Answer, DockerError> {
     let down = order.grace_seconds.map(|grace| Duration::from_secs(grace.into()) + STOP_SLACK);
     let deadline = down.map_or(Duration::MAX, |down| down + START_DEADLINE);
     let answer = start_and_settle(call, &view, vm, (command, deadline)).await?;
-    call.tell(vm, Deed::Restarted).await;
+    call.tell(vm, DockerAction::Restarted).await;
     Ok(answer)
 }
 
@@ -261,7 +263,7 @@ fn stop_order(call: &Call, vm: &ContainerVm) -> Result<StopOrder, DockerError> {
 }
 
 /// Orders the stop and waits until nothing of it runs.
-pub async fn bring_down(
+pub async fn stop_and_wait(
     call: &Call,
     view: &View,
     vm: &ContainerVm,
@@ -338,10 +340,10 @@ mod tests {
         let refusal = || DockerError::unavailable("no host has room");
         let id = ContainerId::from_bytes([1; 32]);
         let gone = SubmitError::Rejected(Rejection::NoSuchContainer(id));
-        assert_eq!(told(refusal(), Ok(())), refusal());
-        assert_eq!(told(refusal(), Err(gone)), refusal());
+        assert_eq!(start_error(refusal(), Ok(())), refusal());
+        assert_eq!(start_error(refusal(), Err(gone)), refusal());
         for error in [SubmitError::Unknown, SubmitError::Rejected(Rejection::DeadlinePassed)] {
-            let message = told(refusal(), Err(error)).message;
+            let message = start_error(refusal(), Err(error)).message;
             assert!(message.contains("the container may still start"), "{message}");
         }
     }

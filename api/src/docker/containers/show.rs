@@ -5,7 +5,7 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::disk_use;
 use crate::docker::error::DockerError;
-use crate::streams::Piece;
+use crate::streams::StreamChunk;
 use crate::translate::container::listing::{self, Listing};
 use crate::translate::container::{self, exec, health};
 use crate::translate::filter::Filters;
@@ -60,7 +60,7 @@ async fn health(call: &Call, view: &View, vm: &ContainerVm) -> Option<HealthRepo
     let request = StreamRequest::Health { container: vm.id, epoch: vm.epoch };
     let host = view.fleet.host(*host)?;
     match call.docker.streams.ask(host, request).await {
-        Ok(Some(Piece::Health(report))) => Some(*report),
+        Ok(Some(StreamChunk::Health(report))) => Some(*report),
         Ok(_) => Some(known),
         Err(error) => {
             tracing::debug!(%error, "cannot get health check results from the host");
@@ -70,7 +70,7 @@ async fn health(call: &Call, view: &View, vm: &ContainerVm) -> Option<HealthRepo
 }
 
 /// Whether its image is the one that is wanted, or was made on top of it.
-fn comes_from(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
+fn has_ancestor(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
     let Ok(wanted) = view.image(wanted) else { return false };
     let below = |id: &ImageId| view.fleet.image(view.endpoint, *id).and_then(image::parent);
     std::iter::successors(Some(vm.spec.image), below).any(|id| id == wanted.id)
@@ -107,7 +107,7 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
     let shown = listing.select(
         view.fleet.containers_of(view.endpoint),
         |name| view.container(name).ok(),
-        |wanted, vm| comes_from(&view, wanted, vm),
+        |wanted, vm| has_ancestor(&view, wanted, vm),
         |wanted, vm| mounts(&view, wanted, vm),
         is_on,
     );

@@ -8,7 +8,7 @@ use crate::translate::container::signal;
 use berth_model::command::CommandBody;
 use berth_model::container::StopOrder;
 use berth_model::stream::{StreamRefusal, StreamRequest};
-use berth_model::{ContainerVm, Deed, Host, VmState};
+use berth_model::{ContainerVm, DockerAction, Host, VmState};
 use hyper::StatusCode;
 
 use crate::streams::StreamError;
@@ -34,13 +34,13 @@ async fn send_signal(call: &Call) -> Result<Answer, DockerError> {
             running_on(&view, vm, &id)?;
         }
         let order = StopOrder { signal: signal::SIGKILL, grace_seconds: Some(0) };
-        run::bring_down(call, &view, vm, order).await?;
+        run::stop_and_wait(call, &view, vm, order).await?;
         return Ok(answer::empty(StatusCode::NO_CONTENT));
     }
     let host = running_on(&view, vm, &id)?;
     call.submit(view.endpoint, CommandBody::SignalContainer { id: vm.id, signal: number }).await?;
     let request = StreamRequest::Signal { container: vm.id, epoch: vm.epoch, signal: number };
-    carry_out(call, host, request).await?;
+    send_to_host(call, host, request).await?;
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
 
@@ -50,8 +50,8 @@ pub async fn resize(call: &Call) -> Result<Answer, DockerError> {
     let vm = view.container(&call.name)?;
     let host = running_on(&view, vm, &call.name)?;
     let request = StreamRequest::Resize { container: vm.id, epoch: vm.epoch, rows, columns };
-    carry_out(call, host, request).await?;
-    call.tell(vm, Deed::Resized { rows, columns }).await;
+    send_to_host(call, host, request).await?;
+    call.tell(vm, DockerAction::Resized { rows, columns }).await;
     Ok(answer::empty(StatusCode::OK))
 }
 
@@ -63,7 +63,7 @@ pub fn size(call: &Call) -> Result<(u16, u16), DockerError> {
     Ok((number("h")?, number("w")?))
 }
 
-pub async fn carry_out(
+pub async fn send_to_host(
     call: &Call,
     host: &Host,
     request: StreamRequest,
@@ -91,10 +91,12 @@ pub fn running_on<'a>(
         )));
     }
     match &vm.state {
-        VmState::Running { host, .. } => {
-            view.fleet.host(*host).ok_or_else(|| DockerError::internal("the container's host is \
-                 unknown"))
-        }
+        VmState::Running { host, .. } => view.fleet.host(*host).ok_or_else(|| {
+            DockerError::internal(
+                "the container's host is \
+                 unknown",
+            )
+        }),
         VmState::Pending { .. }
         | VmState::Created
         | VmState::Waiting { .. }

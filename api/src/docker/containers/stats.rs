@@ -1,13 +1,13 @@
 //! `docker stats`: resource usage as sampled inside the guest.
 
-use super::following;
+use super::follow_migration;
 use super::output::ClientGone;
 use super::signal::running_on;
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::outcome;
-use crate::streams::{Piece, StreamError, StreamReceiver, StreamSender};
+use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
 use crate::translate::container::stats;
 use berth_model::stream::{Sample, StreamRequest};
 use berth_model::{ContainerId, ContainerVm, Host, HostId, VmState};
@@ -34,7 +34,7 @@ pub async fn stats(call: Call) -> Result<Answer, DockerError> {
         let (answer, sender) = answer::stream("application/json");
         tokio::spawn(async move {
             tokio::select! {
-                () = tell(&call, vm, &sender) => {}
+                () = stream_samples(&call, vm, &sender) => {}
                 () = call.peer.hung_up() => {}
                 () = call.dismissed() => {}
                 () = sender.closed() => {}
@@ -81,11 +81,12 @@ impl<'a> Samples<'a> {
     async fn next(&mut self) -> Result<Option<Sample>, StreamError> {
         loop {
             match self.stream.1.next().await {
-                Ok(Some(Piece::Stats(sample))) => return Ok(Some(*sample)),
+                Ok(Some(StreamChunk::Stats(sample))) => return Ok(Some(*sample)),
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(None),
                 Err(StreamError::Moved { to, .. }) => {
-                    let opened = following::open(self.call, self.container, to, &self.request);
+                    let opened =
+                        follow_migration::open(self.call, self.container, to, &self.request);
                     self.stream = opened.await?.split();
                 }
                 Err(error) => return Err(error),
@@ -95,7 +96,7 @@ impl<'a> Samples<'a> {
 }
 
 /// Over all runs, until the container is removed.
-async fn tell(call: &Call, mut vm: ContainerVm, sender: &BodySender) {
+async fn stream_samples(call: &Call, mut vm: ContainerVm, sender: &BodySender) {
     let mut fleets = call.docker.scheduler.watch();
     let mut index = fleets.borrow().index();
     loop {
@@ -148,12 +149,12 @@ async fn next_run(
         tokio::select! {
             biased;
             found = &mut running => return found.ok().flatten(),
-            _ = pauses.tick() => tell_one(&stats::nothing(vm), sender).await.ok()?,
+            _ = pauses.tick() => send_sample(&stats::nothing(vm), sender).await.ok()?,
         }
     }
 }
 
-async fn tell_one(shown: &Value, sender: &BodySender) -> Result<(), ClientGone> {
+async fn send_sample(shown: &Value, sender: &BodySender) -> Result<(), ClientGone> {
     sender.send(Ok(Bytes::from(format!("{shown}\n")))).await.map_err(|_| ClientGone)
 }
 
@@ -167,7 +168,7 @@ async fn samples(
     let mut samples = Samples::open(call, host, vm.id, request).await?;
     let mut before: Option<Sample> = None;
     while let Some(sample) = samples.next().await? {
-        if tell_one(&stats::show(vm, before.as_ref(), &sample), sender).await.is_err() {
+        if send_sample(&stats::show(vm, before.as_ref(), &sample), sender).await.is_err() {
             return Ok(());
         }
         before = Some(sample);

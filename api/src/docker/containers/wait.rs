@@ -5,7 +5,7 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::listener::stopped;
-use crate::outcome::{self, Awaited, End};
+use crate::outcome::{self, WaitCondition, WaitResult};
 use berth_model::{ContainerVm, Exit, Incarnation};
 use berth_scheduler::Fleet;
 use bytes::Bytes;
@@ -24,7 +24,10 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
     // An end that has been and is not awaited any more.
     let at_once = match awaited {
         Some(_) => None,
-        None => Some(outcome::last_exit(vm).map_or(End::NeverRan, |exit| End::Exit(exit.clone()))),
+        None => Some(
+            outcome::last_exit(vm)
+                .map_or(WaitResult::NeverRan, |exit| WaitResult::Exit(exit.clone())),
+        ),
     };
     let (answer, sender) = answer::stream("application/json");
     tokio::spawn(async move {
@@ -35,17 +38,17 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
                     let question = |fleet: &Fleet| outcome::ended(fleet, id, awaited);
                     outcome::settled(&mut fleets, index, question).await
                 }
-                (None, end) => Ok(end.unwrap_or(End::Unseen)),
+                (None, end) => Ok(end.unwrap_or(WaitResult::Unseen)),
             }
         };
         let end = tokio::select! {
             end = end => end,
             () = call.peer.hung_up() => return,
             () = sender.closed() => return,
-            () = stopped(call.docker.stop.clone()) => Err(outcome::Ending),
+            () = stopped(call.docker.stop.clone()) => Err(outcome::SchedulerStopping),
         };
         let piece = match end {
-            Ok(end) => Ok(Bytes::from(format!("{}\n", told(&end)))),
+            Ok(end) => Ok(Bytes::from(format!("{}\n", exit_body(&end)))),
             // Cut off, so that no exit code is read out of nothing.
             Err(ending) => Err(io::Error::other(ending)),
         };
@@ -62,31 +65,31 @@ fn awaited(
     condition: &str,
     vm: &ContainerVm,
     incarnation: Incarnation,
-) -> Result<Option<Awaited>, DockerError> {
+) -> Result<Option<WaitCondition>, DockerError> {
     let up = outcome::is_up(&vm.state);
     let next = if up { vm.epoch } else { incarnation.epoch_after(vm.epoch) };
     match condition {
         // One that is to be started again counts as running.
         "" | "not-running" | "next-exit" if !up && vm.is_restarting() => {
-            Ok(Some(Awaited::Restart(next)))
+            Ok(Some(WaitCondition::Restart(next)))
         }
-        "" | "not-running" => Ok(up.then_some(Awaited::Run(vm.epoch))),
-        "next-exit" => Ok(Some(Awaited::Run(next))),
-        "removed" => Ok(Some(Awaited::Removal)),
+        "" | "not-running" => Ok(up.then_some(WaitCondition::Run(vm.epoch))),
+        "next-exit" => Ok(Some(WaitCondition::Run(next))),
+        "removed" => Ok(Some(WaitCondition::Removal)),
         other => Err(DockerError::bad(format!("invalid condition: {other:?}"))),
     }
 }
 
-fn told(end: &End) -> Value {
+fn exit_body(end: &WaitResult) -> Value {
     match end {
         // The machine was lost under the process: no exit status of its own exists.
-        End::Exit(Exit { code: LOST, error, .. }) if !error.is_empty() => {
+        WaitResult::Exit(Exit { code: LOST, error, .. }) if !error.is_empty() => {
             json!({"StatusCode": LOST, "Error": {"Message": error}})
         }
         // Why a process did not start has been told by the start.
-        End::Exit(Exit { code, .. }) => json!({"StatusCode": code}),
-        End::NeverRan => json!({"StatusCode": 0}),
-        End::Unseen => json!({
+        WaitResult::Exit(Exit { code, .. }) => json!({"StatusCode": code}),
+        WaitResult::NeverRan => json!({"StatusCode": 0}),
+        WaitResult::Unseen => json!({
             "StatusCode": 125,
             "Error": {"Message": "the container stopped, but its exit status is unknown"},
         }),
@@ -96,27 +99,28 @@ fn told(end: &End) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::translate::container::spec::Wanted;
+    use crate::translate::container::spec::ContainerOptions;
     use crate::translate::container::tests::{exited, running, vm};
     use berth_model::{Epoch, VmState};
 
     #[test]
     fn each_condition_waits_for_its_own() {
         let first = Incarnation(0);
-        let check =
-            |condition, state| awaited(condition, &vm(state, Wanted::default()), first).unwrap();
-        assert_eq!(check("", running()), Some(Awaited::Run(Epoch(1))));
+        let check = |condition, state| {
+            awaited(condition, &vm(state, ContainerOptions::default()), first).unwrap()
+        };
+        assert_eq!(check("", running()), Some(WaitCondition::Run(Epoch(1))));
         assert_eq!(check("not-running", exited(0)), None);
-        assert_eq!(check("next-exit", exited(0)), Some(Awaited::Run(Epoch(2))));
-        assert_eq!(check("next-exit", running()), Some(Awaited::Run(Epoch(1))));
-        assert_eq!(check("removed", VmState::Created), Some(Awaited::Removal));
-        assert!(awaited("frob", &vm(running(), Wanted::default()), first).is_err());
+        assert_eq!(check("next-exit", exited(0)), Some(WaitCondition::Run(Epoch(2))));
+        assert_eq!(check("next-exit", running()), Some(WaitCondition::Run(Epoch(1))));
+        assert_eq!(check("removed", VmState::Created), Some(WaitCondition::Removal));
+        assert!(awaited("frob", &vm(running(), ContainerOptions::default()), first).is_err());
     }
 
     #[test]
     fn an_end_that_was_not_seen_is_no_success() {
-        assert_eq!(told(&End::Unseen)["StatusCode"], 125);
+        assert_eq!(exit_body(&WaitResult::Unseen)["StatusCode"], 125);
         let exit = Exit { code: 3, oom_killed: false, error: String::new() };
-        assert_eq!(told(&End::Exit(exit)), json!({"StatusCode": 3}));
+        assert_eq!(exit_body(&WaitResult::Exit(exit)), json!({"StatusCode": 3}));
     }
 }

@@ -6,7 +6,7 @@ use super::hijack::cut_off;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::docker::takeover::Taken;
+use crate::docker::takeover::RawConnection;
 use bytes::{Bytes, BytesMut};
 use futures_util::{SinkExt as _, StreamExt as _};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -47,8 +47,8 @@ pub fn accept(headers: &HeaderMap) -> Result<Answer, DockerError> {
 /// be split as the connection could.
 pub async fn serve<S: Future<Output = ()>>(
     call: &Call,
-    taken: Taken,
-    session: impl FnOnce(Taken) -> S,
+    taken: RawConnection,
+    session: impl FnOnce(RawConnection) -> S,
 ) {
     let (reader, writer) = taken.split();
     let config = WebSocketConfig::default()
@@ -57,20 +57,20 @@ pub async fn serve<S: Future<Output = ()>>(
     let connection = tokio::io::join(reader, writer);
     let socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
     let (inside, outside) = tokio::io::duplex(PIECE_MAX);
-    let inside = Taken { early: Bytes::new(), io: Box::new(inside) };
+    let inside = RawConnection { early: Bytes::new(), io: Box::new(inside) };
     let passing = async {
         tokio::select! {
             // The session ends then, too, and is not to look as if all were said.
             biased;
             () = cut_off(call) => {}
-            () = pass_on(socket, outside) => {}
+            () = relay(socket, outside) => {}
         }
     };
     tokio::join!(session(inside), passing);
 }
 
 /// Both ways until the client closes the websocket, or all is said to it.
-async fn pass_on<S>(socket: WebSocketStream<S>, stream: DuplexStream)
+async fn relay<S>(socket: WebSocketStream<S>, stream: DuplexStream)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {

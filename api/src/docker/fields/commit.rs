@@ -4,22 +4,22 @@
 use super::Rule::{Honoured, Never};
 use super::{Default, Field, Rule};
 
-const OF_A_RUN: Rule = Never(
+const CONTAINER_ONLY: Rule = Never(
     "it applies to a container, not to an image; pass it to docker run instead",
     &[Default::Text("false")],
 );
 
 pub const COMMIT: &[Field] = &[
-    Field("Hostname", OF_A_RUN),
-    Field("Domainname", OF_A_RUN),
+    Field("Hostname", CONTAINER_ONLY),
+    Field("Domainname", CONTAINER_ONLY),
     Field("User", Honoured),
-    Field("AttachStdin", OF_A_RUN),
-    Field("AttachStdout", OF_A_RUN),
-    Field("AttachStderr", OF_A_RUN),
+    Field("AttachStdin", CONTAINER_ONLY),
+    Field("AttachStdout", CONTAINER_ONLY),
+    Field("AttachStderr", CONTAINER_ONLY),
     Field("ExposedPorts", Honoured),
-    Field("Tty", OF_A_RUN),
-    Field("OpenStdin", OF_A_RUN),
-    Field("StdinOnce", OF_A_RUN),
+    Field("Tty", CONTAINER_ONLY),
+    Field("OpenStdin", CONTAINER_ONLY),
+    Field("StdinOnce", CONTAINER_ONLY),
     Field("Env", Honoured),
     Field("Cmd", Honoured),
     Field("Healthcheck", Honoured),
@@ -29,16 +29,16 @@ pub const COMMIT: &[Field] = &[
     Field("Healthcheck.Retries", Honoured),
     Field("Healthcheck.StartPeriod", Honoured),
     Field("Healthcheck.StartInterval", Honoured),
-    Field("ArgsEscaped", OF_A_RUN),
-    Field("Image", OF_A_RUN),
+    Field("ArgsEscaped", CONTAINER_ONLY),
+    Field("Image", CONTAINER_ONLY),
     Field("Volumes", Honoured),
     Field("WorkingDir", Honoured),
     Field("Entrypoint", Honoured),
-    Field("NetworkDisabled", OF_A_RUN),
-    Field("MacAddress", OF_A_RUN),
+    Field("NetworkDisabled", CONTAINER_ONLY),
+    Field("MacAddress", CONTAINER_ONLY),
     Field("OnBuild", Honoured),
     Field("Labels", Honoured),
     Field("StopSignal", Honoured),
-    Field("StopTimeout", OF_A_RUN),
+    Field("StopTimeout", CONTAINER_ONLY),
     Field("Shell", Honoured),
 ];

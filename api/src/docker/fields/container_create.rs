@@ -3,7 +3,7 @@
 use super::Default::Text;
 use super::Rule::{Honoured, Ignored, Never, NotYet, Weighed, Within};
 use super::network_connect::LINK_LOCAL;
-use super::{Field, Verdict};
+use super::{Field, FieldRefusal};
 use serde_json::Value;
 
 const BLOCK_IO: &str = "disk throughput limits are not implemented; leave the blkio options out";
@@ -83,7 +83,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.CpuRealtimePeriod", Never(REALTIME, &[])),
     Field("HostConfig.CpuRealtimeRuntime", Never(REALTIME, &[])),
     Field("HostConfig.CpusetCpus", Honoured),
-    Field("HostConfig.CpusetMems", Weighed(weigh_memory_nodes)),
+    Field("HostConfig.CpusetMems", Weighed(check_memory_nodes)),
     Field("HostConfig.Devices", Honoured),
     Field("HostConfig.Devices[].PathOnHost", Within),
     Field("HostConfig.Devices[].PathInContainer", Within),
@@ -124,12 +124,12 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.CpuPercent", Ignored),
     Field("HostConfig.IOMaximumIOps", Never(WINDOWS, &[])),
     Field("HostConfig.IOMaximumBandwidth", Never(WINDOWS, &[])),
-    Field("HostConfig.Binds", Weighed(weigh_binds)),
+    Field("HostConfig.Binds", Weighed(check_binds)),
     Field("HostConfig.ContainerIDFile", Honoured),
     Field("HostConfig.LogConfig", Honoured),
     Field("HostConfig.LogConfig.Type", Honoured),
     Field("HostConfig.LogConfig.Config", Honoured),
-    Field("HostConfig.NetworkMode", Weighed(weigh_network_mode)),
+    Field("HostConfig.NetworkMode", Weighed(check_network_mode)),
     Field("HostConfig.PortBindings", Honoured),
     Field("HostConfig.RestartPolicy", Honoured),
     Field("HostConfig.RestartPolicy.Name", Honoured),
@@ -137,7 +137,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.AutoRemove", Honoured),
     Field("HostConfig.VolumeDriver", Honoured),
     Field("HostConfig.VolumesFrom", Honoured),
-    Field("HostConfig.Mounts", Weighed(weigh_mounts)),
+    Field("HostConfig.Mounts", Weighed(check_mounts)),
     Field("HostConfig.Mounts[].Target", Within),
     Field("HostConfig.Mounts[].Source", Within),
     Field("HostConfig.Mounts[].Type", Within),
@@ -194,12 +194,12 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.UsernsMode", Never(SHARED_KERNEL, &[])),
     Field("HostConfig.ShmSize", Honoured),
     Field("HostConfig.Sysctls", Honoured),
-    Field("HostConfig.Runtime", Weighed(weigh_runtime)),
-    Field("HostConfig.Isolation", Weighed(weigh_isolation)),
+    Field("HostConfig.Runtime", Weighed(check_runtime)),
+    Field("HostConfig.Isolation", Weighed(check_isolation)),
     Field("HostConfig.MaskedPaths", Honoured),
     Field("HostConfig.ReadonlyPaths", Honoured),
     Field("NetworkingConfig", Honoured),
-    Field("NetworkingConfig.EndpointsConfig", Weighed(weigh_networks)),
+    Field("NetworkingConfig.EndpointsConfig", Weighed(check_networks)),
     Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig", Honoured),
     Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig.IPv4Address", Honoured),
     Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig.IPv6Address", Honoured),
@@ -220,61 +220,61 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("NetworkingConfig.EndpointsConfig{}.DNSNames", Ignored),
 ];
 
-fn weigh_memory_nodes(value: &Value) -> Result<(), Verdict> {
+fn check_memory_nodes(value: &Value) -> Result<(), FieldRefusal> {
     let is_default = value.is_null() || matches!(value.as_str(), Some("" | "0"));
-    if is_default { Ok(()) } else { Err(Verdict::NotYet(MEMORY_SET)) }
+    if is_default { Ok(()) } else { Err(FieldRefusal::NotYet(MEMORY_SET)) }
 }
 
 /// Clients look for the `default` that they asked for.
-fn weigh_isolation(value: &Value) -> Result<(), Verdict> {
+fn check_isolation(value: &Value) -> Result<(), FieldRefusal> {
     match value.as_str() {
         None if value.is_null() => Ok(()),
         Some("" | "default") => Ok(()),
-        Some(_) | None => Err(Verdict::Never(WINDOWS)),
+        Some(_) | None => Err(FieldRefusal::Never(WINDOWS)),
     }
 }
 
 /// There is one runtime. Clients that name the engine's own mean that nothing special is wanted.
-fn weigh_runtime(value: &Value) -> Result<(), Verdict> {
+fn check_runtime(value: &Value) -> Result<(), FieldRefusal> {
     match value.as_str().unwrap_or_default() {
         "" | "vm" | "runc" | "io.containerd.runc.v2" => Ok(()),
-        _ => Err(Verdict::Never("every container is a virtual machine; leave --runtime out")),
+        _ => Err(FieldRefusal::Never("every container is a virtual machine; leave --runtime out")),
     }
 }
 
-fn weigh_binds(value: &Value) -> Result<(), Verdict> {
+fn check_binds(value: &Value) -> Result<(), FieldRefusal> {
     let mut binds = value.as_array().into_iter().flatten().filter_map(Value::as_str);
     let is_host_path = |bind: &str| bind.starts_with(['/', '.', '~']) && bind.contains(':');
-    if binds.any(is_host_path) { Err(Verdict::Never(HOST_PATH)) } else { Ok(()) }
+    if binds.any(is_host_path) { Err(FieldRefusal::Never(HOST_PATH)) } else { Ok(()) }
 }
 
-fn weigh_mounts(value: &Value) -> Result<(), Verdict> {
+fn check_mounts(value: &Value) -> Result<(), FieldRefusal> {
     for mount in value.as_array().into_iter().flatten() {
         match mount.get("Type").and_then(Value::as_str) {
             // Without a type it is refused as the engine refuses it.
             Some("tmpfs" | "volume") | None => {}
-            Some("bind" | "npipe") => return Err(Verdict::Never(HOST_PATH)),
-            Some(_) => return Err(Verdict::NotYet(MOUNTS)),
+            Some("bind" | "npipe") => return Err(FieldRefusal::Never(HOST_PATH)),
+            Some(_) => return Err(FieldRefusal::NotYet(MOUNTS)),
         }
     }
     Ok(())
 }
 
-fn weigh_network_mode(value: &Value) -> Result<(), Verdict> {
+fn check_network_mode(value: &Value) -> Result<(), FieldRefusal> {
     match value.as_str().unwrap_or_default() {
-        "host" => Err(Verdict::Never(
+        "host" => Err(FieldRefusal::Never(
             "a container VM cannot share its host's network: it has its own kernel; use the \
              default network",
         )),
-        mode if mode.starts_with("container:") => Err(Verdict::Never(SHARED_KERNEL)),
+        mode if mode.starts_with("container:") => Err(FieldRefusal::Never(SHARED_KERNEL)),
         _ => Ok(()),
     }
 }
 
-fn weigh_networks(value: &Value) -> Result<(), Verdict> {
+fn check_networks(value: &Value) -> Result<(), FieldRefusal> {
     let names = value.as_object().into_iter().flat_map(|networks| networks.keys());
     for name in names {
-        weigh_network_mode(&Value::String(name.clone()))?;
+        check_network_mode(&Value::String(name.clone()))?;
     }
     Ok(())
 }

@@ -57,7 +57,7 @@ pub enum Rule {
     /// Refused until it is built, unless it has its default.
     NotYet(&'static str, &'static [Default]),
     /// Decided by its value.
-    Weighed(fn(&Value) -> Result<(), Verdict>),
+    Weighed(fn(&Value) -> Result<(), FieldRefusal>),
     /// Part of a field that is refused as a whole.
     Within,
 }
@@ -72,7 +72,7 @@ pub enum Default {
 
 /// A refusal by a [`Rule::Weighed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum FieldRefusal {
     Never(&'static str),
     NotYet(&'static str),
 }
@@ -248,9 +248,8 @@ impl Table {
                     let under =
                         if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
                     let Some(Field(path, rule)) = self.row(&under) else { continue };
-                    if keep(path, rule, &member, |defaults| {
-                        self.says_nothing(path, &member, defaults)
-                    })? {
+                    if keep(path, rule, &member, |defaults| self.is_unset(path, &member, defaults))?
+                    {
                         let name = path.rsplit('.').next().unwrap_or(path).to_owned();
                         kept.insert(name, self.check(path, member)?);
                     }
@@ -278,12 +277,12 @@ impl Table {
 impl Table {
     /// As [`is_default`], and a structure of which no member is set. A map is another matter: a
     /// key alone asks for something (`--tmpfs /x` is `{"/x": ""}`).
-    fn says_nothing(&self, path: &str, value: &Value, defaults: &[Default]) -> bool {
+    fn is_unset(&self, path: &str, value: &Value, defaults: &[Default]) -> bool {
         is_default(value, defaults)
             || self.has_under(path, ".")
                 && value.as_object().is_some_and(|members| {
                     members.iter().all(|(name, member)| {
-                        self.says_nothing(&format!("{path}.{name}"), member, defaults)
+                        self.is_unset(&format!("{path}.{name}"), member, defaults)
                     })
                 })
     }
@@ -300,8 +299,8 @@ fn keep(
         Rule::Honoured | Rule::Ignored => Ok(true),
         Rule::Weighed(weigh) => match weigh(value) {
             Ok(()) => Ok(true),
-            Err(Verdict::Never(reason)) => Err(Refused::never(path, reason)),
-            Err(Verdict::NotYet(reason)) => Err(Refused::not_yet(path, reason)),
+            Err(FieldRefusal::Never(reason)) => Err(Refused::never(path, reason)),
+            Err(FieldRefusal::NotYet(reason)) => Err(Refused::not_yet(path, reason)),
         },
         Rule::Never(_, defaults) | Rule::NotYet(_, defaults) if says_nothing(defaults) => Ok(false),
         Rule::Never(reason, _) => Err(Refused::never(path, reason)),

@@ -2,7 +2,7 @@
 
 use super::Default::Text;
 use super::Rule::{Honoured, Never, Weighed, Within};
-use super::{Field, Verdict};
+use super::{Field, FieldRefusal};
 use serde_json::Value;
 
 const CONFIGURATION: &str = "config-only networks are not available; pass all options to docker \
@@ -42,15 +42,15 @@ pub const NETWORK_CREATE: &[Field] = &[
     Field("IPAM.Config[].Gateway", Honoured),
     Field("IPAM.Config[].AuxiliaryAddresses", Honoured),
     Field("IPAM.Options", Never("berth allocates addresses itself; leave --ipam-opt out", &[])),
-    Field("EnableIPv4", Weighed(weigh_ipv4)),
+    Field("EnableIPv4", Weighed(check_ipv4)),
     Field("EnableIPv6", Honoured),
     Field("Options", Honoured),
     Field("Labels", Honoured),
 ];
 
-fn weigh_ipv4(value: &Value) -> Result<(), Verdict> {
+fn check_ipv4(value: &Value) -> Result<(), FieldRefusal> {
     match value {
-        Value::Bool(false) => Err(Verdict::Never("every network has IPv4; leave --ipv4 out")),
+        Value::Bool(false) => Err(FieldRefusal::Never("every network has IPv4; leave --ipv4 out")),
         Value::Null
         | Value::Bool(true)
         | Value::Number(_)

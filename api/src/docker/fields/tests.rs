@@ -89,15 +89,21 @@ fn check(body: Value) -> String {
 
 #[test]
 fn host_rights_and_host_paths_are_refused_by_name() {
-    expect!["HostConfig.Privileged is refused: --privileged grants access to the host's kernel, \
-         which a container VM does not share; add the capabilities that you need with --cap-add"]
-        .assert_eq(&check(json!({"HostConfig": {"Privileged": true}})));
-    expect!["HostConfig.Binds is refused: host paths cannot be mounted: a container VM does not \
-         share a file system with its host; create a volume and fill it with docker cp"]
-        .assert_eq(&check(json!({"HostConfig": {"Binds": ["/etc:/h"]}})));
-    expect!["HostConfig.PidMode is refused: a container VM has its own kernel and shares no \
-         namespace with its host or with other container VMs; leave this option out"]
-        .assert_eq(&check(json!({"HostConfig": {"PidMode": "host"}})));
+    expect![
+        "HostConfig.Privileged is refused: --privileged grants access to the host's kernel, \
+         which a container VM does not share; add the capabilities that you need with --cap-add"
+    ]
+    .assert_eq(&check(json!({"HostConfig": {"Privileged": true}})));
+    expect![
+        "HostConfig.Binds is refused: host paths cannot be mounted: a container VM does not \
+         share a file system with its host; create a volume and fill it with docker cp"
+    ]
+    .assert_eq(&check(json!({"HostConfig": {"Binds": ["/etc:/h"]}})));
+    expect![
+        "HostConfig.PidMode is refused: a container VM has its own kernel and shares no \
+         namespace with its host or with other container VMs; leave this option out"
+    ]
+    .assert_eq(&check(json!({"HostConfig": {"PidMode": "host"}})));
 }
 
 #[test]

@@ -1,16 +1,16 @@
 //! `docker load`: streams an archive to a node that can access the image store.
 
-use super::story::{self, Lines, Story};
-use super::{Committer, host_on, image_store, written};
+use super::progress::{self, ProgressLines, ProgressSource};
+use super::{Committer, format_id, host_on, image_store};
 use crate::controllers::image_gc;
 use crate::docker::answer::Answer;
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::upload::Upload;
-use crate::streams::{NodeStream, Piece, StreamError, StreamReceiver, StreamSender};
+use crate::streams::{NodeStream, StreamChunk, StreamError, StreamReceiver, StreamSender};
 use crate::translate::image::{platform, transfer};
 use berth_model::stream::StreamRequest;
-use berth_model::{DatastoreId, Deed};
+use berth_model::{DatastoreId, DockerAction};
 use http_body_util::BodyExt as _;
 use rand::Rng as _;
 use tokio::task::JoinHandle;
@@ -24,7 +24,7 @@ pub async fn load(call: Call) -> Result<Answer, DockerError> {
     let feeding = tokio::spawn(feed(sender, call.request.into_body()));
     let feeding = Some(feeding);
     let load = Load { committer, datastore, receiver, feeding, sent: None, quiet, recorded: 0 };
-    story::tell(load).await
+    progress::stream_progress(load).await
 }
 
 async fn open(call: &Call) -> Result<(NodeStream, Committer, DatastoreId), DockerError> {
@@ -62,19 +62,21 @@ struct Load {
     recorded: usize,
 }
 
-impl Story for Load {
+impl ProgressSource for Load {
     /// Trouble is always a line of the answer, as with the engine: there clients look for it.
-    async fn next(&mut self) -> Result<Lines, DockerError> {
-        let next = self.hear().await;
+    async fn next(&mut self) -> Result<ProgressLines, DockerError> {
+        let next = self.receive_lines().await;
         if let Some(feeding) = self.feeding.take_if(|_| next.is_err()) {
             feeding.abort();
         }
-        Ok(next.unwrap_or_else(|error| Lines::last(vec![transfer::trouble(&error.message)])))
+        Ok(next.unwrap_or_else(|error| {
+            ProgressLines::last(vec![transfer::error_line(&error.message)])
+        }))
     }
 }
 
 impl Load {
-    async fn hear(&mut self) -> Result<Lines, DockerError> {
+    async fn receive_lines(&mut self) -> Result<ProgressLines, DockerError> {
         loop {
             let fed = async {
                 match &mut self.feeding {
@@ -99,26 +101,28 @@ impl Load {
                 }
             };
             if let Err(StreamError::Failed(reason)) = &piece {
-                image_gc::heed(&self.committer.docker.controllers, reason);
+                image_gc::collect_if_full(&self.committer.docker.controllers, reason);
             }
             match piece? {
-                Some(Piece::Progress { .. }) if self.quiet => {}
-                Some(Piece::Progress { layer, current, total }) => {
-                    return Ok(Lines::more(vec![transfer::loading(&layer, current, total)]));
+                Some(StreamChunk::Progress { .. }) if self.quiet => {}
+                Some(StreamChunk::Progress { layer, current, total }) => {
+                    return Ok(ProgressLines::more(vec![transfer::loading(
+                        &layer, current, total,
+                    )]));
                 }
-                Some(Piece::Loaded(loaded)) => {
+                Some(StreamChunk::Loaded(loaded)) => {
                     let lines = transfer::loaded(&loaded.id.to_string(), &loaded.references);
-                    let id = written(loaded.id);
+                    let id = format_id(loaded.id);
                     self.committer.record(self.datastore, *loaded).await?;
-                    self.committer.tell(id.clone(), id, Deed::Loaded).await;
+                    self.committer.publish_event(id.clone(), id, DockerAction::Loaded).await;
                     self.recorded += 1;
-                    return Ok(Lines::more(lines));
+                    return Ok(ProgressLines::more(lines));
                 }
                 Some(_) => {}
                 None if self.recorded == 0 => {
                     return Err(DockerError::bad("the archive contains no image"));
                 }
-                None => return Ok(Lines::last(Vec::new())),
+                None => return Ok(ProgressLines::last(Vec::new())),
             }
         }
     }

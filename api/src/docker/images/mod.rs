@@ -2,33 +2,35 @@
 //!
 //! ```text
 //!  list, inspect, history ◄── the fleet's records ◄── record ◄── load, pull, make: a node did the work
-//!  tag, remove, prune ──────► commands                └─ `story`: progress lines to the client
+//!  tag, remove, prune ──────► commands                └─ `progress`: progress lines to the client
 //!  collect: a node deletes the images that no endpoint uses
 //! ```
 //!
 //! Guarantees: an endpoint sees only its own images, although their data is shared. An image is
 //! recorded only after a node has reported it complete.
 
+pub mod import_commit;
 pub mod load;
-pub mod make;
+mod progress;
 pub mod pull;
 pub mod push;
 pub mod registry;
 pub mod remove;
 pub mod save;
-mod story;
 
 use super::answer::{self, Answer};
 use super::call::{Call, View};
 use super::error::DockerError;
 use crate::access::Caller;
 use crate::clock;
-use crate::controllers::{host_that, is_in_service};
+use crate::controllers::{host_matching, is_in_service};
 use crate::translate::filter::Filters;
 use crate::translate::image::{self, platform};
 use berth_model::command::{CommandBody, NewImage};
 use berth_model::stream::LoadedImage;
-use berth_model::{DatastoreId, Deed, EndpointId, Host, ImageId, Named, Told};
+use berth_model::{
+    DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, EndpointId, Host, ImageId,
+};
 use berth_scheduler::Fleet;
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -81,7 +83,7 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     if let Some(parent) = image::parent(found)
         && view.fleet.image(view.endpoint, parent).is_some_and(|parent| !parent.removed)
     {
-        shown["Parent"] = json!(written(parent));
+        shown["Parent"] = json!(format_id(parent));
     }
     // Compose 1 asks for the newest version, and cannot make a service anew without what that has dropped.
     let client = call.request.headers().get(hyper::header::USER_AGENT);
@@ -109,9 +111,11 @@ fn host_on<'a>(
     purpose: &str,
 ) -> Result<&'a Host, DockerError> {
     let reaches = |host: &Host| datastores.iter().all(|id| host.facts.datastores.contains_key(id));
-    host_that(fleet, purpose, reaches).ok_or_else(|| {
-        DockerError::unavailable("no connected host can access the image store; check that a node \
-             is running")
+    host_matching(fleet, purpose, reaches).ok_or_else(|| {
+        DockerError::unavailable(
+            "no connected host can access the image store; check that a node \
+             is running",
+        )
     })
 }
 
@@ -127,8 +131,10 @@ fn image_store(view: &View) -> Result<DatastoreId, DockerError> {
     };
     let most = || fleet.datastores().max_by_key(|d| (reach(d.id), std::cmp::Reverse(d.id)));
     store.or_else(|| most().map(|datastore| datastore.id)).ok_or_else(|| {
-        DockerError::unavailable("no host has connected a datastore yet, so images cannot be \
-             stored")
+        DockerError::unavailable(
+            "no host has connected a datastore yet, so images cannot be \
+             stored",
+        )
     })
 }
 
@@ -168,9 +174,12 @@ impl Committer {
 
     /// Tells those who follow events what was done with an image: `id` is its id, or the reference where
     /// that is what it is about.
-    async fn tell(&self, id: String, name: String, deed: Deed) {
-        let subject = Named::Image { id, name, labels: BTreeMap::new() };
-        self.docker.teller.tell_all(&self.caller, self.endpoint, Told { subject, deed }).await;
+    async fn publish_event(&self, id: String, name: String, deed: DockerAction) {
+        let subject = DockerEventSubject::Image { id, name, labels: BTreeMap::new() };
+        self.docker
+            .teller
+            .tell_all(&self.caller, self.endpoint, DockerEventBody { subject, deed })
+            .await;
     }
 
     async fn record(&self, datastore: DatastoreId, loaded: LoadedImage) -> Result<(), DockerError> {
@@ -181,11 +190,11 @@ impl Committer {
 }
 
 /// As Docker writes ids of images.
-fn written(id: ImageId) -> String {
+fn format_id(id: ImageId) -> String {
     format!("sha256:{id}")
 }
 
 /// The answer of `docker commit`.
-fn made(id: ImageId) -> Value {
-    json!({"Id": written(id)})
+fn commit_response(id: ImageId) -> Value {
+    json!({"Id": format_id(id)})
 }

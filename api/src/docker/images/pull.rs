@@ -1,25 +1,25 @@
 //! `docker pull`: a node that reaches the image store fetches the image.
 
-use super::story::{self, Lines, Story};
-use super::{Committer, host_on, image_store, make, registry};
+use super::progress::{self, ProgressLines, ProgressSource};
+use super::{Committer, host_on, image_store, import_commit, registry};
 use crate::controllers::image_gc;
 use crate::docker::answer::Answer;
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::streams::{Piece, StreamError, StreamReceiver, StreamSender};
+use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
 use crate::translate::image::platform;
 use crate::translate::image::reference::{self, Reference};
-use crate::translate::image::transfer::{self, Way};
-use berth_model::image::registry::{PullOrder, Wanted};
+use crate::translate::image::transfer::{self, TransferDirection};
+use berth_model::image::registry::{PullOrder, PullSelector};
 use berth_model::stream::{LoadedImage, StreamRequest};
-use berth_model::{DatastoreId, Deed, Host, ImageId, image};
+use berth_model::{DatastoreId, DockerAction, Host, ImageId, image};
 use std::collections::BTreeMap;
 
 /// `POST /images/create` is two things: a pull, and an import.
 pub async fn create(call: Call) -> Result<Answer, DockerError> {
     match (call.query.text("fromImage"), call.query.text("fromSrc")) {
         ("", "") => Err(DockerError::bad("one of fromImage and fromSrc must be given")),
-        ("", _) => make::import(call).await,
+        ("", _) => import_commit::import(call).await,
         (_, "") => pull(call).await,
         (_, _) => Err(DockerError::bad("fromImage and fromSrc cannot be given together")),
     }
@@ -32,7 +32,7 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
         }
     }
     platform::check_incoming(call.query.all("platform"))?;
-    let (name, wanted) = wanted(call.query.text("fromImage"), call.query.text("tag"))?;
+    let (name, wanted) = parse_target(call.query.text("fromImage"), call.query.text("tag"))?;
     let repository = reference::repository(&name);
     registry::check_allowed(&call.docker.registries, &repository.registry)?;
     // As with the engine, what is no credentials is none: most images need none.
@@ -48,9 +48,9 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
         .filter(|(reference, _)| crate::translate::container::removal::name_of(reference) == name)
         .collect();
     let shown = match &wanted {
-        Wanted::Tag(tag) => format!("{name}:{tag}"),
-        Wanted::Digest(digest) => format!("{name}@{digest}"),
-        Wanted::AllTags => name.clone(),
+        PullSelector::Tag(tag) => format!("{name}:{tag}"),
+        PullSelector::Digest(digest) => format!("{name}@{digest}"),
+        PullSelector::AllTags => name.clone(),
     };
     let path = repository.path.clone();
     let order = PullOrder { datastore, endpoint: view.endpoint, repository, wanted, credentials };
@@ -68,11 +68,11 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
         held,
         newer: false,
     };
-    story::tell(pull).await
+    progress::stream_progress(pull).await
 }
 
 /// The name as Docker shows it, and what of it; without a tag all of them.
-fn wanted(image: &str, tag: &str) -> Result<(String, Wanted), DockerError> {
+fn parse_target(image: &str, tag: &str) -> Result<(String, PullSelector), DockerError> {
     let whole = match tag {
         "" => image.to_owned(),
         digest if digest.starts_with("sha256:") => format!("{image}@{digest}"),
@@ -83,13 +83,14 @@ fn wanted(image: &str, tag: &str) -> Result<(String, Wanted), DockerError> {
     match reference::parse(&whole)? {
         Reference::Tag(found) => {
             let (name, tag) = found.rsplit_once(':').unwrap_or((&found, "latest"));
-            let wanted = if all { Wanted::AllTags } else { Wanted::Tag(tag.to_owned()) };
+            let wanted =
+                if all { PullSelector::AllTags } else { PullSelector::Tag(tag.to_owned()) };
             Ok((name.to_owned(), wanted))
         }
         Reference::Digest(found) => {
             let (name, digest) = found.split_once('@').unwrap_or_default();
             let digest = digest.parse().map_err(|_| DockerError::bad("invalid digest"))?;
-            Ok((name.to_owned(), Wanted::Digest(digest)))
+            Ok((name.to_owned(), PullSelector::Digest(digest)))
         }
         Reference::Id(_) => {
             Err(DockerError::bad(format!("invalid reference format: {image:?} is an id")))
@@ -114,8 +115,8 @@ struct Pull {
     newer: bool,
 }
 
-impl Story for Pull {
-    async fn next(&mut self) -> Result<Lines, DockerError> {
+impl ProgressSource for Pull {
+    async fn next(&mut self) -> Result<ProgressLines, DockerError> {
         loop {
             let piece = match self.receiver.next().await {
                 Err(StreamError::Failed(reason)) if image_gc::is_full(&reason) => {
@@ -125,18 +126,20 @@ impl Story for Pull {
                 piece => piece?,
             };
             let line = match piece {
-                Some(Piece::Pulling { tag }) => transfer::pulling(&tag, &self.path),
-                Some(Piece::Layer { layer, step }) => transfer::layer(Way::Pull, &layer, &step),
-                Some(Piece::Loaded(loaded)) => transfer::status(self.loaded(*loaded).await?),
+                Some(StreamChunk::Pulling { tag }) => transfer::pulling(&tag, &self.path),
+                Some(StreamChunk::Layer { layer, step }) => {
+                    transfer::layer(TransferDirection::Pull, &layer, &step)
+                }
+                Some(StreamChunk::Loaded(loaded)) => transfer::status(self.loaded(*loaded).await?),
                 Some(_) => continue,
                 None => {
                     let what =
                         if self.newer { "Downloaded newer image" } else { "Image is up to date" };
                     let status = transfer::status(format!("Status: {what} for {}", self.shown));
-                    return Ok(Lines::last(vec![status]));
+                    return Ok(ProgressLines::last(vec![status]));
                 }
             };
-            return Ok(Lines::more(vec![line]));
+            return Ok(ProgressLines::more(vec![line]));
         }
     }
 }
@@ -149,7 +152,7 @@ impl Pull {
         };
         tracing::info!(reason, "freeing datastore space for an image pull");
         let docker = &self.committer.docker;
-        image_gc::make_room(&docker.controllers, self.datastore).await;
+        image_gc::free_space(&docker.controllers, self.datastore).await;
         let request = StreamRequest::PullImages(Box::new(order));
         (self._open, self.receiver) = docker.streams.open(&host, request).await?.split();
         Ok(())
@@ -164,7 +167,7 @@ impl Pull {
         // The tag, or the digest where that was asked for.
         let reference = loaded.references.first().cloned().unwrap_or_default();
         self.committer.record(self.datastore, loaded).await?;
-        self.committer.tell(reference, self.name.clone(), Deed::Pulled).await;
+        self.committer.publish_event(reference, self.name.clone(), DockerAction::Pulled).await;
         Ok(told)
     }
 }
@@ -174,10 +177,10 @@ mod tests {
     use super::*;
 
     fn check(image: &str, tag: &str) -> String {
-        match wanted(image, tag) {
-            Ok((name, Wanted::Tag(tag))) => format!("{name} {tag}"),
-            Ok((name, Wanted::AllTags)) => format!("{name} all"),
-            Ok((name, Wanted::Digest(digest))) => format!("{name} {}", digest.short()),
+        match parse_target(image, tag) {
+            Ok((name, PullSelector::Tag(tag))) => format!("{name} {tag}"),
+            Ok((name, PullSelector::AllTags)) => format!("{name} all"),
+            Ok((name, PullSelector::Digest(digest))) => format!("{name} {}", digest.short()),
             Err(error) => error.message,
         }
     }

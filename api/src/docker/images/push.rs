@@ -1,19 +1,19 @@
 //! `docker push`: a node that has the image's layers sends what the registry lacks.
 
-use super::story::{self, Lines, Story};
+use super::progress::{self, ProgressLines, ProgressSource};
 use super::{Committer, datastore_of, host_on, registry};
 use crate::docker::answer::Answer;
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::streams::{Piece, StreamReceiver, StreamSender};
+use crate::streams::{StreamChunk, StreamReceiver, StreamSender};
 use crate::translate::container::removal::name_of;
 use crate::translate::image::platform;
 use crate::translate::image::reference::{self, Reference};
-use crate::translate::image::transfer::{self, Way};
+use crate::translate::image::transfer::{self, TransferDirection};
 use berth_model::command::CommandBody;
 use berth_model::image::registry::{Credentials, PushOrder, Repository};
 use berth_model::stream::StreamRequest;
-use berth_model::{Deed, Host, Image, ImageId};
+use berth_model::{DockerAction, Host, Image, ImageId};
 use std::collections::VecDeque;
 
 pub async fn push(call: Call) -> Result<Answer, DockerError> {
@@ -48,7 +48,8 @@ pub async fn push(call: Call) -> Result<Answer, DockerError> {
     let missing = waiting.is_empty().then_some(missing);
     let committer = Committer::new(&call, view.endpoint);
     let greeting = Some(greeting);
-    story::tell(Push { committer, name, greeting, missing, waiting, current: None }).await
+    progress::stream_progress(Push { committer, name, greeting, missing, waiting, current: None })
+        .await
 }
 
 fn order(
@@ -95,11 +96,11 @@ struct Push {
     missing: Option<String>,
     /// One for each tag.
     waiting: VecDeque<(Host, PushOrder)>,
-    current: Option<Current>,
+    current: Option<ActivePush>,
 }
 
 /// The push of one tag that is in progress.
-struct Current {
+struct ActivePush {
     receiver: StreamReceiver,
     /// Dropped, the node takes the client for gone.
     _open: StreamSender,
@@ -107,10 +108,10 @@ struct Current {
     image: ImageId,
 }
 
-impl Story for Push {
-    async fn next(&mut self) -> Result<Lines, DockerError> {
+impl ProgressSource for Push {
+    async fn next(&mut self) -> Result<ProgressLines, DockerError> {
         if let Some(greeting) = self.greeting.take() {
-            return Ok(Lines::more(vec![greeting]));
+            return Ok(ProgressLines::more(vec![greeting]));
         }
         if let Some(missing) = self.missing.take() {
             return Err(DockerError::not_found(missing));
@@ -118,27 +119,33 @@ impl Story for Push {
         loop {
             let Some(current) = &mut self.current else {
                 let Some((host, order)) = self.waiting.pop_front() else {
-                    return Ok(Lines::last(Vec::new()));
+                    return Ok(ProgressLines::last(Vec::new()));
                 };
                 let (tag, image) = (order.tag.clone(), order.image);
                 let request = StreamRequest::PushImage(Box::new(order));
                 let opened = self.committer.docker.streams.open(&host, request).await?;
                 let (sender, receiver) = opened.split();
-                self.current = Some(Current { receiver, _open: sender, tag, image });
+                self.current = Some(ActivePush { receiver, _open: sender, tag, image });
                 continue;
             };
             match current.receiver.next().await? {
-                Some(Piece::Layer { layer, step }) => {
-                    return Ok(Lines::more(vec![transfer::layer(Way::Push, &layer, &step)]));
+                Some(StreamChunk::Layer { layer, step }) => {
+                    return Ok(ProgressLines::more(vec![transfer::layer(
+                        TransferDirection::Push,
+                        &layer,
+                        &step,
+                    )]));
                 }
-                Some(Piece::Pushed { digest, size }) => {
+                Some(StreamChunk::Pushed { digest, size }) => {
                     let lines = transfer::pushed(&current.tag, digest, size);
                     let reference = format!("{}@{digest}", self.name);
                     let tag = CommandBody::TagImage { id: current.image, reference };
                     let pushed = format!("{}:{}", self.name, current.tag);
                     self.committer.submit(tag).await?;
-                    self.committer.tell(pushed, self.name.clone(), Deed::Pushed).await;
-                    return Ok(Lines::more(lines));
+                    self.committer
+                        .publish_event(pushed, self.name.clone(), DockerAction::Pushed)
+                        .await;
+                    return Ok(ProgressLines::more(lines));
                 }
                 Some(_) => {}
                 None => self.current = None,

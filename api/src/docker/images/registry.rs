@@ -5,13 +5,13 @@ use super::{host_on, image_store};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::streams::{Piece, StreamError};
+use crate::streams::{StreamChunk, StreamError};
 use crate::translate::image::reference::{self, Reference};
 use crate::translate::image::search;
 use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use berth_model::image::registry::{Credentials, Repository, SearchOrder, Wanted};
+use berth_model::image::registry::{Credentials, PullSelector, Repository, SearchOrder};
 use berth_model::stream::StreamRequest;
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
@@ -108,7 +108,7 @@ pub async fn login(mut call: Call) -> Result<Answer, DockerError> {
     let (path, name, credentials) = (String::new(), String::new(), auth.credentials());
     let repository = Repository { registry: registry.clone(), path, name };
     let request = StreamRequest::AskRegistry { repository, wanted: None, credentials };
-    ask(&call, &registry, request).await?;
+    query_registry(&call, &registry, request).await?;
     let said = json!({"Status": "Login Succeeded", "IdentityToken": ""});
     Ok(answer::json(StatusCode::OK, &said))
 }
@@ -117,12 +117,12 @@ pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
     let (name, wanted) = match reference::parse(&call.name)? {
         Reference::Tag(found) => {
             let (name, tag) = found.rsplit_once(':').unwrap_or((&found, "latest"));
-            (name.to_owned(), Wanted::Tag(tag.to_owned()))
+            (name.to_owned(), PullSelector::Tag(tag.to_owned()))
         }
         Reference::Digest(found) => {
             let (name, digest) = found.split_once('@').unwrap_or_default();
             let digest = digest.parse().map_err(|_| DockerError::bad("invalid digest"))?;
-            (name.to_owned(), Wanted::Digest(digest))
+            (name.to_owned(), PullSelector::Digest(digest))
         }
         Reference::Id(_) => return Err(DockerError::bad("unknown image reference format")),
     };
@@ -131,7 +131,8 @@ pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
     check_allowed(&call.docker.registries, &registry)?;
     let (wanted, credentials) = (Some(wanted), credentials(call)?);
     let request = StreamRequest::AskRegistry { repository, wanted, credentials };
-    let Some(Piece::Distribution(found)) = ask(call, &registry, request).await? else {
+    let Some(StreamChunk::Distribution(found)) = query_registry(call, &registry, request).await?
+    else {
         return Err(DockerError::internal("the node returned no result from the registry"));
     };
     let platforms = found.platforms.iter().map(|platform| {
@@ -153,26 +154,26 @@ pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
 }
 
 pub async fn search(call: &Call) -> Result<Answer, DockerError> {
-    let wishes = search::Wishes::read(call.query.text("filters"))?;
+    let wishes = search::SearchFilters::read(call.query.text("filters"))?;
     let limit = search::limit(call.query.number("limit")?)?;
-    let (registry, term) = search::place(call.query.text("term"))?;
+    let (registry, term) = search::split_term(call.query.text("term"))?;
     check_allowed(&call.docker.registries, &registry)?;
     // As for a pull, what is no credentials is none.
     let credentials = credentials(call).unwrap_or_default();
     let order = SearchOrder { registry: registry.clone(), term, limit, credentials };
     let request = StreamRequest::SearchRegistry(order);
-    let Some(Piece::Found(found)) = ask(call, &registry, request).await? else {
+    let Some(StreamChunk::Found(found)) = query_registry(call, &registry, request).await? else {
         return Err(DockerError::internal("the node returned no search results"));
     };
     Ok(answer::json(StatusCode::OK, &wishes.show(&found)))
 }
 
 /// Has a node ask `registry`, and answers what it found there.
-async fn ask(
+async fn query_registry(
     call: &Call,
     registry: &str,
     request: StreamRequest,
-) -> Result<Option<Piece>, DockerError> {
+) -> Result<Option<StreamChunk>, DockerError> {
     let view = call.view().await?;
     let host = host_on(&view.fleet, &[image_store(&view)?], registry)?;
     let (_open, mut receiver) = call.docker.streams.open(host, request).await?.split();

@@ -1,16 +1,16 @@
 //! `docker tag`, `docker rmi` and `docker image prune`.
 
-use super::{Committer, written};
+use super::{Committer, format_id};
 use crate::clock;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::translate::container::removal::{self, Around, Conflict, Removal};
+use crate::translate::container::removal::{self, Conflict, Removal, RemovalContext};
 use crate::translate::filter::Filters;
 use crate::translate::image::reference::{self, Reference};
 use crate::translate::image::{self as show, platform};
 use berth_model::command::{CommandBody, RemovedImage};
-use berth_model::{Bytes, Deed, Image, ImageId};
+use berth_model::{Bytes, DockerAction, Image, ImageId};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -35,7 +35,7 @@ pub async fn tag(call: &Call) -> Result<Answer, DockerError> {
     let id = view.image(&call.name)?.id;
     let committer = Committer::new(call, view.endpoint);
     committer.submit(CommandBody::TagImage { id, reference: reference.clone() }).await?;
-    committer.tell(written(id), reference, Deed::Tagged).await;
+    committer.publish_event(format_id(id), reference, DockerAction::Tagged).await;
     Ok(answer::empty(StatusCode::CREATED))
 }
 
@@ -53,7 +53,7 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     let reference = reference.filter(|reference| image.references.contains(reference));
     let force = call.query.truth("force");
     let removal = plan(&view, image, &call.name, reference.as_deref(), force)?;
-    carry_out(call, &view, image.id, &removal, force).await?;
+    apply_removal(call, &view, image.id, &removal, force).await?;
     Ok(answer::json(StatusCode::OK, &Value::Array(removal.answer)))
 }
 
@@ -83,7 +83,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         // With all its names, which is what is asked for here.
         let mut removal = plan(&view, image, &name, None, true)?;
         removal.references = image.references.iter().cloned().collect();
-        match carry_out(call, &view, id, &removal, false).await {
+        match apply_removal(call, &view, id, &removal, false).await {
             Ok(()) => {}
             // Somebody began to use it.
             Err(error) if error.status == StatusCode::CONFLICT => continue,
@@ -94,7 +94,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     }
     let reclaimed = Bytes(freed);
     Committer::new(call, call.view().await?.endpoint)
-        .tell(String::new(), String::new(), Deed::Pruned { reclaimed })
+        .publish_event(String::new(), String::new(), DockerAction::Pruned { reclaimed })
         .await;
     let deleted = if deleted.is_empty() { Value::Null } else { Value::Array(deleted) };
     let said = json!({"ImagesDeleted": deleted, "SpaceReclaimed": freed});
@@ -110,7 +110,7 @@ fn plan(
 ) -> Result<Removal, DockerError> {
     let users = view.fleet.containers_of(view.endpoint).filter(|vm| vm.spec.image == image.id);
     let others = view.fleet.images_of(view.endpoint).filter(|other| other.id != image.id);
-    let around = Around {
+    let around = RemovalContext {
         users: users.collect(),
         shared: others.flat_map(|other| other.layers.iter().map(|layer| layer.id)).collect(),
     };
@@ -118,7 +118,7 @@ fn plan(
     planned.map_err(|Conflict(text)| DockerError::conflict(text))
 }
 
-async fn carry_out(
+async fn apply_removal(
     call: &Call,
     view: &View,
     id: ImageId,
@@ -130,10 +130,10 @@ async fn carry_out(
     let committer = Committer::new(call, view.endpoint);
     committer.submit(CommandBody::RemoveImage(Box::new(removed))).await?;
     for _ in &removal.references {
-        committer.tell(written(id), written(id), Deed::Untagged).await;
+        committer.publish_event(format_id(id), format_id(id), DockerAction::Untagged).await;
     }
     if whole {
-        committer.tell(written(id), written(id), Deed::Deleted).await;
+        committer.publish_event(format_id(id), format_id(id), DockerAction::Deleted).await;
         call.docker.controllers.unneeded.notify_one();
     }
     Ok(())

@@ -1,8 +1,8 @@
 //! `docker save`: one archive of any number of images, from a node that can access all of them. If
 //! no node can, the images are first copied to one datastore.
 
-use super::{Committer, datastore_of, written};
-use crate::controllers::host_that;
+use super::{Committer, datastore_of, format_id};
+use crate::controllers::host_matching;
 use crate::docker::answer::Answer;
 use crate::docker::call::{Call, View};
 use crate::docker::containers::download::send_archive;
@@ -11,7 +11,7 @@ use crate::translate::container::removal::name_of;
 use crate::translate::image::platform;
 use crate::translate::image::reference::{self, Reference};
 use berth_model::stream::{SavedImage, StreamRequest};
-use berth_model::{DatastoreId, Deed, EndpointId, Host, Image, ImageId};
+use berth_model::{DatastoreId, DockerAction, EndpointId, Host, Image, ImageId};
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +50,7 @@ async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
         Some((host, datastores)) => (host.clone(), datastores),
         None => {
             let images: Vec<&Image> = wanted.values().map(|(image, _)| *image).collect();
-            bring_together(call, fleet, &images).await?;
+            copy_to_one_datastore(call, fleet, &images).await?;
             let fleet = call.view().await?.fleet;
             let found = reached(&fleet, endpoint, &order, &purpose);
             let found = found.map(|(host, datastores)| (host.clone(), datastores));
@@ -66,11 +66,11 @@ async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
         Some(SavedImage { id: *id, datastore, tags })
     });
     let images: Vec<SavedImage> = saved.collect();
-    let ids: Vec<String> = order.iter().map(|id| written(*id)).collect();
+    let ids: Vec<String> = order.iter().map(|id| format_id(*id)).collect();
     let stream = call.docker.streams.open(&host, StreamRequest::SaveImages { images }).await?;
     let committer = Committer::new(call, view.endpoint);
     for id in ids {
-        committer.tell(id.clone(), id, Deed::Saved).await;
+        committer.publish_event(id.clone(), id, DockerAction::Saved).await;
     }
     Ok(send_archive(stream))
 }
@@ -89,12 +89,16 @@ fn reached<'a>(
         };
         images.iter().map(found).collect()
     };
-    let host = host_that(fleet, purpose, |host| on(host).is_some())?;
+    let host = host_matching(fleet, purpose, |host| on(host).is_some())?;
     Some((host, on(host)?))
 }
 
 /// Has them copied to where the largest is.
-async fn bring_together(call: &Call, fleet: &Fleet, images: &[&Image]) -> Result<(), DockerError> {
+async fn copy_to_one_datastore(
+    call: &Call,
+    fleet: &Fleet,
+    images: &[&Image],
+) -> Result<(), DockerError> {
     let Some(largest) = images.iter().max_by_key(|image| image.size) else { return Ok(()) };
     let to = datastore_of(fleet, largest)?;
     for image in images {

@@ -8,16 +8,16 @@
 //! Guarantees: while any host runs a release without networks, a container gets the egress-only
 //! network of that release, and all other network options are refused.
 
-use super::OLDER;
+use super::OLDER_HOSTS;
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::translate::container::request::CreateRequest;
-use crate::translate::network::nic::{self, NicWish};
+use crate::translate::network::nic::{self, NicOptions};
 use crate::translate::network::{self, ports};
 use crate::translate::version::ApiVersion;
 use berth_model::command::CommandBody;
 use berth_model::container::NetworkMode;
-use berth_model::network::{DEFAULT_NETWORK, Linked};
+use berth_model::network::{DEFAULT_NETWORK, LinkTarget};
 use berth_model::{Attachments, ContainerId, Image, Network, Nic, PublishedPort, Rejection};
 use berth_scheduler::SubmitError;
 use std::net::Ipv4Addr;
@@ -29,7 +29,7 @@ pub fn plan(
     image: &Image,
     version: ApiVersion,
 ) -> Result<NetworkMode, DockerError> {
-    let wishes = nic::wishes(request)?;
+    let wishes = nic::requested_networks(request)?;
     let ports = ports::read(request, &image.config.exposed_ports)?;
     if !view.fleet.knows_networks() {
         return before_networks(&wishes, &ports);
@@ -53,7 +53,7 @@ pub fn plan(
 fn check_ports(view: &View, own: &Attachments) -> Result<(), DockerError> {
     let mut ports = own.ports.iter();
     let Some(port) = ports.find(|port| !port.address.is_unspecified()) else { return Ok(()) };
-    match ports::own_place(own, |id| view.fleet.network(id)) {
+    match ports::external_address(own, |id| view.fleet.network(id)) {
         None => Ok(()),
         Some((network, _)) => Err(DockerError::bad(format!(
             "on network {} ports are published at the container's own address; leave {} out",
@@ -74,29 +74,30 @@ pub fn warning(view: &View, network: &NetworkMode) -> Option<String> {
 }
 
 fn before_networks(
-    wishes: &[(String, NicWish)],
+    wishes: &[(String, NicOptions)],
     ports: &[PublishedPort],
 ) -> Result<NetworkMode, DockerError> {
-    let is_default =
-        |(name, wish): &(String, NicWish)| name == DEFAULT_NETWORK && *wish == NicWish::default();
+    let is_default = |(name, wish): &(String, NicOptions)| {
+        name == DEFAULT_NETWORK && *wish == NicOptions::default()
+    };
     if !wishes.iter().all(is_default) {
         return Err(DockerError::not_yet(format!(
             "networks other than `bridge` and `none` are not available yet; leave the network \
-             options out; {OLDER}"
+             options out; {OLDER_HOSTS}"
         )));
     }
     if !ports.is_empty() {
         return Err(DockerError::not_yet(format!(
-            "ports cannot be published yet: -p and -P need network support; leave them out; {OLDER}"
+            "ports cannot be published yet: -p and -P need network support; leave them out; {OLDER_HOSTS}"
         )));
     }
     Ok(NetworkMode::Egress)
 }
 
 /// A place on the network that its client calls `name`, as a command has it: the fleet draws what is not said.
-pub fn nic(view: &View, name: &str, wish: NicWish) -> Result<Nic, DockerError> {
+pub fn nic(view: &View, name: &str, wish: NicOptions) -> Result<Nic, DockerError> {
     let network = view.network(name)?;
-    let NicWish { address, mac, aliases, links, priority, rates, copied } = wish;
+    let NicOptions { address, mac, aliases, links, priority, rates, copied } = wish;
     // On a container network the fleet generates MAC addresses with this first byte, and clients cannot name one.
     let is_external = network.kept.is_some_and(|network| network.outer.is_some());
     let mac = mac.filter(|mac| !(copied && is_external && mac[0] == 0x06));
@@ -145,16 +146,20 @@ pub fn nic(view: &View, name: &str, wish: NicWish) -> Result<Nic, DockerError> {
 
 /// Whom a link to `other` leads to. Where containers have names it is whoever has that one, also if
 /// nobody does yet. A whole id is no name there.
-fn linked(view: &View, network: Option<&Network>, other: &str) -> Result<Linked, DockerError> {
+fn linked(view: &View, network: Option<&Network>, other: &str) -> Result<LinkTarget, DockerError> {
     let has_names = network.is_some_and(|network| !network.is_default() && network.outer.is_none());
     if has_names && other.parse::<ContainerId>().is_err() {
-        return Ok(Linked::Named(other.trim_start_matches('/').to_owned()));
+        return Ok(LinkTarget::Named(other.trim_start_matches('/').to_owned()));
     }
-    Ok(Linked::Container(view.container(other)?.id))
+    Ok(LinkTarget::Container(view.container(other)?.id))
 }
 
 /// Makes what a container with these networks needs and nobody made: `bridge`.
-pub async fn make(call: &Call, view: &View, network: &NetworkMode) -> Result<(), DockerError> {
+pub async fn ensure_default(
+    call: &Call,
+    view: &View,
+    network: &NetworkMode,
+) -> Result<(), DockerError> {
     let default = network::predefined_id(view.endpoint, DEFAULT_NETWORK);
     let attached = network.attachments();
     if attached.is_some_and(|attached| attached.nics.iter().any(|nic| nic.network == default)) {

@@ -73,13 +73,13 @@ pub async fn connect(mut call: Call) -> Result<Answer, DockerError> {
         Err(error) => return Err(error.into()),
     }
     if settle(&call, vm.id).await?.contains(&network.id) {
-        return Err(take_back(&call, &view, vm, &network).await);
+        return Err(roll_back(&call, &view, vm, &network).await);
     }
     Ok(answer::empty(StatusCode::OK))
 }
 
 /// Takes a container off a network that has no address for it, and says so.
-async fn take_back(
+async fn roll_back(
     call: &Call,
     view: &View,
     vm: &ContainerVm,
@@ -88,8 +88,10 @@ async fn take_back(
     let command = CommandBody::DisconnectContainer { id: vm.id, network: network.id };
     let end = match call.submit(view.endpoint, command).await {
         Ok(_) => "the container was not connected".to_owned(),
-        Err(error) => format!("the container is connected without an address, and disconnecting it \
-             failed: {error}"),
+        Err(error) => format!(
+            "the container is connected without an address, and disconnecting it \
+             failed: {error}"
+        ),
     };
     DockerError::internal(format!(
         "no DHCP server on network {} gave container {} an address in time; {end}",

@@ -21,7 +21,7 @@ use super::error::DockerError;
 /// Longest body.
 const BODY_MAX: usize = 64 << 10;
 /// Ends what is refused until all hosts know networks.
-const OLDER: &str = "some hosts run an older release";
+const OLDER_HOSTS: &str = "some hosts run an older release";
 
 /// Whether the cell can have networks by now.
 fn expect_known(view: &View) -> Result<(), DockerError> {
@@ -29,6 +29,6 @@ fn expect_known(view: &View) -> Result<(), DockerError> {
         return Ok(());
     }
     Err(DockerError::not_yet(format!(
-        "user-defined networks are not supported yet; use bridge or none; {OLDER}"
+        "user-defined networks are not supported yet; use bridge or none; {OLDER_HOSTS}"
     )))
 }

@@ -10,7 +10,9 @@ use crate::docker::error::DockerError;
 use crate::translate::filter::Filters;
 use crate::translate::network::{self, Listed, nic};
 use berth_model::command::CommandBody;
-use berth_model::{Bytes, Deed, Named, Network, NetworkId, Rejection, Told};
+use berth_model::{
+    Bytes, DockerAction, DockerEventBody, DockerEventSubject, Network, NetworkId, Rejection,
+};
 use berth_scheduler::SubmitError;
 use hyper::StatusCode;
 use serde_json::json;
@@ -85,14 +87,15 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     if removed.is_empty() {
         return Ok(answer::json(StatusCode::OK, &json!({"NetworksDeleted": null})));
     }
-    tell(call, &view).await;
+    publish_prune(call, &view).await;
     Ok(answer::json(StatusCode::OK, &json!({"NetworksDeleted": removed})))
 }
 
 /// A prune is about no single one.
-async fn tell(call: &Call, view: &View) {
+async fn publish_prune(call: &Call, view: &View) {
     let id = NetworkId::from_bytes([0; 32]);
-    let subject = Named::Network { id, name: String::new(), container: None, outer: false };
-    let told = Told { subject, deed: Deed::Pruned { reclaimed: Bytes::ZERO } };
+    let subject =
+        DockerEventSubject::Network { id, name: String::new(), container: None, outer: false };
+    let told = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed: Bytes::ZERO } };
     call.docker.teller.tell_all(&call.caller, view.endpoint, told).await;
 }

@@ -9,7 +9,7 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::fields;
-use crate::translate::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeRequest, VolumeWish};
+use crate::translate::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeRequest, VolumeSettings};
 use berth_model::command::{CommandBody, NewVolume};
 use berth_model::volume::StorePlace;
 use berth_model::{
@@ -25,14 +25,14 @@ use std::collections::BTreeMap;
 const BODY_MAX: usize = 64 << 10;
 
 /// A volume that has yet to be created.
-pub struct New {
+pub struct PlannedVolume {
     pub id: VolumeId,
     pub name: String,
     pub store: VolumeStore,
     pub size: Bytes,
     /// Removed with the container that it is for.
     pub own: bool,
-    pub wish: VolumeWish,
+    pub wish: VolumeSettings,
 }
 
 pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
@@ -43,25 +43,25 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let wish = VolumeRequest::read(checked)?.wish()?;
     let view = call.view().await?;
     let id = match find(&view, &wish)? {
-        Some(volume) => take(&call, volume, &wish).await?,
+        Some(volume) => reuse(&call, volume, &wish).await?,
         None => {
-            let new = New::plan(&view, wish, false)?;
-            let place = alone(&call, &view, &new)?;
+            let new = PlannedVolume::plan(&view, wish, false)?;
+            let place = place_standalone(&call, &view, &new)?;
             new.make(&call, view.endpoint, place).await?
         }
     };
     let fleet = call.newest();
-    let volume = fleet
-        .volume(id)
-        .ok_or_else(|| DockerError::conflict("the volume was removed while it was being created"))?;
+    let volume = fleet.volume(id).ok_or_else(|| {
+        DockerError::conflict("the volume was removed while it was being created")
+    })?;
     Ok(answer::json(StatusCode::CREATED, &show::summary(&fleet, volume)))
 }
 
 /// One that is there, as large as the label says. Apply refuses what is smaller, or beyond a quota.
-pub async fn take(
+pub async fn reuse(
     call: &Call,
     volume: &Volume,
-    wish: &VolumeWish,
+    wish: &VolumeSettings,
 ) -> Result<VolumeId, DockerError> {
     let id = volume.id;
     if let Some(size) = wish.resizes(volume) {
@@ -71,7 +71,11 @@ pub async fn take(
 }
 
 /// Where it goes that is for no container yet.
-fn alone(call: &Call, view: &View, new: &New) -> Result<VolumePlace, DockerError> {
+fn place_standalone(
+    call: &Call,
+    view: &View,
+    new: &PlannedVolume,
+) -> Result<VolumePlace, DockerError> {
     let (demand, labels) = (Demand::default(), BTreeMap::new());
     let wanted = [(new.name.as_str(), &new.store, new.size)];
     let scheduler = &call.docker.scheduler;
@@ -81,7 +85,7 @@ fn alone(call: &Call, view: &View, new: &New) -> Result<VolumePlace, DockerError
 }
 
 /// The volume that a client names, if it is there.
-pub fn find<'a>(view: &'a View, wish: &VolumeWish) -> Result<Option<&'a Volume>, DockerError> {
+pub fn find<'a>(view: &'a View, wish: &VolumeSettings) -> Result<Option<&'a Volume>, DockerError> {
     let named = wish.name.as_ref();
     let found = named.and_then(|name| view.fleet.volume_named(view.endpoint, name));
     match found {
@@ -101,9 +105,13 @@ pub fn find<'a>(view: &'a View, wish: &VolumeWish) -> Result<Option<&'a Volume>,
     }
 }
 
-impl New {
+impl PlannedVolume {
     /// `own`: it is for a container, and goes with it if nobody named it.
-    pub fn plan(view: &View, wish: VolumeWish, own: bool) -> Result<New, DockerError> {
+    pub fn plan(
+        view: &View,
+        wish: VolumeSettings,
+        own: bool,
+    ) -> Result<PlannedVolume, DockerError> {
         let store = store(view, wish.store())?.clone();
         let size = match (&store.place, wish.capacity) {
             (StorePlace::Nfs(_), None) => Bytes::ZERO,
@@ -119,8 +127,8 @@ impl New {
         };
         let own = own && wish.name.is_none();
         let id = VolumeId::random(&mut rand::rng());
-        let name = wish.name.clone().unwrap_or_else(number);
-        Ok(New { id, name, store, size, own, wish })
+        let name = wish.name.clone().unwrap_or_else(anonymous_name);
+        Ok(PlannedVolume { id, name, store, size, own, wish })
     }
 
     /// Commits it. If somebody made one of that name meanwhile, that is the one.
@@ -130,7 +138,7 @@ impl New {
         endpoint: EndpointId,
         place: VolumePlace,
     ) -> Result<VolumeId, DockerError> {
-        let New { id, name, size, own, wish, .. } = self;
+        let PlannedVolume { id, name, size, own, wish, .. } = self;
         let mut labels = wish.labels.clone();
         if wish.name.is_none() {
             labels.insert(ANONYMOUS.to_owned(), String::new());
@@ -151,7 +159,7 @@ impl New {
             Ok(_) => Ok(id),
             Err(taken @ SubmitError::Rejected(Rejection::NameTaken { .. })) => {
                 let view = call.view().await?;
-                take(call, find(&view, &wish)?.ok_or(taken)?, &wish).await
+                reuse(call, find(&view, &wish)?.ok_or(taken)?, &wish).await
             }
             Err(error) => Err(error.into()),
         }
@@ -173,7 +181,7 @@ fn store<'a>(view: &'a View, label: &str) -> Result<&'a VolumeStore, DockerError
 }
 
 /// What the engine calls a volume by that has no name: 64 hex digits.
-fn number() -> String {
+fn anonymous_name() -> String {
     let bytes: [u8; 32] = rand::rng().random();
     bytes.map(|byte| format!("{byte:02x}")).concat()
 }

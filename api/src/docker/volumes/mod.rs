@@ -19,15 +19,15 @@ use super::answer::{self, Answer};
 use super::call::{Call, View};
 use super::error::DockerError;
 use crate::controllers::{host_on, is_there};
-use crate::streams::{Piece, StreamError};
+use crate::streams::{StreamChunk, StreamError};
 use crate::translate::container::listing;
 use crate::translate::filter::Filters;
 use crate::translate::volume::{ANONYMOUS, DRIVER};
 use berth_model::command::CommandBody;
-use berth_model::stream::{StreamRequest, VolumeAsk};
+use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::{
-    Bytes, ContainerSpec, DatastoreId, Deed, Epoch, Named, Rejection, Told, Volume, VolumeId,
-    VolumePlace, VolumeState,
+    Bytes, ContainerSpec, DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, Epoch,
+    Rejection, Volume, VolumeId, VolumePlace, VolumeState,
 };
 use berth_scheduler::{Fleet, SubmitError};
 use futures_util::future::join_all;
@@ -38,7 +38,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 /// How long inspect waits for a host to tell what a volume takes.
-const USAGE_PATIENCE: Duration = Duration::from_secs(1);
+const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn list(call: &Call) -> Result<Answer, DockerError> {
     let known = &["dangling", "driver", "label", "name"];
@@ -75,7 +75,7 @@ pub(super) async fn inspect(call: &Call) -> Result<Answer, DockerError> {
         shown["Status"]["berth"]["server"] = json!(server);
     }
     let asked = sizes(call, &view.fleet, std::iter::once(volume));
-    let told = tokio::time::timeout(USAGE_PATIENCE, asked).await.unwrap_or_default();
+    let told = tokio::time::timeout(USAGE_TIMEOUT, asked).await.unwrap_or_default();
     // One that nobody used yet has no disk, and is shown as its create and the list show it.
     if told.values().any(|size| *size > Bytes::ZERO) {
         shown["UsageData"] = show::usage(&view.fleet, volume, &told);
@@ -130,8 +130,8 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
     }
     // A cell that knows no volumes could not read what is told of them.
     if !removed.is_empty() {
-        let subject = Named::Volume { name: String::new() };
-        let told = Told { subject, deed: Deed::Pruned { reclaimed } };
+        let subject = DockerEventSubject::Volume { name: String::new() };
+        let told = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed } };
         call.docker.teller.tell_all(&call.caller, view.endpoint, told).await;
     }
     let shown = json!({"VolumesDeleted": removed, "SpaceReclaimed": reclaimed.0});
@@ -143,13 +143,13 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
 pub(super) async fn remove_own(call: &Call, view: &View, spec: &ContainerSpec) {
     for id in spec.mounted().into_keys() {
         if view.fleet.volume(id).is_some_and(|volume| spec.removes(volume)) {
-            give_up(call, view, id).await;
+            remove_unused(call, view, id).await;
         }
     }
 }
 
 /// Removes one that nobody asks for; nobody would hear why it stays.
-async fn give_up(call: &Call, view: &View, id: VolumeId) {
+async fn remove_unused(call: &Call, view: &View, id: VolumeId) {
     match remove(call, view, id).await {
         Ok(()) | Err(SubmitError::Rejected(_)) => {}
         Err(error) => tracing::warn!(%error, volume = %id, "cannot remove an unused volume"),
@@ -179,10 +179,10 @@ pub(super) async fn sizes<'a>(
     }
     let answers = by_folder.into_iter().map(|((datastore, folder), volumes)| async move {
         let host = host_on(fleet, datastore)?;
-        let (folder, ask) = (folder.to_owned(), VolumeAsk::Sizes(volumes.clone()));
+        let (folder, ask) = (folder.to_owned(), VolumeStreamRequest::Sizes(volumes.clone()));
         let request = StreamRequest::Volumes { datastore, folder, ask };
         match call.docker.streams.ask(host, request).await {
-            Ok(Some(Piece::DiskUse(sizes))) => Some(volumes.into_iter().zip(sizes)),
+            Ok(Some(StreamChunk::DiskUse(sizes))) => Some(volumes.into_iter().zip(sizes)),
             Ok(_) => None,
             Err(error) => {
                 tracing::warn!(%error, "cannot get the disk usage of volumes from a host");

@@ -10,15 +10,15 @@
 //! Guarantees: if the create fails, the anonymous volumes created for it are removed. Named volumes
 //! remain, as with Docker Engine.
 
-use super::create::{self, New};
-use super::{give_up, place};
+use super::create::{self, PlannedVolume};
+use super::{place, remove_unused};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::translate::Invalid;
 use crate::translate::container::devices;
 use crate::translate::container::request::CreateRequest;
-use crate::translate::volume::mounts::{self, Wish};
-use crate::translate::volume::{VolumeWish, check_driver};
+use crate::translate::volume::mounts::{self, VolumeMountRequest};
+use crate::translate::volume::{VolumeSettings, check_driver};
 use berth_model::container::NetworkMode;
 use berth_model::volume::{DEFAULT_STORE, Mount, StorePlace};
 use berth_model::{
@@ -30,26 +30,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The mounts of a new container, and the volumes to create or grow for it.
 #[derive(Default)]
-pub struct Mounting {
+pub struct MountPlan {
     /// By path.
     mounts: BTreeMap<String, Mount>,
     devices: Vec<Mount>,
     /// Mounted, and still to be made.
-    new: Vec<New>,
+    new: Vec<PlannedVolume>,
     /// Mounted, there, and still to be made larger.
-    growing: Vec<(Volume, VolumeWish)>,
+    growing: Vec<(Volume, VolumeSettings)>,
     /// Made for this container alone.
     own: Vec<VolumeId>,
 }
 
-impl Mounting {
+impl MountPlan {
     pub fn plan(
         view: &View,
         request: &CreateRequest,
         image: &Image,
-    ) -> Result<Mounting, DockerError> {
+    ) -> Result<MountPlan, DockerError> {
         let wishes = mounts::read(request)?;
-        let mut planned = Mounting::default();
+        let mut planned = MountPlan::default();
         for (path, wish) in wishes.volumes {
             planned.mount(view, path, wish)?;
         }
@@ -68,7 +68,7 @@ impl Mounting {
             }
             check_driver(driver)?;
             if in_store {
-                planned.mount(view, path, Wish::default())?;
+                planned.mount(view, path, VolumeMountRequest::default())?;
             } else {
                 planned.mounts.insert(path.clone(), Mount::Own(path));
             }
@@ -85,16 +85,22 @@ impl Mounting {
         Ok(planned)
     }
 
-    fn mount(&mut self, view: &View, path: String, wish: Wish) -> Result<(), DockerError> {
-        let Wish { volume, read_only, copy, subpath } = wish;
+    fn mount(
+        &mut self,
+        view: &View,
+        path: String,
+        wish: VolumeMountRequest,
+    ) -> Result<(), DockerError> {
+        let VolumeMountRequest { volume, read_only, copy, subpath } = wish;
         let found = create::find(view, &volume)?;
         if let Some(found) = found.filter(|found| volume.resizes(found).is_some()) {
             self.growing.push((found.clone(), volume.clone()));
         }
         // The same new one may be wanted at two paths.
         let same = self.new.iter().find(|new| Some(&new.name) == volume.name.as_ref());
-        let differs =
-            |wish: &VolumeWish| wish.options != volume.options || wish.capacity != volume.capacity;
+        let differs = |wish: &VolumeSettings| {
+            wish.options != volume.options || wish.capacity != volume.capacity
+        };
         if let Some(new) = same.filter(|new| differs(&new.wish)) {
             return Err(DockerError::bad(format!(
                 "volume {} is mounted at two paths with different options; use the same options \
@@ -106,7 +112,7 @@ impl Mounting {
         let id = match found.map(|found| found.id).or_else(|| same.map(|new| new.id)) {
             Some(id) => id,
             None => {
-                let new = New::plan(view, volume, true)?;
+                let new = PlannedVolume::plan(view, volume, true)?;
                 let id = new.id;
                 self.new.push(new);
                 id
@@ -176,7 +182,7 @@ impl Mounting {
     ) -> Result<(), DockerError> {
         let places = self.places(call, view, spec)?;
         for (volume, wish) in &self.growing {
-            create::take(call, volume, wish).await?;
+            create::reuse(call, volume, wish).await?;
         }
         for (new, place) in std::mem::take(&mut self.new).into_iter().zip(places) {
             let (planned, own) = (new.id, new.own);
@@ -199,14 +205,14 @@ impl Mounting {
         let (scheduler, fleet) = (&call.docker.scheduler, &view.fleet);
         let mounted = spec.mounted();
         let there: Vec<&Volume> = mounted.keys().filter_map(|id| fleet.volume(*id)).collect();
-        self.check(&there, reaches_out(fleet, &spec.network))?;
+        self.check(&there, has_external_access(fleet, &spec.network))?;
         let wanted = self.new.iter().map(|new| (new.name.as_str(), &new.store, new.size));
         let wanted: Vec<_> = wanted.collect();
         // A host that reaches the volumes has to reach its networks, too.
         let (demand, labels) = (fleet.demand_with_networks(spec), &spec.labels);
         place::choose(scheduler, fleet, view.endpoint, &demand, labels, &there, &wanted).map_err(
             |explanation| {
-                let lie = place::lie(fleet, spec);
+                let lie = place::location_hint(fleet, spec);
                 DockerError::no_room("take the container", &explanation, &lie)
             },
         )
@@ -249,13 +255,13 @@ impl Mounting {
     /// The container was not made.
     pub async fn take_back(&self, call: &Call, view: &View) {
         for id in &self.own {
-            give_up(call, view, *id).await;
+            remove_unused(call, view, *id).await;
         }
     }
 }
 
 /// Whether a container with these networks reaches more than others on them.
-fn reaches_out(fleet: &Fleet, network: &NetworkMode) -> bool {
+fn has_external_access(fleet: &Fleet, network: &NetworkMode) -> bool {
     match network {
         NetworkMode::None => false,
         NetworkMode::Egress => true,

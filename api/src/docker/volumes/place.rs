@@ -13,7 +13,7 @@ use berth_model::{
     VolumeStore,
 };
 use berth_scheduler::{Fleet, Scheduler};
-use berth_scheduler_core::placement::Ask;
+use berth_scheduler_core::placement::PlacementQuery;
 use std::collections::BTreeMap;
 
 /// Hosts that a refusal names of each datastore.
@@ -44,9 +44,9 @@ pub fn choose(
     let mut chosen = Vec::new();
     // Where every place is given, there is nothing to ask.
     if new.iter().any(|disk| disk.datastore.is_none()) {
-        let disks = new.into_iter().chain(beside.iter().filter_map(|volume| lying(volume)));
-        let demand = Demand { disks: disks.collect(), ..on_hosts_that_know(demand) };
-        let ask = Ask::create(endpoint, &demand, labels, None);
+        let disks = new.into_iter().chain(beside.iter().filter_map(|volume| existing_disk(volume)));
+        let demand = Demand { disks: disks.collect(), ..on_capable_hosts(demand) };
+        let ask = PlacementQuery::create(endpoint, &demand, labels, None);
         chosen = scheduler.explain(fleet, &ask, Explanation::HOSTS_MAX)?.disks;
     }
     let mut chosen = chosen.into_iter();
@@ -74,7 +74,7 @@ pub fn demand(fleet: &Fleet, spec: &ContainerSpec) -> Demand {
         return demand;
     }
     let volumes = mounted.keys().filter_map(|id| fleet.volume(*id));
-    Demand { disks: volumes.filter_map(lying).collect(), ..on_hosts_that_know(&demand) }
+    Demand { disks: volumes.filter_map(existing_disk).collect(), ..on_capable_hosts(&demand) }
 }
 
 /// Whether a host can mount all volumes of a container.
@@ -88,13 +88,13 @@ pub fn reaches(fleet: &Fleet, host: &Host, spec: &ContainerSpec) -> bool {
 }
 
 /// What a refusal of a container adds: where its volumes bind it to. Nothing where it has none.
-pub fn lie(fleet: &Fleet, spec: &ContainerSpec) -> String {
+pub fn location_hint(fleet: &Fleet, spec: &ContainerSpec) -> String {
     let mounted = spec.mounted();
     let told = mounted.keys().filter_map(|id| {
         let volume = fleet.volume(*id)?;
         let datastore = fleet.datastore(volume.datastore()?)?;
         let hosts = datastore.hosts.iter().filter_map(|id| fleet.host(*id));
-        let hosts = named(hosts.map(|host| host.facts.name.as_str()).collect());
+        let hosts = list_hosts(hosts.map(|host| host.facts.name.as_str()).collect());
         Some(format!("{} on {} ({hosts})", volume.name, datastore.name))
     });
     let mut told: Vec<String> = told.collect();
@@ -106,7 +106,7 @@ pub fn lie(fleet: &Fleet, spec: &ContainerSpec) -> String {
 }
 
 /// `hosts h1, h2`; of many the first ones.
-fn named(hosts: Vec<&str>) -> String {
+fn list_hosts(hosts: Vec<&str>) -> String {
     let more = hosts.len().saturating_sub(NAMED_MAX);
     match hosts.as_slice() {
         [] => "no host".to_owned(),
@@ -117,12 +117,12 @@ fn named(hosts: Vec<&str>) -> String {
 }
 
 /// The disk of a volume that is there, where it takes no more room.
-fn lying(volume: &Volume) -> Option<DiskDemand> {
+fn existing_disk(volume: &Volume) -> Option<DiskDemand> {
     let datastore = Some(volume.datastore()?);
     Some(DiskDemand { name: volume.name.clone(), datastore, ..DiskDemand::default() })
 }
 
-fn on_hosts_that_know(demand: &Demand) -> Demand {
+fn on_capable_hosts(demand: &Demand) -> Demand {
     let mut demand = demand.clone();
     demand.host_labels.insert(VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
     demand
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn of_many_hosts_the_first_are_named() {
         let names = ["h1", "h2", "h3", "h4", "h5", "h6"];
-        let check = |count: usize| named(names[..count].to_vec());
+        let check = |count: usize| list_hosts(names[..count].to_vec());
         assert_eq!((check(0), check(1)), ("no host".to_owned(), "host h1".to_owned()));
         assert_eq!(check(4), "hosts h1, h2, h3, h4");
         assert_eq!(check(6), "hosts h1, h2, h3, h4 and 2 more");

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use berth_model::container::errand::PathInfo;
+use berth_model::container::guest_operation::PathInfo;
 use chrono::{DateTime, SecondsFormat};
 use serde_json::json;
 

@@ -116,8 +116,10 @@ fn apply_one(
         }
         _ => {
             let word = word.to_ascii_lowercase();
-            return Err(Invalid::bad(format!("{word} is not a valid change command; valid commands: \
-                 {KNOWN}")));
+            return Err(Invalid::bad(format!(
+                "{word} is not a valid change command; valid commands: \
+                 {KNOWN}"
+            )));
         }
     }
     Ok(())

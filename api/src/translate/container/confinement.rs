@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct UlimitWish {
+pub struct UlimitRequest {
     pub name: String,
     pub soft: i64,
     pub hard: i64,
@@ -106,7 +106,7 @@ fn security(options: &[String]) -> Result<bool, Invalid> {
     Ok(no_new_privileges)
 }
 
-fn ulimit(wish: &UlimitWish) -> Result<Ulimit, Invalid> {
+fn ulimit(wish: &UlimitRequest) -> Result<Ulimit, Invalid> {
     let known = UlimitResource::ALL.iter().find(|(name, _)| *name == wish.name);
     let (_, resource) =
         known.ok_or_else(|| Invalid::bad(format!("invalid ulimit type: {}", wish.name)))?;

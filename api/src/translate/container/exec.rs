@@ -1,12 +1,13 @@
 //! `docker exec`: merges the request with the container's settings, and renders an exec as Docker
 //! does.
 
-use super::request::Words;
+use super::request::CommandWords;
 use super::spec::environment;
 use crate::translate::Invalid;
 use berth_model::guest::{Capabilities, ProcessSpec, StartFailure, Stdio};
 use berth_model::{
-    ContainerId, ContainerVm, Deed, ExecId, ExecSpec, ExecStanding, ExecState, Happening, Named,
+    ContainerId, ContainerVm, DockerAction, DockerEvent, DockerEventSubject, ExecId, ExecSpec,
+    ExecState, ExecStatus,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -23,7 +24,7 @@ pub struct ExecCreate {
     pub detach_keys: Option<String>,
     pub tty: Option<bool>,
     pub env: Option<Vec<String>>,
-    pub cmd: Option<Words>,
+    pub cmd: Option<CommandWords>,
     pub privileged: Option<bool>,
     pub user: Option<String>,
     pub working_dir: Option<String>,
@@ -105,11 +106,11 @@ const NOT_EXECUTED: i32 = 126;
 pub fn inspect(container: ContainerId, exec: ExecId, state: &ExecState, old: bool) -> Value {
     let spec = &state.spec;
     let (running, exit_code, pid) = match state.standing {
-        ExecStanding::Created => (false, None, 0),
-        ExecStanding::Starting => (true, None, 0),
-        ExecStanding::Running { pid } => (true, None, pid),
-        ExecStanding::Ended { pid: None, .. } if old => (false, Some(NOT_EXECUTED), 0),
-        ExecStanding::Ended { code, pid } => (false, Some(code), pid.unwrap_or(0)),
+        ExecStatus::Created => (false, None, 0),
+        ExecStatus::Starting => (true, None, 0),
+        ExecStatus::Running { pid } => (true, None, pid),
+        ExecStatus::Ended { pid: None, .. } if old => (false, Some(NOT_EXECUTED), 0),
+        ExecStatus::Ended { code, pid } => (false, Some(code), pid.unwrap_or(0)),
     };
     let (program, arguments) = match spec.process.arguments.split_first() {
         Some((program, arguments)) => (program.as_str(), arguments),
@@ -139,19 +140,19 @@ pub fn inspect(container: ContainerId, exec: ExecId, state: &ExecState, old: boo
 /// Those that go on in a container, as far as what happened is remembered; `null` if there are none.
 pub fn running<'a>(
     container: ContainerId,
-    happenings: impl Iterator<Item = &'a Happening>,
+    happenings: impl Iterator<Item = &'a DockerEvent>,
 ) -> Value {
     let (mut begun, mut ended) = (Vec::new(), BTreeSet::new());
-    for Happening { told, .. } in happenings {
-        if !matches!(&told.subject, Named::Container { id, .. } if *id == container) {
+    for DockerEvent { told, .. } in happenings {
+        if !matches!(&told.subject, DockerEventSubject::Container { id, .. } if *id == container) {
             continue;
         }
-        if let Deed::ExecStarted { exec, .. } = &told.deed {
+        if let DockerAction::ExecStarted { exec, .. } = &told.deed {
             begun.push(*exec);
-        } else if let Deed::ExecEnded { exec, .. } = &told.deed {
+        } else if let DockerAction::ExecEnded { exec, .. } = &told.deed {
             // Which may be told before its start is.
             ended.insert(*exec);
-        } else if told.deed == Deed::Started {
+        } else if told.deed == DockerAction::Started {
             // None outlives its run.
             begun.clear();
         }
@@ -173,18 +174,18 @@ pub fn not_started(failure: &StartFailure) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::spec::Wanted;
+    use super::super::spec::ContainerOptions;
     use super::*;
     use crate::translate::container::tests::{self, vm};
     use berth_model::container::NetworkMode;
-    use berth_model::{EndpointId, Timestamp, Told};
+    use berth_model::{DockerEventBody, EndpointId, Timestamp};
 
     fn check(body: Value) -> Result<ExecSpec, String> {
-        let wanted = Wanted {
+        let wanted = ContainerOptions {
             environment: vec!["A=1".into(), "B=2".into()],
             user: "app".into(),
             working_directory: "/srv".into(),
-            ..Wanted::default()
+            ..ContainerOptions::default()
         };
         let create = read(body).map_err(|invalid| invalid.to_string())?;
         spec(create, &vm(tests::running(), wanted)).map_err(|invalid| invalid.to_string())
@@ -223,7 +224,7 @@ mod tests {
     fn those_go_on_that_began_in_this_run_and_have_not_ended() {
         let (own, exec) = (ContainerId::from_bytes([1; 32]), |n| ExecId::from_bytes([n; 32]));
         let happening = |id, deed| {
-            let subject = Named::Container {
+            let subject = DockerEventSubject::Container {
                 id,
                 name: "web".to_owned(),
                 image: "busybox".to_owned(),
@@ -231,12 +232,19 @@ mod tests {
                 labels: Default::default(),
             };
             let endpoint = EndpointId::from_bytes([1; 16]);
-            Happening { index: 5, at: Timestamp(7), endpoint, told: Told { subject, deed } }
+            DockerEvent {
+                index: 5,
+                at: Timestamp(7),
+                endpoint,
+                told: DockerEventBody { subject, deed },
+            }
         };
-        let began = |n| Deed::ExecStarted { exec: exec(n), command: "sh".to_owned() };
-        let ended = |n| Deed::ExecEnded { exec: exec(n), code: 0 };
-        let deeds = [began(1), Deed::Started, began(2), ended(2), ended(3), began(3), began(4)];
-        let mut all: Vec<Happening> = deeds.into_iter().map(|deed| happening(own, deed)).collect();
+        let began = |n| DockerAction::ExecStarted { exec: exec(n), command: "sh".to_owned() };
+        let ended = |n| DockerAction::ExecEnded { exec: exec(n), code: 0 };
+        let deeds =
+            [began(1), DockerAction::Started, began(2), ended(2), ended(3), began(3), began(4)];
+        let mut all: Vec<DockerEvent> =
+            deeds.into_iter().map(|deed| happening(own, deed)).collect();
         all.push(happening(ContainerId::from_bytes([2; 32]), began(5)));
         assert_eq!(running(own, all.iter()), json!([exec(4).to_string()]));
         assert_eq!(running(own, all[..6].iter()), Value::Null);
@@ -249,12 +257,12 @@ mod tests {
             let state = ExecState { spec: spec.clone(), standing };
             inspect(ContainerId::from_bytes([1; 32]), ExecId::from_bytes([1; 32]), &state, true)
         };
-        let running = show(ExecStanding::Running { pid: 7 });
+        let running = show(ExecStatus::Running { pid: 7 });
         assert_eq!((&running["ExitCode"], &running["Running"]), (&Value::Null, &json!(true)));
         assert_eq!(running["ProcessConfig"]["entrypoint"], "sh");
-        let ended = show(ExecStanding::Ended { code: 3, pid: Some(7) });
+        let ended = show(ExecStatus::Ended { code: 3, pid: Some(7) });
         assert_eq!((&ended["ExitCode"], &ended["Pid"]), (&json!(3), &json!(7)));
         // What the client of an old engine expects of a missing program.
-        assert_eq!(show(ExecStanding::Ended { code: 127, pid: None })["ExitCode"], 126);
+        assert_eq!(show(ExecStatus::Ended { code: 127, pid: None })["ExitCode"], 126);
     }
 }

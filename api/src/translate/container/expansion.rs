@@ -79,8 +79,11 @@ fn expand_within(word: &str, environment: &[Value], depth: usize) -> Result<Stri
             (_, c) => expanded.push(c),
         }
         if expanded.len() > WORD_MAX {
-            return Err(Invalid::bad(format!("{}: the expanded text is longer than 128 \
-                 KiB", short(word))));
+            return Err(Invalid::bad(format!(
+                "{}: the expanded text is longer than 128 \
+                 KiB",
+                short(word)
+            )));
         }
     }
     if quote.is_some() {

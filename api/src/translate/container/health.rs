@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 /// unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct HealthWish {
+pub struct HealthcheckRequest {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub test: Option<Vec<String>>,
     #[serde(skip_serializing_if = "is_zero", deserialize_with = "or_zero")]
@@ -36,12 +36,12 @@ fn or_zero<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> 
 
 const MS: i64 = 1_000_000;
 
-impl HealthWish {
+impl HealthcheckRequest {
     /// What the client leaves out comes from the image.
-    pub fn over(self, image: Option<HealthWish>) -> HealthWish {
+    pub fn over(self, image: Option<HealthcheckRequest>) -> HealthcheckRequest {
         let image = image.unwrap_or_default();
         let or = |own: i64, other: i64| if own == 0 { other } else { own };
-        HealthWish {
+        HealthcheckRequest {
             test: self.test.filter(|test| !test.is_empty()).or(image.test),
             interval: or(self.interval, image.interval),
             timeout: or(self.timeout, image.timeout),
@@ -102,7 +102,7 @@ impl HealthWish {
 }
 
 /// What an image's config document says of its health check, and its shell.
-pub fn of_image(document: &str) -> (Option<HealthWish>, Option<Vec<String>>) {
+pub fn of_image(document: &str) -> (Option<HealthcheckRequest>, Option<Vec<String>>) {
     let Ok(document) = serde_json::from_str::<Value>(document) else { return (None, None) };
     let config = &document["config"];
     let health = serde_json::from_value(config["Healthcheck"].clone()).ok().flatten();
@@ -131,7 +131,7 @@ pub fn show(report: &HealthReport) -> Value {
 mod tests {
     use super::*;
 
-    fn wish(value: Value) -> HealthWish {
+    fn wish(value: Value) -> HealthcheckRequest {
         serde_json::from_value(value).unwrap()
     }
 

@@ -2,7 +2,7 @@
 //! echoed from the request.
 
 use super::request::{self, HostConfig};
-use super::{Surroundings, restart};
+use super::{InspectContext, restart};
 use crate::translate::network::nic;
 use berth_model::container::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
 use berth_model::{ContainerVm, MilliCpus};
@@ -48,11 +48,11 @@ const ECHOED: [&str; 32] = [
 const RUNTIME: &str = "vm";
 
 /// `request` is the checked create request, or null.
-pub fn show(vm: &ContainerVm, request: &Value, around: &Surroundings<'_>) -> Value {
+pub fn show(vm: &ContainerVm, request: &Value, around: &InspectContext<'_>) -> Value {
     let asked = &request["HostConfig"];
     let mut shown = defaults();
     for name in ECHOED {
-        if let Some(value) = asked.get(name).filter(|value| says(name, value)) {
+        if let Some(value) = asked.get(name).filter(|value| has_value(name, value)) {
             shown[name] = value.clone();
         }
     }
@@ -115,7 +115,7 @@ fn memory_swap(memory: u64, asked: Option<i64>) -> i64 {
 }
 
 /// Links on the default network, which Docker Engine shows as `/db:/web/alias`. Watchtower and Ansible parse that.
-fn legacy_links(vm: &ContainerVm, around: &Surroundings<'_>) -> Option<Vec<String>> {
+fn legacy_links(vm: &ContainerVm, around: &InspectContext<'_>) -> Option<Vec<String>> {
     let default = around.networks.iter().find(|network| network.is_default())?;
     let nic = vm.spec.network.attachments()?.nics.iter().find(|nic| nic.network == default.id)?;
     let links = nic.links.iter().map(|(alias, linked)| {
@@ -133,7 +133,7 @@ fn network_mode<'a>(vm: &ContainerVm, asked: &'a Value) -> &'a str {
 }
 
 /// Clients write a swappiness of -1 where nobody chose one.
-fn says(name: &str, value: &Value) -> bool {
+fn has_value(name: &str, value: &Value) -> bool {
     !value.is_null() && (name != "MemorySwappiness" || *value != -1)
 }
 

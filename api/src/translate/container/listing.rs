@@ -1,6 +1,6 @@
 //! Container VMs as `docker ps` lists them: which ones, in which order, and one line each.
 
-use super::{self as container, Surroundings};
+use super::{self as container, InspectContext};
 use crate::translate::filter::Filters;
 use crate::translate::image::reference::{self, Reference};
 use crate::translate::network::{nic, ports};
@@ -161,7 +161,7 @@ fn age(vm: &ContainerVm) -> (u64, berth_model::ContainerId) {
 }
 
 /// One container VM of the answer.
-pub fn summary(vm: &ContainerVm, around: &Surroundings<'_>, now: Timestamp) -> Value {
+pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>, now: Timestamp) -> Value {
     json!({
         "Id": vm.id.to_string(),
         "Names": [format!("/{}", vm.name)],
@@ -172,7 +172,7 @@ pub fn summary(vm: &ContainerVm, around: &Surroundings<'_>, now: Timestamp) -> V
         "Ports": ports::summary(vm, around),
         "Labels": container::labels(vm, around),
         "State": container::status(vm),
-        "Status": told(vm, now),
+        "Status": status_text(vm, now),
         "HostConfig": {"NetworkMode": nic::first_network(vm, around)},
         "NetworkSettings": {"Networks": nic::network_settings(vm, around).networks},
         "Mounts": container::volumes(vm, around),
@@ -181,7 +181,7 @@ pub fn summary(vm: &ContainerVm, around: &Surroundings<'_>, now: Timestamp) -> V
 }
 
 /// As its client named the image, or its id once that name means another.
-fn image_name(vm: &ContainerVm, around: &Surroundings<'_>) -> String {
+fn image_name(vm: &ContainerVm, around: &InspectContext<'_>) -> String {
     let said = &vm.spec.image_reference;
     let id = vm.spec.image.to_string();
     let is_called =
@@ -204,7 +204,7 @@ fn command(vm: &ContainerVm) -> String {
 }
 
 /// `Up 5 seconds`, `Up 5 seconds (Paused)`, `Exited (0) 3 minutes ago`.
-fn told(vm: &ContainerVm, now: Timestamp) -> String {
+fn status_text(vm: &ContainerVm, now: Timestamp) -> String {
     let state = &vm.state;
     let since = |then: Timestamp| time::span(now.0.saturating_sub(then.0));
     if vm.is_restarting() {
@@ -242,7 +242,7 @@ fn told(vm: &ContainerVm, now: Timestamp) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::spec::Wanted;
+    use super::super::spec::ContainerOptions;
     use super::super::spec::tests::image;
     use super::*;
     use crate::translate::container::tests::{exited, running, vm};
@@ -254,7 +254,7 @@ mod tests {
         let states = [running(), exited(0), exited(3), VmState::Created];
         let vms = states.into_iter().zip(["web", "db", "db-2", "new"]).zip(1..);
         vms.map(|((state, name), number)| {
-            let mut vm = vm(state, Wanted::default());
+            let mut vm = vm(state, ContainerOptions::default());
             vm.id = ContainerId::from_bytes([number; 32]);
             vm.name = name.to_owned();
             vm.meta.created = u64::from(number);
@@ -320,12 +320,12 @@ mod tests {
 
     #[test]
     fn an_image_is_called_by_its_id_once_its_name_has_moved_on() {
-        let mut vm = vm(running(), Wanted::default());
+        let mut vm = vm(running(), ContainerOptions::default());
         let mut image = image(ImageConfig::default());
         let id = vm.spec.image.to_string();
         assert_eq!(vm.spec.image_reference, "busybox");
         let shown = |vm: &ContainerVm, image: &Image| {
-            let around = Surroundings { image: Some(image), ..Surroundings::default() };
+            let around = InspectContext { image: Some(image), ..InspectContext::default() };
             summary(vm, &around, Timestamp(0))["Image"].take()
         };
         assert_eq!(shown(&vm, &image), "busybox");
@@ -337,8 +337,8 @@ mod tests {
 
     #[test]
     fn a_network_has_the_id_that_it_is_listed_by() {
-        let vm = vm(running(), Wanted::default());
-        let around = Surroundings::default();
+        let vm = vm(running(), ContainerOptions::default());
+        let around = InspectContext::default();
         let id = network::predefined_id(vm.endpoint(), "bridge").to_string();
         for shown in [summary(&vm, &around, Timestamp(0)), container::inspect(&vm, &around)] {
             assert_eq!(shown["NetworkSettings"]["Networks"]["bridge"]["NetworkID"], id);
@@ -348,7 +348,9 @@ mod tests {
     #[test]
     fn a_line_tells_state_and_span() {
         let now = Timestamp(1_700_000_061_000);
-        let line = |state| summary(&vm(state, Wanted::default()), &Surroundings::default(), now);
+        let line = |state| {
+            summary(&vm(state, ContainerOptions::default()), &InspectContext::default(), now)
+        };
         assert_eq!(line(running())["Status"], "Up About a minute");
         assert_eq!(line(exited(3))["Status"], "Exited (3) 59 seconds ago");
         assert_eq!(line(VmState::Created)["Status"], "Created");

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct LogWish {
+pub struct LogConfigRequest {
     #[serde(rename = "Type")]
     pub kind: Option<String>,
     pub config: Option<BTreeMap<String, String>>,
@@ -55,9 +55,10 @@ const OTHERS: [&str; 9] = [
     "splunk",
 ];
 /// Options of `json-file` that add to what is kept, or pack it.
-const NOT_KEPT: [&str; 6] = ["compress", "env", "env-regex", "labels", "labels-regex", "tag"];
+const UNSUPPORTED_FILE_OPTIONS: [&str; 6] =
+    ["compress", "env", "env-regex", "labels", "labels-regex", "tag"];
 
-pub fn read(wish: &LogWish, id: ContainerId) -> Result<LogDriver, Invalid> {
+pub fn read(wish: &LogConfigRequest, id: ContainerId) -> Result<LogDriver, Invalid> {
     let mut options = wish.config.clone().unwrap_or_default();
     let kind = wish.kind.as_deref().unwrap_or_default();
     match options.remove("mode").as_deref() {
@@ -70,7 +71,7 @@ pub fn read(wish: &LogWish, id: ContainerId) -> Result<LogDriver, Invalid> {
         }
     }
     let driver = match kind {
-        "" | "json-file" => kept(&mut options)?,
+        "" | "json-file" => json_file(&mut options)?,
         "none" => LogDriver::None,
         "syslog" => LogDriver::Syslog(Box::new(syslog(&mut options, id)?)),
         other if OTHERS.contains(&other) => {
@@ -85,10 +86,12 @@ pub fn read(wish: &LogWish, id: ContainerId) -> Result<LogDriver, Invalid> {
     };
     match options.keys().next() {
         None => Ok(driver),
-        Some(known) if NOT_KEPT.contains(&known.as_str()) => Err(Invalid::NotYet(format!(
-            "log opt {known} is not supported yet: output is stored uncompressed and without extra \
+        Some(known) if UNSUPPORTED_FILE_OPTIONS.contains(&known.as_str()) => {
+            Err(Invalid::NotYet(format!(
+                "log opt {known} is not supported yet: output is stored uncompressed and without extra \
              attributes; leave it out"
-        ))),
+            )))
+        }
         Some(unknown) => {
             let kind = if kind.is_empty() { "json-file" } else { kind };
             Err(Invalid::bad(format!("unknown log opt '{unknown}' for {kind} log driver")))
@@ -97,7 +100,7 @@ pub fn read(wish: &LogWish, id: ContainerId) -> Result<LogDriver, Invalid> {
 }
 
 /// What several files would hold, one does.
-fn kept(options: &mut BTreeMap<String, String>) -> Result<LogDriver, Invalid> {
+fn json_file(options: &mut BTreeMap<String, String>) -> Result<LogDriver, Invalid> {
     let files = match options.remove("max-file") {
         None => 1,
         Some(text) => {
@@ -173,7 +176,7 @@ mod tests {
 
     fn check(kind: &str, options: &[(&str, &str)]) -> Result<LogDriver, String> {
         let config = options.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        let wish = LogWish { kind: Some(kind.to_owned()), config: Some(config) };
+        let wish = LogConfigRequest { kind: Some(kind.to_owned()), config: Some(config) };
         read(&wish, ContainerId::from_bytes([7; 32])).map_err(|invalid| invalid.to_string())
     }
 

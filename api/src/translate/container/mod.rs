@@ -28,7 +28,7 @@ pub mod update;
 use super::network::nic;
 use super::time;
 use super::volume::{self, mounts};
-use berth_model::container::Ended;
+use berth_model::container::FinishedRun;
 use berth_model::network::DEFAULT_NETWORK;
 use berth_model::volume::Mount;
 use berth_model::{
@@ -37,7 +37,7 @@ use berth_model::{
 use bollard_stubs::models::{
     ContainerConfig, ContainerInspectResponse, ContainerState, ContainerStateStatusEnum, DriverData,
 };
-use health::HealthWish;
+use health::HealthcheckRequest;
 use request::CreateRequest;
 use serde_json::{Value, json};
 use spec::{FOR_EVER, STOP_TIMEOUT_SECONDS};
@@ -48,7 +48,7 @@ pub const DRIVER: &str = "berth";
 
 /// The related objects of the fleet that inspect shows with a container VM.
 #[derive(Clone, Debug, Default)]
-pub struct Surroundings<'a> {
+pub struct InspectContext<'a> {
     pub host: Option<&'a Host>,
     pub cluster: Option<&'a str>,
     pub datastore: Option<&'a str>,
@@ -89,7 +89,7 @@ pub fn status(vm: &ContainerVm) -> &'static str {
 pub fn last_end(state: &VmState) -> Option<(&Exit, Option<Timestamp>, Timestamp)> {
     match state {
         VmState::Exited { exit, started_at, finished_at }
-        | VmState::Waiting { ended: Some(Ended { exit, started_at, finished_at }), .. } => {
+        | VmState::Waiting { ended: Some(FinishedRun { exit, started_at, finished_at }), .. } => {
             Some((exit, *started_at, *finished_at))
         }
         VmState::Pending { .. }
@@ -109,7 +109,7 @@ pub fn has_run(vm: &ContainerVm) -> bool {
 }
 
 /// Labels of the spec, and those that say where the container VM is.
-pub fn labels(vm: &ContainerVm, around: &Surroundings<'_>) -> BTreeMap<String, String> {
+pub fn labels(vm: &ContainerVm, around: &InspectContext<'_>) -> BTreeMap<String, String> {
     let mut labels = vm.spec.labels.clone();
     if around.hides_placement_labels {
         return labels;
@@ -127,7 +127,7 @@ pub fn labels(vm: &ContainerVm, around: &Surroundings<'_>) -> BTreeMap<String, S
 
 /// The member `Berth` of inspect and of the list: where the container VM is, and the limits in effect, which
 /// `HostConfig` shows only if the client set them.
-pub fn placement(vm: &ContainerVm, around: &Surroundings<'_>) -> Value {
+pub fn placement(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     let demand = &vm.spec.demand;
     json!({
         "Host": around.host.map(|host| &host.facts.name),
@@ -145,7 +145,7 @@ pub fn command_line(vm: &ContainerVm) -> Vec<String> {
 }
 
 /// The answer of `GET /containers/{id}/json`.
-pub fn inspect(vm: &ContainerVm, around: &Surroundings<'_>) -> Value {
+pub fn inspect(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     let asked = checked_request(vm);
     let request = CreateRequest::read(asked.clone()).unwrap_or_default();
     let line = command_line(vm);
@@ -234,10 +234,13 @@ pub fn checked_request(vm: &ContainerVm) -> Value {
 }
 
 /// The client's words over the image's.
-fn health_check(request: &CreateRequest, around: &Surroundings<'_>) -> Option<HealthWish> {
+fn health_check(
+    request: &CreateRequest,
+    around: &InspectContext<'_>,
+) -> Option<HealthcheckRequest> {
     let image = around.image.and_then(|image| health::of_image(&image.document).0);
     let merged = request.healthcheck.clone().unwrap_or_default().over(image);
-    (merged != HealthWish::default()).then_some(merged)
+    (merged != HealthcheckRequest::default()).then_some(merged)
 }
 
 /// The tmpfs entries of `Mounts`. Docker Engine lists those of `--mount`, and not those of `--tmpfs`.
@@ -255,7 +258,7 @@ fn memory(vm: &ContainerVm, request: &CreateRequest) -> Vec<Value> {
 }
 
 /// Its volumes, among `Mounts`.
-pub fn volumes(vm: &ContainerVm, around: &Surroundings<'_>) -> Vec<Value> {
+pub fn volumes(vm: &ContainerVm, around: &InspectContext<'_>) -> Vec<Value> {
     let shown = vm.spec.mounts().filter_map(|mount| {
         let Mount::Volume(mount) = mount else { return None };
         let (found, source) = around.volumes.iter().find(|(found, _)| found.id == mount.volume)?;
@@ -270,7 +273,7 @@ pub fn volumes(vm: &ContainerVm, around: &Surroundings<'_>) -> Vec<Value> {
 
 /// Paths that the client or the image declares, whatever is there, and what lies in the container's own
 /// disk.
-fn declared(vm: &ContainerVm, request: &CreateRequest, around: &Surroundings<'_>) -> Vec<String> {
+fn declared(vm: &ContainerVm, request: &CreateRequest, around: &InspectContext<'_>) -> Vec<String> {
     let by_client = request.volumes.iter().flat_map(|paths| paths.keys());
     let by_image = around.image.iter().flat_map(|image| &image.config.volumes);
     let own = vm.spec.mounts().filter_map(|mount| match mount {
@@ -335,7 +338,11 @@ fn state(vm: &ContainerVm) -> ContainerState {
     }
 }
 
-fn config(vm: &ContainerVm, request: &CreateRequest, around: &Surroundings<'_>) -> ContainerConfig {
+fn config(
+    vm: &ContainerVm,
+    request: &CreateRequest,
+    around: &InspectContext<'_>,
+) -> ContainerConfig {
     let spec = &vm.spec;
     let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
     ContainerConfig {
@@ -371,7 +378,7 @@ fn config(vm: &ContainerVm, request: &CreateRequest, around: &Surroundings<'_>) 
 fn stop_signal(
     vm: &ContainerVm,
     request: &CreateRequest,
-    around: &Surroundings<'_>,
+    around: &InspectContext<'_>,
 ) -> Option<String> {
     let own = vm.spec.stop_signal;
     let image = around.image.and_then(|image| image.config.stop_signal.as_ref());
@@ -400,13 +407,13 @@ fn environment(vm: &ContainerVm, request: &CreateRequest) -> Vec<String> {
 #[cfg(test)]
 pub mod tests {
     use super::super::volume::tests::volume;
-    use super::spec::Wanted;
+    use super::spec::ContainerOptions;
     use super::spec::tests::merged;
     use super::*;
     use berth_model::image::ImageConfig;
     use berth_model::{EndpointId, Epoch, Explanation, HostId, Meta, Resources, VolumeMount};
 
-    pub fn vm(state: VmState, wanted: Wanted) -> ContainerVm {
+    pub fn vm(state: VmState, wanted: ContainerOptions) -> ContainerVm {
         let config = ImageConfig { command: vec!["sh".into()], ..ImageConfig::default() };
         ContainerVm {
             numa: berth_model::NumaNodes::NONE,
@@ -455,7 +462,8 @@ pub mod tests {
 
     #[test]
     fn each_state_has_docker_s_word_and_what_belongs_to_it() {
-        let show = |state| inspect(&vm(state, Wanted::default()), &Surroundings::default());
+        let show =
+            |state| inspect(&vm(state, ContainerOptions::default()), &InspectContext::default());
         let waiting = show(VmState::Waiting { refused: Some(Explanation::default()), ended: None });
         assert_eq!(waiting["State"]["Status"], "created");
         assert_eq!(waiting["State"]["Error"], "0 of 0 hosts fit");
@@ -472,8 +480,8 @@ pub mod tests {
         );
         // The engine goes on showing when the run before ended.
         let ended_before = Some(Timestamp(1_700_000_002_000));
-        let again = ContainerVm { ended_before, ..vm(running(), Wanted::default()) };
-        let again = inspect(&again, &Surroundings::default());
+        let again = ContainerVm { ended_before, ..vm(running(), ContainerOptions::default()) };
+        let again = inspect(&again, &InspectContext::default());
         assert_eq!(again["State"]["FinishedAt"], down["State"]["FinishedAt"]);
         assert_eq!(down["Name"], "/web");
         assert_eq!(down["Created"], "2023-11-14T22:13:20.000000000Z");
@@ -486,8 +494,8 @@ pub mod tests {
             started_at: None,
             finished_at: Timestamp(1_700_000_002_000),
         };
-        let mut vm = vm(failed, Wanted::default());
-        let state = inspect(&vm, &Surroundings::default())["State"].take();
+        let mut vm = vm(failed, ContainerOptions::default());
+        let state = inspect(&vm, &InspectContext::default())["State"].take();
         assert_eq!((&state["Status"], &state["ExitCode"]), (&json!("created"), &json!(127)));
         assert_eq!(state["FinishedAt"], time::NEVER);
         vm.ended_before = Some(Timestamp(1_700_000_001_000));
@@ -497,11 +505,11 @@ pub mod tests {
     #[test]
     fn what_was_not_said_is_null_or_left_out_as_the_engine_does() {
         let show = |body: Value| {
-            let mut vm = vm(running(), Wanted::default());
+            let mut vm = vm(running(), ContainerOptions::default());
             let spec = std::sync::Arc::make_mut(&mut vm.spec);
             (spec.command, spec.entrypoint) = (vec![], vec!["sh".to_owned()]);
             (spec.stop_signal, spec.docker_request) = (9, body.to_string());
-            inspect(&vm, &Surroundings::default())["Config"].take()
+            inspect(&vm, &InspectContext::default())["Config"].take()
         };
         let bare = show(json!({}));
         for name in ["Cmd", "Volumes", "OnBuild"] {
@@ -528,13 +536,16 @@ pub mod tests {
             found: None,
         };
         let texts = [Mount::Volume(mount).text(), "/own".to_owned()];
-        let mut vm = vm(running(), Wanted { volumes: texts.into(), ..Wanted::default() });
+        let mut vm = vm(
+            running(),
+            ContainerOptions { volumes: texts.into(), ..ContainerOptions::default() },
+        );
         std::sync::Arc::make_mut(&mut vm.spec).docker_request =
             json!({"Volumes": {"/var/lib/": {}}}).to_string();
         let volumes = [volume("data")];
-        let around = Surroundings {
+        let around = InspectContext {
             volumes: volumes.iter().map(|volume| (volume, "ssd:volumes/x".to_owned())).collect(),
-            ..Surroundings::default()
+            ..InspectContext::default()
         };
         let shown = inspect(&vm, &around);
         assert_eq!(

@@ -22,7 +22,7 @@ pub struct Removal {
 pub struct Conflict(pub String);
 
 /// The state that determines whether an image can be removed.
-pub struct Around<'a> {
+pub struct RemovalContext<'a> {
     /// Container VMs of it.
     pub users: Vec<&'a ContainerVm>,
     /// Layers that other images have too.
@@ -35,7 +35,7 @@ pub fn plan(
     asked: &str,
     reference: Option<&str>,
     force: bool,
-    around: &Around<'_>,
+    around: &RemovalContext<'_>,
 ) -> Result<Removal, Conflict> {
     let all = &image.references;
     let mut taken: Vec<String> = Vec::new();
@@ -95,7 +95,7 @@ fn conflict(
     image: &Image,
     references: usize,
     force: bool,
-    around: &Around<'_>,
+    around: &RemovalContext<'_>,
 ) -> Result<(), Conflict> {
     let told = |must: &str, why: String| {
         Err(Conflict(format!("conflict: unable to delete {} ({must}) - {why}", image.id.short())))
@@ -155,7 +155,7 @@ fn hex(bytes: &[u8; 32]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::spec::Wanted;
+    use super::super::spec::ContainerOptions;
     use super::super::spec::tests::image;
     use super::*;
     use crate::translate::container::tests::{exited, running, vm};
@@ -174,9 +174,10 @@ mod tests {
     /// `D` for each thing deleted, else the name taken away; or the conflict.
     fn check(image: &Image, asked: &str, force: bool, users: &[VmState]) -> String {
         let reference = (!asked.starts_with("0101")).then_some(asked);
-        let vms: Vec<_> = users.iter().map(|state| vm(state.clone(), Wanted::default())).collect();
+        let vms: Vec<_> =
+            users.iter().map(|state| vm(state.clone(), ContainerOptions::default())).collect();
         let shared = BTreeSet::from([LayerId::from_bytes([1; 32])]);
-        let around = Around { users: vms.iter().collect(), shared };
+        let around = RemovalContext { users: vms.iter().collect(), shared };
         match plan(image, asked, reference, force, &around) {
             Err(conflict) => conflict.to_string(),
             Ok(removal) => {

@@ -2,12 +2,12 @@
 //!
 //! The body is read after `fields` has checked it, so no requested setting is silently ignored.
 
-use super::confinement::{self, UlimitWish};
+use super::confinement::{self, UlimitRequest};
 use super::devices::DeviceMapping;
-use super::health::HealthWish;
-use super::log::LogWish;
-use super::restart::{self, RestartWish};
-use super::spec::{DiskSize, FOR_EVER, MEMORY_MIN, Wanted};
+use super::health::HealthcheckRequest;
+use super::log::LogConfigRequest;
+use super::restart::{self, RestartPolicyRequest};
+use super::spec::{ContainerOptions, DiskSize, FOR_EVER, MEMORY_MIN};
 use super::{host_config, signal};
 use crate::translate::Invalid;
 use crate::translate::network::nic::EndpointRequest;
@@ -33,17 +33,17 @@ pub struct CreateRequest {
     pub open_stdin: Option<bool>,
     pub stdin_once: Option<bool>,
     pub env: Option<Vec<String>>,
-    pub cmd: Option<Words>,
+    pub cmd: Option<CommandWords>,
     pub image: Option<String>,
     pub volumes: Option<BTreeMap<String, Value>>,
     pub working_dir: Option<String>,
-    pub entrypoint: Option<Words>,
+    pub entrypoint: Option<CommandWords>,
     pub network_disabled: Option<bool>,
     pub mac_address: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
     pub stop_signal: Option<String>,
     pub stop_timeout: Option<i64>,
-    pub healthcheck: Option<HealthWish>,
+    pub healthcheck: Option<HealthcheckRequest>,
     pub shell: Option<Vec<String>>,
     /// Only shown by inspect, as is the next.
     pub on_build: Option<Vec<String>>,
@@ -85,9 +85,9 @@ pub struct HostConfig {
     pub memory_reservation: Option<i64>,
     pub pids_limit: Option<i64>,
     pub init: Option<bool>,
-    pub ulimits: Option<Vec<UlimitWish>>,
-    pub restart_policy: Option<RestartWish>,
-    pub log_config: Option<LogWish>,
+    pub ulimits: Option<Vec<UlimitRequest>>,
+    pub restart_policy: Option<RestartPolicyRequest>,
+    pub log_config: Option<LogConfigRequest>,
     pub cap_add: Option<Vec<String>>,
     pub cap_drop: Option<Vec<String>>,
     pub dns_options: Option<Vec<String>>,
@@ -113,9 +113,9 @@ pub struct NetworkingConfig {
 
 /// A command line: a list of words, or a single string that counts as one word.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Words(pub Vec<String>);
+pub struct CommandWords(pub Vec<String>);
 
-impl<'de> Deserialize<'de> for Words {
+impl<'de> Deserialize<'de> for CommandWords {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
@@ -124,8 +124,8 @@ impl<'de> Deserialize<'de> for Words {
             Many(Vec<String>),
         }
         Ok(match Form::deserialize(deserializer)? {
-            Form::One(word) => Words(vec![word]),
-            Form::Many(words) => Words(words),
+            Form::One(word) => CommandWords(vec![word]),
+            Form::Many(words) => CommandWords(words),
         })
     }
 }
@@ -145,12 +145,12 @@ impl CreateRequest {
 
     /// What it asks for, in our terms; volumes apart, which `mounts` reads, and the image's part not yet
     /// merged in.
-    pub fn wanted(&self) -> Result<Wanted, Invalid> {
+    pub fn wanted(&self) -> Result<ContainerOptions, Invalid> {
         let nothing = HostConfig::default();
         let host = self.host_config.as_ref().unwrap_or(&nothing);
         let memory = host.memory()?;
         let cpu_shares = host.cpu_shares()?;
-        Ok(Wanted {
+        Ok(ContainerOptions {
             entrypoint: self.entrypoint.clone().map(|words| words.0),
             command: self.cmd.clone().map(|words| words.0).unwrap_or_default(),
             environment: self.env.clone().unwrap_or_default(),
@@ -233,8 +233,9 @@ impl CreateRequest {
 impl HostConfig {
     /// A container that removes itself cannot be started again.
     fn restart(&self) -> Result<RestartPolicy, Invalid> {
-        let policy =
-            restart::read(self.restart_policy.as_ref().unwrap_or(&RestartWish::default()))?;
+        let policy = restart::read(
+            self.restart_policy.as_ref().unwrap_or(&RestartPolicyRequest::default()),
+        )?;
         if policy != RestartPolicy::No && self.auto_remove.unwrap_or(false) {
             return Err(Invalid::bad("can't create 'AutoRemove' container with restart policy"));
         }
@@ -268,8 +269,10 @@ impl HostConfig {
     /// What its owner should know if the CPU shares that it asks for count as others.
     pub fn shares_warning(&self, counted: u64) -> Option<String> {
         let asked = self.cpu_shares.filter(|asked| u64::try_from(*asked) != Ok(counted))?;
-        Some(format!("CpuShares {asked} is rounded to {counted}: shares are stored in hundredths \
-             of 1024"))
+        Some(format!(
+            "CpuShares {asked} is rounded to {counted}: shares are stored in hundredths \
+             of 1024"
+        ))
     }
 
     pub fn memory(&self) -> Result<Option<Bytes>, Invalid> {
@@ -398,11 +401,11 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn wanted(body: Value) -> Result<Wanted, Invalid> {
+    fn wanted(body: Value) -> Result<ContainerOptions, Invalid> {
         CreateRequest::read(body)?.wanted()
     }
 
-    fn host(member: &str, value: Value) -> Result<Wanted, Invalid> {
+    fn host(member: &str, value: Value) -> Result<ContainerOptions, Invalid> {
         wanted(json!({"HostConfig": {member: value}}))
     }
 

@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct RestartWish {
+pub struct RestartPolicyRequest {
     pub name: Option<String>,
     pub maximum_retry_count: Option<i64>,
 }
 
-pub fn read(wish: &RestartWish) -> Result<RestartPolicy, Invalid> {
+pub fn read(wish: &RestartPolicyRequest) -> Result<RestartPolicy, Invalid> {
     let most = wish.maximum_retry_count.unwrap_or(0);
     let name = wish.name.as_deref().unwrap_or_default();
     let policy = match name {
@@ -55,7 +55,8 @@ mod tests {
     use super::*;
 
     fn check(name: &str, most: i64) -> Result<RestartPolicy, String> {
-        let wish = RestartWish { name: Some(name.to_owned()), maximum_retry_count: Some(most) };
+        let wish =
+            RestartPolicyRequest { name: Some(name.to_owned()), maximum_retry_count: Some(most) };
         read(&wish).map_err(|invalid| invalid.to_string())
     }
 

@@ -1,8 +1,8 @@
 //! Builds the spec of a container VM. The client's options override the image's config, which
 //! overrides the endpoint's defaults. Both the Docker endpoint and `/v1` use it.
 
-use super::health::{self, HealthWish};
-use super::log::{self, LogWish};
+use super::health::{self, HealthcheckRequest};
+use super::log::{self, LogConfigRequest};
 use super::request::NO_SWAP;
 use super::{confinement, signal};
 use crate::translate::Invalid;
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A client's options for a container. Empty values and `None` mean unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct ContainerOptions {
     /// `Some` of nothing, or of one empty word, takes the image's away.
     pub entrypoint: Option<Vec<String>>,
     pub command: Vec<String>,
@@ -58,10 +58,10 @@ pub struct Wanted {
     /// Where the client asked for others than will count.
     pub shares_warning: Option<String>,
     pub restart: RestartPolicy,
-    pub health: HealthWish,
+    pub health: HealthcheckRequest,
     /// What runs a health check that is one line of text.
     pub shell: Vec<String>,
-    pub log: LogWish,
+    pub log: LogConfigRequest,
 }
 
 /// Size of a delta disk.
@@ -70,7 +70,7 @@ pub struct DiskSize(pub Bytes);
 
 /// Where the container may be placed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Within {
+pub struct PlacementScope {
     pub cluster: Option<ClusterId>,
     pub host: Option<HostId>,
     pub datastore: Option<DatastoreId>,
@@ -93,11 +93,11 @@ const SHM_SIZE: Bytes = Bytes::mib(64);
 /// to the letter, for inspect.
 pub fn merge(
     id: ContainerId,
-    wanted: Wanted,
+    wanted: ContainerOptions,
     image: &Image,
     reference: &str,
     defaults: &EndpointDefaults,
-    within: Within,
+    within: PlacementScope,
     body: String,
 ) -> Result<Merged, Invalid> {
     let config = &image.config;
@@ -196,7 +196,7 @@ pub const MEMORY_MIN: Bytes = Bytes::mib(6);
 const DISK_MIN: Bytes = Bytes::mib(16);
 
 /// Refuses what could be placed but never run.
-fn check_sizes(wanted: &Wanted) -> Result<(), Invalid> {
+fn check_sizes(wanted: &ContainerOptions) -> Result<(), Invalid> {
     if wanted.memory.is_some_and(|memory| memory < MEMORY_MIN) {
         return Err(Invalid::bad("Minimum memory limit allowed is 6MB"));
     }
@@ -230,7 +230,7 @@ pub fn check_demand(demand: &Demand, cpus: &str) -> Result<(), Invalid> {
 
 /// Entrypoint and command. An entrypoint of the client's own takes the image's command away with
 /// the image's entrypoint; one empty word is an entrypoint that is taken away.
-fn command_line(wanted: &Wanted, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
+fn command_line(wanted: &ContainerOptions, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
     let given = wanted.entrypoint.as_deref();
     let command = if given.is_none_or(<[String]>::is_empty) && wanted.command.is_empty() {
         image.command.clone()
@@ -265,7 +265,7 @@ pub(in crate::translate) fn environment(image: &[String], client: &[String]) -> 
 }
 
 /// A zero byte ends a text in the guest's kernel: it would cut what follows off unseen.
-fn check_texts(wanted: &Wanted) -> Result<(), Invalid> {
+fn check_texts(wanted: &ContainerOptions) -> Result<(), Invalid> {
     let words =
         wanted.entrypoint.iter().flatten().chain(&wanted.command).chain(&wanted.environment);
     for text in words.chain([&wanted.user, &wanted.working_directory]) {
@@ -296,7 +296,7 @@ fn check_host_name(name: &str) -> Result<(), Invalid> {
 
 /// What the client has mounted, and the image's volumes where nothing else is: as directories of the
 /// container's own disk, whatever their texts look like.
-fn volumes(wanted: &Wanted, image: &ImageConfig) -> Vec<String> {
+fn volumes(wanted: &ContainerOptions, image: &ImageConfig) -> Vec<String> {
     let mounted = wanted.volumes.iter().map(|text| Mount::read(text).path().to_owned());
     let memory = wanted.confinement.tmpfs.iter().map(|mount| mounts::clean(&mount.path));
     let taken: BTreeSet<String> = mounted.chain(memory).collect();

@@ -129,7 +129,7 @@ fn cpu(sample: &Sample) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::super::spec::Wanted;
+    use super::super::spec::ContainerOptions;
     use super::*;
     use crate::translate::container::tests::{running, vm};
 
@@ -137,7 +137,7 @@ mod tests {
     fn the_client_can_work_out_its_percentages() {
         let before = Sample { cpu_ns: 1000, machine_cpu_ns: 10_000, cpus: 2, ..Sample::default() };
         let now = Sample { cpu_ns: 6000, machine_cpu_ns: 30_000, ..before.clone() };
-        let shown = show(&vm(running(), Wanted::default()), Some(&before), &now);
+        let shown = show(&vm(running(), ContainerOptions::default()), Some(&before), &now);
         // As the stock client does.
         let number = |stats: &str, path: &str| shown[stats].pointer(path).and_then(Value::as_f64);
         let change =
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn every_member_is_there_whether_or_not_it_is_counted() {
-        let vm = vm(running(), Wanted::default());
+        let vm = vm(running(), ContainerOptions::default());
         let now = Sample { processes: 2, received_packets: 7, ..Sample::default() };
         let (up, down) = (show(&vm, None, &now), nothing(&vm));
         for shown in [&up, &down] {

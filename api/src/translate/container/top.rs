@@ -4,20 +4,20 @@
 //! and others are refused by name.
 
 use crate::translate::{Invalid, time};
-use berth_model::container::errand::ProcessInfo;
+use berth_model::container::guest_operation::ProcessInfo;
 use berth_model::{Bytes, Timestamp};
 use serde_json::{Value, json};
 
 /// The data that some columns need in addition to the process.
 #[derive(Clone, Copy, Debug)]
-pub struct Around {
+pub struct ColumnContext {
     pub now: Timestamp,
     /// Of the container VM.
     pub memory: Bytes,
 }
 
 /// A column by the names that `ps -o` knows, with its title.
-struct Column(&'static [&'static str], &'static str, fn(&ProcessInfo, Around) -> String);
+struct Column(&'static [&'static str], &'static str, fn(&ProcessInfo, ColumnContext) -> String);
 
 /// Columns that may be asked for: there may be many processes to show in them.
 const COLUMNS_MAX: usize = 64;
@@ -48,7 +48,11 @@ const COLUMNS: &[Column] = &[
 ];
 
 /// The answer of `GET /containers/{id}/top`.
-pub fn show(arguments: &str, processes: &[ProcessInfo], around: Around) -> Result<Value, Invalid> {
+pub fn show(
+    arguments: &str,
+    processes: &[ProcessInfo],
+    around: ColumnContext,
+) -> Result<Value, Invalid> {
     let columns = columns(arguments)?;
     let titles: Vec<&str> = columns.iter().map(|(title, _)| *title).collect();
     let rows: Vec<Vec<String>> = processes
@@ -128,7 +132,7 @@ fn clock(ns: u64) -> String {
 }
 
 /// The time of day, UTC.
-fn started(process: &ProcessInfo, around: Around) -> String {
+fn started(process: &ProcessInfo, around: ColumnContext) -> String {
     let started = Timestamp(around.now.0.saturating_sub(process.age_ns / 1_000_000));
     let shown = time::show(started);
     shown.get(11..16).unwrap_or_default().to_owned()
@@ -154,7 +158,7 @@ mod tests {
             name: "sh".into(),
             command: "sh -c x".into(),
         };
-        let around = Around { now: Timestamp(1_700_000_000_000), memory: Bytes::mib(100) };
+        let around = ColumnContext { now: Timestamp(1_700_000_000_000), memory: Bytes::mib(100) };
         let shown = show(arguments, &[process], around).map_err(|invalid| invalid.to_string())?;
         Ok(format!("{} {}", shown["Titles"], shown["Processes"][0]))
     }

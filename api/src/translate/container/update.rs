@@ -55,12 +55,13 @@ pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<St
 }
 
 /// Inspect shows these as they were asked for, and further updates must fit them.
-const KEPT: [&str; 6] = ["CpuPeriod", "CpuQuota", "CpuShares", "Memory", "MemorySwap", "NanoCpus"];
+const STORED_FIELDS: [&str; 6] =
+    ["CpuPeriod", "CpuQuota", "CpuShares", "Memory", "MemorySwap", "NanoCpus"];
 
 /// The create request of `vm` with what an update asks for in its place.
 pub fn request(checked: &Value, vm: &ContainerVm) -> String {
     let says = |name: &str| !checked[name].is_null() && checked[name] != 0;
-    let said: Vec<&str> = KEPT.into_iter().filter(|&name| says(name)).collect();
+    let said: Vec<&str> = STORED_FIELDS.into_iter().filter(|&name| says(name)).collect();
     if said.is_empty() {
         return vm.spec.docker_request.clone();
     }
@@ -112,14 +113,14 @@ fn check_cpu_form(body: &HostConfig, made: &HostConfig) -> Result<(), Invalid> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::spec::Wanted;
+    use super::super::spec::ContainerOptions;
     use super::*;
     use crate::translate::container::tests::{running, vm};
     use berth_model::Bytes;
     use serde_json::json;
 
     fn check(body: Value) -> Result<ContainerUpdate, String> {
-        let read = read(body, &vm(running(), Wanted::default()));
+        let read = read(body, &vm(running(), ContainerOptions::default()));
         read.map(|(update, _)| update).map_err(|invalid| invalid.to_string())
     }
 
@@ -127,7 +128,7 @@ mod tests {
     fn swap_is_warned_of() {
         let warnings = |swap: i64| {
             let body = json!({"Memory": 64 << 20, "MemorySwap": swap});
-            read(body, &vm(running(), Wanted::default())).map(|(_, warnings)| warnings)
+            read(body, &vm(running(), ContainerOptions::default())).map(|(_, warnings)| warnings)
         };
         assert_eq!(warnings(64 << 20), Ok(vec![]));
         assert_eq!(warnings(-1), Ok(vec![NO_SWAP.to_owned()]));
@@ -137,7 +138,7 @@ mod tests {
     #[test]
     fn shares_that_count_as_others_are_warned_of() {
         let warnings = |shares: u64| {
-            let vm = vm(running(), Wanted::default());
+            let vm = vm(running(), ContainerOptions::default());
             read(json!({"CpuShares": shares}), &vm).unwrap().1
         };
         let warning = "CpuShares 3 is rounded to 10: shares are stored in hundredths of 1024";
@@ -150,7 +151,7 @@ mod tests {
     #[test]
     fn what_inspect_shows_as_it_was_asked_for_is_what_was_asked_for_last() {
         let check = |made: &str, body: Value| {
-            let mut vm = vm(running(), Wanted::default());
+            let mut vm = vm(running(), ContainerOptions::default());
             std::sync::Arc::make_mut(&mut vm.spec).docker_request = made.to_owned();
             request(&body, &vm)
         };
@@ -183,7 +184,7 @@ mod tests {
     #[test]
     fn counted_cpus_and_a_quota_do_not_take_turns() {
         let check = |made: Value, body: Value| {
-            let mut vm = vm(running(), Wanted::default());
+            let mut vm = vm(running(), ContainerOptions::default());
             std::sync::Arc::make_mut(&mut vm.spec).docker_request =
                 json!({"HostConfig": made}).to_string();
             read(body, &vm).map(drop)
@@ -207,7 +208,7 @@ mod tests {
     #[test]
     fn a_quota_and_its_period_change_one_at_a_time() {
         let check = |body: Value| {
-            let mut vm = vm(running(), Wanted::default());
+            let mut vm = vm(running(), ContainerOptions::default());
             std::sync::Arc::make_mut(&mut vm.spec).docker_request =
                 json!({"HostConfig": {"CpuQuota": 25_000, "CpuPeriod": 50_000}}).to_string();
             read(body, &vm).map(|(update, _)| update.cpu.map(|cpu| cpu.0))

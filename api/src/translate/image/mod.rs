@@ -1,6 +1,6 @@
 //! Images as `docker images`, `docker history` and `docker image inspect` show them.
 
-pub mod making;
+pub mod image_config;
 pub mod platform;
 pub mod reference;
 pub mod search;

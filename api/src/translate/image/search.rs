@@ -11,7 +11,7 @@ const LIMIT: u32 = 25;
 const LIMIT_MAX: u32 = 100;
 
 /// The registry that `term` begins with, else Docker Hub, and what is looked for there.
-pub fn place(term: &str) -> Result<(String, String), Invalid> {
+pub fn split_term(term: &str) -> Result<(String, String), Invalid> {
     if term.contains("://") {
         return Err(Invalid::bad(format!(
             "invalid repository name: repository name ({term}) should not have a scheme"
@@ -43,15 +43,15 @@ pub fn limit(asked: Option<u32>) -> Result<u32, Invalid> {
 }
 
 /// The filters on search results.
-pub struct Wishes {
+pub struct SearchFilters {
     official: Option<bool>,
     /// Registries do not say any more what was built automatically: nothing was.
     automated: bool,
     stars: u64,
 }
 
-impl Wishes {
-    pub fn read(filters: &str) -> Result<Wishes, Invalid> {
+impl SearchFilters {
+    pub fn read(filters: &str) -> Result<SearchFilters, Invalid> {
         let filters = Filters::parse(filters, &["is-automated", "is-official", "stars"])?;
         let mut stars = 0;
         for value in filters.values("stars") {
@@ -61,7 +61,7 @@ impl Wishes {
             stars = stars.max(least);
         }
         let automated = filters.truth("is-automated")?.unwrap_or(false);
-        Ok(Wishes { official: filters.truth("is-official")?, automated, stars })
+        Ok(SearchFilters { official: filters.truth("is-official")?, automated, stars })
     }
 
     pub fn show(&self, found: &[FoundRepository]) -> Value {
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_term_says_which_registry_is_searched() {
-        let check = |term: &str| match place(term) {
+        let check = |term: &str| match split_term(term) {
             Ok((registry, wanted)) => format!("{registry} {wanted}"),
             Err(refused) => refused.to_string(),
         };
@@ -119,7 +119,7 @@ mod tests {
             official,
         };
         let found = [one("box", 30, true), one("team/box", 3, false)];
-        let check = |filters: &str| match Wishes::read(filters) {
+        let check = |filters: &str| match SearchFilters::read(filters) {
             Ok(wishes) => {
                 let shown = wishes.show(&found);
                 let names = shown.as_array().unwrap().iter().map(|one| one["name"].as_str());

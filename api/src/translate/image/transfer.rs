@@ -6,16 +6,18 @@ use serde_json::{Value, json};
 
 /// The direction of an image transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum TransferDirection {
     Pull,
     Push,
 }
 
-pub fn layer(way: Way, id: &str, step: &LayerStep) -> Value {
+pub fn layer(way: TransferDirection, id: &str, step: &LayerStep) -> Value {
     let (status, moved) = match step {
         LayerStep::Wanted => ("Pulling fs layer".to_owned(), None),
         LayerStep::Waiting => ("Waiting".to_owned(), None),
-        LayerStep::Present if way == Way::Push => ("Layer already exists".to_owned(), None),
+        LayerStep::Present if way == TransferDirection::Push => {
+            ("Layer already exists".to_owned(), None)
+        }
         LayerStep::Present => ("Already exists".to_owned(), None),
         LayerStep::Downloading { current, total } => {
             ("Downloading".to_owned(), Some((*current, *total)))
@@ -96,7 +98,7 @@ pub fn loaded(id: &str, references: &[String]) -> Vec<Value> {
 }
 
 /// Trouble after the answer has begun.
-pub fn trouble(message: &str) -> Value {
+pub fn error_line(message: &str) -> Value {
     json!({"errorDetail": {"message": message}, "error": message})
 }
 
@@ -115,10 +117,16 @@ mod tests {
 
     #[test]
     fn what_is_there_is_said_otherwise_of_a_pull_and_a_push() {
-        assert_eq!(layer(Way::Pull, "a", &LayerStep::Present)["status"], "Already exists");
-        assert_eq!(layer(Way::Push, "a", &LayerStep::Present)["status"], "Layer already exists");
+        assert_eq!(
+            layer(TransferDirection::Pull, "a", &LayerStep::Present)["status"],
+            "Already exists"
+        );
+        assert_eq!(
+            layer(TransferDirection::Push, "a", &LayerStep::Present)["status"],
+            "Layer already exists"
+        );
         let (current, total) = (Bytes(5), Bytes(10));
-        let line = layer(Way::Pull, "a", &LayerStep::Downloading { current, total });
+        let line = layer(TransferDirection::Pull, "a", &LayerStep::Downloading { current, total });
         assert_eq!(line["progressDetail"], json!({"current": 5, "total": 10}));
     }
 }

@@ -2,10 +2,10 @@
 
 use super::{self as network, NONE, ports};
 use crate::translate::Invalid;
-use crate::translate::container::Surroundings;
+use crate::translate::container::InspectContext;
 use crate::translate::container::request::{CreateRequest, HostConfig};
 use berth_model::container::NetworkMode;
-use berth_model::network::{DEFAULT_NETWORK, Linked, Nic, mac_of};
+use berth_model::network::{DEFAULT_NETWORK, LinkTarget, Nic, mac_of};
 use berth_model::{ContainerId, ContainerVm, NetworkId, Rates, VmState, notation};
 use bollard_stubs::models::{EndpointIpamConfig, EndpointSettings, NetworkSettings};
 use serde::Deserialize;
@@ -52,7 +52,7 @@ pub struct AddressRequest {
 
 /// The validated settings of a NIC. Values that are `None` are allocated automatically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NicWish {
+pub struct NicOptions {
     pub address: Option<Ipv4Addr>,
     pub mac: Option<[u8; 6]>,
     pub aliases: Vec<String>,
@@ -65,7 +65,7 @@ pub struct NicWish {
 }
 
 impl EndpointRequest {
-    pub fn wish(&self) -> Result<NicWish, Invalid> {
+    pub fn wish(&self) -> Result<NicOptions, Invalid> {
         let said = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
         let addresses = self.ipam_config.clone().unwrap_or_default();
         if said(&addresses.ipv6).is_some() {
@@ -78,7 +78,7 @@ impl EndpointRequest {
         let mac = mac.filter(|mac| !copied || old_address.map(mac_of) != Some(*mac));
         let address = said(&addresses.ipv4).map(|text| network::read_address(&text)).transpose()?;
         let priority = self.gw_priority.unwrap_or(0);
-        Ok(NicWish {
+        Ok(NicOptions {
             address,
             mac,
             copied,
@@ -122,7 +122,7 @@ fn read_rate(text: &str) -> Option<u64> {
 
 /// The networks of a container that is made, as its client calls them; that of its network mode is the first.
 /// As with the engine, `bridge` is only for those that name no other.
-pub fn wishes(request: &CreateRequest) -> Result<Vec<(String, NicWish)>, Invalid> {
+pub fn requested_networks(request: &CreateRequest) -> Result<Vec<(String, NicOptions)>, Invalid> {
     let nothing = HostConfig::default();
     let host = request.host_config.as_ref().unwrap_or(&nothing);
     let mode = called(host.network_mode.as_deref().unwrap_or_default());
@@ -136,7 +136,7 @@ pub fn wishes(request: &CreateRequest) -> Result<Vec<(String, NicWish)>, Invalid
     match wishes.iter().position(|(name, _)| name == mode) {
         Some(position) => wishes[..=position].rotate_right(1),
         None if wishes.is_empty() || mode != DEFAULT_NETWORK => {
-            wishes.insert(0, (mode.to_owned(), NicWish::default()));
+            wishes.insert(0, (mode.to_owned(), NicOptions::default()));
         }
         None => {}
     }
@@ -170,12 +170,12 @@ fn read_link(text: &str) -> (String, String) {
     (container.trim_start_matches('/').to_owned(), alias.to_owned())
 }
 
-pub fn linked_name(linked: &Linked, around: &Surroundings<'_>) -> String {
+pub fn linked_name(linked: &LinkTarget, around: &InspectContext<'_>) -> String {
     match linked {
-        Linked::Container(id) => {
+        LinkTarget::Container(id) => {
             around.linked.get(id).map_or_else(|| id.short(), |name| (*name).to_owned())
         }
-        Linked::Named(name) => name.clone(),
+        LinkTarget::Named(name) => name.clone(),
     }
 }
 
@@ -213,13 +213,13 @@ pub fn network_mode(network: &NetworkMode) -> &'static str {
 }
 
 /// The network that `docker ps` tells of as its mode.
-pub fn first_network<'a>(vm: &ContainerVm, around: &Surroundings<'a>) -> &'a str {
+pub fn first_network<'a>(vm: &ContainerVm, around: &InspectContext<'a>) -> &'a str {
     let first = vm.spec.network.attachments().and_then(|attached| attached.nics.first());
     let network = first.and_then(|nic| around.networks.iter().find(|it| it.id == nic.network));
     network.map_or(network_mode(&vm.spec.network), |network| network.name.as_str())
 }
 
-pub fn network_settings(vm: &ContainerVm, around: &Surroundings<'_>) -> NetworkSettings {
+pub fn network_settings(vm: &ContainerVm, around: &InspectContext<'_>) -> NetworkSettings {
     let networks = match &vm.spec.network {
         NetworkMode::Attached(attached) => {
             attached.nics.iter().map(|nic| settings(vm, nic, around)).collect()
@@ -252,7 +252,11 @@ fn bare(network: NetworkId) -> EndpointSettings {
 }
 
 /// By the network's name, or by its id once it is gone.
-fn settings(vm: &ContainerVm, nic: &Nic, around: &Surroundings<'_>) -> (String, EndpointSettings) {
+fn settings(
+    vm: &ContainerVm,
+    nic: &Nic,
+    around: &InspectContext<'_>,
+) -> (String, EndpointSettings) {
     let network = around.networks.iter().find(|network| network.id == nic.network);
     let mut shown = bare(nic.network);
     shown.ipam_config = nic.fixed.then(|| EndpointIpamConfig {
@@ -366,7 +370,7 @@ mod tests {
     use super::*;
 
     fn check(body: Value) -> String {
-        let wishes = CreateRequest::read(body).and_then(|request| wishes(&request));
+        let wishes = CreateRequest::read(body).and_then(|request| requested_networks(&request));
         match wishes {
             Ok(wishes) => {
                 let names = wishes.iter().map(|(name, _)| name.as_str());
@@ -396,7 +400,7 @@ mod tests {
             "MacAddress": "02:42:0A:00:00:05",
             "HostConfig": {"NetworkMode": "web", "Links": ["db:database", "/cache", "/db:/web/database"]},
         });
-        let found = wishes(&CreateRequest::read(body).unwrap()).unwrap().remove(0).1;
+        let found = requested_networks(&CreateRequest::read(body).unwrap()).unwrap().remove(0).1;
         assert_eq!(found.mac, Some([2, 0x42, 10, 0, 0, 5]));
         let links = [("db", "database"), ("cache", "cache")];
         assert_eq!(found.links, links.map(|(name, alias)| (name.to_owned(), alias.to_owned())));
@@ -428,7 +432,7 @@ mod tests {
             let shown = json!({"EndpointID": "e1", "IPAddress": "10.0.0.6", "MacAddress": mac});
             serde_json::from_value::<EndpointRequest>(shown).unwrap().wish().unwrap()
         };
-        assert_eq!(read("02:42:0a:00:00:06"), NicWish { copied: true, ..NicWish::default() });
+        assert_eq!(read("02:42:0a:00:00:06"), NicOptions { copied: true, ..NicOptions::default() });
         assert_eq!(read("02:42:0a:00:00:07").mac, Some([2, 0x42, 10, 0, 0, 7]));
     }
 

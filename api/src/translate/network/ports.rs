@@ -1,7 +1,7 @@
 //! Published ports: `-p` and `-P` as requests have them, and how ports are shown.
 
 use crate::translate::Invalid;
-use crate::translate::container::Surroundings;
+use crate::translate::container::InspectContext;
 use crate::translate::container::request::{CreateRequest, HostConfig};
 use berth_model::network::{Attachments, Network, Protocol, PublishedPort};
 use berth_model::{ContainerVm, NetworkId, VmState};
@@ -85,9 +85,9 @@ fn bind(port: u16, protocol: Protocol, binding: &Binding) -> Result<PublishedPor
                  address, or none"
             )));
         }
-        text => text
-            .parse()
-            .map_err(|_| Invalid::bad(format!("invalid IP address for a published port: {text}")))?,
+        text => text.parse().map_err(|_| {
+            Invalid::bad(format!("invalid IP address for a published port: {text}"))
+        })?,
     };
     let among = match binding.host_port.as_deref().unwrap_or_default() {
         "" | "0" => (0, 0),
@@ -100,7 +100,7 @@ fn bind(port: u16, protocol: Protocol, binding: &Binding) -> Result<PublishedPor
 }
 
 /// Of one that runs: its exposed ports, and what each is bound to. Else none.
-pub fn bound(vm: &ContainerVm, around: &Surroundings<'_>) -> PortMap {
+pub fn bound(vm: &ContainerVm, around: &InspectContext<'_>) -> PortMap {
     let own = own_address(vm, around);
     let mut ports = PortMap::new();
     for (port, protocol) in exposed(vm) {
@@ -117,7 +117,7 @@ pub fn bound(vm: &ContainerVm, around: &Surroundings<'_>) -> PortMap {
 }
 
 /// The same as `docker ps` has them.
-pub fn summary(vm: &ContainerVm, around: &Surroundings<'_>) -> Value {
+pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     let own = own_address(vm, around);
     let published: Vec<_> = published(vm).collect();
     let bound = published.iter().map(|port| {
@@ -139,17 +139,17 @@ pub fn summary(vm: &ContainerVm, around: &Surroundings<'_>) -> Value {
 }
 
 /// Where its ports are published if that is not at hosts.
-fn own_address(vm: &ContainerVm, around: &Surroundings<'_>) -> Option<Ipv4Addr> {
+fn own_address(vm: &ContainerVm, around: &InspectContext<'_>) -> Option<Ipv4Addr> {
     // There is seldom one, and lists are long.
     if around.networks.iter().all(|network| network.outer.is_none()) {
         return None;
     }
     let find = |id: NetworkId| around.networks.iter().copied().find(|network| network.id == id);
-    own_place(vm.spec.network.attachments()?, find).map(|(_, address)| address)
+    external_address(vm.spec.network.attachments()?, find).map(|(_, address)| address)
 }
 
 /// The container network at whose address it publishes its ports, if its way out is one, and that address.
-pub fn own_place<'a>(
+pub fn external_address<'a>(
     attached: &Attachments,
     find: impl Fn(NetworkId) -> Option<&'a Network>,
 ) -> Option<(&'a Network, Ipv4Addr)> {
@@ -187,7 +187,7 @@ fn published(vm: &ContainerVm) -> impl Iterator<Item = &PublishedPort> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::translate::container::spec::Wanted;
+    use crate::translate::container::spec::ContainerOptions;
     use crate::translate::container::tests::{exited, running, vm};
     use berth_model::container::NetworkMode;
 
@@ -252,15 +252,15 @@ mod tests {
             among: (0, 0),
             taken: 8080,
         };
-        let wanted = Wanted {
+        let wanted = ContainerOptions {
             exposed_ports: vec!["80/tcp".to_owned(), "81/tcp".to_owned()],
             network: Some(NetworkMode::Attached(Box::new(Attachments {
                 ports: vec![port],
                 ..Attachments::default()
             }))),
-            ..Wanted::default()
+            ..ContainerOptions::default()
         };
-        let around = Surroundings::default();
+        let around = InspectContext::default();
         let up = vm(running(), wanted.clone());
         let bindings = json!([{"HostIp": "0.0.0.0", "HostPort": "8080"}]);
         assert_eq!(json!(bound(&up, &around)), json!({"80/tcp": bindings, "81/tcp": null}));

@@ -23,7 +23,7 @@ pub const ATTACHABLE: &str = "berth.requested.attachable";
 pub const RANGE_GIVEN: &str = "berth.requested.ip-range";
 
 /// One of its own, drawn by the fleet.
-const DRAWN: Subnet6 = Subnet6 { address: Ipv6Addr::UNSPECIFIED, prefix: 64 };
+const AUTO_SUBNET6: Subnet6 = Subnet6 { address: Ipv6Addr::UNSPECIFIED, prefix: 64 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -86,11 +86,11 @@ impl NetworkRequest {
             ));
         }
         // Clients say that they want no IPv6 also where they name a subnet of it.
-        let drawn = self.enable_ipv6.unwrap_or(false).then_some(DRAWN);
+        let drawn = self.enable_ipv6.unwrap_or(false).then_some(AUTO_SUBNET6);
         let config = configs.pop().unwrap_or_default();
-        let subnet = said(config.subnet).map(|text| read_subnet(&text)).transpose()?;
-        let range = said(config.ip_range).map(|text| read_subnet(&text)).transpose()?;
-        let gateway = said(config.gateway).map(|text| read_address(&text)).transpose()?;
+        let subnet = non_empty(config.subnet).map(|text| read_subnet(&text)).transpose()?;
+        let range = non_empty(config.ip_range).map(|text| read_subnet(&text)).transpose()?;
+        let gateway = non_empty(config.gateway).map(|text| read_address(&text)).transpose()?;
         let subnet6 = configs6.into_iter().next().map(|config| read_subnet6(config, gateway));
         let subnet6 = subnet6.transpose()?.or(drawn);
         let reserved = config.auxiliary_addresses.unwrap_or_default().into_iter();
@@ -126,7 +126,7 @@ impl NetworkRequest {
     }
 }
 
-fn said(text: Option<String>) -> Option<String> {
+fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
@@ -219,9 +219,9 @@ fn read_subnet6(config: IpamConfig, gateway: Option<Ipv4Addr>) -> Result<Subnet6
     let subnet: Subnet6 =
         text.parse().map_err(|error| Invalid::bad(format!("invalid subnet: {error}")))?;
     let follows = |text: &String| gateway.is_some_and(|v4| text.parse() == Ok(subnet.of(v4)));
-    let other_gateway = said(config.gateway).filter(|text| !follows(text));
+    let other_gateway = non_empty(config.gateway).filter(|text| !follows(text));
     let reserved = config.auxiliary_addresses.unwrap_or_default();
-    if said(config.ip_range).or(other_gateway).is_some() || !reserved.is_empty() {
+    if non_empty(config.ip_range).or(other_gateway).is_some() || !reserved.is_empty() {
         return Err(Invalid::bad(
             "IPv6 addresses, including the gateway's, are derived from the IPv4 addresses; specify \
              only the subnet",

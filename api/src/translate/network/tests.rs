@@ -2,7 +2,7 @@
 
 use super::request::{GIVEN_OPTIONS, ICC_OPTION, MTU_OPTION};
 use super::*;
-use berth_model::network::Outer;
+use berth_model::network::ExternalNetwork;
 use berth_model::{Meta, Subnet6};
 
 const ENDPOINT: EndpointId = EndpointId::from_bytes([1; 16]);
@@ -69,7 +69,7 @@ fn a_network_is_shown_with_what_it_was_made_with() {
 
 #[test]
 fn a_container_network_is_one_of_another_driver() {
-    let outer = Outer { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() };
+    let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() };
     let lan = Network { outer: Some(outer), ..web() };
     let all = all(ENDPOINT, std::iter::once(&lan), true);
     assert_eq!(all[1].show(Timestamp(0), std::iter::empty())["Driver"], "external");
@@ -135,8 +135,10 @@ fn a_network_has_ipv6_if_that_or_a_subnet_of_it_is_asked_for() {
         assert_eq!(named, Ok(Some("fd00:1::/64".parse().unwrap())));
     }
     let gateway = json!([{"Subnet": "fd00:1::/64", "Gateway": "fd00:1::1"}]);
-    assert!(check(json!({"IPAM": {"Config": gateway}})).starts_with("IPv6 addresses, including the \
-         gateway's, are derived"));
+    assert!(check(json!({"IPAM": {"Config": gateway}})).starts_with(
+        "IPv6 addresses, including the \
+         gateway's, are derived"
+    ));
     let narrow = json!([{"Subnet": "fd00:1::/112"}]);
     assert!(check(json!({"IPAM": {"Config": narrow}})).contains("a prefix from 48 to 96"));
 }
@@ -159,8 +161,7 @@ fn drivers_and_options_are_those_that_are_there() {
     assert_eq!(driver("weave"), "plugin \"weave\" not found");
     let option = |name: &str, value: &str| check(json!({"Options": {name: value}}));
     assert_eq!(option(MTU_OPTION, "1300"), " 1300");
-    let most =
-        "a network's MTU is at most 1400, because frames between hosts are encrypted; leave the \
+    let most = "a network's MTU is at most 1400, because frames between hosts are encrypted; leave the \
          option out";
     assert_eq!(option(MTU_OPTION, "1500"), most);
     assert_eq!(option(MTU_OPTION, "70000"), most);

@@ -29,7 +29,7 @@ pub struct VolumeRequest {
 
 /// The validated settings of a requested volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VolumeWish {
+pub struct VolumeSettings {
     /// `None` for one that nobody names.
     pub name: Option<String>,
     /// Label of the store, if it is given.
@@ -50,7 +50,7 @@ impl VolumeRequest {
             .map_err(|error| Invalid::bad(format!("invalid volume configuration: {error}")))
     }
 
-    pub fn wish(self) -> Result<VolumeWish, Invalid> {
+    pub fn wish(self) -> Result<VolumeSettings, Invalid> {
         let name = self.name.filter(|name| !name.is_empty());
         if let Some(name) = &name {
             check_name(name)?;
@@ -68,11 +68,11 @@ impl VolumeRequest {
             )));
         }
         let (capacity, grows) = (labelled.or(capacity), labelled.is_some());
-        Ok(VolumeWish { name, store, capacity, grows, options, labels })
+        Ok(VolumeSettings { name, store, capacity, grows, options, labels })
     }
 }
 
-impl VolumeWish {
+impl VolumeSettings {
     pub fn store(&self) -> &str {
         self.store.as_deref().unwrap_or(DEFAULT_STORE)
     }
@@ -164,7 +164,7 @@ pub mod tests {
         }
     }
 
-    fn wish(body: Value) -> Result<VolumeWish, Invalid> {
+    fn wish(body: Value) -> Result<VolumeSettings, Invalid> {
         VolumeRequest::read(body)?.wish()
     }
 

@@ -4,7 +4,7 @@
 //!
 //! Does not: look up volumes, or read tmpfs options (see `tmpfs`).
 
-use super::{VolumeRequest, VolumeWish};
+use super::{VolumeRequest, VolumeSettings};
 use crate::translate::Invalid;
 use crate::translate::container::request::{CreateRequest, HostConfig};
 use crate::translate::container::tmpfs::{self, TmpfsOptions};
@@ -45,9 +45,9 @@ pub struct DriverConfig {
 
 /// All mounts that a create request specifies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wishes {
+pub struct MountRequests {
     /// By path.
-    pub volumes: BTreeMap<String, Wish>,
+    pub volumes: BTreeMap<String, VolumeMountRequest>,
     /// Containers whose volumes are wanted too, and whether only to be read.
     pub from: Vec<(String, bool)>,
     /// Where there is to be a volume of the container's own, unless something else is there.
@@ -58,8 +58,8 @@ pub struct Wishes {
 
 /// A request to mount one volume at a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wish {
-    pub volume: VolumeWish,
+pub struct VolumeMountRequest {
+    pub volume: VolumeSettings,
     pub read_only: bool,
     /// What the image has there fills it if it is empty.
     pub copy: bool,
@@ -67,18 +67,23 @@ pub struct Wish {
     pub subpath: String,
 }
 
-impl Default for Wish {
+impl Default for VolumeMountRequest {
     /// One of the container's own.
     fn default() -> Self {
-        Self { volume: VolumeWish::default(), read_only: false, copy: true, subpath: String::new() }
+        Self {
+            volume: VolumeSettings::default(),
+            read_only: false,
+            copy: true,
+            subpath: String::new(),
+        }
     }
 }
 
-pub fn read(request: &CreateRequest) -> Result<Wishes, Invalid> {
+pub fn read(request: &CreateRequest) -> Result<MountRequests, Invalid> {
     let nothing = HostConfig::default();
     let host = request.host_config.as_ref().unwrap_or(&nothing);
     let memory = tmpfs::read(host)?.iter().map(|mount| clean(&mount.path)).collect();
-    let mut wishes = Wishes { memory, ..Wishes::default() };
+    let mut wishes = MountRequests { memory, ..MountRequests::default() };
     let driver = host.volume_driver.as_deref();
     let binds = host.binds.iter().flatten().map(|bind| of_bind(bind, driver));
     let mounts = host.mounts.iter().flatten().filter(|mount| !mount.is_memory()).map(of_mount);
@@ -97,7 +102,7 @@ pub fn read(request: &CreateRequest) -> Result<Wishes, Invalid> {
 }
 
 /// `name:/path`, `name:/path:ro,nocopy`, or a path alone.
-fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Wish), Invalid> {
+fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, VolumeMountRequest), Invalid> {
     let parts: Vec<&str> = bind.split(':').collect();
     let (name, path, modes) = match parts.as_slice() {
         [path] => (None, *path, ""),
@@ -108,10 +113,18 @@ fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Wish), Invalid> 
     let (name, driver) = (name.map(str::to_owned), driver.map(str::to_owned));
     let request = VolumeRequest { name, driver, ..VolumeRequest::default() };
     let (read_only, copy) = read_modes(modes)?;
-    Ok((target(path)?, Wish { volume: request.wish()?, read_only, copy, ..Wish::default() }))
+    Ok((
+        target(path)?,
+        VolumeMountRequest {
+            volume: request.wish()?,
+            read_only,
+            copy,
+            ..VolumeMountRequest::default()
+        },
+    ))
 }
 
-fn of_mount(mount: &Mount) -> Result<(String, Wish), Invalid> {
+fn of_mount(mount: &Mount) -> Result<(String, VolumeMountRequest), Invalid> {
     if mount.kind.as_deref() != Some("volume") {
         return Err(mount.wrong("mount type unknown"));
     }
@@ -135,7 +148,7 @@ fn of_mount(mount: &Mount) -> Result<(String, Wish), Invalid> {
         options.driver_config.unwrap_or_default();
     let volume = VolumeRequest { name, driver, driver_opts, labels: options.labels }.wish()?;
     let copy = !options.no_copy.unwrap_or(false);
-    Ok((target(&mount.target)?, Wish { volume, read_only, copy, subpath }))
+    Ok((target(&mount.target)?, VolumeMountRequest { volume, read_only, copy, subpath }))
 }
 
 /// The clean form of a relative path that never leaves its root.
@@ -229,7 +242,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn check(host: Value) -> Result<Wishes, String> {
+    fn check(host: Value) -> Result<MountRequests, String> {
         let request =
             CreateRequest::read(json!({"HostConfig": host})).map_err(|e| e.to_string())?;
         read(&request).map_err(|invalid| invalid.to_string())
@@ -262,7 +275,10 @@ mod tests {
         assert_eq!(volume.capacity, Some(berth_model::Bytes::mib(32)));
         assert_eq!(volume.labels["a"], "b");
         let own = json!({"Type": "volume", "Target": "/a"});
-        assert_eq!(check(json!({"Mounts": [own]})).unwrap().volumes["/a"], Wish::default());
+        assert_eq!(
+            check(json!({"Mounts": [own]})).unwrap().volumes["/a"],
+            VolumeMountRequest::default()
+        );
     }
 
     #[test]

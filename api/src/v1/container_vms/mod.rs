@@ -1,20 +1,24 @@
 //! Container VM operations: create, get, list, start, stop, delete, and dry runs of placement.
 
-mod life;
+mod lifecycle;
 
 use super::call::Call;
 use super::container_networks::make_default;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Link, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{
+    Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
+};
 use super::page::{Page, revision};
 use super::parameter::{
-    CHANGE, DRY_RUN, FORCE, LIST, Parameter, READ, Shape, WAIT, WRITE, fields, named,
+    CHANGE, DRY_RUN, FORCE, LIST, Parameter, ParameterType, READ, WAIT, WRITE, fields, named,
+};
+use super::request::{
+    WriteRequest, condition, newest, read_response, reading, with_location, write_response,
 };
 use super::resolve::{self, Resolved};
-use super::wish::{Wish, condition, done, located, newest, reading, shown};
 use super::{Api, lookup, show};
-use crate::access::Need;
-use crate::bringing::Bringing;
+use crate::access::RequiredAccess;
+use crate::image_prefetch::ImagePrefetcher;
 use crate::translate::container::signal;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -22,11 +26,11 @@ use berth_model::command::{CommandBody, Condition};
 use berth_model::container::StopOrder;
 use berth_model::event::Subject;
 use berth_model::view::{ContainerVmRequest, ContainerVmView, ListView, StopRequest, TrialView};
-use berth_model::{Access, ContainerId, ContainerVm, EndpointId, Explanation, Place, Victim};
+use berth_model::{Access, ContainerId, ContainerVm, EndpointId, Explanation, Placement, Victim};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::placement::{Ask, Mirror};
-pub use life::refused;
-use life::{Reached, await_removal, await_stop, placed, run, run_new};
+use berth_scheduler_core::placement::{PlacementIndex, PlacementQuery};
+pub use lifecycle::refused;
+use lifecycle::{WaitOutcome, await_removal, await_stop, placed, run, run_new};
 use std::sync::Arc;
 
 const GRACE_SECONDS: u32 = 10;
@@ -41,21 +45,25 @@ pub const fn container(example: &'static str) -> Parameter {
     )
 }
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The container VM.",
     content: &[Content::Json(schema_of::<ContainerVmView>)],
     etag: true,
 };
-const NOT_YET: Answer = Answer { status: 202, summary: "The request was accepted and is still in \
-    progress.", ..ONE };
+const NOT_YET: ResponseSpec = ResponseSpec {
+    status: 202,
+    summary: "The request was accepted and is still in \
+    progress.",
+    ..ONE
+};
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/container-vms",
         id: "listContainerVms",
-        needs: Need::Endpoint(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "container-vms",
         summary: "List container VMs.",
         parameters: &[
@@ -66,7 +74,7 @@ pub const OPERATIONS: &[Operation] = &[
                 named("cluster", "Filter by current or last cluster.", "main"),
                 Parameter::query(
                     "state",
-                    Shape::Word(&[
+                    ParameterType::Word(&[
                         "pending", "created", "waiting", "starting", "running", "exited",
                     ]),
                     "Filter by phase.",
@@ -75,21 +83,21 @@ pub const OPERATIONS: &[Operation] = &[
             ],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of container VMs.",
             content: &[Content::Json(schema_of::<ListView<ContainerVmView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/container-vms",
         id: "createContainerVm",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "container-vms",
         summary: "Create a container VM, choose its datastore, and optionally start it.",
         parameters: &[&[DRY_RUN, WAIT], WRITE],
@@ -101,26 +109,26 @@ pub const OPERATIONS: &[Operation] = &[
                          "labels": {"app": "web"}}"#,
         }),
         answers: &[
-            Answer {
+            ResponseSpec {
                 status: 200,
                 summary: "With `dry_run`: the placement, or why there is none.",
                 content: &[Content::Json(schema_of::<TrialView>)],
                 etag: false,
             },
-            Answer { status: 201, summary: "The new container VM.", ..ONE },
+            ResponseSpec { status: 201, summary: "The new container VM.", ..ONE },
             NOT_YET,
         ],
         problems: &[
-            Kind::NotFound,
-            Kind::NameTaken,
-            Kind::Conflict,
-            Kind::Contradiction,
-            Kind::Ambiguous,
-            Kind::NoRoom,
-            Kind::QuotaExceeded,
-            Kind::StartFailed,
-            Kind::NotSupported,
-            Kind::LowSpace,
+            ProblemKind::NotFound,
+            ProblemKind::NameTaken,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::Ambiguous,
+            ProblemKind::NoRoom,
+            ProblemKind::QuotaExceeded,
+            ProblemKind::StartFailed,
+            ProblemKind::NotSupported,
+            ProblemKind::LowSpace,
         ],
         links: &[
             Link {
@@ -151,68 +159,73 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(create),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/container-vms/{container}",
         id: "getContainerVm",
-        needs: Need::Endpoint(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "container-vms",
         summary: "Get a container VM.",
         parameters: &[&[container("web-1"), fields(schema_of::<ContainerVmView>)], READ],
         body: None,
         answers: &[ONE],
-        problems: &[Kind::Ambiguous],
+        problems: &[ProblemKind::Ambiguous],
         links: &[],
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/container-vms/{container}",
         id: "deleteContainerVm",
-        needs: Need::Endpoint(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "container-vms",
         summary: "Remove a container VM and its stored data.",
         parameters: &[&[container("web-3"), FORCE, WAIT], CHANGE],
         body: None,
         answers: &[
-            Answer { status: 204, summary: "The object was removed.", content: &[], etag: false },
-            Answer {
+            ResponseSpec {
+                status: 204,
+                summary: "The object was removed.",
+                content: &[],
+                etag: false,
+            },
+            ResponseSpec {
                 status: 202,
                 summary: "The name is free, but the stored data has not been deleted yet.",
                 content: &[],
                 etag: false,
             },
         ],
-        problems: &[Kind::Ambiguous, Kind::Conflict],
+        problems: &[ProblemKind::Ambiguous, ProblemKind::Conflict],
         links: &[],
         handler: handler!(delete),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/container-vms/{container}/start",
         id: "startContainerVm",
-        needs: Need::Endpoint(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "container-vms",
         summary: "Choose a host for a container VM and start it.",
         parameters: &[&[container("web-2"), WAIT], CHANGE],
         body: None,
         answers: &[ONE, NOT_YET],
         problems: &[
-            Kind::Ambiguous,
-            Kind::Conflict,
-            Kind::NoRoom,
-            Kind::QuotaExceeded,
-            Kind::InUse,
-            Kind::StartFailed,
-            Kind::LowSpace,
+            ProblemKind::Ambiguous,
+            ProblemKind::Conflict,
+            ProblemKind::NoRoom,
+            ProblemKind::QuotaExceeded,
+            ProblemKind::InUse,
+            ProblemKind::StartFailed,
+            ProblemKind::LowSpace,
         ],
         links: &[],
         handler: handler!(start),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/container-vms/{container}/stop",
         id: "stopContainerVm",
-        needs: Need::Endpoint(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "container-vms",
         summary: "Stop a container VM: send a signal, then SIGKILL after the grace period.",
         parameters: &[&[container("web-1"), WAIT], CHANGE],
@@ -222,7 +235,7 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"signal": "TERM", "grace_seconds": 5}"#,
         }),
         answers: &[ONE, NOT_YET],
-        problems: &[Kind::Ambiguous, Kind::Conflict, Kind::Contradiction],
+        problems: &[ProblemKind::Ambiguous, ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(stop),
     },
@@ -252,7 +265,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |vm| vm.labels(),
         |vm| show::container_vm(fleet, vm),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -262,11 +275,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     // What it shows of a migration or an incident changes while it does not.
     let is_on_its_way = fleet.migration_of(vm.id).is_some() || fleet.is_recovering(vm.id);
     let etag = revision(fleet, if is_on_its_way { fleet.index() } else { vm.meta.modified });
-    Ok(shown(&call, &reading, &etag.0, &show::container_vm(fleet, vm)))
+    Ok(read_response(&call, &reading, &etag.0, &show::container_vm(fleet, vm)))
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wait = call.wait();
     let body: ContainerVmRequest = call.body()?;
     let begin = body.start;
@@ -278,11 +291,16 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     }
     let Resolved { owner, new, image } = resolved;
     let labels = if new.labels.is_empty() { &new.spec.labels } else { &new.labels };
-    let ask =
-        Ask { instead_of: new.reservation, ..Ask::create(owner, &new.spec.demand, labels, None) };
+    let ask = PlacementQuery {
+        instead_of: new.reservation,
+        ..PlacementQuery::create(owner, &new.spec.demand, labels, None)
+    };
     let streams = api.nodes();
-    let bringing =
-        Bringing { scheduler: &api.scheduler, streams: &streams, principal: &wish.principal };
+    let bringing = ImagePrefetcher {
+        scheduler: &api.scheduler,
+        streams: &streams,
+        principal: &wish.principal,
+    };
     bringing.before_create(&reading.fleet, &image, &ask).await;
     if new.spec.network.attachments().is_some() {
         make_default(api, &wish, owner).await?;
@@ -290,7 +308,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let id = new.id;
     let create = CommandBody::CreateContainer(Box::new(new));
     let index = wish.submit(api, owner, "create", create).await?.revision.index;
-    let mut reached = Reached::Yes;
+    let mut reached = WaitOutcome::Yes;
     // A start needs the datastore, so it waits for it in any case.
     if wait.is_some() || begin {
         placed(api, &wish, owner, id, index).await?;
@@ -299,17 +317,17 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         reached = run_new(api, &wish, owner, id, wait).await?;
     }
     let status = match (reached, wait) {
-        (Reached::Yes, _) | (Reached::NotYet, None) => StatusCode::CREATED,
-        (Reached::NotYet, Some(_)) => StatusCode::ACCEPTED,
+        (WaitOutcome::Yes, _) | (WaitOutcome::NotYet, None) => StatusCode::CREATED,
+        (WaitOutcome::NotYet, Some(_)) => StatusCode::ACCEPTED,
     };
-    Ok(located(answer(api, id, status)?, &format!("/v1/container-vms/{id}")))
+    Ok(with_location(answer(api, id, status)?, &format!("/v1/container-vms/{id}")))
 }
 
 fn answer(api: &Api, id: ContainerId, status: StatusCode) -> Result<HttpResponse, Problem> {
     let fleet = newest(api);
     let vm = fleet.container(id).ok_or_else(|| super::clusters::gone("container VM"))?;
     let etag = revision(&fleet, vm.meta.modified);
-    Ok(done(status, &etag.0, &show::container_vm(&fleet, vm)))
+    Ok(write_response(status, &etag.0, &show::container_vm(&fleet, vm)))
 }
 
 /// Where it would go if it were created and started now.
@@ -321,7 +339,8 @@ fn trial(api: &Api, fleet: &Arc<Fleet>, resolved: &Resolved) -> TrialView {
     };
     let instead_of = resolved.new.reservation;
     // Its image would be copied to where that is not.
-    let ask = Ask { instead_of, ..Ask::run(resolved.owner, demand, labels, None) };
+    let ask =
+        PlacementQuery { instead_of, ..PlacementQuery::run(resolved.owner, demand, labels, None) };
     let decided = api.scheduler.explain(fleet, &ask, Explanation::HOSTS_MAX);
     let (place, victims, explanation) = match decided {
         Ok(place) => (Some(place), Vec::new(), None),
@@ -341,11 +360,11 @@ fn trial(api: &Api, fleet: &Arc<Fleet>, resolved: &Resolved) -> TrialView {
 }
 
 /// Who would have to give way, where a policy lets one displace another.
-fn displaced(fleet: &Arc<Fleet>, ask: &Ask<'_>) -> Option<(Place, Vec<Victim>)> {
+fn displaced(fleet: &Arc<Fleet>, ask: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
     if !fleet.clusters().any(|cluster| cluster.policy.preemption) {
         return None;
     }
-    Mirror::new(fleet.clone()).displace(ask)
+    PlacementIndex::new(fleet.clone()).displace(ask)
 }
 
 /// The container VM that a change names, and the condition of the change.
@@ -362,14 +381,14 @@ async fn target(
 }
 
 async fn start(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let (id, owner, condition, _) = target(&call).await?;
     let reached = run(&call.api, &wish, owner, id, condition, call.wait()).await?;
     answer(&call.api, id, reached.status())
 }
 
 async fn stop(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: StopRequest = call.body_or_default()?;
     let (id, owner, condition, own) = target(&call).await?;
     let signal = wanted.signal.as_deref().map(signal::parse).transpose()?;
@@ -385,7 +404,7 @@ async fn stop(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let force = call.truth("force");
     let (api, found) = (&call.api, target(&call).await);
     let Some((id, owner, condition, _)) = wish.left(&newest(api), "remove", found)? else {
@@ -395,7 +414,7 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let accepted = wish.submit_if(api, owner, "remove", condition, remove).await?;
     let Some(wait) = call.wait() else { return Ok(HttpResponse::NoContent().finish()) };
     Ok(match await_removal(api, id, accepted.revision.index, wait).await? {
-        Reached::Yes => HttpResponse::NoContent().finish(),
-        Reached::NotYet => HttpResponse::Accepted().finish(),
+        WaitOutcome::Yes => HttpResponse::NoContent().finish(),
+        WaitOutcome::NotYet => HttpResponse::Accepted().finish(),
     })
 }

@@ -4,13 +4,13 @@
 //! response lists its possible codes, and every integer has bounds.
 
 use super::call::Call;
-use super::errors::{Kind, PROBLEM_JSON, Problem};
+use super::errors::{PROBLEM_JSON, Problem, ProblemKind};
 use super::operation::{
-    Answer, Body, Content, Link, Operation, SchemaOf, Verb, handler, schema_of,
+    Body, Content, HttpMethod, Link, Operation, ResponseSpec, SchemaOf, handler, schema_of,
 };
-use super::parameter::{Place, Shape};
+use super::parameter::{ParameterLocation, ParameterType};
 use super::table::Route;
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::Access;
 use berth_model::view::ProblemView;
@@ -22,15 +22,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub const OPERATIONS: &[Operation] = &[Operation {
-    verb: Verb::Get,
+    verb: HttpMethod::Get,
     path: "/v1/openapi.json",
     id: "getDocument",
-    needs: Need::Endpoint(Access::Viewer),
+    needs: RequiredAccess::Endpoint(Access::Viewer),
     tag: "document",
     summary: "Get this document.",
     parameters: &[],
     body: None,
-    answers: &[Answer {
+    answers: &[ResponseSpec {
         status: 200,
         summary: "An OpenAPI 3.1 document.",
         content: &[Content::Json(any_object)],
@@ -78,7 +78,7 @@ impl Document {
                 }
             }
             for parameter in operation.parameters() {
-                if let Shape::Fields(schema) = parameter.shape {
+                if let ParameterType::Fields(schema) = parameter.shape {
                     schema(&mut generator);
                 }
             }
@@ -158,8 +158,8 @@ impl Document {
             "responses": self.responses(operation),
         });
         match operation.needs {
-            Need::Nothing => shown["security"] = json!([]),
-            Need::Cell(access) | Need::Endpoint(access) => {
+            RequiredAccess::Nothing => shown["security"] = json!([]),
+            RequiredAccess::Cell(access) | RequiredAccess::Endpoint(access) => {
                 shown["x-role"] = json!(access.name());
             }
         }
@@ -243,7 +243,7 @@ impl Document {
             let shown = json!({"description": "Not modified.", "headers": headers});
             responses.insert("304".to_owned(), shown);
         }
-        let mut by_status: BTreeMap<u16, Vec<Kind>> = BTreeMap::new();
+        let mut by_status: BTreeMap<u16, Vec<ProblemKind>> = BTreeMap::new();
         for kind in problems(operation) {
             by_status.entry(kind.status()).or_default().push(kind);
         }
@@ -256,7 +256,7 @@ impl Document {
     }
 
     /// The name of a shared response: many operations have the same problems.
-    fn problem(&self, status: u16, kinds: &[Kind]) -> String {
+    fn problem(&self, status: u16, kinds: &[ProblemKind]) -> String {
         let words: Vec<String> = kinds.iter().map(|kind| kind.code().replace('-', "_")).collect();
         let name = format!("Problem{status}_{}", words.join("."));
         let mut problems = self.problems.borrow_mut();
@@ -265,7 +265,7 @@ impl Document {
     }
 
     /// `cut` answers may lack whatever `fields` did not name.
-    fn answer(&self, answer: &Answer, cut: bool, is_read: bool) -> Value {
+    fn answer(&self, answer: &ResponseSpec, cut: bool, is_read: bool) -> Value {
         let headers = headers(answer.etag, is_read);
         let mut shown = json!({"description": answer.summary, "headers": headers});
         let content: Map<String, Value> = answer
@@ -297,33 +297,33 @@ fn takes(operation: &Operation, name: &str) -> bool {
 }
 
 /// What can go wrong: what follows from the operation's form, and what it says itself.
-fn problems(operation: &Operation) -> BTreeSet<Kind> {
+fn problems(operation: &Operation) -> BTreeSet<ProblemKind> {
     let mut kinds = BTreeSet::from([
-        Kind::BadRequest,
-        Kind::TooLarge,
-        Kind::TooMany,
-        Kind::Internal,
-        Kind::NoLeader,
-        Kind::Ending,
-        Kind::TimedOut,
+        ProblemKind::BadRequest,
+        ProblemKind::TooLarge,
+        ProblemKind::TooMany,
+        ProblemKind::Internal,
+        ProblemKind::NoLeader,
+        ProblemKind::Ending,
+        ProblemKind::TimedOut,
     ]);
-    if operation.needs != Need::Nothing {
-        kinds.extend([Kind::Unauthenticated, Kind::Forbidden]);
+    if operation.needs != RequiredAccess::Nothing {
+        kinds.extend([ProblemKind::Unauthenticated, ProblemKind::Forbidden]);
     }
-    if operation.parameters().any(|parameter| parameter.place == Place::Path) {
-        kinds.insert(Kind::NotFound);
+    if operation.parameters().any(|parameter| parameter.place == ParameterLocation::Path) {
+        kinds.insert(ProblemKind::NotFound);
     }
     if operation.body.is_some() {
-        kinds.extend([Kind::MediaType, Kind::Invalid]);
+        kinds.extend([ProblemKind::MediaType, ProblemKind::Invalid]);
     }
     if takes(operation, "Idempotency-Key") {
-        kinds.extend([Kind::KeyReused, Kind::Unconfirmed, Kind::RollCall]);
+        kinds.extend([ProblemKind::KeyReused, ProblemKind::Unconfirmed, ProblemKind::RollCall]);
     }
     if takes(operation, "If-Match") {
-        kinds.insert(Kind::ConditionFailed);
+        kinds.insert(ProblemKind::ConditionFailed);
     }
     if takes(operation, "page") {
-        kinds.extend([Kind::UnknownToken, Kind::Gone]);
+        kinds.extend([ProblemKind::UnknownToken, ProblemKind::Gone]);
     }
     kinds.extend(operation.problems);
     kinds
@@ -360,7 +360,7 @@ fn headers(etag: bool, is_read: bool) -> Value {
     headers
 }
 
-fn problem(status: u16, kinds: &[Kind]) -> Value {
+fn problem(status: u16, kinds: &[ProblemKind]) -> Value {
     let codes: Vec<&str> = kinds.iter().map(|kind| kind.code()).collect();
     let titles: Vec<String> =
         kinds.iter().map(|kind| format!("`{}`: {}.", kind.code(), kind.title())).collect();

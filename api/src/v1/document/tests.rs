@@ -35,7 +35,7 @@ fn paths_and_parameters_name_each_other() {
             .collect();
         let declared: BTreeSet<&str> = operation
             .parameters()
-            .filter(|parameter| parameter.place == Place::Path)
+            .filter(|parameter| parameter.place == ParameterLocation::Path)
             .map(|parameter| parameter.name)
             .collect();
         assert_eq!(in_path, declared, "{}", operation.id);

@@ -1,21 +1,21 @@
 //! The fleet's events after an index: filtered, converted to views, and grouped by revision.
 
 use super::id_of;
-use crate::v1::errors::{Kind, Problem};
+use crate::v1::errors::{Problem, ProblemKind};
 use crate::v1::page::revision;
 use crate::v1::show;
 use berth_model::view::{EventView, RevisionView};
-use berth_model::{EndpointId, Event, Subject, What};
+use berth_model::{EndpointId, Event, FleetEventKind, Subject};
 use berth_scheduler::Fleet;
 
 /// The events that a client requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Filter {
+pub struct EventFeedFilter {
     pub owner: Option<EndpointId>,
     pub kind: Option<&'static str>,
 }
 
-impl Filter {
+impl EventFeedFilter {
     fn wants(&self, event: &Event) -> bool {
         self.owner.is_none_or(|owner| owner == event.endpoint)
             && self.kind.is_none_or(|kind| kind == event.subject.kind())
@@ -25,11 +25,11 @@ impl Filter {
 const COMPACTED: &str = "some events after that revision have expired";
 
 pub fn gone(why: &str) -> Problem {
-    Problem::new(Kind::Gone, format!("{why}; list the objects again and watch from there"))
+    Problem::new(ProblemKind::Gone, format!("{why}; list the objects again and watch from there"))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct EventPage {
     pub events: Vec<EventView>,
     /// Everything up to this index has been looked at.
     pub after: u64,
@@ -38,9 +38,14 @@ pub struct Page {
 
 /// The first events after `after`: whole revisions, so that a page may be a little longer than
 /// `limit`.
-pub fn page(fleet: &Fleet, after: u64, limit: usize, filter: &Filter) -> Result<Page, Problem> {
+pub fn page(
+    fleet: &Fleet,
+    after: u64,
+    limit: usize,
+    filter: &EventFeedFilter,
+) -> Result<EventPage, Problem> {
     let events = fleet.events_after(after).map_err(|_| gone(COMPACTED))?;
-    let mut page = Page { events: Vec::new(), after: fleet.index().max(after), more: false };
+    let mut page = EventPage { events: Vec::new(), after: fleet.index().max(after), more: false };
     let mut last = after;
     for event in events.filter(|event| filter.wants(event)) {
         if page.events.len() >= limit && event.index != last {
@@ -59,7 +64,7 @@ pub fn revisions(
     fleet: &Fleet,
     after: u64,
     most: usize,
-    filter: &Filter,
+    filter: &EventFeedFilter,
 ) -> Result<Vec<(u64, RevisionView)>, Problem> {
     let events = fleet.events_after(after).map_err(|_| gone(COMPACTED))?;
     let mut revisions: Vec<(u64, RevisionView)> = Vec::new();
@@ -81,27 +86,27 @@ pub fn revisions(
 
 fn shown(fleet: &Fleet, event: &Event) -> EventView {
     let (what, phase) = match event.what {
-        What::Created => ("created", None),
-        What::Changed => ("changed", None),
-        What::Removed => ("removed", None),
-        What::State(state) => ("state", show::state_name(state)),
-        What::Refused => ("refused", None),
-        What::Displaced => ("displaced", None),
-        What::Expired => ("expired", None),
-        What::HostConnected => ("connected", None),
-        What::HostSilent => ("silent", None),
-        What::MaintenanceBegan => ("maintenance-began", None),
-        What::MaintenanceEnded => ("maintenance-ended", None),
-        What::HostFound(finding) => ("host-found", Some(finding.name().to_owned())),
-        What::HostFenced => ("host-fenced", None),
-        What::Lost => ("lost", None),
-        What::DeltaReplaced => ("delta-replaced", None),
-        What::BrakeEngaged => ("brake-engaged", None),
-        What::BrakeReleased => ("brake-released", None),
-        What::MigrationBegan => ("migration-began", None),
-        What::Migrated => ("migrated", None),
-        What::MigrationFailed => ("migration-failed", None),
-        What::DrainBegan => ("drain-began", None),
+        FleetEventKind::Created => ("created", None),
+        FleetEventKind::Changed => ("changed", None),
+        FleetEventKind::Removed => ("removed", None),
+        FleetEventKind::State(state) => ("state", show::state_name(state)),
+        FleetEventKind::Refused => ("refused", None),
+        FleetEventKind::Displaced => ("displaced", None),
+        FleetEventKind::Expired => ("expired", None),
+        FleetEventKind::HostConnected => ("connected", None),
+        FleetEventKind::HostSilent => ("silent", None),
+        FleetEventKind::MaintenanceBegan => ("maintenance-began", None),
+        FleetEventKind::MaintenanceEnded => ("maintenance-ended", None),
+        FleetEventKind::HostFound(finding) => ("host-found", Some(finding.name().to_owned())),
+        FleetEventKind::HostFenced => ("host-fenced", None),
+        FleetEventKind::Lost => ("lost", None),
+        FleetEventKind::DeltaReplaced => ("delta-replaced", None),
+        FleetEventKind::BrakeEngaged => ("brake-engaged", None),
+        FleetEventKind::BrakeReleased => ("brake-released", None),
+        FleetEventKind::MigrationBegan => ("migration-began", None),
+        FleetEventKind::Migrated => ("migrated", None),
+        FleetEventKind::MigrationFailed => ("migration-failed", None),
+        FleetEventKind::DrainBegan => ("drain-began", None),
     };
     EventView {
         revision: revision(fleet, event.index),
@@ -170,10 +175,10 @@ mod tests {
 
     #[test]
     fn what_is_not_kept_any_more_is_a_problem_and_no_shorter_list() {
-        let (fleet, filter) = (old_fleet(), Filter::default());
+        let (fleet, filter) = (old_fleet(), EventFeedFilter::default());
         let oldest = fleet.events_after(0).err().unwrap().oldest;
         // Nor is it hidden by a filter that would have left it out.
-        let hosts = Filter { kind: Some("host"), ..filter };
+        let hosts = EventFeedFilter { kind: Some("host"), ..filter };
         for filter in [filter, hosts] {
             let refused = [
                 page(&fleet, oldest - 1, 1, &filter).unwrap_err(),

@@ -18,57 +18,61 @@ mod stream;
 pub use stream::Streams;
 
 use super::call::Call;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::revision;
-use super::parameter::{CONSISTENCY, Parameter, Shape, named};
-use super::wish::{dated, held, reading};
+use super::parameter::{CONSISTENCY, Parameter, ParameterType, named};
+use super::request::{parse_revision, reading, with_freshness};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::header::ACCEPT;
 use berth_model::view::EventPageView;
 use berth_model::{Access, Subject};
 use berth_scheduler::Fleet;
-use feed::Filter;
+use feed::EventFeedFilter;
 
-const REVISION: Shape = Shape::Text { least: 44, most: 44, pattern: "^[0-9a-f]{44}$" };
+const REVISION: ParameterType =
+    ParameterType::Text { least: 44, most: 44, pattern: "^[0-9a-f]{44}$" };
 
 pub const KINDS: &[&str] =
     &["cluster", "host", "datastore", "endpoint", "image", "container-vm", "placement", "rule"];
 
 pub const OPERATIONS: &[Operation] = &[Operation {
-    verb: Verb::Get,
+    verb: HttpMethod::Get,
     path: "/v1/events",
     id: "listEvents",
-    needs: Need::Cell(Access::Viewer),
+    needs: RequiredAccess::Cell(Access::Viewer),
     tag: "events",
     summary: "List events after a revision, or stream them with `Accept: text/event-stream`.",
     parameters: &[&[
         CONSISTENCY,
         Parameter::query("after", REVISION, "Return only events after this revision."),
-        Parameter::header("Last-Event-ID", REVISION,
-            "Same as `after`. If both are set, the later one applies."),
+        Parameter::header(
+            "Last-Event-ID",
+            REVISION,
+            "Same as `after`. If both are set, the later one applies.",
+        ),
         Parameter::query(
             "limit",
-            Shape::Number { least: 1, most: 1000 },
+            ParameterType::Number { least: 1, most: 1000 },
             "Events per page. Defaults to 100.",
         ),
         named("endpoint", "Filter by the endpoint that owns the object.", "default"),
         Parameter {
             example: Some("host"),
-            ..Parameter::query("kind", Shape::Word(KINDS), "Filter by object kind.")
+            ..Parameter::query("kind", ParameterType::Word(KINDS), "Filter by object kind.")
         },
     ]],
     body: None,
-    answers: &[Answer {
+    answers: &[ResponseSpec {
         status: 200,
         summary: "A page of events, oldest first, or a stream of messages. A message's `id` is the \
                   revision. If its `event` is `revision`, its `data` is a RevisionView.",
         content: &[Content::Json(schema_of::<EventPageView>), Content::Text("text/event-stream")],
         etag: false,
     }],
-    problems: &[Kind::NotFound, Kind::UnknownToken, Kind::Gone],
+    problems: &[ProblemKind::NotFound, ProblemKind::UnknownToken, ProblemKind::Gone],
     links: &[],
     handler: handler!(list),
 }];
@@ -79,11 +83,11 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let owner = call.text("endpoint").map(|name| lookup::owner(fleet, Some(name))).transpose()?;
-    let filter = Filter { owner, kind: call.text("kind").and_then(known) };
+    let filter = EventFeedFilter { owner, kind: call.text("kind").and_then(known) };
     let after = after(&call, fleet)?;
     if wants_stream(&call) {
         let opened = stream::open(&call, after.unwrap_or(fleet.index()), filter)?;
-        return Ok(dated(opened, &reading));
+        return Ok(with_freshness(opened, &reading));
     }
     // Without a revision, everything that is kept.
     let after = match after {
@@ -98,7 +102,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         after: revision(fleet, page.after),
         more: page.more,
     };
-    Ok(dated(HttpResponse::Ok().json(view), &reading))
+    Ok(with_freshness(HttpResponse::Ok().json(view), &reading))
 }
 
 /// The word as the events know it.
@@ -121,7 +125,7 @@ fn after(call: &Call, fleet: &Fleet) -> Result<Option<u64>, Problem> {
     let mut after = None;
     for name in ["after", "Last-Event-ID"] {
         let Some(text) = call.text(name) else { continue };
-        let seen = held(fleet, text, name)?;
+        let seen = parse_revision(fleet, text, name)?;
         if seen.incarnation != fleet.incarnation() {
             return Err(feed::gone("the cell was restored since that revision"));
         }

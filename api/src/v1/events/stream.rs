@@ -4,10 +4,10 @@
 //! A partitioned replica receives no updates. It ends its streams, so their clients resume on
 //! another replica. Streams with `consistency=stale` stay open.
 
-use super::feed::{self, Filter};
+use super::feed::{self, EventFeedFilter};
 use crate::access::Caller;
 use crate::v1::call::Call;
-use crate::v1::errors::{Kind, Problem};
+use crate::v1::errors::{Problem, ProblemKind};
 use crate::v1::page::revision;
 use actix_web::HttpResponse;
 use actix_web::http::header::CACHE_CONTROL;
@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use berth_scheduler::{Fleet, Fleets, Scheduler};
 
 /// A client that takes nothing for so long is cut.
-const PATIENCE: Duration = Duration::from_secs(20);
+const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica that has known no leader for so long is taken to be cut off: an election is over sooner.
 const LEADERLESS: Duration = Duration::from_secs(5);
 /// Messages between the task and the socket.
@@ -40,13 +40,14 @@ impl Streams {
     }
 
     fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        let full = || Problem::new(Kind::TooMany, "too many streams are open; try again later");
+        let full =
+            || Problem::new(ProblemKind::TooMany, "too many streams are open; try again later");
         self.0.clone().try_acquire_owned().map_err(|_| full())
     }
 }
 
 /// Opens a stream of what comes after `after`.
-pub fn open(call: &Call, after: u64, filter: Filter) -> Result<HttpResponse, Problem> {
+pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResponse, Problem> {
     let fleets = call.api.scheduler.watch();
     // What is gone already is told as a problem, while there is a status to tell it by.
     feed::revisions(&fleets.borrow(), after, 1, &filter)?;
@@ -70,7 +71,7 @@ pub fn open(call: &Call, after: u64, filter: Filter) -> Result<HttpResponse, Pro
     actix_rt::spawn(async move {
         metrics.event_streams.inc();
         // What is cut short can be resumed.
-        if follower.run().await == Err(Cut::Slow) {
+        if follower.run().await == Err(StreamAbort::Slow) {
             metrics.event_streams_cut.inc();
         }
         metrics.event_streams.dec();
@@ -101,7 +102,7 @@ struct Follower {
     /// `None` for a client that takes whatever this replica has.
     scheduler: Option<Scheduler>,
     leaderless: Leaderless,
-    filter: Filter,
+    filter: EventFeedFilter,
     after: u64,
     sender: mpsc::Sender<Bytes>,
     heartbeat: Duration,
@@ -110,7 +111,7 @@ struct Follower {
 
 /// Why a stream ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cut {
+enum StreamAbort {
     /// The client is gone.
     Gone,
     /// It reads too slowly.
@@ -118,19 +119,19 @@ enum Cut {
 }
 
 impl Follower {
-    async fn run(mut self) -> Result<(), Cut> {
+    async fn run(mut self) -> Result<(), StreamAbort> {
         self.send("retry: 1000\n\n".to_owned()).await?;
         loop {
             let fleet = self.fleets.borrow_and_update().clone();
             if !self.caller.is_known_still(&fleet) {
                 return Ok(());
             }
-            if !self.tell(&fleet).await? {
+            if !self.send_revisions(&fleet).await? {
                 return Ok(());
             }
             // On a busy cell there is always news, but none may be what the client asked for.
             if self.sent_at.elapsed() >= self.heartbeat {
-                self.tell_progress(&fleet).await?;
+                self.send_heartbeat(&fleet).await?;
             }
             let now = Instant::now();
             let is_led = |scheduler: &Scheduler| scheduler.replica().leader.is_some();
@@ -146,13 +147,13 @@ impl Follower {
                     Ok(Ok(())) | Err(_) => {}
                     Ok(Err(_)) => return Ok(()),
                 },
-                () = self.sender.closed() => return Err(Cut::Gone),
+                () = self.sender.closed() => return Err(StreamAbort::Gone),
             }
         }
     }
 
     /// Everything up to the fleet's index; false where the stream cannot go on.
-    async fn tell(&mut self, fleet: &Fleet) -> Result<bool, Cut> {
+    async fn send_revisions(&mut self, fleet: &Fleet) -> Result<bool, StreamAbort> {
         loop {
             let revisions = match feed::revisions(fleet, self.after, REVISIONS, &self.filter) {
                 Ok(revisions) => revisions,
@@ -177,19 +178,19 @@ impl Follower {
     }
 
     /// Names what has been looked at, so that a client that resumes skips what it did not ask for.
-    async fn tell_progress(&mut self, fleet: &Fleet) -> Result<(), Cut> {
+    async fn send_heartbeat(&mut self, fleet: &Fleet) -> Result<(), StreamAbort> {
         let at = revision(fleet, self.after).0;
         self.send(format!("id: {at}\nevent: heartbeat\ndata: {{\"revision\":\"{at}\"}}\n\n")).await
     }
 
-    async fn send(&mut self, text: String) -> Result<(), Cut> {
-        match tokio::time::timeout(PATIENCE, self.sender.send(text.into())).await {
+    async fn send(&mut self, text: String) -> Result<(), StreamAbort> {
+        match tokio::time::timeout(SEND_TIMEOUT, self.sender.send(text.into())).await {
             Ok(Ok(())) => {
                 self.sent_at = Instant::now();
                 Ok(())
             }
-            Ok(Err(_)) => Err(Cut::Gone),
-            Err(_) => Err(Cut::Slow),
+            Ok(Err(_)) => Err(StreamAbort::Gone),
+            Err(_) => Err(StreamAbort::Slow),
         }
     }
 }

@@ -4,13 +4,13 @@
 //! for them or store the rest. A further request computes new proposals.
 
 use super::begun;
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use crate::v1::call::Call;
 use crate::v1::clusters::gone;
-use crate::v1::errors::{Kind, Problem};
-use crate::v1::operation::{Answer, Content, Operation, Verb, handler, schema_of};
+use crate::v1::errors::{Problem, ProblemKind};
+use crate::v1::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use crate::v1::parameter::{Parameter, WRITE};
-use crate::v1::wish::{Wish, newest, reading};
+use crate::v1::request::{WriteRequest, newest, reading};
 use crate::v1::{lookup, show};
 use actix_web::HttpResponse;
 use berth_model::view::{AdviceView, bounds};
@@ -20,7 +20,7 @@ use berth_scheduler_core::mobility::Advice;
 const NAME: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
 
-const ADVICE: Answer = Answer {
+const ADVICE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The proposed migrations with their reasons, and the resulting imbalance.",
     content: &[Content::Json(schema_of::<AdviceView>)],
@@ -29,30 +29,30 @@ const ADVICE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/clusters/{cluster}/balance",
         id: "getAdvice",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "migrations",
         summary: "Get balancing proposals, and the hosts that could be powered off.",
         parameters: &[&[NAME]],
         body: None,
         answers: &[ADVICE],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/clusters/{cluster}/balance",
         id: "balanceCluster",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "migrations",
         summary: "Start as many proposed migrations as the cluster's limits allow.",
         parameters: &[&[NAME], WRITE],
         body: None,
         answers: &[ADVICE],
-        problems: &[Kind::Conflict, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(apply),
     },
@@ -64,13 +64,13 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn apply(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let (cluster, advice) = advise(&call).await?;
     let fleet = newest(&call.api);
     if advice.goal != fleet.availability_policy(cluster).balancing.goal {
         let detail = "the cluster is balanced by use, and this scheduler has no measurements; send \
                       the request to the leader once it has collected some";
-        return Err(Problem::new(Kind::Conflict, detail));
+        return Err(Problem::new(ProblemKind::Conflict, detail));
     }
     let mut view = show::advice(&fleet, cluster, &advice);
     let step = |position: usize| format!("proposal {position}");
@@ -81,7 +81,9 @@ async fn apply(call: Call) -> Result<HttpResponse, Problem> {
         match wish.submit(&call.api, EndpointId::SYSTEM, &step(position), one.command()).await {
             Ok(accepted) => shown.begun = begun(&accepted),
             // The cell's trouble is no reason of this proposal's.
-            Err(problem) if problem.kind.status() >= Kind::TooMany.status() => return Err(problem),
+            Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
+                return Err(problem);
+            }
             Err(problem) => {
                 shown.refused = Some(problem.detail);
                 break;
@@ -93,6 +95,6 @@ async fn apply(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn advise(call: &Call) -> Result<(ClusterId, Advice), Problem> {
     let cluster = lookup::cluster(&reading(call).await?.fleet, call.path("cluster"))?.id;
-    let _turn = call.api.turn().await?;
+    let _turn = call.api.query_permit().await?;
     Ok((cluster, call.api.scheduler.advice(cluster).await?.ok_or_else(|| gone("cluster"))?))
 }

@@ -2,13 +2,15 @@
 //!
 //! The handlers do not wait for a drain or end it. It ends with the host's maintenance.
 
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use crate::v1::call::Call;
 use crate::v1::clusters::gone;
-use crate::v1::errors::{Kind, Problem};
-use crate::v1::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use crate::v1::errors::{Problem, ProblemKind};
+use crate::v1::operation::{
+    Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of,
+};
 use crate::v1::parameter::{CONSISTENCY, Parameter, WRITE};
-use crate::v1::wish::{Wish, dated, newest, reading};
+use crate::v1::request::{WriteRequest, newest, reading, with_freshness};
 use crate::v1::{lookup, show};
 use actix_web::HttpResponse;
 use berth_model::command::CommandBody;
@@ -20,7 +22,7 @@ use std::sync::Arc;
 /// One that no other example needs.
 const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "idle");
 
-const LEFT: Answer = Answer {
+const LEFT: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The remaining objects, each with its destination or the reason it stays.",
     content: &[Content::Json(schema_of::<HostDrainView>)],
@@ -29,39 +31,39 @@ const LEFT: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/hosts/{host}/drain",
         id: "getHostDrain",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "hosts",
         summary: "List the container VMs left on a host, and why they remain.",
         parameters: &[&[NAME, CONSISTENCY]],
         body: None,
         answers: &[LEFT],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/hosts/{host}/drain",
         id: "drainHost",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "hosts",
         summary: "Put a host into maintenance and migrate its container VMs until maintenance \
                   ends.",
         parameters: &[&[NAME], WRITE],
         body: None,
         answers: &[LEFT],
-        problems: &[Kind::Conflict, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(drain),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/hosts/{host}/shutdown",
         id: "shutDownHost",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "hosts",
         summary: "Prepare a host for power-off using a shutdown policy. It stays in maintenance \
                   until it returns.",
@@ -72,7 +74,7 @@ pub const OPERATIONS: &[Operation] = &[
             example: r#"{"reboot": true}"#,
         }),
         answers: &[LEFT],
-        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(shut_down),
     },
@@ -81,8 +83,8 @@ pub const OPERATIONS: &[Operation] = &[
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let host = lookup::host(&reading.fleet, call.path("host"))?.id;
-    let _turn = call.api.turn().await?;
-    Ok(dated(left(&call, reading.fleet.clone(), host).await?, &reading))
+    let _turn = call.api.query_permit().await?;
+    Ok(with_freshness(left(&call, reading.fleet.clone(), host).await?, &reading))
 }
 
 async fn drain(call: Call) -> Result<HttpResponse, Problem> {
@@ -98,10 +100,10 @@ async fn begin(
     call: &Call,
     command: impl FnOnce(HostId) -> CommandBody,
 ) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(call);
+    let wish = WriteRequest::read(call);
     let host = lookup::host(&reading(call).await?.fleet, call.path("host"))?.id;
     // Before anything is done: who is told that too much is asked takes it that nothing was.
-    let _turn = call.api.turn().await?;
+    let _turn = call.api.query_permit().await?;
     wish.submit(&call.api, EndpointId::SYSTEM, "empty host", command(host)).await?;
     left(call, newest(&call.api), host).await
 }

@@ -8,19 +8,19 @@ pub mod drain;
 
 use super::call::Call;
 use super::container_vms::container;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
-use super::parameter::{LIST, Parameter, READ, Shape, WAIT, WRITE, fields, named};
-use super::wish::{Wish, newest, reading, shown};
+use super::parameter::{LIST, Parameter, ParameterType, READ, WAIT, WRITE, fields, named};
+use super::request::{WriteRequest, newest, read_response, reading};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use crate::outcome;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::change::Change;
 use berth_model::command::CommandBody;
-use berth_model::mobility::{Cause, Migration, Reason};
+use berth_model::mobility::{Cause, Migration, MigrationReason};
 use berth_model::view::{ListView, MigrationRequest, MigrationView, MigrationsView, bounds};
 use berth_model::{Access, ContainerId, EndpointId};
 use berth_scheduler::{Accepted, Fleet};
@@ -30,21 +30,25 @@ use std::sync::Arc;
 
 const NUMBER: Parameter = Parameter::path("migration", bounds::NUMBER, "Migration number.", "1");
 
-const ENDED: Answer = Answer {
+const ENDED: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The migrations have ended. The `state` of each gives the outcome.",
     content: &[Content::Json(schema_of::<MigrationsView>)],
     etag: false,
 };
-const GOING: Answer = Answer { status: 202, summary: "The request was accepted and is still in \
-    progress.", ..ENDED };
+const GOING: ResponseSpec = ResponseSpec {
+    status: 202,
+    summary: "The request was accepted and is still in \
+    progress.",
+    ..ENDED
+};
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/migrations",
         id: "listMigrations",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "migrations",
         summary: "List all open migrations and the last 1,024 ended ones, oldest first.",
         parameters: &[
@@ -53,31 +57,35 @@ pub const OPERATIONS: &[Operation] = &[
                 named("endpoint", "Filter by the container VM's endpoint.", "default"),
                 named("host", "Filter by source or target host.", "host-1"),
                 named("cluster", "Filter by cluster.", "main"),
-                Parameter::query("state", Shape::Word(&["open", "ended"]), "Filter by state."),
+                Parameter::query(
+                    "state",
+                    ParameterType::Word(&["open", "ended"]),
+                    "Filter by state.",
+                ),
                 fields(schema_of::<MigrationView>),
             ],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of migrations.",
             content: &[Content::Json(schema_of::<ListView<MigrationView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/migrations/{migration}",
         id: "getMigration",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "migrations",
         summary: "Get a migration. With `wait`, respond when it ends or the wait times out.",
         parameters: &[&[NUMBER, WAIT, fields(schema_of::<MigrationView>)], READ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The migration.",
             content: &[Content::Json(schema_of::<MigrationView>)],
@@ -88,30 +96,35 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/container-vms/{container}/migrate",
         id: "migrateContainerVm",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "migrations",
         summary: "Migrate a container VM, together with the VMs that rules keep with it.",
         parameters: &[&[container("mobile"), WAIT], WRITE],
         body: Some(Body { schema: schema_of::<MigrationRequest>, required: false, example: "{}" }),
         answers: &[ENDED, GOING],
-        problems: &[Kind::Ambiguous, Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[
+            ProblemKind::Ambiguous,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::LowSpace,
+        ],
         links: &[],
         handler: handler!(migrate),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/container-vms/{container}/cancel-migration",
         id: "cancelMigration",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "migrations",
         summary: "Cancel a migration. It still completes if the hosts have already committed it.",
         parameters: &[&[container("moving"), WAIT], WRITE],
         body: None,
         answers: &[ENDED, GOING],
-        problems: &[Kind::Ambiguous, Kind::Conflict, Kind::Contradiction],
+        problems: &[ProblemKind::Ambiguous, ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(cancel),
     },
@@ -139,7 +152,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |one| fleet.container(one.container).map_or(&unlabelled, |vm| vm.labels()),
         |one| show::migration(fleet, one),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -148,12 +161,17 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = await_ends(&call, reading.index, &[number]).await?;
     let found = numbered(&fleet, number);
     let found = found.ok_or_else(|| Problem::not_found(format!("no migration {number}")))?;
-    Ok(shown(&call, &reading, &revision(&fleet, fleet.index()).0, &show::migration(&fleet, found)))
+    Ok(read_response(
+        &call,
+        &reading,
+        &revision(&fleet, fleet.index()).0,
+        &show::migration(&fleet, found),
+    ))
 }
 
 async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     const STEP: &str = "migrate";
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let MigrationRequest { to, cold } = call.body_or_default()?;
     let fleet = reading(&call).await?.fleet;
     let id = lookup::container_vm(&call.caller, &fleet, call.path("container"))?.id;
@@ -163,14 +181,14 @@ async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     }
     let to = to.map(|name| lookup::host(&fleet, &name).map(|host| host.id)).transpose()?;
     let moves = mobility::moves_for(&fleet, id, to, cold)?;
-    let reason = Reason::new(Cause::Operator, "an operator asked for it");
+    let reason = MigrationReason::new(Cause::Operator, "an operator asked for it");
     let migrate = CommandBody::Migrate { moves, reason };
     let accepted = wish.submit(&call.api, EndpointId::SYSTEM, STEP, migrate).await?;
     answer(&call, accepted.revision.index, &begun(&accepted)).await
 }
 
 async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let fleet = reading(&call).await?.fleet;
     let container = lookup::container_vm(&call.caller, &fleet, call.path("container"))?.id;
     let cancel = CommandBody::CancelMigration { container };

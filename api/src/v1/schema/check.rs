@@ -1,13 +1,13 @@
 //! Validates a body against a compiled schema.
 
 use super::node::Node;
-use super::walk::{Place, Seed, Trouble};
+use super::walk::{JsonPathSegment, Seed, ValidationState};
 use serde::de::DeserializeSeed as _;
 use serde_json::Value;
 
 /// Why a body is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Misfit {
+pub enum ValidationError {
     /// It is not JSON, or too deep.
     Syntax(String),
     /// It is JSON, but what stands at `at` does not fit.
@@ -24,8 +24,8 @@ pub enum Numbers {
 }
 
 /// Whether `body` is JSON that fits.
-pub fn check(node: &Node, body: &[u8]) -> Result<Numbers, Misfit> {
-    let trouble = Trouble::default();
+pub fn check(node: &Node, body: &[u8]) -> Result<Numbers, ValidationError> {
+    let trouble = ValidationState::default();
     let mut json = serde_json::Deserializer::from_slice(body);
     let seed = Seed { node, trouble: &trouble, depth: 0 };
     let walked = seed.deserialize(&mut json).and_then(|()| json.end());
@@ -39,9 +39,9 @@ pub fn check(node: &Node, body: &[u8]) -> Result<Numbers, Misfit> {
         Some(what) => {
             let mut places = trouble.at.into_inner();
             places.reverse();
-            Misfit::Schema { at: joined(&places), what }
+            ValidationError::Schema { at: joined(&places), what }
         }
-        None => Misfit::Syntax(error.to_string()),
+        None => ValidationError::Syntax(error.to_string()),
     })
 }
 
@@ -74,17 +74,17 @@ pub(super) fn whole_of(number: f64) -> Option<i64> {
     whole.then_some(number as i64)
 }
 
-fn joined(places: &[Place]) -> String {
+fn joined(places: &[JsonPathSegment]) -> String {
     let mut text = String::new();
     for place in places {
         match place {
-            Place::Member(name) => {
+            JsonPathSegment::Member(name) => {
                 if !text.is_empty() {
                     text.push('.');
                 }
                 text.push_str(name);
             }
-            Place::Item(position) => text.push_str(&format!("[{position}]")),
+            JsonPathSegment::Item(position) => text.push_str(&format!("[{position}]")),
         }
     }
     text
@@ -104,8 +104,8 @@ mod tests {
         let definitions = generator.definitions().clone();
         let node = compile(schema.as_value(), &definitions).unwrap();
         check(&node, body.as_bytes()).map(drop).map_err(|misfit| match misfit {
-            Misfit::Syntax(text) => format!("syntax: {text}"),
-            Misfit::Schema { at, what } => format!("{at}: {what}"),
+            ValidationError::Syntax(text) => format!("syntax: {text}"),
+            ValidationError::Schema { at, what } => format!("{at}: {what}"),
         })
     }
 
@@ -169,7 +169,7 @@ mod tests {
     fn depth_is_bounded() {
         let deep = format!("{}1{}", "[".repeat(100), "]".repeat(100));
         let node = Node { types: Types::ANY, ..Node::default() };
-        let Err(Misfit::Syntax(text)) = check(&node, deep.as_bytes()) else { panic!() };
+        let Err(ValidationError::Syntax(text)) = check(&node, deep.as_bytes()) else { panic!() };
         assert!(text.contains("deeper than 32"), "{text}");
         let fits = format!("{}1{}", "[".repeat(32), "]".repeat(32));
         assert_eq!(check(&node, fits.as_bytes()), Ok(Numbers::Plain));

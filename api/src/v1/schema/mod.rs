@@ -13,7 +13,7 @@ mod distinct;
 mod node;
 mod walk;
 
-pub use check::{Misfit, Numbers, check, plain};
+pub use check::{Numbers, ValidationError, check, plain};
 pub use node::{Node, compile};
 
 /// Deeper bodies are refused.

@@ -94,13 +94,16 @@ pub struct Variants {
 /// A schema that uses a feature which this module does not support.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the schema at {at}: {what}")]
-pub struct Unknown {
+pub struct UnsupportedSchema {
     at: String,
     what: String,
 }
 
 /// Compiles `schema`; `definitions` are what it refers to, by name.
-pub fn compile(schema: &Value, definitions: &Map<String, Value>) -> Result<Node, Unknown> {
+pub fn compile(
+    schema: &Value,
+    definitions: &Map<String, Value>,
+) -> Result<Node, UnsupportedSchema> {
     Compiler { definitions }.node(schema, "$", 0)
 }
 
@@ -111,12 +114,12 @@ struct Compiler<'a> {
 /// Deeper nesting of a schema means that it refers to itself.
 const NESTING_MAX: u32 = 32;
 /// Said for readers, of no weight here.
-const REMARKS: [&str; 8] =
+const ANNOTATIONS: [&str; 8] =
     ["title", "description", "default", "examples", "example", "format", "deprecated", "$schema"];
 
 impl Compiler<'_> {
-    fn node(&self, schema: &Value, at: &str, depth: u32) -> Result<Node, Unknown> {
-        let unknown = |what: String| Unknown { at: at.to_owned(), what };
+    fn node(&self, schema: &Value, at: &str, depth: u32) -> Result<Node, UnsupportedSchema> {
+        let unknown = |what: String| UnsupportedSchema { at: at.to_owned(), what };
         if depth > NESTING_MAX {
             return Err(unknown("it refers to itself".to_owned()));
         }
@@ -165,7 +168,7 @@ impl Compiler<'_> {
                         self.properties(value, required.unwrap_or_default(), at, depth)?;
                 }
                 "oneOf" | "anyOf" => self.alternatives(value, &mut node, at, depth)?,
-                other if REMARKS.contains(&other) => {}
+                other if ANNOTATIONS.contains(&other) => {}
                 other => return Err(unknown(format!("unsupported keyword `{other}`"))),
             }
         }
@@ -178,10 +181,12 @@ impl Compiler<'_> {
         required: Vec<String>,
         at: &str,
         depth: u32,
-    ) -> Result<Vec<Property>, Unknown> {
+    ) -> Result<Vec<Property>, UnsupportedSchema> {
         let Value::Object(map) = value else {
-            return Err(Unknown { at: at.to_owned(), what:
-                "properties must be an object".to_owned() });
+            return Err(UnsupportedSchema {
+                at: at.to_owned(),
+                what: "properties must be an object".to_owned(),
+            });
         };
         let mut properties = Vec::with_capacity(map.len());
         for (name, schema) in map {
@@ -200,8 +205,8 @@ impl Compiler<'_> {
         node: &mut Node,
         at: &str,
         depth: u32,
-    ) -> Result<(), Unknown> {
-        let unknown = |what: &str| Unknown { at: at.to_owned(), what: what.to_owned() };
+    ) -> Result<(), UnsupportedSchema> {
+        let unknown = |what: &str| UnsupportedSchema { at: at.to_owned(), what: what.to_owned() };
         let Value::Array(all) = value else { return Err(unknown("alternatives must be an array")) };
         let is_null = |one: &Value| one["type"] == "null";
         if let [one, other] = all.as_slice()

@@ -11,27 +11,27 @@ use serde_json::Value;
 use std::cell::{Cell, RefCell};
 use std::fmt;
 
-pub(super) enum Place {
+pub(super) enum JsonPathSegment {
     Member(String),
     Item(usize),
 }
 
 /// The violation and its path. Filled in while the walk unwinds, so a valid body incurs no cost.
 #[derive(Default)]
-pub(super) struct Trouble {
+pub(super) struct ValidationState {
     pub what: RefCell<Option<String>>,
     /// Innermost first.
-    pub at: RefCell<Vec<Place>>,
+    pub at: RefCell<Vec<JsonPathSegment>>,
     pub fractional: Cell<bool>,
 }
 
-impl Trouble {
+impl ValidationState {
     fn found<E: Error>(&self, what: impl Into<String>) -> E {
         *self.what.borrow_mut() = Some(what.into());
         E::custom("schema violation")
     }
 
-    fn within(&self, place: impl FnOnce() -> Place) {
+    fn within(&self, place: impl FnOnce() -> JsonPathSegment) {
         if self.what.borrow().is_some() {
             self.at.borrow_mut().push(place());
         }
@@ -40,7 +40,7 @@ impl Trouble {
 
 pub(super) struct Seed<'a> {
     pub node: &'a Node,
-    pub trouble: &'a Trouble,
+    pub trouble: &'a ValidationState,
     pub depth: u32,
 }
 
@@ -70,7 +70,7 @@ impl Seed<'_> {
         let Some((_, node)) = chosen else {
             let known: Vec<&str> = variants.of.iter().map(|(name, _)| name.as_str()).collect();
             let error = self.trouble.found(format!("expected one of {}", known.join(", ")));
-            self.trouble.within(|| Place::Member(variants.tag.clone()));
+            self.trouble.within(|| JsonPathSegment::Member(variants.tag.clone()));
             return Err(error);
         };
         Seed { node, ..self }.deserialize(value)
@@ -200,7 +200,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
                 Ok(Some(())) => count += 1,
                 Ok(None) => break,
                 Err(error) => {
-                    self.trouble.within(|| Place::Item(count));
+                    self.trouble.within(|| JsonPathSegment::Item(count));
                     return Err(error);
                 }
             }
@@ -231,7 +231,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
                     let property = &node.properties[position];
                     if seen >> position & 1 == 1 {
                         let found = self.trouble.found("the field is given twice");
-                        self.trouble.within(|| Place::Member(property.name.clone()));
+                        self.trouble.within(|| JsonPathSegment::Member(property.name.clone()));
                         return Err(found);
                     }
                     seen |= 1 << position;
@@ -246,7 +246,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
                 }
             };
             if let Err((error, name)) = walked {
-                self.trouble.within(|| Place::Member(name));
+                self.trouble.within(|| JsonPathSegment::Member(name));
                 return Err(error);
             }
         }
@@ -315,7 +315,7 @@ impl<'a, 'de> Visitor<'de> for KeySeed<'a, '_> {
             let seed = Seed { node: names, trouble, depth: self.within.depth };
             seed.text(name).inspect_err(|_: &E| {
                 let shown: String = name.chars().take(80).collect();
-                trouble.within(|| Place::Member(format!("the name {shown:?}")));
+                trouble.within(|| JsonPathSegment::Member(format!("the name {shown:?}")));
             })?;
         }
         match &node.others {

@@ -1,10 +1,10 @@
 //! Container VMs.
 
 use super::incident::last_loss;
-use super::place::{demand, numa_nodes};
+use super::reservation::{demand, numa_nodes};
 use super::{datastore_name, explanation, host_name, meta, migration};
-use crate::translate::network::ports::own_place;
-use berth_model::availability::Care;
+use crate::translate::network::ports::external_address;
+use berth_model::availability::HaPolicy;
 use berth_model::container::StopOrder;
 use berth_model::view::{ContainerVmView, StateView};
 use berth_model::{Attachments, ContainerVm, PublishedPort, VmState};
@@ -21,7 +21,7 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
     let nics = attachments.into_iter().flat_map(|has| &has.nics);
     // A server on a container network may have given none yet.
     let addresses = nics.map(|nic| nic.address).filter(|address| !address.is_unspecified());
-    let care = Care::of(&vm.spec);
+    let care = HaPolicy::of(&vm.spec);
     ContainerVmView {
         id: vm.id.to_string(),
         name: vm.name.clone(),
@@ -53,7 +53,7 @@ fn ports(fleet: &Fleet, has: &Attachments) -> Vec<String> {
     if has.ports.is_empty() {
         return Vec::new();
     }
-    let own = own_place(has, |id| fleet.network(id)).map(|(_, address)| address);
+    let own = external_address(has, |id| fleet.network(id)).map(|(_, address)| address);
     let place = |port: &PublishedPort| {
         let address = own.unwrap_or(port.address);
         PublishedPort { address, ..port.clone() }.to_string()

@@ -1,8 +1,8 @@
 //! Incidents, and what hosts, clusters and container VMs show of them.
 
 use super::{cell_name, cluster_name, datastore_name, host_name, meta};
-use berth_model::availability::witness::{LeaseSeen, Standing};
-use berth_model::availability::{Casualty, Evidence, Fate, Incident, Milestone, Proof};
+use berth_model::availability::witness::{HostConnectivity, LeaseStatus};
+use berth_model::availability::{AffectedVm, Evidence, Incident, Milestone, Proof, RecoveryState};
 use berth_model::view::{
     AvailabilityPolicyView, AvailabilityView, CasualtyView, EvidenceView, IncidentView,
     LeftRunView, LossView, MilestoneView,
@@ -46,7 +46,7 @@ pub fn incident(fleet: &Fleet, incident: &Incident) -> IncidentView {
         evidence: evidence(fleet, incident),
         off: incident.off.map(|proof| proof.name().to_owned()),
         timeline: incident.timeline.iter().map(|(at, what)| milestone(fleet, *at, *what)).collect(),
-        casualties: casualties.map(|(id, one)| casualty(fleet, incident, *id, one)).collect(),
+        casualties: casualties.map(|(id, one)| affected_vm(fleet, incident, *id, one)).collect(),
         left: left.collect(),
     }
 }
@@ -54,13 +54,13 @@ pub fn incident(fleet: &Fleet, incident: &Incident) -> IncidentView {
 pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> {
     let shown = |seen: &Evidence| {
         let (lease, says) = match seen.lease {
-            LeaseSeen::Missing => ("missing", None),
-            LeaseSeen::Stale => ("stale", None),
-            LeaseSeen::Ended => ("ended", None),
-            LeaseSeen::Renewed(Standing::Connected) => ("renewed", Some("connected")),
-            LeaseSeen::Renewed(Standing::Partitioned) => ("renewed", Some("partitioned")),
-            LeaseSeen::Renewed(Standing::Isolated) => ("renewed", Some("isolated")),
-            LeaseSeen::Renewed(Standing::AgentDown) => ("renewed", Some("agent-down")),
+            LeaseStatus::Missing => ("missing", None),
+            LeaseStatus::Stale => ("stale", None),
+            LeaseStatus::Ended => ("ended", None),
+            LeaseStatus::Renewed(HostConnectivity::Connected) => ("renewed", Some("connected")),
+            LeaseStatus::Renewed(HostConnectivity::Partitioned) => ("renewed", Some("partitioned")),
+            LeaseStatus::Renewed(HostConnectivity::Isolated) => ("renewed", Some("isolated")),
+            LeaseStatus::Renewed(HostConnectivity::AgentDown) => ("renewed", Some("agent-down")),
         };
         EvidenceView {
             witness: host_name(fleet, seen.witness),
@@ -106,19 +106,22 @@ fn milestone(fleet: &Fleet, at: Timestamp, milestone: Milestone) -> MilestoneVie
         Milestone::Found(finding) => ("found", format!("the host is {}", finding.name())),
         Milestone::Fenced { runs } => ("decided", format!("{} ordered to stop", count(runs))),
         Milestone::Proved { proof, runs } => {
-            ("fenced", format!("{} ended: {}", count(runs), in_words(fleet, proof)))
+            ("fenced", format!("{} ended: {}", count(runs), describe_proof(fleet, proof)))
         }
-        Milestone::Recovered => ("recovered",
-            "every affected VM has restarted or stays stopped".to_owned()),
+        Milestone::Recovered => {
+            ("recovered", "every affected VM has restarted or stays stopped".to_owned())
+        }
         Milestone::Returned => ("returned", "the host reconnected".to_owned()),
         Milestone::Removed => ("removed", "the host was removed".to_owned()),
         Milestone::DatastoreLost(datastore) => {
             ("found", format!("the host has lost datastore {}", datastore_name(fleet, datastore)))
         }
-        Milestone::Cleared => ("cleared",
-            "no VM on the host depends on a lost datastore".to_owned()),
-        Milestone::FellSilent => ("silent",
-            "the host is unresponsive; see its next incident".to_owned()),
+        Milestone::Cleared => {
+            ("cleared", "no VM on the host depends on a lost datastore".to_owned())
+        }
+        Milestone::FellSilent => {
+            ("silent", "the host is unresponsive; see its next incident".to_owned())
+        }
     };
     MilestoneView { at_ms: at.0, what: what.to_owned(), summary }
 }
@@ -127,7 +130,7 @@ fn count(runs: u32) -> String {
     if runs == 1 { "1 run".to_owned() } else { format!("{runs} runs") }
 }
 
-fn in_words(fleet: &Fleet, proof: Proof) -> String {
+fn describe_proof(fleet: &Fleet, proof: Proof) -> String {
     let words = match proof {
         Proof::LeaseEnded(datastore) => {
             return format!("the lease on {} expired", datastore_name(fleet, datastore));
@@ -141,8 +144,14 @@ fn in_words(fleet: &Fleet, proof: Proof) -> String {
     words.to_owned()
 }
 
-fn casualty(fleet: &Fleet, incident: &Incident, id: ContainerId, one: &Casualty) -> CasualtyView {
-    let restarted_on = if let Fate::Restarted { host } = one.fate { Some(host) } else { None };
+fn affected_vm(
+    fleet: &Fleet,
+    incident: &Incident,
+    id: ContainerId,
+    one: &AffectedVm,
+) -> CasualtyView {
+    let restarted_on =
+        if let RecoveryState::Restarted { host } = one.fate { Some(host) } else { None };
     CasualtyView {
         id: id.to_string(),
         name: one.name.clone(),
@@ -160,30 +169,35 @@ fn casualty(fleet: &Fleet, incident: &Incident, id: ContainerId, one: &Casualty)
     }
 }
 
-fn waits(vm: &ContainerVm, casualty: &Casualty) -> Option<String> {
+fn waits(vm: &ContainerVm, casualty: &AffectedVm) -> Option<String> {
     match (casualty.fate, &vm.state) {
-        (Fate::Fenced, _) => Some("there is no proof yet that it has stopped".to_owned()),
-        (Fate::Queued, _) => Some("queued behind other restarts".to_owned()),
-        (Fate::Restarting { .. }, VmState::Waiting { refused: Some(explanation), .. }) => {
+        (RecoveryState::Fenced, _) => Some("there is no proof yet that it has stopped".to_owned()),
+        (RecoveryState::Queued, _) => Some("queued behind other restarts".to_owned()),
+        (RecoveryState::Restarting { .. }, VmState::Waiting { refused: Some(explanation), .. }) => {
             Some(explanation.to_string())
         }
-        (Fate::Restarting { failures: failures @ 1.. }, VmState::Exited { exit, .. }) => {
+        (RecoveryState::Restarting { failures: failures @ 1.. }, VmState::Exited { exit, .. }) => {
             Some(format!("start {failures} failed: {}", exit.error))
         }
-        (Fate::Restarting { failures }, _) if casualty.is_locked_out => Some(format!(
+        (RecoveryState::Restarting { failures }, _) if casualty.is_locked_out => Some(format!(
             "start {failures} failed: a disk is still locked, because its datastore retains the \
              locks of a lost host; retrying until the lock is released"
         )),
-        (Fate::Restarting { .. } | Fate::Restarted { .. } | Fate::Ended, _) => None,
+        (
+            RecoveryState::Restarting { .. }
+            | RecoveryState::Restarted { .. }
+            | RecoveryState::Ended,
+            _,
+        ) => None,
     }
 }
 
-const fn fate_name(fate: Fate) -> &'static str {
+const fn fate_name(fate: RecoveryState) -> &'static str {
     match fate {
-        Fate::Fenced => "fencing",
-        Fate::Queued => "queued",
-        Fate::Restarting { .. } => "restarting",
-        Fate::Restarted { .. } => "restarted",
-        Fate::Ended => "ended",
+        RecoveryState::Fenced => "fencing",
+        RecoveryState::Queued => "queued",
+        RecoveryState::Restarting { .. } => "restarting",
+        RecoveryState::Restarted { .. } => "restarted",
+        RecoveryState::Ended => "ended",
     }
 }

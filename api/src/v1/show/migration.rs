@@ -2,14 +2,14 @@
 
 use super::super::page::revision;
 use super::{cell_name, cluster_name, endpoint_name, host_name};
-use berth_model::mobility::{Manner, Migration, Move, Obstacle, Outcome};
+use berth_model::mobility::{Manner, Migration, MigrationBlocker, MigrationOutcome, Move};
 use berth_model::view::{
     AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationView,
     ProposalView, ProposedMoveView,
 };
 use berth_model::{ClusterId, ContainerId, HostId, Rejection};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::mobility::{Advice, DrainStatus, Leaving, Proposal};
+use berth_scheduler_core::mobility::{Advice, DrainStatus, Leaving, MoveProposal};
 use berth_scheduler_solvers::balancing::Imbalance;
 
 pub fn migration(fleet: &Fleet, migration: &Migration) -> MigrationView {
@@ -19,8 +19,13 @@ pub fn migration(fleet: &Fleet, migration: &Migration) -> MigrationView {
         (None, None) => ("going", None),
     };
     let cost = match migration.outcome() {
-        Some(Outcome::Moved(cost)) if migration.manner == Manner::Live => Some(cost),
-        Some(Outcome::Moved(_) | Outcome::Failed { .. } | Outcome::Cancelled { .. }) | None => None,
+        Some(MigrationOutcome::Moved(cost)) if migration.manner == Manner::Live => Some(cost),
+        Some(
+            MigrationOutcome::Moved(_)
+            | MigrationOutcome::Failed { .. }
+            | MigrationOutcome::Cancelled { .. },
+        )
+        | None => None,
     };
     let progress = migration.progress.filter(|_| migration.ended.is_none());
     MigrationView {
@@ -69,7 +74,7 @@ fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
             (LeavingState::Waiting, None, Some(why))
         }
         Leaving::Failed { why, .. } => (LeavingState::Failed, None, Some(why.clone())),
-        Leaving::Held(rejection) if passes(rejection) => {
+        Leaving::Held(rejection) if is_transient(rejection) => {
             (LeavingState::Waiting, None, Some(rejection.to_string()))
         }
         Leaving::Held(rejection) => (LeavingState::Held, None, Some(rejection.to_string())),
@@ -85,28 +90,28 @@ fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
 }
 
 /// Whether it ends without anybody's doing.
-fn passes(rejection: &Rejection) -> bool {
+fn is_transient(rejection: &Rejection) -> bool {
     let Rejection::Immovable { why, .. } = rejection else { return false };
     match **why {
-        Obstacle::NotRunning
-        | Obstacle::Starting
-        | Obstacle::Stopping
-        | Obstacle::Moving
-        | Obstacle::Recovering
-        | Obstacle::VolumeBusy { .. }
-        | Obstacle::Clearing { .. }
-        | Obstacle::Limit { .. } => true,
-        Obstacle::SourceSilent
-        | Obstacle::Pinned
-        | Obstacle::Never
-        | Obstacle::Paused
-        | Obstacle::AlreadyThere { .. }
-        | Obstacle::Unlike { .. }
-        | Obstacle::DiskStays { .. }
-        | Obstacle::Refused { .. }
-        | Obstacle::LeavesBehind { .. }
-        | Obstacle::Nowhere(_)
-        | Obstacle::Disarmed => false,
+        MigrationBlocker::NotRunning
+        | MigrationBlocker::Starting
+        | MigrationBlocker::Stopping
+        | MigrationBlocker::Moving
+        | MigrationBlocker::Recovering
+        | MigrationBlocker::VolumeBusy { .. }
+        | MigrationBlocker::Clearing { .. }
+        | MigrationBlocker::Limit { .. } => true,
+        MigrationBlocker::SourceSilent
+        | MigrationBlocker::Pinned
+        | MigrationBlocker::Never
+        | MigrationBlocker::Paused
+        | MigrationBlocker::AlreadyThere { .. }
+        | MigrationBlocker::Unlike { .. }
+        | MigrationBlocker::DiskStays { .. }
+        | MigrationBlocker::Refused { .. }
+        | MigrationBlocker::LeavesBehind { .. }
+        | MigrationBlocker::Nowhere(_)
+        | MigrationBlocker::Disarmed => false,
     }
 }
 
@@ -126,7 +131,7 @@ pub fn advice(fleet: &Fleet, cluster: ClusterId, advice: &Advice) -> AdviceView 
     }
 }
 
-fn proposal(fleet: &Fleet, proposal: &Proposal) -> ProposalView {
+fn proposal(fleet: &Fleet, proposal: &MoveProposal) -> ProposalView {
     let shown = |one: &Move| {
         let from = fleet.container(one.container).and_then(|vm| vm.last_host);
         ProposedMoveView {

@@ -4,7 +4,7 @@ mod container_vm;
 mod incident;
 mod migration;
 mod owner;
-mod place;
+mod reservation;
 mod rule;
 mod supply;
 mod token;
@@ -14,7 +14,7 @@ pub use container_vm::{container_vm, state_name};
 pub use incident::{availability, incident};
 pub use migration::{advice, host_drain, migration};
 pub use owner::{cluster, cluster_policy, endpoint, image};
-pub use place::{decision, demand, place, reservation, victim};
+pub use reservation::{decision, demand, place, reservation, victim};
 pub use rule::{rule, rule_spec, selector, terms};
 pub use supply::{condition, datastore, host, networks};
 pub use token::token;
@@ -25,7 +25,7 @@ use berth_model::view::{
     ExplanationView, HostRefusalView, MetaView, ResourcesView, SYSTEM_ENDPOINT,
 };
 use berth_model::{
-    ClusterId, DatastoreId, EndpointId, Explanation, HostId, Meta, Refusal, Resources,
+    ClusterId, DatastoreId, EndpointId, Explanation, HostId, Meta, PlacementRefusal, Resources,
 };
 use berth_scheduler::Fleet;
 
@@ -85,30 +85,30 @@ pub fn explanation(fleet: &Fleet, explanation: &Explanation) -> ExplanationView 
 }
 
 /// A refusal in words, with the names of what it only knows by id.
-fn reason(fleet: &Fleet, refusal: &Refusal) -> String {
+fn reason(fleet: &Fleet, refusal: &PlacementRefusal) -> String {
     match refusal {
-        Refusal::DatastoreUnreachable { datastore } => {
+        PlacementRefusal::DatastoreUnreachable { datastore } => {
             format!("the host cannot reach {}", datastore_name(fleet, *datastore))
         }
-        Refusal::Silent
-        | Refusal::Maintenance
-        | Refusal::OtherCluster
-        | Refusal::OtherHost
-        | Refusal::CpuShort { .. }
-        | Refusal::MemoryShort { .. }
-        | Refusal::DiskShort { .. }
-        | Refusal::NoDatastore
-        | Refusal::ImageUnreachable
-        | Refusal::LabelMissing { .. }
-        | Refusal::RuleBroken { .. }
-        | Refusal::ReservationShort { .. }
-        | Refusal::ResourceShort { .. }
-        | Refusal::NumaShort { .. }
-        | Refusal::NoShares
-        | Refusal::NetworkUnreachable { .. }
-        | Refusal::NoSuchDatastore { .. }
-        | Refusal::QuotaExceeded { .. }
-        | Refusal::FailoverHost
-        | Refusal::FailoverShort { .. } => refusal.to_string(),
+        PlacementRefusal::Silent
+        | PlacementRefusal::Maintenance
+        | PlacementRefusal::OtherCluster
+        | PlacementRefusal::OtherHost
+        | PlacementRefusal::CpuShort { .. }
+        | PlacementRefusal::MemoryShort { .. }
+        | PlacementRefusal::DiskShort { .. }
+        | PlacementRefusal::NoDatastore
+        | PlacementRefusal::ImageUnreachable
+        | PlacementRefusal::LabelMissing { .. }
+        | PlacementRefusal::RuleBroken { .. }
+        | PlacementRefusal::ReservationShort { .. }
+        | PlacementRefusal::ResourceShort { .. }
+        | PlacementRefusal::NumaShort { .. }
+        | PlacementRefusal::NoShares
+        | PlacementRefusal::NetworkUnreachable { .. }
+        | PlacementRefusal::NoSuchDatastore { .. }
+        | PlacementRefusal::QuotaExceeded { .. }
+        | PlacementRefusal::FailoverHost
+        | PlacementRefusal::FailoverShort { .. } => refusal.to_string(),
     }
 }

@@ -7,12 +7,12 @@ use berth_model::{
     ClusterId, DatastoreId, EndpointId, HostId, Rule, RuleKind, RuleSpec, Scope, Selector, Strength,
 };
 use berth_scheduler::Fleet;
-use berth_scheduler_core::fleet::rules::{Broken, Bucket, Placed};
+use berth_scheduler_core::fleet::rules::{Broken, Bucket, PlacedSubject};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Breaches of one rule that are told, and of each who breaks it.
-const TOLD_MAX: usize = 100;
+const REPORTED_MAX: usize = 100;
 
 pub fn rule(fleet: &Fleet, rule: &Rule, with_status: bool) -> RuleView {
     let Rule { id, name, spec, meta: owner } = rule;
@@ -38,7 +38,7 @@ fn status(fleet: &Fleet, rule: &Rule) -> RuleStatusView {
     RuleStatusView {
         subjects: subjects(fleet, rule),
         kept: broken.is_empty(),
-        broken: broken.iter().take(TOLD_MAX).map(|one| breach(fleet, scope, one)).collect(),
+        broken: broken.iter().take(REPORTED_MAX).map(|one| breach(fleet, scope, one)).collect(),
     }
 }
 
@@ -59,9 +59,9 @@ fn subjects(fleet: &Fleet, rule: &Rule) -> u64 {
 }
 
 fn breach(fleet: &Fleet, scope: Option<&Scope>, broken: &Broken) -> BreachView {
-    let who = broken.who.iter().take(TOLD_MAX).map(|placed| match placed {
-        Placed::ContainerVm(id) => id.to_string(),
-        Placed::Reservation(id) => id.to_string(),
+    let who = broken.who.iter().take(REPORTED_MAX).map(|placed| match placed {
+        PlacedSubject::ContainerVm(id) => id.to_string(),
+        PlacedSubject::Reservation(id) => id.to_string(),
     });
     BreachView {
         at: scope.zip(broken.bucket).map(|(scope, bucket)| bucket_name(fleet, scope, bucket)),

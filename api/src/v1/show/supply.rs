@@ -6,7 +6,7 @@ use berth_model::availability::{FENCES_LABEL, Finding};
 use berth_model::view::{DatastoreView, DomainView, HostView, NetworkView, NumaNodeView};
 use berth_model::{Datastore, Host, HostState, Timestamp};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::fleet::DatastoreTroubles;
+use berth_scheduler_core::fleet::DatastoreProblems;
 use std::collections::BTreeMap;
 
 pub fn host(fleet: &Fleet, host: &Host) -> HostView {
@@ -81,7 +81,7 @@ pub fn condition(fleet: &Fleet, host: &Host) -> (&'static str, Option<Timestamp>
 pub fn datastore(
     fleet: &Fleet,
     datastore: &Datastore,
-    troubles: &DatastoreTroubles<'_>,
+    troubles: &DatastoreProblems<'_>,
 ) -> DatastoreView {
     let locks = fleet.locks_of(datastore);
     DatastoreView {

@@ -4,16 +4,16 @@
 //! An adopted volume keeps its id, its labels and the epoch of its last writer, so a start in
 //! another cell that still knows the volume is detected. Adoption changes no file.
 
-use crate::streams::{Piece, StreamError};
+use crate::streams::{StreamChunk, StreamError};
 use crate::v1::call::Call;
-use crate::v1::errors::{Kind, Problem};
+use crate::v1::errors::{Problem, ProblemKind};
 use crate::v1::page::revision;
-use crate::v1::wish::{Wish, done, newest, reading};
+use crate::v1::request::{WriteRequest, newest, reading, write_response};
 use crate::v1::{Api, lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::{CommandBody, NewVolume};
-use berth_model::stream::{StreamRequest, VolumeAsk};
+use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::view::{ListView, VolumeAdoption};
 use berth_model::volume::StorePlace;
 use berth_model::{Datastore, EndpointId, Host, HostState, Volume, VolumePlace};
@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 const FOUND_MAX: usize = 64 << 20;
 
 pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let VolumeAdoption { endpoint, store: label, volume: wanted } = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
@@ -59,7 +59,7 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
         items: volumes.map(|volume| show::volume(&fleet, volume)).collect(),
         next: None,
     };
-    Ok(done(StatusCode::OK, &list.revision.0, &list))
+    Ok(write_response(StatusCode::OK, &list.revision.0, &list))
 }
 
 /// The one that had this name or id.
@@ -74,9 +74,9 @@ fn named(mut found: Vec<Volume>, wanted: &str) -> Result<Vec<Volume>, Problem> {
         }
         several => {
             let ids = several.join(", ");
-            let detail = format!(
-                "several volumes in the store are named `{wanted}`; use an id: {ids}");
-            Err(Problem::new(Kind::Ambiguous, detail))
+            let detail =
+                format!("several volumes in the store are named `{wanted}`; use an id: {ids}");
+            Err(Problem::new(ProblemKind::Ambiguous, detail))
         }
     }
 }
@@ -110,14 +110,14 @@ async fn search(api: &Api, fleet: &Fleet, place: &StorePlace) -> Result<Vec<Volu
         StorePlace::Nfs(_) => {
             let detail = "the store is on NFS; use `docker volume create`, which reuses an \
                           existing directory of the same name with its contents";
-            return Err(Problem::new(Kind::NotSupported, detail));
+            return Err(Problem::new(ProblemKind::NotSupported, detail));
         }
     };
     let mut all = Vec::new();
     for datastore in datastores {
         let failed = |reason: String| {
             let detail = format!("cannot search datastore {}: {reason}", datastore.name);
-            Problem::new(Kind::Conflict, detail)
+            Problem::new(ProblemKind::Conflict, detail)
         };
         let found = find(api, fleet, datastore, folder).await.map_err(failed)?;
         let here = VolumePlace::Disk { datastore: datastore.id, folder: folder.clone() };
@@ -136,7 +136,7 @@ pub async fn find(
     let host = fleet.hosts().find(|host| can_search(host, datastore));
     let host = host.ok_or("no connected host can reach it")?;
     let (datastore, folder) = (datastore.id, folder.to_owned());
-    let request = StreamRequest::Volumes { datastore, folder, ask: VolumeAsk::Find };
+    let request = StreamRequest::Volumes { datastore, folder, ask: VolumeStreamRequest::Find };
     ask(api, host, request).await.map_err(|error| error.to_string())
 }
 
@@ -160,7 +160,7 @@ pub async fn ask<T: DeserializeOwned>(
     let confused = || StreamError::Confused(host.facts.name.clone());
     let mut told = Vec::new();
     while let Some(piece) = receiver.next().await? {
-        let Piece::Output { data, .. } = piece else { return Err(confused()) };
+        let StreamChunk::Output { data, .. } = piece else { return Err(confused()) };
         if told.len() + data.len() > FOUND_MAX {
             return Err(confused());
         }
@@ -209,8 +209,11 @@ mod tests {
         let id = lying(2, "data").id.to_string();
         assert_eq!(named(there(), &id).unwrap(), [lying(2, "data")]);
         let ambiguous = named(there(), "data").unwrap_err();
-        assert!(ambiguous.kind == Kind::Ambiguous && ambiguous.detail.contains(&id), "{ambiguous}");
-        assert_eq!(named(there(), "cache").unwrap_err().kind, Kind::NotFound);
+        assert!(
+            ambiguous.kind == ProblemKind::Ambiguous && ambiguous.detail.contains(&id),
+            "{ambiguous}"
+        );
+        assert_eq!(named(there(), "cache").unwrap_err().kind, ProblemKind::NotFound);
     }
 
     #[test]

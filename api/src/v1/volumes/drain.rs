@@ -6,12 +6,14 @@
 
 use super::adoption::find;
 use super::jobs::movable;
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use crate::v1::call::Call;
-use crate::v1::errors::{Kind, Problem};
-use crate::v1::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use crate::v1::errors::{Problem, ProblemKind};
+use crate::v1::operation::{
+    Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of,
+};
 use crate::v1::parameter::{Parameter, WRITE};
-use crate::v1::wish::{Wish, newest, reading};
+use crate::v1::request::{WriteRequest, newest, reading};
 use crate::v1::{Api, lookup, show};
 use actix_web::HttpResponse;
 use berth_model::command::CommandBody;
@@ -28,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const NAME: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "spare");
 
-const LEFT: Answer = Answer {
+const LEFT: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The remaining objects, each with its destination or the reason it stays.",
     content: &[Content::Json(schema_of::<DrainView>)],
@@ -37,30 +39,30 @@ const LEFT: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/datastores/{datastore}/drain",
         id: "getDrain",
-        needs: Need::Cell(Access::Viewer),
+        needs: RequiredAccess::Cell(Access::Viewer),
         tag: "datastores",
         summary: "List the objects stored on a datastore.",
         parameters: &[&[NAME]],
         body: None,
         answers: &[LEFT],
-        problems: &[Kind::Conflict],
+        problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/datastores/{datastore}/drain",
         id: "drainDatastore",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "datastores",
         summary: "Put a datastore into maintenance and move its volumes elsewhere.",
         parameters: &[&[NAME], WRITE],
         body: Some(Body { schema: schema_of::<DrainRequest>, required: false, example: "{}" }),
         answers: &[LEFT],
-        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(begin),
     },
@@ -75,7 +77,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn begin(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let DrainRequest { to } = call.body_or_default()?;
     let reading = reading(&call).await?;
     let (api, fleet) = (&call.api, &reading.fleet);
@@ -84,7 +86,7 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
     let from = datastore.id;
     if to == Some(from) {
         let detail = "to: must differ from the datastore that is being drained";
-        return Err(Problem::new(Kind::Contradiction, detail).at("to"));
+        return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
     }
     // Before anything begins: where nobody can look, nobody can say what stays.
     let unknown = unknown(api, fleet, datastore).await?;
@@ -106,7 +108,9 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
         match wish.submit(api, volume.endpoint(), &step, start).await {
             Ok(_) => {}
             // The cell's trouble is no reason of this volume's, and the next would meet it, too.
-            Err(problem) if problem.kind.status() >= Kind::TooMany.status() => return Err(problem),
+            Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
+                return Err(problem);
+            }
             Err(problem) => {
                 refused.insert(id, problem.detail);
             }
@@ -131,20 +135,20 @@ fn destination(
     volume: &Volume,
     wanted: Option<DatastoreId>,
 ) -> Result<DatastoreId, String> {
-    if let Some(reason) = bound(fleet, volume) {
+    if let Some(reason) = snapshot_blocker(fleet, volume) {
         return Err(reason);
     }
     let known = |id: DatastoreId| fleet.datastore(id).ok_or("its datastore is unknown");
     let to = match (wanted, volume.datastore()) {
         (Some(to), _) => known(to)?,
-        (None, Some(from)) => roomiest(fleet, known(from)?, volume.charge())?,
+        (None, Some(from)) => with_most_free_space(fleet, known(from)?, volume.charge())?,
         (None, None) => return Err("it is on NFS".to_owned()),
     };
     movable(fleet, volume, to).map(|()| to.id)
 }
 
 /// Of the same class, and reached by all hosts that reach `from`.
-fn roomiest<'a>(
+fn with_most_free_space<'a>(
     fleet: &'a Fleet,
     from: &Datastore,
     needed: Bytes,
@@ -167,7 +171,7 @@ fn roomiest<'a>(
 }
 
 /// Snapshots of a disk go along only while nobody has it open.
-fn bound(fleet: &Fleet, volume: &Volume) -> Option<String> {
+fn snapshot_blocker(fleet: &Fleet, volume: &Volume) -> Option<String> {
     let holder = fleet.volume_users(volume.id).find(|vm| vm.state.holds_volumes())?;
     let names: Vec<&str> = volume.snapshots.iter().map(|one| one.name.as_str()).collect();
     (!names.is_empty()).then(|| {
@@ -190,7 +194,7 @@ fn left(
     let full = |owner, name: &str| format!("{}/{name}", show::endpoint_name(fleet, owner));
     let volumes = fleet.volumes().filter(|volume| volume.state != VolumeState::Removing);
     let volumes = volumes.filter_map(|volume| {
-        let (to, stays) = standing(fleet, volume, datastore)?;
+        let (to, stays) = drain_state(fleet, volume, datastore)?;
         Some(DrainedVolumeView {
             volume: full(volume.endpoint(), &volume.name),
             to: to.map(|to| show::datastore_name(fleet, to)),
@@ -216,7 +220,7 @@ fn left(
 }
 
 /// Where a volume goes that has files on the datastore, or why it stays, as far as its record says.
-fn standing(
+fn drain_state(
     fleet: &Fleet,
     volume: &Volume,
     datastore: DatastoreId,
@@ -234,7 +238,7 @@ fn standing(
         (VolumeWork::Move { .. }, JobState::Failed { why }) => Some(why.clone()),
         (_, _) => None,
     });
-    is_here.then(|| (None, failed.or_else(|| bound(fleet, volume))))
+    is_here.then(|| (None, failed.or_else(|| snapshot_blocker(fleet, volume))))
 }
 
 /// Volumes on the datastore that no record has there, looked for in the folders of stores and volumes.
@@ -243,7 +247,7 @@ async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<
     for folder in folders(fleet, datastore) {
         let found = find(api, fleet, datastore, &folder).await.map_err(|reason| {
             let detail = format!("cannot search datastore {}: {reason}", datastore.name);
-            Problem::new(Kind::Conflict, detail)
+            Problem::new(ProblemKind::Conflict, detail)
         })?;
         // Some may have been made since.
         let newest = newest(api);

@@ -5,23 +5,25 @@
 
 use super::adoption::{ask, is_connected};
 use super::{NAME, ONE};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use crate::clock;
 use crate::controllers::volume_schedules::name_at;
 use crate::v1::call::Call;
 use crate::v1::clusters::gone;
-use crate::v1::errors::{Kind, Problem};
-use crate::v1::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use crate::v1::errors::{Problem, ProblemKind};
+use crate::v1::operation::{
+    Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of,
+};
 use crate::v1::page::revision;
 use crate::v1::parameter::{Parameter, WRITE, named};
-use crate::v1::wish::{Wish, done, newest, reading};
+use crate::v1::request::{WriteRequest, newest, reading, write_response};
 use crate::v1::{lookup, show};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
 use berth_model::stream::StreamRequest;
 use berth_model::view::{BackupView, ListView, VolumeJobRequest, bounds};
-use berth_model::volume::{MANUAL, is_by_hand};
+use berth_model::volume::{MANUAL, is_manual_backup};
 use berth_model::{
     Access, ContainerVm, Datastore, EndpointId, Host, JobReport, JobState, Volume, VolumeId,
     VolumeJob, VolumeWork,
@@ -37,10 +39,10 @@ const CANCEL: &str = "cancel volume job";
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/volumes/{volume}/jobs",
         id: "startVolumeJob",
-        needs: Need::Endpoint(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "volumes",
         summary: "Start a snapshot, backup, restore or move. A volume runs one job at a time.",
         parameters: &[&[NAME], WRITE],
@@ -49,66 +51,66 @@ pub const OPERATIONS: &[Operation] = &[
             required: true,
             example: r#"{"kind": "snapshot"}"#,
         }),
-        answers: &[Answer { summary: "The volume, with its job.", ..ONE }],
+        answers: &[ResponseSpec { summary: "The volume, with its job.", ..ONE }],
         problems: &[
-            Kind::Ambiguous,
-            Kind::Conflict,
-            Kind::Contradiction,
-            Kind::InUse,
-            Kind::NameTaken,
-            Kind::QuotaExceeded,
-            Kind::LowSpace,
+            ProblemKind::Ambiguous,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::InUse,
+            ProblemKind::NameTaken,
+            ProblemKind::QuotaExceeded,
+            ProblemKind::LowSpace,
         ],
         links: &[],
         handler: handler!(start),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/volumes/{volume}/jobs",
         id: "cancelVolumeJob",
-        needs: Need::Endpoint(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "volumes",
         summary: "Cancel a volume's job. The job's state shows whether it was cancelled in time.",
         parameters: &[&[NAME], WRITE],
         body: None,
-        answers: &[Answer { summary: "The volume, with its job.", ..ONE }],
-        problems: &[Kind::Ambiguous, Kind::Conflict],
+        answers: &[ResponseSpec { summary: "The volume, with its job.", ..ONE }],
+        problems: &[ProblemKind::Ambiguous, ProblemKind::Conflict],
         links: &[],
         handler: handler!(cancel),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/backups",
         id: "listBackups",
-        needs: Need::Endpoint(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "volumes",
         summary: "List all backups of an endpoint's volumes in one backup store.",
         parameters: &[&[ENDPOINT, named("store", "Name of the backup store. Required.", "vault")]],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The backups.",
             content: &[Content::Json(schema_of::<ListView<BackupView>>)],
             etag: false,
         }],
-        problems: &[Kind::Conflict, Kind::Contradiction],
+        problems: &[ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(backups),
     },
 ];
 
 async fn start(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let wanted: VolumeJobRequest = call.body()?;
     if matches!(wanted, VolumeJobRequest::Move { .. }) {
         // Where its volumes lie is not an endpoint's to say.
-        call.caller.may(Need::Cell(Access::Operator))?;
+        call.caller.may(RequiredAccess::Cell(Access::Operator))?;
     }
     if let VolumeJobRequest::DropBackup { backup, .. } = &wanted
-        && !is_by_hand(backup)
+        && !is_manual_backup(backup)
     {
         // What schedules of the cell keep for an endpoint outlasts a theft of its token.
-        call.caller.may(Need::Cell(Access::Operator))?;
+        call.caller.may(RequiredAccess::Cell(Access::Operator))?;
     }
     let is_unnamed = matches!(
         wanted,
@@ -121,7 +123,8 @@ async fn start(call: Call) -> Result<HttpResponse, Problem> {
     let has_begun = wish.has_done(fleet, BEGIN);
     let work = work(fleet, wanted)?;
     if !has_begun {
-        possible(fleet, volume, &work).map_err(|reason| Problem::new(Kind::Conflict, reason))?;
+        possible(fleet, volume, &work)
+            .map_err(|reason| Problem::new(ProblemKind::Conflict, reason))?;
     }
     // A name that is made up tells the time: sent again, the same request would be another.
     if !(has_begun && is_unnamed) {
@@ -152,7 +155,7 @@ fn work(fleet: &Fleet, wanted: VolumeJobRequest) -> Result<VolumeWork, Problem> 
 }
 
 async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let volume = lookup::volume(&call.caller, &reading.fleet, call.path("volume"))?;
     let (id, owner) = (volume.id, volume.endpoint());
@@ -161,7 +164,7 @@ async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
         let clears = matches!(job.work, VolumeWork::Clear { .. });
         if clears || matches!(job.work, VolumeWork::Move { .. }) {
             // Who may not begin a move may not keep a datastore from being emptied either.
-            call.caller.may(Need::Cell(Access::Operator))?;
+            call.caller.may(RequiredAccess::Cell(Access::Operator))?;
         }
         // The fleet ends no clean-up for an endpoint: a moment ago it was the move, and that was meant.
         let by = if clears { EndpointId::SYSTEM } else { owner };
@@ -176,16 +179,16 @@ fn answer(call: &Call, id: VolumeId) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let volume = fleet.volume(id).ok_or_else(|| gone("volume"))?;
     let etag = revision(&fleet, fleet.index());
-    Ok(done(StatusCode::OK, &etag.0, &show::volume(&fleet, volume)))
+    Ok(write_response(StatusCode::OK, &etag.0, &show::volume(&fleet, volume)))
 }
 
 async fn backups(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let endpoint = lookup::asked_owner(&call, fleet)?;
-    let unnamed = || Problem::new(Kind::Contradiction, "store: specify a backup store");
+    let unnamed = || Problem::new(ProblemKind::Contradiction, "store: specify a backup store");
     let store = call.text("store").ok_or_else(unnamed)?.to_owned();
-    let conflict = |reason: String| Problem::new(Kind::Conflict, reason);
+    let conflict = |reason: String| Problem::new(ProblemKind::Conflict, reason);
     let host = hosts_with(fleet, &store).next().ok_or_else(|| conflict(no_store(&store)))?;
     let request = StreamRequest::Backups { store, endpoint };
     let found: Result<Vec<String>, _> = ask(&call.api, host, request).await;
@@ -243,7 +246,7 @@ pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), Str
     }
     for vm in fleet.volume_users(volume.id) {
         let mut hosts = (*to.hosts).clone();
-        for (disk, at) in disks_beside(fleet, vm, volume.id) {
+        for (disk, at) in other_disks(fleet, vm, volume.id) {
             hosts.retain(|host| at.hosts.contains(host));
             if hosts.is_empty() {
                 return Err(format!(
@@ -258,7 +261,7 @@ pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), Str
 }
 
 /// The other disks of a container VM, and where each lies.
-fn disks_beside<'a>(
+fn other_disks<'a>(
     fleet: &'a Fleet,
     vm: &ContainerVm,
     volume: VolumeId,

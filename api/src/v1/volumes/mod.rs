@@ -7,13 +7,13 @@ pub mod jobs;
 
 use super::call::Call;
 use super::clusters::gone;
-use super::errors::{Kind, Problem};
-use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::{Page, revision};
 use super::parameter::{CHANGE, LIST, Parameter, READ, WRITE, fields, named};
-use super::wish::{Wish, condition, done, newest, reading, shown};
+use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, show};
-use crate::access::Need;
+use crate::access::RequiredAccess;
 use crate::translate::volume::CAPACITY_LABEL;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -29,7 +29,7 @@ const NAME: Parameter = Parameter::path("volume", PATTERN, SUMMARY, "data");
 /// One that nobody mounts, so that the example can be tried.
 const SPARE: Parameter = Parameter::path("volume", PATTERN, SUMMARY, "spare");
 
-const ONE: Answer = Answer {
+const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The volume.",
     content: &[Content::Json(schema_of::<VolumeView>)],
@@ -38,35 +38,32 @@ const ONE: Answer = Answer {
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/volumes",
         id: "listVolumes",
-        needs: Need::Endpoint(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "volumes",
         summary: "List volumes.",
         parameters: &[
             LIST,
-            &[
-                named("endpoint", "Filter by endpoint.", "default"),
-                fields(schema_of::<VolumeView>),
-            ],
+            &[named("endpoint", "Filter by endpoint.", "default"), fields(schema_of::<VolumeView>)],
         ],
         body: None,
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "A page of volumes.",
             content: &[Content::Json(schema_of::<ListView<VolumeView>>)],
             etag: true,
         }],
-        problems: &[Kind::NotFound],
+        problems: &[ProblemKind::NotFound],
         links: &[],
         handler: handler!(list),
     },
     Operation {
-        verb: Verb::Post,
+        verb: HttpMethod::Post,
         path: "/v1/volumes",
         id: "adoptVolumes",
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "volumes",
         summary: "Adopt volumes found in a store's folder: forgotten ones, or those of another \
                   cell.",
@@ -76,44 +73,44 @@ pub const OPERATIONS: &[Operation] = &[
             required: true,
             example: r#"{"endpoint": "default", "store": "default"}"#,
         }),
-        answers: &[Answer {
+        answers: &[ResponseSpec {
             status: 200,
             summary: "The adopted volumes.",
             content: &[Content::Json(schema_of::<ListView<VolumeView>>)],
             etag: true,
         }],
         problems: &[
-            Kind::NotFound,
-            Kind::NameTaken,
-            Kind::Conflict,
-            Kind::Contradiction,
-            Kind::Ambiguous,
-            Kind::QuotaExceeded,
-            Kind::NotSupported,
-            Kind::LowSpace,
+            ProblemKind::NotFound,
+            ProblemKind::NameTaken,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::Ambiguous,
+            ProblemKind::QuotaExceeded,
+            ProblemKind::NotSupported,
+            ProblemKind::LowSpace,
         ],
         links: &[],
         handler: handler!(adoption::adopt),
     },
     Operation {
-        verb: Verb::Get,
+        verb: HttpMethod::Get,
         path: "/v1/volumes/{volume}",
         id: "getVolume",
-        needs: Need::Endpoint(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "volumes",
         summary: "Get a volume and the container VMs that mount it.",
         parameters: &[&[NAME, fields(schema_of::<VolumeView>)], READ],
         body: None,
         answers: &[ONE],
-        problems: &[Kind::Ambiguous],
+        problems: &[ProblemKind::Ambiguous],
         links: &[],
         handler: handler!(get),
     },
     Operation {
-        verb: Verb::Patch,
+        verb: HttpMethod::Patch,
         path: "/v1/volumes/{volume}",
         id: "patchVolume",
-        needs: Need::Endpoint(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "volumes",
         summary: "Grow a volume or replace its labels. The volume may be mounted.",
         parameters: &[&[NAME], CHANGE],
@@ -124,28 +121,33 @@ pub const OPERATIONS: &[Operation] = &[
         }),
         answers: &[ONE],
         problems: &[
-            Kind::Ambiguous,
-            Kind::Conflict,
-            Kind::Contradiction,
-            Kind::QuotaExceeded,
-            Kind::LowSpace,
+            ProblemKind::Ambiguous,
+            ProblemKind::Conflict,
+            ProblemKind::Contradiction,
+            ProblemKind::QuotaExceeded,
+            ProblemKind::LowSpace,
         ],
         links: &[],
         handler: handler!(patch),
     },
     Operation {
-        verb: Verb::Delete,
+        verb: HttpMethod::Delete,
         path: "/v1/volumes/{volume}",
         id: "forgetVolume",
         // Its disk is charged to nobody afterwards, so this is not the endpoint's own to do.
-        needs: Need::Cell(Access::Operator),
+        needs: RequiredAccess::Cell(Access::Operator),
         tag: "volumes",
         summary: "Forget a volume that no container mounts. Its files are kept and can be adopted.",
         parameters: &[&[SPARE], WRITE],
         body: None,
-        answers: &[Answer { status: 204, summary: "The object was \
-            removed.", content: &[], etag: false }],
-        problems: &[Kind::Ambiguous, Kind::InUse, Kind::Conflict],
+        answers: &[ResponseSpec {
+            status: 204,
+            summary: "The object was \
+            removed.",
+            content: &[],
+            etag: false,
+        }],
+        problems: &[ProblemKind::Ambiguous, ProblemKind::InUse, ProblemKind::Conflict],
         links: &[],
         handler: handler!(forget),
     },
@@ -163,7 +165,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         |volume| &volume.meta.labels,
         |volume| show::volume(fleet, volume),
     );
-    Ok(shown(&call, &reading, &list.revision.0, &list))
+    Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
@@ -172,11 +174,11 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let volume = lookup::volume(&call.caller, fleet, call.path("volume"))?;
     // Who mounts it changes with container VMs, so the fleet's revision is the resource's.
     let etag = revision(fleet, fleet.index());
-    Ok(shown(&call, &reading, &etag.0, &show::volume(fleet, volume)))
+    Ok(read_response(&call, &reading, &etag.0, &show::volume(fleet, volume)))
 }
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let VolumeChange { size_bytes, labels } = call.body()?;
     let reading = reading(&call).await?;
     let volume = lookup::volume(&call.caller, &reading.fleet, call.path("volume"))?;
@@ -191,24 +193,24 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
                 "the label {CAPACITY_LABEL} applies only to docker volume create and is not \
                  stored; set size_bytes, or use berth volume resize"
             );
-            return Err(Problem::new(Kind::Contradiction, detail));
+            return Err(Problem::new(ProblemKind::Contradiction, detail));
         }
         (None, Some(labels)) => ("label volume", CommandBody::LabelVolume { id, labels }),
         // Its schema lets neither through: one could be done, and the other refused.
         (Some(_), Some(_)) | (None, None) => {
             let detail = "specify exactly one of size_bytes and labels";
-            return Err(Problem::new(Kind::Contradiction, detail));
+            return Err(Problem::new(ProblemKind::Contradiction, detail));
         }
     };
     wish.submit_if(&call.api, owner, step, condition, change).await?;
     let fleet = newest(&call.api);
     let volume = fleet.volume(id).ok_or_else(|| gone("volume"))?;
     let etag = revision(&fleet, volume.meta.modified);
-    Ok(done(StatusCode::OK, &etag.0, &show::volume(&fleet, volume)))
+    Ok(write_response(StatusCode::OK, &etag.0, &show::volume(&fleet, volume)))
 }
 
 async fn forget(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = Wish::read(&call);
+    let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::volume(&call.caller, &reading.fleet, call.path("volume"));
     let Some(volume) = wish.left(&reading.fleet, "forget volume", found)? else {

@@ -343,9 +343,7 @@ impl SchedulerConfig {
             .iter()
             .map(|(number, address)| match number.parse::<u64>() {
                 Ok(number) if number > 0 => Ok((number, *address)),
-                Ok(_) | Err(_) => {
-                    Err(format!("raft.peers: `{number}` is not a replica number"))
-                }
+                Ok(_) | Err(_) => Err(format!("raft.peers: `{number}` is not a replica number")),
             })
             .collect()
     }

@@ -4,7 +4,7 @@
 use crate::verbs::auth::ca::RoleName;
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units;
 use berth_client::view::{CertifiedRole, RevocationRequest, RevocationView};
@@ -44,8 +44,9 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Revoke { role, id, keep, connection } => {
             let issued_until_ms = keep.map(|file| before(&file, role, &id)).transpose()?;
             let request = RevocationRequest { role: certified(role), id, issued_until_ms };
-            let revoked = told(connection.client()?.revoke_certificates(&request).await)
-                .context("nothing was revoked")?;
+            let revoked =
+                with_host_reasons(connection.client()?.revoke_certificates(&request).await)
+                    .context("nothing was revoked")?;
             match connection.output {
                 Format::Table => output::line(&format!(
                     "revoked the certificates of {} issued up to {}",
@@ -56,7 +57,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             }
         }
         Verb::Revoked { connection } => {
-            let revoked = told(connection.client()?.revocations().await)?;
+            let revoked = with_host_reasons(connection.client()?.revocations().await)?;
             match connection.output {
                 Format::Table => {
                     let header = ["holder", "issued until", "forgotten"];
@@ -75,9 +76,9 @@ fn before(file: &Path, role: RoleName, id: &str) -> Result<u64> {
     if identity != holder {
         bail!("nothing was revoked: {} belongs to {identity}, not to {holder}", file.display());
     }
-    issued_at_ms.checked_sub(1).with_context(|| {
-        format!("nothing was revoked: {} has no issue time", file.display())
-    })
+    issued_at_ms
+        .checked_sub(1)
+        .with_context(|| format!("nothing was revoked: {} has no issue time", file.display()))
 }
 
 fn row(one: &RevocationView) -> Vec<String> {

@@ -2,7 +2,7 @@
 
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail, ensure};
 use berth_cli_base::units::parse_positive_seconds;
 use berth_cli_base::{pages, units};
@@ -130,7 +130,7 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Create(create) => {
             let request = create.request()?;
             let answer = create.connection.client()?.create_token(&request).await;
-            let made = told(answer).context("the token was not created")?;
+            let made = with_host_reasons(answer).context("the token was not created")?;
             if let Some(process) = create.join.filter(|_| create.host.is_none()) {
                 let role = if process == Process::Scheduler { " --scheduler" } else { "" };
                 berth_cli_base::progress::line(&format!(
@@ -156,7 +156,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             }
         }
         Verb::Revoke { name, connection } => {
-            told(connection.client()?.revoke_token(&name).await)
+            with_host_reasons(connection.client()?.revoke_token(&name).await)
                 .with_context(|| format!("`{name}` was not revoked"))?;
             output::line(&format!("{name} revoked"))
         }

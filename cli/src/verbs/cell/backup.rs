@@ -35,11 +35,11 @@ pub struct BackupArguments {
 pub async fn backup(arguments: BackupArguments) -> Result<()> {
     let BackupArguments { file, verify, stale, connection } = arguments;
     if verify {
-        return tell(&file, &read(&file)?);
+        return print_summary(&file, &read(&file)?);
     }
     let client = connection.client()?;
     if file.as_os_str() == "-" {
-        return take(&client, stale, &mut std::io::stdout().lock()).await;
+        return download(&client, stale, &mut std::io::stdout().lock()).await;
     }
     ensure!(!file.is_dir(), "{} is a directory; name a file in it", file.display());
     let name = file.file_name().context("name a file, not a directory")?.to_string_lossy();
@@ -49,7 +49,7 @@ pub async fn backup(arguments: BackupArguments) -> Result<()> {
         // What is there of it is of no use.
         let _ = fs::remove_file(&aside);
     }
-    tell(&file, &outcome?)
+    print_summary(&file, &outcome?)
 }
 
 /// Reads a backup whole, or says what is wrong with which file.
@@ -62,7 +62,7 @@ pub fn read(file: &Path) -> Result<Backup> {
 async fn save(client: &Client, stale: bool, aside: &Path, file: &Path) -> Result<Backup> {
     let failed = |what: &str| format!("cannot {what} {}", aside.display());
     let mut out = File::create(aside).with_context(|| failed("create"))?;
-    take(client, stale, &mut out).await?;
+    download(client, stale, &mut out).await?;
     out.sync_all().with_context(|| failed("write"))?;
     // It counts only if it can be read again.
     let taken = read(aside)?;
@@ -74,7 +74,7 @@ async fn save(client: &Client, stale: bool, aside: &Path, file: &Path) -> Result
     Ok(taken)
 }
 
-async fn take(client: &Client, stale: bool, out: &mut impl Write) -> Result<()> {
+async fn download(client: &Client, stale: bool, out: &mut impl Write) -> Result<()> {
     let pieces = client.backup(stale).await.context("cannot request a backup")?;
     pin_mut!(pieces);
     let mut empty = true;
@@ -89,7 +89,7 @@ async fn take(client: &Client, stale: bool, out: &mut impl Write) -> Result<()> 
     out.flush().context("cannot write the backup")
 }
 
-fn tell(file: &Path, backup: &Backup) -> Result<()> {
+fn print_summary(file: &Path, backup: &Backup) -> Result<()> {
     let Backup { header, fleet } = backup;
     let rows = [
         ("backup", file.display().to_string()),

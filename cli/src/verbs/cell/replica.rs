@@ -3,14 +3,14 @@
 
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result};
 use berth_client::view::{MemberRole, MemberView, ReplicaRequest, ReplicasView};
 use berth_client::{Client, ClientError, WriteOptions};
 use std::net::SocketAddr;
 
 /// Seconds between two words about a change that takes long.
-const WORD_SECONDS: u64 = 10;
+const PROGRESS_SECONDS: u64 = 10;
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
@@ -26,9 +26,9 @@ pub enum Verb {
         berth replica add 4 192.0.2.4:7121")]
     Add {
         #[command(flatten)]
-        new: New,
+        new: NewReplica,
         #[command(flatten)]
-        how: How,
+        how: ChangeArguments,
     },
     /// Remove a replica.
     ///
@@ -37,7 +37,7 @@ pub enum Verb {
         /// Number of the replica to remove.
         replica: u64,
         #[command(flatten)]
-        how: How,
+        how: ChangeArguments,
     },
     /// Replace a running or failed replica with a new one.
     ///
@@ -48,22 +48,22 @@ pub enum Verb {
         /// Number of the replica to replace.
         old: u64,
         #[command(flatten)]
-        new: New,
+        new: NewReplica,
         #[command(flatten)]
-        how: How,
+        how: ChangeArguments,
     },
     /// Transfer leadership to a replica.
     Transfer {
         /// Number of the new leader.
         replica: u64,
         #[command(flatten)]
-        how: How,
+        how: ChangeArguments,
     },
 }
 
 /// The number and address of a replica that joins the group.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct New {
+pub struct NewReplica {
     /// Number of the new replica, as in its configuration and certificate.
     #[arg(value_name = "NEW")]
     id: u64,
@@ -74,7 +74,7 @@ pub struct New {
 
 /// Arguments common to all membership changes.
 #[derive(Clone, Debug, clap::Args)]
-pub struct How {
+pub struct ChangeArguments {
     /// Do not wait until the change is complete.
     #[arg(long)]
     no_wait: bool,
@@ -82,7 +82,7 @@ pub struct How {
     connection: Connection,
 }
 
-impl New {
+impl NewReplica {
     fn request(self) -> ReplicaRequest {
         ReplicaRequest { id: self.id, address: self.address.to_string() }
     }
@@ -131,16 +131,17 @@ pub async fn run(verb: Verb) -> Result<()> {
 /// Asks until it is so: the same wish again is harmless, and the scheduler that was asked first may
 /// be the one that goes.
 async fn change(
-    how: &How,
+    how: &ChangeArguments,
     failure: &str,
     ask: impl AsyncFn(&Client, &WriteOptions) -> Result<ReplicasView, ClientError>,
     done: impl Fn(&ReplicasView) -> bool,
 ) -> Result<()> {
     let client = how.connection.client()?;
-    let wait_seconds = (!how.no_wait).then_some(WORD_SECONDS);
+    let wait_seconds = (!how.no_wait).then_some(PROGRESS_SECONDS);
     let options = WriteOptions { wait_seconds, ..WriteOptions::default() };
     loop {
-        let replicas = told(ask(&client, &options).await).context(failure.to_owned())?;
+        let replicas =
+            with_host_reasons(ask(&client, &options).await).context(failure.to_owned())?;
         if how.no_wait || done(&replicas) {
             return print(&replicas, how.connection.output);
         }

@@ -6,7 +6,7 @@ use super::backup;
 use crate::verbs::output;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::clock;
-use berth_scheduler::backup::restore::{self, Begun};
+use berth_scheduler::backup::restore::{self, RestoredCell};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -58,7 +58,7 @@ pub fn restore(arguments: RestoreArguments) -> Result<()> {
     let taken = backup::read(&file)?;
     let begun = restore::restore(taken, &data, (replica, address), clock::wall())
         .with_context(|| format!("{} was not restored", file.display()))?;
-    tell(&begun)
+    print_summary(&begun)
 }
 
 pub fn recover(arguments: RecoverArguments) -> Result<()> {
@@ -78,11 +78,11 @@ pub fn recover(arguments: RecoverArguments) -> Result<()> {
             begun.unconfirmed
         ))?;
     }
-    tell(&begun)
+    print_summary(&begun)
 }
 
-fn tell(begun: &Begun) -> Result<()> {
-    let Begun { cell, incarnation, replica, container_vms, hosts, .. } = begun;
+fn print_summary(begun: &RestoredCell) -> Result<()> {
+    let RestoredCell { cell, incarnation, replica, container_vms, hosts, .. } = begun;
     output::line(&format!(
         "replica {replica} is the only replica of {cell}, incarnation {}: {container_vms} \
          container VMs on {hosts} hosts\nstart its scheduler; `berth get cell` lists the hosts \

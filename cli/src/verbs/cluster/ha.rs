@@ -2,7 +2,7 @@
 
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result};
 use berth_cli_base::units::{self, parse_bytes, parse_word, word};
 use berth_client::WriteOptions;
@@ -170,7 +170,7 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Disarm(_) => client.set_armed(cluster, false, options).await,
         Verb::ReleaseBrake(_) => client.release_brake(cluster, options).await,
     };
-    let view = told(answer).with_context(|| format!("`{cluster}` was not changed"))?;
+    let view = with_host_reasons(answer).with_context(|| format!("`{cluster}` was not changed"))?;
     show(&view, connection.output)
 }
 

@@ -3,7 +3,7 @@
 
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::{pages, units};
 use berth_client::view::{CasualtyView, EvidenceView, IncidentView};
@@ -89,7 +89,10 @@ pub async fn fence(arguments: FenceArguments) -> Result<()> {
         );
     }
     let answer = connection.client()?.fence_host(&host, &WriteOptions::NONE).await;
-    show(&told(answer).with_context(|| format!("`{host}` was not fenced"))?, connection.output)
+    show(
+        &with_host_reasons(answer).with_context(|| format!("`{host}` was not fenced"))?,
+        connection.output,
+    )
 }
 
 fn row(incident: &IncidentView) -> Vec<String> {
@@ -112,13 +115,13 @@ fn state(incident: &IncidentView) -> &'static str {
 
 fn show(incident: &IncidentView, format: Format) -> Result<()> {
     match format {
-        Format::Table => output::text(&story(incident)),
+        Format::Table => output::text(&incident_report(incident)),
         Format::Json | Format::Yaml => output::structured(format, incident),
     }
 }
 
 /// Times count from its beginning.
-fn story(incident: &IncidentView) -> String {
+fn incident_report(incident: &IncidentView) -> String {
     let IncidentView { number, host, cluster, began_at_ms, .. } = incident;
     let after = |at_ms: u64| format!("+{}", units::seconds(at_ms.saturating_sub(*began_at_ms)));
     let is_cut = incident.finding == Finding::DatastoreLost;
@@ -136,7 +139,7 @@ fn story(incident: &IncidentView) -> String {
     let mut part = |header: &[&str], rows: Vec<Vec<String>>| {
         if !rows.is_empty() {
             text.push('\n');
-            text.push_str(&output::drawn(header, rows));
+            text.push_str(&output::render_table(header, rows));
         }
     };
     let timeline = incident.timeline.iter();
@@ -203,6 +206,6 @@ WHEN     STEP   WHAT
 CONTAINER VM  FATE       DECIDED  FENCED   RESTARTED  ON  REMARKS
 db            restarted  +6.20 s  +6.30 s  +7.05 s    h1
 ";
-        assert_eq!(story(&serde_json::from_value(incident).unwrap()), told);
+        assert_eq!(incident_report(&serde_json::from_value(incident).unwrap()), told);
     }
 }

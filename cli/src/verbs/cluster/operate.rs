@@ -3,7 +3,7 @@
 
 use super::incident;
 use crate::verbs::connection::Connection;
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use crate::verbs::{drain, get, mobility, output};
 use anyhow::{Context, Result};
 use berth_cli_base::units::{parse_bytes, parse_cpus};
@@ -239,7 +239,7 @@ pub async fn maintenance(arguments: MaintenanceArguments) -> Result<()> {
     let MaintenanceArguments { host, off, connection } = arguments;
     let patch = HostPatch { maintenance: !off };
     let answer = connection.client()?.patch_host(&host, &patch, &OPTIONS).await;
-    let view = told(answer).with_context(|| format!("`{host}` was not changed"))?;
+    let view = with_host_reasons(answer).with_context(|| format!("`{host}` was not changed"))?;
     get::print(&get::HOSTS, &view, connection.output)
 }
 
@@ -254,13 +254,14 @@ pub async fn host(verb: HostVerb) -> Result<()> {
         HostVerb::Reboot(arguments) => mobility::drain::shut_down(arguments, true).await,
         HostVerb::Fence(arguments) => incident::fence(arguments).await,
         HostVerb::Delete { host, connection } => {
-            told(connection.client()?.delete_host(&host, &OPTIONS).await)
+            with_host_reasons(connection.client()?.delete_host(&host, &OPTIONS).await)
                 .with_context(|| format!("`{host}` was not deleted"))?;
             output::line(&format!("{host} deleted"))
         }
         HostVerb::GiveUp { host, connection } => {
             let answer = connection.client()?.give_up_host(&host, &OPTIONS).await;
-            let view = told(answer).with_context(|| format!("cannot give up on `{host}`"))?;
+            let view =
+                with_host_reasons(answer).with_context(|| format!("cannot give up on `{host}`"))?;
             get::print(&get::HOSTS, &view, connection.output)
         }
     }
@@ -271,12 +272,12 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
         ClusterVerb::Create { name, connection } => {
             let request = ClusterRequest { name, policy: PolicyRequest::default() };
             let answer = connection.client()?.create_cluster(&request, &OPTIONS).await;
-            let view = told(answer).context("the cluster was not created")?;
+            let view = with_host_reasons(answer).context("the cluster was not created")?;
             get::print(&get::CLUSTERS, &view, connection.output)
         }
         ClusterVerb::UpgradeHosts(arguments) => mobility::upgrade::run(arguments).await,
         ClusterVerb::Delete { cluster, connection } => {
-            told(connection.client()?.delete_cluster(&cluster, &OPTIONS).await)
+            with_host_reasons(connection.client()?.delete_cluster(&cluster, &OPTIONS).await)
                 .with_context(|| format!("`{cluster}` was not deleted"))?;
             output::line(&format!("{cluster} deleted"))
         }
@@ -288,14 +289,15 @@ pub async fn datastore(verb: DatastoreVerb) -> Result<()> {
         DatastoreVerb::Maintenance { datastore, off, connection } => (datastore, off, connection),
         DatastoreVerb::Drain(arguments) => return drain::run(arguments).await,
         DatastoreVerb::Forget { datastore, connection } => {
-            told(connection.client()?.forget_datastore(&datastore, &OPTIONS).await)
+            with_host_reasons(connection.client()?.forget_datastore(&datastore, &OPTIONS).await)
                 .with_context(|| format!("`{datastore}` was not forgotten"))?;
             return output::line(&format!("{datastore} forgotten"));
         }
     };
     let change = DatastoreChange { maintenance: !off };
     let answer = connection.client()?.patch_datastore(&datastore, &change, &OPTIONS).await;
-    let view = told(answer).with_context(|| format!("`{datastore}` was not changed"))?;
+    let view =
+        with_host_reasons(answer).with_context(|| format!("`{datastore}` was not changed"))?;
     get::print(&get::DATASTORES, &view, connection.output)
 }
 
@@ -310,7 +312,8 @@ async fn set_docker_settings(
     let mut settings = DockerSettings::default();
     settings.placement_labels = flags.placement_labels;
     let answer = connection.client()?.patch_docker_settings(&view.id, &settings, &OPTIONS).await;
-    told(answer).with_context(|| format!("--placement-labels of `{}` was not set", view.name))
+    with_host_reasons(answer)
+        .with_context(|| format!("--placement-labels of `{}` was not set", view.name))
 }
 
 pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
@@ -325,7 +328,7 @@ pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
                 quota: quota.view(),
             };
             let answer = connection.client()?.create_endpoint(&request, &OPTIONS).await;
-            let view = told(answer).context("the endpoint was not created")?;
+            let view = with_host_reasons(answer).context("the endpoint was not created")?;
             let view = set_docker_settings(&connection, view, defaults).await?;
             crate::verbs::warnings::of_endpoint(&view);
             get::print(&get::ENDPOINTS, &view, connection.output)
@@ -339,13 +342,14 @@ pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
                 quota: quota.patch(unlimited),
             };
             let answer = connection.client()?.patch_endpoint(&endpoint, &patch, &OPTIONS).await;
-            let view = told(answer).with_context(|| format!("`{endpoint}` was not changed"))?;
+            let view = with_host_reasons(answer)
+                .with_context(|| format!("`{endpoint}` was not changed"))?;
             let view = set_docker_settings(&connection, view, defaults).await?;
             crate::verbs::warnings::of_endpoint(&view);
             get::print(&get::ENDPOINTS, &view, connection.output)
         }
         EndpointVerb::Delete { endpoint, connection } => {
-            told(connection.client()?.delete_endpoint(&endpoint, &OPTIONS).await)
+            with_host_reasons(connection.client()?.delete_endpoint(&endpoint, &OPTIONS).await)
                 .with_context(|| format!("`{endpoint}` was not deleted"))?;
             output::line(&format!("{endpoint} deleted"))
         }

@@ -5,7 +5,7 @@
 
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result};
 use berth_cli_base::units::{parse_bytes, parse_cpus};
 use berth_client::WriteOptions;
@@ -196,8 +196,8 @@ pub async fn run(verb: Verb) -> Result<()> {
         WriteOptions { if_match: Some(held.meta.modified.clone()), ..WriteOptions::default() };
     let request = set.over(held.policy)?;
     let answer = client.set_policy(&set.cluster, &request, &options).await;
-    let view =
-        told(answer).with_context(|| format!("the policy of `{}` was not changed", set.cluster))?;
+    let view = with_host_reasons(answer)
+        .with_context(|| format!("the policy of `{}` was not changed", set.cluster))?;
     get::print(&get::POLICIES, &view, set.connection.output)
 }
 

@@ -1,7 +1,7 @@
 //! `berth start`, `stop` and `delete`.
 
 use crate::verbs::connection::Connection;
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use crate::verbs::{get, output};
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
@@ -68,8 +68,8 @@ fn options(no_wait: bool) -> WriteOptions {
 pub async fn start(arguments: StartArguments) -> Result<()> {
     let client = arguments.connection.client()?;
     let answer = client.start_container_vm(&arguments.container, &options(arguments.no_wait)).await;
-    let started =
-        told(answer).with_context(|| format!("`{}` was not started", arguments.container))?;
+    let started = with_host_reasons(answer)
+        .with_context(|| format!("`{}` was not started", arguments.container))?;
     get::print(&get::CONTAINER_VMS, &started, arguments.connection.output)
 }
 
@@ -78,15 +78,15 @@ pub async fn stop(arguments: StopArguments) -> Result<()> {
     let request = StopRequest { signal: arguments.signal, grace_seconds: arguments.grace };
     let answer =
         client.stop_container_vm(&arguments.container, &request, &options(arguments.no_wait)).await;
-    let stopped =
-        told(answer).with_context(|| format!("`{}` was not stopped", arguments.container))?;
+    let stopped = with_host_reasons(answer)
+        .with_context(|| format!("`{}` was not stopped", arguments.container))?;
     get::print(&get::CONTAINER_VMS, &stopped, arguments.connection.output)
 }
 
 pub async fn delete(arguments: DeleteArguments) -> Result<()> {
     let client = arguments.connection.client()?;
     let options = WriteOptions { force: arguments.force, ..options(arguments.no_wait) };
-    told(client.delete_container_vm(&arguments.container, &options).await)
+    with_host_reasons(client.delete_container_vm(&arguments.container, &options).await)
         .with_context(|| format!("`{}` was not deleted", arguments.container))?;
     output::line(&format!("{} deleted", arguments.container))
 }

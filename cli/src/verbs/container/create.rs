@@ -3,7 +3,7 @@
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::placement::demand::{DemandArguments, parse_label};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
 use berth_client::view::ContainerVmRequest;
@@ -86,7 +86,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         key: arguments.idempotency_key,
         ..WriteOptions::default()
     };
-    let created = told(client.create_container_vm(&request, &options).await)
+    let created = with_host_reasons(client.create_container_vm(&request, &options).await)
         .context("the container VM was not created")?;
     crate::verbs::warnings::print(berth_model::container::label_warnings(&request.labels));
     get::print(&get::CONTAINER_VMS, &created, arguments.connection.output)

@@ -330,7 +330,7 @@ pub const VOLUME_SCHEDULES: Columns<VolumeScheduleView> = Columns {
     row: |schedule| {
         vec![
             schedule.name.clone(),
-            selector::written(&schedule.select),
+            selector::format_terms(&schedule.select),
             every(schedule.every_minutes),
             schedule.keep.to_string(),
             schedule.store.clone().unwrap_or_default(),
@@ -376,7 +376,7 @@ pub const RULES: Columns<RuleView> = Columns {
         vec![
             rule.name.clone(),
             rule.meta.endpoint.clone(),
-            selector::written(&rule.select),
+            selector::format_terms(&rule.select),
             rule.each.clone().unwrap_or_default(),
             kind(&rule.rule),
             rule.weight.map_or("required".to_owned(), |weight| format!("preferred {weight}")),
@@ -399,19 +399,19 @@ fn kind(rule: &RuleKindView) -> String {
         RuleKindView::AtMost { scope, count } => format!("{word} {count} {scope}"),
         RuleKindView::Spread { scope, max_skew } => format!("{word} {scope} skew {max_skew}"),
         RuleKindView::Near { scope, with } => {
-            format!("{word} {} {scope}", selector::written(with))
+            format!("{word} {} {scope}", selector::format_terms(with))
         }
         RuleKindView::Away { scope, from } => {
-            format!("{word} {} {scope}", selector::written(from))
+            format!("{word} {} {scope}", selector::format_terms(from))
         }
         RuleKindView::Hosts { names, clusters, labels, not: is_not } => {
-            let written = selector::written(labels);
+            let written = selector::format_terms(labels);
             let words = [names.join(","), clusters.join(","), written];
             let words: Vec<String> = words.into_iter().filter(|text| !text.is_empty()).collect();
             format!("{word}{} {}", not(*is_not), words.join(" "))
         }
         RuleKindView::Datastores { names, class, labels, not: is_not } => {
-            let written = selector::written(labels);
+            let written = selector::format_terms(labels);
             let words = [names.join(","), class.clone().unwrap_or_default(), written];
             let words: Vec<String> = words.into_iter().filter(|text| !text.is_empty()).collect();
             format!("{word}{} {}", not(*is_not), words.join(" "))

@@ -103,7 +103,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let client = arguments.connection.client()?;
     let client = if arguments.stale { client.reading_stale() } else { client };
     let format = arguments.connection.output;
-    let shown = Shown { client: &client, format, object: arguments.object };
+    let shown = GetCommand { client: &client, format, object: arguments.object };
     let query = ListQuery {
         labels: arguments.labels,
         endpoint: arguments.endpoint,
@@ -124,13 +124,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 }
 
 /// The client, output format and optional object of one `berth get`.
-struct Shown<'a> {
+struct GetCommand<'a> {
     client: &'a Client,
     format: Format,
     object: Option<String>,
 }
 
-impl Shown<'_> {
+impl GetCommand<'_> {
     async fn once(&self, kind: Kind, query: &ListQuery) -> Result<String> {
         let client = self.client;
         let object = self.object.as_deref();
@@ -223,23 +223,25 @@ fn several<T: Serialize>(
 ) -> Result<String> {
     items.sort_by(|a, b| (columns.name)(a).cmp((columns.name)(b)));
     match format {
-        Format::Table => Ok(output::drawn(columns.header, items.iter().map(columns.row).collect())),
-        Format::Json | Format::Yaml => output::written(format, &items),
+        Format::Table => {
+            Ok(output::render_table(columns.header, items.iter().map(columns.row).collect()))
+        }
+        Format::Json | Format::Yaml => output::serialize(format, &items),
     }
 }
 
 /// One object: as a row under its header, or whole.
 fn one<T: Serialize>(columns: &Columns<T>, item: &T, format: Format) -> Result<String> {
     match format {
-        Format::Table => Ok(output::drawn(columns.header, vec![(columns.row)(item)])),
-        Format::Json | Format::Yaml => output::written(format, item),
+        Format::Table => Ok(output::render_table(columns.header, vec![(columns.row)(item)])),
+        Format::Json | Format::Yaml => output::serialize(format, item),
     }
 }
 
 fn cell(view: &CellView, format: Format) -> Result<String> {
     match format {
-        Format::Table => Ok(output::drawn(&["what", "value"], cell_rows(view))),
-        Format::Json | Format::Yaml => output::written(format, view),
+        Format::Table => Ok(output::render_table(&["what", "value"], cell_rows(view))),
+        Format::Json | Format::Yaml => output::serialize(format, view),
     }
 }
 

@@ -4,7 +4,7 @@ use super::{MIGRATIONS, await_end};
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units::word;
 use berth_cli_base::{pages, progress};
@@ -48,7 +48,7 @@ async fn apply(client: &Client, cluster: &str, ended: &mut Vec<MigrationView>) -
     loop {
         // What others began counts against the limits, too.
         let others = open_in(client, cluster).await?;
-        let advice = told(client.balance(cluster, &WriteOptions::NONE).await)
+        let advice = with_host_reasons(client.balance(cluster, &WriteOptions::NONE).await)
             .with_context(|| format!("`{cluster}` was not balanced"))?;
         let Some(first) = advice.proposals.first() else { return Ok(()) };
         if let Some(why) = first.refused.as_ref().filter(|_| others.is_empty()) {

@@ -5,7 +5,7 @@ use crate::verbs::cluster::incident;
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units::{self, parse_word, word};
 use berth_cli_base::{clock, progress};
@@ -14,7 +14,7 @@ use berth_client::{Client, WriteOptions};
 use berth_model::availability::ShutdownPolicy;
 use std::time::Duration;
 
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
@@ -42,18 +42,18 @@ pub struct ShutdownArguments {
 
 pub async fn drain(arguments: Arguments) -> Result<()> {
     let (client, host) = (arguments.connection.client()?, &arguments.host);
-    let begun = told(client.drain_host(host, &WriteOptions::NONE).await)
+    let begun = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)
         .with_context(|| format!("`{host}` was not drained"))?;
-    see_through(&client, begun, &arguments).await
+    wait_and_show(&client, begun, &arguments).await
 }
 
 pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()> {
     let ShutdownArguments { policy, emptying } = arguments;
     let (client, host) = (emptying.connection.client()?, &emptying.host);
     let request = ShutdownRequest { reboot, policy };
-    let begun = told(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
+    let begun = with_host_reasons(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
         .with_context(|| format!("cannot prepare `{host}` for shutdown"))?;
-    see_through(&client, begun, &emptying).await
+    wait_and_show(&client, begun, &emptying).await
 }
 
 pub async fn status(host: &str, connection: &Connection) -> Result<()> {
@@ -71,7 +71,7 @@ pub async fn status(host: &str, connection: &Connection) -> Result<()> {
     show(&client.host_drain(host).await?, connection.output)
 }
 
-async fn see_through(client: &Client, begun: HostDrainView, arguments: &Arguments) -> Result<()> {
+async fn wait_and_show(client: &Client, begun: HostDrainView, arguments: &Arguments) -> Result<()> {
     let format = arguments.connection.output;
     if arguments.no_wait {
         return show(&begun, format);
@@ -89,20 +89,21 @@ pub async fn await_empty(
 ) -> Result<HostDrainView> {
     let deadline = clock::now() + Duration::from_secs(seconds.into());
     let mut before = Vec::new();
-    while goes_on(&view) && clock::now() < deadline {
+    while is_in_progress(&view) && clock::now() < deadline {
         let news = view.left.iter().filter(|one| !before.contains(*one));
         for one in news.filter(|one| one.state != LeavingState::Waiting) {
             progress::line(&format!("{}: {}, {}", one.name, word(&one.state), how(one)));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let answer = client.host_drain(&view.host).await;
-        let next = answer.with_context(|| format!("cannot get the drain status of {}", view.host))?;
+        let next =
+            answer.with_context(|| format!("cannot get the drain status of {}", view.host))?;
         before = std::mem::replace(&mut view, next).left;
     }
     Ok(view)
 }
 
-fn goes_on(view: &HostDrainView) -> bool {
+fn is_in_progress(view: &HostDrainView) -> bool {
     view.since_ms.is_some() && view.left.iter().any(|one| one.state != LeavingState::Held)
 }
 
@@ -169,8 +170,10 @@ mod tests {
 
     #[test]
     fn a_drain_is_waited_for_while_anything_may_still_leave() {
-        assert!(goes_on(&drained(&["held", "failed"])) && goes_on(&drained(&["waiting"])));
-        assert!(!goes_on(&drained(&["held"])) && !goes_on(&drained(&[])));
+        assert!(
+            is_in_progress(&drained(&["held", "failed"])) && is_in_progress(&drained(&["waiting"]))
+        );
+        assert!(!is_in_progress(&drained(&["held"])) && !is_in_progress(&drained(&[])));
         assert!(require_empty(&drained(&[])).is_ok());
         let held = require_empty(&drained(&["held"])).unwrap_err().to_string();
         assert!(held.contains("db: it is so"), "{held}");

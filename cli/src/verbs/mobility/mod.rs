@@ -10,14 +10,14 @@ pub mod upgrade;
 
 use super::connection::Connection;
 use super::get::{self, Columns};
-use super::refused::told;
+use super::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::{progress, units};
 use berth_client::view::{MigrationRequest, MigrationView};
 use berth_client::{Client, WriteOptions};
 
 /// Between two lines about one that goes on.
-const TELL_SECONDS: u8 = 5;
+const PROGRESS_SECONDS: u8 = 5;
 
 /// Live-migrate a container VM to another host.
 ///
@@ -80,7 +80,8 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
             (client.migrate(&container, &MigrationRequest { to, cold }, options).await, "moved")
         }
     };
-    let mut all = told(answer).with_context(|| format!("nothing was {wanted}"))?.migrations;
+    let mut all =
+        with_host_reasons(answer).with_context(|| format!("nothing was {wanted}"))?.migrations;
     if !no_wait {
         for one in &mut all {
             progress::line(&format!(
@@ -102,9 +103,8 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
 async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
     let began = berth_cli_base::clock::now();
     loop {
-        let answer = client.await_migration(number, TELL_SECONDS).await;
-        let one =
-            answer.with_context(|| format!("cannot get the status of migration {number}"))?;
+        let answer = client.await_migration(number, PROGRESS_SECONDS).await;
+        let one = answer.with_context(|| format!("cannot get the status of migration {number}"))?;
         if one.ended_at_ms.is_some() {
             return Ok(one);
         }

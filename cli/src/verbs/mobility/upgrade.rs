@@ -9,7 +9,7 @@ use super::drain::{await_empty, require_empty};
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use berth_cli_base::{clock, pages, progress};
 use berth_client::view::{HostPatch, HostView};
@@ -95,7 +95,7 @@ async fn upgrade(
     arguments: &Arguments,
 ) -> Result<HostView> {
     progress::line(&format!("{host}: draining"));
-    let begun = told(client.drain_host(host, &WriteOptions::NONE).await)?;
+    let begun = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)?;
     require_empty(&await_empty(client, begun, arguments.timeout).await?)?;
     connected_hosts(client, &arguments.cluster).await?;
     progress::line(&format!("{host}: empty; running the command"));
@@ -110,7 +110,9 @@ async fn upgrade(
     if stays_out {
         return Ok(back);
     }
-    told(client.patch_host(host, &HostPatch { maintenance: false }, &WriteOptions::NONE).await)
+    with_host_reasons(
+        client.patch_host(host, &HostPatch { maintenance: false }, &WriteOptions::NONE).await,
+    )
 }
 
 async fn await_return(client: &Client, host: &str, arguments: &Arguments) -> Result<HostView> {

@@ -3,7 +3,7 @@
 use super::demand::{DemandArguments, parse_label};
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::Result;
 use berth_client::view::{CapacityRequest, CapacityView, PlacementItem, WhatIfRequest, WhatIfView};
 
@@ -63,7 +63,7 @@ pub async fn capacity(arguments: CapacityArguments) -> Result<()> {
         endpoint: arguments.endpoint,
         most: arguments.most,
     };
-    let answer = told(arguments.connection.client()?.capacity(&request).await)?;
+    let answer = with_host_reasons(arguments.connection.client()?.capacity(&request).await)?;
     show_capacity(&answer, arguments.connection.output)
 }
 
@@ -97,7 +97,7 @@ pub async fn what_if(question: WhatIf) -> Result<()> {
             (WhatIfRequest { lose: None, drain: Some(host) }, connection)
         }
     };
-    let answer = told(connection.client()?.what_if(&request).await)?;
+    let answer = with_host_reasons(connection.client()?.what_if(&request).await)?;
     show_moves(&answer, connection.output)
 }
 

@@ -62,7 +62,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 ..ContainerVmRequest::default()
             };
             let placement = client.try_container_vm(&request).await?;
-            wish(&placement, format)?;
+            show_trial(&placement, format)?;
             // A script must be able to tell by the exit code.
             anyhow::ensure!(placement.place.is_some(), "no host can take this request");
             Ok(())
@@ -109,7 +109,7 @@ fn existing(container: &ContainerVmView, format: Format) -> Result<()> {
     }
 }
 
-fn wish(trial: &TrialView, format: Format) -> Result<()> {
+fn show_trial(trial: &TrialView, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::structured(format, trial);
     }

@@ -4,7 +4,7 @@ use super::demand::{DemandArguments, parse_label};
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::units::{parse_bytes, parse_positive_seconds};
 use berth_client::WriteOptions;
@@ -123,7 +123,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         key: arguments.idempotency_key,
         ..WriteOptions::default()
     };
-    let answer = told(connection.client()?.place(&request, &options).await)?;
+    let answer = with_host_reasons(connection.client()?.place(&request, &options).await)?;
     show(&answer, connection.output)?;
     ensure!(answer.refused == 0, "{} of {count} cannot be placed", answer.refused);
     Ok(())
@@ -170,7 +170,7 @@ fn row(decision: &DecisionView) -> Option<Vec<String>> {
 pub async fn release(arguments: ReleaseArguments) -> Result<()> {
     let client = arguments.connection.client()?;
     for reservation in &arguments.reservations {
-        told(client.release(reservation, &WriteOptions::default()).await)
+        with_host_reasons(client.release(reservation, &WriteOptions::default()).await)
             .with_context(|| format!("{reservation} was not released"))?;
         output::line(&format!("{reservation} released"))?;
     }
@@ -181,8 +181,8 @@ pub async fn extend(arguments: ExtendArguments) -> Result<()> {
     let client = arguments.connection.client()?;
     let request = ExtendRequest { hold_seconds: arguments.hold };
     let answer = client.extend(&arguments.reservation, &request, &WriteOptions::default()).await;
-    let view =
-        told(answer).with_context(|| format!("{} was not extended", arguments.reservation))?;
+    let view = with_host_reasons(answer)
+        .with_context(|| format!("{} was not extended", arguments.reservation))?;
     get::print(&get::PLACEMENTS, &view, arguments.connection.output)
 }
 

@@ -3,7 +3,7 @@
 
 use super::demand;
 use crate::verbs::connection::Connection;
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use crate::verbs::{get, output, selector, warnings};
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
@@ -197,7 +197,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             };
             let client = connection.client()?;
             let answer = client.create_rule(&request, &options).await;
-            let view = told(answer).context("the rule was not created")?;
+            let view = with_host_reasons(answer).context("the rule was not created")?;
             warnings::of_rule(&client, &request.rule).await;
             get::print(&get::RULES, &view, connection.output)
         }
@@ -210,13 +210,14 @@ pub async fn run(verb: Verb) -> Result<()> {
             };
             let client = connection.client()?;
             let answer = client.replace_rule(&rule, &request, &options).await;
-            let view = told(answer).with_context(|| format!("`{rule}` was not replaced"))?;
+            let view =
+                with_host_reasons(answer).with_context(|| format!("`{rule}` was not replaced"))?;
             warnings::of_rule(&client, &request.rule).await;
             get::print(&get::RULES, &view, connection.output)
         }
         Verb::Delete(Delete { rule, connection }) => {
             let answer = connection.client()?.delete_rule(&rule, &options).await;
-            told(answer).with_context(|| format!("`{rule}` was not deleted"))?;
+            with_host_reasons(answer).with_context(|| format!("`{rule}` was not deleted"))?;
             output::line(&format!("{rule} deleted"))
         }
     }

@@ -4,7 +4,7 @@
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, anyhow, bail};
 use berth_client::view::{JobStateView, VolumeJobRequest, VolumeView};
 use berth_client::{Client, WriteOptions};
@@ -37,7 +37,7 @@ pub enum Verb {
         #[arg(long, requires = "name")]
         drop: bool,
         #[command(flatten)]
-        how: How,
+        how: JobArguments,
     },
     /// Back up a volume to a backup store.
     #[command(after_help = "Examples:\n  \
@@ -49,7 +49,7 @@ pub enum Verb {
         #[arg(long, value_name = "STORE")]
         to: String,
         #[command(flatten)]
-        how: How,
+        how: JobArguments,
     },
     /// Restore a volume from a snapshot or a backup.
     ///
@@ -75,7 +75,7 @@ pub enum Verb {
         #[arg(requires = "from")]
         backup: Option<String>,
         #[command(flatten)]
-        how: How,
+        how: JobArguments,
     },
     /// Read a backup and verify its checksums.
     Verify {
@@ -87,7 +87,7 @@ pub enum Verb {
         /// Backup to verify, as volume/name from `berth volume backups`.
         backup: String,
         #[command(flatten)]
-        how: How,
+        how: JobArguments,
     },
     /// Delete a backup.
     ///
@@ -101,7 +101,7 @@ pub enum Verb {
         /// Backup to delete, as volume/name from `berth volume backups`. Its volume need not exist.
         backup: String,
         #[command(flatten)]
-        how: How,
+        how: JobArguments,
     },
     /// Move a volume to another datastore, even while it is attached.
     #[command(after_help = "Examples:\n  \
@@ -113,7 +113,7 @@ pub enum Verb {
         #[arg(long, value_name = "DATASTORE")]
         to: String,
         #[command(flatten)]
-        how: How,
+        how: JobArguments,
     },
     /// Cancel the job in progress on a volume.
     Cancel {
@@ -137,7 +137,7 @@ pub enum Verb {
 
 /// Arguments common to all volume jobs.
 #[derive(Clone, Debug, clap::Args)]
-pub struct How {
+pub struct JobArguments {
     /// Do not wait for the job to finish. `berth get volumes` shows its progress.
     #[arg(long)]
     detach: bool,
@@ -171,8 +171,8 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Cancel { volume, connection } => return cancel(&volume, &connection).await,
         Verb::Backups { endpoint, from, connection } => {
             let list = connection.client()?.backups(&endpoint, &from).await;
-            let list =
-                told(list).with_context(|| format!("cannot list the backups in {from}"))?;
+            let list = with_host_reasons(list)
+                .with_context(|| format!("cannot list the backups in {from}"))?;
             return get::print_all(&get::BACKUPS, list.items, connection.output);
         }
     };
@@ -192,11 +192,12 @@ fn content(
     }
 }
 
-async fn begin(volume: &str, request: &VolumeJobRequest, how: &How) -> Result<()> {
+async fn begin(volume: &str, request: &VolumeJobRequest, how: &JobArguments) -> Result<()> {
     let format = how.connection.output;
     let client = how.connection.client()?;
     let answer = client.start_volume_job(volume, request, &OPTIONS).await;
-    let begun = told(answer).with_context(|| format!("cannot start the job on `{volume}`"))?;
+    let begun =
+        with_host_reasons(answer).with_context(|| format!("cannot start the job on `{volume}`"))?;
     if how.detach {
         return get::print(&get::VOLUMES, &begun, format);
     }
@@ -220,7 +221,8 @@ async fn begin(volume: &str, request: &VolumeJobRequest, how: &How) -> Result<()
 
 async fn cancel(volume: &str, connection: &Connection) -> Result<()> {
     let answer = connection.client()?.cancel_volume_job(volume, &OPTIONS).await;
-    let view = told(answer).with_context(|| format!("cannot cancel the job on `{volume}`"))?;
+    let view = with_host_reasons(answer)
+        .with_context(|| format!("cannot cancel the job on `{volume}`"))?;
     if connection.output != Format::Table {
         return output::structured(connection.output, &view);
     }
@@ -244,7 +246,7 @@ pub async fn wait(
         }
         tokio::time::sleep(interval).await;
         interval = INTERVAL_MAX.min(interval * 2);
-        view = look(client, &view.id).await?;
+        view = fetch_volume(client, &view.id).await?;
     }
     Ok(view)
 }
@@ -262,12 +264,12 @@ fn progress(view: &VolumeView, since: &str) -> Result<Option<u8>> {
 }
 
 /// The volume as it is now, whoever of the schedulers can tell.
-pub async fn look(client: &Client, volume: &str) -> Result<VolumeView> {
+pub async fn fetch_volume(client: &Client, volume: &str) -> Result<VolumeView> {
     let mut misses = 0;
     loop {
         match client.volume(volume).await {
             Err(error) if error.is_of_the_server() && misses < MISSES_MAX => misses += 1,
-            answer => return told(answer).context("cannot get the job's progress"),
+            answer => return with_host_reasons(answer).context("cannot get the job's progress"),
         }
         tokio::time::sleep(INTERVAL_MAX).await;
     }

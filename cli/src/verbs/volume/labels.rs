@@ -1,7 +1,7 @@
 //! `berth volume label`: adds and removes labels without overwriting concurrent changes.
 
 use crate::verbs::placement::demand::parse_label;
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use anyhow::Result;
 use berth_client::view::{VolumeChange, VolumeView};
 use berth_client::{Client, ClientError, WriteOptions};
@@ -25,19 +25,19 @@ pub fn parse(text: &str) -> Result<Change, String> {
 pub async fn change(client: &Client, volume: &str, changes: &[Change]) -> Result<VolumeView> {
     let mut tries = 1;
     loop {
-        let held = told(client.volume(volume).await)?;
+        let held = with_host_reasons(client.volume(volume).await)?;
         let if_match = Some(held.meta.modified);
         let options = WriteOptions { if_match, ..WriteOptions::NONE };
         let labels = Some(changed(held.meta.labels, changes));
         let request = VolumeChange { size_bytes: None, labels };
         match client.patch_volume(&held.id, &request, &options).await {
-            Err(error) if tries < TRIES && is_overtaken(&error) => tries += 1,
-            answer => return told(answer),
+            Err(error) if tries < TRIES && is_conflict(&error) => tries += 1,
+            answer => return with_host_reasons(answer),
         }
     }
 }
 
-fn is_overtaken(error: &ClientError) -> bool {
+fn is_conflict(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| problem.code == "condition-failed")
 }
 

@@ -7,7 +7,7 @@ mod schedules;
 pub mod stores;
 
 use super::connection::Connection;
-use super::refused::told;
+use super::rejection::with_host_reasons;
 use super::{get, output};
 use anyhow::{Context, Result};
 use berth_cli_base::units::parse_bytes;
@@ -83,7 +83,8 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Resize { volume, size, connection } => {
             let change = VolumeChange { size_bytes: Some(size), labels: None };
             let answer = connection.client()?.patch_volume(&volume, &change, &OPTIONS).await;
-            let view = told(answer).with_context(|| format!("`{volume}` was not resized"))?;
+            let view =
+                with_host_reasons(answer).with_context(|| format!("`{volume}` was not resized"))?;
             get::print(&get::VOLUMES, &view, connection.output)
         }
         Verb::Label { volume, changes, connection } => {
@@ -93,14 +94,14 @@ pub async fn run(verb: Verb) -> Result<()> {
             get::print(&get::VOLUMES, &view, connection.output)
         }
         Verb::Forget { volume, connection } => {
-            told(connection.client()?.forget_volume(&volume, &OPTIONS).await)
+            with_host_reasons(connection.client()?.forget_volume(&volume, &OPTIONS).await)
                 .with_context(|| format!("`{volume}` was not forgotten"))?;
             output::line(&format!("{volume} forgotten"))
         }
         Verb::Adopt { volume, endpoint, store, connection } => {
             let request = VolumeAdoption { endpoint, store, volume };
             let answer = connection.client()?.adopt_volumes(&request, &OPTIONS).await;
-            let adopted = told(answer).context("not all volumes were adopted")?;
+            let adopted = with_host_reasons(answer).context("not all volumes were adopted")?;
             get::print_all(&get::VOLUMES, adopted.items, connection.output)
         }
         Verb::Job(verb) => jobs::run(verb).await,

@@ -1,7 +1,7 @@
 //! `berth volume schedule`: periodic snapshots and backups.
 
 use crate::verbs::connection::Connection;
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use crate::verbs::{get, output, selector, warnings};
 use anyhow::{Context, Result};
 use berth_cli_base::pages;
@@ -68,7 +68,8 @@ pub async fn run(verb: Verb) -> Result<()> {
             let request = VolumeScheduleRequest { select, every_minutes: every, keep, store: to };
             let client = connection.client()?;
             let answer = client.set_volume_schedule(&endpoint, &name, &request, &OPTIONS).await;
-            let view = told(answer).with_context(|| format!("schedule `{name}` was not set"))?;
+            let view = with_host_reasons(answer)
+                .with_context(|| format!("schedule `{name}` was not set"))?;
             warnings::of_backup_store(&client, request.store.as_deref()).await;
             get::print(&get::VOLUME_SCHEDULES, &view, connection.output)
         }
@@ -79,8 +80,10 @@ pub async fn run(verb: Verb) -> Result<()> {
             get::print_all(&get::VOLUME_SCHEDULES, schedules, connection.output)
         }
         Verb::Delete { name, endpoint, connection } => {
-            told(connection.client()?.delete_volume_schedule(&endpoint, &name, &OPTIONS).await)
-                .with_context(|| format!("schedule `{name}` was not deleted"))?;
+            with_host_reasons(
+                connection.client()?.delete_volume_schedule(&endpoint, &name, &OPTIONS).await,
+            )
+            .with_context(|| format!("schedule `{name}` was not deleted"))?;
             output::line(&format!("{name} deleted"))
         }
     }

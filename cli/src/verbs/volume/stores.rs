@@ -1,7 +1,7 @@
 //! `berth volume-store`: manages the locations of an endpoint's new volumes.
 
 use crate::verbs::connection::Connection;
-use crate::verbs::refused::told;
+use crate::verbs::rejection::with_host_reasons;
 use crate::verbs::{get, output, warnings};
 use anyhow::{Context, Result};
 use berth_cli_base::pages;
@@ -49,7 +49,7 @@ pub struct StoreArguments {
     #[arg(long)]
     endpoint: String,
     #[command(flatten)]
-    place: Place,
+    place: StoreLocation,
     /// Folder for the volumes on the datastore [default: the endpoint's name].
     #[arg(long, conflicts_with = "nfs")]
     folder: Option<String>,
@@ -66,7 +66,7 @@ pub struct StoreArguments {
 /// The location of a volume store: a datastore, a datastore class or an NFS export.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct Place {
+struct StoreLocation {
     /// Store volumes on this datastore (name or ID).
     #[arg(long)]
     datastore: Option<String>,
@@ -86,7 +86,7 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Set(StoreArguments {
             label,
             endpoint,
-            place: Place { datastore, class, nfs },
+            place: StoreLocation { datastore, class, nfs },
             folder,
             capacity: capacity_bytes,
             quota: quota_bytes,
@@ -100,7 +100,8 @@ pub async fn run(verb: Verb) -> Result<()> {
                 VolumeStoreRequest { datastore, class, nfs, folder, capacity_bytes, quota_bytes };
             let client = connection.client()?;
             let answer = client.set_volume_store(&endpoint, &label, &request, &OPTIONS).await;
-            let view = told(answer).with_context(|| format!("store `{label}` was not set"))?;
+            let view = with_host_reasons(answer)
+                .with_context(|| format!("store `{label}` was not set"))?;
             warnings::print(warnings::tiny_quota("quota", quota_bytes));
             get::print(&get::VOLUME_STORES, &view, connection.output)
         }
@@ -111,8 +112,10 @@ pub async fn run(verb: Verb) -> Result<()> {
             get::print_all(&get::VOLUME_STORES, stores, connection.output)
         }
         Verb::Delete { label, endpoint, connection } => {
-            told(connection.client()?.delete_volume_store(&endpoint, &label, &OPTIONS).await)
-                .with_context(|| format!("store `{label}` was not deleted"))?;
+            with_host_reasons(
+                connection.client()?.delete_volume_store(&endpoint, &label, &OPTIONS).await,
+            )
+            .with_context(|| format!("store `{label}` was not deleted"))?;
             output::line(&format!("{label} deleted"))
         }
     }

@@ -16,7 +16,7 @@
 //!
 //! The results are never used as proof for a fence.
 
-mod trial;
+mod lock_check;
 
 use super::{Datastore, DatastoreOptions};
 use crate::lease;
@@ -25,6 +25,7 @@ use berth_model::HostId;
 use berth_model::availability::Locks;
 use berth_node_base::clock::since_boot_ms;
 use berth_node_base::files::read_bounded;
+use lock_check::{LockCheck, LockSample, LockVerdict};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -33,7 +34,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
-use trial::{Sample, Trial, Verdict};
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// Hosts that are looked at in one round, where none of them lives.
@@ -43,7 +43,7 @@ const LISTING_MS: u64 = 10_000;
 const RETENTION: &str = "lock-retention";
 
 /// Probe results, by datastore name.
-pub type Found = BTreeMap<String, Locks>;
+pub type LockProbeResults = BTreeMap<String, Locks>;
 
 /// The lock of a keeper on one datastore.
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ struct Prober {
     host: HostId,
     /// The next few by id, and when they were listed.
     others: (Vec<HostId>, u64),
-    trials: BTreeMap<HostId, Trial>,
+    trials: BTreeMap<HostId, LockCheck>,
     found: Locks,
     metrics: FencingMetrics,
 }
@@ -64,8 +64,8 @@ pub fn probe(
     datastores: &[DatastoreOptions],
     host: HostId,
     metrics: &FencingMetrics,
-) -> watch::Receiver<Found> {
-    let (publisher, found) = watch::channel(Found::new());
+) -> watch::Receiver<LockProbeResults> {
+    let (publisher, found) = watch::channel(LockProbeResults::new());
     for options in datastores {
         let (mut prober, publisher) = (Prober::new(options, host, metrics), publisher.clone());
         let work = move || {
@@ -137,10 +137,10 @@ impl Prober {
             let is_locked = is_locked(&lock_path(datastore, other))?;
             self.metrics.locks_tested.inc();
             let (counter, lease_ms) = (lease.counter, lease.lease_ms);
-            let sample = Sample { began, ended: clock(), counter, lease_ms, is_locked };
+            let sample = LockSample { began, ended: clock(), counter, lease_ms, is_locked };
             let mut trial = before.remove(&other).unwrap_or_default();
             if let Some(verdict) = trial.take(sample) {
-                self.heed(datastore, other, verdict)?;
+                self.apply_verdict(datastore, other, verdict)?;
             }
             let lives = trial.lives();
             self.trials.insert(other, trial);
@@ -151,18 +151,23 @@ impl Prober {
         Ok(())
     }
 
-    fn heed(&mut self, store: &Datastore, host: HostId, verdict: Verdict) -> io::Result<()> {
+    fn apply_verdict(
+        &mut self,
+        store: &Datastore,
+        host: HostId,
+        verdict: LockVerdict,
+    ) -> io::Result<()> {
         let datastore = &self.options.name;
         match verdict {
-            Verdict::Hold if self.found.hold.replace(true) != Some(true) => {
+            LockVerdict::Hold if self.found.hold.replace(true) != Some(true) => {
                 tracing::info!(datastore, %host, "file locks work across hosts");
             }
-            Verdict::Broken if self.found.hold.replace(false) != Some(false) => {
+            LockVerdict::Broken if self.found.hold.replace(false) != Some(false) => {
                 tracing::error!(datastore, %host,
                     "a file lock of another host is not enforced on this host");
             }
-            Verdict::Hold | Verdict::Broken => {}
-            Verdict::Retained { seconds } => {
+            LockVerdict::Hold | LockVerdict::Broken => {}
+            LockVerdict::Retained { seconds } => {
                 tracing::warn!(datastore, %host, seconds,
                     "measured how long the datastore retains a lost host's lock");
                 let longest = retention(store);
@@ -233,7 +238,7 @@ fn ask(file: &File, command: i32, kind: i32, byte: u16) -> io::Result<i32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use berth_model::availability::witness::Standing;
+    use berth_model::availability::witness::HostConnectivity;
 
     #[test]
     fn a_lock_is_found_to_hold_to_be_kept_and_to_be_broken() {
@@ -247,9 +252,10 @@ mod tests {
         let mut check = |seconds, renews| {
             for _ in 0..seconds {
                 (second, counter) = (second + 1, counter + u64::from(renews));
-                let (boot, standing, obeyed) = (String::new(), Standing::Connected, Vec::new());
+                let (boot, standing, obeyed) =
+                    (String::new(), HostConnectivity::Connected, Vec::new());
                 let lease =
-                    lease::Lease { host, boot, counter, lease_ms: 10_000, standing, obeyed };
+                    lease::LeaseRecord { host, boot, counter, lease_ms: 10_000, standing, obeyed };
                 lease::write(&datastore.lease(host), &lease).unwrap();
                 prober.round(|| second * 1000);
             }

@@ -24,7 +24,7 @@ pub const SINCE: &str = "since";
 
 /// A QEMU block node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Node {
+pub struct BlockNode {
     pub name: String,
     pub size: Bytes,
     pub read_only: bool,
@@ -34,11 +34,11 @@ pub struct Node {
     pub bitmaps: BTreeMap<String, bool>,
 }
 
-impl Node {
+impl BlockNode {
     /// The disk of the volume with this serial number; `None` if it is not open here.
-    pub async fn find(monitor: &Monitor, serial: &str) -> Result<Option<Node>, MonitorError> {
+    pub async fn find(monitor: &Monitor, serial: &str) -> Result<Option<BlockNode>, MonitorError> {
         let nodes = named_nodes(monitor).await?;
-        match (Node::read(&nodes, serial)?, Node::read(&nodes, &second(serial))?) {
+        match (BlockNode::read(&nodes, serial)?, BlockNode::read(&nodes, &second(serial))?) {
             (Some(first), Some(second)) => {
                 let disks = monitor.execute("query-block", Value::Null).await?;
                 let current = under_device(&disks, serial);
@@ -50,18 +50,18 @@ impl Node {
         }
     }
 
-    /// As [`Node::find`], where it has to be.
-    pub async fn of(monitor: &Monitor, serial: &str) -> Result<Node, MonitorError> {
-        Node::find(monitor, serial).await?.ok_or_else(|| not_open(serial))
+    /// As [`BlockNode::find`], where it has to be.
+    pub async fn of(monitor: &Monitor, serial: &str) -> Result<BlockNode, MonitorError> {
+        BlockNode::find(monitor, serial).await?.ok_or_else(|| not_open(serial))
     }
 
     /// The copy of a disk, which has to be there.
-    pub async fn of_copy(monitor: &Monitor, name: &str) -> Result<Node, MonitorError> {
-        Node::read(&named_nodes(monitor).await?, name)?.ok_or_else(|| not_open(name))
+    pub async fn of_copy(monitor: &Monitor, name: &str) -> Result<BlockNode, MonitorError> {
+        BlockNode::read(&named_nodes(monitor).await?, name)?.ok_or_else(|| not_open(name))
     }
 
     /// The one of this name in an answer to `query-named-block-nodes`.
-    pub fn read(said: &Value, name: &str) -> Result<Option<Node>, MonitorError> {
+    pub fn read(said: &Value, name: &str) -> Result<Option<BlockNode>, MonitorError> {
         let Some(nodes) = said.as_array() else { return Err(malformed(&said.to_string())) };
         let Some(node) = nodes.iter().find(|node| text(node, "node-name") == Some(name)) else {
             return Ok(None);
@@ -72,7 +72,7 @@ impl Node {
             // Jobs of QEMU have some of their own, without names.
             let bitmaps = list(node.get("dirty-bitmaps")).iter();
             let bitmaps = bitmaps.filter(|found| found.get("name").is_some()).map(bitmap);
-            Some(Node {
+            Some(BlockNode {
                 name: name.to_owned(),
                 size,
                 read_only: node.get("ro")?.as_bool()?,
@@ -130,12 +130,12 @@ fn second(serial: &str) -> String {
 }
 
 /// Of all that shows a disk.
-pub fn shown(serial: &str) -> String {
+pub fn export_name(serial: &str) -> String {
     format!("{serial}.shown")
 }
 
 /// Serial numbers of disks that are shown.
-pub async fn all_shown(monitor: &Monitor) -> Result<Vec<String>, MonitorError> {
+pub async fn all_exports(monitor: &Monitor) -> Result<Vec<String>, MonitorError> {
     let nodes = named_nodes(monitor).await?;
     let names = list(Some(&nodes)).iter().filter_map(|node| text(node, "node-name"));
     Ok(names.filter_map(|name| name.strip_suffix(".shown")).map(str::to_owned).collect())
@@ -190,7 +190,7 @@ pub async fn release(monitor: &Monitor, serial: &str) -> Result<(), MonitorError
 
 /// A block job that copies a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mirror {
+pub struct MirrorJob {
     pub state: MirrorState,
     pub done: Bytes,
     pub all: Bytes,
@@ -206,14 +206,14 @@ pub enum MirrorState {
     },
 }
 
-impl Mirror {
+impl MirrorJob {
     /// The one of this name, if there is one.
-    pub async fn find(monitor: &Monitor, name: &str) -> Result<Option<Mirror>, MonitorError> {
-        Ok(Mirror::read(&monitor.execute("query-jobs", Value::Null).await?, name))
+    pub async fn find(monitor: &Monitor, name: &str) -> Result<Option<MirrorJob>, MonitorError> {
+        Ok(MirrorJob::read(&monitor.execute("query-jobs", Value::Null).await?, name))
     }
 
     /// In an answer to `query-jobs`.
-    pub fn read(said: &Value, name: &str) -> Option<Mirror> {
+    pub fn read(said: &Value, name: &str) -> Option<MirrorJob> {
         let job = said.as_array()?.iter().find(|job| text(job, "id") == Some(name))?;
         let number = |name: &str| Bytes(job.get(name).and_then(Value::as_u64).unwrap_or_default());
         let state = match text(job, "status") {
@@ -221,16 +221,16 @@ impl Mirror {
             Some("concluded") => MirrorState::Over { error: text(job, "error").map(str::to_owned) },
             Some(_) | None => MirrorState::Copying,
         };
-        Some(Mirror { state, done: number("current-progress"), all: number("total-progress") })
+        Some(MirrorJob { state, done: number("current-progress"), all: number("total-progress") })
     }
 
     /// Waits until it is over; answers what went wrong.
     pub async fn over(monitor: &Monitor, name: &str) -> Result<Option<String>, MonitorError> {
         loop {
-            match Mirror::find(monitor, name).await? {
+            match MirrorJob::find(monitor, name).await? {
                 None => return Ok(None),
-                Some(Mirror { state: MirrorState::Over { error }, .. }) => return Ok(error),
-                Some(Mirror { state: MirrorState::Copying | MirrorState::InStep, .. }) => {
+                Some(MirrorJob { state: MirrorState::Over { error }, .. }) => return Ok(error),
+                Some(MirrorJob { state: MirrorState::Copying | MirrorState::InStep, .. }) => {
                     tokio::time::sleep(PAUSE).await;
                 }
             }
@@ -276,7 +276,7 @@ mod tests {
                 ],
             },
         ]);
-        let node = Node::read(&said, "v1").unwrap().unwrap();
+        let node = BlockNode::read(&said, "v1").unwrap().unwrap();
         let taken = VolumeSnapshot { name: "a".to_owned(), taken_at: Timestamp(5007) };
         assert_eq!(
             (node.size, node.read_only, node.snapshots.as_slice()),
@@ -285,8 +285,8 @@ mod tests {
         let good = node.bitmaps.iter().filter(|(_, good)| **good).map(|(name, _)| name.as_str());
         assert_eq!(good.collect::<Vec<_>>(), ["vault/a"]);
         assert_eq!((node.copy("v1"), node.copy("v0")), ("v1.2".to_owned(), "v0".to_owned()));
-        assert_eq!(Node::read(&said, "v1.2").unwrap(), None);
-        assert!(Node::read(&json!([{ "node-name": "v1" }]), "v1").is_err());
+        assert_eq!(BlockNode::read(&said, "v1.2").unwrap(), None);
+        assert!(BlockNode::read(&json!([{ "node-name": "v1" }]), "v1").is_err());
     }
 
     #[test]
@@ -304,7 +304,7 @@ mod tests {
         let said =
             json!([{ "id": "v1", "status": "concluded", "error": "No space left on device" }]);
         let error = Some("No space left on device".to_owned());
-        assert_eq!(Mirror::read(&said, "v1").unwrap().state, MirrorState::Over { error });
-        assert_eq!(Mirror::read(&said, "v2"), None);
+        assert_eq!(MirrorJob::read(&said, "v1").unwrap().state, MirrorState::Over { error });
+        assert_eq!(MirrorJob::read(&said, "v2"), None);
     }
 }

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The external programs that create blanks.
 #[derive(Clone, Debug)]
-pub struct Makers {
+pub struct DiskTools {
     pub image_tool: PathBuf,
     pub format_tool: PathBuf,
     /// A local directory, where file systems for NFS datastores are formatted. Before version 4.2, NFS reads
@@ -32,10 +32,10 @@ pub struct Makers {
     pub scratch: PathBuf,
 }
 
-/// What is formatted in [`Makers::scratch`] is named after this.
+/// What is formatted in [`DiskTools::scratch`] is named after this.
 const SCRATCH: &str = "scratch.raw";
 
-impl Makers {
+impl DiskTools {
     /// Removes what an earlier node was formatting when it died.
     pub fn sweep(&self) {
         // It only takes space.
@@ -48,7 +48,7 @@ static UNIQUE: AtomicU64 = AtomicU64::new(0);
 
 /// Makes `delta` unless it is there.
 pub async fn make(
-    makers: &Makers,
+    makers: &DiskTools,
     datastore: &Path,
     delta: &Path,
     size: Bytes,
@@ -57,7 +57,9 @@ pub async fn make(
         return Ok(());
     }
     let blanks = datastore.join("blanks");
-    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("create directory", &blanks))?;
+    tokio::fs::create_dir_all(&blanks)
+        .await
+        .map_err(LaunchError::io("create directory", &blanks))?;
     let template = blanks.join(format!("delta-{}.qcow2", size.0));
     if !exists(&template).await? {
         make_template(makers, &blanks, &template, size).await?;
@@ -75,7 +77,7 @@ fn file_system(size: Bytes) -> String {
 }
 
 async fn make_template(
-    makers: &Makers,
+    makers: &DiskTools,
     blanks: &Path,
     template: &Path,
     size: Bytes,
@@ -85,7 +87,7 @@ async fn make_template(
     if !exists(&path).await? {
         make_file_system(makers, &path, size, "delta").await?;
     }
-    let making = Making::beside(template);
+    let making = TemporaryFile::beside(template);
     // The backing file's name is kept as given and read relative to each delta. Its size and format
     // are given too, so that nobody has to open it from here, where that name leads nowhere.
     let backing = format!("../../blanks/{file_system}");
@@ -103,7 +105,7 @@ async fn make_template(
 
 /// An empty file system as a disk of its own.
 pub async fn make_file_system(
-    makers: &Makers,
+    makers: &DiskTools,
     path: &Path,
     size: Bytes,
     label: &str,
@@ -129,7 +131,7 @@ pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), Laun
 }
 
 fn remove_begun(disk: &Path) -> std::io::Result<()> {
-    let begun = [Making::prefix(disk), Making::prefix(&disk.with_extension("raw"))];
+    let begun = [TemporaryFile::prefix(disk), TemporaryFile::prefix(&disk.with_extension("raw"))];
     for entry in disk.parent().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -143,11 +145,16 @@ fn remove_begun(disk: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-async fn format(makers: &Makers, path: &Path, size: Bytes, label: &str) -> Result<(), LaunchError> {
+async fn format(
+    makers: &DiskTools,
+    path: &Path,
+    size: Bytes,
+    label: &str,
+) -> Result<(), LaunchError> {
     let (target, scratch) = (path.with_extension("raw"), makers.scratch.join(SCRATCH));
     let create = move || {
         let is_remote = target.parent().is_some_and(super::nfs::holds);
-        let raw = Making::beside(if is_remote { &scratch } else { &target });
+        let raw = TemporaryFile::beside(if is_remote { &scratch } else { &target });
         let file = std::fs::File::create(&raw.path).and_then(|file| file.set_len(size.0));
         file.map_err(LaunchError::io("make", &raw.path))?;
         Ok(raw)
@@ -190,7 +197,7 @@ async fn format(makers: &Makers, path: &Path, size: Bytes, label: &str) -> Resul
 
 /// A disk with what is in a file.
 pub async fn from_raw(image_tool: &Path, raw: &Path, path: &Path) -> Result<(), LaunchError> {
-    let making = Making::beside(path);
+    let making = TemporaryFile::beside(path);
     let mut words: Vec<&std::ffi::OsStr> =
         ["convert", "-q", "-f", "raw", "-O", "qcow2"].iter().map(std::ffi::OsStr::new).collect();
     words.push(raw.as_os_str());
@@ -216,7 +223,7 @@ pub fn full(error: LaunchError, path: &Path) -> LaunchError {
 pub async fn copy(blank: PathBuf, disk: &Path) -> Result<(), LaunchError> {
     let target = disk.to_owned();
     let copy = move || {
-        let making = Making::beside(&target);
+        let making = TemporaryFile::beside(&target);
         std::fs::copy(&blank, &making.path).map_err(LaunchError::io("make", &making.path))?;
         making.done(&target)
     };
@@ -247,17 +254,17 @@ fn is_there(path: &Path) -> Result<bool, LaunchError> {
 }
 
 /// A file with a unique temporary name. It is removed on drop unless it was completed.
-struct Making {
+struct TemporaryFile {
     path: PathBuf,
 }
 
-impl Making {
-    fn beside(target: &Path) -> Making {
+impl TemporaryFile {
+    fn beside(target: &Path) -> TemporaryFile {
         let number = UNIQUE.fetch_add(1, Ordering::Relaxed);
         let boot = super::process::boot_id().unwrap_or_default();
         let boot = boot.get(..8).unwrap_or("no-boot");
-        let name = format!("{}{boot}.{}.{number}", Making::prefix(target), process_id());
-        Making { path: target.with_file_name(name) }
+        let name = format!("{}{boot}.{}.{number}", TemporaryFile::prefix(target), process_id());
+        TemporaryFile { path: target.with_file_name(name) }
     }
 
     /// Of the names of all that are made for this target.
@@ -284,7 +291,7 @@ impl Making {
     }
 }
 
-impl Drop for Making {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
         // What is done has another name, and is gone under this one where it took the place of an empty file.
         let _ = std::fs::remove_file(&self.path);
@@ -295,8 +302,8 @@ impl Drop for Making {
 mod tests {
     use super::*;
 
-    fn makers() -> Makers {
-        Makers {
+    fn makers() -> DiskTools {
+        DiskTools {
             image_tool: "qemu-img".into(),
             format_tool: "mkfs.ext4".into(),
             scratch: PathBuf::new(),
@@ -316,7 +323,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("blank");
         let made = |text: &str| {
-            let making = Making::beside(&target);
+            let making = TemporaryFile::beside(&target);
             std::fs::write(&making.path, text).unwrap();
             making
         };

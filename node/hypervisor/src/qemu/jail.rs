@@ -5,7 +5,7 @@
 //! <run>/jail/              the root directory of all hypervisors, written only by the node
 //!     dev/null             used by QEMU to detect the kind of file lock
 //!     etc/resolv.conf      name servers for the user-mode network
-//!     nics/                sockets between VMs and the host's switch, see [`super::cable`]
+//!     nics/                sockets between VMs and the host's switch, see [`super::nic_socket`]
 //! ```
 //!
 //! Before the guest runs, QEMU changes its root to this directory and switches to a unique user. It
@@ -21,9 +21,9 @@
 //! as its own user, protected only by the system call filter, and logs a warning. A root node that
 //! cannot set up the full sandbox refuses to start, unless `allow_unconfined` is set.
 
-use super::cable::Cables;
-use super::command_line::{Uplink, UserNetwork, doubled_commas};
-use super::confinement::Entrance;
+use super::command_line::{NetworkBackend, UserNetwork, doubled_commas};
+use super::confinement::ProcessConfinement;
+use super::nic_socket::NicSockets;
 use berth_node_base::nic;
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
@@ -41,7 +41,7 @@ const USERS: u32 = 0x0800_0000;
 pub const GROUP: u32 = FIRST_USER;
 const RESOLVER: &str = "etc/resolv.conf";
 /// What every hypervisor has for itself: mounts, queues and shared memory, the host's name.
-const APART: UnshareFlags =
+const NAMESPACES: UnshareFlags =
     UnshareFlags::NEWNS.union(UnshareFlags::NEWIPC).union(UnshareFlags::NEWUTS);
 
 #[derive(Clone, Debug)]
@@ -52,13 +52,13 @@ pub struct Jail {
     parts: bool,
     /// Its `dev/null`, where that has to be a mount: systemd mounts `/run` with `nodev`.
     null_mount: Option<CString>,
-    words: Words,
-    pub cables: Cables,
+    words: JailSyntax,
+    pub cables: NicSockets,
 }
 
 /// The syntax of QEMU's chroot and user options, which changed twice between versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Words {
+enum JailSyntax {
     /// `-chroot`, `-runas`.
     Old,
     /// From 8.1 on: `-run-with chroot=`, `-runas`.
@@ -67,21 +67,21 @@ enum Words {
     New,
 }
 
-impl Words {
+impl JailSyntax {
     /// By QEMU's version, such as `7.2.22`; the newest for one that cannot be read.
-    fn of(version: &str) -> Words {
+    fn of(version: &str) -> JailSyntax {
         let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
         match (numbers.next(), numbers.next()) {
-            (Some(major), Some(minor)) if (major, minor) < (8, 1) => Words::Old,
-            (Some(major), Some(minor)) if (major, minor) < (9, 1) => Words::Mixed,
-            _ => Words::New,
+            (Some(major), Some(minor)) if (major, minor) < (8, 1) => JailSyntax::Old,
+            (Some(major), Some(minor)) if (major, minor) < (9, 1) => JailSyntax::Mixed,
+            _ => JailSyntax::New,
         }
     }
 }
 
 impl Jail {
     /// Beside the run directories of container VMs, for the QEMU of this version. `taps`: see
-    /// [`Cables::taps`].
+    /// [`NicSockets::taps`].
     pub fn build(
         run_directory: &Path,
         version: &str,
@@ -90,7 +90,8 @@ impl Jail {
     ) -> io::Result<Jail> {
         let built = build(run_directory);
         let null_mount = built.as_ref().ok().and_then(|(_, null_mount)| null_mount.clone());
-        let (root, parted) = match built.map(|(root, _)| (root, try_parting(null_mount.clone()))) {
+        let (root, parted) = match built.map(|(root, _)| (root, check_unshare(null_mount.clone())))
+        {
             Ok((_, Err(error))) if null_mount.is_some() => (None, Err(error)),
             Ok((root, parted)) => (Some(root), parted),
             Err(error) => (None, Err(error)),
@@ -108,24 +109,30 @@ impl Jail {
             let directory = directory.display();
             tracing::warn!(%directory, %error, "container VMs cannot be attached to networks");
         }
-        let cables = Cables { directory, jailed: root.is_some(), taps };
-        Ok(Jail { root, parts, null_mount, words: Words::of(version), cables })
+        let cables = NicSockets { directory, jailed: root.is_some(), taps };
+        Ok(Jail { root, parts, null_mount, words: JailSyntax::of(version), cables })
     }
 
     /// What a process that is to [`Jail::enter`] needs before its program is loaded.
-    pub fn entrance(&self, user_network: UserNetwork, uplink: Uplink, rest: Entrance) -> Entrance {
+    pub fn entrance(
+        &self,
+        user_network: UserNetwork,
+        uplink: NetworkBackend,
+        rest: ProcessConfinement,
+    ) -> ProcessConfinement {
         let apart = self.apart(user_network, uplink);
-        Entrance { apart, null_mount: self.null_mount.clone(), ..rest }
+        ProcessConfinement { apart, null_mount: self.null_mount.clone(), ..rest }
     }
 
     /// Namespaces that a hypervisor is to have of its own; that of the network only if it sends no packet of its
     /// guest itself.
-    pub fn apart(&self, user_network: UserNetwork, uplink: Uplink) -> Option<UnshareFlags> {
+    pub fn apart(&self, user_network: UserNetwork, uplink: NetworkBackend) -> Option<UnshareFlags> {
         let closed = match (uplink, user_network) {
-            (Uplink::User, UserNetwork::Open) => false,
-            (Uplink::User, UserNetwork::Restricted) | (Uplink::None | Uplink::Switch, _) => true,
+            (NetworkBackend::User, UserNetwork::Open) => false,
+            (NetworkBackend::User, UserNetwork::Restricted)
+            | (NetworkBackend::None | NetworkBackend::Switch, _) => true,
         };
-        self.parts.then(|| if closed { APART.union(UnshareFlags::NEWNET) } else { APART })
+        self.parts.then(|| if closed { NAMESPACES.union(UnshareFlags::NEWNET) } else { NAMESPACES })
     }
 
     /// Brings the names of resolvers up to date.
@@ -153,13 +160,13 @@ impl Jail {
         words.push(sandbox.into());
         let user = format!("{user}:{GROUP}");
         match self.words {
-            Words::Old => {
+            JailSyntax::Old => {
                 words.extend(["-chroot".into(), root.into(), "-runas".into(), user.into()]);
             }
-            Words::Mixed => {
+            JailSyntax::Mixed => {
                 words.extend(["-run-with".into(), entering(root), "-runas".into(), user.into()]);
             }
-            Words::New => {
+            JailSyntax::New => {
                 let mut both = entering(root);
                 both.push(format!(",user={user}"));
                 words.extend(["-run-with".into(), both]);
@@ -170,12 +177,15 @@ impl Jail {
 
 /// Whether this host can confine QEMU in full; the error says why not.
 pub fn check(run_directory: &Path) -> io::Result<()> {
-    build(run_directory).and_then(|(_, null_mount)| try_parting(null_mount))
+    build(run_directory).and_then(|(_, null_mount)| check_unshare(null_mount))
 }
 
 /// Gives the calling thread namespaces of its own, and there mounts `/dev/null` on `null_mount`. Neither
 /// allocates nor locks.
-pub fn part(namespaces: UnshareFlags, null_mount: Option<&CStr>) -> rustix::io::Result<()> {
+pub fn unshare_namespaces(
+    namespaces: UnshareFlags,
+    null_mount: Option<&CStr>,
+) -> rustix::io::Result<()> {
     // SAFETY: open files stay shared.
     #[expect(unsafe_code, reason = "other flags than ours would part threads from their files")]
     unsafe {
@@ -187,9 +197,9 @@ pub fn part(namespaces: UnshareFlags, null_mount: Option<&CStr>) -> rustix::io::
 }
 
 /// On a thread that ends with it.
-fn try_parting(null_mount: Option<CString>) -> io::Result<()> {
-    let all = APART.union(UnshareFlags::NEWNET);
-    let tried = std::thread::spawn(move || part(all, null_mount.as_deref())).join();
+fn check_unshare(null_mount: Option<CString>) -> io::Result<()> {
+    let all = NAMESPACES.union(UnshareFlags::NEWNET);
+    let tried = std::thread::spawn(move || unshare_namespaces(all, null_mount.as_deref())).join();
     tried.unwrap_or(Err(rustix::io::Errno::IO)).map_err(|error| {
         io::Error::other(format!("cannot create namespaces, which requires CAP_SYS_ADMIN: {error}"))
     })
@@ -215,7 +225,8 @@ fn build(run_directory: &Path) -> io::Result<(PathBuf, Option<CString>)> {
     let users = fs::read_to_string("/proc/self/uid_map")?;
     if !has_users(&users) {
         return Err(io::Error::other(
-            "this user namespace does not map the user ids that QEMU runs as"));
+            "this user namespace does not map the user ids that QEMU runs as",
+        ));
     }
     let needed = CapabilitySet::SYS_CHROOT | CapabilitySet::SETUID | CapabilitySet::SETGID;
     if !capabilities(None)?.effective.contains(needed) {
@@ -261,8 +272,8 @@ fn has_users(map: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn jail(root: Option<&str>, words: Words) -> Jail {
-        let (root, cables) = (root.map(PathBuf::from), Cables::default());
+    fn jail(root: Option<&str>, words: JailSyntax) -> Jail {
+        let (root, cables) = (root.map(PathBuf::from), NicSockets::default());
         Jail { root, parts: true, null_mount: None, words, cables }
     }
 
@@ -271,7 +282,7 @@ mod tests {
         assert!(is_root(), "this test needs root");
         let directory = tempfile::tempdir().unwrap();
         let run = || {
-            part(UnshareFlags::NEWNS, None).unwrap();
+            unshare_namespaces(UnshareFlags::NEWNS, None).unwrap();
             let flags = rustix::mount::MountFlags::NODEV;
             rustix::mount::mount("tmpfs", directory.path(), "tmpfs", flags, None).unwrap();
             test(directory.path());
@@ -286,8 +297,12 @@ mod tests {
             let program = Path::new("qemu-system-x86_64");
             let version = super::super::version(program).await.unwrap();
             let jail = Jail::build(run, &version, false, false).unwrap();
-            let entrance = jail.entrance(UserNetwork::Open, Uplink::None, Entrance::default());
-            let words = |listeners: super::super::command_line::Listeners| {
+            let entrance = jail.entrance(
+                UserNetwork::Open,
+                NetworkBackend::None,
+                ProcessConfinement::default(),
+            );
+            let words = |listeners: super::super::command_line::ListenerFds| {
                 let monitor = format!("socket,id=m,fd={},server=on,wait=off", listeners.monitor);
                 let words = format!("-M none -display none -chardev {monitor} -qmp chardev:m");
                 let mut words: Vec<OsString> = words.split(' ').map(OsString::from).collect();
@@ -330,7 +345,7 @@ mod tests {
 
     #[test]
     fn each_hypervisor_is_another_user() {
-        let jail = jail(Some("/run/jail"), Words::Old);
+        let jail = jail(Some("/run/jail"), JailSyntax::Old);
         let words = || {
             let mut words = Vec::new();
             jail.enter(&mut words);
@@ -342,25 +357,25 @@ mod tests {
 
     #[test]
     fn only_a_network_that_leads_somewhere_is_shared() {
-        let jail = jail(Some("/run/jail"), Words::Old);
+        let jail = jail(Some("/run/jail"), JailSyntax::Old);
         let is_apart = |user_network, uplink| {
             let namespaces = jail.apart(user_network, uplink).unwrap();
-            assert!(namespaces.contains(APART));
+            assert!(namespaces.contains(NAMESPACES));
             namespaces.contains(UnshareFlags::NEWNET)
         };
-        assert!(!is_apart(UserNetwork::Open, Uplink::User));
-        assert!(is_apart(UserNetwork::Open, Uplink::None));
-        assert!(is_apart(UserNetwork::Open, Uplink::Switch));
-        assert!(is_apart(UserNetwork::Restricted, Uplink::User));
+        assert!(!is_apart(UserNetwork::Open, NetworkBackend::User));
+        assert!(is_apart(UserNetwork::Open, NetworkBackend::None));
+        assert!(is_apart(UserNetwork::Open, NetworkBackend::Switch));
+        assert!(is_apart(UserNetwork::Restricted, NetworkBackend::User));
         let shared = Jail { parts: false, ..jail.clone() };
-        assert_eq!(shared.apart(UserNetwork::Open, Uplink::None), None);
+        assert_eq!(shared.apart(UserNetwork::Open, NetworkBackend::None), None);
     }
 
     #[test]
     fn each_release_of_qemu_is_told_in_its_own_words() {
         let check = |version| {
             let mut words = Vec::new();
-            jail(Some("/a,b"), Words::of(version)).enter(&mut words);
+            jail(Some("/a,b"), JailSyntax::of(version)).enter(&mut words);
             let text = words[2..].join(" ".as_ref()).into_string().unwrap();
             text.split(|letter: char| letter.is_ascii_digit()).next().unwrap().to_owned()
         };
@@ -373,7 +388,7 @@ mod tests {
     #[test]
     fn without_a_root_of_its_own_it_still_cannot_start_programs() {
         let mut words = Vec::new();
-        jail(None, Words::Old).enter(&mut words);
+        jail(None, JailSyntax::Old).enter(&mut words);
         let sandbox = words[1].to_str().unwrap();
         assert!(sandbox.contains("spawn=deny") && sandbox.contains("elevateprivileges=deny"));
     }

@@ -4,14 +4,14 @@
 //! - A node that adopts a VM with incoming state does not resume it.
 //! - A guest that dirties memory faster than it is sent is throttled, and its allowed downtime is
 //!   raised in steps.
-//! - No dirty page is missed (see [`Copying`]).
+//! - No dirty page is missed (see [`MemoryCopyMode`]).
 //!
 //! Networking, decisions and timeouts are left to the caller.
 
 use super::mirroring;
-use super::qmp::{Command, Monitor, malformed};
+use super::qmp::{Monitor, QmpCommand, malformed};
 use super::running::QemuVm;
-use crate::{GuestStream, Mirroring, Mobile, MonitorError};
+use crate::{GuestStream, Migratable, Mirroring, MonitorError};
 use berth_model::handover::MachineModel;
 use berth_model::migration::Progress;
 use berth_model::{Bytes, Timestamp};
@@ -32,7 +32,7 @@ const DOWNTIME_MAX_MS: u64 = 320;
 /// Passes over its memory in which it should.
 const PASSES: u64 = 4;
 /// Between looks at how far it is.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// More than any network gives; QEMU's own default is less.
 const UNLIMITED: Bytes = Bytes::gib(1024);
 /// For a machine to load what it was given, and to get out of a migration.
@@ -44,7 +44,7 @@ const SETTLE_RETRY: Duration = Duration::from_millis(2);
 /// Before QEMU 9.0, TCG is not notified when a pass over the memory starts. Writes to recently
 /// written pages are then not sent again, and at best the guest kernel crashes on the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Copying {
+enum MemoryCopyMode {
     /// Again and again, until little is left.
     InPasses,
     /// The only pass begins while the guest is halted for a moment; what that writes meanwhile goes in the last halt.
@@ -53,22 +53,22 @@ enum Copying {
     Halted,
 }
 
-impl Copying {
-    const fn of(is_translated: bool, version: u64) -> Copying {
+impl MemoryCopyMode {
+    const fn of(is_translated: bool, version: u64) -> MemoryCopyMode {
         match (is_translated, version) {
-            (true, ..8) => Copying::Once,
-            (true, 8) => Copying::Halted,
-            (true, 9..) | (false, _) => Copying::InPasses,
+            (true, ..8) => MemoryCopyMode::Once,
+            (true, 8) => MemoryCopyMode::Halted,
+            (true, 9..) | (false, _) => MemoryCopyMode::InPasses,
         }
     }
 
     /// The process may be older than the program that is installed.
-    async fn ask(monitor: &Monitor) -> Result<Copying, MonitorError> {
+    async fn ask(monitor: &Monitor) -> Result<MemoryCopyMode, MonitorError> {
         let kvm = monitor.execute("query-kvm", Value::Null).await?;
         let version = monitor.execute("query-version", Value::Null).await?;
         let version = version["qemu"]["major"].as_u64();
         let version = version.ok_or_else(|| malformed("missing version number"))?;
-        Ok(Copying::of(kvm["enabled"] != true, version))
+        Ok(MemoryCopyMode::of(kvm["enabled"] != true, version))
     }
 }
 
@@ -93,7 +93,7 @@ pub async fn listen(monitor: &Monitor) -> Result<Box<dyn GuestStream>, MonitorEr
 }
 
 #[async_trait::async_trait]
-impl Mobile for QemuVm {
+impl Migratable for QemuVm {
     async fn has_balloon(&self) -> Result<bool, MonitorError> {
         let path = json!({ "path": "/machine/peripheral" });
         let devices = self.monitor().await?.execute("qom-list", path).await?;
@@ -126,10 +126,10 @@ impl Mobile for QemuVm {
         if status != "running" {
             return Err(refused("migrate", format!("the VM is in state {status}")));
         }
-        let ((ours, lend), copying) = (socket()?, Copying::ask(&monitor).await?);
+        let ((ours, lend), copying) = (socket()?, MemoryCopyMode::ask(&monitor).await?);
         // With none it does not look for what was written before all else is out, and halts then.
-        let downtime = if copying == Copying::Once { 0 } else { DOWNTIME_MS };
-        let bandwidth = bandwidth.filter(|_| copying != Copying::Halted);
+        let downtime = if copying == MemoryCopyMode::Once { 0 } else { DOWNTIME_MS };
+        let bandwidth = bandwidth.filter(|_| copying != MemoryCopyMode::Halted);
         // A clone was restored without its memory, which is to go along now.
         let wanted = [
             ("x-ignore-shared", false),
@@ -140,13 +140,13 @@ impl Mobile for QemuVm {
         let parameters = json!({
             "max-bandwidth": bandwidth.unwrap_or(UNLIMITED).0, "downtime-limit": downtime,
         });
-        let parameters = Command::new("migrate-set-parameters", parameters);
+        let parameters = QmpCommand::new("migrate-set-parameters", parameters);
         monitor.execute_all(vec![capabilities(&wanted), parameters, lend]).await?;
-        if copying != Copying::InPasses {
+        if copying != MemoryCopyMode::InPasses {
             monitor.execute("stop", Value::Null).await?;
         }
         monitor.execute("migrate", socket_uri()).await?;
-        if copying == Copying::Once {
+        if copying == MemoryCopyMode::Once {
             // It cannot get any further, for nobody reads yet.
             monitor.migration_is("active", SETTLE_LIMIT).await?;
             monitor.execute("cont", Value::Null).await?;
@@ -158,7 +158,7 @@ impl Mobile for QemuVm {
         let monitor = self.monitor().await?;
         let (mut downtime, mut passes) = (DOWNTIME_MS, PASSES);
         loop {
-            match monitor.moved(LOOK).await {
+            match monitor.moved(POLL_INTERVAL).await {
                 Err(MonitorError::Silent(_)) => {}
                 moved => return moved.map(|()| monitor.halted_at()),
             }
@@ -202,8 +202,10 @@ impl Mobile for QemuVm {
                 Some(_) => drop(monitor.execute("migrate_cancel", Value::Null).await?),
             }
             if Instant::now() >= until {
-                return Err(refused("migrate_cancel",
-                    "timed out waiting for the migration to stop".to_owned()));
+                return Err(refused(
+                    "migrate_cancel",
+                    "timed out waiting for the migration to stop".to_owned(),
+                ));
             }
             tokio::time::sleep(SETTLE_RETRY).await;
         }
@@ -225,11 +227,11 @@ impl Mobile for QemuVm {
 }
 
 /// Our end, and how QEMU gets the other.
-pub fn socket() -> Result<(Box<dyn GuestStream>, Command), MonitorError> {
+pub fn socket() -> Result<(Box<dyn GuestStream>, QmpCommand), MonitorError> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(MonitorError::Io)?;
     ours.set_nonblocking(true).map_err(MonitorError::Io)?;
     let ours = tokio::net::UnixStream::from_std(ours).map_err(MonitorError::Io)?;
-    Ok((Box::new(ours), Command::lend(SOCKET, theirs)))
+    Ok((Box::new(ours), QmpCommand::lend(SOCKET, theirs)))
 }
 
 /// The arguments of `migrate` and `migrate-incoming` for a [`socket`].
@@ -237,9 +239,9 @@ pub fn socket_uri() -> Value {
     json!({ "uri": format!("fd:{SOCKET}") })
 }
 
-fn capabilities(wanted: &[(&str, bool)]) -> Command {
+fn capabilities(wanted: &[(&str, bool)]) -> QmpCommand {
     let each = wanted.iter().map(|(name, state)| json!({ "capability": name, "state": state }));
-    Command::new("migrate-set-capabilities", json!({ "capabilities": each.collect::<Vec<_>>() }))
+    QmpCommand::new("migrate-set-capabilities", json!({ "capabilities": each.collect::<Vec<_>>() }))
 }
 
 fn refused(command: &str, reason: String) -> MonitorError {
@@ -252,9 +254,9 @@ mod tests {
 
     #[test]
     fn only_a_hypervisor_that_notices_all_writes_copies_in_passes() {
-        let translated = [7, 8, 9, 10].map(|version| Copying::of(true, version));
-        assert_eq!(translated[..2], [Copying::Once, Copying::Halted]);
-        assert_eq!(translated[2..], [Copying::InPasses; 2]);
-        assert_eq!(Copying::of(false, 7), Copying::InPasses);
+        let translated = [7, 8, 9, 10].map(|version| MemoryCopyMode::of(true, version));
+        assert_eq!(translated[..2], [MemoryCopyMode::Once, MemoryCopyMode::Halted]);
+        assert_eq!(translated[2..], [MemoryCopyMode::InPasses; 2]);
+        assert_eq!(MemoryCopyMode::of(false, 7), MemoryCopyMode::InPasses);
     }
 }

@@ -13,8 +13,8 @@
 //!
 //! Nothing here listens on a network. The caller receives the sockets and relays their data.
 
-use super::block_node::{self, Mirror, MirrorState, Node};
-use super::qmp::{Command, Monitor};
+use super::block_node::{self, BlockNode, MirrorJob, MirrorState};
+use super::qmp::{Monitor, QmpCommand};
 use super::running::QemuVm;
 use super::sockets;
 use crate::{CopiedDisk, GuestStream, MIRROR, Mirroring, MonitorError};
@@ -34,16 +34,16 @@ const AWAY: &str = "away.";
 /// What a job has on its way; a guest's write waits behind it.
 const BUFFER: Bytes = Bytes::mib(2);
 /// Between looks whether the machine has halted for the last of its state.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[async_trait::async_trait]
 impl Mirroring for QemuVm {
     async fn take(&self, disks: &[CopiedDisk]) -> Result<Vec<Box<dyn GuestStream>>, MonitorError> {
         let (monitor, directory) = (self.monitor().await?, self.run_directory());
-        let listener = sockets::listen(directory, sockets::SHOWN).map_err(MonitorError::Io)?;
-        let address = json!({ "addr": { "type": "fd", "data": { "str": sockets::SHOWN } } });
-        let lend = Command::lend(sockets::SHOWN, listener);
-        monitor.execute_all(vec![lend, Command::new("nbd-server-start", address)]).await?;
+        let listener = sockets::listen(directory, sockets::EXPORT).map_err(MonitorError::Io)?;
+        let address = json!({ "addr": { "type": "fd", "data": { "str": sockets::EXPORT } } });
+        let lend = QmpCommand::lend(sockets::EXPORT, listener);
+        monitor.execute_all(vec![lend, QmpCommand::new("nbd-server-start", address)]).await?;
         let mut streams: Vec<Box<dyn GuestStream>> = Vec::new();
         for (position, disk) in disks.iter().enumerate() {
             let (name, node) = (name(position), node_of(&monitor, *disk).await?);
@@ -51,7 +51,7 @@ impl Mirroring for QemuVm {
                 "type": "nbd", "id": name, "name": name, "node-name": node, "writable": true,
             });
             monitor.execute("block-export-add", export).await?;
-            let stream = sockets::connect(directory, sockets::SHOWN).await;
+            let stream = sockets::connect(directory, sockets::EXPORT).await;
             streams.push(Box::new(stream.map_err(MonitorError::Io)?));
         }
         Ok(streams)
@@ -78,7 +78,7 @@ impl Mirroring for QemuVm {
                 "sync": "full", "copy-mode": "write-blocking", "auto-dismiss": false,
                 "speed": speed, "buf-size": BUFFER.0,
             });
-            jobs.push(Command::new(MIRROR, job));
+            jobs.push(QmpCommand::new(MIRROR, job));
         }
         monitor.execute_all(jobs).await
     }
@@ -89,7 +89,7 @@ impl Mirroring for QemuVm {
             match job.state {
                 MirrorState::Copying => all = false,
                 MirrorState::InStep => {}
-                MirrorState::Over { error } => return Err(broke_off(error)),
+                MirrorState::Over { error } => return Err(mirror_failed(error)),
             }
         }
         Ok(all)
@@ -98,17 +98,17 @@ impl Mirroring for QemuVm {
     async fn switch_over(&self) -> Result<(), MonitorError> {
         let monitor = self.monitor().await?;
         loop {
-            match monitor.migration_is("pre-switchover", LOOK).await {
+            match monitor.migration_is("pre-switchover", POLL_INTERVAL).await {
                 Err(MonitorError::Silent(_)) => drop(self.is_in_step().await?),
                 halted => break halted?,
             }
         }
         if !self.is_in_step().await? {
-            return Err(broke_off(None));
+            return Err(mirror_failed(None));
         }
         // Without force it ends once the copy has all, and has written that through.
         if let Some(error) = finish(&monitor, false).await? {
-            return Err(broke_off(Some(error)));
+            return Err(mirror_failed(Some(error)));
         }
         monitor.execute("migrate-continue", json!({ "state": "pre-switchover" })).await.map(drop)
     }
@@ -152,18 +152,18 @@ async fn finish(monitor: &Monitor, force: bool) -> Result<Option<String>, Monito
         }
     }
     for (name, _) in &jobs {
-        trouble = trouble.or(Mirror::over(monitor, name).await?);
+        trouble = trouble.or(MirrorJob::over(monitor, name).await?);
         monitor.execute("job-dismiss", json!({ "id": name })).await?;
         monitor.execute("blockdev-del", json!({ "node-name": name })).await?;
     }
     Ok(trouble)
 }
 
-async fn jobs(monitor: &Monitor) -> Result<Vec<(String, Mirror)>, MonitorError> {
+async fn jobs(monitor: &Monitor) -> Result<Vec<(String, MirrorJob)>, MonitorError> {
     let said = monitor.execute("query-jobs", Value::Null).await?;
     let names = said.as_array().into_iter().flatten().filter_map(|job| job["id"].as_str());
     let ours = names.filter(|name| name.starts_with(AWAY));
-    Ok(ours.filter_map(|name| Some((name.to_owned(), Mirror::read(&said, name)?))).collect())
+    Ok(ours.filter_map(|name| Some((name.to_owned(), MirrorJob::read(&said, name)?))).collect())
 }
 
 /// Gives the machine a client of the export at the other end of `stream`.
@@ -176,7 +176,7 @@ async fn connect(
     name: &str,
     mut stream: Box<dyn GuestStream>,
 ) -> Result<(), MonitorError> {
-    let (door, listener) = Door::open(run_directory).map_err(MonitorError::Io)?;
+    let (door, listener) = MirrorSocket::open(run_directory).map_err(MonitorError::Io)?;
     let carry = async move {
         let (mut socket, _) = listener.accept().await?;
         // Either end says why it has ended.
@@ -205,19 +205,19 @@ async fn connect(
 
 /// A socket in the NIC socket directory, with a name that no other VM can discover. Removed on
 /// drop.
-struct Door {
+struct MirrorSocket {
     directory: PathBuf,
     open: File,
     name: String,
 }
 
-impl Door {
-    fn open(run_directory: &Path) -> io::Result<(Door, UnixListener)> {
+impl MirrorSocket {
+    fn open(run_directory: &Path) -> io::Result<(MirrorSocket, UnixListener)> {
         // `<run>/<id>/<epoch>`.
         let directory =
             berth_node_base::nic::cables(run_directory.ancestors().nth(2).unwrap_or(run_directory));
         let name = format!("{}.disk", berth_node_base::randomness::word());
-        let door = Door { open: File::open(&directory)?, directory, name };
+        let door = MirrorSocket { open: File::open(&directory)?, directory, name };
         let listener = sockets::listen(&door.directory, &door.name)?;
         fs::set_permissions(door.directory.join(&door.name), Permissions::from_mode(0o666))?;
         let listener = std::os::unix::net::UnixListener::from(listener);
@@ -226,7 +226,7 @@ impl Door {
     }
 }
 
-impl Drop for Door {
+impl Drop for MirrorSocket {
     fn drop(&mut self) {
         // The next node sweeps what is left.
         let _ = fs::remove_file(self.directory.join(&self.name));
@@ -236,7 +236,7 @@ impl Drop for Door {
 async fn node_of(monitor: &Monitor, disk: CopiedDisk) -> Result<String, MonitorError> {
     match disk {
         CopiedDisk::Delta => Ok("delta".to_owned()),
-        CopiedDisk::Volume(id) => Ok(Node::of(monitor, &id.serial()).await?.name),
+        CopiedDisk::Volume(id) => Ok(BlockNode::of(monitor, &id.serial()).await?.name),
     }
 }
 
@@ -244,7 +244,7 @@ fn name(position: usize) -> String {
     format!("{AWAY}{position}")
 }
 
-fn broke_off(error: Option<String>) -> MonitorError {
+fn mirror_failed(error: Option<String>) -> MonitorError {
     let reason = error.unwrap_or_else(|| "the disk copy is incomplete".to_owned());
     MonitorError::Refused { command: MIRROR.to_owned(), reason }
 }

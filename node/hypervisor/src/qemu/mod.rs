@@ -7,7 +7,7 @@
 //! | `clones` | VMs that start from a template instead of booting |
 //! | `confinement` | NUMA binding and control groups |
 //! | `jail` | the sandbox around the process |
-//! | `cable` | the NIC socket or tap to the host's switch |
+//! | `nic_socket` | the NIC socket or tap to the host's switch |
 //! | `nfs` | write access to disks on NFS for a jailed process |
 //! | `delta` | creates delta disks from blanks |
 //! | `volumes` | creates, grows and reverts volume disks |
@@ -31,12 +31,11 @@
 //! because packages can change while a node runs.
 
 mod block_node;
-pub mod cable;
 pub mod clones;
 pub mod command_line;
 pub mod confinement;
 mod delta;
-mod direct;
+mod direct_io;
 mod host_cpu;
 mod jail;
 mod kernel_image;
@@ -44,6 +43,7 @@ mod migration;
 mod mirroring;
 mod nbd;
 mod nfs;
+pub mod nic_socket;
 mod open_disk;
 mod options;
 mod probe;
@@ -64,7 +64,7 @@ pub use process::found as find_process;
 pub use volumes::{from_raw, number_of, revert, snapshots};
 
 use super::{
-    Awaiting, BootSlot, Deadlines, GuestCpu, Hypervisor, LaunchError, LaunchPlan, OpenDisk,
+    BootSlot, Deadlines, GuestCpu, Hypervisor, IncomingVm, LaunchError, LaunchPlan, OpenDisk,
     RunningVm, VolumeDisk,
 };
 use berth_model::cluster::cpu::{AUTO, CpuLevel};
@@ -72,12 +72,14 @@ use berth_model::cluster::host::Accelerator;
 use berth_model::{Bytes, Shares};
 use berth_node_base::syslog::SyslogOptions;
 use clones::Clones;
-use command_line::{Beginning, Machine, Uplink};
-use confinement::Binding;
+use command_line::{BootSource, MachineConfig, NetworkBackend};
+use confinement::NumaBinding;
 use jail::Jail;
 use qmp::Monitor;
 use running::QemuVm;
-use start::{distrust, fit, go_on, in_use, launch, not_bound, require_base, share_disks, start};
+use start::{
+    distrust, fit, in_use, launch, not_bound, require_base, resume_guest, share_disks, start,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +96,7 @@ const CPU_MODEL_FILE: &str = "cpu-model";
 pub struct Qemu {
     options: QemuOptions,
     version: String,
-    machine: Machine,
+    machine: MachineConfig,
     cpu: GuestCpu,
     boots: Arc<Semaphore>,
     jail: Jail,
@@ -107,14 +109,14 @@ impl Qemu {
         // `berth assets` points a link at new assets; kernel and initramfs must stay a pair until the next node.
         options.assets = options.assets.canonicalize().unwrap_or(options.assets);
         if options.taps {
-            cable::try_tap()?;
+            nic_socket::try_tap()?;
         }
         let kernel = asset(&options.assets, "kernel", "vmlinuz")?;
         let initramfs = asset(&options.assets, "initramfs", "initramfs.img")?;
         let version = version(&options.program).await?;
         let machine_type = newest_q35(&options.program).await?;
         let jail = options.jail(&version)?;
-        let mut machine = Machine {
+        let mut machine = MachineConfig {
             machine_type,
             accelerator: Accelerator::Tcg,
             unpacked_kernel: unpacked(&options, kernel.clone()).await,
@@ -122,7 +124,7 @@ impl Qemu {
             initramfs,
             tsc_khz: None,
             user_network: options.user_network,
-            clones_give_back: clones::giving_back::is_possible(),
+            clones_give_back: clones::memory_release::is_possible(),
         };
         machine.accelerator = match options.accelerator {
             AcceleratorChoice::Kvm => Accelerator::Kvm,
@@ -157,38 +159,38 @@ impl Qemu {
 
     async fn begin(
         &self,
-        machine: &Machine,
+        machine: &MachineConfig,
         plan: &LaunchPlan,
-        beginning: Beginning,
+        beginning: BootSource,
     ) -> Result<QemuVm, LaunchError> {
         let own = self.cpu.level;
         let needed = CpuLevel::named(berth_model::cluster::cpu::split_flags(&plan.cpu_model).0);
         if let Some(needed) = needed.filter(|needed| *needed > own) {
-            let last_words = format!(
-                "the guest needs CPU level {needed}, but this host supports only {own}");
+            let last_words =
+                format!("the guest needs CPU level {needed}, but this host supports only {own}");
             return Err(LaunchError::NotStarted { last_words });
         }
         let volumes = plan.volumes.iter().map(VolumeDisk::path);
         distrust([plan.delta.clone()].into_iter().chain(volumes).collect()).await?;
         share_disks(plan).await?;
-        let direct = direct::of(&plan.volumes).await?;
+        let direct = direct_io::of(&plan.volumes).await?;
         if !plan.volumes.is_empty() {
             open_disk::link_spool(&plan.datastore, &plan.run_directory).await?;
         }
         let written = self.jail.refresh();
         written.map_err(LaunchError::io("write to the jail of", &plan.run_directory))?;
-        let uplink = Uplink::of(&plan.network);
-        let binding = Binding::to(&plan.numa)?;
+        let uplink = NetworkBackend::of(&plan.network);
+        let binding = NumaBinding::to(&plan.numa)?;
         let overhead = crate::overhead(machine.accelerator);
         let (entrance, hold) =
             self.options.confiner.confine(plan, overhead, binding.as_ref()).await?;
         let entrance = self.jail.entrance(machine.user_network, uplink, entrance);
         let (program, run_directory) = (&self.options.program, &plan.run_directory);
         let cloned = match beginning {
-            Beginning::Boot => {
+            BootSource::Boot => {
                 self.clones.start(plan, binding.as_ref(), &entrance).await.map(Result::ok)
             }
-            Beginning::Arrival { .. } => Ok(None),
+            BootSource::Arrival { .. } => Ok(None),
         };
         match cloned {
             Ok(Some((process, monitor))) => {
@@ -211,16 +213,16 @@ impl Qemu {
         let (confined, timeout) = ((entrance, hold), self.options.monitor_timeout());
         let vm = launch(program, run_directory, timeout, confined, files, |listeners| {
             let mut words =
-                command_line::words_from(beginning, machine, plan, &direct, &wire, listeners);
+                command_line::arguments_from(beginning, machine, plan, &direct, &wire, listeners);
             self.jail.enter(&mut words);
             words
         })
         .await
         .map_err(|error| not_bound(in_use(error, &plan.delta), &plan.numa))?;
         let growing = match beginning {
-            Beginning::Boot => plan.volumes.as_slice(),
+            BootSource::Boot => plan.volumes.as_slice(),
             // They are not its own yet.
-            Beginning::Arrival { .. } => &[],
+            BootSource::Arrival { .. } => &[],
         };
         if let Err(error) = fit(&vm, binding.as_ref(), plan, growing).await {
             vm.power_off().await;
@@ -284,7 +286,7 @@ impl Hypervisor for Qemu {
     }
 
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
-        let vm = self.begin(&self.machine, plan, Beginning::Boot).await?;
+        let vm = self.begin(&self.machine, plan, BootSource::Boot).await?;
         let file = self.options.state_directory.join(CPU_MODEL_FILE);
         if std::fs::read_to_string(&file).ok().as_ref() != Some(&plan.cpu_model) {
             // Without it, the next node may prepare a template that nobody uses.
@@ -294,14 +296,14 @@ impl Hypervisor for Qemu {
     }
 
     fn compatibility(&self) -> String {
-        let Machine { machine_type, accelerator, clones_give_back, .. } = &self.machine;
+        let MachineConfig { machine_type, accelerator, clones_give_back, .. } = &self.machine;
         // A tap offers its guest more.
         let driver = if self.options.taps { "kernel" } else { "switch" };
         let balloon = if *clones_give_back { ".balloon" } else { "" };
         format!("qemu.{machine_type}.{accelerator:?}.{driver}{balloon}").to_lowercase()
     }
 
-    async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<Awaiting, LaunchError> {
+    async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<IncomingVm, LaunchError> {
         self.receive_as(plan, balloon, &self.machine.machine_type).await
     }
 
@@ -310,18 +312,19 @@ impl Hypervisor for Qemu {
         plan: &LaunchPlan,
         balloon: bool,
         machine_type: &str,
-    ) -> Result<Awaiting, LaunchError> {
+    ) -> Result<IncomingVm, LaunchError> {
         if berth_model::migration::q35_version(machine_type).is_none() {
             let last_words = format!("{machine_type:?} is not a q35 machine type");
             return Err(LaunchError::NotStarted { last_words });
         }
         require_base(plan).await?;
-        let machine = Machine { machine_type: machine_type.to_owned(), ..self.machine.clone() };
+        let machine =
+            MachineConfig { machine_type: machine_type.to_owned(), ..self.machine.clone() };
         let marked = migration::mark_awaiting(&plan.run_directory);
         marked.map_err(LaunchError::io("write to", &plan.run_directory))?;
-        let vm = self.begin(&machine, plan, Beginning::Arrival { balloon }).await?;
+        let vm = self.begin(&machine, plan, BootSource::Arrival { balloon }).await?;
         match async { migration::listen(&vm.monitor().await?).await }.await {
-            Ok(state) => Ok(Awaiting { machine: Arc::new(vm), state }),
+            Ok(state) => Ok(IncomingVm { machine: Arc::new(vm), state }),
             Err(error) => {
                 vm.cut_power().await;
                 vm.ended().await;
@@ -360,7 +363,7 @@ impl Hypervisor for Qemu {
         };
         // Whether one that came from another host may go on is not known here.
         if let Some(monitor) = monitor.as_ref().filter(|_| !migration::is_awaiting(run_directory)) {
-            go_on(monitor).await;
+            resume_guest(monitor).await;
         }
         let hold = self.options.confiner.resume(run_directory, name).await;
         let vm = QemuVm::new(process, monitor, run_directory, hold);

@@ -6,7 +6,7 @@
 //! The server is untrusted, because a guest may have compromised QEMU. Memory use is bounded by the
 //! size of the request, and the worst a reply can be is wrong.
 
-use super::super::disk::{PIECE, Shown, content, pieces, place};
+use super::super::disk::{DiskExport, PIECE, content, pieces, place};
 use berth_model::Bytes;
 use std::io;
 use std::ops::Range;
@@ -44,7 +44,7 @@ const STATUS_MAX: u64 = 1 << 31;
 
 /// A connection to an exported disk.
 #[derive(Debug)]
-pub struct Client<S> {
+pub struct NbdClient<S> {
     stream: BufReader<S>,
     size: Bytes,
     /// Of the bitmap, if there is one.
@@ -59,11 +59,11 @@ struct Chunk {
     length: u32,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
     /// Has the export shown; `bitmap` tells what changed.
-    pub async fn open(stream: S, export: &str, bitmap: Option<&str>) -> io::Result<Client<S>> {
+    pub async fn open(stream: S, export: &str, bitmap: Option<&str>) -> io::Result<NbdClient<S>> {
         let stream = BufReader::new(stream);
-        let mut client = Client { stream, size: Bytes(0), context: None, requests: 0 };
+        let mut client = NbdClient { stream, size: Bytes(0), context: None, requests: 0 };
         let mut greeting = [0; 18];
         client.stream.read_exact(&mut greeting).await?;
         if greeting[..16] != GREETING {
@@ -217,7 +217,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
 }
 
 #[async_trait::async_trait]
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Shown for Client<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> DiskExport for NbdClient<S> {
     fn size(&self) -> Bytes {
         self.size
     }
@@ -322,7 +322,7 @@ mod tests {
     fn heard(said: &[u8]) -> io::Result<Heard> {
         let talk = async {
             let stream = tokio::io::join(said, tokio::io::sink());
-            let mut client = Client::open(stream, "disk", Some("since")).await?;
+            let mut client = NbdClient::open(stream, "disk", Some("since")).await?;
             Ok((client.changed().await?, client.read(1).await?))
         };
         talk.now_or_never().expect("all of it is there")

@@ -16,13 +16,13 @@
 //!
 //! The caller must serialise the jobs of one disk.
 
-use super::block_node::{self, Mirror, MirrorState, Node, SINCE};
-use super::nbd::Client;
-use super::qmp::{Command, Monitor};
+use super::block_node::{self, BlockNode, MirrorJob, MirrorState, SINCE};
+use super::nbd::NbdClient;
+use super::qmp::{Monitor, QmpCommand};
 use super::storage_daemon::Daemon;
-use super::{command_line, delta, direct, program, sockets};
+use super::{command_line, delta, direct_io, program, sockets};
 use crate::disk::{MIRROR, PIECE};
-use crate::{LaunchError, MonitorError, OpenDisk, Shown};
+use crate::{DiskExport, LaunchError, MonitorError, OpenDisk};
 use berth_model::{Bytes, VolumeSnapshot};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ use tokio::sync::Mutex;
 /// In the run directory: where a machine's scratches lie, as a link.
 const SPOOL: &str = "spool";
 /// How often a mirror's progress is told.
-const TELL: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct QemuDisk {
@@ -47,12 +47,12 @@ pub struct QemuDisk {
     pub serial: String,
     /// Held by whoever starts the process's NBD server, which all of its disks share.
     pub server: Arc<Mutex<()>>,
-    pub process: Process,
+    pub process: DiskOwnerProcess,
 }
 
 /// The kind of process that has the disk open.
 #[derive(Debug)]
-pub enum Process {
+pub enum DiskOwnerProcess {
     Machine { image_tool: PathBuf },
     Daemon(Box<Daemon>),
 }
@@ -77,15 +77,19 @@ impl OpenDisk for QemuDisk {
         Ok(marks)
     }
 
-    async fn show(&self, mark: &str, base: Option<&str>) -> Result<Box<dyn Shown>, LaunchError> {
+    async fn show(
+        &self,
+        mark: &str,
+        base: Option<&str>,
+    ) -> Result<Box<dyn DiskExport>, LaunchError> {
         let node = self.node().await.map_err(LaunchError::Monitor)?;
-        let name = block_node::shown(&self.serial);
+        let name = block_node::export_name(&self.serial);
         let mut exported = node.name.clone();
         let mut actions = Vec::new();
         if !node.read_only {
-            actions = self.mark(&node, mark, base).await.map_err(LaunchError::Monitor)?;
+            actions = self.dirty_bitmap(&node, mark, base).await.map_err(LaunchError::Monitor)?;
         }
-        if let (Process::Machine { image_tool }, false) = (&self.process, node.read_only) {
+        if let (DiskOwnerProcess::Machine { image_tool }, false) = (&self.process, node.read_only) {
             self.add_scratch(image_tool, &node, &name).await?;
             let backup =
                 json!({ "job-id": name, "device": node.name, "target": name, "sync": "none" });
@@ -107,15 +111,15 @@ impl OpenDisk for QemuDisk {
         };
         show.await.map_err(LaunchError::Monitor)?;
         let connected = async {
-            let stream = sockets::connect(&self.run_directory, sockets::SHOWN).await?;
-            Client::open(stream, &name, since).await
+            let stream = sockets::connect(&self.run_directory, sockets::EXPORT).await?;
+            NbdClient::open(stream, &name, since).await
         };
         let shown = connected.await.map_err(LaunchError::io("read", &self.run_directory))?;
         Ok(Box::new(shown))
     }
 
     async fn hide(&self, marks: &[String]) -> Result<(), MonitorError> {
-        block_node::end(&self.monitor, &block_node::shown(&self.serial)).await?;
+        block_node::end(&self.monitor, &block_node::export_name(&self.serial)).await?;
         let node = self.node().await?;
         if !node.read_only {
             let marks: Vec<&str> = marks.iter().map(String::as_str).chain([SINCE]).collect();
@@ -129,7 +133,7 @@ impl OpenDisk for QemuDisk {
         target: &Path,
         tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError> {
-        let Process::Machine { image_tool } = &self.process else {
+        let DiskOwnerProcess::Machine { image_tool } = &self.process else {
             let reason = "the disk is not attached to a VM, so it cannot be mirrored".to_owned();
             let command = MIRROR.to_owned();
             return Err(LaunchError::Monitor(MonitorError::Refused { command, reason }));
@@ -137,10 +141,10 @@ impl OpenDisk for QemuDisk {
         let node = self.node().await.map_err(LaunchError::Monitor)?;
         let copy = node.copy(&self.serial);
         new_disk(image_tool, target, node.size).await?;
-        crate::disk_links::mirror_begins(&self.run_directory, &self.serial, target)
-            .map_err(LaunchError::io(
-                "record the mirror target for the keeper in", &self.run_directory))?;
-        let (file, direct) = direct::open(target, true).await?;
+        crate::disk_links::mirror_begins(&self.run_directory, &self.serial, target).map_err(
+            LaunchError::io("record the mirror target for the keeper in", &self.run_directory),
+        )?;
+        let (file, direct) = direct_io::open(target, true).await?;
         let begin = async {
             let path = self.monitor.give(&copy, file).await?;
             let content = command_line::volumes::content_of(&copy, true, path.as_ref(), direct);
@@ -153,50 +157,50 @@ impl OpenDisk for QemuDisk {
         };
         begin.await.map_err(LaunchError::Monitor)?;
         loop {
-            let mirror = Mirror::find(&self.monitor, &self.serial).await;
+            let mirror = MirrorJob::find(&self.monitor, &self.serial).await;
             let Some(mirror) = mirror.map_err(LaunchError::Monitor)? else {
-                return Err(LaunchError::Monitor(broke_off(None)));
+                return Err(LaunchError::Monitor(mirror_failed(None)));
             };
             tell(mirror.done, mirror.all);
             match mirror.state {
-                MirrorState::Copying => tokio::time::sleep(TELL).await,
+                MirrorState::Copying => tokio::time::sleep(PROGRESS_INTERVAL).await,
                 MirrorState::InStep => return Ok(()),
                 MirrorState::Over { error: Some(error) } if error.contains("No space left") => {
                     return Err(LaunchError::DatastoreFull(target.to_owned()));
                 }
                 MirrorState::Over { error } => {
-                    return Err(LaunchError::Monitor(broke_off(error)));
+                    return Err(LaunchError::Monitor(mirror_failed(error)));
                 }
             }
         }
     }
 
     async fn halt(&self) -> Result<(), MonitorError> {
-        if let Process::Daemon(_) = self.process {
+        if let DiskOwnerProcess::Daemon(_) = self.process {
             return Ok(());
         }
         self.monitor.execute("stop", Value::Null).await?;
-        match Mirror::find(&self.monitor, &self.serial).await?.map(|mirror| mirror.state) {
+        match MirrorJob::find(&self.monitor, &self.serial).await?.map(|mirror| mirror.state) {
             Some(MirrorState::InStep) => Ok(()),
-            Some(MirrorState::Copying) => Err(broke_off(None)),
-            Some(MirrorState::Over { error }) => Err(broke_off(error)),
+            Some(MirrorState::Copying) => Err(mirror_failed(None)),
+            Some(MirrorState::Over { error }) => Err(mirror_failed(error)),
             None => {
                 // Without a mirror `end_mirror` would not let the guest go on.
                 self.monitor.execute("cont", Value::Null).await?;
-                Err(broke_off(None))
+                Err(mirror_failed(None))
             }
         }
     }
 
     async fn end_mirror(&self, with_copy: bool) -> Result<(), MonitorError> {
-        if let Process::Daemon(_) = self.process {
+        if let DiskOwnerProcess::Daemon(_) = self.process {
             return Ok(());
         }
-        if let Some(mirror) = Mirror::find(&self.monitor, &self.serial).await? {
+        if let Some(mirror) = MirrorJob::find(&self.monitor, &self.serial).await? {
             match mirror.state {
                 MirrorState::Over { .. } => {}
                 MirrorState::Copying | MirrorState::InStep if with_copy => {
-                    self.hand_marks_over().await?;
+                    self.transfer_bitmaps().await?;
                     self.monitor.execute("job-complete", json!({ "id": self.serial })).await?;
                 }
                 MirrorState::Copying | MirrorState::InStep => {
@@ -204,10 +208,10 @@ impl OpenDisk for QemuDisk {
                     self.monitor.execute("block-job-cancel", arguments).await?;
                 }
             }
-            let error = Mirror::over(&self.monitor, &self.serial).await?;
+            let error = MirrorJob::over(&self.monitor, &self.serial).await?;
             if with_copy && error.is_some() {
                 // The guest stays halted: what it wrote from now on would be in the old disk alone.
-                return Err(broke_off(error));
+                return Err(mirror_failed(error));
             }
             crate::disk_links::mirror_ends(&self.run_directory, &self.serial, with_copy);
             // The job is dismissed last, for it tells the next node that the guest is still to go on.
@@ -224,15 +228,15 @@ impl OpenDisk for QemuDisk {
     }
 
     async fn close(&self) {
-        if let Process::Daemon(daemon) = &self.process {
+        if let DiskOwnerProcess::Daemon(daemon) = &self.process {
             daemon.close().await;
         }
     }
 }
 
 impl QemuDisk {
-    async fn node(&self) -> Result<Node, MonitorError> {
-        Node::of(&self.monitor, &self.serial).await
+    async fn node(&self) -> Result<BlockNode, MonitorError> {
+        BlockNode::of(&self.monitor, &self.serial).await
     }
 
     /// Has a snapshot taken or dropped, if it is there or not.
@@ -246,9 +250,9 @@ impl QemuDisk {
     }
 
     /// What sets a mark, and keeps what changed since `base` as it is now.
-    async fn mark(
+    async fn dirty_bitmap(
         &self,
-        node: &Node,
+        node: &BlockNode,
         mark: &str,
         base: Option<&str>,
     ) -> Result<Vec<Value>, MonitorError> {
@@ -281,7 +285,7 @@ impl QemuDisk {
     async fn add_scratch(
         &self,
         image_tool: &Path,
-        node: &Node,
+        node: &BlockNode,
         name: &str,
     ) -> Result<(), LaunchError> {
         let spool = self.run_directory.join(SPOOL);
@@ -304,28 +308,30 @@ impl QemuDisk {
     async fn serve(&self) -> Result<(), LaunchError> {
         let directory = &self.run_directory;
         let _turn = self.server.lock().await;
-        if sockets::connect(directory, sockets::SHOWN).await.is_ok() {
+        if sockets::connect(directory, sockets::EXPORT).await.is_ok() {
             return Ok(());
         }
         let mut commands = Vec::new();
         let address = match self.process {
-            Process::Machine { .. } => {
-                let listener = sockets::listen(directory, sockets::SHOWN);
+            DiskOwnerProcess::Machine { .. } => {
+                let listener = sockets::listen(directory, sockets::EXPORT);
                 let listener = listener.map_err(LaunchError::io("listen in", directory))?;
-                commands.push(Command::lend(sockets::SHOWN, listener));
-                json!({ "type": "fd", "data": { "str": sockets::SHOWN } })
+                commands.push(QmpCommand::lend(sockets::EXPORT, listener));
+                json!({ "type": "fd", "data": { "str": sockets::EXPORT } })
             }
             // It stands in its run directory.
-            Process::Daemon(_) => json!({ "type": "unix", "data": { "path": sockets::SHOWN } }),
+            DiskOwnerProcess::Daemon(_) => {
+                json!({ "type": "unix", "data": { "path": sockets::EXPORT } })
+            }
         };
-        commands.push(Command::new("nbd-server-start", json!({ "addr": address })));
+        commands.push(QmpCommand::new("nbd-server-start", json!({ "addr": address })));
         self.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)
     }
 
     /// Gives the copy the good marks of the disk.
-    async fn hand_marks_over(&self) -> Result<(), MonitorError> {
+    async fn transfer_bitmaps(&self) -> Result<(), MonitorError> {
         let node = self.node().await?;
-        let copy = Node::of_copy(&self.monitor, &node.copy(&self.serial)).await?;
+        let copy = BlockNode::of_copy(&self.monitor, &node.copy(&self.serial)).await?;
         for (mark, good) in &node.bitmaps {
             if !good {
                 continue;
@@ -346,8 +352,10 @@ impl QemuDisk {
     /// A daemon is given no files.
     async fn release(&self) -> Result<(), MonitorError> {
         match self.process {
-            Process::Machine { .. } => block_node::release(&self.monitor, &self.serial).await,
-            Process::Daemon(_) => Ok(()),
+            DiskOwnerProcess::Machine { .. } => {
+                block_node::release(&self.monitor, &self.serial).await
+            }
+            DiskOwnerProcess::Daemon(_) => Ok(()),
         }
     }
 }
@@ -355,10 +363,10 @@ impl QemuDisk {
 /// Has a machine that halted because a disk could not be written try it again. That disk may be a backup's
 /// scratch, so backups end first.
 pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
-    let shown = block_node::all_shown(monitor).await?;
+    let shown = block_node::all_exports(monitor).await?;
     for serial in &shown {
         tracing::warn!(disk = %serial, "aborted a backup because the VM could not write");
-        block_node::end(monitor, &block_node::shown(serial)).await?;
+        block_node::end(monitor, &block_node::export_name(serial)).await?;
     }
     monitor.execute("cont", Value::Null).await?;
     for serial in &shown {
@@ -393,7 +401,7 @@ async fn new_disk(image_tool: &Path, path: &Path, size: Bytes) -> Result<File, L
     Ok(file.map_err(LaunchError::io("open", path))?.into_std().await)
 }
 
-fn broke_off(error: Option<String>) -> MonitorError {
+fn mirror_failed(error: Option<String>) -> MonitorError {
     let reason = error.unwrap_or_else(|| "the disk copy is incomplete".to_owned());
     MonitorError::Refused { command: MIRROR.to_owned(), reason }
 }

@@ -84,8 +84,8 @@ impl QemuOptions {
         self.clones.spares.parent().unwrap_or(&self.state_directory)
     }
 
-    pub(super) fn makers(&self) -> delta::Makers {
-        delta::Makers {
+    pub(super) fn makers(&self) -> delta::DiskTools {
+        delta::DiskTools {
             image_tool: self.image_tool.clone(),
             format_tool: self.format_tool.clone(),
             scratch: self.state_directory.clone(),

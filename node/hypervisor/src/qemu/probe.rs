@@ -8,8 +8,8 @@
 //!
 //! The probe does not diagnose why KVM fails.
 
-use super::command_line::{self, Machine, Uplink};
-use super::confinement::Hold;
+use super::command_line::{self, MachineConfig, NetworkBackend};
+use super::confinement::ConfinementGuard;
 use super::jail::Jail;
 use super::{QemuOptions, launch, process};
 use crate::RunningVm as _;
@@ -29,9 +29,9 @@ const FAILURES: u32 = 2;
 
 /// A probe result and the conditions it is valid for.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Finding {
+struct KvmProbeResult {
     #[serde(flatten)]
-    grounds: Grounds,
+    grounds: KvmProbeKey,
     accelerator: Accelerator,
     /// Probes on the same grounds under which no guest came up.
     #[serde(default)]
@@ -40,26 +40,26 @@ struct Finding {
 
 /// The conditions that a cached result depends on.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Grounds {
+struct KvmProbeKey {
     boot_id: String,
     hypervisor: String,
     kernel: Stamp,
     initramfs: Stamp,
 }
 
-impl Finding {
+impl KvmProbeResult {
     /// With what the next probe finds on `grounds`.
-    fn next(before: Option<Finding>, grounds: Grounds, works: bool) -> Finding {
+    fn next(before: Option<KvmProbeResult>, grounds: KvmProbeKey, works: bool) -> KvmProbeResult {
         if works {
-            return Finding { grounds, accelerator: Accelerator::Kvm, failures: 0 };
+            return KvmProbeResult { grounds, accelerator: Accelerator::Kvm, failures: 0 };
         }
         let before = before.filter(|before| before.grounds == grounds);
         let failures = before.map_or(0, |before| before.failures) + 1;
-        Finding { grounds, accelerator: Accelerator::Tcg, failures }
+        KvmProbeResult { grounds, accelerator: Accelerator::Tcg, failures }
     }
 
     /// What needs no probe on `grounds`.
-    fn decided(&self, grounds: &Grounds) -> Option<Accelerator> {
+    fn decided(&self, grounds: &KvmProbeKey) -> Option<Accelerator> {
         let sure = self.accelerator == Accelerator::Kvm || self.failures >= FAILURES;
         (sure && self.grounds == *grounds).then_some(self.accelerator)
     }
@@ -75,7 +75,7 @@ struct Stamp {
 
 pub async fn accelerator(
     options: &QemuOptions,
-    machine: &Machine,
+    machine: &MachineConfig,
     jail: &Jail,
     version: &str,
 ) -> Accelerator {
@@ -83,20 +83,20 @@ pub async fn accelerator(
         return Accelerator::Tcg;
     }
     let file = options.state_directory.join(FILE);
-    let grounds = Grounds {
+    let grounds = KvmProbeKey {
         boot_id: process::boot_id().unwrap_or_default(),
         hypervisor: format!("{version} {}", machine.machine_type),
         kernel: stamp(&machine.kernel),
         initramfs: stamp(&machine.initramfs),
     };
-    let before = kept(&file);
+    let before = read_cached(&file);
     let decided = before.as_ref().and_then(|before| before.decided(&grounds));
     let accelerator = match decided {
         Some(accelerator) => accelerator,
         None => {
             let works = boots_under_kvm(options, machine, jail).await;
-            let finding = Finding::next(before, grounds, works);
-            if let Err(error) = keep(&file, &finding) {
+            let finding = KvmProbeResult::next(before, grounds, works);
+            if let Err(error) = write_cached(&file, &finding) {
                 // It costs a few seconds at the next start, no more.
                 tracing::warn!(file = %file.display(), %error,
                     "cannot cache the result of the KVM probe");
@@ -114,20 +114,21 @@ pub async fn accelerator(
     accelerator
 }
 
-async fn boots_under_kvm(options: &QemuOptions, machine: &Machine, jail: &Jail) -> bool {
+async fn boots_under_kvm(options: &QemuOptions, machine: &MachineConfig, jail: &Jail) -> bool {
     let run_directory =
         options.state_directory.join(format!("probe.{}", berth_node_base::randomness::word()));
     let answered = async {
         std::fs::create_dir_all(&run_directory).ok()?;
-        let machine = Machine { accelerator: Accelerator::Kvm, ..machine.clone() };
-        let entrance = jail.entrance(machine.user_network, Uplink::None, Default::default());
+        let machine = MachineConfig { accelerator: Accelerator::Kvm, ..machine.clone() };
+        let entrance =
+            jail.entrance(machine.user_network, NetworkBackend::None, Default::default());
         let words = |listeners| {
-            let mut words = command_line::probe_words(&machine, listeners);
+            let mut words = command_line::probe_arguments(&machine, listeners);
             jail.enter(&mut words);
             words
         };
         let (confined, limit) =
-            ((entrance, Hold::default()), LIMIT.max(options.deadlines.boot / 12));
+            ((entrance, ConfinementGuard::default()), LIMIT.max(options.deadlines.boot / 12));
         let vm =
             launch(&options.program, &run_directory, limit, confined, vec![], words).await.ok()?;
         let heard = tokio::time::timeout(limit, agent_answers(&vm)).await.is_ok_and(|heard| heard);
@@ -180,11 +181,11 @@ fn stamp(path: &Path) -> Stamp {
     }
 }
 
-fn kept(file: &Path) -> Option<Finding> {
+fn read_cached(file: &Path) -> Option<KvmProbeResult> {
     serde_json::from_slice(&std::fs::read(file).ok()?).ok()
 }
 
-fn keep(file: &PathBuf, finding: &Finding) -> std::io::Result<()> {
+fn write_cached(file: &PathBuf, finding: &KvmProbeResult) -> std::io::Result<()> {
     std::fs::write(file, serde_json::to_vec_pretty(finding)?)
 }
 
@@ -192,8 +193,8 @@ fn keep(file: &PathBuf, finding: &Finding) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    fn grounds(boot: &str) -> Grounds {
-        Grounds {
+    fn grounds(boot: &str) -> KvmProbeKey {
+        KvmProbeKey {
             boot_id: boot.to_owned(),
             hypervisor: "7.2".to_owned(),
             kernel: stamp(Path::new("/proc/self/exe")),
@@ -205,32 +206,32 @@ mod tests {
     fn a_finding_is_kept_until_something_changes() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join(FILE);
-        assert_eq!(kept(&file), None);
-        keep(&file, &Finding::next(None, grounds("a"), true)).unwrap();
-        let kept = kept(&file).unwrap();
+        assert_eq!(read_cached(&file), None);
+        write_cached(&file, &KvmProbeResult::next(None, grounds("a"), true)).unwrap();
+        let kept = read_cached(&file).unwrap();
         assert_eq!(kept.decided(&grounds("a")), Some(Accelerator::Kvm));
         assert_eq!(kept.decided(&grounds("b")), None);
     }
 
     #[test]
     fn one_guest_that_did_not_come_up_in_time_decides_nothing() {
-        let first = Finding::next(None, grounds("a"), false);
+        let first = KvmProbeResult::next(None, grounds("a"), false);
         assert_eq!((first.accelerator, first.decided(&grounds("a"))), (Accelerator::Tcg, None));
-        let second = Finding::next(Some(first), grounds("a"), false);
+        let second = KvmProbeResult::next(Some(first), grounds("a"), false);
         assert_eq!(second.decided(&grounds("a")), Some(Accelerator::Tcg));
         // It is another machine, as far as anybody knows.
-        let other = Finding::next(Some(second), grounds("b"), false);
+        let other = KvmProbeResult::next(Some(second), grounds("b"), false);
         assert_eq!(other.decided(&grounds("b")), None);
-        let works = Finding::next(Some(other), grounds("b"), true);
+        let works = KvmProbeResult::next(Some(other), grounds("b"), true);
         assert_eq!(works.decided(&grounds("b")), Some(Accelerator::Kvm));
     }
 
     #[test]
     fn a_no_of_a_node_that_did_not_count_is_asked_for_again() {
-        let finding = Finding::next(None, grounds("a"), false);
+        let finding = KvmProbeResult::next(None, grounds("a"), false);
         let mut json = serde_json::to_value(&finding).unwrap();
         json.as_object_mut().unwrap().remove("failures");
-        let before: Finding = serde_json::from_value(json).unwrap();
+        let before: KvmProbeResult = serde_json::from_value(json).unwrap();
         assert_eq!(before.decided(&grounds("a")), None);
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! The monitor connection is handled elsewhere.
 
-use super::confinement::Entrance;
+use super::confinement::ProcessConfinement;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities};
 use std::ffi::OsString;
@@ -24,14 +24,14 @@ use tokio::io::unix::AsyncFd;
 
 pub const PID_FILE: &str = "hypervisor.pid";
 /// What the process says on stdout and stderr.
-pub const WORDS_FILE: &str = "hypervisor.log";
+pub const OUTPUT_FILE: &str = "hypervisor.log";
 
 /// How nice a process is to others while nobody waits for it: it gets a tenth of what each of them does.
 const YIELDING: i32 = 10;
 /// Between attempts to say how nice a session is.
 const SAY_AGAIN: Duration = Duration::from_millis(50);
 /// Where memory runs out, the kernel ends it before all others.
-const FIRST_TO_GO: &str = "1000";
+const OOM_SCORE_ADJUST: &str = "1000";
 
 /// Steps of a start that a child names to its parent.
 const JOIN: u8 = 1;
@@ -40,7 +40,7 @@ const PART: u8 = 3;
 
 /// A process, alive or dead, that is verified to be this hypervisor.
 #[derive(Debug)]
-pub struct Process {
+pub struct QemuProcess {
     pid: u32,
     handle: AsyncFd<OwnedFd>,
 }
@@ -77,7 +77,7 @@ pub fn name(run_directory: &Path, name: &str) -> io::Result<()> {
 
 /// The same open file, for a hypervisor to inherit: its number is above those that the hypervisor opens while it
 /// begins, which then do not depend on what the node has open.
-pub fn out_of_the_way(file: impl std::os::fd::AsFd) -> io::Result<OwnedFd> {
+pub fn move_to_high_fd(file: impl std::os::fd::AsFd) -> io::Result<OwnedFd> {
     const LOWEST: i32 = 64;
     Ok(rustix::io::fcntl_dupfd_cloexec(file, LOWEST)?)
 }
@@ -89,9 +89,9 @@ pub fn spawn(
     words: &[OsString],
     run_directory: &Path,
     inherited: &[OwnedFd],
-    entrance: Entrance,
-) -> Result<Process, SpawnError> {
-    let output = File::options().append(true).create(true).open(run_directory.join(WORDS_FILE))?;
+    entrance: ProcessConfinement,
+) -> Result<QemuProcess, SpawnError> {
+    let output = File::options().append(true).create(true).open(run_directory.join(OUTPUT_FILE))?;
     let mut pid_file = File::create(run_directory.join(PID_FILE))?;
     writeln!(pid_file, "{}", boot_id()?)?;
     let inherited: Vec<i32> = inherited.iter().map(|fd| fd.as_raw_fd()).collect();
@@ -126,13 +126,14 @@ pub fn spawn(
             let _ = rustix::thread::disable_transparent_huge_pages(true);
         }
         if let Some(namespaces) = entrance.apart
-            && let Err(error) = super::jail::part(namespaces, entrance.null_mount.as_deref())
+            && let Err(error) =
+                super::jail::unshare_namespaces(namespaces, entrance.null_mount.as_deref())
         {
             rustix::io::write(&tell, &[PART])?;
             return Err(error.into());
         }
         if let Some(descriptor) = entrance.pretended_holes {
-            super::clones::giving_back::pretend_holes(descriptor)?;
+            super::clones::memory_release::stub_fallocate(descriptor)?;
         }
         rustix::process::setsid()?;
         for fd in &inherited {
@@ -166,7 +167,7 @@ pub fn spawn(
         }
     })?;
     // Not waited for by pid but through the pidfd, as is a process that an earlier node started.
-    let process = Process::open(child.id())?;
+    let process = QemuProcess::open(child.id())?;
     // It must not inherit the node's protection from the OOM killer. Raising the score needs no right, and
     // fails only if the process has ended.
     let _ = process.matter();
@@ -184,9 +185,9 @@ fn keep_only(rights: CapabilitySet) -> rustix::io::Result<()> {
 
 /// The process that an earlier node started here under `name`, or that was given to this run directory, if
 /// it still lives.
-pub fn find(run_directory: &Path, name: &str) -> io::Result<Option<Process>> {
+pub fn find(run_directory: &Path, name: &str) -> io::Result<Option<QemuProcess>> {
     let Some((pid, handle)) = found(run_directory, name)? else { return Ok(None) };
-    Ok(Some(Process { pid, handle: berth_node_base::readiness::register(handle)? }))
+    Ok(Some(QemuProcess { pid, handle: berth_node_base::readiness::register(handle)? }))
 }
 
 /// Kills what [`find`] would find, and waits until it is gone if it is our child, which takes milliseconds;
@@ -232,9 +233,9 @@ pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedF
     Ok(ours.then_some((pid, handle)))
 }
 
-impl Process {
-    fn open(pid: u32) -> io::Result<Process> {
-        Ok(Process { pid, handle: berth_node_base::readiness::register(handle_of(pid)?)? })
+impl QemuProcess {
+    fn open(pid: u32) -> io::Result<QemuProcess> {
+        Ok(QemuProcess { pid, handle: berth_node_base::readiness::register(handle_of(pid)?)? })
     }
 
     pub fn pid(&self) -> u32 {
@@ -262,7 +263,7 @@ impl Process {
 
     /// It leaves the processors to whatever somebody waits for.
     pub fn yield_processors(&self) {
-        if let Err(error) = self.be_nice(YIELDING) {
+        if let Err(error) = self.lower_priority(YIELDING) {
             tracing::debug!(pid = self.pid, %error, "cannot lower the priority of a spare VM");
         }
     }
@@ -270,7 +271,7 @@ impl Process {
     /// From now on it is as important as any other.
     pub async fn stop_yielding(&self) -> io::Result<()> {
         // Of nodes without all rights, the kernel hears ten a second in all.
-        while let Err(error) = self.be_nice(0) {
+        while let Err(error) = self.lower_priority(0) {
             if error.kind() != io::ErrorKind::WouldBlock {
                 return Err(error);
             }
@@ -281,7 +282,7 @@ impl Process {
 
     /// Where the kernel groups processes by session, a thread is nice only to those of its own, and it is the
     /// session that is nice to others.
-    fn be_nice(&self, nice: i32) -> io::Result<()> {
+    fn lower_priority(&self, nice: i32) -> io::Result<()> {
         use io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
         // Who has not this right could not take it back.
         if capabilities(None)?.effective.contains(CapabilitySet::SYS_NICE) {
@@ -305,7 +306,7 @@ impl Process {
 
     /// Where the host's memory runs out it makes way for all others, until it matters.
     pub fn give_way(&self) {
-        if let Err(error) = fs::write(oom_score(self.pid), FIRST_TO_GO) {
+        if let Err(error) = fs::write(oom_score(self.pid), OOM_SCORE_ADJUST) {
             tracing::debug!(pid = self.pid, %error, "cannot raise the OOM score of a spare VM");
         }
     }
@@ -381,7 +382,7 @@ mod tests {
             words[1] = format!("read line </proc/self/fd/{}", reader.as_raw_fd()).into();
             words
         };
-        let (shell, entrance) = (Path::new("/bin/sh"), Entrance::default());
+        let (shell, entrance) = (Path::new("/bin/sh"), ProcessConfinement::default());
         let process = spawn(shell, &words, directory.path(), &[reader], entrance).unwrap();
         // The name is on the command line only once the program is loaded, which spawn awaits.
         let found = find(directory.path(), "berth-abc-1").unwrap().unwrap();
@@ -397,13 +398,14 @@ mod tests {
     async fn what_a_process_cannot_be_put_into_is_told_apart() {
         let directory = tempfile::tempdir().unwrap();
         let start = |entrance| spawn(Path::new("true"), &[], directory.path(), &[], entrance);
-        let nowhere = Entrance { processors: Some(CpuSet::new()), ..Entrance::default() };
+        let nowhere =
+            ProcessConfinement { processors: Some(CpuSet::new()), ..ProcessConfinement::default() };
         assert!(matches!(start(nowhere), Err(SpawnError::Bind(_))));
         let closed = File::open("/dev/null").unwrap();
-        let closed = Entrance { doors: vec![closed], ..Entrance::default() };
+        let closed = ProcessConfinement { doors: vec![closed], ..ProcessConfinement::default() };
         assert!(matches!(start(closed), Err(SpawnError::Join(_))));
         let absent = Path::new("/no/such/program");
-        let absent = spawn(absent, &[], directory.path(), &[], Entrance::default());
+        let absent = spawn(absent, &[], directory.path(), &[], ProcessConfinement::default());
         assert!(matches!(absent, Err(SpawnError::Io(_))));
     }
 
@@ -411,12 +413,13 @@ mod tests {
     async fn memory_is_taken_from_a_spare_first_until_it_matters() {
         let directory = tempfile::tempdir().unwrap();
         let words = [OsString::from("100")];
-        let started = spawn(Path::new("sleep"), &words, directory.path(), &[], Entrance::default());
+        let started =
+            spawn(Path::new("sleep"), &words, directory.path(), &[], ProcessConfinement::default());
         let process = started.unwrap();
         let score = || fs::read_to_string(oom_score(process.pid())).unwrap();
         let before = score();
         process.give_way();
-        assert_eq!(score().trim(), FIRST_TO_GO);
+        assert_eq!(score().trim(), OOM_SCORE_ADJUST);
         process.matter().unwrap();
         assert_eq!(score(), before);
         process.end().await;
@@ -426,7 +429,8 @@ mod tests {
     async fn a_spare_is_nice_to_other_sessions_too_until_it_matters() {
         let directory = tempfile::tempdir().unwrap();
         let words = [OsString::from("100")];
-        let started = spawn(Path::new("sleep"), &words, directory.path(), &[], Entrance::default());
+        let started =
+            spawn(Path::new("sleep"), &words, directory.path(), &[], ProcessConfinement::default());
         let process = started.unwrap();
         let check = |nice: i32| {
             let pid = i32::try_from(process.pid()).ok().and_then(Pid::from_raw);
@@ -447,7 +451,7 @@ mod tests {
     async fn a_program_keeps_the_small_pages_that_it_was_started_with() {
         let directory = tempfile::tempdir().unwrap();
         let words = [OsString::from("100")];
-        let entrance = Entrance { small_pages: true, ..Entrance::default() };
+        let entrance = ProcessConfinement { small_pages: true, ..ProcessConfinement::default() };
         let started = spawn(Path::new("sleep"), &words, directory.path(), &[], entrance);
         let process = started.unwrap();
         let status = fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();

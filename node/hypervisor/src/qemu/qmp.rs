@@ -37,36 +37,36 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(60);
 
 /// The result of a command.
-type Answer = Result<Value, MonitorError>;
+type QmpResponse = Result<Value, MonitorError>;
 
 /// A QMP command.
 #[derive(Debug)]
-pub struct Command {
+pub struct QmpCommand {
     name: String,
     arguments: Value,
     /// Goes with it, open.
     file: Option<OwnedFd>,
 }
 
-impl Command {
-    pub fn new(name: &str, arguments: Value) -> Command {
-        Command { name: name.to_owned(), arguments, file: None }
+impl QmpCommand {
+    pub fn new(name: &str, arguments: Value) -> QmpCommand {
+        QmpCommand { name: name.to_owned(), arguments, file: None }
     }
 
     /// Gives it an open file, which it then finds as `/dev/fdset/<number>`.
-    pub fn give(number: u32, file: impl Into<OwnedFd>) -> Command {
+    pub fn give(number: u32, file: impl Into<OwnedFd>) -> QmpCommand {
         let arguments = json!({ "fdset-id": number });
-        Command { name: "add-fd".to_owned(), arguments, file: Some(file.into()) }
+        QmpCommand { name: "add-fd".to_owned(), arguments, file: Some(file.into()) }
     }
 
     /// Gives it an open socket, which it then knows as `name`.
-    pub fn lend(name: &str, socket: impl Into<OwnedFd>) -> Command {
+    pub fn lend(name: &str, socket: impl Into<OwnedFd>) -> QmpCommand {
         let arguments = json!({ "fdname": name });
-        Command { name: "getfd".to_owned(), arguments, file: Some(socket.into()) }
+        QmpCommand { name: "getfd".to_owned(), arguments, file: Some(socket.into()) }
     }
 
     /// Of a file that is given: says what it is for, see `block_node::release`.
-    pub fn meant_for(mut self, node: &str) -> Command {
+    pub fn meant_for(mut self, node: &str) -> QmpCommand {
         self.arguments["opaque"] = node.into();
         self
     }
@@ -77,16 +77,16 @@ impl Command {
 }
 
 /// A queued command and the file descriptor to send with it.
-struct Order {
+struct QmpRequest {
     document: Value,
     file: Option<OwnedFd>,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<QmpResponse>,
 }
 
 /// A connection. It ends when the last clone is dropped or QEMU closes it.
 #[derive(Clone, Debug)]
 pub struct Monitor {
-    commands: mpsc::Sender<Order>,
+    commands: mpsc::Sender<QmpRequest>,
     shutdown: watch::Receiver<Option<Shutdown>>,
     migration: watch::Receiver<String>,
     halted_at: watch::Receiver<Timestamp>,
@@ -109,7 +109,7 @@ impl Monitor {
                 .await
                 .map_err(MonitorError::Io)?;
             let (read, mut write) = stream.into_split();
-            let mut lines = Lines::new(read);
+            let mut lines = QmpLines::new(read);
             let greeting = lines.next().await?;
             if greeting.get("QMP").is_none() {
                 return Err(malformed(&greeting.to_string()));
@@ -127,7 +127,7 @@ impl Monitor {
         });
         let (lines, write) = greeted.await.map_err(|_| MonitorError::Silent(limit))??;
         let (commands, orders) = mpsc::channel(16);
-        let (heard, shutdown, migration) = Heard::new();
+        let (heard, shutdown, migration) = QmpInbox::new();
         let (halted_at, failed_disks) =
             (heard.halted_at.subscribe(), heard.failed_disks.subscribe());
         tokio::spawn(serve(lines, write, orders, heard));
@@ -136,14 +136,14 @@ impl Monitor {
     }
 
     /// Executes one command.
-    pub async fn execute(&self, command: &str, arguments: Value) -> Answer {
-        self.order(Command::new(command, arguments)).await
+    pub async fn execute(&self, command: &str, arguments: Value) -> QmpResponse {
+        self.order(QmpCommand::new(command, arguments)).await
     }
 
     /// Gives it an open file for this node; answers under which path it finds that.
     pub async fn give(&self, node: &str, file: impl Into<OwnedFd>) -> Result<String, MonitorError> {
         let (name, arguments) = ("add-fd".to_owned(), json!({}));
-        let command = Command { name, arguments, file: Some(file.into()) }.meant_for(node);
+        let command = QmpCommand { name, arguments, file: Some(file.into()) }.meant_for(node);
         let given = self.order(command).await?;
         match given.get("fdset-id").and_then(Value::as_u64) {
             Some(number) => Ok(format!("/dev/fdset/{number}")),
@@ -151,9 +151,9 @@ impl Monitor {
         }
     }
 
-    async fn order(&self, command: Command) -> Answer {
+    async fn order(&self, command: QmpCommand) -> QmpResponse {
         let limit = command.limit().max(self.answer_timeout);
-        let Command { name, arguments, file } = command;
+        let QmpCommand { name, arguments, file } = command;
         let mut document = json!({ "execute": name });
         if !arguments.is_null() {
             document["arguments"] = arguments;
@@ -161,7 +161,7 @@ impl Monitor {
         let (answer, answered) = oneshot::channel();
         let executed = tokio::time::timeout(limit, async {
             self.commands
-                .send(Order { document, file, answer })
+                .send(QmpRequest { document, file, answer })
                 .await
                 .map_err(|_| MonitorError::Closed)?;
             answered.await.map_err(|_| MonitorError::Closed)?
@@ -177,7 +177,7 @@ impl Monitor {
 
     /// Executes commands in their order without waiting in between. All are executed, whatever becomes of
     /// one; the first trouble is told.
-    pub async fn execute_all(&self, commands: Vec<Command>) -> Result<(), MonitorError> {
+    pub async fn execute_all(&self, commands: Vec<QmpCommand>) -> Result<(), MonitorError> {
         let all = commands.into_iter().map(|command| self.order(command));
         let answers = futures_util::future::join_all(all).await;
         answers.into_iter().try_for_each(|answer| answer.map(drop))
@@ -260,25 +260,25 @@ fn quoted(said: &str) -> String {
 }
 
 /// The destinations of responses and events.
-struct Heard {
+struct QmpInbox {
     /// Whoever waits for an answer, the longest first.
-    waiting: VecDeque<oneshot::Sender<Answer>>,
+    waiting: VecDeque<oneshot::Sender<QmpResponse>>,
     shutdown: watch::Sender<Option<Shutdown>>,
     migration: watch::Sender<String>,
     halted_at: watch::Sender<Timestamp>,
     failed_disks: watch::Sender<BTreeSet<String>>,
 }
 
-impl Heard {
-    fn new() -> (Heard, watch::Receiver<Option<Shutdown>>, watch::Receiver<String>) {
+impl QmpInbox {
+    fn new() -> (QmpInbox, watch::Receiver<Option<Shutdown>>, watch::Receiver<String>) {
         let (shutdown, ended) = watch::channel(None);
         let (migration, moved) = watch::channel(String::new());
         let halted_at = watch::Sender::new(Timestamp(0));
         let (waiting, failed_disks) = Default::default();
-        (Heard { waiting, shutdown, migration, halted_at, failed_disks }, ended, moved)
+        (QmpInbox { waiting, shutdown, migration, halted_at, failed_disks }, ended, moved)
     }
 
-    fn hear(&mut self, mut line: Value) {
+    fn dispatch(&mut self, mut line: Value) {
         if let Some(value) = line.get_mut("return") {
             if let Some(answer) = self.waiting.pop_front() {
                 // Nobody waits any more where the time limit struck.
@@ -320,15 +320,15 @@ impl Heard {
 
 /// Owns the connection. Answers come in the order of the commands.
 async fn serve(
-    mut lines: Lines<OwnedReadHalf>,
+    mut lines: QmpLines<OwnedReadHalf>,
     mut write: OwnedWriteHalf,
-    mut orders: mpsc::Receiver<Order>,
-    mut heard: Heard,
+    mut orders: mpsc::Receiver<QmpRequest>,
+    mut heard: QmpInbox,
 ) {
     loop {
         tokio::select! {
             order = orders.recv() => {
-                let Some(Order { document, file, answer }) = order else { return };
+                let Some(QmpRequest { document, file, answer }) = order else { return };
                 heard.waiting.push_back(answer);
                 let sent = match file {
                     Some(file) => send_with(&write, &document, file).await,
@@ -340,7 +340,7 @@ async fn serve(
             }
             line = lines.next() => {
                 let Ok(line) = line else { return };
-                heard.hear(line);
+                heard.dispatch(line);
             }
         }
     }
@@ -377,14 +377,14 @@ async fn send_with(
 }
 
 /// A reader of JSON lines. `next` is cancellation-safe, because partial input stays in `line`.
-struct Lines<R> {
+struct QmpLines<R> {
     read: BufReader<R>,
     line: Vec<u8>,
 }
 
-impl<R: AsyncRead + Unpin> Lines<R> {
-    fn new(read: R) -> Lines<R> {
-        Lines { read: BufReader::new(read), line: Vec::new() }
+impl<R: AsyncRead + Unpin> QmpLines<R> {
+    fn new(read: R) -> QmpLines<R> {
+        QmpLines { read: BufReader::new(read), line: Vec::new() }
     }
 
     async fn next(&mut self) -> Result<Value, MonitorError> {
@@ -485,7 +485,7 @@ mod tests {
 /// A guest may have taken its hypervisor over.
 #[cfg(test)]
 mod parsers {
-    use super::super::block_node::Node;
+    use super::super::block_node::BlockNode;
     use super::*;
     use berth_fuzz::Fuzz;
     use futures_util::FutureExt as _;
@@ -504,19 +504,19 @@ mod parsers {
     fn what_a_hypervisor_says() {
         let words = ["\n", "null", "-1", "1e999", "[[[[", "{\"\":", "\"return\"", "\"event\""];
         Fuzz::new([SAID.into()]).with_words(&words).run(|input| {
-            let (mut lines, (mut heard, _ended, _moved)) = (Lines::new(input), Heard::new());
+            let (mut lines, (mut heard, _ended, _moved)) = (QmpLines::new(input), QmpInbox::new());
             loop {
                 let (answer, mut answered) = oneshot::channel();
                 heard.waiting.push_back(answer);
                 match lines.next().now_or_never().expect("all of it is there") {
-                    Ok(line) => heard.hear(line),
+                    Ok(line) => heard.dispatch(line),
                     Err(MonitorError::Closed) => return Ok(()),
                     Err(error) => return Err(error),
                 }
                 // Whichever was asked for.
                 let understood = match answered.try_recv() {
                     Ok(Ok(value)) => {
-                        let disks = Node::read(&value, "disk").err();
+                        let disks = BlockNode::read(&value, "disk").err();
                         [status(&value).err(), vcpu_threads(&value).err(), disks]
                     }
                     Ok(Err(refused)) => [Some(refused), None, None],
@@ -532,8 +532,8 @@ mod parsers {
     #[test]
     fn a_full_disk_has_not_failed() {
         let failed = |reason: &str| {
-            let (mut heard, ..) = Heard::new();
-            heard.hear(
+            let (mut heard, ..) = QmpInbox::new();
+            heard.dispatch(
                 json!({"event": "BLOCK_IO_ERROR", "data": {"reason": reason, "node-name": "v1"}}),
             );
             heard.failed_disks.borrow().contains("v1")

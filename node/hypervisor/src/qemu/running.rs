@@ -1,14 +1,14 @@
 //! A running QEMU process with its monitor and sockets, whether launched or adopted.
 
-use super::block_node::Node;
-use super::confinement::Hold;
+use super::block_node::BlockNode;
+use super::confinement::ConfinementGuard;
 use super::open_disk::{self, QemuDisk};
-use super::process::{self, Process};
+use super::process::{self, QemuProcess};
 use super::qmp::Monitor;
-use super::{MONITOR_LIMIT, cable, nfs, program, sockets, volumes};
+use super::{MONITOR_LIMIT, nfs, nic_socket, program, sockets, volumes};
 use crate::{
-    CONSOLE_FILE, Ended, GuestStream, LaunchPlan, MonitorError, OpenDisk, ProcessUsage, RunningVm,
-    VolumeDisk, until_ended,
+    CONSOLE_FILE, GuestStream, LaunchPlan, MonitorError, OpenDisk, ProcessEnd, ProcessUsage,
+    RunningVm, VolumeDisk, until_ended,
 };
 use berth_model::{Bytes, VolumeId};
 use rustix::process::Signal;
@@ -23,11 +23,11 @@ pub const ORDERLY_END: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct QemuVm {
-    process: Arc<Process>,
+    process: Arc<QemuProcess>,
     /// `None` if it did not answer when it was last tried.
     monitor: Mutex<Option<Monitor>>,
     run_directory: PathBuf,
-    ended: watch::Receiver<Option<Ended>>,
+    ended: watch::Receiver<Option<ProcessEnd>>,
     image_tool: PathBuf,
     cable: Option<String>,
     /// See [`QemuDisk::server`].
@@ -40,10 +40,10 @@ impl QemuVm {
     /// Must be called on a tokio runtime: a task there waits for the process's end.
     /// Then it gives up what `hold` stands for, before anybody hears of the end.
     pub fn new(
-        process: Process,
+        process: QemuProcess,
         monitor: Option<Monitor>,
         run_directory: &Path,
-        hold: Hold,
+        hold: ConfinementGuard,
     ) -> QemuVm {
         let process = Arc::new(process);
         let (tell, ended) = watch::channel(None);
@@ -57,7 +57,10 @@ impl QemuVm {
                 hold.release().await;
                 let shutdown = heard.and_then(|heard| *heard.borrow());
                 let by_guest = shutdown.is_some_and(|shutdown| shutdown.by_guest);
-                tell.send_replace(Some(Ended { by_guest, last_words: last_words(&run_directory) }));
+                tell.send_replace(Some(ProcessEnd {
+                    by_guest,
+                    last_words: output_tail(&run_directory),
+                }));
             }
         });
         let monitor = Mutex::new(monitor);
@@ -67,7 +70,7 @@ impl QemuVm {
             run_directory: run_directory.to_owned(),
             ended,
             image_tool: "qemu-img".into(),
-            cable: cable::word_in(run_directory),
+            cable: nic_socket::socket_id_in(run_directory),
             server: Arc::default(),
             disk_check: Arc::default(),
         }
@@ -102,8 +105,8 @@ impl QemuVm {
 }
 
 /// What QEMU said, and what the guest's kernel said, last.
-pub fn last_words(run_directory: &Path) -> String {
-    let hypervisor = program::last_lines_of(&run_directory.join(process::WORDS_FILE), 3);
+pub fn output_tail(run_directory: &Path) -> String {
+    let hypervisor = program::last_lines_of(&run_directory.join(process::OUTPUT_FILE), 3);
     let console = program::last_lines_of(&run_directory.join(CONSOLE_FILE), 3);
     match (hypervisor.is_empty(), console.is_empty()) {
         (true, true) => String::new(),
@@ -119,7 +122,7 @@ impl RunningVm for QemuVm {
         Ok(Box::new(sockets::connect(&self.run_directory, sockets::AGENT).await?))
     }
 
-    async fn ended(&self) -> Ended {
+    async fn ended(&self) -> ProcessEnd {
         until_ended(self.ended.clone()).await
     }
 
@@ -204,7 +207,7 @@ impl RunningVm for QemuVm {
 
     async fn disk(&self, volume: VolumeId) -> Result<Option<Box<dyn OpenDisk>>, MonitorError> {
         let (monitor, serial) = (self.monitor().await?, volume.serial());
-        if Node::find(&monitor, &serial).await?.is_none() {
+        if BlockNode::find(&monitor, &serial).await?.is_none() {
             return Ok(None);
         }
         Ok(Some(Box::new(QemuDisk {
@@ -212,7 +215,7 @@ impl RunningVm for QemuVm {
             run_directory: self.run_directory.clone(),
             serial,
             server: self.server.clone(),
-            process: open_disk::Process::Machine { image_tool: self.image_tool.clone() },
+            process: open_disk::DiskOwnerProcess::Machine { image_tool: self.image_tool.clone() },
         })))
     }
 }

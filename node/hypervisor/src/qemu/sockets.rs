@@ -14,7 +14,7 @@ pub const AGENT: &str = "agent.sock";
 pub const MONITOR: &str = "monitor.sock";
 pub const DEBUG_MONITOR: &str = "debug-monitor.sock";
 /// Where disks are shown.
-pub const SHOWN: &str = "shown.sock";
+pub const EXPORT: &str = "shown.sock";
 
 /// Binds `name` in `directory` anew.
 pub fn listen(directory: &Path, name: &str) -> io::Result<OwnedFd> {

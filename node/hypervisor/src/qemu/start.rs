@@ -2,9 +2,9 @@
 //! errors.
 
 use super::super::{LaunchError, LaunchPlan, MonitorError, VolumeDisk};
-use super::command_line::Listeners;
-use super::confinement::{Binding, Entrance, Hold};
-use super::process::{self, Process, SpawnError};
+use super::command_line::ListenerFds;
+use super::confinement::{ConfinementGuard, NumaBinding, ProcessConfinement};
+use super::process::{self, QemuProcess, SpawnError};
 use super::qmp::Monitor;
 use super::running::QemuVm;
 use super::{delta, nfs, program, sockets, volumes};
@@ -23,9 +23,9 @@ pub(super) async fn launch(
     program: &Path,
     run_directory: &Path,
     limit: Duration,
-    (entrance, hold): (Entrance, Hold),
+    (entrance, hold): (ProcessConfinement, ConfinementGuard),
     files: Vec<OwnedFd>,
-    words: impl FnOnce(Listeners) -> Vec<OsString>,
+    words: impl FnOnce(ListenerFds) -> Vec<OsString>,
 ) -> Result<QemuVm, LaunchError> {
     match start(program, run_directory, limit, entrance, files, words).await {
         Ok((process, monitor)) => Ok(QemuVm::new(process, Some(monitor), run_directory, hold)),
@@ -41,17 +41,17 @@ pub(super) async fn start(
     program: &Path,
     run_directory: &Path,
     limit: Duration,
-    entrance: Entrance,
+    entrance: ProcessConfinement,
     files: Vec<OwnedFd>,
-    words: impl FnOnce(Listeners) -> Vec<OsString>,
-) -> Result<(Process, Monitor), LaunchError> {
+    words: impl FnOnce(ListenerFds) -> Vec<OsString>,
+) -> Result<(QemuProcess, Monitor), LaunchError> {
     let listen = |name| {
-        let socket = sockets::listen(run_directory, name).and_then(process::out_of_the_way);
+        let socket = sockets::listen(run_directory, name).and_then(process::move_to_high_fd);
         socket.map_err(LaunchError::io("listen in", run_directory))
     };
     let mut inherited =
         vec![listen(sockets::AGENT)?, listen(sockets::MONITOR)?, listen(sockets::DEBUG_MONITOR)?];
-    let listeners = Listeners {
+    let listeners = ListenerFds {
         agent: inherited[0].as_raw_fd(),
         monitor: inherited[1].as_raw_fd(),
         debug_monitor: inherited[2].as_raw_fd(),
@@ -74,7 +74,7 @@ pub(super) async fn start(
                 tracing::error!(pid = process.pid(), %error, "cannot kill the hypervisor");
             }
             process.ended().await;
-            let last_words = program::last_lines_of(&run_directory.join(process::WORDS_FILE), 3);
+            let last_words = program::last_lines_of(&run_directory.join(process::OUTPUT_FILE), 3);
             Err(match trouble {
                 Some(MonitorError::Closed | MonitorError::Io(_)) | None => {
                     LaunchError::NotStarted { last_words }
@@ -87,7 +87,7 @@ pub(super) async fn start(
 
 /// A clone whose node died just after it became this run's is still halted. So is a machine whose volume was being
 /// moved: until its job goes on, what it writes goes to both disks.
-pub(super) async fn go_on(monitor: &Monitor) {
+pub(super) async fn resume_guest(monitor: &Monitor) {
     if monitor.status().await.is_ok_and(|status| status == "paused")
         && let Err(error) = monitor.execute("cont", serde_json::Value::Null).await
     {
@@ -132,7 +132,7 @@ pub(super) async fn require_base(plan: &LaunchPlan) -> Result<(), LaunchError> {
 /// memory is.
 pub(super) async fn fit(
     vm: &QemuVm,
-    binding: Option<&Binding>,
+    binding: Option<&NumaBinding>,
     plan: &LaunchPlan,
     growing: &[VolumeDisk],
 ) -> Result<(), LaunchError> {
@@ -162,9 +162,9 @@ fn not_spawned(error: SpawnError, program: &Path, run_directory: &Path) -> Launc
         SpawnError::Join(error) => LaunchError::NotStarted {
             last_words: format!("cannot join the control group: {error}"),
         },
-        SpawnError::Part(error) => LaunchError::NotStarted {
-            last_words: format!("cannot create namespaces: {error}"),
-        },
+        SpawnError::Part(error) => {
+            LaunchError::NotStarted { last_words: format!("cannot create namespaces: {error}") }
+        }
     }
 }
 

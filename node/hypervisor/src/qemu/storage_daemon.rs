@@ -12,13 +12,13 @@
 //! The daemon cannot switch to another user, so a disk's header is checked before the disk is
 //! opened.
 
-use super::command_line::{self, Uplink, UserNetwork};
-use super::confinement::{self, Entrance};
+use super::command_line::{self, NetworkBackend, UserNetwork};
+use super::confinement::{self, ProcessConfinement};
 use super::jail::Jail;
-use super::open_disk::{Process, QemuDisk};
+use super::open_disk::{DiskOwnerProcess, QemuDisk};
 use super::running::{ORDERLY_END, QemuVm};
 use super::start::{distrust, in_use, launch};
-use super::{MONITOR_LIMIT, QemuOptions, direct, process};
+use super::{MONITOR_LIMIT, QemuOptions, direct_io, process};
 use crate::{LaunchError, RunningVm as _, VolumeDisk};
 use rustix::process::Signal;
 use rustix::thread::CapabilitySet;
@@ -55,7 +55,7 @@ pub async fn open(
     disk: &VolumeDisk,
 ) -> Result<QemuDisk, LaunchError> {
     distrust(vec![disk.path()]).await?;
-    let (_, direct) = direct::open(&disk.path(), disk.writes).await?;
+    let (_, direct) = direct_io::open(&disk.path(), disk.writes).await?;
     let name = disk.volume.id.to_string();
     let directory = directories(options.run_directory()).join(&name);
     let left = process::find(&directory, &name);
@@ -64,12 +64,12 @@ pub async fn open(
     }
     remove(&directory);
     fs::create_dir_all(&directory).map_err(LaunchError::io("make", &directory))?;
-    let apart = jail.apart(UserNetwork::Restricted, Uplink::None);
+    let apart = jail.apart(UserNetwork::Restricted, NetworkBackend::None);
     // One that was dropped may still be on its way out of the last group.
     let group = format!("berth-volume-{name}-{}", berth_node_base::randomness::word());
     let (entrance, hold) = options.confiner.confine_disk_daemon(group, &directory).await?;
     let rights = Some(CapabilitySet::DAC_OVERRIDE);
-    let confined = (Entrance { apart, rights, ..entrance }, hold);
+    let confined = (ProcessConfinement { apart, rights, ..entrance }, hold);
     let started =
         launch(&options.storage_daemon, &directory, MONITOR_LIMIT, confined, vec![], |listeners| {
             command_line::volumes::storage_daemon(disk, direct, listeners)
@@ -81,7 +81,7 @@ pub async fn open(
         run_directory: directory,
         serial: disk.volume.id.serial(),
         server: Default::default(),
-        process: Process::Daemon(Box::new(daemon)),
+        process: DiskOwnerProcess::Daemon(Box::new(daemon)),
     })
 }
 
@@ -124,7 +124,7 @@ fn remove(directory: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::confinement::{Confiner, Groups, GroupsOptions};
+    use super::super::confinement::{Cgroups, CgroupsOptions, Confiner};
     use super::super::volumes;
     use super::*;
     use crate::OpenDisk as _;
@@ -140,13 +140,13 @@ mod tests {
     #[test]
     fn it_has_one_right_and_a_group_that_goes_with_it_whichever_node_ends_it() {
         let root = tempfile::tempdir().unwrap();
-        let groups = GroupsOptions {
+        let groups = CgroupsOptions {
             parent: "/".into(),
             host_name: "disk-test".to_owned(),
             host: HostId::from_bytes(rand::random()),
             memory: Bytes::gib(1),
         };
-        let groups = Arc::new(Groups::open(&groups).unwrap());
+        let groups = Arc::new(Cgroups::open(&groups).unwrap());
         let mut options = QemuOptions::new(PathBuf::new(), root.path().into());
         options.confiner = Confiner::new(Ok(groups.clone()), None);
         let jail = options.jail("7.2").unwrap();

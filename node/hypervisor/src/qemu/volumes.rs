@@ -12,8 +12,8 @@
 //!
 //! Deletion and access control are handled elsewhere.
 
-use super::block_node::{Node, snapshot};
-use super::delta::{self, Makers};
+use super::block_node::{BlockNode, snapshot};
+use super::delta::{self, DiskTools};
 use super::qmp::Monitor;
 use super::{command_line, in_use, program};
 use crate::{LaunchError, MonitorError, VolumeDisk};
@@ -27,7 +27,7 @@ use std::path::Path;
 const LABEL: &str = "volume";
 
 /// Makes those that nobody had before.
-pub async fn make(makers: &Makers, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
+pub async fn make(makers: &DiskTools, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
     for disk in disks {
         let path = disk.path();
         match disk.volume.state {
@@ -42,7 +42,7 @@ pub async fn make(makers: &Makers, disks: &[VolumeDisk]) -> Result<(), LaunchErr
 }
 
 /// Also finishes what a start that was cut short has left.
-async fn make_one(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
+async fn make_one(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let made = if delta::exists(path).await? { Ok(()) } else { fill(makers, disk, path).await };
     delta::tidy(path, made).await?;
     // The fleet will soon count on it, also after a loss of power.
@@ -51,7 +51,7 @@ async fn make_one(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(),
     delta::off_thread(path, keep).await
 }
 
-async fn fill(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
+async fn fill(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let size = disk.volume.size;
     if !size.0.is_power_of_two() {
         // Nobody removes blanks, so there is none for each number that a client thinks of.
@@ -60,7 +60,9 @@ async fn fill(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), Lau
     // Of `<datastore>/volumes/<folder>/<id>`.
     let datastore = disk.directory.ancestors().nth(3).unwrap_or(&disk.directory);
     let blanks = datastore.join("blanks");
-    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("create directory", &blanks))?;
+    tokio::fs::create_dir_all(&blanks)
+        .await
+        .map_err(LaunchError::io("create directory", &blanks))?;
     // Earlier releases made `volume-<bytes>.qcow2`, which has a `lost+found`.
     let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
     if !delta::exists(&blank).await? {
@@ -74,7 +76,7 @@ pub async fn grow(monitor: &Monitor, disk: &VolumeDisk) -> Result<(), MonitorErr
     if !disk.writes {
         return Ok(());
     }
-    let (node, size) = (Node::of(monitor, &disk.volume.id.serial()).await?, disk.volume.size);
+    let (node, size) = (BlockNode::of(monitor, &disk.volume.id.serial()).await?, disk.volume.size);
     if node.size < size {
         // QEMU does not grow a disk with marks that are not good, which nobody needs either.
         let bad = node.bitmaps.iter().filter(|(_, good)| !**good);
@@ -190,7 +192,7 @@ mod tests {
     }
 
     async fn check(disk: &VolumeDisk) -> Result<(), LaunchError> {
-        let makers = Makers {
+        let makers = DiskTools {
             image_tool: "qemu-img".into(),
             format_tool: "mkfs.ext4".into(),
             scratch: "".into(),

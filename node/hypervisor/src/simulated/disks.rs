@@ -1,7 +1,7 @@
 //! Simulates QEMU's image locks (one writer or any number of readers) and the metadata that QEMU
 //! stores in volume disks.
 
-use crate::{Ended, LaunchError};
+use crate::{LaunchError, ProcessEnd};
 use berth_model::{VolumeId, VolumeSnapshot};
 use dashmap::DashMap;
 use std::collections::BTreeMap;
@@ -11,13 +11,13 @@ use tokio::sync::watch;
 #[derive(Debug, Default)]
 pub struct Disks {
     /// With the machines that opened each.
-    held: DashMap<PathBuf, Vec<Holder>>,
-    pub kept: DashMap<VolumeId, Kept>,
+    held: DashMap<PathBuf, Vec<DiskLockHolder>>,
+    pub kept: DashMap<VolumeId, SimulatedDiskState>,
 }
 
 /// The metadata stored in a volume's disk.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct SimulatedDiskState {
     pub snapshots: Vec<VolumeSnapshot>,
     pub marks: BTreeMap<String, bool>,
     /// Where it is being copied to.
@@ -26,9 +26,9 @@ pub struct Kept {
 
 /// A lock holder. It holds the disk until its exit is reported.
 #[derive(Debug)]
-struct Holder {
+struct DiskLockHolder {
     writes: bool,
-    ended: watch::Receiver<Option<Ended>>,
+    ended: watch::Receiver<Option<ProcessEnd>>,
 }
 
 impl Disks {
@@ -36,7 +36,7 @@ impl Disks {
     pub fn open(
         &self,
         disks: &[(PathBuf, bool)],
-        ended: &watch::Receiver<Option<Ended>>,
+        ended: &watch::Receiver<Option<ProcessEnd>>,
     ) -> Result<(), LaunchError> {
         for (path, writes) in disks {
             let mut holders = self.held.entry(path.clone()).or_default();
@@ -46,14 +46,14 @@ impl Disks {
             }
         }
         for (path, writes) in disks {
-            let holder = Holder { writes: *writes, ended: ended.clone() };
+            let holder = DiskLockHolder { writes: *writes, ended: ended.clone() };
             self.held.entry(path.clone()).or_default().push(holder);
         }
         Ok(())
     }
 
     /// Lets go of all that were opened with `ended`.
-    pub fn close(&self, ended: &watch::Receiver<Option<Ended>>) {
+    pub fn close(&self, ended: &watch::Receiver<Option<ProcessEnd>>) {
         for mut holders in self.held.iter_mut() {
             holders.retain(|holder| !holder.ended.same_channel(ended));
         }
@@ -71,7 +71,7 @@ mod tests {
             let (machine, ended) = watch::channel(None);
             disks.open(&[("/d/volume".into(), writes)], &ended).map(|()| machine)
         };
-        let end = |machine: watch::Sender<_>| machine.send_replace(Some(Ended::default()));
+        let end = |machine: watch::Sender<_>| machine.send_replace(Some(ProcessEnd::default()));
         let writer = open(true).unwrap();
         for writes in [true, false] {
             let text = open(writes).unwrap_err().to_string();

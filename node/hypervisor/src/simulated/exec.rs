@@ -2,7 +2,7 @@
 //! until it closes. With `never-ready` an exec never starts. With `mute` it reads no input and
 //! never exits.
 
-use super::script::{Script, Step};
+use super::script::{Script, ScriptStep};
 use berth_model::container::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
 use berth_model::guest::{ExitCause, ProcessSpec, STDIN_WINDOW, StartFailure};
 use berth_model::stream::OutputStream;
@@ -13,7 +13,7 @@ const SIGTERM: u8 = 15;
 
 /// The execs that are still running.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Beside(BTreeMap<u32, Cat>);
+pub struct SimulatedExecs(BTreeMap<u32, Cat>);
 
 /// It says no more than it has credit for, as an agent does, and takes no more than it can say.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ impl Cat {
     }
 }
 
-impl Beside {
+impl SimulatedExecs {
     /// What follows from what the node says, in order.
     pub fn hear(&mut self, exec: u32, say: ToExec) -> Vec<FromExec> {
         match say {
@@ -77,30 +77,30 @@ impl Beside {
         let mut said = vec![FromExec::Started { pid: 3 }];
         for step in Script::read(&process.arguments).0 {
             let (stream, text) = match step {
-                Step::Print(text) => (OutputStream::Stdout, text),
-                Step::Warn(text) => (OutputStream::Stderr, text),
-                Step::Exit(code) => {
+                ScriptStep::Print(text) => (OutputStream::Stdout, text),
+                ScriptStep::Warn(text) => (OutputStream::Stderr, text),
+                ScriptStep::Exit(code) => {
                     said.push(FromExec::Exited(ExitCause::Code(code)));
                     return said;
                 }
-                Step::Missing => {
+                ScriptStep::Missing => {
                     let text = "exec: \"missing\": executable file not found in $PATH".to_owned();
                     return vec![FromExec::StartFailed(StartFailure { code: 127, text })];
                 }
-                Step::Cat => {
+                ScriptStep::Cat => {
                     self.0.insert(exec, Cat { credit: OUTPUT_WINDOW, ..Cat::default() });
                     return said;
                 }
-                Step::NeverReady => return vec![],
-                Step::Mute => return said,
-                Step::Sleep(_)
-                | Step::Settle(_)
-                | Step::Stubborn
-                | Step::Immortal
-                | Step::Vanish
-                | Step::FailLaunch
-                | Step::FailSetup
-                | Step::Forever => {
+                ScriptStep::NeverReady => return vec![],
+                ScriptStep::Mute => return said,
+                ScriptStep::Sleep(_)
+                | ScriptStep::Settle(_)
+                | ScriptStep::Stubborn
+                | ScriptStep::Immortal
+                | ScriptStep::Vanish
+                | ScriptStep::FailLaunch
+                | ScriptStep::FailSetup
+                | ScriptStep::Forever => {
                     said.push(FromExec::Exited(ExitCause::Signal(SIGTERM)));
                     return said;
                 }

@@ -4,8 +4,8 @@
 //! meanwhile.
 
 use super::SimulatedVm;
-use super::guest::{Control, Saved};
-use crate::{GuestStream, Mobile, MonitorError};
+use super::guest::{GuestControl, SavedGuest};
+use crate::{GuestStream, Migratable, MonitorError};
 use berth_model::{Bytes, Timestamp};
 use std::io;
 use std::sync::PoisonError;
@@ -15,11 +15,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 
 /// Between two blanks.
-const BEAT: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(100);
 
 /// An outgoing or incoming state transfer.
 #[derive(Debug)]
-pub struct Flow {
+pub struct StateTransfer {
     task: AbortHandle,
     /// When that was over; without a sender if it failed.
     done: watch::Receiver<Option<Timestamp>>,
@@ -33,8 +33,8 @@ impl SimulatedVm {
         self.begin(async move {
             let mut text = Vec::new();
             theirs.read_to_end(&mut text).await.ok()?;
-            let saved: Saved = serde_json::from_slice(&text).ok()?;
-            controls.send(Control::Load(Box::new(saved))).ok()?;
+            let saved: SavedGuest = serde_json::from_slice(&text).ok()?;
+            controls.send(GuestControl::Load(Box::new(saved))).ok()?;
             Some(berth_node_base::clock::now())
         });
         Box::new(ours)
@@ -45,12 +45,12 @@ impl SimulatedVm {
         let task = tokio::spawn(async move {
             tell.send_replace(work.await);
         });
-        let flow = Flow { task: task.abort_handle(), done };
+        let flow = StateTransfer { task: task.abort_handle(), done };
         *self.flow.lock().unwrap_or_else(PoisonError::into_inner) = Some(flow);
     }
 
     async fn flown(&self) -> Result<Timestamp, MonitorError> {
-        let done = |flow: &Option<Flow>| flow.as_ref().map(|flow| flow.done.clone());
+        let done = |flow: &Option<StateTransfer>| flow.as_ref().map(|flow| flow.done.clone());
         let done = done(&self.flow.lock().unwrap_or_else(PoisonError::into_inner));
         let mut done = done.ok_or(MonitorError::Closed)?;
         let at = done.wait_for(Option::is_some).await.ok().and_then(|at| *at);
@@ -59,7 +59,7 @@ impl SimulatedVm {
 }
 
 #[async_trait::async_trait]
-impl Mobile for SimulatedVm {
+impl Migratable for SimulatedVm {
     async fn has_balloon(&self) -> Result<bool, MonitorError> {
         Ok(false)
     }
@@ -72,14 +72,14 @@ impl Mobile for SimulatedVm {
         self.begin(async move {
             for _ in 0..beats {
                 theirs.write_all(b" ").await.ok()?;
-                tokio::time::sleep(BEAT).await;
+                tokio::time::sleep(TICK).await;
             }
             let (answer, saved) = oneshot::channel();
-            controls.send(Control::Halt(answer)).ok()?;
+            controls.send(GuestControl::Halt(answer)).ok()?;
             let halted_at = berth_node_base::clock::now();
             let text = serde_json::to_vec(&saved.await.ok()?).ok()?;
             if theirs.write_all(&text).await.is_err() {
-                controls.send(Control::GoOn).ok()?;
+                controls.send(GuestControl::GoOn).ok()?;
                 return None;
             }
             disks.close(&ended);
@@ -103,7 +103,7 @@ impl Mobile for SimulatedVm {
         self.disks.close(&self.ended);
         let opened = self.disks.open(&super::disks_of(&self.plan), &self.ended);
         opened.map_err(|error| MonitorError::Io(io::Error::other(error.to_string())))?;
-        self.controls.send(Control::GoOn).map_err(|_| MonitorError::Closed)
+        self.controls.send(GuestControl::GoOn).map_err(|_| MonitorError::Closed)
     }
 
     async fn announce(&self) -> Result<(), MonitorError> {

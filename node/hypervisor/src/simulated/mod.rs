@@ -38,18 +38,18 @@ mod open_disk;
 mod script;
 
 use super::{
-    Awaiting, BootSlot, Deadlines, Ended, GuestStream, Hypervisor, LaunchError, LaunchPlan,
-    MonitorError, OpenDisk, ProcessUsage, RunningVm, VolumeDisk, until_ended,
+    BootSlot, Deadlines, GuestStream, Hypervisor, IncomingVm, LaunchError, LaunchPlan,
+    MonitorError, OpenDisk, ProcessEnd, ProcessUsage, RunningVm, VolumeDisk, until_ended,
 };
 use berth_model::cluster::host::Accelerator;
 use berth_model::{Bytes, Shares, VolumeId};
 use berth_node_base::syslog::SyslogOptions;
 use dashmap::DashMap;
 use disks::Disks;
-use guest::Control;
-use migration::Flow;
+use guest::GuestControl;
+use migration::StateTransfer;
 use open_disk::SimulatedDisk;
-use script::{Script, Step};
+use script::{Script, ScriptStep};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -97,7 +97,7 @@ impl Simulated {
     /// One that is `awaiting` another's state is halted, and has no disks yet.
     fn begin(&self, plan: &LaunchPlan, awaiting: bool) -> Result<Arc<SimulatedVm>, LaunchError> {
         let script = Script::of(&plan.spec);
-        if script.begins_with(Step::FailLaunch) {
+        if script.begins_with(ScriptStep::FailLaunch) {
             return Err(LaunchError::NotStarted { last_words: "simulated failure".to_owned() });
         }
         let (tell, ended) = watch::channel(None);
@@ -122,7 +122,7 @@ impl Simulated {
         let log = plan.log.clone();
         tokio::spawn(async move {
             let by_guest = guest::run(script, &log, connections, controlled, power, awaiting).await;
-            tell.send_replace(Some(Ended { by_guest, last_words: String::new() }));
+            tell.send_replace(Some(ProcessEnd { by_guest, last_words: String::new() }));
         });
         Ok(vm)
     }
@@ -183,9 +183,9 @@ impl Hypervisor for Simulated {
         "simulated".to_owned()
     }
 
-    async fn receive(&self, plan: &LaunchPlan, _balloon: bool) -> Result<Awaiting, LaunchError> {
+    async fn receive(&self, plan: &LaunchPlan, _balloon: bool) -> Result<IncomingVm, LaunchError> {
         let machine = self.begin(plan, true)?;
-        Ok(Awaiting { state: machine.listen(), machine })
+        Ok(IncomingVm { state: machine.listen(), machine })
     }
 
     async fn adopt(
@@ -220,9 +220,9 @@ impl Hypervisor for Simulated {
 struct SimulatedVm {
     plan: LaunchPlan,
     links: mpsc::UnboundedSender<DuplexStream>,
-    controls: mpsc::UnboundedSender<Control>,
-    flow: Mutex<Option<Flow>>,
-    ended: watch::Receiver<Option<Ended>>,
+    controls: mpsc::UnboundedSender<GuestControl>,
+    flow: Mutex<Option<StateTransfer>>,
+    ended: watch::Receiver<Option<ProcessEnd>>,
     power: watch::Sender<bool>,
     executing: AtomicBool,
     shares: watch::Sender<Shares>,
@@ -237,7 +237,7 @@ impl RunningVm for SimulatedVm {
         Ok(Box::new(ours))
     }
 
-    async fn ended(&self) -> Ended {
+    async fn ended(&self) -> ProcessEnd {
         until_ended(self.ended.clone()).await
     }
 

@@ -1,9 +1,9 @@
 //! A simulated open volume disk. It records snapshots and dirty bitmaps and exports the bytes of
 //! its file, if one exists. The whole disk is reported as changed.
 
-use super::disks::{Disks, Kept};
+use super::disks::{Disks, SimulatedDiskState};
 use crate::disk::{MIRROR, content, pieces, place};
-use crate::{Ended, LaunchError, MonitorError, OpenDisk, Shown, VolumeDisk};
+use crate::{DiskExport, LaunchError, MonitorError, OpenDisk, ProcessEnd, VolumeDisk};
 use berth_model::{Bytes, VolumeSnapshot};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,22 +19,22 @@ pub struct SimulatedDisk {
     disk: VolumeDisk,
     disks: Arc<Disks>,
     /// Of whoever has it open.
-    ended: watch::Receiver<Option<Ended>>,
+    ended: watch::Receiver<Option<ProcessEnd>>,
     /// `None` for a machine's.
-    closed: Option<watch::Sender<Option<Ended>>>,
+    closed: Option<watch::Sender<Option<ProcessEnd>>>,
 }
 
 impl SimulatedDisk {
     pub fn new(
         disk: &VolumeDisk,
         disks: Arc<Disks>,
-        ended: watch::Receiver<Option<Ended>>,
-        closed: Option<watch::Sender<Option<Ended>>>,
+        ended: watch::Receiver<Option<ProcessEnd>>,
+        closed: Option<watch::Sender<Option<ProcessEnd>>>,
     ) -> SimulatedDisk {
         SimulatedDisk { disk: disk.clone(), disks, ended, closed }
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Kept) -> T) -> Result<T, MonitorError> {
+    fn with<T>(&self, work: impl FnOnce(&mut SimulatedDiskState) -> T) -> Result<T, MonitorError> {
         if self.ended.borrow().is_some() {
             return Err(MonitorError::Closed);
         }
@@ -43,7 +43,7 @@ impl SimulatedDisk {
 
     fn let_go(&self) {
         if let Some(closed) = &self.closed {
-            closed.send_replace(Some(Ended::default()));
+            closed.send_replace(Some(ProcessEnd::default()));
         }
     }
 }
@@ -77,7 +77,11 @@ impl OpenDisk for SimulatedDisk {
         self.with(|kept| kept.marks.clone())
     }
 
-    async fn show(&self, mark: &str, _base: Option<&str>) -> Result<Box<dyn Shown>, LaunchError> {
+    async fn show(
+        &self,
+        mark: &str,
+        _base: Option<&str>,
+    ) -> Result<Box<dyn DiskExport>, LaunchError> {
         let writes = self.disk.writes;
         let marked = self.with(|kept| writes.then(|| kept.marks.insert(mark.to_owned(), true)));
         marked.map_err(LaunchError::Monitor)?;
@@ -134,7 +138,7 @@ struct SimulatedContent {
 }
 
 #[async_trait::async_trait]
-impl Shown for SimulatedContent {
+impl DiskExport for SimulatedContent {
     fn size(&self) -> Bytes {
         self.size
     }

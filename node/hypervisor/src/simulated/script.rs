@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// One step of a script.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step {
+pub enum ScriptStep {
     Print(String),
     Warn(String),
     Sleep(Duration),
@@ -25,7 +25,7 @@ pub enum Step {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Script(pub Vec<Step>);
+pub struct Script(pub Vec<ScriptStep>);
 
 impl Script {
     pub fn of(spec: &ContainerSpec) -> Script {
@@ -39,34 +39,34 @@ impl Script {
         Script(text.split(';').map(|step| step_of(step.trim())).collect())
     }
 
-    pub fn begins_with(&self, step: Step) -> bool {
+    pub fn begins_with(&self, step: ScriptStep) -> bool {
         self.0.first() == Some(&step)
     }
 }
 
-fn step_of(text: &str) -> Step {
+fn step_of(text: &str) -> ScriptStep {
     let (verb, rest) = text.split_once(' ').unwrap_or((text, ""));
     match (verb, rest) {
-        ("print", rest) => Step::Print(format!("{rest}\n")),
-        ("warn", rest) => Step::Warn(format!("{rest}\n")),
+        ("print", rest) => ScriptStep::Print(format!("{rest}\n")),
+        ("warn", rest) => ScriptStep::Warn(format!("{rest}\n")),
         ("sleep" | "settle", rest) => {
             match rest.parse().ok().and_then(|s| Duration::try_from_secs_f64(s).ok()) {
-                Some(time) if verb == "sleep" => Step::Sleep(time),
-                Some(time) => Step::Settle(time),
-                None => Step::Forever,
+                Some(time) if verb == "sleep" => ScriptStep::Sleep(time),
+                Some(time) => ScriptStep::Settle(time),
+                None => ScriptStep::Forever,
             }
         }
-        ("exit", rest) => rest.parse().map_or(Step::Forever, Step::Exit),
-        ("cat", "") => Step::Cat,
-        ("stubborn", "") => Step::Stubborn,
-        ("immortal", "") => Step::Immortal,
-        ("vanish", "") => Step::Vanish,
-        ("fail-launch", "") => Step::FailLaunch,
-        ("never-ready", "") => Step::NeverReady,
-        ("fail-setup", "") => Step::FailSetup,
-        ("missing", "") => Step::Missing,
-        ("mute", "") => Step::Mute,
-        _ => Step::Forever,
+        ("exit", rest) => rest.parse().map_or(ScriptStep::Forever, ScriptStep::Exit),
+        ("cat", "") => ScriptStep::Cat,
+        ("stubborn", "") => ScriptStep::Stubborn,
+        ("immortal", "") => ScriptStep::Immortal,
+        ("vanish", "") => ScriptStep::Vanish,
+        ("fail-launch", "") => ScriptStep::FailLaunch,
+        ("never-ready", "") => ScriptStep::NeverReady,
+        ("fail-setup", "") => ScriptStep::FailSetup,
+        ("missing", "") => ScriptStep::Missing,
+        ("mute", "") => ScriptStep::Mute,
+        _ => ScriptStep::Forever,
     }
 }
 
@@ -76,15 +76,15 @@ mod tests {
 
     #[test]
     fn steps_are_read_from_a_command() {
-        let steps: Vec<Step> = "print a b; sleep 0.5;exit 7; redis-server"
+        let steps: Vec<ScriptStep> = "print a b; sleep 0.5;exit 7; redis-server"
             .split(';')
             .map(|step| step_of(step.trim()))
             .collect();
         let expected = [
-            Step::Print("a b\n".to_owned()),
-            Step::Sleep(Duration::from_millis(500)),
-            Step::Exit(7),
-            Step::Forever,
+            ScriptStep::Print("a b\n".to_owned()),
+            ScriptStep::Sleep(Duration::from_millis(500)),
+            ScriptStep::Exit(7),
+            ScriptStep::Forever,
         ];
         assert_eq!(steps, expected);
     }

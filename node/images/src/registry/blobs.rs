@@ -1,8 +1,8 @@
 //! Downloads and uploads a repository's blobs: layers and configs.
 
-use super::patience::Sending;
 use super::session::read_document;
-use super::{Descriptor, RegistryError, Session};
+use super::timeouts::UnsentBytes;
+use super::{Descriptor, RegistryError, RegistrySession};
 use berth_model::BlobDigest;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
@@ -11,14 +11,14 @@ use reqwest::{Body, Method, Response, StatusCode, Url};
 use sha2::{Digest as _, Sha256};
 
 /// The result of starting a blob upload.
-pub enum Begun {
+pub enum UploadStart {
     /// It is there: taken from the other repository that was named.
     Mounted,
     /// It is to be sent to this address.
     Upload(Url),
 }
 
-impl Session {
+impl RegistrySession {
     /// A small one, checked.
     pub async fn small_blob(&self, wanted: &Descriptor) -> Result<Vec<u8>, RegistryError> {
         let name = wanted.digest.to_string();
@@ -66,7 +66,7 @@ impl Session {
         &self,
         digest: BlobDigest,
         from: Option<&str>,
-    ) -> Result<Begun, RegistryError> {
+    ) -> Result<UploadStart, RegistryError> {
         match self.post_upload(digest, from).await {
             // A mount needs the right to pull from the other repository; an upload does not.
             Err(error) if from.is_some() && error.is_rejection() => {
@@ -80,7 +80,7 @@ impl Session {
         &self,
         digest: BlobDigest,
         from: Option<&str>,
-    ) -> Result<Begun, RegistryError> {
+    ) -> Result<UploadStart, RegistryError> {
         let mount = |request: reqwest::RequestBuilder| {
             let request = request.header(CONTENT_LENGTH, 0);
             match from {
@@ -92,13 +92,13 @@ impl Session {
         };
         let response = self.object(Method::POST, "blobs", "uploads/", mount).await?;
         if response.status() == StatusCode::CREATED {
-            return Ok(Begun::Mounted);
+            return Ok(UploadStart::Mounted);
         }
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
         let url = location.and_then(|location| response.url().join(location).ok());
         let url = url.ok_or_else(|| RegistryError::Answer("no upload location".into()))?;
         self.check_upload(response.url(), &url).await?;
-        Ok(Begun::Upload(url))
+        Ok(UploadStart::Upload(url))
     }
 
     /// Sends all of a blob to where it is to go. `pieces` begins it, each time anew.
@@ -115,7 +115,7 @@ impl Session {
     {
         let mut url = url.clone();
         url.query_pairs_mut().append_pair("digest", &digest.to_string());
-        let sending = Sending::new(size);
+        let sending = UnsentBytes::new(size);
         let put = |client: &reqwest::Client, _: &str| {
             sending.begin(size);
             let sending = sending.clone();

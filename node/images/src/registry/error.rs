@@ -1,7 +1,7 @@
 //! Registry errors, worded as in Docker Engine because clients match the texts.
 
-use super::{patience, retry};
-use berth_model::image::registry::{RegistryTrouble, Repository};
+use super::{retry, timeouts};
+use berth_model::image::registry::{RegistryErrorKind, Repository};
 use reqwest::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use reqwest::{Response, StatusCode};
 use serde::Deserialize;
@@ -44,7 +44,7 @@ impl RegistryError {
     /// Of the address that was asked only the host is told: the rest may hold a user's name.
     pub fn unreachable(error: reqwest::Error) -> RegistryError {
         let host = error.url().map(|url| url.origin().ascii_serialization());
-        let causes = berth_node_base::causes::with_causes(&error.without_url());
+        let causes = berth_node_base::error_chain::with_causes(&error.without_url());
         RegistryError::Unreachable(match host {
             Some(host) => format!("{host}: {causes}"),
             None => causes,
@@ -69,12 +69,12 @@ impl RegistryError {
 
     async fn refusal(mut response: Response) -> RegistryError {
         #[derive(Default, Deserialize)]
-        struct Refusal {
+        struct ErrorResponse {
             #[serde(default)]
-            errors: Vec<Single>,
+            errors: Vec<ErrorResponseEntry>,
         }
         #[derive(Deserialize)]
-        struct Single {
+        struct ErrorResponseEntry {
             #[serde(default)]
             code: String,
             #[serde(default)]
@@ -90,13 +90,13 @@ impl RegistryError {
             };
         }
         let mut body = Vec::new();
-        while let Ok(Some(piece)) = patience::chunk(&mut response).await {
+        while let Ok(Some(piece)) = timeouts::chunk(&mut response).await {
             body.extend_from_slice(&piece);
             if body.len() > REFUSAL_MAX {
                 break;
             }
         }
-        let refusal: Refusal = serde_json::from_slice(&body).unwrap_or_default();
+        let refusal: ErrorResponse = serde_json::from_slice(&body).unwrap_or_default();
         let (code, message) = match refusal.errors.into_iter().next() {
             Some(single) => (single.code, single.message),
             // An answer to HEAD has no body.
@@ -155,8 +155,8 @@ impl RegistryError {
     }
 
     /// For a client that wanted `name` (with its tag) of a repository.
-    pub fn told(&self, repository: &Repository, name: &str) -> (RegistryTrouble, String) {
-        let text = berth_node_base::causes::with_causes(self);
+    pub fn told(&self, repository: &Repository, name: &str) -> (RegistryErrorKind, String) {
+        let text = berth_node_base::error_chain::with_causes(self);
         match self {
             RegistryError::Refused { code, .. } => match code.as_str() {
                 "DENIED" => {
@@ -165,28 +165,28 @@ impl RegistryError {
                          'docker login': {text}",
                         repository.name
                     );
-                    (RegistryTrouble::Missing, hidden)
+                    (RegistryErrorKind::Missing, hidden)
                 }
                 "MANIFEST_UNKNOWN" => {
-                    (RegistryTrouble::Missing, format!("manifest for {name} not found: {text}"))
+                    (RegistryErrorKind::Missing, format!("manifest for {name} not found: {text}"))
                 }
                 "NAME_UNKNOWN" => {
                     let unknown = format!("repository {} not found: {text}", repository.name);
-                    (RegistryTrouble::Missing, unknown)
+                    (RegistryErrorKind::Missing, unknown)
                 }
-                "UNAUTHORIZED" => (RegistryTrouble::Unauthorized, text),
-                _ => (RegistryTrouble::Other, text),
+                "UNAUTHORIZED" => (RegistryErrorKind::Unauthorized, text),
+                _ => (RegistryErrorKind::Other, text),
             },
-            RegistryError::NoPlatform(_) => (RegistryTrouble::Missing, text),
-            RegistryError::NoCredentials => (RegistryTrouble::Unauthorized, text),
-            RegistryError::Unreachable(_) => (RegistryTrouble::Unreachable, text),
+            RegistryError::NoPlatform(_) => (RegistryErrorKind::Missing, text),
+            RegistryError::NoCredentials => (RegistryErrorKind::Unauthorized, text),
+            RegistryError::Unreachable(_) => (RegistryErrorKind::Unreachable, text),
             RegistryError::Setup(_)
             | RegistryError::Tls(_)
             | RegistryError::Certificate { .. }
             | RegistryError::Astray(_)
             | RegistryError::Throttled { .. }
             | RegistryError::Digest { .. }
-            | RegistryError::Answer(_) => (RegistryTrouble::Other, text),
+            | RegistryError::Answer(_) => (RegistryErrorKind::Other, text),
         }
     }
 }
@@ -219,7 +219,7 @@ mod parsers {
             let refused = refused.expect("all of it is there");
             let (trouble, text) = refused.told(&repository, "busybox:latest");
             assert!(!text.contains(char::is_control) && text.chars().count() < 2000, "{text:?}");
-            if trouble == RegistryTrouble::Other { Err(text) } else { Ok(()) }
+            if trouble == RegistryErrorKind::Other { Err(text) } else { Ok(()) }
         });
     }
 }

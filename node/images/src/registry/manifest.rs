@@ -6,9 +6,9 @@
 //!
 //! The schema 1 format, which registries have dropped, is not supported.
 
-use super::platform::{Fit, PLATFORM, PlatformOf};
+use super::platform::{ImagePlatform, PLATFORM, PlatformFit};
 use super::session::read_document;
-use super::{RegistryError, Session};
+use super::{RegistryError, RegistrySession};
 use berth_model::image::registry::{Distribution, Platform};
 use berth_model::{BlobDigest, Bytes};
 use reqwest::Method;
@@ -32,7 +32,7 @@ pub struct Descriptor {
     pub size: u64,
     pub digest: BlobDigest,
     #[serde(default, skip_serializing)]
-    platform: Option<PlatformOf>,
+    platform: Option<ImagePlatform>,
 }
 
 impl Descriptor {
@@ -65,7 +65,7 @@ impl Document {
     fn ours(&self) -> Result<Option<BlobDigest>, RegistryError> {
         let Some(entries) = &self.manifests else { return Ok(None) };
         let fitting = entries.iter().filter_map(|entry| {
-            let fit = Fit::of(entry.platform.as_ref())?;
+            let fit = PlatformFit::of(entry.platform.as_ref())?;
             Some((fit, entry))
         });
         // The first of the best.
@@ -76,24 +76,23 @@ impl Document {
     fn image(self, wanted: &str, digest: BlobDigest) -> Result<Manifest, RegistryError> {
         match (self.config, self.layers) {
             (Some(config), Some(layers)) => Ok(Manifest { digest, config, layers }),
-            (None, _) | (_, None) => {
-                Err(RegistryError::Answer(format!(
-                    "the manifest of {wanted} does not describe an image")))
-            }
+            (None, _) | (_, None) => Err(RegistryError::Answer(format!(
+                "the manifest of {wanted} does not describe an image"
+            ))),
         }
     }
 }
 
-struct Fetched {
+struct FetchedManifest {
     digest: BlobDigest,
     size: u64,
     media_type: String,
     document: Document,
 }
 
-impl Fetched {
+impl FetchedManifest {
     /// `said` is the media type of the answer.
-    fn read(wanted: &str, said: String, body: &[u8]) -> Result<Fetched, RegistryError> {
+    fn read(wanted: &str, said: String, body: &[u8]) -> Result<FetchedManifest, RegistryError> {
         let digest = BlobDigest::from_bytes(Sha256::digest(body).into());
         if wanted.parse().is_ok_and(|expected: BlobDigest| expected != digest) {
             let (what, expected) = ("the registry's manifest".to_owned(), wanted.to_owned());
@@ -103,11 +102,11 @@ impl Fetched {
             .map_err(|error| RegistryError::Answer(format!("manifest of {wanted}: {error}")))?;
         let stated = &document.media_type;
         let media_type = if stated.is_empty() { said } else { stated.clone() };
-        Ok(Fetched { digest, size: body.len() as u64, media_type, document })
+        Ok(FetchedManifest { digest, size: body.len() as u64, media_type, document })
     }
 }
 
-impl Session {
+impl RegistrySession {
     /// The image of a tag or digest.
     pub async fn manifest(&self, wanted: &str) -> Result<Manifest, RegistryError> {
         let top = self.fetch(wanted).await?;
@@ -136,11 +135,11 @@ impl Session {
         Ok(header.unwrap_or(wanted) == digest.to_string())
     }
 
-    async fn fetch(&self, wanted: &str) -> Result<Fetched, RegistryError> {
+    async fn fetch(&self, wanted: &str) -> Result<FetchedManifest, RegistryError> {
         let accept = |request: reqwest::RequestBuilder| request.header(ACCEPT, ACCEPTED);
         let get = || self.object(Method::GET, "manifests", wanted, accept);
         let (said, body) = read_document(get).await?;
-        Fetched::read(wanted, said, &body)
+        FetchedManifest::read(wanted, said, &body)
     }
 
     /// Puts a manifest under a tag.
@@ -157,7 +156,10 @@ impl Session {
 }
 
 /// What a registry has under a name, without the image itself.
-pub async fn distribution(session: &Session, wanted: &str) -> Result<Distribution, RegistryError> {
+pub async fn distribution(
+    session: &RegistrySession,
+    wanted: &str,
+) -> Result<Distribution, RegistryError> {
     let found = session.fetch(wanted).await?;
     let platforms = match (&found.document.manifests, &found.document.config) {
         (Some(entries), _) => entries.iter().filter_map(|entry| entry.platform.clone()).collect(),
@@ -166,8 +168,8 @@ pub async fn distribution(session: &Session, wanted: &str) -> Result<Distributio
         }
         (None, None) => Vec::new(),
     };
-    let shown = |platform: PlatformOf| {
-        let PlatformOf { architecture, os, variant } = platform;
+    let shown = |platform: ImagePlatform| {
+        let ImagePlatform { architecture, os, variant } = platform;
         Platform { architecture, os, variant }
     };
     Ok(Distribution {
@@ -179,7 +181,7 @@ pub async fn distribution(session: &Session, wanted: &str) -> Result<Distributio
 }
 
 /// `config` is the config document of an image.
-fn platform_of(config: &[u8]) -> Result<PlatformOf, RegistryError> {
+fn platform_of(config: &[u8]) -> Result<ImagePlatform, RegistryError> {
     serde_json::from_slice(config)
         .map_err(|error| RegistryError::Answer(format!("image config: {error}")))
 }
@@ -195,13 +197,14 @@ impl PushedManifest {
     pub fn new(config: Descriptor, layers: Vec<Descriptor>) -> PushedManifest {
         #[derive(Serialize)]
         #[serde(rename_all = "camelCase")]
-        struct Written {
+        struct PushedDescriptor {
             schema_version: u8,
             media_type: &'static str,
             config: Descriptor,
             layers: Vec<Descriptor>,
         }
-        let written = Written { schema_version: 2, media_type: DOCKER_MANIFEST, config, layers };
+        let written =
+            PushedDescriptor { schema_version: 2, media_type: DOCKER_MANIFEST, config, layers };
         let mut bytes = Vec::new();
         let indent = serde_json::ser::PrettyFormatter::with_indent(b"   ");
         let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, indent);
@@ -230,7 +233,7 @@ mod parsers {
         let list = serde_json::json!({"mediaType": "a/b", "manifests": [of("other"), of("linux")]});
         let seeds = [image.bytes, list.to_string().into_bytes()];
         Fuzz::new(seeds).with_words(&WORDS).run(|input| -> Result<(), RegistryError> {
-            let read = Fetched::read("latest", "a/b".to_owned(), input)?;
+            let read = FetchedManifest::read("latest", "a/b".to_owned(), input)?;
             match read.document.ours()? {
                 Some(_) => Ok(()),
                 None => read.document.image("latest", read.digest).map(drop),

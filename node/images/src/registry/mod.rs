@@ -16,18 +16,20 @@
 //! resumption, mirrors and Docker's error texts need access to every raw response.
 
 mod blobs;
+mod destinations;
 mod error;
 mod manifest;
 mod options;
-mod outward;
-mod patience;
 mod platform;
 mod retry;
+#[cfg(test)]
+mod route_tests;
 mod session;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 #[cfg(test)]
 mod tls_tests;
 mod token;
@@ -35,19 +37,17 @@ mod transport;
 #[cfg(test)]
 mod transport_tests;
 mod trust;
-#[cfg(test)]
-mod way_tests;
 
-pub use blobs::Begun;
+pub use blobs::UploadStart;
 pub use error::RegistryError;
 pub use manifest::{DOCUMENT_MAX, Descriptor, Manifest, PushedManifest, distribution};
 pub use options::RegistryOptions;
-pub use patience::chunk;
-pub use platform::{Fit, PlatformOf};
-pub use session::{Purpose, Session};
+pub use platform::{ImagePlatform, PlatformFit};
+pub use session::{RegistrySession, SessionPurpose};
+pub use timeouts::chunk;
 
 use berth_model::image::registry::{Credentials, Repository};
-use outward::Lookup;
+use destinations::CheckedResolver;
 use reqwest::redirect::Policy;
 use reqwest::{Client, NoProxy, Proxy, Url};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -72,11 +72,11 @@ pub struct Registries {
 struct Inner {
     options: Arc<RegistryOptions>,
     /// Made when they are first asked; who was asked last stands last.
-    known: Mutex<Vec<Known>>,
+    known: Mutex<Vec<CachedRegistry>>,
 }
 
 /// A registry that was contacted before.
-struct Known {
+struct CachedRegistry {
     host: String,
     insecure: bool,
     /// When its directory of certificates, and each file in there, was last changed; empty without one.
@@ -86,7 +86,7 @@ struct Known {
 
 /// One route to a registry.
 #[derive(Clone)]
-struct Way {
+struct RegistryRoute {
     /// `https://registry.example`, without a slash at the end.
     base: String,
     transport: Transport,
@@ -96,7 +96,7 @@ struct Way {
     by_address: bool,
 }
 
-impl Way {
+impl RegistryRoute {
     /// Whether an address is of this registry and no other.
     fn is_at(&self, url: &Url) -> bool {
         Url::parse(&self.base).is_ok_and(|base| base.origin() == url.origin())
@@ -107,7 +107,7 @@ impl Way {
             return true;
         }
         let Ok(base) = Url::parse(&self.base) else { return false };
-        self.transport.options.covers(&outward::resolve(&base).await)
+        self.transport.options.covers(&destinations::resolve(&base).await)
     }
 }
 
@@ -122,33 +122,42 @@ impl Registries {
         &self,
         repository: &Repository,
         credentials: Credentials,
-        purpose: Purpose,
-    ) -> Result<Session, RegistryError> {
-        let ways = self.ways(&repository.registry, &purpose)?;
-        Ok(Session::new(ways, repository.clone(), credentials, purpose))
+        purpose: SessionPurpose,
+    ) -> Result<RegistrySession, RegistryError> {
+        let ways = self.routes(&repository.registry, &purpose)?;
+        Ok(RegistrySession::new(ways, repository.clone(), credentials, purpose))
     }
 
-    fn ways(&self, registry: &str, purpose: &Purpose) -> Result<Vec<Way>, RegistryError> {
+    fn routes(
+        &self,
+        registry: &str,
+        purpose: &SessionPurpose,
+    ) -> Result<Vec<RegistryRoute>, RegistryError> {
         let mut ways = Vec::new();
         if registry != HUB.0 {
-            self.add_ways(&mut ways, "https", registry, false)?;
+            self.add_routes(&mut ways, "https", registry, false)?;
             return Ok(ways);
         }
         for base in self.inner.options.mirrors.iter().filter(|_| purpose.reads()) {
             let base = base.trim_end_matches('/');
             let (scheme, host) = base.split_once("://").unwrap_or(("https", base));
-            self.add_ways(&mut ways, scheme, host, true)?;
+            self.add_routes(&mut ways, scheme, host, true)?;
         }
         let transport = self.transport(registry, false)?;
-        let base = if *purpose == Purpose::Search { HUB_INDEX } else { HUB.1 };
-        ways.push(Way { base: base.to_owned(), transport, mirror: false, by_address: false });
+        let base = if *purpose == SessionPurpose::Search { HUB_INDEX } else { HUB.1 };
+        ways.push(RegistryRoute {
+            base: base.to_owned(),
+            transport,
+            mirror: false,
+            by_address: false,
+        });
         Ok(ways)
     }
 
     /// A host that is not listed as insecure is tried with verified TLS first.
-    fn add_ways(
+    fn add_routes(
         &self,
-        ways: &mut Vec<Way>,
+        ways: &mut Vec<RegistryRoute>,
         scheme: &str,
         host: &str,
         mirror: bool,
@@ -157,7 +166,7 @@ impl Registries {
         let listed = options.is_insecure(host);
         let mut add = |scheme: &str, insecure: bool| -> Result<(), RegistryError> {
             let (base, transport) = (format!("{scheme}://{host}"), self.transport(host, insecure)?);
-            ways.push(Way { base, transport, mirror, by_address: insecure && !listed });
+            ways.push(RegistryRoute { base, transport, mirror, by_address: insecure && !listed });
             Ok(())
         };
         if !listed {
@@ -190,7 +199,7 @@ impl Registries {
             known.remove(0);
         }
         let host = host.to_owned();
-        known.push(Known { host, insecure, certificates, transport: transport.clone() });
+        known.push(CachedRegistry { host, insecure, certificates, transport: transport.clone() });
         Ok(transport)
     }
 
@@ -205,14 +214,14 @@ impl Registries {
         let trust = if insecure { Trust::Anybody } else { Trust::Authorities };
         let tls = trust.config(&options.certificates.join(host))?;
         let name = options::without_port(host.split('/').next().unwrap_or_default());
-        let client = |lookup: Lookup| -> Result<Client, RegistryError> {
+        let client = |lookup: CheckedResolver| -> Result<Client, RegistryError> {
             let mut builder = Client::builder()
                 .use_preconfigured_tls(tls.clone())
                 .connect_timeout(CONNECT_TIMEOUT)
                 .redirect(Policy::none())
                 .dns_resolver(Arc::new(lookup))
                 .user_agent(concat!("berth/", env!("CARGO_PKG_VERSION")));
-            if berth_node_base::address::is_near(name) {
+            if berth_node_base::address::is_host_or_link_local(name) {
                 // No proxy leads to this host's own loopback.
                 builder = builder.no_proxy();
             } else if let Some(proxy) = &options.proxy {
@@ -225,12 +234,12 @@ impl Registries {
         };
         let mut known = options.proxies();
         if options.is_insecure(host) || certified || options.is_mirror(host) {
-            // `outward::check` treats `localhost` as it treats a loopback address.
+            // `destinations::check` treats `localhost` as it treats a loopback address.
             known.extend([name, "localhost"].map(str::to_owned));
         }
-        let https = client(Lookup { known: known.clone(), confined: None })?;
+        let https = client(CheckedResolver { known: known.clone(), confined: None })?;
         known.extend(options.insecure.iter().map(|entry| options::without_port(entry).to_owned()));
-        let http = client(Lookup { known, confined: Some(options.clone()) })?;
+        let http = client(CheckedResolver { known, confined: Some(options.clone()) })?;
         Ok(Transport { https, http, options: options.clone() })
     }
 }

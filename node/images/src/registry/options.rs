@@ -54,11 +54,9 @@ impl RegistryOptions {
         if let Some(url) = self.mirrors.iter().find(is_url) {
             return Some(("registries.mirrors", url, "must start with `https://` or `http://`"));
         }
-        self.proxy
-            .as_ref()
-            .filter(is_url)
-            .map(|url| ("registries.proxy", url.as_str(),
-                "must start with `http://` or `https://`"))
+        self.proxy.as_ref().filter(is_url).map(|url| {
+            ("registries.proxy", url.as_str(), "must start with `http://` or `https://`")
+        })
     }
 
     pub fn is_mirror(&self, host: &str) -> bool {

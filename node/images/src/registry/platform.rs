@@ -7,7 +7,7 @@ pub const PLATFORM: &str = "linux/amd64";
 
 /// A platform, as written in manifest lists of registries and archives.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-pub struct PlatformOf {
+pub struct ImagePlatform {
     #[serde(default)]
     pub architecture: String,
     #[serde(default)]
@@ -18,7 +18,7 @@ pub struct PlatformOf {
 
 /// How well a list entry matches the guests. Smaller is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fit {
+pub enum PlatformFit {
     /// Every guest has these instructions.
     Sure,
     /// For newer processors than guests may have.
@@ -27,18 +27,18 @@ pub enum Fit {
     Unsaid,
 }
 
-impl Fit {
+impl PlatformFit {
     /// `None` if it is for something else.
-    pub fn of(platform: Option<&PlatformOf>) -> Option<Fit> {
-        let Some(platform) = platform else { return Some(Fit::Unsaid) };
+    pub fn of(platform: Option<&ImagePlatform>) -> Option<PlatformFit> {
+        let Some(platform) = platform else { return Some(PlatformFit::Unsaid) };
         let is_amd64 = ["amd64", "x86_64", "x86-64"].contains(&platform.architecture.as_str());
         if platform.os.is_empty() && platform.architecture.is_empty() {
-            return Some(Fit::Unsaid);
+            return Some(PlatformFit::Unsaid);
         }
         if platform.os != "linux" || !is_amd64 {
             return None;
         }
         let sure = ["", "v1", "v2"].contains(&platform.variant.as_str());
-        Some(if sure { Fit::Sure } else { Fit::Newer })
+        Some(if sure { PlatformFit::Sure } else { PlatformFit::Newer })
     }
 }

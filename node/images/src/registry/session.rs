@@ -1,9 +1,9 @@
 //! Requests to one repository. A session remembers the working route and its authorisation.
 
-use super::outward::Access;
-use super::patience::{self, Sending};
-use super::token::{self, Applicant};
-use super::{DOCUMENT_MAX, RegistryError, Way, retry};
+use super::destinations::DestinationAccess;
+use super::timeouts::{self, UnsentBytes};
+use super::token::{self, TokenClient};
+use super::{DOCUMENT_MAX, RegistryError, RegistryRoute, retry};
 use berth_model::image::registry::{Credentials, FoundRepository, Repository};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, LINK};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
@@ -16,11 +16,11 @@ use std::sync::{Mutex, PoisonError};
 const TAGS_MAX: usize = 10_000;
 
 /// Builds a request from a route's HTTP client and base URL.
-type Make<'a> = &'a (dyn Fn(&Client, &str) -> RequestBuilder + Send + Sync);
+type RequestFactory<'a> = &'a (dyn Fn(&Client, &str) -> RequestBuilder + Send + Sync);
 
 /// The operations that a session may perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum SessionPurpose {
     Pull,
     /// Also reads from these other repositories of the registry.
     Push {
@@ -32,27 +32,27 @@ pub enum Purpose {
     Search,
 }
 
-impl Purpose {
+impl SessionPurpose {
     pub fn reads(&self) -> bool {
-        *self == Purpose::Pull
+        *self == SessionPurpose::Pull
     }
 
     fn scopes(&self, path: &str) -> Vec<String> {
         match self {
-            Purpose::Pull => vec![format!("repository:{path}:pull")],
-            Purpose::Push { related } => {
+            SessionPurpose::Pull => vec![format!("repository:{path}:pull")],
+            SessionPurpose::Push { related } => {
                 let read = related.iter().map(|other| format!("repository:{other}:pull"));
                 std::iter::once(format!("repository:{path}:pull,push")).chain(read).collect()
             }
-            Purpose::Login => Vec::new(),
-            Purpose::Search => vec!["registry:catalog:search".to_owned()],
+            SessionPurpose::Login => Vec::new(),
+            SessionPurpose::Search => vec!["registry:catalog:search".to_owned()],
         }
     }
 }
 
 /// An authorised connection to one repository.
-pub struct Session {
-    ways: Vec<Way>,
+pub struct RegistrySession {
+    ways: Vec<RegistryRoute>,
     /// The first that is still worth asking.
     chosen: AtomicUsize,
     repository: Repository,
@@ -62,16 +62,16 @@ pub struct Session {
     shown: Mutex<BTreeMap<String, HeaderValue>>,
 }
 
-impl Session {
+impl RegistrySession {
     pub(super) fn new(
-        ways: Vec<Way>,
+        ways: Vec<RegistryRoute>,
         repository: Repository,
         credentials: Credentials,
-        purpose: Purpose,
-    ) -> Session {
+        purpose: SessionPurpose,
+    ) -> RegistrySession {
         let scopes = purpose.scopes(&repository.path);
         let (chosen, shown) = (AtomicUsize::new(0), Mutex::default());
-        Session { ways, chosen, repository, credentials, scopes, shown }
+        RegistrySession { ways, chosen, repository, credentials, scopes, shown }
     }
 
     /// Whether the registry is there and takes the credentials.
@@ -148,11 +148,11 @@ impl Session {
     /// Refuses an upload address that the registry may not name.
     pub(super) async fn check_upload(&self, from: &Url, to: &Url) -> Result<(), RegistryError> {
         let way = &self.ways[self.chosen.load(Ordering::Relaxed)];
-        way.transport.check(from, to, Access::Submit).await
+        way.transport.check(from, to, DestinationAccess::Submit).await
     }
 
     /// [`Self::send`], repeated while the registry or its token service is busy.
-    pub(super) async fn ask(&self, make: Make<'_>) -> Result<Response, RegistryError> {
+    pub(super) async fn ask(&self, make: RequestFactory<'_>) -> Result<Response, RegistryError> {
         let mut retries = 0;
         loop {
             let error = match self.send(make, None).await {
@@ -171,8 +171,8 @@ impl Session {
     /// takes long.
     pub(super) async fn send(
         &self,
-        make: Make<'_>,
-        sending: Option<&Sending>,
+        make: RequestFactory<'_>,
+        sending: Option<&UnsentBytes>,
     ) -> Result<Response, RegistryError> {
         let first = self.chosen.load(Ordering::Relaxed);
         let mut trouble = RegistryError::Answer("no address to try".into());
@@ -198,9 +198,9 @@ impl Session {
 
     async fn send_to(
         &self,
-        way: &Way,
-        make: Make<'_>,
-        sending: Option<&Sending>,
+        way: &RegistryRoute,
+        make: RequestFactory<'_>,
+        sending: Option<&UnsentBytes>,
     ) -> Result<Response, RegistryError> {
         let shown =
             self.shown.lock().unwrap_or_else(PoisonError::into_inner).get(&way.base).cloned();
@@ -232,13 +232,13 @@ impl Session {
 
     async fn authorize(
         &self,
-        way: &Way,
+        way: &RegistryRoute,
         response: &Response,
     ) -> Result<HeaderValue, RegistryError> {
         if !self.credentials.registry_token.is_empty() && !way.mirror {
             return token::secret(format!("Bearer {}", self.credentials.registry_token));
         }
-        let applicant = Applicant {
+        let applicant = TokenClient {
             credentials: Some(&self.credentials).filter(|_| !way.mirror),
             scopes: &self.scopes,
             registry: response.url(),
@@ -247,7 +247,7 @@ impl Session {
             // Some token services refuse all scopes if one is denied. Those after the first only
             // serve cross-repository mounts.
             Err(error) if error.is_rejection() && self.scopes.len() > 1 => {
-                let applicant = Applicant { scopes: &self.scopes[..1], ..applicant };
+                let applicant = TokenClient { scopes: &self.scopes[..1], ..applicant };
                 token::authorize(&way.transport, response.headers(), &applicant).await
             }
             outcome => outcome,
@@ -269,7 +269,7 @@ fn tags_of(page: &[u8]) -> Result<Vec<String>, RegistryError> {
 /// In the answer to a search.
 fn found_in(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
     #[derive(Deserialize)]
-    struct Answer {
+    struct SearchResponse {
         results: Option<Vec<Entry>>,
     }
     #[derive(Deserialize)]
@@ -279,7 +279,7 @@ fn found_in(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
         star_count: Option<u64>,
         is_official: Option<bool>,
     }
-    let answer: Answer = serde_json::from_slice(answer)
+    let answer: SearchResponse = serde_json::from_slice(answer)
         .map_err(|error| RegistryError::Answer(format!("search results: {error}")))?;
     let found = answer.results.unwrap_or_default().into_iter().map(|entry| FoundRepository {
         name: entry.name,
@@ -326,7 +326,7 @@ where
 /// The whole body, up to `limit` bytes.
 pub(super) async fn read(mut response: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
     let mut body = Vec::new();
-    while let Some(piece) = patience::chunk(&mut response).await? {
+    while let Some(piece) = timeouts::chunk(&mut response).await? {
         if body.len() + piece.len() > limit {
             return Err(RegistryError::Answer(format!("more than {limit} bytes")));
         }

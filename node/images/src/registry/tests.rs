@@ -1,9 +1,9 @@
 //! The registry client against the fake registry of `testing`.
 
 use super::testing::{Played, credentials};
-use super::{Purpose, Registries, RegistryOptions};
+use super::{Registries, RegistryOptions, SessionPurpose};
 use berth_model::BlobDigest;
-use berth_model::image::registry::{Credentials, FoundRepository, RegistryTrouble, Repository};
+use berth_model::image::registry::{Credentials, FoundRepository, RegistryErrorKind, Repository};
 
 #[actix_rt::test]
 async fn who_asks_for_a_token_says_who_and_what_for() {
@@ -12,8 +12,8 @@ async fn who_asks_for_a_token_says_who_and_what_for() {
     let open = |credentials, purpose| {
         registries.open(&played.repository("team/app"), credentials, purpose).unwrap()
     };
-    open(Credentials::default(), Purpose::Pull).enter().await.unwrap();
-    let purpose = Purpose::Push { related: vec!["other".into()] };
+    open(Credentials::default(), SessionPurpose::Pull).enter().await.unwrap();
+    let purpose = SessionPurpose::Push { related: vec!["other".into()] };
     open(credentials(), purpose).enter().await.unwrap();
     let tokens = played.content.lock().unwrap().tokens.clone();
     assert_eq!(tokens[0], "nobody service=played&scope=repository%3Ateam%2Fapp%3Apull");
@@ -28,7 +28,7 @@ async fn no_registry_leads_the_node_to_another_listener_of_its_host() {
     let (played, victim) = (Played::start(), Played::start());
     let registries = Registries::new(RegistryOptions::default());
     let address = format!("http://{}/containers/victim/archive?path=/", victim.address);
-    let purpose = Purpose::Push { related: vec![] };
+    let purpose = SessionPurpose::Push { related: vec![] };
     for (way, word) in [("upload", ""), ("redirect", "POST"), ("redirect", "GET"), ("", "token")] {
         {
             let mut content = played.content.lock().unwrap();
@@ -54,7 +54,7 @@ async fn what_is_missing_is_said_in_docker_s_words_and_no_secret_with_it() {
     let played = Played::start();
     let registries = Registries::new(RegistryOptions::default());
     let repository = played.repository("app");
-    let session = registries.open(&repository, credentials(), Purpose::Pull).unwrap();
+    let session = registries.open(&repository, credentials(), SessionPurpose::Pull).unwrap();
     let refused = session.manifest("nope").await.err().unwrap();
     let (_, text) = refused.told(&repository, "app:nope");
     assert_eq!(text, "manifest for app:nope not found: manifest unknown: manifest unknown");
@@ -70,10 +70,10 @@ async fn a_registry_is_searched_or_says_that_it_cannot_be() {
     let played = Played::start();
     let registries = Registries::new(RegistryOptions::default());
     let whole = Repository { path: String::new(), name: String::new(), ..played.repository("") };
-    let session = registries.open(&whole, credentials(), Purpose::Search).unwrap();
+    let session = registries.open(&whole, credentials(), SessionPurpose::Search).unwrap();
     let refused = session.search("my box", 7).await.unwrap_err();
     let text = format!("{} cannot be searched: Unexpected status code 404", played.address);
-    assert_eq!(refused.told(&whole, ""), (RegistryTrouble::Other, text));
+    assert_eq!(refused.told(&whole, ""), (RegistryErrorKind::Other, text));
     let answer = br#"{"results": [{"name": "box", "star_count": 3, "is_official": true}]}"#;
     played.content.lock().unwrap().objects.insert("search".to_owned(), answer.to_vec());
     let (name, description) = ("box".to_owned(), String::new());
@@ -93,7 +93,7 @@ async fn a_registry_is_searched_or_says_that_it_cannot_be() {
 fn docker_hub_is_searched_itself_and_no_mirror() {
     let mirrors = vec!["https://mirror.example".to_owned()];
     let registries = Registries::new(RegistryOptions { mirrors, ..RegistryOptions::default() });
-    let ways = registries.ways("docker.io", &Purpose::Search).unwrap();
+    let ways = registries.routes("docker.io", &SessionPurpose::Search).unwrap();
     let bases: Vec<&str> = ways.iter().map(|way| &way.base[..]).collect();
     assert_eq!(bases, ["https://index.docker.io"]);
 }
@@ -105,7 +105,8 @@ async fn a_manifest_that_is_not_its_digest_is_refused() {
     played.content.lock().unwrap().objects.insert(digest.to_string(), b"{ }".to_vec());
     let registries = Registries::new(RegistryOptions::default());
     let repository = played.repository("app");
-    let session = registries.open(&repository, Credentials::default(), Purpose::Pull).unwrap();
+    let session =
+        registries.open(&repository, Credentials::default(), SessionPurpose::Pull).unwrap();
     let refused = session.manifest(&digest.to_string()).await.err().unwrap();
     assert!(refused.to_string().contains("does not have the digest"), "{refused}");
     played.stop().await;

@@ -1,8 +1,8 @@
 //! Certificates in a registry's `certs.d` directory.
 
+use super::route_tests::{named, tunnel};
 use super::testing::Played;
-use super::way_tests::{named, tunnel};
-use super::{Purpose, Registries, RegistryOptions};
+use super::{Registries, RegistryOptions, SessionPurpose};
 use berth_model::image::registry::Credentials;
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use rustls::crypto::ring;
@@ -63,7 +63,10 @@ async fn check(
         ..RegistryOptions::default()
     });
     let enter = async {
-        registries.open(&named(&registry), Credentials::default(), Purpose::Pull)?.enter().await
+        registries
+            .open(&named(&registry), Credentials::default(), SessionPurpose::Pull)?
+            .enter()
+            .await
     };
     let outcome = enter.await.map_err(|error| error.to_string());
     played.stop().await;

@@ -1,7 +1,7 @@
 //! Registry authentication: a bearer token from the registry's token service, or basic credentials.
 
 use super::RegistryError;
-use super::outward::Access;
+use super::destinations::DestinationAccess;
 use super::transport::Transport;
 use berth_model::image::registry::Credentials;
 use http_auth::ChallengeRef;
@@ -10,7 +10,7 @@ use reqwest::{Client, RequestBuilder, Url};
 use serde::Deserialize;
 
 /// The credentials and scope of a token request.
-pub struct Applicant<'a> {
+pub struct TokenClient<'a> {
     /// None for a mirror: it is another's machine.
     pub credentials: Option<&'a Credentials>,
     /// `repository:library/busybox:pull`.
@@ -23,13 +23,13 @@ pub struct Applicant<'a> {
 pub async fn authorize(
     transport: &Transport,
     headers: &HeaderMap,
-    applicant: &Applicant<'_>,
+    applicant: &TokenClient<'_>,
 ) -> Result<HeaderValue, RegistryError> {
-    let request = match wanted(&transport.https, headers, applicant)? {
-        Wanted::Password(shown) => return Ok(shown),
-        Wanted::Token(request) => request.build().map_err(RegistryError::unreachable)?,
+    let request = match parse_challenge(&transport.https, headers, applicant)? {
+        AuthChallenge::Password(shown) => return Ok(shown),
+        AuthChallenge::Token(request) => request.build().map_err(RegistryError::unreachable)?,
     };
-    transport.check(applicant.registry, request.url(), Access::Submit).await?;
+    transport.check(applicant.registry, request.url(), DestinationAccess::Submit).await?;
     let build = || Ok(request.try_clone().expect("a token request streams no body"));
     let response = transport.execute(build, None).await?;
     if !response.status().is_success() {
@@ -39,18 +39,18 @@ pub async fn authorize(
 }
 
 /// The authentication that a registry requires.
-enum Wanted {
+enum AuthChallenge {
     /// Name and password, as they are written in the header.
     Password(HeaderValue),
     /// What this request is answered with.
     Token(Box<RequestBuilder>),
 }
 
-fn wanted(
+fn parse_challenge(
     client: &Client,
     headers: &HeaderMap,
-    applicant: &Applicant<'_>,
-) -> Result<Wanted, RegistryError> {
+    applicant: &TokenClient<'_>,
+) -> Result<AuthChallenge, RegistryError> {
     let texts: Vec<&str> =
         headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok()).collect();
     let challenges: Vec<ChallengeRef<'_>> =
@@ -58,7 +58,7 @@ fn wanted(
     let of = |scheme: &str| challenges.iter().find(|one| one.scheme.eq_ignore_ascii_case(scheme));
     if let Some(bearer) = of("bearer") {
         let request = token_request(client, bearer, applicant)?;
-        return Ok(Wanted::Token(Box::new(request)));
+        return Ok(AuthChallenge::Token(Box::new(request)));
     }
     if of("basic").is_none() {
         return Err(RegistryError::Answer("unsupported authentication scheme".into()));
@@ -69,7 +69,7 @@ fn wanted(
     let request = client.get("http://localhost/");
     let request = basic(request, credentials).build().map_err(RegistryError::setup)?;
     let shown = request.headers().get(AUTHORIZATION).cloned();
-    shown.map(Wanted::Password).ok_or(RegistryError::NoCredentials)
+    shown.map(AuthChallenge::Password).ok_or(RegistryError::NoCredentials)
 }
 
 /// A header that shows in no debug output.
@@ -87,7 +87,7 @@ pub fn basic(request: RequestBuilder, credentials: &Credentials) -> RequestBuild
 fn token_request(
     client: &Client,
     challenge: &ChallengeRef<'_>,
-    applicant: &Applicant<'_>,
+    applicant: &TokenClient<'_>,
 ) -> Result<RequestBuilder, RegistryError> {
     let parameter = |name: &str| {
         let found = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
@@ -128,11 +128,11 @@ fn token_request(
 /// From the answer of a token service.
 fn token_of(answer: &[u8]) -> Result<HeaderValue, RegistryError> {
     #[derive(Deserialize)]
-    struct Answer {
+    struct TokenResponse {
         token: Option<String>,
         access_token: Option<String>,
     }
-    let answer: Answer = serde_json::from_slice(answer)
+    let answer: TokenResponse = serde_json::from_slice(answer)
         .map_err(|error| RegistryError::Answer(format!("token service: {error}")))?;
     let token = answer.token.filter(|token| !token.is_empty()).or(answer.access_token);
     let token =
@@ -168,8 +168,10 @@ mod parsers {
             let headers = HeaderMap::from_iter([(WWW_AUTHENTICATE, value)]);
             for credentials in [&named, &renewed] {
                 let credentials = Some(credentials);
-                let applicant = Applicant { credentials, scopes: &scopes, registry: &registry };
-                if let Wanted::Token(request) = wanted(&client, &headers, &applicant)? {
+                let applicant = TokenClient { credentials, scopes: &scopes, registry: &registry };
+                if let AuthChallenge::Token(request) =
+                    parse_challenge(&client, &headers, &applicant)?
+                {
                     request.build().map_err(RegistryError::unreachable)?;
                 }
             }

@@ -1,10 +1,10 @@
 //! Sends the HTTP requests for one registry and follows their redirects.
 //!
-//! Guarantees: [`outward`] approves each redirect before it is followed. `Authorization` is dropped
+//! Guarantees: [`destinations`] approves each redirect before it is followed. `Authorization` is dropped
 //! for good when a redirect leaves the origin of the first request.
 
-use super::outward::{self, Access};
-use super::patience::{self, Sending};
+use super::destinations::{self, DestinationAccess};
+use super::timeouts::{self, UnsentBytes};
 use super::{RegistryError, RegistryOptions};
 use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use reqwest::{Client, Method, Request, Response, StatusCode, Url};
@@ -25,14 +25,14 @@ impl Transport {
     pub async fn execute(
         &self,
         build: impl Fn() -> reqwest::Result<Request>,
-        sending: Option<&Sending>,
+        sending: Option<&UnsentBytes>,
     ) -> Result<Response, RegistryError> {
         let mut request = build().map_err(RegistryError::unreachable)?;
         let (mut same_origin, mut as_get) = (true, false);
         for _ in 0..=REDIRECTS_MAX {
             let from = request.url().clone();
             let client = if from.scheme() == "https" { &self.https } else { &self.http };
-            let response = patience::answer(client.execute(request), sending).await?;
+            let response = timeouts::answer(client.execute(request), sending).await?;
             let Some(to) = redirect_target(&response) else { return Ok(response) };
             same_origin &= from.origin() == to.origin();
             as_get |= response.status() == StatusCode::SEE_OTHER;
@@ -46,7 +46,11 @@ impl Transport {
                 request.headers_mut().remove(CONTENT_LENGTH);
                 request.headers_mut().remove(CONTENT_TYPE);
             }
-            let access = if request.method().is_safe() { Access::Download } else { Access::Submit };
+            let access = if request.method().is_safe() {
+                DestinationAccess::Download
+            } else {
+                DestinationAccess::Submit
+            };
             self.check(&from, &to, access).await?;
             *request.url_mut() = to;
         }
@@ -56,12 +60,17 @@ impl Transport {
     }
 
     /// Refuses a request to `to`, which the response from `from` named.
-    pub async fn check(&self, from: &Url, to: &Url, access: Access) -> Result<(), RegistryError> {
+    pub async fn check(
+        &self,
+        from: &Url,
+        to: &Url,
+        access: DestinationAccess,
+    ) -> Result<(), RegistryError> {
         let needs_addresses = to.scheme() == "http"
             && from.origin() != to.origin()
             && !self.options.insecure.is_empty();
-        let resolved = if needs_addresses { outward::resolve(to).await } else { Vec::new() };
-        outward::check(&self.options, from, to, access, &resolved)
+        let resolved = if needs_addresses { destinations::resolve(to).await } else { Vec::new() };
+        destinations::check(&self.options, from, to, access, &resolved)
     }
 }
 

@@ -1,21 +1,23 @@
 //! Redirects, retries and fallbacks, against registries on loopback.
 
 use super::testing::{Played, credentials};
-use super::{Begun, Descriptor, Purpose, Registries, RegistryOptions, Session};
+use super::{
+    Descriptor, Registries, RegistryOptions, RegistrySession, SessionPurpose, UploadStart,
+};
 use berth_model::BlobDigest;
 use std::convert::Infallible;
 
 const DIGEST: BlobDigest = BlobDigest::from_bytes([1; 32]);
 const AT_ONCE: Option<(&str, &str)> = Some(("retry-after", "0"));
 
-fn open(registry: &Played, insecure: &[&str], purpose: Purpose) -> Session {
+fn open(registry: &Played, insecure: &[&str], purpose: SessionPurpose) -> RegistrySession {
     let insecure = insecure.iter().map(|entry| (*entry).to_owned()).collect();
     let registries = Registries::new(RegistryOptions { insecure, ..RegistryOptions::default() });
     registries.open(&registry.repository("app"), credentials(), purpose).unwrap()
 }
 
-fn push() -> Purpose {
-    Purpose::Push { related: vec!["other".into()] }
+fn push() -> SessionPurpose {
+    SessionPurpose::Push { related: vec!["other".into()] }
 }
 
 #[actix_rt::test]
@@ -25,11 +27,11 @@ async fn storage_that_redirects_to_itself_is_followed_and_sees_no_credentials() 
     registry.script("/blobs/", 9, 307, Some(("location", &location)));
     storage.script("/bucket/", 1, 302, Some(("location", "/downloads/data")));
     storage.script("/downloads/", 1, 200, None);
-    let refused = open(&registry, &[], Purpose::Pull).blob(DIGEST, 0).await.unwrap_err();
+    let refused = open(&registry, &[], SessionPurpose::Pull).blob(DIGEST, 0).await.unwrap_err();
     let advice = format!("add `{}` to the node's `registries.insecure`", storage.address);
     assert!(refused.to_string().ends_with(&advice), "{refused}");
 
-    let session = open(&registry, &[&storage.address], Purpose::Pull);
+    let session = open(&registry, &[&storage.address], SessionPurpose::Pull);
     session.enter().await.unwrap();
     session.blob(DIGEST, 0).await.unwrap();
     assert!(registry.take_log().last().unwrap().ends_with("+credentials"));
@@ -44,7 +46,7 @@ async fn a_blob_is_followed_to_another_registry_on_loopback() {
     let path = format!("/v2/app/blobs/{DIGEST}");
     registry.script(&path, 1, 307, Some(("location", &format!("http://{}{path}", other.address))));
     other.script(&path, 1, 200, None);
-    open(&registry, &[], Purpose::Pull).blob(DIGEST, 0).await.unwrap();
+    open(&registry, &[], SessionPurpose::Pull).blob(DIGEST, 0).await.unwrap();
     assert_eq!(other.take_log(), [format!("GET {path}")]);
     registry.stop().await;
     other.stop().await;
@@ -55,7 +57,9 @@ async fn a_redirected_upload_keeps_its_body_and_a_redirect_loop_ends() {
     let registry = Played::start();
     registry.script("PUT /upload/1", 1, 307, Some(("location", "/upload/2")));
     let session = open(&registry, &[], push());
-    let Begun::Upload(url) = session.begin(DIGEST, None).await.unwrap() else { panic!("mounted") };
+    let UploadStart::Upload(url) = session.begin(DIGEST, None).await.unwrap() else {
+        panic!("mounted")
+    };
     let body = || futures_util::stream::iter([Ok::<_, Infallible>(bytes::Bytes::from("abc"))]);
     session.upload(&url, DIGEST, 3, body).await.unwrap();
     assert_eq!(registry.content.lock().unwrap().objects["2"], b"abc");
@@ -74,7 +78,7 @@ async fn tokens_manifests_and_configs_are_requested_again_while_the_registry_is_
     registry.script("/token", 1, 503, AT_ONCE);
     registry.script("/manifests/", 2, 429, AT_ONCE);
     registry.script("/blobs/", 1, 502, AT_ONCE);
-    let session = open(&registry, &[], Purpose::Pull);
+    let session = open(&registry, &[], SessionPurpose::Pull);
     let found = session.manifest(&manifest).await.unwrap();
     assert_eq!(session.small_blob(&found.config).await.unwrap(), b"{}");
     assert!(registry.content.lock().unwrap().scripted.iter().all(|one| one.times == 0));
@@ -84,7 +88,7 @@ async fn tokens_manifests_and_configs_are_requested_again_while_the_registry_is_
 #[actix_rt::test]
 async fn retries_are_limited_and_a_long_wait_is_reported() {
     let registry = Played::start();
-    let session = open(&registry, &[], Purpose::Pull);
+    let session = open(&registry, &[], SessionPurpose::Pull);
     registry.script("/manifests/a", 99, 503, AT_ONCE);
     assert!(session.manifest("a").await.is_err());
     assert_eq!(registry.take_log().len(), 5);
@@ -101,7 +105,7 @@ async fn a_config_whose_body_is_cut_off_is_requested_again() {
     let config = vec![b' '; 200_000];
     let digest = registry.hold(&config);
     registry.content.lock().unwrap().fragile = Some(digest.to_string());
-    let session = open(&registry, &[], Purpose::Pull);
+    let session = open(&registry, &[], SessionPurpose::Pull);
     assert!(session.small_blob(&Descriptor::new("", digest, 200_000)).await.unwrap() == config);
     assert_eq!(registry.count("/blobs/"), 2);
     registry.stop().await;
@@ -115,7 +119,11 @@ async fn a_denied_mount_becomes_an_upload() {
         let challenge = format!("Bearer realm=\"http://{}/token\"", registry.address);
         registry.script(request, 99, status, Some(("www-authenticate", &challenge)));
         let begun = open(&registry, &[], push()).begin(DIGEST, Some("other")).await;
-        assert!(matches!(begun, Ok(Begun::Upload(_))), "{request} {status}: {:?}", begun.err());
+        assert!(
+            matches!(begun, Ok(UploadStart::Upload(_))),
+            "{request} {status}: {:?}",
+            begun.err()
+        );
         assert!(registry.content.lock().unwrap().scripted[0].times < 99);
         registry.stop().await;
     }
@@ -134,7 +142,7 @@ async fn a_name_is_insecure_only_if_it_resolves_into_an_insecure_network() {
     let ways = |insecure: &[&str]| {
         let insecure = insecure.iter().map(|entry| (*entry).to_owned()).collect();
         let options = RegistryOptions { insecure, ..RegistryOptions::default() };
-        Registries::new(options).ways("registry.example", &Purpose::Pull).unwrap()
+        Registries::new(options).routes("registry.example", &SessionPurpose::Pull).unwrap()
     };
     assert_eq!(ways(&["other.example"]).len(), 1);
     for (networks, expected) in [(["127.0.0.0/8", "::1/128"], true), (["10.0.0.0/8"; 2], false)] {

@@ -18,7 +18,7 @@ fn lay(layers: &[&[(&str, TarKind)]]) -> Result<Tree, TreeError> {
     let mut tree = Tree::default();
     for (layer, entries) in layers.iter().enumerate() {
         for (ordinal, (path, kind)) in entries.iter().enumerate() {
-            let source = Source { layer, ordinal: ordinal as u64 };
+            let source = InodeSource { layer, ordinal: ordinal as u64 };
             tree.lay(entry(path, kind.clone()), source)?;
         }
     }
@@ -177,7 +177,7 @@ fn the_roots_attributes_are_those_of_the_last_layer_that_names_it() {
     let mut root = entry("./", DIRECTORY);
     root.mode = 0o700;
     let mut tree = Tree::default();
-    tree.lay(root, Source { layer: 0, ordinal: 0 }).unwrap();
+    tree.lay(root, InodeSource { layer: 0, ordinal: 0 }).unwrap();
     assert_eq!(tree.inodes()[tree.inode(b"").unwrap()].entry.mode, 0o700);
 }
 
@@ -245,7 +245,7 @@ fn said_as_entry(said: &Said) -> TarEntry {
 
 #[test]
 fn one_layer_laid_again_and_again_is_bounded_too() {
-    let (mut tree, source) = (Tree::default(), Source { layer: 0, ordinal: 0 });
+    let (mut tree, source) = (Tree::default(), InodeSource { layer: 0, ordinal: 0 });
     let mut whiteout = entry(".wh.a", FILE);
     whiteout.xattrs.push((Vec::new(), vec![0; 1 << 20]));
     let mut laid = (0..=BYTES_MAX >> 20).map(|_| tree.lay(whiteout.clone(), source));
@@ -271,7 +271,7 @@ proptest::proptest! {
         let (mut tree, mut plain) = (Tree::default(), Plain::default());
         for (layer, entries) in layers.iter().enumerate() {
             for (ordinal, said) in entries.iter().enumerate() {
-                let source = Source { layer, ordinal: ordinal as u64 };
+                let source = InodeSource { layer, ordinal: ordinal as u64 };
                 match tree.lay(said_as_entry(said), source) {
                     Ok(()) => {}
                     // No tool writes a name below a file; the plain way would not notice.

@@ -19,34 +19,34 @@
 //! - No decision waits for I/O. A hung write is detected by its missing result.
 //! - A newly started keeper assumes that it holds no lease.
 
-mod judgement;
-mod obedience;
-mod tenure;
+mod fence_tracker;
+mod health;
+mod lease_state;
 
-pub use judgement::{Judgement, LeaseState, NodeState, Turn, turns};
+pub use health::{HealthChange, KeeperHealth, LeaseState, NodeState, health_changes};
 
-use berth_model::availability::witness::{Fence, FencedRun, Standing};
+use berth_model::availability::witness::{Fence, FencedRun, HostConnectivity};
 use berth_model::availability::{FenceNumber, Promise};
 use berth_model::{ContainerId, Epoch};
 use berth_node_base::clock::Millis;
-use obedience::Obedience;
+use fence_tracker::FenceTracker;
+use lease_state::OwnLeaseState;
 use std::collections::BTreeMap;
-use tenure::Tenure;
 
 /// A killed process that is still there after so long is stuck.
-const KILL_PATIENCE: Millis = 30_000;
+const KILL_TIMEOUT: Millis = 30_000;
 /// For so long a keeper that leaves waits for a lease that would thaw a run, and for a killed one to go.
-const LEAVE_PATIENCE: Millis = 2_000;
+const LEAVE_TIMEOUT: Millis = 2_000;
 /// A fenced at-least-one that is due to be killed is left to the node for this long. It may have overlapped
 /// with its successor, and the cell records the overlap only if the node ends the run. The keeper cannot rule
 /// an overlap out: the cell may have given the run up by timer before the fence reached any datastore.
-const NODE_PATIENCE: Millis = 1_500;
+const NODE_TIMEOUT: Millis = 1_500;
 /// An older survey may miss runs.
 const SURVEY_AGE_MAX: Millis = 2_000;
 
 /// The keeper's configuration for its decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct KeeperPolicy {
     /// How long leases last, until the node says otherwise.
     pub lease_ms: Millis,
     pub slow_after_ms: Millis,
@@ -61,15 +61,15 @@ pub struct RunId {
 
 /// All runs of the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Survey {
+pub struct RunSurvey {
     /// Nothing in it was found out before.
     pub began: Millis,
-    pub runs: Vec<Run>,
+    pub runs: Vec<SurveyedRun>,
 }
 
 /// One run found by a survey.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct SurveyedRun {
     pub id: RunId,
     pub promise: Promise,
     /// Where its disks lie, by position among the keeper's datastores.
@@ -94,7 +94,7 @@ pub struct Renewal {
     pub datastore: usize,
     /// `None` withdraws the lease, so that nobody can see it end.
     pub lease_ms: Option<Millis>,
-    pub standing: Standing,
+    pub standing: HostConnectivity,
     /// Newest first.
     pub obeyed: Vec<FenceNumber>,
     /// Fences that are of no more use, and to be deleted there.
@@ -103,7 +103,7 @@ pub struct Renewal {
 
 /// An action on a run. Every action is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum KeeperStep {
     Freeze,
     Thaw,
     Kill,
@@ -111,8 +111,8 @@ pub enum Step {
 
 /// The output of one decision round.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Decision {
-    pub steps: Vec<(RunId, Step)>,
+pub struct KeeperDecision {
+    pub steps: Vec<(RunId, KeeperStep)>,
     /// What the node is to stop, with what is left of its grace.
     pub stops: Vec<FencedRun>,
     /// Fences that are obeyed from now on.
@@ -126,40 +126,40 @@ pub struct Decision {
 
 #[derive(Clone, Debug)]
 pub struct Keeper {
-    policy: Policy,
+    policy: KeeperPolicy,
     began: Millis,
-    tenures: Vec<Tenure>,
-    obedience: Obedience,
+    tenures: Vec<OwnLeaseState>,
+    obedience: FenceTracker,
     /// What the node said last, and when; the keeper's start if never.
-    node: (Standing, Millis),
+    node: (HostConnectivity, Millis),
     /// `None` before the first survey.
-    holds: Option<BTreeMap<RunId, Hold>>,
+    holds: Option<BTreeMap<RunId, RunRestraint>>,
     leaves_since: Option<Millis>,
 }
 
 /// The action last taken on a run whose process still exists.
 #[derive(Clone, Copy, Debug)]
-enum Hold {
+enum RunRestraint {
     Frozen { since: Millis },
     LeftToNode { since: Millis },
     Killed { since: Millis, was_frozen: bool },
 }
 
 impl Keeper {
-    pub fn new(policy: Policy, datastores: usize, now: Millis) -> Keeper {
+    pub fn new(policy: KeeperPolicy, datastores: usize, now: Millis) -> Keeper {
         Keeper {
             policy,
             began: now,
-            tenures: vec![Tenure::default(); datastores],
-            obedience: Obedience::default(),
-            node: (Standing::Connected, now),
+            tenures: vec![OwnLeaseState::default(); datastores],
+            obedience: FenceTracker::default(),
+            node: (HostConnectivity::Connected, now),
             holds: None,
             leaves_since: None,
         }
     }
 
     /// The node lives.
-    pub fn hear(&mut self, standing: Standing, lease_ms: Option<Millis>, now: Millis) {
+    pub fn hear(&mut self, standing: HostConnectivity, lease_ms: Option<Millis>, now: Millis) {
         self.node = (standing, now);
         self.policy.lease_ms = lease_ms.unwrap_or(self.policy.lease_ms);
     }
@@ -168,7 +168,7 @@ impl Keeper {
     pub fn renewals(&mut self, now: Millis) -> Vec<Renewal> {
         let standing = match self.node(now) {
             NodeState::Alive => self.node.0,
-            NodeState::Silent => Standing::AgentDown,
+            NodeState::Silent => HostConnectivity::AgentDown,
         };
         let (obeyed, spent) = (self.obedience.obeyed(), self.obedience.spent());
         let mut renewals = Vec::new();
@@ -205,21 +205,21 @@ impl Keeper {
     }
 
     /// `survey` is the newest; it may be the same as before.
-    pub fn decide(&mut self, survey: &Survey, now: Millis) -> Decision {
-        let mut decision = Decision {
+    pub fn decide(&mut self, survey: &RunSurvey, now: Millis) -> KeeperDecision {
+        let mut decision = KeeperDecision {
             obeyed: self.obedience.confirm(survey, now),
             reset_at: now.saturating_add(self.policy.lease_ms),
             over: self.leaves_since.is_some(),
-            ..Decision::default()
+            ..KeeperDecision::default()
         };
         if now.saturating_sub(survey.began) > SURVEY_AGE_MAX {
             let held = self.tenures.iter().filter(|tenure| tenure.was_renewed());
-            decision.reset_at = held.map(Tenure::ends).fold(decision.reset_at, Millis::min);
+            decision.reset_at = held.map(OwnLeaseState::ends).fold(decision.reset_at, Millis::min);
         }
         // An earlier keeper may have frozen any of them.
         let before = self.holds.take().unwrap_or_else(|| {
             let inherited = survey.runs.iter().filter(|run| run.promise == Promise::ExactlyOne);
-            inherited.map(|run| (run.id, Hold::Frozen { since: now })).collect()
+            inherited.map(|run| (run.id, RunRestraint::Frozen { since: now })).collect()
         });
         let mut holds = BTreeMap::new();
         for run in &survey.runs {
@@ -250,16 +250,17 @@ impl Keeper {
     /// Adds to `decision` what one run needs; answers how it is held from now on.
     fn attend(
         &self,
-        run: &Run,
-        hold: Option<Hold>,
-        survey: &Survey,
+        run: &SurveyedRun,
+        hold: Option<RunRestraint>,
+        survey: &RunSurvey,
         now: Millis,
-        decision: &mut Decision,
-    ) -> Option<Hold> {
+        decision: &mut KeeperDecision,
+    ) -> Option<RunRestraint> {
         let tenures = || run.datastores.iter().filter_map(|position| self.tenures.get(*position));
         let vouched = tenures().all(|tenure| tenure.vouches(now));
         let is_single = run.promise == Promise::ExactlyOne;
-        let ends = tenures().filter(|_| is_single).map(Tenure::ends).min().unwrap_or(Millis::MAX);
+        let ends =
+            tenures().filter(|_| is_single).map(OwnLeaseState::ends).min().unwrap_or(Millis::MAX);
         let hurried = !vouched || hold.is_some() || self.leaves_since.is_some();
         let kill_at = self.obedience.kill_at(run.id).map(|at| if hurried { now } else { at });
         if let Some(at) = kill_at {
@@ -270,36 +271,39 @@ impl Keeper {
         }
         let is_frozen = match (run.activity, hold) {
             (Activity::Absent | Activity::Launching, _) => return None,
-            (Activity::Frozen, Some(Hold::Frozen { since })) => survey.began > since,
+            (Activity::Frozen, Some(RunRestraint::Frozen { since })) => survey.began > since,
             (Activity::Executing | Activity::Frozen, _) => false,
         };
-        let is_late = self.leaves_since.is_some_and(|since| now >= since + LEAVE_PATIENCE);
+        let is_late = self.leaves_since.is_some_and(|since| now >= since + LEAVE_TIMEOUT);
         let is_due = kill_at.is_some_and(|at| at <= now);
         let may_wait = is_due && !is_single && self.leaves_since.is_none();
         let (step, hold) = match hold {
-            Some(Hold::Killed { .. }) => (Some(Step::Kill), hold),
-            None if may_wait => (None, Some(Hold::LeftToNode { since: now })),
-            Some(Hold::LeftToNode { since }) if may_wait && now < since + NODE_PATIENCE => {
+            Some(RunRestraint::Killed { .. }) => (Some(KeeperStep::Kill), hold),
+            None if may_wait => (None, Some(RunRestraint::LeftToNode { since: now })),
+            Some(RunRestraint::LeftToNode { since }) if may_wait && now < since + NODE_TIMEOUT => {
                 (None, hold)
             }
-            _ if is_due || (is_single && !vouched && is_late) => {
-                (Some(Step::Kill), Some(Hold::Killed { since: now, was_frozen: is_frozen }))
-            }
-            Some(Hold::Frozen { .. }) if vouched => (Some(Step::Thaw), None),
-            Some(Hold::Frozen { .. }) => ((!is_frozen).then_some(Step::Freeze), hold),
+            _ if is_due || (is_single && !vouched && is_late) => (
+                Some(KeeperStep::Kill),
+                Some(RunRestraint::Killed { since: now, was_frozen: is_frozen }),
+            ),
+            Some(RunRestraint::Frozen { .. }) if vouched => (Some(KeeperStep::Thaw), None),
+            Some(RunRestraint::Frozen { .. }) => ((!is_frozen).then_some(KeeperStep::Freeze), hold),
             None if is_single && !vouched => {
-                (Some(Step::Freeze), Some(Hold::Frozen { since: now }))
+                (Some(KeeperStep::Freeze), Some(RunRestraint::Frozen { since: now }))
             }
-            Some(Hold::LeftToNode { .. }) | None => (None, None),
+            Some(RunRestraint::LeftToNode { .. }) | None => (None, None),
         };
         decision.steps.extend(step.map(|step| (run.id, step)));
         let (reset_at, is_settled) = match hold {
-            Some(Hold::Killed { since, was_frozen }) => {
+            Some(RunRestraint::Killed { since, was_frozen }) => {
                 let ends = if was_frozen { Millis::MAX } else { ends };
-                (ends.min(since + KILL_PATIENCE), now >= since + LEAVE_PATIENCE)
+                (ends.min(since + KILL_TIMEOUT), now >= since + LEAVE_TIMEOUT)
             }
-            Some(Hold::Frozen { .. }) => (if is_frozen { Millis::MAX } else { ends }, false),
-            Some(Hold::LeftToNode { .. }) | None => (ends, ends == Millis::MAX),
+            Some(RunRestraint::Frozen { .. }) => {
+                (if is_frozen { Millis::MAX } else { ends }, false)
+            }
+            Some(RunRestraint::LeftToNode { .. }) | None => (ends, ends == Millis::MAX),
         };
         decision.reset_at = decision.reset_at.min(reset_at);
         decision.over &= is_settled;

@@ -9,25 +9,25 @@
 //! - An exec's exit code is available while the exec is remembered, even if its client has
 //!   disconnected.
 //! - A disconnect closes stdin but does not end the process.
-//! - If the run migrates, clients are redirected (see `moving`).
+//! - If the run migrates, clients are redirected (see `migration`).
 //!
 //! Exec state does not survive a node restart. The process keeps running but can no longer be
 //! queried.
 
-mod moving;
-mod remembered;
+mod migration;
+mod table;
 
-pub use remembered::Execs;
+pub use table::Execs;
 
-use super::attach::give_back;
-use super::{Close, Surroundings, close, locate, refuse, send, send_link};
+use super::attach::return_unread_stdin;
+use super::{StreamContext, StreamEnd, close, locate, refuse, send, send_link};
 use crate::agent::{Locate, Located};
-use crate::vm::{Exec, ExecHandle, ExecHeard, ExecStdin, VmError, VmHandle};
+use crate::vm::{Exec, ExecEvents, ExecHandle, ExecStdin, VmError, VmHandle};
 use berth_model::container::exec::{FromExec, ToExec};
 use berth_model::guest::{ExitCause, StartFailure, Stdio};
 use berth_model::stream::{DATA_MAX, ExecRequest, FromNode, OutputStream, StreamRefusal, ToNode};
-use berth_model::{ContainerId, ExecId, ExecStanding, ExecState, Fact, HostId};
-use berth_node_base::causes::with_causes;
+use berth_model::{ContainerId, ExecId, ExecState, ExecStatus, Fact, HostId};
+use berth_node_base::error_chain::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use berth_wire::presence::unless_gone;
 use bytes::Bytes;
@@ -36,15 +36,15 @@ const SIGKILL: u8 = 9;
 
 /// An exec's stay on one host, from its creation or a migration to the next migration.
 #[derive(Clone, Copy)]
-struct Leg {
+struct ExecLeg {
     container: ContainerId,
     exec: ExecId,
     number: u64,
 }
 
 /// A process that is starting, or has arrived from another host.
-struct Started {
-    leg: Leg,
+struct StartedExec {
+    leg: ExecLeg,
     exec: Exec,
     vm: VmHandle,
     /// Whether its client wants stdout, and stderr.
@@ -53,13 +53,13 @@ struct Started {
 
 pub async fn serve(
     link: Link,
-    around: &Surroundings,
+    around: &StreamContext,
     execs: &Execs,
     container: ContainerId,
     exec: ExecId,
     ask: ExecRequest,
 ) -> Result<(), StreamRefusal> {
-    execs.have_come(container).await;
+    execs.have_arrived(container).await;
     let unknown = StreamRefusal::NoSuchExec(exec);
     let answered = match ask {
         ExecRequest::Create { epoch, spec } => match locate(around, container, epoch).await {
@@ -93,9 +93,9 @@ pub async fn serve(
     };
     // An end is true on any host.
     let is_over =
-        matches!(answered, Ok(Some(ExecState { standing: ExecStanding::Ended { .. }, .. })));
+        matches!(answered, Ok(Some(ExecState { standing: ExecStatus::Ended { .. }, .. })));
     if !is_over && let Some(to) = left_for(around, container).await {
-        close(link.split().0, Close::Moved(to, 0)).await;
+        close(link.split().0, StreamEnd::Moved(to, 0)).await;
         return Ok(());
     }
     match answered {
@@ -105,7 +105,7 @@ pub async fn serve(
     Ok(())
 }
 
-async fn left_for(around: &Surroundings, container: ContainerId) -> Option<HostId> {
+async fn left_for(around: &StreamContext, container: ContainerId) -> Option<HostId> {
     around.agent.ask(Locate(container)).await.flatten()?.run?.left_for().await
 }
 
@@ -115,15 +115,15 @@ async fn answer(mut link: Link, answer: Option<FromNode>) {
             return;
         }
     }
-    close(link.split().0, Close::End).await;
+    close(link.split().0, StreamEnd::End).await;
 }
 
 async fn begin(
-    around: &Surroundings,
+    around: &StreamContext,
     execs: &Execs,
     exec: ExecId,
     size: Option<(u16, u16)>,
-) -> Result<Started, StreamRefusal> {
+) -> Result<StartedExec, StreamRefusal> {
     let (leg, epoch, spec) = execs.begin(exec, size)?;
     let wanted = (spec.stdout, spec.stderr);
     let begun = async {
@@ -139,14 +139,14 @@ async fn begin(
         })?;
         // Needed once, and the one part that may be long.
         execs.change(leg, |session| session.state.spec.process.environment = Vec::new());
-        Ok(Started { leg, exec, vm, wanted })
+        Ok(StartedExec { leg, exec, vm, wanted })
     };
     begun.await.inspect_err(|_| execs.ended(leg, ExitCause::Code(126).code()))
 }
 
 /// Follows a process, with its client as long as there is one.
-async fn run(mut link: Link, execs: &Execs, started: Started, attach: bool) {
-    let Started { leg, exec: Exec { handle, stdin, mut heard }, vm, wanted } = started;
+async fn run(mut link: Link, execs: &Execs, started: StartedExec, attach: bool) {
+    let StartedExec { leg, exec: Exec { handle, stdin, mut heard }, vm, wanted } = started;
     let failure = tokio::select! {
         failure = until_start(&mut heard) => failure,
         // In a container that was paused meanwhile it starts when that goes on.
@@ -157,12 +157,12 @@ async fn run(mut link: Link, execs: &Execs, started: Started, attach: bool) {
             && let Some(to) = vm.went_to().await
         {
             execs.forget(leg);
-            return close(link.split().0, Close::Moved(to, leg.number.saturating_add(1))).await;
+            return close(link.split().0, StreamEnd::Moved(to, leg.number.saturating_add(1))).await;
         }
         let code = i32::from(failure.code);
         execs.ended(leg, code);
         answer(link, Some(FromNode::NotStarted(failure))).await;
-        return tell_end(&vm, leg, code).await;
+        return send_exit(&vm, leg, code).await;
     }
     // Its client may have named another size since it was asked for.
     if let Some(Stdio::Terminal { rows, columns, .. }) =
@@ -177,7 +177,7 @@ async fn run(mut link: Link, execs: &Execs, started: Started, attach: bool) {
     // Both come back only if the run has moved.
     let pumped = match (accepted, attach) {
         (Err(end), _) => Err(end),
-        (Ok(()), false) => Err(Close::End),
+        (Ok(()), false) => Err(StreamEnd::End),
         (Ok(()), true) => tokio::try_join!(
             pump_output(&mut sender, &mut heard, &vm, wanted, &mut code),
             pump_input(&mut receiver, stdin, &vm),
@@ -187,13 +187,13 @@ async fn run(mut link: Link, execs: &Execs, started: Started, attach: bool) {
         (Ok((to, untaken)), _) => {
             execs.forget(leg);
             let moved = FromNode::Moved { to, offset: leg.number.saturating_add(1) };
-            let given = give_back(&mut sender, &mut receiver, moved, untaken).await;
-            close(sender, given.err().unwrap_or(Close::End)).await;
+            let given = return_unread_stdin(&mut sender, &mut receiver, moved, untaken).await;
+            close(sender, given.err().unwrap_or(StreamEnd::End)).await;
         }
         (Err(end), Some(code)) => {
             execs.ended(leg, code);
             close(sender, end).await;
-            tell_end(&vm, leg, code).await;
+            send_exit(&vm, leg, code).await;
         }
         (Err(end), None) => {
             close(sender, end).await;
@@ -202,12 +202,12 @@ async fn run(mut link: Link, execs: &Execs, started: Started, attach: bool) {
     }
 }
 
-async fn tell_end(vm: &VmHandle, Leg { container, exec, .. }: Leg, code: i32) {
+async fn send_exit(vm: &VmHandle, ExecLeg { container, exec, .. }: ExecLeg, code: i32) {
     vm.tell(Fact::ExecEnded { container, exec, code }).await;
 }
 
 /// Answers why it did not start, if so.
-async fn until_start(heard: &mut ExecHeard) -> Option<StartFailure> {
+async fn until_start(heard: &mut ExecEvents) -> Option<StartFailure> {
     loop {
         match heard.next().await {
             Some(FromExec::Started { .. }) => return None,
@@ -222,7 +222,13 @@ async fn until_start(heard: &mut ExecHeard) -> Option<StartFailure> {
 }
 
 /// Nobody listens to it any more; how it ends is still to be known.
-async fn leave(handle: ExecHandle, mut heard: ExecHeard, execs: &Execs, leg: Leg, vm: VmHandle) {
+async fn leave(
+    handle: ExecHandle,
+    mut heard: ExecEvents,
+    execs: &Execs,
+    leg: ExecLeg,
+    vm: VmHandle,
+) {
     execs.change(leg, |session| session.has_client = false);
     // One that is gone needs not be left.
     let _ = handle.say(ToExec::Leave).await;
@@ -233,11 +239,11 @@ async fn leave(handle: ExecHandle, mut heard: ExecHeard, execs: &Execs, leg: Leg
             return execs.forget(leg);
         }
         execs.ended(leg, code);
-        tell_end(&vm, leg, code).await;
+        send_exit(&vm, leg, code).await;
     });
 }
 
-async fn until_exit(heard: &mut ExecHeard) -> i32 {
+async fn until_exit(heard: &mut ExecEvents) -> i32 {
     loop {
         match heard.next().await {
             Some(FromExec::StartFailed(failure)) => return i32::from(failure.code),
@@ -254,11 +260,11 @@ async fn until_exit(heard: &mut ExecHeard) -> i32 {
 /// answers where to.
 async fn pump_output(
     sender: &mut LinkSender,
-    heard: &mut ExecHeard,
+    heard: &mut ExecEvents,
     vm: &VmHandle,
     (stdout, stderr): (bool, bool),
     code: &mut Option<i32>,
-) -> Result<HostId, Close> {
+) -> Result<HostId, StreamEnd> {
     let cause = loop {
         let (stream, data) = match heard.next().await {
             Some(FromExec::Output { stream, bytes }) => (stream, bytes),
@@ -281,7 +287,7 @@ async fn pump_output(
         }
     };
     *code = Some(cause.code());
-    Err(Close::End)
+    Err(StreamEnd::End)
 }
 
 /// Until the client leaves; or until the run has moved, and answers what that did not get.
@@ -289,7 +295,7 @@ pub async fn pump_input(
     receiver: &mut LinkReceiver,
     mut stdin: ExecStdin,
     vm: &VmHandle,
-) -> Result<Vec<ToNode>, Close> {
+) -> Result<Vec<ToNode>, StreamEnd> {
     loop {
         let heard = tokio::select! {
             biased;
@@ -298,17 +304,18 @@ pub async fn pump_input(
         };
         let untaken = match heard {
             Ok(Some(ToNode::Data(data))) if data.len() > DATA_MAX => {
-                return Err(Close::Failed("a stdin chunk exceeds 256 KiB".into()));
+                return Err(StreamEnd::Failed("a stdin chunk exceeds 256 KiB".into()));
             }
             Ok(Some(ToNode::Data(data))) => {
                 let mut rest = Bytes::from(data);
                 let written = unless_gone(stdin.write(&mut rest), receiver.hung_up()).await;
-                written.ok_or(Close::Gone)?.err().map(|_| ToNode::Data(rest.into()))
+                written.ok_or(StreamEnd::Gone)?.err().map(|_| ToNode::Data(rest.into()))
             }
             Ok(Some(ToNode::Eof)) => stdin.close().await.err().map(|_| ToNode::Eof),
-            Ok(Some(ToNode::Request(_))) => return Err(Close::Failed(
-                "unexpected second request on the stream".into())),
-            Ok(None) | Err(_) => return Err(Close::Gone),
+            Ok(Some(ToNode::Request(_))) => {
+                return Err(StreamEnd::Failed("unexpected second request on the stream".into()));
+            }
+            Ok(None) | Err(_) => return Err(StreamEnd::Gone),
         };
         // Else it is over, and its output goes on to its end.
         if let Some(untaken) = untaken

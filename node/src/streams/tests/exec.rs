@@ -43,7 +43,7 @@ impl Host {
         self.exec(number, ExecRequest::Start { attach, size: None }).await
     }
 
-    pub(super) async fn standing(&self, number: u8) -> berth_model::ExecStanding {
+    pub(super) async fn standing(&self, number: u8) -> berth_model::ExecStatus {
         let mut client = self.exec(number, ExecRequest::Inspect).await;
         client.accepted().await;
         match client.next().await {
@@ -59,12 +59,12 @@ async fn a_process_beside_the_main_one_has_its_own_output_and_end() {
     host.run("sleep 1000").await;
     host.started().await;
     host.create_exec(1, "print out; warn err; exit 7", false).await;
-    assert_eq!(host.standing(1).await, ExecStanding::Created);
+    assert_eq!(host.standing(1).await, ExecStatus::Created);
     let mut client = host.start_exec(1, true).await;
     client.accepted().await;
     let expected = ("out\n".to_owned(), "err\n".to_owned(), FromNode::End);
     assert_eq!(client.all().await, expected);
-    assert_eq!(host.standing(1).await, ExecStanding::Ended { code: 7, pid: Some(3) });
+    assert_eq!(host.standing(1).await, ExecStatus::Ended { code: 7, pid: Some(3) });
 
     let mut again = host.start_exec(1, true).await;
     let refused = again.next().await;
@@ -110,7 +110,7 @@ async fn stdin_of_a_process_beside_the_main_one_is_carried_beyond_its_first_cred
     let both = async { tokio::join!(sending, receiving) };
     let (_sender, received) = tokio::time::timeout(DEADLINE, both).await.expect("it all comes");
     assert_eq!(received, (5 * text.len(), Some(FromNode::End)));
-    assert_eq!(host.standing(1).await, ExecStanding::Ended { code: 0, pid: Some(3) });
+    assert_eq!(host.standing(1).await, ExecStatus::Ended { code: 0, pid: Some(3) });
 }
 
 #[actix_rt::test]
@@ -123,7 +123,7 @@ async fn a_process_that_does_not_start_says_why_and_one_that_is_left_is_followed
     client.accepted().await;
     let failure = client.next().await;
     assert!(matches!(&failure, Some(FromNode::NotStarted(why)) if why.code == 127), "{failure:?}");
-    assert_eq!(host.standing(1).await, ExecStanding::Ended { code: 127, pid: None });
+    assert_eq!(host.standing(1).await, ExecStatus::Ended { code: 127, pid: None });
     let fact = host.node.fact().await;
     assert!(matches!(fact, Fact::ExecEnded { code: 127, .. }), "{fact:?}");
 
@@ -133,7 +133,7 @@ async fn a_process_that_does_not_start_says_why_and_one_that_is_left_is_followed
     assert_eq!(client.next().await, Some(FromNode::End));
     // Nobody writes to it any more, so it ends.
     let ended = async {
-        while host.standing(2).await != (ExecStanding::Ended { code: 0, pid: Some(3) }) {
+        while host.standing(2).await != (ExecStatus::Ended { code: 0, pid: Some(3) }) {
             tokio::task::yield_now().await;
         }
     };
@@ -176,7 +176,7 @@ async fn who_leaves_before_a_process_starts_keeps_no_place() {
     host.started().await;
     host.create_exec(1, "never-ready", false).await;
     let client = host.start_exec(1, true).await;
-    while host.standing(1).await != ExecStanding::Starting {
+    while host.standing(1).await != ExecStatus::Starting {
         tokio::task::yield_now().await;
     }
     drop(client);

@@ -237,7 +237,7 @@ async fn an_attached_exec_is_followed_leg_by_leg_however_far_its_run_is_ahead() 
     tokio::join!(writing, migrate(1, &run, &mut one, &mut other));
     migrate(2, &run, &mut other, &mut one).await;
     migrate(3, &run, &mut one, &mut other).await;
-    assert_eq!(other.standing(1).await, ExecStanding::Running { pid: 3 });
+    assert_eq!(other.standing(1).await, ExecStatus::Running { pid: 3 });
     client.send(ToNode::Data(b"last\n".to_vec())).await;
     client.send(ToNode::Eof).await;
 
@@ -252,7 +252,7 @@ async fn an_attached_exec_is_followed_leg_by_leg_however_far_its_run_is_ahead() 
     }
     let (out, _, end) = client.all().await;
     assert_eq!((heard + &out, end), (said + "last\n", FromNode::End));
-    assert_eq!(other.standing(1).await, ExecStanding::Ended { code: 0, pid: Some(3) });
+    assert_eq!(other.standing(1).await, ExecStatus::Ended { code: 0, pid: Some(3) });
     assert!(matches!(other.node.fact().await, Fact::ExecEnded { code: 0, .. }));
     assert!(one.node.no_fact());
 }
@@ -278,7 +278,7 @@ async fn what_is_known_of_execs_goes_along_and_the_source_says_where_to_ask() {
         let answer = source.exec(2, ask).await.next().await;
         assert_eq!(answer, Some(FromNode::Moved { to: target.id, offset: 0 }));
     }
-    assert_eq!(target.standing(1).await, ExecStanding::Ended { code: 5, pid: Some(3) });
+    assert_eq!(target.standing(1).await, ExecStatus::Ended { code: 5, pid: Some(3) });
     let mut late = target.start_exec(2, true).await;
     late.accepted().await;
     assert_eq!(late.all().await, ("late\n".into(), String::new(), FromNode::End));

@@ -1,11 +1,11 @@
 //! Jobs of volumes, cut short after each step and asked for again.
 
 use super::*;
-use crate::volumes::job_client;
 use crate::stage::{mount, write_disk};
-use crate::streams::volume_jobs::{carry_out};
+use crate::streams::volume_jobs::execute;
+use crate::volumes::job_client;
 use crate::volumes::{claim, describe, find};
-use berth_model::stream::VolumeAsk;
+use berth_model::stream::VolumeStreamRequest;
 use berth_model::volume::{JobReport, JobState, VolumeJob, VolumeWork};
 use berth_model::{Bytes, Timestamp, Volume};
 use berth_node_base::qcow2;
@@ -47,7 +47,7 @@ fn at_work(disk: &VolumeDisk, work: VolumeWork, state: JobState) -> Volume {
 
 async fn ask(host: &Host, disk: &VolumeDisk, work: VolumeWork, state: JobState) -> JobReport {
     let volume = at_work(disk, work, state);
-    let report = carry_out(&host.around, volume, None, &job_client::Client::patient()).await;
+    let report = execute(&host.around, volume, None, &job_client::JobClient::patient()).await;
     report.expect("it comes to an end")
 }
 
@@ -113,7 +113,7 @@ async fn so_many_snapshots_of_a_series_stay_and_all_others() {
     assert_eq!(report.state, JobState::Done { note: String::new() });
     assert_eq!(names(&report), left);
     let why = failed(&host, &disk, snapshot(&nightly(4)), JobState::Cancelled).await;
-    assert_eq!(why, "it was cancelled");
+    assert_eq!(why, "the job was cancelled");
 
     let drop = VolumeWork::DropSnapshot { name: "first".to_owned() };
     assert_eq!(names(&ask(&host, &disk, drop.clone(), JobState::Cancelled).await), left);
@@ -140,7 +140,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     let host = Host::new().await;
     let disk = made(&host, 1);
     let first = done(&host, &disk, back_up(1)).await;
-    assert_eq!(first, "a full backup, for vault has none that it could follow");
+    assert_eq!(first, "a full backup, because vault has no backup to base it on");
     let second = done(&host, &disk, back_up(2)).await;
     assert_eq!(second, format!("16 MiB changed since {}", nightly(1)));
     let open = host.around.hypervisor.open(&disk).await.unwrap();
@@ -149,7 +149,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     open.hide(&marks).await.unwrap();
     open.close().await;
     let third = done(&host, &disk, back_up(3)).await;
-    assert!(third.starts_with("a full backup: since the last one the disk was not"), "{third}");
+    assert!(third.starts_with("a full backup, because the previous backup was"), "{third}");
     // What has ended is not begun anew.
     assert_eq!(done(&host, &disk, back_up(3)).await, "");
 
@@ -177,7 +177,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     // Any volume of the endpoint can have it deleted.
     let drop = VolumeWork::DropBackup { store, backup: backup.clone() };
     let why = failed(&host, &new, drop.clone(), JobState::Cancelled).await;
-    assert!(why.starts_with("it was cancelled"), "{why}");
+    assert!(why.starts_with("the job was cancelled"), "{why}");
     assert_eq!(done(&host, &new, drop.clone()).await, "");
     assert_eq!(failed(&host, &new, drop, GOING).await, format!("no backup {backup} in vault"));
 }
@@ -207,14 +207,14 @@ async fn a_disk_is_put_back_to_a_snapshot_that_it_has() {
     let disk = planned(&host, 1);
     let revert = |name: &str| VolumeWork::Revert { snapshot: name.to_owned() };
     let why = failed(&host, &disk, revert("first"), GOING).await;
-    assert_eq!(why, "it has no disk yet; start a container with it first");
+    assert_eq!(why, "the volume has no disk yet; start a container with it first");
     make_with_snapshot(&disk);
     for _ in 0..2 {
         assert_eq!(done(&host, &disk, revert("first")).await, "");
     }
     failed(&host, &disk, revert("second"), GOING).await;
     let why = failed(&host, &disk, revert("first"), JobState::Cancelled).await;
-    assert_eq!(why, "it was cancelled");
+    assert_eq!(why, "the job was cancelled");
     // A loss of power may have left half of one content and half of the other.
     let begun = disk.directory.join("reverting.json");
     fs::write(&begun, r#"{"format":1,"snapshot":"first"}"#).unwrap();
@@ -237,7 +237,7 @@ async fn what_is_half_way_back_to_a_snapshot_is_not_used_until_it_is_whole() {
         make_with_snapshot(&disk);
         let dies = "#!/bin/sh\n[ \"$1\" != snapshot ] || kill -9 $$\nexec qemu-img \"$@\"\n";
         replace_tool(&mut host, dies);
-        let half = "it is half way back to its snapshot first; restore it again";
+        let half = "the revert to snapshot first is incomplete; restore the volume again";
         let why = failed(&host, &disk, revert.clone(), GOING).await;
         assert!(why.contains(half), "{why}");
         host.around.image_tool = tool.clone();
@@ -257,9 +257,9 @@ async fn a_revert_that_waits_for_its_disk_can_be_cancelled() {
     replace_tool(&mut host, "#!/bin/sh\necho 'Failed to get \"write\" lock' >&2\nexit 1\n");
     let revert = VolumeWork::Revert { snapshot: "first".to_owned() };
     let volume = at_work(&disk, revert.clone(), GOING);
-    assert_eq!(carry_out(&host.around, volume, None, &job_client::Client::patient()).await, None);
+    assert_eq!(execute(&host.around, volume, None, &job_client::JobClient::patient()).await, None);
     let why = failed(&host, &disk, revert, JobState::Cancelled).await;
-    assert_eq!(why, "it was cancelled");
+    assert_eq!(why, "the job was cancelled");
 }
 
 #[actix_rt::test]
@@ -270,11 +270,11 @@ async fn a_job_waits_for_an_earlier_one_of_its_volume_on_any_host() {
     let lock = datastore.volumes("main").join(format!("{}.lock", disk.volume.id));
     let earlier = fs::File::create(lock).unwrap();
     rustix::fs::flock(&earlier, rustix::fs::FlockOperation::LockExclusive).unwrap();
-    let (client, _progress, leave) = job_client::Client::new();
+    let (client, _progress, leave) = job_client::JobClient::new();
     // So it does not wait for long.
     leave.send_replace(true);
     let volume = at_work(&disk, snapshot.clone(), GOING);
-    assert_eq!(carry_out(&host.around, volume, None, &client).await, None);
+    assert_eq!(execute(&host.around, volume, None, &client).await, None);
     assert!(crate::volumes::remove(datastore, "main", disk.volume.id, Epoch(9)).is_err());
     drop(earlier);
     assert_eq!(names(&ask(&host, &disk, snapshot, GOING).await), ["first"]);
@@ -313,11 +313,11 @@ async fn a_move_that_was_cut_short_after_any_step_goes_on_or_is_undone() {
             let error = claim(from_ref(&disk), container(1), Epoch(1)).unwrap_err();
             assert_eq!(
                 error,
-                format!("volume {} was moved a moment ago; start it again", disk.volume.name)
+                format!("volume {} was just moved; start the container again", disk.volume.name)
             );
             (&new, old)
         } else {
-            let why = "it was cancelled".to_owned();
+            let why = "the job was cancelled".to_owned();
             assert_eq!(report.state, JobState::Failed { why }, "after {steps}");
             (old, &new)
         };
@@ -346,14 +346,14 @@ async fn a_volume_moves_neither_over_another_nor_under_an_old_epoch() {
     fs::create_dir_all(&new).unwrap();
     fs::copy(disk.directory.join("volume.json"), new.join("volume.json")).unwrap();
     let why = failed(&host, &disk, VolumeWork::Move { to }, GOING).await;
-    let expected = format!("something lies at {} already; adopt or delete it", new.display());
+    let expected = format!("{} already holds a volume; adopt or delete it", new.display());
     assert_eq!(why, expected);
 
     let mut later = disk.clone();
     later.volume.epoch = Epoch(9);
     claim(from_ref(&later), container(1), Epoch(1)).unwrap();
     let why = failed(&host, &disk, VolumeWork::Move { to }, GOING).await;
-    assert!(why.contains("written under epoch"), "{why}");
+    assert!(why.contains("written under the later epoch"), "{why}");
 }
 
 #[actix_rt::test]
@@ -362,7 +362,7 @@ async fn what_is_to_end_ends_though_its_other_place_is_gone() {
     let disk = made(&host, 1);
     let gone = VolumeWork::BackUp { store: "gone".to_owned(), name: nightly(1), keep: 0 };
     for work in [VolumeWork::Move { to: DatastoreId::from_bytes([9; 16]) }, gone] {
-        assert_eq!(failed(&host, &disk, work, JobState::Cancelled).await, "it was cancelled");
+        assert_eq!(failed(&host, &disk, work, JobState::Cancelled).await, "the job was cancelled");
     }
 }
 
@@ -383,9 +383,9 @@ async fn a_client_that_leaves_at_any_moment_leaves_a_free_disk() {
     let disk = made(&host, 1);
     for work in [back_up(1), VolumeWork::Move { to: other.datastore.id }] {
         for polls in 0.. {
-            let (client, _progress, leave) = job_client::Client::new();
+            let (client, _progress, leave) = job_client::JobClient::new();
             let volume = at_work(&disk, work.clone(), GOING);
-            let job = carry_out(&host.around, volume, None, &client);
+            let job = execute(&host.around, volume, None, &client);
             tokio::pin!(job);
             let mut polled = 0;
             let job = std::future::poll_fn(|context| {
@@ -422,8 +422,8 @@ async fn a_machine_that_cannot_have_the_copy_goes_on_with_the_volume_that_it_had
     let copy = VolumeDisk { directory, ..disk.clone() };
     let held = host.around.hypervisor.open(&copy).await.unwrap();
     let volume = at_work(&disk, VolumeWork::Move { to: other.datastore.id }, GOING);
-    let (holder, client) = (Some((container(1), Epoch(1))), job_client::Client::patient());
-    let report = carry_out(&host.around, volume, holder, &client).await.unwrap();
+    let (holder, client) = (Some((container(1), Epoch(1))), job_client::JobClient::patient());
+    let report = execute(&host.around, volume, holder, &client).await.unwrap();
     let JobState::Failed { why } = report.state else { panic!("{report:?}") };
     assert!(why.contains("is in use"), "{why}");
     assert_eq!(find(&host.machine.datastore, "main").unwrap().len(), 1);
@@ -441,7 +441,7 @@ async fn a_volume_is_worked_on_under_the_container_that_has_it() {
     start_with(&mut host, &disk).await;
     let begin = async |work, epoch| {
         let volume = Box::new(at_work(&disk, work, GOING));
-        let ask = VolumeAsk::Work { volume, holder: Some((container(1), Epoch(epoch))) };
+        let ask = VolumeStreamRequest::Work { volume, holder: Some((container(1), Epoch(epoch))) };
         let (datastore, folder) = (host.machine.datastore.id, "main".to_owned());
         host.ask(StreamRequest::Volumes { datastore, folder, ask }).await
     };
@@ -452,7 +452,9 @@ async fn a_volume_is_worked_on_under_the_container_that_has_it() {
 
     let moving = VolumeWork::Move { to: other.datastore.id };
     let report: JobReport = answer(begin(moving.clone(), 1).await).await;
-    let why = "its snapshots first move only while no container has it".to_owned();
+    let why = "the volume has snapshots (first), which can be moved only while no container \
+               uses it"
+        .to_owned();
     assert_eq!(report.state, JobState::Failed { why });
     let _: JobReport = answer(begin(VolumeWork::DropSnapshot { name }, 1).await).await;
     let (report, progress) = answer_with_progress::<JobReport>(begin(moving, 1).await).await;

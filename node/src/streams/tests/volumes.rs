@@ -3,16 +3,16 @@
 use super::*;
 use crate::stage::write_disk;
 use crate::volumes::{claim, describe};
-use berth_model::stream::VolumeAsk;
+use berth_model::stream::VolumeStreamRequest;
 use berth_model::{Bytes, Volume};
 
-async fn ask(host: &Host, ask: VolumeAsk) -> Client {
+async fn ask(host: &Host, ask: VolumeStreamRequest) -> Client {
     let (datastore, folder) = (host.machine.datastore.id, "main".to_owned());
     host.ask(StreamRequest::Volumes { datastore, folder, ask }).await
 }
 
 async fn find(host: &Host) -> Vec<Volume> {
-    let mut client = ask(host, VolumeAsk::Find).await;
+    let mut client = ask(host, VolumeStreamRequest::Find).await;
     client.accepted().await;
     let mut all = Vec::new();
     loop {
@@ -39,16 +39,16 @@ async fn volumes_are_found_measured_and_deleted_once() {
     assert_eq!((found.len(), found[0].id, found[0].epoch), (1, volume, Epoch(3)));
 
     let missing = host.machine.volume(2, 1).volume.id;
-    let mut sizes = ask(&host, VolumeAsk::Sizes(vec![missing, volume])).await;
+    let mut sizes = ask(&host, VolumeStreamRequest::Sizes(vec![missing, volume])).await;
     sizes.accepted().await;
     let Some(FromNode::DiskUse(sizes)) = sizes.next().await else { panic!("sizes are told") };
     assert!(sizes[0] == Bytes::ZERO && sizes.len() == 2, "{sizes:?}");
 
-    let mut early = ask(&host, VolumeAsk::Remove { volume, epoch: Epoch(2) }).await;
+    let mut early = ask(&host, VolumeStreamRequest::Remove { volume, epoch: Epoch(2) }).await;
     let refused = early.next().await;
     assert!(matches!(refused, Some(FromNode::Refused(StreamRefusal::Other(_)))), "{refused:?}");
     for _ in 0..2 {
-        let mut removal = ask(&host, VolumeAsk::Remove { volume, epoch: Epoch(3) }).await;
+        let mut removal = ask(&host, VolumeStreamRequest::Remove { volume, epoch: Epoch(3) }).await;
         removal.accepted().await;
         assert_eq!(removal.next().await, Some(FromNode::End));
         assert!(!disks[0].directory.exists());

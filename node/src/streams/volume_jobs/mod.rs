@@ -6,7 +6,7 @@
 //!                                 └────► BackupStore
 //! ```
 //!
-//! `stored` has the jobs that need a backup store, `reverting` has reverts, and `moving` has moves.
+//! `backup_jobs` has the jobs that need a backup store, `reverting` has reverts, and `moving` has moves.
 //!
 //! Guarantees:
 //! - A job can be interrupted after any step and retried on any host.
@@ -16,24 +16,24 @@
 //!
 //! No job state is kept here. The disk and the store show a job's progress.
 
+mod backup_jobs;
 pub(super) mod moving;
 mod report;
 mod reverting;
-mod stored;
 
-use crate::volumes::job_client::Client;
+use crate::volumes::job_client::JobClient;
 pub use report::keep_known;
 
-use crate::streams::{self, Surroundings};
-use crate::vm::{Phase, VmHandle};
-use crate::volumes::markers::{self, refuse_half};
-use crate::volumes::turn::Turn;
+use crate::streams::{self, StreamContext};
+use crate::vm::{VmHandle, VmPhase};
+use crate::volumes::job_lock::VolumeJobLock;
+use crate::volumes::markers::{self, refuse_partial_revert};
 use crate::volumes::{delete, refuse_later};
 use berth_model::volume::{
     JobReport, JobState, VolumeJob, VolumeSnapshot, VolumeState, VolumeWork, series,
 };
 use berth_model::{ContainerId, DatastoreId, Epoch, Volume, VolumePlace};
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_node_datastore::Datastore;
 use berth_node_hypervisor::{DISK_FILE, LaunchError, MIRROR, MonitorError, OpenDisk, VolumeDisk};
 use std::error::Error;
@@ -45,54 +45,54 @@ use tokio::time::Instant;
 
 /// How long somebody may have the disk though no container VM holds the volume, as one who looks into its
 /// files does.
-const DISK_PATIENCE: Duration = Duration::from_secs(8);
+const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
 pub(crate) const CANCELLED: &str = "the job was cancelled";
 const TOO_LATE: &str = "the job was cancelled, but the disk may already have been changed";
 
 /// The reason a job did not complete.
 #[derive(Debug)]
-pub(crate) enum Trouble {
+pub(crate) enum VolumeJobError {
     /// This is its end.
     Failed(String),
     /// It is to be asked for again.
     Again(String),
 }
 
-impl From<String> for Trouble {
-    fn from(why: String) -> Trouble {
-        Trouble::Failed(why)
+impl From<String> for VolumeJobError {
+    fn from(why: String) -> VolumeJobError {
+        VolumeJobError::Failed(why)
     }
 }
 
-pub(crate) fn failed(error: impl Error + 'static) -> Trouble {
-    Trouble::Failed(with_causes(&error))
+pub(crate) fn failed(error: impl Error + 'static) -> VolumeJobError {
+    VolumeJobError::Failed(with_causes(&error))
 }
 
-pub(crate) fn again(error: impl Error + 'static) -> Trouble {
-    Trouble::Again(with_causes(&error))
+pub(crate) fn retryable(error: impl Error + 'static) -> VolumeJobError {
+    VolumeJobError::Again(with_causes(&error))
 }
 
 /// The result of a job, with a note for the user.
-pub(crate) type Done = Result<String, Trouble>;
+pub(crate) type JobNote = Result<String, VolumeJobError>;
 /// A job's result, with the disk's snapshots if they were read.
-type Told = (Done, Option<Vec<VolumeSnapshot>>);
+type JobResult = (JobNote, Option<Vec<VolumeSnapshot>>);
 
 /// Does what `volume.job` says. `None`: it is to be asked for again, as when the machine ended meanwhile.
-pub async fn carry_out(
-    around: &Surroundings,
+pub async fn execute(
+    around: &StreamContext,
     volume: Volume,
     holder: Option<(ContainerId, Epoch)>,
-    client: &Client,
+    client: &JobClient,
 ) -> Option<JobReport> {
     let VolumeJob { work, state, since: _ } = volume.job.as_ref()?;
     let cancelled = *state == JobState::Cancelled;
     let (done, snapshots) = match run_of(around, holder).await {
         Ok(run) => {
-            let job = Job { around, volume: &volume, work, cancelled, run, client };
-            let (done, snapshots) = job.carry_out_alone().await;
+            let job = VolumeJobRunner { around, volume: &volume, work, cancelled, run, client };
+            let (done, snapshots) = job.run_exclusively().await;
             match done {
-                Err(Trouble::Failed(why)) => (Err(job.judge(why).await), snapshots),
+                Err(VolumeJobError::Failed(why)) => (Err(job.judge(why).await), snapshots),
                 done => (done, snapshots),
             }
         }
@@ -100,8 +100,8 @@ pub async fn carry_out(
     };
     let state = match done {
         Ok(note) => JobState::Done { note },
-        Err(Trouble::Failed(why)) if !client.has_left() => JobState::Failed { why },
-        Err(Trouble::Failed(why) | Trouble::Again(why)) => {
+        Err(VolumeJobError::Failed(why)) if !client.has_left() => JobState::Failed { why },
+        Err(VolumeJobError::Failed(why) | VolumeJobError::Again(why)) => {
             let work = work.name();
             tracing::info!(volume = %volume.id, work, why, "volume job must be retried");
             return None;
@@ -111,36 +111,37 @@ pub async fn carry_out(
 }
 
 async fn run_of(
-    around: &Surroundings,
+    around: &StreamContext,
     holder: Option<(ContainerId, Epoch)>,
-) -> Result<Option<VmHandle>, Trouble> {
+) -> Result<Option<VmHandle>, VolumeJobError> {
     let Some((container, epoch)) = holder else { return Ok(None) };
-    let run = streams::locate(around, container, epoch).await.map_err(again)?.run;
-    run.map(Some).ok_or_else(|| Trouble::Again(format!("container VM {container} has ended")))
+    let run = streams::locate(around, container, epoch).await.map_err(retryable)?.run;
+    run.map(Some)
+        .ok_or_else(|| VolumeJobError::Again(format!("container VM {container} has ended")))
 }
 
 /// One attempt at a volume job.
-pub(crate) struct Job<'a> {
-    around: &'a Surroundings,
+pub(crate) struct VolumeJobRunner<'a> {
+    around: &'a StreamContext,
     pub volume: &'a Volume,
     work: &'a VolumeWork,
     /// Then nothing is begun. What was done before that is done.
     pub cancelled: bool,
     /// Of the container VM that writes the volume.
     pub run: Option<VmHandle>,
-    pub client: &'a Client,
+    pub client: &'a JobClient,
 }
 
-impl Job<'_> {
+impl VolumeJobRunner<'_> {
     /// Another leader may ask while an earlier attempt still goes on, here or on another host.
-    async fn carry_out_alone(&self) -> Told {
-        let turns = match self.turns().await {
+    async fn run_exclusively(&self) -> JobResult {
+        let turns = match self.acquire_locks().await {
             Ok(turns) => turns,
             Err(trouble) => return (Err(trouble), None),
         };
-        let told = self.carry_out().await;
+        let told = self.execute().await;
         let end = move || {
-            turns.into_iter().for_each(Turn::end);
+            turns.into_iter().for_each(VolumeJobLock::end);
             Ok(())
         };
         // It only tidies up: who had a turn has none any more, whatever comes of this.
@@ -149,7 +150,7 @@ impl Job<'_> {
     }
 
     /// On each datastore where it changes something.
-    async fn turns(&self) -> Result<Vec<Turn>, Trouble> {
+    async fn acquire_locks(&self) -> Result<Vec<VolumeJobLock>, VolumeJobError> {
         let home = self.volume.datastore();
         let places = match self.work {
             VolumeWork::Verify { .. } => vec![],
@@ -167,20 +168,21 @@ impl Job<'_> {
             | VolumeWork::Restore { .. }
             | VolumeWork::DropBackup { .. } => home.into_iter().collect(),
         };
-        let until = Instant::now() + DISK_PATIENCE;
+        let until = Instant::now() + DISK_TIMEOUT;
         let mut turns = Vec::new();
         for place in places {
             loop {
                 let ((datastore, _), id) = (self.place_on(place)?, self.volume.id);
                 let folder = self.folder()?.to_owned();
-                let take = move || Turn::take(&datastore, &folder, id);
+                let take = move || VolumeJobLock::take(&datastore, &folder, id);
                 if let Some(turn) = blocking(take).await.map_err(failed)? {
                     turns.push(turn);
                     break;
                 }
                 if self.client.has_left() || Instant::now() >= until {
-                    return Err(Trouble::Again(
-                        "an earlier job on the volume is still running".to_owned()));
+                    return Err(VolumeJobError::Again(
+                        "an earlier job on the volume is still running".to_owned(),
+                    ));
                 }
                 tokio::time::sleep(DISK_RETRY).await;
             }
@@ -188,7 +190,7 @@ impl Job<'_> {
         Ok(turns)
     }
 
-    async fn carry_out(&self) -> Told {
+    async fn execute(&self) -> JobResult {
         match self.work {
             VolumeWork::Snapshot { name, keep } => {
                 let work = async |disk: Option<&dyn OpenDisk>| {
@@ -227,7 +229,7 @@ impl Job<'_> {
             }
             VolumeWork::Move { to } => {
                 let work =
-                    async |disk: Option<&dyn OpenDisk>| moving::carry_out(self, disk, *to).await;
+                    async |disk: Option<&dyn OpenDisk>| moving::run_move(self, disk, *to).await;
                 self.with_disk(&[false], work).await
             }
             VolumeWork::Verify { store, backup } => (self.verify(store, backup).await, None),
@@ -243,8 +245,8 @@ impl Job<'_> {
     async fn with_disk(
         &self,
         ways: &[bool],
-        work: impl AsyncFnOnce(Option<&dyn OpenDisk>) -> Done,
-    ) -> Told {
+        work: impl AsyncFnOnce(Option<&dyn OpenDisk>) -> JobNote,
+    ) -> JobResult {
         let disk = match self.open(ways).await {
             Ok(Some(disk)) => disk,
             Ok(None) => return (work(None).await, None),
@@ -260,22 +262,23 @@ impl Job<'_> {
         (done.and_then(|note| settled.map(|()| note)), snapshots)
     }
 
-    async fn open(&self, ways: &[bool]) -> Result<Option<Box<dyn OpenDisk>>, Trouble> {
+    async fn open(&self, ways: &[bool]) -> Result<Option<Box<dyn OpenDisk>>, VolumeJobError> {
         let is_there = self.has_disk().await?;
         if let Some(run) = &self.run {
-            let gone = || Trouble::Again("the VM that had the disk open has stopped".to_owned());
+            let gone =
+                || VolumeJobError::Again("the VM that had the disk open has stopped".to_owned());
             let machine = run.machine().ok_or_else(gone)?;
             let disk = machine.disk(self.volume.id).await.map_err(|error| {
                 // It would say so again, as of a disk with more snapshots than anybody takes.
                 let lasts = matches!(error, MonitorError::Malformed(_));
-                if lasts { failed(error) } else { again(error) }
+                if lasts { failed(error) } else { retryable(error) }
             })?;
             return disk.map(Some).ok_or_else(gone);
         }
         if !is_there {
             return Ok(None);
         }
-        let until = Instant::now() + DISK_PATIENCE;
+        let until = Instant::now() + DISK_TIMEOUT;
         loop {
             for writes in ways {
                 match self.around.hypervisor.open(&self.disk(*writes)?).await {
@@ -286,7 +289,7 @@ impl Job<'_> {
                 }
             }
             if self.client.has_left() || Instant::now() >= until {
-                return Err(Trouble::Again("the volume's disk is in use".to_owned()));
+                return Err(VolumeJobError::Again("the volume's disk is in use".to_owned()));
             }
             tokio::time::sleep(DISK_RETRY).await;
         }
@@ -294,14 +297,14 @@ impl Job<'_> {
 
     /// An error if it was written under a higher epoch, is elsewhere by now, or has half of two
     /// contents and is not to get another one.
-    async fn has_disk(&self) -> Result<bool, Trouble> {
+    async fn has_disk(&self) -> Result<bool, VolumeJobError> {
         let (home, epoch) = (self.home()?, self.volume.epoch);
         let goal = if let VolumeWork::Move { to } = self.work { Some(*to) } else { None };
         let mends = matches!(self.work, VolumeWork::Revert { .. } | VolumeWork::Restore { .. });
         let look = move || {
             refuse_later(&home, epoch)?;
             if !mends {
-                refuse_half(&home)?;
+                refuse_partial_revert(&home)?;
             }
             match markers::moved_to(&home)? {
                 Some(other) if goal != Some(other) => {
@@ -314,7 +317,7 @@ impl Job<'_> {
     }
 
     /// Ends what this node, or one that died, has begun in the process that has the disk.
-    async fn settle(&self, disk: &dyn OpenDisk) -> Result<(), Trouble> {
+    async fn settle(&self, disk: &dyn OpenDisk) -> Result<(), VolumeJobError> {
         let home = self.home()?;
         let moved = blocking(move || markers::moved_to(&home)).await.map_err(failed)?.is_some();
         let hidden = disk.hide(&[]).await;
@@ -324,18 +327,18 @@ impl Job<'_> {
             && moved
             && command == MIRROR
         {
-            moving::take_back(self, *to).await?;
+            moving::roll_back(self, *to).await?;
             disk.end_mirror(false).await.map_err(failed)?;
         }
         ended.and(hidden).map_err(failed)
     }
 
     /// What fails because the machine ends is no end of the job, nor is anything once the volume was moved.
-    async fn judge(&self, why: String) -> Trouble {
+    async fn judge(&self, why: String) -> VolumeJobError {
         let lost = match &self.run {
             None => false,
             Some(run) => {
-                let runs = matches!(*run.phase().borrow(), Phase::Running { .. });
+                let runs = matches!(*run.phase().borrow(), VmPhase::Running { .. });
                 match run.machine().filter(|_| runs) {
                     Some(machine) => machine.executing().await.is_err(),
                     None => true,
@@ -350,38 +353,42 @@ impl Job<'_> {
             }
             _ => false,
         };
-        if lost || moved { Trouble::Again(why) } else { Trouble::Failed(why) }
+        if lost || moved { VolumeJobError::Again(why) } else { VolumeJobError::Failed(why) }
     }
 
     /// Its directory on a datastore.
-    pub fn place_on(&self, datastore: DatastoreId) -> Result<(Arc<Datastore>, PathBuf), Trouble> {
+    pub fn place_on(
+        &self,
+        datastore: DatastoreId,
+    ) -> Result<(Arc<Datastore>, PathBuf), VolumeJobError> {
         let folder = self.folder()?;
-        let datastore = streams::reach(self.around, datastore).map_err(again)?;
+        let datastore = streams::reach(self.around, datastore).map_err(retryable)?;
         let directory = datastore.volume(folder, self.volume.id);
         Ok((datastore, directory))
     }
 
-    fn folder(&self) -> Result<&str, Trouble> {
+    fn folder(&self) -> Result<&str, VolumeJobError> {
         match &self.volume.place {
             VolumePlace::Disk { datastore: _, folder } => Ok(folder),
-            VolumePlace::Nfs { .. } => Err(Trouble::Failed(
-                "the volume is not a disk volume".to_owned())),
+            VolumePlace::Nfs { .. } => {
+                Err(VolumeJobError::Failed("the volume is not a disk volume".to_owned()))
+            }
         }
     }
 
     /// Where its record has it.
-    pub fn home(&self) -> Result<PathBuf, Trouble> {
-        let datastore = self.volume.datastore().ok_or_else(||
-            "the volume is not a disk volume".to_owned())?;
+    pub fn home(&self) -> Result<PathBuf, VolumeJobError> {
+        let datastore =
+            self.volume.datastore().ok_or_else(|| "the volume is not a disk volume".to_owned())?;
         Ok(self.place_on(datastore)?.1)
     }
 
-    fn disk(&self, writes: bool) -> Result<VolumeDisk, Trouble> {
+    fn disk(&self, writes: bool) -> Result<VolumeDisk, VolumeJobError> {
         Ok(VolumeDisk { volume: self.volume.clone(), directory: self.home()?, writes })
     }
 
-    fn made<'d>(&self, disk: Option<&'d dyn OpenDisk>) -> Result<&'d dyn OpenDisk, Trouble> {
-        disk.ok_or_else(|| Trouble::Failed(self.missing()))
+    fn made<'d>(&self, disk: Option<&'d dyn OpenDisk>) -> Result<&'d dyn OpenDisk, VolumeJobError> {
+        disk.ok_or_else(|| VolumeJobError::Failed(self.missing()))
     }
 
     pub fn missing(&self) -> String {
@@ -391,7 +398,8 @@ impl Job<'_> {
             }
             VolumeState::Ready | VolumeState::Removing => {
                 "the volume's disk is missing; check that its datastore is mounted and \
-                 intact".to_owned()
+                 intact"
+                    .to_owned()
             }
         }
     }
@@ -400,7 +408,7 @@ impl Job<'_> {
     async fn frozen<T, E: Error + 'static>(
         &self,
         work: impl Future<Output = Result<T, E>>,
-    ) -> Result<T, Trouble> {
+    ) -> Result<T, VolumeJobError> {
         let done = match &self.run {
             None => work.await,
             Some(run) => run.with_frozen(self.volume.id, work).await.map_err(failed)?,
@@ -408,11 +416,11 @@ impl Job<'_> {
         done.map_err(failed)
     }
 
-    async fn snapshot(&self, disk: &dyn OpenDisk, name: &str, keep: u16) -> Done {
+    async fn snapshot(&self, disk: &dyn OpenDisk, name: &str, keep: u16) -> JobNote {
         let there = disk.snapshots().await.map_err(failed)?;
         if !there.iter().any(|snapshot| snapshot.name == name) {
             if self.cancelled {
-                return Err(Trouble::Failed(CANCELLED.to_owned()));
+                return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
             }
             self.frozen(disk.take_snapshot(name)).await?;
         }
@@ -426,20 +434,21 @@ impl Job<'_> {
         Ok(String::new())
     }
 
-    async fn drop_snapshot(&self, disk: &dyn OpenDisk, name: &str) -> Done {
+    async fn drop_snapshot(&self, disk: &dyn OpenDisk, name: &str) -> JobNote {
         let there = disk.snapshots().await.map_err(failed)?;
         if self.cancelled && there.iter().any(|snapshot| snapshot.name == name) {
-            return Err(Trouble::Failed(CANCELLED.to_owned()));
+            return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
         }
         disk.drop_snapshot(name).await.map_err(failed)?;
         Ok(String::new())
     }
 
-    async fn clear(&self, datastore: DatastoreId) -> Done {
+    async fn clear(&self, datastore: DatastoreId) -> JobNote {
         let (datastore, directory) = self.place_on(datastore)?;
         let home = self.volume.datastore().unwrap_or(datastore.id);
         let clear = move || {
-            if markers::is_whole(&directory)? && !crate::volumes::twins::has_left(&directory, home)?
+            if markers::is_whole(&directory)?
+                && !crate::volumes::mirror_copy::has_left(&directory, home)?
             {
                 return Ok(());
             }

@@ -11,19 +11,21 @@
 //!   one.
 //! - Before `moved.json` the move can be aborted, and after it the move can only be finished. The
 //!   exception is a copy that fails before the VM has switched to it. The old disk then becomes the
-//!   volume again (see [`take_back`]).
+//!   volume again (see [`roll_back`]).
 //!
 //! The copy can lack writes in one case: both the node and the VM fail between `moved.json` and the
 //! end. The lost writes are those of the seconds since another node process resumed the VM.
 //!
 //! A separate job deletes the old disk.
 
-use crate::streams::volume_jobs::{CANCELLED, Done, Job, Trouble, blocking, failed};
-use crate::volumes::job_client::Client;
-use crate::volumes::markers::{MOVED_FILE, Moved, moved_to};
+use crate::streams::volume_jobs::{
+    CANCELLED, JobNote, VolumeJobError, VolumeJobRunner, blocking, failed,
+};
+use crate::volumes::job_client::JobClient;
+use crate::volumes::markers::{MOVED_FILE, MoveRecord, moved_to};
 use crate::volumes::{DESCRIPTION_FILE, FORMAT, OWNER_FILE, describe_in, make_directory, owner};
 use berth_model::{Bytes, DatastoreId, VolumePlace, VolumeState};
-use berth_node_base::causes::with_causes;
+use berth_node_base::error_chain::with_causes;
 use berth_node_base::files::sync_directory;
 use berth_node_datastore::Datastore;
 use berth_node_hypervisor::{DISK_FILE, OpenDisk};
@@ -38,17 +40,21 @@ use std::sync::Arc;
 const STEP: u64 = 64 << 20;
 
 /// `disk`: `None` if there is none yet. One that a machine has goes on with the copy when it is settled.
-pub(crate) async fn carry_out(job: &Job<'_>, disk: Option<&dyn OpenDisk>, to: DatastoreId) -> Done {
+pub(crate) async fn run_move(
+    job: &VolumeJobRunner<'_>,
+    disk: Option<&dyn OpenDisk>,
+    to: DatastoreId,
+) -> JobNote {
     let home = job.home()?;
     let old = home.clone();
     let is_decided = blocking(move || moved_to(&old)).await.map_err(failed)?.is_some();
     if job.cancelled && !is_decided {
-        return Err(Trouble::Failed(CANCELLED.to_owned()));
+        return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
     }
     let (datastore, target) = job.place_on(to)?;
     if !is_decided {
         if disk.is_none() && job.volume.state != VolumeState::Planned {
-            return Err(Trouble::Failed(job.missing()));
+            return Err(VolumeJobError::Failed(job.missing()));
         }
         let (old, new) = (home.clone(), target.clone());
         blocking(move || begin(&datastore, &old, &new)).await.map_err(failed)?;
@@ -60,7 +66,7 @@ pub(crate) async fn carry_out(job: &Job<'_>, disk: Option<&dyn OpenDisk>, to: Da
             // Fails if somebody took the copy for a leftover.
             sync_directory(&new)?;
             make_directory(&home)?;
-            FORMAT.write(&home.join(MOVED_FILE), &Moved { to }, true)
+            FORMAT.write(&home.join(MOVED_FILE), &MoveRecord { to }, true)
         };
         blocking(decide).await.map_err(failed)?;
     }
@@ -73,7 +79,10 @@ pub(crate) async fn carry_out(job: &Job<'_>, disk: Option<&dyn OpenDisk>, to: Da
 }
 
 /// For a machine that still has the old disk, and whose copy is not complete.
-pub(crate) async fn take_back(job: &Job<'_>, to: DatastoreId) -> Result<(), Trouble> {
+pub(crate) async fn roll_back(
+    job: &VolumeJobRunner<'_>,
+    to: DatastoreId,
+) -> Result<(), VolumeJobError> {
     let home = job.home()?;
     let decide = move || {
         fs::remove_file(home.join(MOVED_FILE))?;
@@ -108,23 +117,25 @@ fn begin(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
 
 /// Afterwards both disks are the same, and stay so until the machine that has it, if one has, is let go on.
 async fn fill(
-    job: &Job<'_>,
+    job: &VolumeJobRunner<'_>,
     disk: &dyn OpenDisk,
     from: PathBuf,
     copy: PathBuf,
-) -> Result<(), Trouble> {
+) -> Result<(), VolumeJobError> {
     let client = job.client;
     if job.run.is_none() {
         // It is open, so nobody writes it.
-        return copy_file(from, copy, client).await.map_err(Trouble::Failed);
+        return copy_file(from, copy, client).await.map_err(VolumeJobError::Failed);
     }
     let snapshots = disk.snapshots().await.map_err(failed)?;
     if !snapshots.is_empty() {
         let names: Vec<&str> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
         let names = names.join(", ");
-        let why = format!("the volume has snapshots ({names}), which can be moved only while no \
-            container uses it");
-        return Err(Trouble::Failed(why));
+        let why = format!(
+            "the volume has snapshots ({names}), which can be moved only while no \
+            container uses it"
+        );
+        return Err(VolumeJobError::Failed(why));
     }
     let tell = |done: Bytes, all: Bytes| client.tell(done, all);
     let mirroring = async { disk.mirror(&copy, &tell).await.map_err(|error| with_causes(&error)) };
@@ -135,7 +146,7 @@ async fn fill(
 }
 
 /// Copies all but holes.
-async fn copy_file(from: PathBuf, to: PathBuf, client: &Client) -> Result<(), String> {
+async fn copy_file(from: PathBuf, to: PathBuf, client: &JobClient) -> Result<(), String> {
     let shown = to.display().to_string();
     let failed = |error: io::Error| format!("cannot copy the disk to {shown}: {error}");
     let open = move || {

@@ -9,7 +9,7 @@ use berth_model::volume::{JobReport, JobState, SNAPSHOTS_MAX, VolumeSnapshot};
 /// Longest name that anything has, in bytes.
 const NAME_MAX: usize = 255;
 /// Longest text that the cell keeps, in characters.
-const WORDS_MAX: usize = 500;
+const MESSAGE_MAX: usize = 500;
 
 pub fn report(end: JobState, mut snapshots: Option<Vec<VolumeSnapshot>>) -> JobReport {
     let hidden = snapshots.as_mut().map_or(0, keep_known);
@@ -20,7 +20,7 @@ pub fn report(end: JobState, mut snapshots: Option<Vec<VolumeSnapshot>>) -> JobR
             more => format!("the disk has {more} more snapshots, which are not listed"),
         };
         let mut said: String =
-            text.chars().take(WORDS_MAX.saturating_sub(left_out.len() + 2)).collect();
+            text.chars().take(MESSAGE_MAX.saturating_sub(left_out.len() + 2)).collect();
         if !said.is_empty() && !left_out.is_empty() {
             said.push_str("; ");
         }
@@ -71,7 +71,7 @@ mod tests {
         let JobState::Failed { why } = told.state else { panic!("{:?}", told.state) };
         let left_out = "é; the disk has 2006 more snapshots, which are not listed";
         assert!(why.ends_with(left_out), "{why}");
-        assert!(why.chars().count() <= WORDS_MAX);
+        assert!(why.chars().count() <= MESSAGE_MAX);
     }
 
     #[test]

@@ -5,10 +5,10 @@
 //! the disk marks a revert in progress. From then on, even a cancelled job runs to completion, and
 //! the disk is neither mounted nor copied until it is consistent again.
 
-use super::{CANCELLED, Done, Job, Trouble, again, blocking, failed};
+use super::{CANCELLED, JobNote, VolumeJobError, VolumeJobRunner, blocking, failed, retryable};
 use crate::volumes::FORMAT;
-use crate::volumes::markers::{BEGUN_FILE, Begun, begun, half};
-use berth_node_base::causes::with_causes;
+use crate::volumes::markers::{BEGUN_FILE, RevertRecord, begun, half};
+use berth_node_base::error_chain::with_causes;
 use berth_node_base::files::sync_directory;
 use berth_node_base::qcow2;
 use berth_node_hypervisor::qemu::{number_of, revert};
@@ -25,11 +25,11 @@ pub(super) fn end(directory: &Path) -> io::Result<()> {
     }
 }
 
-impl Job<'_> {
+impl VolumeJobRunner<'_> {
     /// With marks in it a disk cannot be reverted.
-    pub(super) async fn begin_revert(&self, disk: &dyn OpenDisk, snapshot: &str) -> Done {
+    pub(super) async fn begin_revert(&self, disk: &dyn OpenDisk, snapshot: &str) -> JobNote {
         if self.cancelled && !self.has_begun(snapshot).await? {
-            return Err(Trouble::Failed(CANCELLED.to_owned()));
+            return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
         }
         let marks: Vec<String> = disk.marks().await.map_err(failed)?.into_keys().collect();
         disk.hide(&marks).await.map_err(failed)?;
@@ -37,20 +37,20 @@ impl Job<'_> {
     }
 
     /// Whether an earlier attempt may have changed the disk.
-    async fn has_begun(&self, snapshot: &str) -> Result<bool, Trouble> {
+    async fn has_begun(&self, snapshot: &str) -> Result<bool, VolumeJobError> {
         let home = self.home()?;
         let begun = blocking(move || begun(&home)).await.map_err(failed)?;
         Ok(begun.is_some_and(|begun| begun.snapshot == snapshot))
     }
 
-    pub(super) async fn revert(&self, snapshot: &str) -> Done {
+    pub(super) async fn revert(&self, snapshot: &str) -> JobNote {
         let (home, path, tool) = (self.home()?, self.disk(true)?.path(), &self.around.image_tool);
         let looked_at = path.clone();
         blocking(move || qcow2::header(&looked_at).map(drop)).await.map_err(failed)?;
         let number = number_of(tool, &path, snapshot).await;
-        let number =
-            number.map_err(|error| if is_held(&error) { again(error) } else { failed(error) })?;
-        let (directory, next) = (home.clone(), Begun { snapshot: snapshot.to_owned() });
+        let number = number
+            .map_err(|error| if is_held(&error) { retryable(error) } else { failed(error) })?;
+        let (directory, next) = (home.clone(), RevertRecord { snapshot: snapshot.to_owned() });
         let begin = move || {
             let had_begun = begun(&directory)?.is_some();
             FORMAT.write(&directory.join(BEGUN_FILE), &next, true)?;
@@ -65,13 +65,13 @@ impl Job<'_> {
             Err(error) => is_held(error) && !had_begun,
         };
         if is_whole {
-            blocking(move || end(&home)).await.map_err(again)?;
+            blocking(move || end(&home)).await.map_err(retryable)?;
         }
         match reverted {
             Ok(()) => Ok(String::new()),
-            Err(error) if is_held(&error) => Err(again(error)),
+            Err(error) if is_held(&error) => Err(retryable(error)),
             Err(error) => {
-                Err(Trouble::Failed(format!("{}; {}", with_causes(&error), half(snapshot))))
+                Err(VolumeJobError::Failed(format!("{}; {}", with_causes(&error), half(snapshot))))
             }
         }
     }

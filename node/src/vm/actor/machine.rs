@@ -2,19 +2,21 @@
 
 use super::VmActor;
 use super::volumes::cut_power;
-use crate::vm::entrance::Claim;
-use crate::vm::guest_link::{self, News};
+use crate::vm::dhcp_leases::NicLeases;
+use crate::vm::disk_claim::DiskClaim;
+use crate::vm::guest_link::{self, GuestEvent};
 use crate::vm::guest_spec;
-use crate::vm::leases::Leases;
-use crate::vm::lifecycle::{Agent, Cause, Event, Left, Machine, State};
-use crate::vm::migration::Whereabouts;
+use crate::vm::lifecycle::{
+    GuestAgentEvent, HypervisorEvent, LifecycleEvent, LifecycleState, PowerOffCause, PreviousState,
+};
+use crate::vm::migration::RunOwner;
 use crate::vm::records::{self, off_thread};
 use crate::vm::translation::{
-    heard_standing, look_for_left, not_started, setup_failed, start_failure, vm_sample,
+    agent_status_event, find_previous_run, not_started, setup_failed, start_failure, vm_sample,
 };
 use crate::{output, volumes};
 use actix::prelude::*;
-use berth_model::guest::{HostToGuest, Standing};
+use berth_model::guest::{GuestStatus, HostToGuest};
 use berth_model::{Limits, LogDriver};
 use berth_node_hypervisor::{LaunchError, RunningVm};
 use rand::RngCore as _;
@@ -24,16 +26,16 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 /// News that wait for the actor; the link reads no more meanwhile.
-const NEWS: usize = 32;
+const GUEST_EVENTS: usize = 32;
 /// Between attempts to find out what an earlier node left.
 const ADOPT_RETRY: Duration = Duration::from_secs(1);
 /// How long a disk may be held by another host whose run is just going down, or that looks into its files,
 /// see [`crate::agent::Visit`], and says nothing any more.
-const DISK_PATIENCE: Duration = Duration::from_secs(8);
+const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
 
 impl VmActor {
-    pub(super) fn find_what_is_left(&mut self, context: &mut Context<Self>) {
+    pub(super) fn find_previous_state(&mut self, context: &mut Context<Self>) {
         if let Some(unsettled) = self.unsettled.take() {
             return self.settle_first(unsettled, context);
         }
@@ -41,7 +43,7 @@ impl VmActor {
         let plan = self.plan.clone();
         let look = async move {
             loop {
-                match look_for_left(&settings, &plan, hypervisor.as_ref()).await {
+                match find_previous_run(&settings, &plan, hypervisor.as_ref()).await {
                     Ok(found) => return found,
                     // What is not known to be gone may run, so nothing else is safe but to look again.
                     Err(error) => {
@@ -57,12 +59,12 @@ impl VmActor {
             actor.started_at = started_at;
             if let Some(machine) = machine {
                 actor.metrics.began("adopted");
-                actor.machine_is_there(machine, context);
+                actor.vm_launched(machine, context);
             }
             // One that was to be moved has run, whatever is left of it.
-            let has_run = actor.migrated.is_some() && matches!(left, Left::Nothing { .. });
-            let left = if has_run { Left::Nothing { launched: true } } else { left };
-            actor.event(Event::Left(left), context);
+            let has_run = actor.migrated.is_some() && matches!(left, PreviousState::Nothing { .. });
+            let left = if has_run { PreviousState::Nothing { launched: true } } else { left };
+            actor.event(LifecycleEvent::Left(left), context);
         });
         context.spawn(look);
     }
@@ -89,9 +91,9 @@ impl VmActor {
                 Ok(()) => hypervisor.prepare(&plan).await,
                 Err(error) => Err(error),
             };
-            Event::Machine(match prepared {
-                Ok(()) => Machine::Prepared,
-                Err(error) => Machine::PrepareFailed(not_started(&error)),
+            LifecycleEvent::Machine(match prepared {
+                Ok(()) => HypervisorEvent::Prepared,
+                Err(error) => HypervisorEvent::PrepareFailed(not_started(&error)),
             })
         });
     }
@@ -103,7 +105,7 @@ impl VmActor {
         context.spawn(wait.into_actor(self).map(|slot, actor, context| {
             // Given back at once if the run does not want it any more, see `show`.
             actor.slot = Some(slot);
-            actor.event(Event::Machine(Machine::SlotTaken), context);
+            actor.event(LifecycleEvent::Machine(HypervisorEvent::SlotTaken), context);
         }));
     }
 
@@ -114,7 +116,7 @@ impl VmActor {
         let home = self.settings.visits.is_none().then(|| self.settings.directory.clone());
         let settings = self.settings.clone();
         let launch = async move {
-            let mut until = Instant::now() + DISK_PATIENCE;
+            let mut until = Instant::now() + DISK_TIMEOUT;
             let mut claim = None;
             loop {
                 let _admission = crate::keeper::admit(&settings).await?;
@@ -123,11 +125,11 @@ impl VmActor {
                     launched => return launched,
                 }
                 if let Some(home) = &home {
-                    let mut pressing = claim.take().unwrap_or_else(|| Claim::new(home));
+                    let mut pressing = claim.take().unwrap_or_else(|| DiskClaim::new(home));
                     let pressed = off_thread(move || Ok((pressing.press(), pressing))).await;
                     if let Ok((heard, pressing)) = pressed {
                         claim = Some(pressing);
-                        until = if heard { Instant::now() + DISK_PATIENCE } else { until };
+                        until = if heard { Instant::now() + DISK_TIMEOUT } else { until };
                     }
                 }
                 tokio::time::sleep(DISK_RETRY).await;
@@ -137,21 +139,17 @@ impl VmActor {
             let event = match launched {
                 Ok(machine) => {
                     actor.took("launch");
-                    actor.machine_is_there(machine, context);
-                    Machine::Launched
+                    actor.vm_launched(machine, context);
+                    HypervisorEvent::Launched
                 }
-                Err(error) => Machine::LaunchFailed(not_started(&error)),
+                Err(error) => HypervisorEvent::LaunchFailed(not_started(&error)),
             };
-            actor.event(Event::Machine(event), context);
+            actor.event(LifecycleEvent::Machine(event), context);
         });
         context.spawn(launch);
     }
 
-    pub(super) fn machine_is_there(
-        &mut self,
-        machine: Arc<dyn RunningVm>,
-        context: &mut Context<Self>,
-    ) {
+    pub(super) fn vm_launched(&mut self, machine: Arc<dyn RunningVm>, context: &mut Context<Self>) {
         self.metrics.machine_runs(true);
         self.machine.send_replace(Some(machine.clone()));
         self.weigh(context);
@@ -168,7 +166,7 @@ impl VmActor {
             actor.ended_part("power_off");
             actor.metrics.machine_runs(false);
             let last_words = ended.last_words;
-            actor.event(Event::Machine(Machine::Gone { last_words }), context);
+            actor.event(LifecycleEvent::Machine(HypervisorEvent::Gone { last_words }), context);
         });
         context.spawn(gone);
     }
@@ -196,104 +194,110 @@ impl VmActor {
     pub(super) fn connect(&mut self, context: &mut Context<Self>) {
         let machine = self.machine.borrow().clone();
         let (Some(machine), Some(queues)) = (machine, self.queues.take()) else { return };
-        let (news, heard) = mpsc::channel(NEWS);
+        let (news, heard) = mpsc::channel(GUEST_EVENTS);
         let (silence, modules) = (self.hypervisor.deadlines().silence, self.hypervisor.modules());
         self.link = Some(tokio::spawn(guest_link::run(machine, queues, news, silence, modules)));
-        self.hear(heard, context);
+        self.receive_guest_event(heard, context);
     }
 
     /// Waits for the next piece of news, and then for the one behind it.
-    fn hear(&mut self, mut heard: mpsc::Receiver<News>, context: &mut Context<Self>) {
+    fn receive_guest_event(
+        &mut self,
+        mut heard: mpsc::Receiver<GuestEvent>,
+        context: &mut Context<Self>,
+    ) {
         let next = async move { (heard.recv().await, heard) }.into_actor(self);
         context.spawn(next.map(|(news, heard), actor, context| {
             if let Some(news) = news {
-                actor.understand(news, context);
-                actor.hear(heard, context);
+                actor.translate_guest_event(news, context);
+                actor.receive_guest_event(heard, context);
             }
         }));
     }
 
-    fn understand(&mut self, news: News, context: &mut Context<Self>) {
+    fn translate_guest_event(&mut self, news: GuestEvent, context: &mut Context<Self>) {
         let event = match news {
-            News::Ready { kernel, agent, uptime, standing } => {
+            GuestEvent::Ready { kernel, agent, uptime, standing } => {
                 let container = self.settings.container;
                 tracing::info!(%container, %kernel, %agent, ?uptime, "guest agent is ready");
-                if let Standing::Exited(status) = &standing {
+                if let GuestStatus::Exited(status) = &standing {
                     self.exited = Some(*status);
                 }
-                heard_standing(standing)
+                agent_status_event(standing)
             }
-            News::Started => Agent::ProcessStarted,
-            News::StartFailed(failure) => Agent::StartFailed(start_failure(failure)),
-            News::SetupFailed { text } => Agent::StartFailed(setup_failed(&text)),
-            News::Exited(status) => {
+            GuestEvent::Started => GuestAgentEvent::ProcessStarted,
+            GuestEvent::StartFailed(failure) => {
+                GuestAgentEvent::StartFailed(start_failure(failure))
+            }
+            GuestEvent::SetupFailed { text } => GuestAgentEvent::StartFailed(setup_failed(&text)),
+            GuestEvent::Exited(status) => {
                 self.exited = Some(status);
-                Agent::ProcessExited(records::exit_of(&status))
+                GuestAgentEvent::ProcessExited(records::exit_of(&status))
             }
-            News::Frozen(frozen) => {
+            GuestEvent::Frozen(frozen) => {
                 self.frozen.send_replace(frozen);
                 return;
             }
-            News::Health(report) => {
+            GuestEvent::Health(report) => {
                 self.checked(*report, context);
                 return;
             }
-            News::Silent => {
+            GuestEvent::Silent => {
                 self.metrics.agent_silent();
-                Agent::Silent
+                GuestAgentEvent::Silent
             }
-            News::Broken(text) => Agent::Broken(text),
-            News::Sample(sample) => {
+            GuestEvent::Broken(text) => GuestAgentEvent::Broken(text),
+            GuestEvent::Sample(sample) => {
                 let name = &self.settings.order.name;
                 self.metrics.sampled(&self.container, name, &vm_sample(&sample));
                 return;
             }
         };
-        self.event(Event::Agent(event), context);
+        self.event(LifecycleEvent::Agent(event), context);
     }
 
     pub(super) fn set_up(&mut self, context: &mut Context<Self>) {
         self.took("boot");
         let join = self.join();
         if self.settings.volumes.is_empty() && join.is_none() {
-            return self.say_setup(context);
+            return self.send_setup(context);
         }
         let claim = self.claim_volumes();
         let ready = async move {
             let leases = match join {
                 Some(join) => join.await,
-                None => Leases::default(),
+                None => NicLeases::default(),
             };
             claim.await.map(|()| leases)
         };
         context.spawn(ready.into_actor(self).map(|ready, actor, context| match ready {
             Ok(leases) => {
                 actor.leases = leases;
-                actor.say_setup(context);
+                actor.send_setup(context);
             }
             Err(error) => {
                 let exit = setup_failed(&error.to_string());
-                actor.event(Event::Agent(Agent::StartFailed(exit)), context);
+                actor.event(LifecycleEvent::Agent(GuestAgentEvent::StartFailed(exit)), context);
             }
         }));
     }
 
-    fn say_setup(&mut self, context: &mut Context<Self>) {
+    fn send_setup(&mut self, context: &mut Context<Self>) {
         let mut bytes = vec![0; 64];
         rand::rng().fill_bytes(&mut bytes);
         let spec = guest_spec::guest_spec(&self.settings, self.hypervisor.log_limit());
-        self.say(guest_link::time(), context);
-        self.say(HostToGuest::Entropy { bytes }, context);
-        self.say_nics(context);
-        self.say(HostToGuest::Setup(Box::new(spec)), context);
+        self.send_to_guest(guest_link::time(), context);
+        self.send_to_guest(HostToGuest::Entropy { bytes }, context);
+        self.send_nics(context);
+        self.send_to_guest(HostToGuest::Setup(Box::new(spec)), context);
     }
 
     pub(super) fn freeze(&mut self, frozen: bool, context: &mut Context<Self>) {
-        self.request(guest_link::Request::Freeze(frozen), context);
+        self.request(guest_link::GuestLinkRequest::Freeze(frozen), context);
     }
 
     pub(super) fn limit(&mut self, limits: Limits, context: &mut Context<Self>) {
-        self.request(guest_link::Request::Limit(Box::new(limits)), context);
+        self.request(guest_link::GuestLinkRequest::Limit(Box::new(limits)), context);
     }
 
     /// A halted process hears no signal; whoever sends one wants it to be heard. It may have been halted by
@@ -303,11 +307,15 @@ impl VmActor {
     }
 
     /// In order, even where the link is slow.
-    pub(super) fn say(&mut self, message: HostToGuest, context: &mut Context<Self>) {
-        self.request(guest_link::Request::Say(message), context);
+    pub(super) fn send_to_guest(&mut self, message: HostToGuest, context: &mut Context<Self>) {
+        self.request(guest_link::GuestLinkRequest::Say(message), context);
     }
 
-    pub(super) fn request(&mut self, request: guest_link::Request, context: &mut Context<Self>) {
+    pub(super) fn request(
+        &mut self,
+        request: guest_link::GuestLinkRequest,
+        context: &mut Context<Self>,
+    ) {
         if let Err(mpsc::error::TrySendError::Full(request)) = self.requests.try_send(request) {
             let requests = self.requests.clone();
             // Without a link there is nobody to tell, and the deadlines go on counting.
@@ -320,14 +328,15 @@ impl VmActor {
         let Some(machine) = self.machine.borrow().clone() else { return };
         self.then(context, async move {
             let executing = machine.executing().await.unwrap_or(false);
-            Event::Machine(Machine::Executing(executing))
+            LifecycleEvent::Machine(HypervisorEvent::Executing(executing))
         });
     }
 
     pub(super) fn power_off(&mut self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
         // What the agent says of an end it says when the disks are unmounted.
-        let at_rest = matches!(self.state, State::Ending { cause: Cause::Known(_) });
+        let at_rest =
+            matches!(self.state, LifecycleState::Ending { cause: PowerOffCause::Known(_) });
         self.marks.end = Some(Instant::now());
         // Its end comes as an event of its own.
         if !at_rest {
@@ -339,7 +348,7 @@ impl VmActor {
             if !whole {
                 let (container, log) = (actor.settings.container, actor.plan.log.display());
                 tracing::warn!(%container, %log, "cannot write the end of a container's output");
-                actor.event(Event::Machine(Machine::OutputLost), context);
+                actor.event(LifecycleEvent::Machine(HypervisorEvent::OutputLost), context);
             }
             let settings = actor.settings.clone();
             let off = async move { cut_power(machine.as_ref(), &settings.volumes).await };
@@ -355,7 +364,7 @@ impl VmActor {
             self.metrics.hypervisor_used(&self.container, name, cpu, usage.resident.0);
         }
         // Disks and log may be another host's any moment.
-        if !matches!(*self.whereabouts.borrow(), Whereabouts::Here) {
+        if !matches!(*self.whereabouts.borrow(), RunOwner::Here) {
             return;
         }
         let (asked, plan) = (machine.clone(), self.plan.clone());
@@ -365,7 +374,7 @@ impl VmActor {
                 let container = actor.settings.container;
                 tracing::error!(%container, "a disk on NFS returns I/O errors, as it does after \
                     its locks expire; restarting the VM");
-                actor.event(Event::Machine(Machine::LostDisk), context);
+                actor.event(LifecycleEvent::Machine(HypervisorEvent::LostDisk), context);
             }
         }));
         let unstall = async move { machine.unstall().await };
@@ -378,7 +387,7 @@ impl VmActor {
                     doctor`");
                 actor.metrics.stalled();
                 // Its clock stood still.
-                actor.say(guest_link::time(), context);
+                actor.send_to_guest(guest_link::time(), context);
             }
         }));
         self.trim(context);

@@ -2,11 +2,13 @@
 //! releases the run.
 
 use super::VmActor;
-use crate::vm::guest_link::{self, Request};
-use crate::vm::lifecycle::{Event, Left, Migrating, State, Stopping};
+use crate::vm::guest_link::{self, GuestLinkRequest};
+use crate::vm::lifecycle::{
+    LifecycleEvent, LifecycleState, MigrationEvent, PreviousState, Stopping,
+};
 use crate::vm::migration::{
-    Decision, Migration, Outcome, Part, Party, Patience, Receiving, Sending, Side, Whereabouts,
-    Work,
+    AbortConditions, CopyWork, MigrationDecision, MigrationDirective, MigrationParticipant,
+    MigrationResult, MigrationRole, MigrationSide, Receiving, RunOwner, Sending,
 };
 use crate::vm::records;
 use actix::prelude::*;
@@ -21,28 +23,30 @@ use std::time::Duration;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// A migration to resolve before the actor owns a run that this node process did not start.
-pub enum Unsettled {
+pub enum PendingMigration {
     /// It is to come; with where its image's base disk would be on each datastore.
-    Ordered(Migration, BTreeMap<DatastoreId, PathBuf>),
+    Ordered(MigrationDirective, BTreeMap<DatastoreId, PathBuf>),
     /// The last that an earlier node had begun, and may have seen through.
-    Begun(Part),
+    Begun(MigrationRole),
 }
 
 impl VmActor {
     /// Begins a migration that is wished, once the run is fit for it.
     pub(super) fn consider_sending(&mut self, context: &mut Context<Self>) {
-        let is_new = |part: &Part| {
-            part.side == Side::Source && self.migrated.is_none_or(|last| last < part.order.number)
+        let is_new = |part: &MigrationRole| {
+            part.side == MigrationSide::Source
+                && self.migrated.is_none_or(|last| last < part.order.number)
         };
-        if matches!(self.state, State::Running { stopping: Stopping::No, .. })
+        if matches!(self.state, LifecycleState::Running { stopping: Stopping::No, .. })
             && self.obeyed.migration.as_ref().is_some_and(|wished| is_new(&wished.part))
         {
-            self.event(Event::Migrating(Migrating::Ordered), context);
+            self.event(LifecycleEvent::Migrating(MigrationEvent::Ordered), context);
         }
     }
 
     pub(super) fn send(&mut self, context: &mut Context<Self>) {
-        let Some(Migration { part, passages, twins }) = self.obeyed.migration.clone() else {
+        let Some(MigrationDirective { part, passages, twins }) = self.obeyed.migration.clone()
+        else {
             return;
         };
         if let Some(urging) = self.urging.take() {
@@ -57,7 +61,7 @@ impl VmActor {
             twins,
             facts: self.facts.clone(),
         };
-        let mut party = Party::new(
+        let mut party = MigrationParticipant::new(
             self.settings.clone(),
             part,
             self.machine.borrow().clone(),
@@ -67,42 +71,50 @@ impl VmActor {
         let stopped = self.stop_forwarding();
         let settle = async move {
             stopped.await;
-            (party.settle(Work::Send(sending)).await, party)
+            (party.settle(CopyWork::Send(sending)).await, party)
         };
         context.spawn(settle.into_actor(self).map(|(outcome, party), actor, context| {
             if !actor.settled(outcome, &party, context) {
-                return actor.event(Event::Migrating(Migrating::Moved), context);
+                return actor.event(LifecycleEvent::Migrating(MigrationEvent::Moved), context);
             }
-            actor.request(Request::Stay, context);
-            actor.goes_on(&party, context);
+            actor.request(GuestLinkRequest::Stay, context);
+            actor.resumes_here(&party, context);
             actor.forward_output();
-            actor.event(Event::Migrating(Migrating::Stayed), context);
+            actor.event(LifecycleEvent::Migrating(MigrationEvent::Stayed), context);
         }));
     }
 
     /// Ends in what is left of the run.
-    pub(super) fn settle_first(&mut self, unsettled: Unsettled, context: &mut Context<Self>) {
+    pub(super) fn settle_first(
+        &mut self,
+        unsettled: PendingMigration,
+        context: &mut Context<Self>,
+    ) {
         let (part, work) = match unsettled {
-            Unsettled::Ordered(Migration { part, passages, twins }, bases) => {
+            PendingMigration::Ordered(MigrationDirective { part, passages, twins }, bases) => {
                 let (patience, hypervisor) = (self.open(&part), self.hypervisor.clone());
-                (part, Work::Receive(Receiving { passages, patience, hypervisor, bases, twins }))
+                (
+                    part,
+                    CopyWork::Receive(Receiving { passages, patience, hypervisor, bases, twins }),
+                )
             }
-            Unsettled::Begun(part) => (part, Work::Nothing),
+            PendingMigration::Begun(part) => (part, CopyWork::Nothing),
         };
         self.migrated = Some(part.order.number);
-        let mut party = Party::new(self.settings.clone(), part, None, self.wished.clone());
+        let mut party =
+            MigrationParticipant::new(self.settings.clone(), part, None, self.wished.clone());
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
         let settle = async move {
-            if matches!(work, Work::Nothing) {
+            if matches!(work, CopyWork::Nothing) {
                 party.machine = find(hypervisor.as_ref(), &plan).await;
             }
             (party.settle(work).await, party)
         };
         context.spawn(settle.into_actor(self).map(|(outcome, party), actor, context| {
             match (actor.settled(outcome, &party, context), party.machine.clone()) {
-                (false, _) => actor.event(Event::Left(Left::Elsewhere), context),
-                (true, None) => actor.find_what_is_left(context),
-                (true, Some(machine)) => actor.take_up(machine, party, context),
+                (false, _) => actor.event(LifecycleEvent::Left(PreviousState::Elsewhere), context),
+                (true, None) => actor.find_previous_state(context),
+                (true, Some(machine)) => actor.take_over(machine, party, context),
             }
         }));
     }
@@ -116,62 +128,75 @@ impl VmActor {
         self.networks.unplug(&self.settings.run_directory);
     }
 
-    fn open(&mut self, part: &Part) -> Patience {
+    fn open(&mut self, part: &MigrationRole) -> AbortConditions {
         let (container, side) = (self.settings.container, part.side.name());
         let order = &part.order;
         tracing::info!(%container, number = %order.number, side, from = %order.from, to = %order.to,
             "migration started");
         self.migrated = Some(order.number);
-        self.whereabouts.send_replace(Whereabouts::Open);
+        self.whereabouts.send_replace(RunOwner::Open);
         self.ends.send_replace(false);
-        Patience::new(order.clone(), self.wished.clone(), self.ends.subscribe())
+        AbortConditions::new(order.clone(), self.wished.clone(), self.ends.subscribe())
     }
 
     /// Tells it; answers whether the run is this host's.
-    fn settled(&mut self, outcome: Outcome, party: &Party, context: &mut Context<Self>) -> bool {
+    fn settled(
+        &mut self,
+        outcome: MigrationResult,
+        party: &MigrationParticipant,
+        context: &mut Context<Self>,
+    ) -> bool {
         let (part, cost, decision) = (&party.part, party.cost, outcome.decision);
         let (container, number, side) = (self.settings.container, part.order.number, part.side);
         match decision {
-            Decision::Moved => {
+            MigrationDecision::Moved => {
                 tracing::info!(%container, %number, side = side.name(), ?cost,
                     "migration completed");
             }
-            Decision::Stayed => {
+            MigrationDecision::Stayed => {
                 let reason = &outcome.reason;
                 tracing::warn!(%container, %number, side = side.name(), reason,
                     "migration aborted; the run stays on the source");
             }
         }
         self.metrics.migration_ended(side.name(), decision.word());
-        if decision == Decision::Moved && party.link.is_some() {
+        if decision == MigrationDecision::Moved && party.link.is_some() {
             self.metrics.migration_took("downtime", cost.downtime_ms as f64 / 1e3);
             self.metrics.migration_took("total", cost.total_ms as f64 / 1e3);
         }
         self.whereabouts.send_replace(part.whereabouts(decision));
-        self.tell(outcome.fact(container, number, cost), context);
+        self.queue_report(outcome.fact(container, number, cost), context);
         side.keeps(decision)
     }
 
     /// A machine that this actor did not have until now.
-    fn take_up(&mut self, machine: Arc<dyn RunningVm>, party: Party, context: &mut Context<Self>) {
+    fn take_over(
+        &mut self,
+        machine: Arc<dyn RunningVm>,
+        party: MigrationParticipant,
+        context: &mut Context<Self>,
+    ) {
         self.started_at = records::started_at(&self.settings.run_directory);
         self.log_credit = self.log_credit.max(party.log_credit);
-        self.machine_is_there(machine.clone(), context);
-        self.goes_on(&party, context);
+        self.vm_launched(machine.clone(), context);
+        self.resumes_here(&party, context);
         if let Some(link) = party.link {
             if let Some(queues) = &mut self.queues {
                 queues.inherited = Some((party.part.order.number, link));
             }
             // Those who were attached at the source.
-            self.await_latecomers(context);
+            self.await_late_readers(context);
             self.announce(machine, context);
         }
-        self.event(Event::Left(Left::Machine { started_at: self.started_at }), context);
+        self.event(
+            LifecycleEvent::Left(PreviousState::Machine { started_at: self.started_at }),
+            context,
+        );
     }
 
-    fn goes_on(&mut self, party: &Party, context: &mut Context<Self>) {
+    fn resumes_here(&mut self, party: &MigrationParticipant, context: &mut Context<Self>) {
         // Its clock may have stood still.
-        self.say(guest_link::time(), context);
+        self.send_to_guest(guest_link::time(), context);
         let Some(machine) = party.machine.clone().filter(|_| party.is_stuck) else { return };
         let urge = async move {
             let again = async {

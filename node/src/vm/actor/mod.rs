@@ -8,17 +8,17 @@ mod machine;
 mod migration;
 mod networks;
 mod output;
-mod telling;
+mod reporting;
 mod volumes;
 
-pub use migration::Unsettled;
+pub use migration::PendingMigration;
 
 use super::VmFacts;
+use super::dhcp_leases::NicLeases;
 use super::guest_link::{self, Queues};
-use super::handle::{Phase, VmHandle, Wishes};
-use super::leases::Leases;
-use super::lifecycle::{self, Action, Event, Order, State, Timer};
-use super::migration::Whereabouts;
+use super::handle::{RunOrders, VmHandle, VmPhase};
+use super::lifecycle::{self, LifecycleAction, LifecycleEvent, LifecycleState, OrderEvent, Timer};
+use super::migration::RunOwner;
 use super::translation::phase_of;
 use crate::networks::Networks;
 use crate::output::Readers;
@@ -39,7 +39,7 @@ use tokio::time::Instant;
 const REQUESTS: usize = 32;
 const STDIN_PIECES: usize = 4;
 /// Between looks at what the machine costs and at files that its guest makes grow.
-const BEAT: Duration = Duration::from_secs(10);
+const TICK: Duration = Duration::from_secs(10);
 
 pub fn spawn(
     settings: VmSettings,
@@ -47,22 +47,22 @@ pub fn spawn(
     networks: Networks,
     facts: VmFacts,
     metrics: VmMetrics,
-    first: Event,
-    unsettled: Option<Unsettled>,
+    first: LifecycleEvent,
+    unsettled: Option<PendingMigration>,
 ) -> VmHandle {
     let settings = Arc::new(settings);
     let (migration, whereabouts) = match &unsettled {
-        Some(Unsettled::Ordered(migration, _)) => (Some(migration.clone()), Whereabouts::Open),
-        Some(Unsettled::Begun(_)) => (None, Whereabouts::Open),
-        None => (None, Whereabouts::Here),
+        Some(PendingMigration::Ordered(migration, _)) => (Some(migration.clone()), RunOwner::Open),
+        Some(PendingMigration::Begun(_)) => (None, RunOwner::Open),
+        None => (None, RunOwner::Here),
     };
-    let (wishes, wished) = watch::channel(Wishes { migration, ..Wishes::default() });
+    let (wishes, wished) = watch::channel(RunOrders { migration, ..RunOrders::default() });
     let whereabouts = watch::Sender::new(whereabouts);
     let (requests, requests_end) = mpsc::channel(REQUESTS);
     let (stdin, stdin_end) = mpsc::channel(STDIN_PIECES);
-    let adopted = first == Event::Adopt;
+    let adopted = first == LifecycleEvent::Adopt;
     let (phase, phase_end) =
-        watch::channel(if adopted { Phase::Adopting } else { Phase::Preparing });
+        watch::channel(if adopted { VmPhase::Adopting } else { VmPhase::Preparing });
     let (frozen, frozen_end) = watch::channel(false);
     let (attached, attached_end) = watch::channel(None);
     let (health, health_end) = watch::channel(HealthReport::default());
@@ -94,11 +94,11 @@ pub fn spawn(
         networks,
         facts,
         metrics,
-        state: State::New,
+        state: LifecycleState::New,
         first: Some(first),
         adopted,
         wished,
-        obeyed: Wishes::default(),
+        obeyed: RunOrders::default(),
         requests,
         queues: Some(Queues { requests: requests_end, stdin: stdin_end, inherited: None }),
         link: None,
@@ -107,11 +107,11 @@ pub fn spawn(
         outbox: VecDeque::new(),
         telling: false,
         started_at: None,
-        marks: Marks::default(),
+        marks: PhaseTimestamps::default(),
         phase,
         frozen,
         attachments: None,
-        leases: Leases::default(),
+        leases: NicLeases::default(),
         attached,
         health,
         log_credit,
@@ -143,13 +143,13 @@ struct VmActor {
     networks: Networks,
     facts: VmFacts,
     metrics: VmMetrics,
-    state: State,
+    state: LifecycleState,
     /// Taken when the actor starts.
-    first: Option<Event>,
+    first: Option<LifecycleEvent>,
     adopted: bool,
-    wished: watch::Receiver<Wishes>,
-    obeyed: Wishes,
-    requests: mpsc::Sender<guest_link::Request>,
+    wished: watch::Receiver<RunOrders>,
+    obeyed: RunOrders,
+    requests: mpsc::Sender<guest_link::GuestLinkRequest>,
     /// Taken by the link.
     queues: Option<Queues>,
     link: Option<tokio::task::JoinHandle<()>>,
@@ -158,13 +158,13 @@ struct VmActor {
     outbox: VecDeque<Fact>,
     telling: bool,
     started_at: Option<Timestamp>,
-    marks: Marks,
-    phase: watch::Sender<Phase>,
+    marks: PhaseTimestamps,
+    phase: watch::Sender<VmPhase>,
     /// As the agent said last.
     frozen: watch::Sender<bool>,
     /// What its guest is set up with.
     attachments: Option<Attachments>,
-    leases: Leases,
+    leases: NicLeases,
     /// As the agent said last.
     attached: watch::Sender<Option<BTreeSet<NetworkId>>>,
     health: watch::Sender<HealthReport>,
@@ -176,10 +176,10 @@ struct VmActor {
     forwarding: Option<tokio::task::JoinHandle<()>>,
     forwarding_stop: Option<oneshot::Sender<()>>,
     /// Taken when it is looked for.
-    unsettled: Option<Unsettled>,
+    unsettled: Option<PendingMigration>,
     /// The last migration that was begun here.
     migrated: Option<MigrationNumber>,
-    whereabouts: watch::Sender<Whereabouts>,
+    whereabouts: watch::Sender<RunOwner>,
     /// Tells a migration that the run is to end.
     ends: watch::Sender<bool>,
     /// What goes on telling a halted machine to run.
@@ -196,7 +196,7 @@ struct VmActor {
 
 /// The start times of the phases of a start or stop.
 #[derive(Default)]
-struct Marks {
+struct PhaseTimestamps {
     begun: Option<Instant>,
     part: Option<Instant>,
     end: Option<Instant>,
@@ -206,8 +206,8 @@ impl Actor for VmActor {
     type Context = Context<Self>;
 
     fn started(&mut self, context: &mut Self::Context) {
-        self.wait_for_wishes(context);
-        context.run_interval(BEAT, |actor, context| actor.look(context));
+        self.wait_for_orders(context);
+        context.run_interval(TICK, |actor, context| actor.look(context));
         self.marks.begun = Some(Instant::now());
         if let Some(first) = self.first.take() {
             self.event(first, context);
@@ -229,58 +229,63 @@ impl Drop for VmActor {
 }
 
 impl VmActor {
-    fn event(&mut self, event: Event, context: &mut Context<Self>) {
-        let (settings, state) = (&self.settings, std::mem::replace(&mut self.state, State::New));
+    fn event(&mut self, event: LifecycleEvent, context: &mut Context<Self>) {
+        let (settings, state) =
+            (&self.settings, std::mem::replace(&mut self.state, LifecycleState::New));
         tracing::debug!(container = %settings.container, epoch = settings.epoch.0, ?event, "event");
         let now = berth_node_base::clock::now();
         let (state, actions) = lifecycle::step(state, event, now, &self.deadlines);
         self.state = state;
         self.show();
         for action in actions {
-            self.carry_out(action, context);
+            self.execute_action(action, context);
         }
         self.consider_sending(context);
-        self.leave_if_let_go(context);
+        self.stop_if_released(context);
     }
 
-    fn carry_out(&mut self, action: Action, context: &mut Context<Self>) {
+    fn execute_action(&mut self, action: LifecycleAction, context: &mut Context<Self>) {
         match action {
-            Action::FindWhatIsLeft => self.find_what_is_left(context),
-            Action::Prepare => self.prepare(context),
-            Action::Queue => self.queue(context),
-            Action::Launch => self.launch(context),
-            Action::Connect => self.connect(context),
-            Action::SetUp => self.set_up(context),
-            Action::Signal(number) => {
-                self.say(HostToGuest::Signal { number }, context);
+            LifecycleAction::FindWhatIsLeft => self.find_previous_state(context),
+            LifecycleAction::Prepare => self.prepare(context),
+            LifecycleAction::Queue => self.queue(context),
+            LifecycleAction::Launch => self.launch(context),
+            LifecycleAction::Connect => self.connect(context),
+            LifecycleAction::SetUp => self.set_up(context),
+            LifecycleAction::Signal(number) => {
+                self.send_to_guest(HostToGuest::Signal { number }, context);
                 self.thaw(context);
             }
-            Action::Arm(timer, after) => {
+            LifecycleAction::Arm(timer, after) => {
                 self.disarm(timer, context);
                 let armed = context.run_later(after, move |actor, context| {
                     actor.timers.remove(&timer);
-                    actor.event(Event::Expired(timer), context);
+                    actor.event(LifecycleEvent::Expired(timer), context);
                 });
                 self.timers.insert(timer, armed);
             }
-            Action::Disarm(timer) => self.disarm(timer, context),
-            Action::AskExecuting => self.ask_executing(context),
-            Action::LookForEnd => self.look_for_end(context),
-            Action::PowerOff => self.power_off(context),
-            Action::SeekEnd => self.seek_end(context),
-            Action::Record(verdict) => self.record(verdict, context),
-            Action::TellStarted(at) => self.tell_started(at, context),
-            Action::TellEnded(verdict) => self.tell_ended(&verdict, context),
-            Action::Send => self.send(context),
-            Action::GiveUp => self.ends.send_modify(|ends| *ends = true),
-            Action::Leave => self.leave(),
-            Action::Clean => self.clean(context),
-            Action::Finish => context.stop(),
+            LifecycleAction::Disarm(timer) => self.disarm(timer, context),
+            LifecycleAction::AskExecuting => self.ask_executing(context),
+            LifecycleAction::LookForEnd => self.look_for_end(context),
+            LifecycleAction::PowerOff => self.power_off(context),
+            LifecycleAction::SeekEnd => self.seek_end(context),
+            LifecycleAction::Record(verdict) => self.record(verdict, context),
+            LifecycleAction::TellStarted(at) => self.report_started(at, context),
+            LifecycleAction::TellEnded(verdict) => self.report_ended(&verdict, context),
+            LifecycleAction::Send => self.send(context),
+            LifecycleAction::GiveUp => self.ends.send_modify(|ends| *ends = true),
+            LifecycleAction::Leave => self.leave(),
+            LifecycleAction::Clean => self.clean(context),
+            LifecycleAction::Finish => context.stop(),
         }
     }
 
     /// Starts something that ends in an event.
-    fn then(&mut self, context: &mut Context<Self>, work: impl Future<Output = Event> + 'static) {
+    fn then(
+        &mut self,
+        context: &mut Context<Self>,
+        work: impl Future<Output = LifecycleEvent> + 'static,
+    ) {
         let work = work.into_actor(self);
         context.spawn(work.map(|event, actor, context| actor.event(event, context)));
     }
@@ -291,7 +296,7 @@ impl VmActor {
         }
     }
 
-    fn wait_for_wishes(&mut self, context: &mut Context<Self>) {
+    fn wait_for_orders(&mut self, context: &mut Context<Self>) {
         let mut wished = self.wished.clone();
         let next =
             async move { wished.changed().await.map(|()| wished.borrow_and_update().clone()) };
@@ -299,7 +304,7 @@ impl VmActor {
             Ok(wishes) => {
                 let before = std::mem::replace(&mut actor.obeyed, wishes.clone());
                 actor.wished.mark_unchanged();
-                actor.wait_for_wishes(context);
+                actor.wait_for_orders(context);
                 if let Some(limits) =
                     wishes.limits.filter(|now| before.limits.as_ref() != Some(now))
                 {
@@ -309,44 +314,44 @@ impl VmActor {
                     actor.freeze(frozen, context);
                 }
                 if let Some(stop) = wishes.stop.filter(|_| before.stop != wishes.stop) {
-                    actor.event(Event::Order(Order::Stop(stop)), context);
+                    actor.event(LifecycleEvent::Order(OrderEvent::Stop(stop)), context);
                 }
                 if wishes.kill && !before.kill {
-                    actor.event(Event::Order(Order::Kill), context);
+                    actor.event(LifecycleEvent::Order(OrderEvent::Kill), context);
                 }
                 actor.consider_sending(context);
             }
             Err(_) => {
                 actor.let_go = true;
-                actor.leave_if_let_go(context);
+                actor.stop_if_released(context);
             }
         }));
     }
 
     /// With the last handle gone, a run that goes on is left to whoever adopts it; one whose end is
     /// known is brought to its end first.
-    fn leave_if_let_go(&mut self, context: &mut Context<Self>) {
+    fn stop_if_released(&mut self, context: &mut Context<Self>) {
         if !self.let_go {
             return;
         }
         match self.state {
-            State::New
-            | State::Adopting { .. }
-            | State::Preparing { .. }
-            | State::Queued
-            | State::Launching { .. }
-            | State::Booting
-            | State::SettingUp { .. }
-            | State::Running { .. }
-            | State::Sending { .. } => context.stop(),
-            State::Ending { .. }
-            | State::Seeking { .. }
-            | State::Recording { .. }
-            | State::Telling { .. }
-            | State::Cleaning { .. }
-            | State::Done { .. }
-            | State::Leaving
-            | State::Elsewhere => {}
+            LifecycleState::New
+            | LifecycleState::Adopting { .. }
+            | LifecycleState::Preparing { .. }
+            | LifecycleState::Queued
+            | LifecycleState::Launching { .. }
+            | LifecycleState::Booting
+            | LifecycleState::SettingUp { .. }
+            | LifecycleState::Running { .. }
+            | LifecycleState::Sending { .. } => context.stop(),
+            LifecycleState::Ending { .. }
+            | LifecycleState::Seeking { .. }
+            | LifecycleState::Recording { .. }
+            | LifecycleState::Telling { .. }
+            | LifecycleState::Cleaning { .. }
+            | LifecycleState::Done { .. }
+            | LifecycleState::Leaving
+            | LifecycleState::Elsewhere => {}
         }
     }
 
@@ -368,7 +373,7 @@ impl VmActor {
 
     /// Tells the state to whoever watches.
     fn show(&mut self) {
-        if !matches!(self.state, State::Launching { .. } | State::Booting) {
+        if !matches!(self.state, LifecycleState::Launching { .. } | LifecycleState::Booting) {
             self.slot = None;
         }
         let phase = phase_of(&self.state);

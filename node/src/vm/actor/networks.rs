@@ -1,20 +1,20 @@
 //! The actor's network operations. It configures the switch first, then obtains DHCP leases, and
 //! configures the guest last, because the guest uses an address at once.
 
-use super::{VmActor, Wishes};
+use super::{RunOrders, VmActor};
 use crate::keeper;
 use crate::networks::Networks;
 use crate::vm::VmFacts;
-use crate::vm::guest_link::Request;
+use crate::vm::dhcp_leases::NicLeases;
+use crate::vm::guest_link::GuestLinkRequest;
 use crate::vm::guest_spec::guest_nics;
-use crate::vm::leases::Leases;
 use crate::vm_settings::VmSettings;
 use actix::prelude::*;
-use berth_model::availability::Care;
+use berth_model::availability::HaPolicy;
 use berth_model::container::NetworkMode;
 use berth_model::{Attachments, ContainerSpec, Fact, NetworkId, Nic};
 use berth_node_hypervisor::RunningVm;
-use berth_node_switch::Cable;
+use berth_node_switch::NicSocketSpec;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -27,7 +27,7 @@ const RETRY: Duration = Duration::from_secs(10);
 
 /// A run's connections to the switch and to its guest.
 #[derive(Clone)]
-pub(super) struct Way {
+pub(super) struct NetworkAttachment {
     settings: Arc<VmSettings>,
     networks: Networks,
     facts: VmFacts,
@@ -36,19 +36,19 @@ pub(super) struct Way {
     attached: watch::Sender<Option<BTreeSet<NetworkId>>>,
 }
 
-impl Way {
-    fn plug(&self, attachments: &Attachments, leases: &Leases) {
+impl NetworkAttachment {
+    fn plug(&self, attachments: &Attachments, leases: &NicLeases) {
         let Some(word) = &self.cable else { return };
         // What is no address cannot be asked; the API refuses it.
         let dns = self.settings.order.spec.dns.iter().filter_map(|dns| dns.parse().ok());
         let Attachments { nics, ports, .. } = leases.fill(attachments);
         let container = self.settings.container;
-        self.networks.plug(word, Cable { container, nics, dns: dns.collect(), ports });
+        self.networks.plug(word, NicSocketSpec { container, nics, dns: dns.collect(), ports });
     }
 
     /// Has the switch serve these NICs, and servers give them addresses. The guest begins without
     /// what does not come in time.
-    async fn join(&self, attachments: &Attachments, leases: &mut Leases) {
+    async fn join(&self, attachments: &Attachments, leases: &mut NicLeases) {
         self.guard(attachments);
         leases.keep(attachments);
         self.plug(attachments, leases);
@@ -64,7 +64,7 @@ impl Way {
                 continue;
             };
             if leases.add(nic, address, lease) {
-                self.tell_lease(nic, address).await;
+                self.report_lease(nic, address).await;
             } else {
                 tracing::warn!(%container, %network, %address,
                     "the leased address is not valid for the network");
@@ -77,9 +77,9 @@ impl Way {
     /// An address of its own makes it exactly-one, of which the keeper is to know before anybody else.
     fn guard(&self, attachments: &Attachments) {
         let mut spec = ContainerSpec::clone(&self.settings.order.spec);
-        let before = Care::of(&spec).promise;
+        let before = HaPolicy::of(&spec).promise;
         spec.network = NetworkMode::Attached(Box::new(attachments.clone()));
-        if Care::of(&spec).promise != before
+        if HaPolicy::of(&spec).promise != before
             && let Err(error) = keeper::guard_from_now_on(&self.settings.run_directory)
         {
             let container = self.settings.container;
@@ -88,7 +88,7 @@ impl Way {
     }
 
     /// Only a change is a fact.
-    async fn tell_lease(&self, nic: &Nic, address: Ipv4Addr) {
+    async fn report_lease(&self, nic: &Nic, address: Ipv4Addr) {
         if nic.address != address {
             let VmSettings { container, epoch, .. } = *self.settings;
             let fact = Fact::NicLeased { container, epoch, network: nic.network, address };
@@ -112,8 +112,8 @@ impl Way {
     fn ask(
         &self,
         attachments: &Attachments,
-        leases: &Leases,
-    ) -> (Request, impl Future<Output = ()> + use<>) {
+        leases: &NicLeases,
+    ) -> (GuestLinkRequest, impl Future<Output = ()> + use<>) {
         let nics = Box::new(guest_nics(&self.settings.order.spec, attachments, leases));
         let (answer, answered) = oneshot::channel::<Vec<u8>>();
         let slots = attachments.nics.iter().map(|nic| (nic.slot, nic.network));
@@ -124,15 +124,15 @@ impl Way {
             let has = slots.into_iter().filter(|(slot, _)| set.contains(slot));
             attached.send_replace(Some(has.map(|(_, network)| network).collect()));
         };
-        (Request::SetNics { nics, answer }, hear)
+        (GuestLinkRequest::SetNics { nics, answer }, hear)
     }
 }
 
 impl VmActor {
     /// `None` without a machine.
-    fn way(&self) -> Option<Way> {
+    fn attachment(&self) -> Option<NetworkAttachment> {
         let cable = self.machine.borrow().as_ref()?.cable();
-        Some(Way {
+        Some(NetworkAttachment {
             settings: self.settings.clone(),
             networks: self.networks.clone(),
             facts: self.facts.clone(),
@@ -142,10 +142,10 @@ impl VmActor {
     }
 
     /// As soon as there is a machine, with the newest order. `None` if it is on no networks at all.
-    pub(super) fn plug(&mut self) -> Option<(Way, Attachments)> {
+    pub(super) fn plug(&mut self) -> Option<(NetworkAttachment, Attachments)> {
         let ordered = || self.settings.order.spec.network.attachments().cloned();
         let attachments = self.wished.borrow().attachments.clone().or_else(ordered)?;
-        let way = self.way()?;
+        let way = self.attachment()?;
         way.plug(&attachments, &self.leases);
         self.attachments = Some(attachments.clone());
         Some((way, attachments))
@@ -168,18 +168,18 @@ impl VmActor {
     }
 
     /// Before its guest is set up. What servers lend it is for `leases`. `None` as above.
-    pub(super) fn join(&mut self) -> Option<impl Future<Output = Leases> + use<>> {
+    pub(super) fn join(&mut self) -> Option<impl Future<Output = NicLeases> + use<>> {
         let (way, attachments) = self.plug()?;
         Some(async move {
-            let mut leases = Leases::default();
+            let mut leases = NicLeases::default();
             way.join(&attachments, &mut leases).await;
             leases
         })
     }
 
     /// Just before the guest's setup, which takes it.
-    pub(super) fn say_nics(&mut self, context: &mut Context<Self>) {
-        let (Some(way), Some(attachments)) = (self.way(), &self.attachments) else { return };
+    pub(super) fn send_nics(&mut self, context: &mut Context<Self>) {
+        let (Some(way), Some(attachments)) = (self.attachment(), &self.attachments) else { return };
         let (request, hear) = way.ask(attachments, &self.leases);
         self.request(request, context);
         context.spawn(hear.into_actor(self));
@@ -191,7 +191,7 @@ impl VmActor {
             return;
         }
         let machine = self.machine.borrow().clone();
-        let (Some(machine), Some(way)) = (machine, self.way()) else { return };
+        let (Some(machine), Some(way)) = (machine, self.attachment()) else { return };
         let told = self.attachments.clone().map(|told| (told, self.leases.clone()));
         let (wished, requests) = (self.wished.clone(), self.requests.clone());
         let follow = async move {
@@ -207,10 +207,10 @@ impl VmActor {
 /// One order after the other, so that the newest stands. Ends when nobody can wish any more. `told`
 /// is `None` for a guest that an earlier node set up.
 async fn keep_attached(
-    way: Way,
-    mut told: Option<(Attachments, Leases)>,
-    mut wished: watch::Receiver<Wishes>,
-    requests: &mpsc::Sender<Request>,
+    way: NetworkAttachment,
+    mut told: Option<(Attachments, NicLeases)>,
+    mut wished: watch::Receiver<RunOrders>,
+    requests: &mpsc::Sender<GuestLinkRequest>,
 ) {
     loop {
         let newest = wished.borrow_and_update().attachments.clone();
@@ -219,7 +219,7 @@ async fn keep_attached(
         if let Some(attachments) = newest {
             let mut leases = match &told {
                 Some((_, leases)) => leases.clone(),
-                None => Leases::of_running(&attachments),
+                None => NicLeases::of_running(&attachments),
             };
             let is_new = told.as_ref().is_none_or(|(known, _)| *known != attachments);
             if is_new || !leases.missing(&attachments).is_empty() {

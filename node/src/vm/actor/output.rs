@@ -1,8 +1,8 @@
 //! The actor's output handling: trims the log, forwards it and waits for its final record.
 
 use super::VmActor;
-use crate::output::{self, Extent};
-use crate::vm::lifecycle::{Event, Machine};
+use crate::output::{self, LogExtent};
+use crate::vm::lifecycle::{HypervisorEvent, LifecycleEvent};
 use crate::vm::records::{self, off_thread};
 use actix::prelude::*;
 use berth_model::LogDriver;
@@ -18,7 +18,7 @@ const LOG_SLACK: u64 = 1 << 20;
 /// What is kept of output that is only for those who are attached.
 const ATTACHED_ONLY: u64 = 1 << 20;
 /// So long after a start those come who want all of its output, from schedulers that hear of it late.
-const LATECOMERS: Duration = Duration::from_secs(30);
+const LATE_READER_GRACE: Duration = Duration::from_secs(30);
 /// Between looks for the end of a log, which is there within moments unless its datastore is full.
 const LOG_RETRY: Duration = Duration::from_millis(5);
 /// A datastore that does not answer within this is not asked whether a process has ended.
@@ -31,7 +31,7 @@ impl VmActor {
     pub(super) fn trim(&mut self, context: &mut Context<Self>) {
         let log = self.plan.log.clone();
         let (most, patience, readers) =
-            (self.log_most(), self.log_patience(), self.readers.clone());
+            (self.log_most(), self.reader_lag_max(), self.readers.clone());
         let console = self.plan.run_directory.join(berth_node_hypervisor::CONSOLE_FILE);
         let look = off_thread(move || {
             let length = |path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
@@ -48,23 +48,23 @@ impl VmActor {
     }
 
     /// What was trimmed away may be written again, and no more than that.
-    fn log_is(&mut self, extent: Extent, context: &mut Context<Self>) {
-        let Extent { begins, length } = extent;
+    fn log_is(&mut self, extent: LogExtent, context: &mut Context<Self>) {
+        let LogExtent { begins, length } = extent;
         let name = &self.settings.order.name;
         self.metrics.log_size(&self.container, name, length - begins);
         let upto = begins + self.hypervisor.log_limit().0;
         if length > self.log_credit.max(upto) + LOG_RESERVE + LOG_SLACK {
-            return self.event(Event::Machine(Machine::LogOverflow), context);
+            return self.event(LifecycleEvent::Machine(HypervisorEvent::LogOverflow), context);
         }
         if upto > self.log_credit {
             self.log_credit = upto;
-            self.say(HostToGuest::LogCredit { upto }, context);
+            self.send_to_guest(HostToGuest::LogCredit { upto }, context);
         }
     }
 
     /// How much output is kept, of a run and of those before it.
     pub(super) fn log_most(&self) -> u64 {
-        let most = self.log_patience();
+        let most = self.reader_lag_max();
         match &self.settings.order.spec.log {
             LogDriver::Kept { most: Some(asked) } => asked.0.min(most),
             LogDriver::Kept { most: None } | LogDriver::Syslog(_) => most,
@@ -73,15 +73,15 @@ impl VmActor {
     }
 
     /// How far behind one who is attached may stop reading and still be waited for.
-    fn log_patience(&self) -> u64 {
+    fn reader_lag_max(&self) -> u64 {
         // Less than the credit, or a chatty process would wait for each look.
         self.hypervisor.log_limit().0 / 4 * 3
     }
 
     /// Keeps the beginning for those who are about to be attached.
-    pub(super) fn await_latecomers(&mut self, context: &mut Context<Self>) {
+    pub(super) fn await_late_readers(&mut self, context: &mut Context<Self>) {
         let place = self.readers.attach();
-        context.run_later(LATECOMERS, move |_, _| drop(place));
+        context.run_later(LATE_READER_GRACE, move |_, _| drop(place));
     }
 
     /// To a syslog server, if that was asked for and is not done already.
@@ -123,7 +123,7 @@ impl VmActor {
         self.then(context, async move {
             let look = off_thread(move || Ok(records::end_in_log(&log).is_some()));
             let found = tokio::time::timeout(LOOK_LIMIT, look).await;
-            Event::Machine(Machine::EndLogged(matches!(found, Ok(Ok(true)))))
+            LifecycleEvent::Machine(HypervisorEvent::EndLogged(matches!(found, Ok(Ok(true)))))
         });
     }
 

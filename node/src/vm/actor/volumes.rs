@@ -1,8 +1,8 @@
 //! The actor's volume operations: claims volumes before the guest mounts them, and grows them
 //! during the run.
 
-use super::{VmActor, Wishes};
-use crate::vm::guest_link::Request;
+use super::{RunOrders, VmActor};
+use crate::vm::guest_link::GuestLinkRequest;
 use crate::vm::records::off_thread;
 use crate::volumes;
 use actix::prelude::*;
@@ -66,8 +66,8 @@ impl VmActor {
 async fn keep_grown(
     machine: &dyn RunningVm,
     container: ContainerId,
-    mut wished: watch::Receiver<Wishes>,
-    requests: &mpsc::Sender<Request>,
+    mut wished: watch::Receiver<RunOrders>,
+    requests: &mpsc::Sender<GuestLinkRequest>,
 ) {
     let mut grown = BTreeMap::new();
     loop {
@@ -83,7 +83,11 @@ async fn keep_grown(
                 continue;
             }
             // Without a link the machine is at its end.
-            drop(requests.send(Request::Say(HostToGuest::GrowVolume { volume, size })).await);
+            drop(
+                requests
+                    .send(GuestLinkRequest::Say(HostToGuest::GrowVolume { volume, size }))
+                    .await,
+            );
             grown.insert(volume, size);
         }
         let news = wished.changed();
@@ -100,7 +104,7 @@ mod tests {
     use crate::stage::{Machine, container, mount};
     use berth_model::{Bytes, VolumeId};
     use berth_node_base::testing::DEADLINE;
-    use berth_node_hypervisor::{Ended, GuestStream, MonitorError, OpenDisk, ProcessUsage};
+    use berth_node_hypervisor::{GuestStream, MonitorError, OpenDisk, ProcessEnd, ProcessUsage};
     use std::sync::Mutex;
 
     #[test]
@@ -123,7 +127,7 @@ mod tests {
     struct Witness(Mutex<Vec<&'static str>>);
 
     #[async_trait::async_trait]
-    impl berth_node_hypervisor::Mobile for Witness {
+    impl berth_node_hypervisor::Migratable for Witness {
         async fn has_balloon(&self) -> Result<bool, MonitorError> {
             Ok(false)
         }
@@ -155,8 +159,8 @@ mod tests {
         async fn guest_link(&self) -> io::Result<Box<dyn GuestStream>> {
             Err(io::ErrorKind::NotConnected.into())
         }
-        async fn ended(&self) -> Ended {
-            Ended::default()
+        async fn ended(&self) -> ProcessEnd {
+            ProcessEnd::default()
         }
         async fn executing(&self) -> Result<bool, MonitorError> {
             Ok(true)
@@ -204,12 +208,14 @@ mod tests {
             (disks[0].volume.size, disks[1].volume.size) = (first, second);
             Some(disks.to_vec())
         };
-        let (wishes, wished) = watch::channel(Wishes::default());
+        let (wishes, wished) = watch::channel(RunOrders::default());
         let (requests, mut told) = mpsc::channel(1);
-        let next = async |told: &mut mpsc::Receiver<Request>| {
+        let next = async |told: &mut mpsc::Receiver<GuestLinkRequest>| {
             let next = tokio::time::timeout(DEADLINE, told.recv()).await;
             match next.expect("it grows") {
-                Some(Request::Say(HostToGuest::GrowVolume { volume, size })) => (volume, size),
+                Some(GuestLinkRequest::Say(HostToGuest::GrowVolume { volume, size })) => {
+                    (volume, size)
+                }
                 other => panic!("{other:?}"),
             }
         };

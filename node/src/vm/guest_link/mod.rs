@@ -10,10 +10,10 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `saying` | outbound requests and stdin |
-//! | `hearing` | inbound responses and events |
+//! | `outbound` | outbound requests and stdin |
+//! | `inbound` | inbound responses and events |
 //! | `modules` | serves kernel modules to the guest |
-//! | `moving` | transfers the link during a migration |
+//! | `link_transfer` | transfers the link during a migration |
 //!
 //! Guarantees:
 //! - Requests stay in order, and so does stdin.
@@ -22,16 +22,16 @@
 //!
 //! The caller interprets the events.
 
-mod hearing;
+mod inbound;
+mod link_transfer;
 mod modules;
-mod moving;
-mod saying;
+mod outbound;
 
-use super::exec::{Ends, Listener, Listeners};
+use super::exec::{ExecReceivers, ExecSink, ExecSinks};
 use berth_model::container::exec::ToExec;
 use berth_model::guest::{
-    CLOCKS_SINCE, DEVICES_SINCE, ExitStatus, GuestNics, HostToGuest, NICS_SINCE, PROTOCOL_MAX,
-    PROTOCOL_MIN, Standing, StartFailure, VOLUMES_SINCE,
+    CLOCKS_SINCE, DEVICES_SINCE, ExitStatus, GuestNics, GuestStatus, HostToGuest, NICS_SINCE,
+    PROTOCOL_MAX, PROTOCOL_MIN, StartFailure, VOLUMES_SINCE,
 };
 use berth_model::handover::AgentLink;
 use berth_model::migration::MigrationNumber;
@@ -50,7 +50,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 /// How often a running agent is told the time and asked what its container uses.
-const BEAT: Duration = Duration::from_secs(10);
+const TICK: Duration = Duration::from_secs(10);
 /// Between attempts to connect.
 const RETRY: Duration = Duration::from_millis(200);
 /// Requests that may wait for room in the channel before more are taken.
@@ -64,7 +64,7 @@ const OLDER_THAN_DEVICES: &str =
 
 /// A request to the guest agent.
 #[derive(Debug)]
-pub enum Request {
+pub enum GuestLinkRequest {
     Say(HostToGuest),
     Resize {
         rows: u16,
@@ -85,20 +85,20 @@ pub enum Request {
         answer: oneshot::Sender<Vec<u8>>,
     },
     /// Answered once it is certain to reach the agent, on whichever host the run goes on; and never if not.
-    Sure(Sure, oneshot::Sender<()>),
+    Sure(ExactlyOnce, oneshot::Sender<()>),
     /// Its machine is halted, perhaps to go on at another host: until `Stay` nothing is heard of the agent, and neither
     /// stdin nor `Sure` is taken. Not answered if the agent was never met.
     HandOver(oneshot::Sender<AgentLink>),
     Stay,
     /// The execs that came along in this migration; answered once, and for no other.
-    Arrivals(MigrationNumber, oneshot::Sender<Vec<Ends>>),
+    Arrivals(MigrationNumber, oneshot::Sender<Vec<ExecReceivers>>),
 }
 
 /// A message that must be delivered exactly once, even across a migration.
 #[derive(Debug)]
-pub enum Sure {
+pub enum ExactlyOnce {
     /// A process beside the main one.
-    Start(Listener, ToExec),
+    Start(ExecSink, ToExec),
     Say(u32, ToExec),
     /// Only all that was asked before.
     Nothing,
@@ -112,12 +112,12 @@ pub enum Stdin {
 
 /// An event from the guest agent.
 #[derive(Debug)]
-pub enum News {
+pub enum GuestEvent {
     Ready {
         kernel: String,
         agent: String,
         uptime: Duration,
-        standing: Standing,
+        standing: GuestStatus,
     },
     Started,
     StartFailed(StartFailure),
@@ -137,7 +137,7 @@ pub enum News {
 /// The node's ends of the queues, made once for a run.
 #[derive(Debug)]
 pub struct Queues {
-    pub requests: mpsc::Receiver<Request>,
+    pub requests: mpsc::Receiver<GuestLinkRequest>,
     pub stdin: mpsc::Receiver<Stdin>,
     /// Of a run that came from another host.
     pub inherited: Option<(MigrationNumber, Box<AgentLink>)>,
@@ -148,15 +148,15 @@ pub fn time() -> HostToGuest {
     HostToGuest::Clock { unix_ns: berth_node_base::clock::now().0.saturating_mul(1_000_000) }
 }
 
-/// Serves the link. Ends only when nobody listens to its news, or after [`News::Broken`].
+/// Serves the link. Ends only when nobody listens to its news, or after [`GuestEvent::Broken`].
 pub async fn run(
     machine: Arc<dyn RunningVm>,
     mut queues: Queues,
-    news: mpsc::Sender<News>,
+    news: mpsc::Sender<GuestEvent>,
     silence: Duration,
     modules: Option<PathBuf>,
 ) {
-    let mut link = Link { modules, ..Link::new(silence) };
+    let mut link = GuestLinkTask { modules, ..GuestLinkTask::new(silence) };
     let inherited = queues.inherited.take().map(|(number, saved)| link.inherit(number, *saved));
     for known in inherited.into_iter().flatten() {
         if news.send(known).await.is_err() {
@@ -167,23 +167,23 @@ pub async fn run(
         let Ok(stream) = machine.guest_link().await else {
             // The machine ends, and this task with it; or the hypervisor is frozen.
             tokio::time::sleep(RETRY).await;
-            if link.is_silent() && news.send(News::Silent).await.is_err() {
+            if link.is_unresponsive() && news.send(GuestEvent::Silent).await.is_err() {
                 return;
             }
             continue;
         };
         match link.serve(stream, &mut queues, &news).await {
             Ok(()) => tokio::time::sleep(RETRY).await,
-            Err(Over) => return,
+            Err(GuestLinkClosed) => return,
         }
     }
 }
 
 /// The link is closed for good.
-struct Over;
+struct GuestLinkClosed;
 
 /// The state of the link's task.
-struct Link {
+struct GuestLinkTask {
     endpoint: Endpoint,
     silence: Duration,
     /// See [`berth_node_hypervisor::Hypervisor::modules`].
@@ -203,22 +203,22 @@ struct Link {
     exited: Option<ExitStatus>,
     health: Option<HealthReport>,
     /// It was handed over; with what waits for the outcome.
-    held: Option<Vec<(Sure, oneshot::Sender<()>)>>,
-    arrivals: Option<(MigrationNumber, Vec<Ends>)>,
+    held: Option<Vec<(ExactlyOnce, oneshot::Sender<()>)>>,
+    arrivals: Option<(MigrationNumber, Vec<ExecReceivers>)>,
     samples: Vec<oneshot::Sender<Sample>>,
     /// Who wants a volume to stand still, or else to go on.
     freezes: Vec<(VolumeId, bool, oneshot::Sender<bool>)>,
     /// Who waits for NICs, in the order in which they were told.
     nics: VecDeque<oneshot::Sender<Vec<u8>>>,
-    listeners: Listeners,
+    listeners: ExecSinks,
     /// Since when the agent owes an answer.
     asked: Option<Instant>,
     heard: Instant,
 }
 
-impl Link {
-    fn new(silence: Duration) -> Link {
-        Link {
+impl GuestLinkTask {
+    fn new(silence: Duration) -> GuestLinkTask {
+        GuestLinkTask {
             endpoint: Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX),
             silence,
             modules: None,
@@ -237,7 +237,7 @@ impl Link {
             samples: Vec::new(),
             freezes: Vec::new(),
             nics: VecDeque::new(),
-            listeners: Listeners::default(),
+            listeners: ExecSinks::default(),
             asked: None,
             heard: Instant::now(),
         }
@@ -248,11 +248,11 @@ impl Link {
         &mut self,
         stream: Box<dyn GuestStream>,
         queues: &mut Queues,
-        news: &mpsc::Sender<News>,
-    ) -> Result<(), Over> {
+        news: &mpsc::Sender<GuestEvent>,
+    ) -> Result<(), GuestLinkClosed> {
         let (mut read, mut write) = tokio::io::split(stream);
         let mut buffer = vec![0; 64 << 10];
-        let mut beat = tokio::time::interval(BEAT);
+        let mut beat = tokio::time::interval(TICK);
         beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         self.endpoint.reconnected(rand::random());
         loop {
@@ -267,7 +267,7 @@ impl Link {
                     if count == 0 {
                         return Ok(());
                     }
-                    if !self.hear(&buffer[..count], news).await? {
+                    if !self.receive(&buffer[..count], news).await? {
                         // Out of step on a pipe that stands: greet again.
                         self.endpoint.reconnected(rand::random());
                     }
@@ -279,27 +279,27 @@ impl Link {
                     }
                 }
                 request = queues.requests.recv(), if room => match request {
-                    Some(Request::Say(HostToGuest::Setup(spec))) => {
-                        match self.what_is_too_old(&spec.volumes) {
+                    Some(GuestLinkRequest::Say(HostToGuest::Setup(spec))) => {
+                        match self.unsupported_feature(&spec.volumes) {
                             Some(text) => {
                                 let text = text.to_owned();
-                                news.send(News::SetupFailed { text }).await.map_err(|_| Over)?;
+                                news.send(GuestEvent::SetupFailed { text }).await.map_err(|_| GuestLinkClosed)?;
                             }
-                            None => self.take(Request::Say(HostToGuest::Setup(spec))),
+                            None => self.take(GuestLinkRequest::Say(HostToGuest::Setup(spec))),
                         }
                     }
                     Some(request) => self.take(request),
-                    None => return Err(Over),
+                    None => return Err(GuestLinkClosed),
                 },
                 stdin = queues.stdin.recv(), if takes_stdin => match stdin {
                     Some(stdin) => self.stdin = Some(stdin),
-                    None => return Err(Over),
+                    None => return Err(GuestLinkClosed),
                 },
                 _ = beat.tick() => {
-                    if self.is_silent() {
-                        news.send(News::Silent).await.map_err(|_| Over)?;
+                    if self.is_unresponsive() {
+                        news.send(GuestEvent::Silent).await.map_err(|_| GuestLinkClosed)?;
                     }
-                    self.beat();
+                    self.tick();
                 }
             }
         }
@@ -308,7 +308,7 @@ impl Link {
     /// Why the agent may not set up a container with these mounts, and with NICs if it was to be told of any. An
     /// old one would make a directory of each volume's text. As it is given none, it is not told either that one
     /// grows.
-    fn what_is_too_old(&self, mounts: &[String]) -> Option<&'static str> {
+    fn unsupported_feature(&self, mounts: &[String]) -> Option<&'static str> {
         let is_volume = |text: &String| matches!(Mount::read(text), Mount::Volume(_));
         if self.is_older_than(VOLUMES_SINCE) && mounts.iter().any(is_volume) {
             return Some(OLDER_THAN_VOLUMES);
@@ -327,7 +327,7 @@ impl Link {
 
     /// A guest's clock stands still with its machine, and drifts. What one that does not answer was told
     /// would be old when it hears it.
-    fn beat(&mut self) {
+    fn tick(&mut self) {
         if !self.running || self.asked.is_some() {
             return;
         }
@@ -345,7 +345,7 @@ impl Link {
         }
     }
 
-    fn is_silent(&self) -> bool {
+    fn is_unresponsive(&self) -> bool {
         let owes = self.asked.is_some_and(|asked| asked.elapsed() >= self.silence);
         owes && self.heard.elapsed() >= self.silence
     }

@@ -1,13 +1,13 @@
 //! Serves the files of kernel modules to a guest. Requests are untrusted: they reach only
 //! `<directory>/<kernel release>/<module>.ko`.
 
-use super::{Link, WAITING_MAX};
+use super::{GuestLinkTask, WAITING_MAX};
 use berth_model::guest::{HostToGuest, MODULE_CHUNK_MAX, ModuleChunk, ModuleRequest};
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-impl Link {
+impl GuestLinkTask {
     /// Drops the request if many messages are waiting, so that a guest cannot fill the node's memory.
     pub(super) async fn serve_module(&mut self, request: Box<ModuleRequest>) {
         if self.waiting.len() >= WAITING_MAX / 2 {

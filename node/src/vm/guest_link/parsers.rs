@@ -4,7 +4,7 @@
 use super::*;
 use berth_fuzz::Fuzz;
 use berth_model::container::exec::{FromExec, OUTPUT_WINDOW};
-use berth_model::guest::{ExitCause, GuestToHost, Standing};
+use berth_model::guest::{ExitCause, GuestStatus, GuestToHost};
 use berth_model::stream::OutputStream;
 use berth_wire::channel::TO_HOST_MESSAGE_MAX;
 use berth_wire::codec;
@@ -16,7 +16,7 @@ fn seeds() -> [Vec<GuestToHost>; 2] {
         kernel: "6.1.0".to_owned(),
         agent: "0.1.0".to_owned(),
         uptime_ns: 1 << 40,
-        standing: Standing::Running { pid: 2, stdin_received: 100, stdin_upto: 1 << 20 },
+        standing: GuestStatus::Running { pid: 2, stdin_received: 100, stdin_upto: 1 << 20 },
     };
     let beside = |said| GuestToHost::Exec { exec: EXEC, said };
     let output = FromExec::Output { stream: OutputStream::Stdout, bytes: vec![7; 300] };
@@ -39,14 +39,14 @@ fn conversations() {
     let fuzz = Fuzz::new(seeds().map(|said| codec::encode(&said)));
     fuzz.with_memory(8 << 20, 64).run(|input| -> Result<(), berth_wire::codec::CodecError> {
         let said: Vec<GuestToHost> = codec::decode(input, TO_HOST_MESSAGE_MAX)?;
-        let mut link = Link::new(Duration::from_secs(1));
+        let mut link = GuestLinkTask::new(Duration::from_secs(1));
         link.size = Some((24, 80));
         link.frozen = Some(true);
-        let (listener, Ends { said: mut heard, .. }) = Listener::new(EXEC, None);
+        let (listener, ExecReceivers { said: mut heard, .. }) = ExecSink::new(EXEC, None);
         link.listeners.add(listener);
         for message in said {
             // What comes of it is for others to judge.
-            let _ = link.understand(message);
+            let _ = link.dispatch_message(message);
             let (taken, _) = oneshot::channel();
             link.stdin = Some(Stdin::Data { bytes: Bytes::from_static(b"input"), taken });
             link.fill();

@@ -20,8 +20,9 @@ fn pass(from: &mut Endpoint, to: &mut Endpoint) {
 }
 
 /// A link to an agent whose container runs, and the agent's end.
-fn met(protocols: RangeInclusive<u16>) -> (Link, Endpoint) {
-    let (mut link, mut agent) = (Link::new(Duration::from_secs(1)), Endpoint::guest(protocols));
+fn met(protocols: RangeInclusive<u16>) -> (GuestLinkTask, Endpoint) {
+    let (mut link, mut agent) =
+        (GuestLinkTask::new(Duration::from_secs(1)), Endpoint::guest(protocols));
     link.endpoint.reconnected(1);
     pass(&mut link.endpoint, &mut agent);
     pass(&mut agent, &mut link.endpoint);
@@ -29,7 +30,7 @@ fn met(protocols: RangeInclusive<u16>) -> (Link, Endpoint) {
     (link, agent)
 }
 
-fn heard(link: &mut Link, agent: &mut Endpoint) -> Vec<HostToGuest> {
+fn heard(link: &mut GuestLinkTask, agent: &mut Endpoint) -> Vec<HostToGuest> {
     link.fill();
     pass(&mut link.endpoint, agent);
     let said = std::iter::from_fn(|| agent.pop());
@@ -40,30 +41,30 @@ fn heard(link: &mut Link, agent: &mut Endpoint) -> Vec<HostToGuest> {
 fn a_running_guest_is_told_the_time_at_each_beat_that_it_answered() {
     let (mut link, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
     for _ in 0..2 {
-        link.beat();
+        link.tick();
         // Nothing is heaped up for one that is halted.
-        link.beat();
+        link.tick();
         let told = heard(&mut link, &mut agent);
         let [HostToGuest::Clock { unix_ns }, HostToGuest::SampleStats] = &told[..] else {
             panic!("{told:?}");
         };
         assert!(*unix_ns > 0);
-        link.understand(GuestToHost::Stats(Box::default()));
+        link.dispatch_message(GuestToHost::Stats(Box::default()));
     }
 }
 
 #[test]
 fn an_older_agent_is_told_what_it_knows() {
     let (mut link, mut agent) = met(PROTOCOL_MIN..=3);
-    link.beat();
+    link.tick();
     assert_eq!(heard(&mut link, &mut agent), [HostToGuest::SampleStats]);
     for (seconds, frozen) in [(9, true), (0, false)] {
-        link.take(Request::Say(HostToGuest::Halt { seconds }));
+        link.take(GuestLinkRequest::Say(HostToGuest::Halt { seconds }));
         assert_eq!(heard(&mut link, &mut agent), [HostToGuest::Freeze { frozen }]);
     }
     // One that its user has paused stays so.
-    link.take(Request::Freeze(true));
-    link.take(Request::Say(HostToGuest::Halt { seconds: 0 }));
+    link.take(GuestLinkRequest::Freeze(true));
+    link.take(GuestLinkRequest::Say(HostToGuest::Halt { seconds: 0 }));
     let paused = HostToGuest::Freeze { frozen: true };
     assert_eq!(heard(&mut link, &mut agent), [paused.clone(), paused]);
 }
@@ -81,9 +82,9 @@ fn an_older_agent_is_not_set_up_with_volumes() {
     };
     let (directory, volume) = ("/own".to_owned(), Mount::Volume(mount).text());
     let (old, _) = met(PROTOCOL_MIN..=VOLUMES_SINCE - 1);
-    assert_eq!(old.what_is_too_old(std::slice::from_ref(&directory)), None);
-    assert_eq!(old.what_is_too_old(&[directory, volume.clone()]), Some(OLDER_THAN_VOLUMES));
-    assert_eq!(met(PROTOCOL_MIN..=PROTOCOL_MAX).0.what_is_too_old(&[volume]), None);
+    assert_eq!(old.unsupported_feature(std::slice::from_ref(&directory)), None);
+    assert_eq!(old.unsupported_feature(&[directory, volume.clone()]), Some(OLDER_THAN_VOLUMES));
+    assert_eq!(met(PROTOCOL_MIN..=PROTOCOL_MAX).0.unsupported_feature(&[volume]), None);
 }
 
 #[test]
@@ -95,12 +96,12 @@ fn an_older_agent_is_not_set_up_with_nics() {
         [(4, Some(OLDER_THAN_NETWORKS), vec![]), (PROTOCOL_MAX, None, vec![told])]
     {
         let (mut link, mut agent) = met(PROTOCOL_MIN..=last);
-        assert_eq!(link.what_is_too_old(&[]), None);
+        assert_eq!(link.unsupported_feature(&[]), None);
         let (answer, mut answered) = oneshot::channel();
-        link.take(Request::SetNics { nics: Box::new(nics.clone()), answer });
-        assert_eq!(link.what_is_too_old(&[]), refused);
+        link.take(GuestLinkRequest::SetNics { nics: Box::new(nics.clone()), answer });
+        assert_eq!(link.unsupported_feature(&[]), refused);
         assert_eq!(heard(&mut link, &mut agent), told);
-        link.understand(GuestToHost::NicsSet { slots: vec![0, 2] });
+        link.dispatch_message(GuestToHost::NicsSet { slots: vec![0, 2] });
         assert_eq!(answered.try_recv(), Ok(vec![0, 2]));
     }
 }
@@ -108,19 +109,19 @@ fn an_older_agent_is_not_set_up_with_nics() {
 #[test]
 fn who_wants_a_volume_to_go_on_hears_when_it_does() {
     let volume = VolumeId::from_bytes([1; 16]);
-    let freeze = |link: &mut Link, seconds| {
+    let freeze = |link: &mut GuestLinkTask, seconds| {
         let (answer, answered) = oneshot::channel();
-        link.take(Request::FreezeVolume { volume, seconds, answer });
+        link.take(GuestLinkRequest::FreezeVolume { volume, seconds, answer });
         answered
     };
     let (mut link, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
     let mut answers = [9, 0].map(|seconds| freeze(&mut link, seconds));
     let told = [9, 0].map(|seconds| HostToGuest::FreezeVolume { volume, seconds });
     assert_eq!(heard(&mut link, &mut agent), told);
-    link.understand(GuestToHost::VolumeFrozen { volume, frozen: true });
+    link.dispatch_message(GuestToHost::VolumeFrozen { volume, frozen: true });
     assert_eq!(answers[0].try_recv(), Ok(true));
     assert!(answers[1].try_recv().is_err());
-    link.understand(GuestToHost::VolumeFrozen { volume, frozen: false });
+    link.dispatch_message(GuestToHost::VolumeFrozen { volume, frozen: false });
     assert_eq!(answers[1].try_recv(), Ok(false));
 
     let (mut link, mut agent) = met(PROTOCOL_MIN..=VOLUMES_SINCE - 1);
@@ -130,15 +131,15 @@ fn who_wants_a_volume_to_go_on_hears_when_it_does() {
 
 const NUMBER: MigrationNumber = MigrationNumber { incarnation: Incarnation(0), count: 1 };
 
-fn hand_over(link: &mut Link) -> AgentLink {
+fn hand_over(link: &mut GuestLinkTask) -> AgentLink {
     let (answer, mut answered) = oneshot::channel();
-    link.take(Request::HandOver(answer));
+    link.take(GuestLinkRequest::HandOver(answer));
     answered.try_recv().unwrap()
 }
 
 /// The link of the next host, and what it knows at once.
-fn go_on(saved: AgentLink, agent: &mut Endpoint) -> (Link, Vec<News>) {
-    let mut link = Link::new(Duration::from_secs(1));
+fn go_on(saved: AgentLink, agent: &mut Endpoint) -> (GuestLinkTask, Vec<GuestEvent>) {
+    let mut link = GuestLinkTask::new(Duration::from_secs(1));
     let news = link.inherit(NUMBER, saved);
     link.endpoint.reconnected(2);
     pass(&mut link.endpoint, agent);
@@ -146,9 +147,9 @@ fn go_on(saved: AgentLink, agent: &mut Endpoint) -> (Link, Vec<News>) {
     (link, news)
 }
 
-fn surely(link: &mut Link, sure: Sure) -> oneshot::Receiver<()> {
+fn surely(link: &mut GuestLinkTask, sure: ExactlyOnce) -> oneshot::Receiver<()> {
     let (taken, was_taken) = oneshot::channel();
-    link.take(Request::Sure(sure, taken));
+    link.take(GuestLinkRequest::Sure(sure, taken));
     was_taken
 }
 
@@ -158,9 +159,9 @@ fn stdin_that_was_on_its_way_to_a_guest_that_moved_reaches_it_once() {
     let (mut source, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
     let (taken, mut was_taken) = oneshot::channel();
     source.stdin = Some(Stdin::Data { bytes: Bytes::from_static(b"abcdef"), taken });
-    source.understand(GuestToHost::StdinCredit { upto: 2 });
+    source.dispatch_message(GuestToHost::StdinCredit { upto: 2 });
     assert_eq!(heard(&mut source, &mut agent), [data(b"ab")]);
-    source.understand(GuestToHost::StdinCredit { upto: 4 });
+    source.dispatch_message(GuestToHost::StdinCredit { upto: 4 });
     source.fill();
     assert!(was_taken.try_recv().is_err(), "two bytes wait for credit");
     let saved = hand_over(&mut source);
@@ -168,7 +169,7 @@ fn stdin_that_was_on_its_way_to_a_guest_that_moved_reaches_it_once() {
 
     let (mut target, _) = go_on(saved, &mut agent);
     assert_eq!(heard(&mut target, &mut agent), [data(b"cd")]);
-    target.understand(GuestToHost::StdinCredit { upto: 100 });
+    target.dispatch_message(GuestToHost::StdinCredit { upto: 100 });
     assert_eq!(heard(&mut target, &mut agent), [data(b"ef")]);
 }
 
@@ -177,10 +178,12 @@ fn an_end_that_the_source_has_heard_is_known_to_the_target() {
     let (mut source, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
     let cause = ExitCause::Code(3);
     let status = ExitStatus { cause, oom_killed: false, time_ns: 1, log_bytes: 0 };
-    source.understand(GuestToHost::Health(Box::default()));
-    source.understand(GuestToHost::Exited(status));
+    source.dispatch_message(GuestToHost::Health(Box::default()));
+    source.dispatch_message(GuestToHost::Exited(status));
     let (_, news) = go_on(hand_over(&mut source), &mut agent);
-    assert!(matches!(news[..], [News::Health(_), News::Exited(told)] if told == status));
+    assert!(
+        matches!(news[..], [GuestEvent::Health(_), GuestEvent::Exited(told)] if told == status)
+    );
 }
 
 #[test]
@@ -188,26 +191,26 @@ fn an_exec_goes_on_at_the_target_an_errand_is_left_and_what_comes_late_waits() {
     let to = |exec, say| HostToGuest::Exec { exec, say };
     let (mut source, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
     let [(exec, _ends), (errand, _more)] =
-        [Listener::new(1, Some(ExecId::from_bytes([1; 32]))), Listener::new(2, None)];
+        [ExecSink::new(1, Some(ExecId::from_bytes([1; 32]))), ExecSink::new(2, None)];
     source.listeners.add(exec);
     source.listeners.add(errand);
-    source.understand(GuestToHost::Exec { exec: 1, said: FromExec::Started { pid: 9 } });
-    assert!(surely(&mut source, Sure::Say(1, ToExec::Stdin(vec![7; 5]))).try_recv().is_ok());
+    source.dispatch_message(GuestToHost::Exec { exec: 1, said: FromExec::Started { pid: 9 } });
+    assert!(surely(&mut source, ExactlyOnce::Say(1, ToExec::Stdin(vec![7; 5]))).try_recv().is_ok());
     let saved = hand_over(&mut source);
-    let mut late = surely(&mut source, Sure::Say(1, ToExec::Eof));
+    let mut late = surely(&mut source, ExactlyOnce::Say(1, ToExec::Eof));
     assert!(late.try_recv().is_err());
 
     let (mut target, _) = go_on(saved, &mut agent);
     let told = [to(1, ToExec::Stdin(vec![7; 5])), to(2, ToExec::Leave)];
     assert_eq!(heard(&mut target, &mut agent), told);
     let (answer, mut answered) = oneshot::channel();
-    target.take(Request::Arrivals(NUMBER, answer));
-    let [mut ends] = <[Ends; 1]>::try_from(answered.try_recv().unwrap()).unwrap();
+    target.take(GuestLinkRequest::Arrivals(NUMBER, answer));
+    let [mut ends] = <[ExecReceivers; 1]>::try_from(answered.try_recv().unwrap()).unwrap();
     assert_eq!(ends.from.stdin_sent, 5);
     assert_eq!(ends.said.try_recv(), Ok(FromExec::Started { pid: 9 }));
 
     // Had it stayed.
-    source.take(Request::Stay);
+    source.take(GuestLinkRequest::Stay);
     assert!(late.try_recv().is_ok());
     assert_eq!(source.waiting.back(), Some(&to(1, ToExec::Eof)));
 }

@@ -1,62 +1,65 @@
 //! Transitions from power-off to the final report. The process's own exit status takes precedence.
 
-use super::{Agent, Cause, Event, Machine, State, Step, exited, record, seek};
+use super::{
+    GuestAgentEvent, HypervisorEvent, LifecycleEvent, LifecycleState, LifecycleStep, PowerOffCause,
+    exited, record, seek,
+};
 use berth_model::Timestamp;
 use berth_node_hypervisor::Deadlines;
 
-pub(super) fn ending(cause: Cause, event: Event, now: Timestamp) -> Step {
+pub(super) fn ending(cause: PowerOffCause, event: LifecycleEvent, now: Timestamp) -> LifecycleStep {
     match event {
-        Event::Machine(Machine::Gone { last_words }) => match cause {
-            Cause::Known(verdict) => record(verdict),
-            Cause::Ordered { .. }
-            | Cause::BootTimeout
-            | Cause::SetupTimeout
-            | Cause::Silent
-            | Cause::StopTimeout
-            | Cause::LogOverflow
-            | Cause::Broken(_)
-            | Cause::Vanished { .. }
-            | Cause::LostWithHost
-            | Cause::LostDisk => seek(cause, last_words),
+        LifecycleEvent::Machine(HypervisorEvent::Gone { last_words }) => match cause {
+            PowerOffCause::Known(verdict) => record(verdict),
+            PowerOffCause::Ordered { .. }
+            | PowerOffCause::BootTimeout
+            | PowerOffCause::SetupTimeout
+            | PowerOffCause::Silent
+            | PowerOffCause::StopTimeout
+            | PowerOffCause::LogOverflow
+            | PowerOffCause::Broken(_)
+            | PowerOffCause::Vanished { .. }
+            | PowerOffCause::LostWithHost
+            | PowerOffCause::LostDisk => seek(cause, last_words),
         },
         // It came to its own end while the power went off.
-        Event::Agent(Agent::ProcessExited(exit)) => {
-            (State::Ending { cause: Cause::Known(exited(exit, now)) }, vec![])
+        LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit)) => {
+            (LifecycleState::Ending { cause: PowerOffCause::Known(exited(exit, now)) }, vec![])
         }
-        Event::Machine(Machine::OutputLost) => {
-            (State::Ending { cause: cause.without_all_output() }, vec![])
+        LifecycleEvent::Machine(HypervisorEvent::OutputLost) => {
+            (LifecycleState::Ending { cause: cause.without_all_output() }, vec![])
         }
-        Event::Begin
-        | Event::Adopt
-        | Event::Order(_)
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Agent(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::Ending { cause }, vec![]),
+        LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Order(_)
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Agent(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::Ending { cause }, vec![]),
     }
 }
 
 pub(super) fn seeking(
-    cause: Cause,
+    cause: PowerOffCause,
     last_words: String,
-    event: Event,
+    event: LifecycleEvent,
     now: Timestamp,
     deadlines: &Deadlines,
-) -> Step {
+) -> LifecycleStep {
     match event {
-        Event::Sought(Some((exit, at))) => record(exited(cause.qualify(exit), at)),
-        Event::Sought(None) => record(cause.verdict(&last_words, now, deadlines)),
-        Event::Begin
-        | Event::Adopt
-        | Event::Order(_)
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Agent(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::Seeking { cause, last_words }, vec![]),
+        LifecycleEvent::Sought(Some((exit, at))) => record(exited(cause.qualify(exit), at)),
+        LifecycleEvent::Sought(None) => record(cause.verdict(&last_words, now, deadlines)),
+        LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Order(_)
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Agent(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::Seeking { cause, last_words }, vec![]),
     }
 }

@@ -1,31 +1,31 @@
 //! The events and actions of a run's lifecycle.
 
-use super::Verdict;
+use super::RunOutcome;
 use berth_model::container::StopOrder;
 use berth_model::{Exit, Timestamp};
 use std::time::Duration;
 
 /// An input to the lifecycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum LifecycleEvent {
     /// Start anew.
     Begin,
     /// Find out what an earlier node left.
     Adopt,
-    Order(Order),
-    Left(Left),
-    Machine(Machine),
-    Agent(Agent),
+    Order(OrderEvent),
+    Left(PreviousState),
+    Machine(HypervisorEvent),
+    Agent(GuestAgentEvent),
     /// What the log's last record says of the process's end, and when that was.
     Sought(Option<(Exit, Timestamp)>),
     Expired(Timer),
-    Chore(Chore),
-    Migrating(Migrating),
+    Chore(TaskEvent),
+    Migrating(MigrationEvent),
 }
 
 /// An event of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Migrating {
+pub enum MigrationEvent {
     Ordered,
     Stayed,
     /// Its machine here is gone, and the outcome is being told.
@@ -34,7 +34,7 @@ pub enum Migrating {
 
 /// An order to the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum OrderEvent {
     Stop(StopOrder),
     /// End it at once; nothing of it is needed any more.
     Kill,
@@ -42,29 +42,29 @@ pub enum Order {
 
 /// The state that a previous node process left behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Left {
+pub enum PreviousState {
     /// The end was recorded already.
-    Recorded(Verdict),
+    Recorded(RunOutcome),
     /// The machine lives; `started_at` if it is known that the process ran.
     Machine { started_at: Option<Timestamp> },
     /// No machine; `launched` if there ever was one.
     Nothing { launched: bool },
-    /// The run is another host's, as after [`Migrating::Moved`].
+    /// The run is another host's, as after [`MigrationEvent::Moved`].
     Elsewhere,
 }
 
 /// An event from the hypervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Machine {
+pub enum HypervisorEvent {
     Prepared,
     PrepareFailed(Exit),
     /// It is this run's turn to boot.
     SlotTaken,
     Launched,
     LaunchFailed(Exit),
-    /// Answer to [`Action::AskExecuting`]; `false` also if the hypervisor does not answer.
+    /// Answer to [`LifecycleAction::AskExecuting`]; `false` also if the hypervisor does not answer.
     Executing(bool),
-    /// Answer to [`Action::LookForEnd`]; `false` also if the log cannot be read.
+    /// Answer to [`LifecycleAction::LookForEnd`]; `false` also if the log cannot be read.
     EndLogged(bool),
     /// The log grew beyond what the agent had credit for.
     LogOverflow,
@@ -79,7 +79,7 @@ pub enum Machine {
 
 /// An event from the guest agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Agent {
+pub enum GuestAgentEvent {
     /// It waits to be told what to run.
     Idle,
     /// It was told before and has no verdict yet.
@@ -95,7 +95,7 @@ pub enum Agent {
 
 /// The completion of a task that the actor started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Chore {
+pub enum TaskEvent {
     Recorded,
     Told,
     Cleaned,
@@ -119,7 +119,7 @@ impl Timer {
 
 /// An operation for the actor to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum LifecycleAction {
     /// Settle a migration that is open, or that brings the run; look for a recorded end, then for the machine.
     FindWhatIsLeft,
     Prepare,
@@ -141,9 +141,9 @@ pub enum Action {
     /// Search the log for how the process ended.
     SeekEnd,
     /// Keep the end beside the container, for whoever asks later.
-    Record(Verdict),
+    Record(RunOutcome),
     TellStarted(Timestamp),
-    TellEnded(Verdict),
+    TellEnded(RunOutcome),
     /// Begin the migration that is ordered.
     Send,
     /// Bring it to its outcome at once.

@@ -40,13 +40,16 @@
 
 mod ending;
 mod event;
-mod moving;
+mod migration;
+mod outcome;
 mod running;
 mod starting;
-mod verdict;
 
-pub use event::{Action, Agent, Chore, Event, Left, Machine, Migrating, Order, Timer};
-pub use verdict::{Cause, Kind, Verdict};
+pub use event::{
+    GuestAgentEvent, HypervisorEvent, LifecycleAction, LifecycleEvent, MigrationEvent, OrderEvent,
+    PreviousState, TaskEvent, Timer,
+};
+pub use outcome::{PowerOffCause, RunOutcome, RunOutcomeKind};
 
 use berth_model::container::StopOrder;
 use berth_model::{Exit, Timestamp};
@@ -54,21 +57,21 @@ use berth_node_hypervisor::Deadlines;
 
 /// The state of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum LifecycleState {
     New,
     /// A node that was started again looks for what is left of the run.
     Adopting {
-        wish: Wish,
+        wish: DeferredOrder,
     },
     /// The delta disk is made.
     Preparing {
-        wish: Wish,
+        wish: DeferredOrder,
     },
     /// Others boot, and a host that boots too many at once boots none in time.
     Queued,
     /// The hypervisor starts.
     Launching {
-        wish: Wish,
+        wish: DeferredOrder,
     },
     /// The machine runs, its agent has not been heard.
     Booting,
@@ -83,37 +86,37 @@ pub enum State {
     /// It is open whether it goes on at another host; what would end it is `held` until that is known.
     Sending {
         started_at: Timestamp,
-        held: Vec<Event>,
+        held: Vec<LifecycleEvent>,
     },
     /// It is another host's, and has no end here.
     Leaving,
     Elsewhere,
     /// The power goes off.
     Ending {
-        cause: Cause,
+        cause: PowerOffCause,
     },
     /// The machine is gone, and the log is searched for how its process ended.
     Seeking {
-        cause: Cause,
+        cause: PowerOffCause,
         last_words: String,
     },
     Recording {
-        verdict: Verdict,
+        verdict: RunOutcome,
     },
     Telling {
-        verdict: Verdict,
+        verdict: RunOutcome,
     },
     Cleaning {
-        verdict: Verdict,
+        verdict: RunOutcome,
     },
     Done {
-        verdict: Verdict,
+        verdict: RunOutcome,
     },
 }
 
 /// An order that arrived when it could not be acted on yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum DeferredOrder {
     Run,
     Stop(StopOrder),
     Kill,
@@ -131,88 +134,98 @@ pub enum Stopping {
 }
 
 /// The result of one transition: the next state and its actions.
-type Step = (State, Vec<Action>);
+type LifecycleStep = (LifecycleState, Vec<LifecycleAction>);
 
 /// What follows from `event`, which happened at `now` by the host's clock. Total: an event that means
 /// nothing in a state changes nothing.
-pub fn step(state: State, event: Event, now: Timestamp, deadlines: &Deadlines) -> Step {
+pub fn step(
+    state: LifecycleState,
+    event: LifecycleEvent,
+    now: Timestamp,
+    deadlines: &Deadlines,
+) -> LifecycleStep {
     match state {
-        State::New => starting::new(event),
-        State::Adopting { wish } => starting::adopting(wish, event, now, deadlines),
-        State::Preparing { wish } => starting::preparing(wish, event, now, deadlines),
-        State::Queued => starting::queued(event, now, deadlines),
-        State::Launching { wish } => starting::launching(wish, event, now, deadlines),
-        State::Booting => starting::booting(event, now, deadlines),
-        State::SettingUp { stop } => starting::setting_up(stop, event, now, deadlines),
-        State::Running { started_at, stopping } => {
+        LifecycleState::New => starting::new(event),
+        LifecycleState::Adopting { wish } => starting::adopting(wish, event, now, deadlines),
+        LifecycleState::Preparing { wish } => starting::preparing(wish, event, now, deadlines),
+        LifecycleState::Queued => starting::queued(event, now, deadlines),
+        LifecycleState::Launching { wish } => starting::launching(wish, event, now, deadlines),
+        LifecycleState::Booting => starting::booting(event, now, deadlines),
+        LifecycleState::SettingUp { stop } => starting::setting_up(stop, event, now, deadlines),
+        LifecycleState::Running { started_at, stopping } => {
             running::running(started_at, stopping, event, now, deadlines)
         }
-        State::Sending { started_at, held } => {
-            moving::sending(started_at, held, event, now, deadlines)
+        LifecycleState::Sending { started_at, held } => {
+            migration::sending(started_at, held, event, now, deadlines)
         }
-        State::Leaving => moving::leaving(&event),
-        State::Elsewhere => (State::Elsewhere, vec![]),
-        State::Ending { cause } => ending::ending(cause, event, now),
-        State::Seeking { cause, last_words } => {
+        LifecycleState::Leaving => migration::leaving(&event),
+        LifecycleState::Elsewhere => (LifecycleState::Elsewhere, vec![]),
+        LifecycleState::Ending { cause } => ending::ending(cause, event, now),
+        LifecycleState::Seeking { cause, last_words } => {
             ending::seeking(cause, last_words, event, now, deadlines)
         }
-        State::Recording { verdict } => {
-            if event == Event::Chore(Chore::Recorded) {
-                telling(verdict)
+        LifecycleState::Recording { verdict } => {
+            if event == LifecycleEvent::Chore(TaskEvent::Recorded) {
+                reporting(verdict)
             } else {
-                (State::Recording { verdict }, vec![])
+                (LifecycleState::Recording { verdict }, vec![])
             }
         }
-        State::Telling { verdict } => {
-            if event == Event::Chore(Chore::Told) {
-                (State::Cleaning { verdict }, vec![Action::Clean])
+        LifecycleState::Telling { verdict } => {
+            if event == LifecycleEvent::Chore(TaskEvent::Told) {
+                (LifecycleState::Cleaning { verdict }, vec![LifecycleAction::Clean])
             } else {
-                (State::Telling { verdict }, vec![])
+                (LifecycleState::Telling { verdict }, vec![])
             }
         }
-        State::Cleaning { verdict } => {
-            if event == Event::Chore(Chore::Cleaned) {
-                (State::Done { verdict }, vec![Action::Finish])
+        LifecycleState::Cleaning { verdict } => {
+            if event == LifecycleEvent::Chore(TaskEvent::Cleaned) {
+                (LifecycleState::Done { verdict }, vec![LifecycleAction::Finish])
             } else {
-                (State::Cleaning { verdict }, vec![])
+                (LifecycleState::Cleaning { verdict }, vec![])
             }
         }
-        State::Done { verdict } => (State::Done { verdict }, vec![]),
+        LifecycleState::Done { verdict } => (LifecycleState::Done { verdict }, vec![]),
     }
 }
 
-fn power_off(cause: Cause) -> Step {
-    let mut actions: Vec<Action> = Timer::ALL.into_iter().map(Action::Disarm).collect();
-    actions.push(Action::PowerOff);
-    (State::Ending { cause }, actions)
+fn power_off(cause: PowerOffCause) -> LifecycleStep {
+    let mut actions: Vec<LifecycleAction> =
+        Timer::ALL.into_iter().map(LifecycleAction::Disarm).collect();
+    actions.push(LifecycleAction::PowerOff);
+    (LifecycleState::Ending { cause }, actions)
 }
 
-fn seek(cause: Cause, last_words: String) -> Step {
-    let mut actions: Vec<Action> = Timer::ALL.into_iter().map(Action::Disarm).collect();
-    actions.push(Action::SeekEnd);
-    (State::Seeking { cause, last_words }, actions)
+fn seek(cause: PowerOffCause, last_words: String) -> LifecycleStep {
+    let mut actions: Vec<LifecycleAction> =
+        Timer::ALL.into_iter().map(LifecycleAction::Disarm).collect();
+    actions.push(LifecycleAction::SeekEnd);
+    (LifecycleState::Seeking { cause, last_words }, actions)
 }
 
-fn record(verdict: Verdict) -> Step {
-    (State::Recording { verdict: verdict.clone() }, vec![Action::Record(verdict)])
+fn record(verdict: RunOutcome) -> LifecycleStep {
+    (LifecycleState::Recording { verdict: verdict.clone() }, vec![LifecycleAction::Record(verdict)])
 }
 
-fn telling(verdict: Verdict) -> Step {
-    (State::Telling { verdict: verdict.clone() }, vec![Action::TellEnded(verdict)])
+fn reporting(verdict: RunOutcome) -> LifecycleStep {
+    (
+        LifecycleState::Telling { verdict: verdict.clone() },
+        vec![LifecycleAction::TellEnded(verdict)],
+    )
 }
 
-fn start_failed(exit: Exit, now: Timestamp) -> Verdict {
-    Verdict { kind: Kind::StartFailed, exit, finished_at: now }
+fn start_failed(exit: Exit, now: Timestamp) -> RunOutcome {
+    RunOutcome { kind: RunOutcomeKind::StartFailed, exit, finished_at: now }
 }
 
-fn exited(exit: Exit, at: Timestamp) -> Verdict {
-    Verdict { kind: Kind::Exited, exit, finished_at: at }
+fn exited(exit: Exit, at: Timestamp) -> RunOutcome {
+    RunOutcome { kind: RunOutcomeKind::Exited, exit, finished_at: at }
 }
 
-impl State {
+impl LifecycleState {
     /// Whether nothing of the run is left to be done.
     pub fn is_done(&self) -> bool {
-        matches!(self, State::Done { .. } | State::Elsewhere)
+        matches!(self, LifecycleState::Done { .. } | LifecycleState::Elsewhere)
     }
 }
 

@@ -1,8 +1,9 @@
 //! Transitions while the process runs: stopping it, and detecting that it cannot be stopped.
 
 use super::{
-    Action, Agent, Cause, Event, Machine, Migrating, Order, State, Step, Stopping, Timer, exited,
-    power_off, seek,
+    GuestAgentEvent, HypervisorEvent, LifecycleAction, LifecycleEvent, LifecycleState,
+    LifecycleStep, MigrationEvent, OrderEvent, PowerOffCause, Stopping, Timer, exited, power_off,
+    seek,
 };
 use berth_model::Timestamp;
 use berth_model::container::StopOrder;
@@ -14,85 +15,104 @@ const SIGKILL: u8 = 9;
 pub(super) fn running(
     started_at: Timestamp,
     stopping: Stopping,
-    event: Event,
+    event: LifecycleEvent,
     now: Timestamp,
     deadlines: &Deadlines,
-) -> Step {
-    let unchanged = (State::Running { started_at, stopping }, vec![]);
+) -> LifecycleStep {
+    let unchanged = (LifecycleState::Running { started_at, stopping }, vec![]);
     match event {
-        Event::Order(Order::Stop(order)) => match stopping {
+        LifecycleEvent::Order(OrderEvent::Stop(order)) => match stopping {
             Stopping::Killing | Stopping::Settling => unchanged,
             Stopping::Asked(asked) if asked == order => unchanged,
             Stopping::No | Stopping::Asked(_) => {
                 let (stopping, actions) = begin_stop(order, deadlines);
-                (State::Running { started_at, stopping }, actions)
+                (LifecycleState::Running { started_at, stopping }, actions)
             }
         },
-        Event::Order(Order::Kill) => power_off(Cause::Ordered { code: 137, started: true }),
-        Event::Migrating(Migrating::Ordered) if stopping == Stopping::No => {
-            (State::Sending { started_at, held: Vec::new() }, vec![Action::Send])
+        LifecycleEvent::Order(OrderEvent::Kill) => {
+            power_off(PowerOffCause::Ordered { code: 137, started: true })
         }
-        Event::Expired(Timer::Grace) => match stopping {
+        LifecycleEvent::Migrating(MigrationEvent::Ordered) if stopping == Stopping::No => {
+            (LifecycleState::Sending { started_at, held: Vec::new() }, vec![LifecycleAction::Send])
+        }
+        LifecycleEvent::Expired(Timer::Grace) => match stopping {
             Stopping::Asked(_) => {
-                let actions = vec![Action::Signal(SIGKILL), Action::Arm(Timer::End, deadlines.end)];
-                (State::Running { started_at, stopping: Stopping::Killing }, actions)
+                let actions = vec![
+                    LifecycleAction::Signal(SIGKILL),
+                    LifecycleAction::Arm(Timer::End, deadlines.end),
+                ];
+                (LifecycleState::Running { started_at, stopping: Stopping::Killing }, actions)
             }
             Stopping::No | Stopping::Killing | Stopping::Settling => unchanged,
         },
-        Event::Expired(Timer::End) => match stopping {
-            Stopping::Killing => {
-                (State::Running { started_at, stopping }, vec![Action::LookForEnd])
-            }
-            Stopping::Settling => power_off(Cause::StopTimeout),
+        LifecycleEvent::Expired(Timer::End) => match stopping {
+            Stopping::Killing => (
+                LifecycleState::Running { started_at, stopping },
+                vec![LifecycleAction::LookForEnd],
+            ),
+            Stopping::Settling => power_off(PowerOffCause::StopTimeout),
             Stopping::No | Stopping::Asked(_) => unchanged,
         },
-        Event::Machine(Machine::EndLogged(ended)) => match stopping {
+        LifecycleEvent::Machine(HypervisorEvent::EndLogged(ended)) => match stopping {
             // An agent that writes its disks out says nothing until it is done.
             Stopping::Killing if ended => {
-                let actions = vec![Action::Arm(Timer::End, deadlines.silence)];
-                (State::Running { started_at, stopping: Stopping::Settling }, actions)
+                let actions = vec![LifecycleAction::Arm(Timer::End, deadlines.silence)];
+                (LifecycleState::Running { started_at, stopping: Stopping::Settling }, actions)
             }
-            Stopping::Killing => power_off(Cause::StopTimeout),
+            Stopping::Killing => power_off(PowerOffCause::StopTimeout),
             Stopping::No | Stopping::Asked(_) | Stopping::Settling => unchanged,
         },
-        Event::Machine(Machine::Gone { last_words }) => {
-            seek(Cause::Vanished { started: true }, last_words)
+        LifecycleEvent::Machine(HypervisorEvent::Gone { last_words }) => {
+            seek(PowerOffCause::Vanished { started: true }, last_words)
         }
-        Event::Machine(Machine::Executing(true)) => power_off(Cause::Silent),
-        Event::Machine(Machine::LostDisk) => power_off(Cause::LostDisk),
-        Event::Machine(Machine::LogOverflow) => power_off(Cause::LogOverflow),
-        Event::Agent(Agent::ProcessExited(exit)) => power_off(Cause::Known(exited(exit, now))),
-        Event::Agent(Agent::Silent) => {
-            (State::Running { started_at, stopping }, vec![Action::AskExecuting])
+        LifecycleEvent::Machine(HypervisorEvent::Executing(true)) => {
+            power_off(PowerOffCause::Silent)
         }
-        Event::Agent(Agent::Broken(text)) => power_off(Cause::Broken(text)),
-        Event::Agent(Agent::Idle | Agent::Starting) => {
-            power_off(Cause::Broken("it lost track of its container".to_owned()))
+        LifecycleEvent::Machine(HypervisorEvent::LostDisk) => power_off(PowerOffCause::LostDisk),
+        LifecycleEvent::Machine(HypervisorEvent::LogOverflow) => {
+            power_off(PowerOffCause::LogOverflow)
         }
-        Event::Agent(Agent::ProcessStarted | Agent::StartFailed(_))
-        | Event::Begin
-        | Event::Adopt
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => unchanged,
+        LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit)) => {
+            power_off(PowerOffCause::Known(exited(exit, now)))
+        }
+        LifecycleEvent::Agent(GuestAgentEvent::Silent) => {
+            (LifecycleState::Running { started_at, stopping }, vec![LifecycleAction::AskExecuting])
+        }
+        LifecycleEvent::Agent(GuestAgentEvent::Broken(text)) => {
+            power_off(PowerOffCause::Broken(text))
+        }
+        LifecycleEvent::Agent(GuestAgentEvent::Idle | GuestAgentEvent::Starting) => {
+            power_off(PowerOffCause::Broken("it lost track of its container".to_owned()))
+        }
+        LifecycleEvent::Agent(
+            GuestAgentEvent::ProcessStarted | GuestAgentEvent::StartFailed(_),
+        )
+        | LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => unchanged,
     }
 }
 
-pub(super) fn begin_stop(order: StopOrder, deadlines: &Deadlines) -> (Stopping, Vec<Action>) {
+pub(super) fn begin_stop(
+    order: StopOrder,
+    deadlines: &Deadlines,
+) -> (Stopping, Vec<LifecycleAction>) {
     if order.signal == SIGKILL {
         let actions = vec![
-            Action::Disarm(Timer::Grace),
-            Action::Signal(SIGKILL),
-            Action::Arm(Timer::End, deadlines.end),
+            LifecycleAction::Disarm(Timer::Grace),
+            LifecycleAction::Signal(SIGKILL),
+            LifecycleAction::Arm(Timer::End, deadlines.end),
         ];
         return (Stopping::Killing, actions);
     }
     let timer = match order.grace_seconds {
-        Some(seconds) => Action::Arm(Timer::Grace, Duration::from_secs(seconds.into())),
-        None => Action::Disarm(Timer::Grace),
+        Some(seconds) => LifecycleAction::Arm(Timer::Grace, Duration::from_secs(seconds.into())),
+        None => LifecycleAction::Disarm(Timer::Grace),
     };
-    (Stopping::Asked(order), vec![Action::Signal(order.signal), timer])
+    (Stopping::Asked(order), vec![LifecycleAction::Signal(order.signal), timer])
 }

@@ -1,199 +1,262 @@
 //! Transitions from the order to a running process, including start-up failures.
 
-use super::moving::leave;
+use super::migration::leave;
 use super::running::begin_stop;
 use super::{
-    Action, Agent, Cause, Event, Left, Machine, Order, State, Step, Stopping, Timer, Wish, exited,
-    power_off, record, seek, start_failed, telling,
+    DeferredOrder, GuestAgentEvent, HypervisorEvent, LifecycleAction, LifecycleEvent,
+    LifecycleState, LifecycleStep, OrderEvent, PowerOffCause, PreviousState, Stopping, Timer,
+    exited, power_off, record, reporting, seek, start_failed,
 };
 use berth_model::Timestamp;
 use berth_model::container::StopOrder;
 use berth_node_hypervisor::Deadlines;
 
-pub(super) fn new(event: Event) -> Step {
+pub(super) fn new(event: LifecycleEvent) -> LifecycleStep {
     match event {
-        Event::Begin => (State::Preparing { wish: Wish::Run }, vec![Action::Prepare]),
-        Event::Adopt => (State::Adopting { wish: Wish::Run }, vec![Action::FindWhatIsLeft]),
-        Event::Order(_)
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Agent(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::New, vec![]),
+        LifecycleEvent::Begin => {
+            (LifecycleState::Preparing { wish: DeferredOrder::Run }, vec![LifecycleAction::Prepare])
+        }
+        LifecycleEvent::Adopt => (
+            LifecycleState::Adopting { wish: DeferredOrder::Run },
+            vec![LifecycleAction::FindWhatIsLeft],
+        ),
+        LifecycleEvent::Order(_)
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Agent(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::New, vec![]),
     }
 }
 
-pub(super) fn adopting(wish: Wish, event: Event, now: Timestamp, deadlines: &Deadlines) -> Step {
+pub(super) fn adopting(
+    wish: DeferredOrder,
+    event: LifecycleEvent,
+    now: Timestamp,
+    deadlines: &Deadlines,
+) -> LifecycleStep {
     match event {
-        Event::Order(order) => (State::Adopting { wish: wish.after(&order) }, vec![]),
-        Event::Left(Left::Recorded(verdict)) => telling(verdict),
-        Event::Left(Left::Elsewhere) => leave(),
-        Event::Left(Left::Nothing { launched: false }) => match wish {
-            Wish::Run => (State::Preparing { wish }, vec![Action::Prepare]),
-            Wish::Stop(_) | Wish::Kill => never_started(wish, now, deadlines),
+        LifecycleEvent::Order(order) => {
+            (LifecycleState::Adopting { wish: wish.after(&order) }, vec![])
+        }
+        LifecycleEvent::Left(PreviousState::Recorded(verdict)) => reporting(verdict),
+        LifecycleEvent::Left(PreviousState::Elsewhere) => leave(),
+        LifecycleEvent::Left(PreviousState::Nothing { launched: false }) => match wish {
+            DeferredOrder::Run => {
+                (LifecycleState::Preparing { wish }, vec![LifecycleAction::Prepare])
+            }
+            DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(wish, now, deadlines),
         },
-        Event::Left(Left::Nothing { launched: true }) => {
+        LifecycleEvent::Left(PreviousState::Nothing { launched: true }) => {
             // A process that ran has its end in the log; of one that did not tell, it is safer to say
             // that it ran.
-            seek(Cause::LostWithHost, String::new())
+            seek(PowerOffCause::LostWithHost, String::new())
         }
-        Event::Left(Left::Machine { started_at }) => match (wish, started_at) {
-            (Wish::Kill, _) => {
-                power_off(Cause::Ordered { code: 137, started: started_at.is_some() })
+        LifecycleEvent::Left(PreviousState::Machine { started_at }) => match (wish, started_at) {
+            (DeferredOrder::Kill, _) => {
+                power_off(PowerOffCause::Ordered { code: 137, started: started_at.is_some() })
             }
-            (Wish::Run, None) => boot(deadlines),
-            (Wish::Stop(order), None) => power_off(stopped_early(order)),
-            (Wish::Run, Some(started_at)) => {
-                let actions = vec![Action::TellStarted(started_at), Action::Connect];
-                (State::Running { started_at, stopping: Stopping::No }, actions)
+            (DeferredOrder::Run, None) => boot(deadlines),
+            (DeferredOrder::Stop(order), None) => power_off(stopped_early(order)),
+            (DeferredOrder::Run, Some(started_at)) => {
+                let actions =
+                    vec![LifecycleAction::TellStarted(started_at), LifecycleAction::Connect];
+                (LifecycleState::Running { started_at, stopping: Stopping::No }, actions)
             }
-            (Wish::Stop(order), Some(started_at)) => {
+            (DeferredOrder::Stop(order), Some(started_at)) => {
                 let (stopping, mut actions) = begin_stop(order, deadlines);
-                actions.splice(0..0, [Action::TellStarted(started_at), Action::Connect]);
-                (State::Running { started_at, stopping }, actions)
+                actions.splice(
+                    0..0,
+                    [LifecycleAction::TellStarted(started_at), LifecycleAction::Connect],
+                );
+                (LifecycleState::Running { started_at, stopping }, actions)
             }
         },
-        Event::Begin
-        | Event::Adopt
-        | Event::Machine(_)
-        | Event::Agent(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::Adopting { wish }, vec![]),
+        LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Agent(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::Adopting { wish }, vec![]),
     }
 }
 
-pub(super) fn preparing(wish: Wish, event: Event, now: Timestamp, deadlines: &Deadlines) -> Step {
+pub(super) fn preparing(
+    wish: DeferredOrder,
+    event: LifecycleEvent,
+    now: Timestamp,
+    deadlines: &Deadlines,
+) -> LifecycleStep {
     match event {
-        Event::Order(order) => (State::Preparing { wish: wish.after(&order) }, vec![]),
-        Event::Machine(Machine::Prepared) => match wish {
-            Wish::Run => (State::Queued, vec![Action::Queue]),
-            Wish::Stop(_) | Wish::Kill => never_started(wish, now, deadlines),
+        LifecycleEvent::Order(order) => {
+            (LifecycleState::Preparing { wish: wish.after(&order) }, vec![])
+        }
+        LifecycleEvent::Machine(HypervisorEvent::Prepared) => match wish {
+            DeferredOrder::Run => (LifecycleState::Queued, vec![LifecycleAction::Queue]),
+            DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(wish, now, deadlines),
         },
-        Event::Machine(Machine::PrepareFailed(exit)) => record(start_failed(exit, now)),
-        Event::Begin
-        | Event::Adopt
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Agent(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::Preparing { wish }, vec![]),
-    }
-}
-
-pub(super) fn queued(event: Event, now: Timestamp, deadlines: &Deadlines) -> Step {
-    match event {
-        Event::Order(order) => never_started(Wish::Run.after(&order), now, deadlines),
-        Event::Machine(Machine::SlotTaken) => {
-            (State::Launching { wish: Wish::Run }, vec![Action::Launch])
+        LifecycleEvent::Machine(HypervisorEvent::PrepareFailed(exit)) => {
+            record(start_failed(exit, now))
         }
-        Event::Begin
-        | Event::Adopt
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Agent(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::Queued, vec![]),
+        LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Agent(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::Preparing { wish }, vec![]),
     }
 }
 
-pub(super) fn launching(wish: Wish, event: Event, now: Timestamp, deadlines: &Deadlines) -> Step {
+pub(super) fn queued(
+    event: LifecycleEvent,
+    now: Timestamp,
+    deadlines: &Deadlines,
+) -> LifecycleStep {
     match event {
-        Event::Order(order) => (State::Launching { wish: wish.after(&order) }, vec![]),
-        Event::Machine(Machine::Launched) => match wish {
-            Wish::Run => boot(deadlines),
-            Wish::Stop(_) | Wish::Kill => power_off(wish.cause()),
+        LifecycleEvent::Order(order) => {
+            never_started(DeferredOrder::Run.after(&order), now, deadlines)
+        }
+        LifecycleEvent::Machine(HypervisorEvent::SlotTaken) => {
+            (LifecycleState::Launching { wish: DeferredOrder::Run }, vec![LifecycleAction::Launch])
+        }
+        LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Agent(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::Queued, vec![]),
+    }
+}
+
+pub(super) fn launching(
+    wish: DeferredOrder,
+    event: LifecycleEvent,
+    now: Timestamp,
+    deadlines: &Deadlines,
+) -> LifecycleStep {
+    match event {
+        LifecycleEvent::Order(order) => {
+            (LifecycleState::Launching { wish: wish.after(&order) }, vec![])
+        }
+        LifecycleEvent::Machine(HypervisorEvent::Launched) => match wish {
+            DeferredOrder::Run => boot(deadlines),
+            DeferredOrder::Stop(_) | DeferredOrder::Kill => power_off(wish.cause()),
         },
-        Event::Machine(Machine::LaunchFailed(exit)) => record(start_failed(exit, now)),
-        Event::Begin
-        | Event::Adopt
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Agent(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::Launching { wish }, vec![]),
+        LifecycleEvent::Machine(HypervisorEvent::LaunchFailed(exit)) => {
+            record(start_failed(exit, now))
+        }
+        LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Agent(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::Launching { wish }, vec![]),
     }
 }
 
-pub(super) fn booting(event: Event, now: Timestamp, deadlines: &Deadlines) -> Step {
+pub(super) fn booting(
+    event: LifecycleEvent,
+    now: Timestamp,
+    deadlines: &Deadlines,
+) -> LifecycleStep {
     match event {
-        Event::Order(Order::Stop(order)) => power_off(stopped_early(order)),
-        Event::Order(Order::Kill) => power_off(Cause::Ordered { code: 137, started: false }),
-        Event::Expired(Timer::Boot) => power_off(Cause::BootTimeout),
-        Event::Machine(Machine::Gone { last_words }) => {
-            seek(Cause::Vanished { started: false }, last_words)
+        LifecycleEvent::Order(OrderEvent::Stop(order)) => power_off(stopped_early(order)),
+        LifecycleEvent::Order(OrderEvent::Kill) => {
+            power_off(PowerOffCause::Ordered { code: 137, started: false })
         }
-        Event::Agent(Agent::Idle) => set_up(None, deadlines),
-        Event::Agent(Agent::Starting) => {
-            let actions =
-                vec![Action::Disarm(Timer::Boot), Action::Arm(Timer::Setup, deadlines.setup)];
-            (State::SettingUp { stop: None }, actions)
+        LifecycleEvent::Expired(Timer::Boot) => power_off(PowerOffCause::BootTimeout),
+        LifecycleEvent::Machine(HypervisorEvent::Gone { last_words }) => {
+            seek(PowerOffCause::Vanished { started: false }, last_words)
         }
-        Event::Agent(heard) => heard_early(State::Booting, None, heard, now, deadlines),
-        Event::Machine(Machine::LogOverflow) => power_off(Cause::LogOverflow),
-        Event::Begin
-        | Event::Adopt
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::Booting, vec![]),
+        LifecycleEvent::Agent(GuestAgentEvent::Idle) => set_up(None, deadlines),
+        LifecycleEvent::Agent(GuestAgentEvent::Starting) => {
+            let actions = vec![
+                LifecycleAction::Disarm(Timer::Boot),
+                LifecycleAction::Arm(Timer::Setup, deadlines.setup),
+            ];
+            (LifecycleState::SettingUp { stop: None }, actions)
+        }
+        LifecycleEvent::Agent(heard) => {
+            early_agent_event(LifecycleState::Booting, None, heard, now, deadlines)
+        }
+        LifecycleEvent::Machine(HypervisorEvent::LogOverflow) => {
+            power_off(PowerOffCause::LogOverflow)
+        }
+        LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::Booting, vec![]),
     }
 }
 
 pub(super) fn setting_up(
     stop: Option<StopOrder>,
-    event: Event,
+    event: LifecycleEvent,
     now: Timestamp,
     deadlines: &Deadlines,
-) -> Step {
+) -> LifecycleStep {
     match event {
         // The process may run any moment; it is asked as soon as it does.
-        Event::Order(Order::Stop(order)) => (State::SettingUp { stop: Some(order) }, vec![]),
-        Event::Order(Order::Kill) => power_off(Cause::Ordered { code: 137, started: false }),
-        Event::Expired(Timer::Setup) => power_off(Cause::SetupTimeout),
-        Event::Machine(Machine::Gone { last_words }) => {
-            seek(Cause::Vanished { started: false }, last_words)
+        LifecycleEvent::Order(OrderEvent::Stop(order)) => {
+            (LifecycleState::SettingUp { stop: Some(order) }, vec![])
         }
-        Event::Machine(Machine::LogOverflow) => power_off(Cause::LogOverflow),
+        LifecycleEvent::Order(OrderEvent::Kill) => {
+            power_off(PowerOffCause::Ordered { code: 137, started: false })
+        }
+        LifecycleEvent::Expired(Timer::Setup) => power_off(PowerOffCause::SetupTimeout),
+        LifecycleEvent::Machine(HypervisorEvent::Gone { last_words }) => {
+            seek(PowerOffCause::Vanished { started: false }, last_words)
+        }
+        LifecycleEvent::Machine(HypervisorEvent::LogOverflow) => {
+            power_off(PowerOffCause::LogOverflow)
+        }
         // The node before this one did not get its word through.
-        Event::Agent(Agent::Idle) => set_up(stop, deadlines),
-        Event::Agent(heard) => heard_early(State::SettingUp { stop }, stop, heard, now, deadlines),
-        Event::Begin
-        | Event::Adopt
-        | Event::Left(_)
-        | Event::Machine(_)
-        | Event::Sought(_)
-        | Event::Expired(_)
-        | Event::Migrating(_)
-        | Event::Chore(_) => (State::SettingUp { stop }, vec![]),
+        LifecycleEvent::Agent(GuestAgentEvent::Idle) => set_up(stop, deadlines),
+        LifecycleEvent::Agent(heard) => {
+            early_agent_event(LifecycleState::SettingUp { stop }, stop, heard, now, deadlines)
+        }
+        LifecycleEvent::Begin
+        | LifecycleEvent::Adopt
+        | LifecycleEvent::Left(_)
+        | LifecycleEvent::Machine(_)
+        | LifecycleEvent::Sought(_)
+        | LifecycleEvent::Expired(_)
+        | LifecycleEvent::Migrating(_)
+        | LifecycleEvent::Chore(_) => (LifecycleState::SettingUp { stop }, vec![]),
     }
 }
 
 /// What an agent says before its process is known to run.
-fn heard_early(
-    unchanged: State,
+fn early_agent_event(
+    unchanged: LifecycleState,
     stop: Option<StopOrder>,
-    heard: Agent,
+    heard: GuestAgentEvent,
     now: Timestamp,
     deadlines: &Deadlines,
-) -> Step {
+) -> LifecycleStep {
     match heard {
-        Agent::ProcessStarted => {
+        GuestAgentEvent::ProcessStarted => {
             let mut actions = vec![
-                Action::Disarm(Timer::Boot),
-                Action::Disarm(Timer::Setup),
-                Action::TellStarted(now),
+                LifecycleAction::Disarm(Timer::Boot),
+                LifecycleAction::Disarm(Timer::Setup),
+                LifecycleAction::TellStarted(now),
             ];
             let stopping = match stop {
                 None => Stopping::No,
@@ -203,51 +266,62 @@ fn heard_early(
                     stopping
                 }
             };
-            (State::Running { started_at: now, stopping }, actions)
+            (LifecycleState::Running { started_at: now, stopping }, actions)
         }
-        Agent::StartFailed(exit) => power_off(Cause::Known(start_failed(exit, now))),
-        Agent::ProcessExited(exit) => power_off(Cause::Known(exited(exit, now))),
-        Agent::Broken(text) => power_off(Cause::Broken(text)),
+        GuestAgentEvent::StartFailed(exit) => {
+            power_off(PowerOffCause::Known(start_failed(exit, now)))
+        }
+        GuestAgentEvent::ProcessExited(exit) => power_off(PowerOffCause::Known(exited(exit, now))),
+        GuestAgentEvent::Broken(text) => power_off(PowerOffCause::Broken(text)),
         // The deadlines of boot and setup are counted already.
-        Agent::Idle | Agent::Starting | Agent::Silent => (unchanged, vec![]),
+        GuestAgentEvent::Idle | GuestAgentEvent::Starting | GuestAgentEvent::Silent => {
+            (unchanged, vec![])
+        }
     }
 }
 
-fn boot(deadlines: &Deadlines) -> Step {
-    (State::Booting, vec![Action::Connect, Action::Arm(Timer::Boot, deadlines.boot)])
+fn boot(deadlines: &Deadlines) -> LifecycleStep {
+    (
+        LifecycleState::Booting,
+        vec![LifecycleAction::Connect, LifecycleAction::Arm(Timer::Boot, deadlines.boot)],
+    )
 }
 
-fn set_up(stop: Option<StopOrder>, deadlines: &Deadlines) -> Step {
+fn set_up(stop: Option<StopOrder>, deadlines: &Deadlines) -> LifecycleStep {
     let actions = vec![
-        Action::Disarm(Timer::Boot),
-        Action::SetUp,
-        Action::Arm(Timer::Setup, deadlines.setup),
+        LifecycleAction::Disarm(Timer::Boot),
+        LifecycleAction::SetUp,
+        LifecycleAction::Arm(Timer::Setup, deadlines.setup),
     ];
-    (State::SettingUp { stop }, actions)
+    (LifecycleState::SettingUp { stop }, actions)
 }
 
-fn never_started(wish: Wish, now: Timestamp, deadlines: &Deadlines) -> Step {
+fn never_started(wish: DeferredOrder, now: Timestamp, deadlines: &Deadlines) -> LifecycleStep {
     record(wish.cause().verdict("", now, deadlines))
 }
 
 /// Before its process runs there is nothing to ask; the code is the one that the signal would have given.
-fn stopped_early(order: StopOrder) -> Cause {
-    Cause::Ordered { code: 128 + i32::from(order.signal), started: false }
+fn stopped_early(order: StopOrder) -> PowerOffCause {
+    PowerOffCause::Ordered { code: 128 + i32::from(order.signal), started: false }
 }
 
-impl Wish {
+impl DeferredOrder {
     /// A kill is never taken back.
-    fn after(self, order: &Order) -> Wish {
+    fn after(self, order: &OrderEvent) -> DeferredOrder {
         match (self, order) {
-            (Wish::Kill, _) | (_, Order::Kill) => Wish::Kill,
-            (Wish::Run | Wish::Stop(_), Order::Stop(order)) => Wish::Stop(*order),
+            (DeferredOrder::Kill, _) | (_, OrderEvent::Kill) => DeferredOrder::Kill,
+            (DeferredOrder::Run | DeferredOrder::Stop(_), OrderEvent::Stop(order)) => {
+                DeferredOrder::Stop(*order)
+            }
         }
     }
 
-    fn cause(self) -> Cause {
+    fn cause(self) -> PowerOffCause {
         match self {
-            Wish::Stop(order) => stopped_early(order),
-            Wish::Run | Wish::Kill => Cause::Ordered { code: 137, started: false },
+            DeferredOrder::Stop(order) => stopped_early(order),
+            DeferredOrder::Run | DeferredOrder::Kill => {
+                PowerOffCause::Ordered { code: 137, started: false }
+            }
         }
     }
 }

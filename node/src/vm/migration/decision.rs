@@ -10,7 +10,7 @@
 //!
 //! A decision is durable before it is returned, whichever host wrote it.
 
-use super::Decision;
+use super::MigrationDecision;
 use berth_model::migration::MigrationNumber;
 use berth_node_base::files::sync_directory;
 use std::io;
@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 pub fn propose(
     directory: &Path,
     number: MigrationNumber,
-    decision: Decision,
-) -> io::Result<Option<Decision>> {
+    decision: MigrationDecision,
+) -> io::Result<Option<MigrationDecision>> {
     let made = std::os::unix::fs::symlink(decision.word(), path(directory, number));
     match (read(directory, number)?, made) {
         (Some(decided), _) => Ok(Some(decided)),
@@ -33,22 +33,23 @@ pub fn propose(
             Ok(None)
         }
         (None, Err(error)) => Err(error),
-        (None, Ok(())) => Err(io::Error::other(
-            "the migration decision is missing after it was written")),
+        (None, Ok(())) => {
+            Err(io::Error::other("the migration decision is missing after it was written"))
+        }
     }
 }
 
-pub fn read(directory: &Path, number: MigrationNumber) -> io::Result<Option<Decision>> {
+pub fn read(directory: &Path, number: MigrationNumber) -> io::Result<Option<MigrationDecision>> {
     let path = path(directory, number);
     let word = match std::fs::read_link(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         word => word?,
     };
     sync_directory(directory)?;
-    let known = [Decision::Moved, Decision::Stayed];
+    let known = [MigrationDecision::Moved, MigrationDecision::Stayed];
     let decision = known.into_iter().find(|known| word.as_os_str() == known.word());
-    let unknown = || io::Error::other(format!(
-        "{} is not a valid migration decision", path.display()));
+    let unknown =
+        || io::Error::other(format!("{} is not a valid migration decision", path.display()));
     decision.map(Some).ok_or_else(unknown)
 }
 
@@ -70,18 +71,18 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let say = |count, decision| propose(home.path(), number(count), decision).unwrap();
         assert_eq!(read(home.path(), number(1)).unwrap(), None);
-        assert_eq!(say(1, Decision::Moved), Some(Decision::Moved));
-        assert_eq!(say(2, Decision::Stayed), Some(Decision::Stayed));
-        assert_eq!(say(1, Decision::Stayed), Some(Decision::Moved));
-        assert_eq!(say(2, Decision::Moved), Some(Decision::Stayed));
+        assert_eq!(say(1, MigrationDecision::Moved), Some(MigrationDecision::Moved));
+        assert_eq!(say(2, MigrationDecision::Stayed), Some(MigrationDecision::Stayed));
+        assert_eq!(say(1, MigrationDecision::Stayed), Some(MigrationDecision::Moved));
+        assert_eq!(say(2, MigrationDecision::Moved), Some(MigrationDecision::Stayed));
     }
 
     #[test]
     fn a_datastore_that_is_away_is_no_container_that_was_removed() {
         let root = tempfile::tempdir().unwrap();
         let home = root.path().join("containers/one");
-        assert!(propose(&home, number(1), Decision::Stayed).is_err());
+        assert!(propose(&home, number(1), MigrationDecision::Stayed).is_err());
         std::fs::create_dir(root.path().join("containers")).unwrap();
-        assert_eq!(propose(&home, number(1), Decision::Stayed).unwrap(), None);
+        assert_eq!(propose(&home, number(1), MigrationDecision::Stayed).unwrap(), None);
     }
 }

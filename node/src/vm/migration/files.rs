@@ -8,8 +8,8 @@
 //!
 //! Writable disks are copied elsewhere.
 
-use super::Conduit;
-use super::sending::{SILENCE, silent};
+use super::ChannelEnd;
+use super::sending::{IDLE_TIMEOUT, timed_out};
 use crate::vm::records::{BASE_FILE, off_thread};
 use berth_model::Bytes;
 use berth_model::handover::Handover;
@@ -32,21 +32,21 @@ pub(super) const FULL: &str = "the target's datastore is full: no space left for
 
 /// The source's progress for each file, by its name on the target.
 #[derive(Debug, Default)]
-pub(super) struct Outgoing(BTreeMap<String, u64>);
+pub(super) struct OutgoingFiles(BTreeMap<String, u64>);
 
 /// The target's state of the file transfer.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct IncomingFiles {
     directory: PathBuf,
     /// Not on the disk yet.
     written: BTreeSet<String>,
 }
 
-impl Outgoing {
+impl OutgoingFiles {
     /// What it has by now and has not gone out yet, at most `bandwidth` a second.
     pub async fn send(
         &mut self,
-        conduit: &mut Conduit,
+        conduit: &mut ChannelEnd,
         (name, path): (&str, &Path),
         bandwidth: Option<Bytes>,
     ) -> Result<(), String> {
@@ -61,7 +61,7 @@ impl Outgoing {
             end = end.min(length);
             self.0.insert(name.to_owned(), offset + count);
             let piece = Handover::File { name: name.to_owned(), offset, bytes };
-            timeout(SILENCE, conduit.say(piece)).await.map_err(|_| silent())??;
+            timeout(IDLE_TIMEOUT, conduit.send(piece)).await.map_err(|_| timed_out())??;
             if let Some(bandwidth) = bandwidth {
                 let micros = count * 1_000_000 / bandwidth.0.max(1);
                 tokio::time::sleep(Duration::from_micros(micros)).await;
@@ -73,14 +73,14 @@ impl Outgoing {
     }
 }
 
-impl Incoming {
-    pub fn new(directory: &Path) -> Incoming {
-        Incoming { directory: directory.to_owned(), written: BTreeSet::new() }
+impl IncomingFiles {
+    pub fn new(directory: &Path) -> IncomingFiles {
+        IncomingFiles { directory: directory.to_owned(), written: BTreeSet::new() }
     }
 
     pub async fn write(&mut self, name: String, offset: u64, bytes: Vec<u8>) -> Result<(), String> {
-        if name != BASE_COMING && !goes_along(&name) {
-            return Err(super::passage::out_of_turn());
+        if name != BASE_COMING && !is_transferred(&name) {
+            return Err(super::channel::unexpected_message());
         }
         let path = self.directory.join(&name);
         self.written.insert(name);
@@ -114,7 +114,7 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
     let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name()));
     let names: Vec<_> = names.collect::<io::Result<_>>()?;
     let names = names.into_iter().filter_map(|name| name.into_string().ok());
-    Ok(names.filter(|name| goes_along(name)).collect())
+    Ok(names.filter(|name| is_transferred(name)).collect())
 }
 
 /// Removes what a migration that nobody saw through may have left. Decisions stay. Blocks.
@@ -133,7 +133,7 @@ pub(super) fn unwritten(error: &io::Error) -> String {
 }
 
 /// Of each run its output, its end, and how far a syslog server has it.
-fn goes_along(name: &str) -> bool {
+fn is_transferred(name: &str) -> bool {
     let epoch = ["log.", "syslog."].iter().find_map(|kind| name.strip_prefix(kind));
     let epoch = epoch.or_else(|| name.strip_prefix("exit.")?.strip_suffix(".json"));
     epoch.is_some_and(|epoch| epoch.parse::<u64>().is_ok())
@@ -161,8 +161,9 @@ mod tests {
     async fn a_log_that_was_trimmed_and_grows_comes_with_the_same_offsets() {
         let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let (sender, receiver) = mpsc::channel(16);
-        let (mut conduit, path) = (Conduit { sender, receiver }, source.path().join("log.1"));
-        let (mut outgoing, mut incoming) = (Outgoing::default(), Incoming::new(target.path()));
+        let (mut conduit, path) = (ChannelEnd { sender, receiver }, source.path().join("log.1"));
+        let (mut outgoing, mut incoming) =
+            (OutgoingFiles::default(), IncomingFiles::new(target.path()));
         let log = File::create(&path).unwrap();
         for (offset, count) in [(1 << 20, DATA_MAX + 5), ((1 << 20) + DATA_MAX as u64 + 5, 7)] {
             log.write_all_at(&vec![7; count], offset).unwrap();

@@ -7,13 +7,13 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `course` | the state machine; pure |
+//! | `state_machine` | the state machine; pure |
 //! | `decision` | the record on the datastore of which host owns the run |
-//! | `leave` | the ownership protocol for hosts without a shared directory |
-//! | `luggage`, `files`, `relay` | storage migration: disks and files |
+//! | `ownership` | the ownership protocol for hosts without a shared directory |
+//! | `storage`, `files`, `relay` | storage migration: disks and files |
 //! | `sending`, `receiving` | the source and target halves of the protocol |
-//! | `passage` | the channel to the other node, connected by streams |
-//! | `patience` | the conditions that abort a migration |
+//! | `channel` | the channel to the other node, connected by streams |
+//! | `abort` | the conditions that abort a migration |
 //!
 //! A VM paused for a migration resumes only on the host that the decision names. The other VM is
 //! gone before any outcome is reported.
@@ -21,33 +21,33 @@
 //! The caller reports the outcome. A migration cannot finish without the datastore, because only
 //! the decision stored there counts.
 
-pub mod course;
+mod abort;
+mod channel;
 mod decision;
 mod files;
-mod leave;
-mod luggage;
-mod passage;
-mod patience;
+mod ownership;
 mod receiving;
 mod relay;
 mod sending;
+pub mod state_machine;
+mod storage;
 
-pub use course::{Decision, Outcome, Side};
-pub use passage::{Conduit, Passage, Passages};
-pub(super) use patience::Patience;
+pub(super) use abort::AbortConditions;
+pub use channel::{ChannelEnd, MigrationChannel, MigrationChannels};
 pub(super) use receiving::Receiving;
 pub(super) use sending::Sending;
+pub use state_machine::{MigrationDecision, MigrationResult, MigrationSide};
 
-use super::handle::Wishes;
+use super::handle::RunOrders;
 use super::records::off_thread;
 use crate::vm_settings::VmSettings;
-use crate::volumes::twins::Twin;
+use crate::volumes::mirror_copy::MirrorCopy;
 use berth_model::handover::AgentLink;
 use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
 use berth_model::{ContainerId, Fact, HostId};
 use berth_node_hypervisor::RunningVm;
-use course::{Action, Event, State};
 use serde::{Deserialize, Serialize};
+use state_machine::{MigrationAction, MigrationInput, MigrationMachineState};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -59,23 +59,23 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// This host's role in a particular migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
-    pub side: Side,
+pub struct MigrationRole {
+    pub side: MigrationSide,
     pub order: MigrationOrder,
 }
 
 /// The migration instructions given to a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Migration {
-    pub part: Part,
-    pub passages: Passages,
+pub struct MigrationDirective {
+    pub part: MigrationRole,
+    pub passages: MigrationChannels,
     /// Of the volumes that are copied.
-    pub twins: Vec<Twin>,
+    pub twins: Vec<MirrorCopy>,
 }
 
 /// The owner of a run, as far as this host knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whereabouts {
+pub enum RunOwner {
     Here,
     /// A migration is not decided yet.
     Open,
@@ -83,9 +83,9 @@ pub enum Whereabouts {
 }
 
 /// This host's resources for a run while the migration is undecided.
-pub(super) struct Party {
+pub(super) struct MigrationParticipant {
     pub settings: Arc<VmSettings>,
-    pub part: Part,
+    pub part: MigrationRole,
     pub machine: Option<Arc<dyn RunningVm>>,
     pub cost: MigrationCost,
     /// What the source has said of it.
@@ -93,14 +93,14 @@ pub(super) struct Party {
     pub log_credit: u64,
     /// The run is this host's, and its machine did not go on when it was told to.
     pub is_stuck: bool,
-    conduit: Option<Conduit>,
-    wished: watch::Receiver<Wishes>,
+    conduit: Option<ChannelEnd>,
+    wished: watch::Receiver<RunOrders>,
     /// What a target has found that its source decided.
-    granted: Option<Decision>,
+    granted: Option<MigrationDecision>,
 }
 
 /// The copy work of this side.
-pub(super) enum Work {
+pub(super) enum CopyWork {
     Send(Sending),
     Receive(Receiving),
     /// An earlier node had begun it.
@@ -114,32 +114,33 @@ pub async fn settle_without_run(
     number: MigrationNumber,
     reason: String,
 ) -> io::Result<Fact> {
-    let decided = off_thread(move || decision::propose(&directory, number, Decision::Stayed));
-    let decision = decided.await?.unwrap_or(Decision::Stayed);
-    Ok(Outcome { decision, reason }.fact(container, number, MigrationCost::default()))
+    let decided =
+        off_thread(move || decision::propose(&directory, number, MigrationDecision::Stayed));
+    let decision = decided.await?.unwrap_or(MigrationDecision::Stayed);
+    Ok(MigrationResult { decision, reason }.fact(container, number, MigrationCost::default()))
 }
 
-impl Part {
+impl MigrationRole {
     /// Where the run is after this.
-    pub fn whereabouts(&self, decision: Decision) -> Whereabouts {
+    pub fn whereabouts(&self, decision: MigrationDecision) -> RunOwner {
         match (self.side.keeps(decision), self.side) {
-            (true, _) => Whereabouts::Here,
-            (false, Side::Source) => Whereabouts::At(self.order.to),
-            (false, Side::Target) => Whereabouts::At(self.order.from),
+            (true, _) => RunOwner::Here,
+            (false, MigrationSide::Source) => RunOwner::At(self.order.to),
+            (false, MigrationSide::Target) => RunOwner::At(self.order.from),
         }
     }
 }
 
-impl Party {
+impl MigrationParticipant {
     pub fn new(
         settings: Arc<VmSettings>,
-        part: Part,
+        part: MigrationRole,
         machine: Option<Arc<dyn RunningVm>>,
-        wished: watch::Receiver<Wishes>,
-    ) -> Party {
+        wished: watch::Receiver<RunOrders>,
+    ) -> MigrationParticipant {
         let cost = MigrationCost::default();
         let (link, conduit) = (None, None);
-        Party {
+        MigrationParticipant {
             settings,
             part,
             machine,
@@ -154,30 +155,34 @@ impl Party {
     }
 
     /// Carries out what the course says, to its end.
-    pub async fn settle(&mut self, mut work: Work) -> Outcome {
-        let mut state = State::New;
+    pub async fn settle(&mut self, mut work: CopyWork) -> MigrationResult {
+        let mut state = MigrationMachineState::New;
         let mut event = match work {
-            Work::Send(_) | Work::Receive(_) => Event::Begin,
-            Work::Nothing => Event::Trouble("a node restarted during the migration".to_owned()),
+            CopyWork::Send(_) | CopyWork::Receive(_) => MigrationInput::Begin,
+            CopyWork::Nothing => {
+                MigrationInput::Trouble("a node restarted during the migration".to_owned())
+            }
         };
         loop {
             let action;
-            (state, action) = course::step(self.part.side, state, event);
+            (state, action) = state_machine::step(self.part.side, state, event);
             event = match action {
-                Action::Look => self.look().await,
-                Action::Copy => {
+                MigrationAction::Look => self.look().await,
+                MigrationAction::Copy => {
                     let copied = match &mut work {
-                        Work::Send(sending) => sending.copy(self).await,
-                        Work::Receive(receiving) => receiving.copy(self).await,
-                        Work::Nothing => Err("there is nothing to copy".to_owned()),
+                        CopyWork::Send(sending) => sending.copy(self).await,
+                        CopyWork::Receive(receiving) => receiving.copy(self).await,
+                        CopyWork::Nothing => Err("there is nothing to copy".to_owned()),
                     };
-                    copied.map_or_else(|reason| self.give_up(reason), |()| Event::Copied)
+                    copied.map_or_else(|reason| self.give_up(reason), |()| MigrationInput::Copied)
                 }
-                Action::Propose(decision) => self.propose(decision).await,
-                Action::GoOn => self.go_on().await,
-                Action::LetGo => self.let_go().await,
-                Action::Tell(outcome) => {
-                    if (self.part.side, outcome.decision) == (Side::Target, Decision::Moved) {
+                MigrationAction::Propose(decision) => self.propose(decision).await,
+                MigrationAction::GoOn => self.resume_vm().await,
+                MigrationAction::LetGo => self.release_vm().await,
+                MigrationAction::Tell(outcome) => {
+                    if (self.part.side, outcome.decision)
+                        == (MigrationSide::Target, MigrationDecision::Moved)
+                    {
                         self.describe_copies().await;
                     }
                     return outcome;
@@ -186,44 +191,44 @@ impl Party {
         }
     }
 
-    fn give_up(&mut self, reason: String) -> Event {
+    fn give_up(&mut self, reason: String) -> MigrationInput {
         if let Some(conduit) = self.conduit.take() {
             conduit.give_up(&reason);
         }
-        Event::Trouble(reason)
+        MigrationInput::Trouble(reason)
     }
 
-    async fn look(&self) -> Event {
+    async fn look(&self) -> MigrationInput {
         let (directory, number) = (self.settings.directory.clone(), self.part.order.number);
         match off_thread(move || decision::read(&directory, number)).await {
-            Ok(Some(decision)) => Event::Decided(decision),
-            Ok(None) => Event::Undecided,
-            Err(error) => Event::Trouble(format!("the datastore failed: {error}")),
+            Ok(Some(decision)) => MigrationInput::Decided(decision),
+            Ok(None) => MigrationInput::Undecided,
+            Err(error) => MigrationInput::Trouble(format!("the datastore failed: {error}")),
         }
     }
 
-    async fn propose(&mut self, decision: Decision) -> Event {
+    async fn propose(&mut self, decision: MigrationDecision) -> MigrationInput {
         let decision = self.granted(decision).await;
         let (directory, number) = (self.settings.directory.clone(), self.part.order.number);
         match off_thread(move || decision::propose(&directory, number, decision)).await {
-            Ok(Some(decision)) => Event::Decided(decision),
+            Ok(Some(decision)) => MigrationInput::Decided(decision),
             // The container was removed, and nothing of it is to go on.
-            Ok(None) => Event::Decided(self.part.side.loses_by()),
+            Ok(None) => MigrationInput::Decided(self.part.side.loses_by()),
             Err(error) => {
                 let container = self.settings.container;
                 tracing::error!(%container, %number, %error,
                     "cannot record the migration decision; will retry");
                 tokio::time::sleep(RETRY).await;
-                Event::Undecided
+                MigrationInput::Undecided
             }
         }
     }
 
-    async fn go_on(&mut self) -> Event {
-        let Some(machine) = &self.machine else { return Event::Acted };
+    async fn resume_vm(&mut self) -> MigrationInput {
+        let Some(machine) = &self.machine else { return MigrationInput::Acted };
         let (went_on, conduit) = (machine.go_on().await, self.conduit.take());
         match (went_on, conduit) {
-            (Ok(()), Some(conduit)) => receiving::take_leave(conduit, &mut self.cost).await,
+            (Ok(()), Some(conduit)) => receiving::finish_handover(conduit, &mut self.cost).await,
             (Ok(()), None) => {}
             (Err(error), _) => {
                 let (container, number) = (self.settings.container, self.part.order.number);
@@ -231,15 +236,15 @@ impl Party {
                 self.is_stuck = true;
             }
         }
-        Event::Acted
+        MigrationInput::Acted
     }
 
-    async fn let_go(&mut self) -> Event {
+    async fn release_vm(&mut self) -> MigrationInput {
         if let Some(machine) = self.machine.take() {
             // The disks are not its own.
             machine.cut_power().await;
             machine.ended().await;
         }
-        Event::Acted
+        MigrationInput::Acted
     }
 }

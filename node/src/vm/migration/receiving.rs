@@ -6,16 +6,16 @@
 //!
 //! The target never writes to a disk that the source owns.
 
-use super::luggage::Unpacking;
-use super::passage::out_of_turn;
-use super::{Conduit, Party, Passages, Patience};
+use super::channel::unexpected_message;
+use super::storage::StorageReceiver;
+use super::{AbortConditions, ChannelEnd, MigrationChannels, MigrationParticipant};
 use crate::vm::records::{self, off_thread};
 use crate::vm_settings::VmSettings;
-use crate::volumes::twins::Twin;
+use crate::volumes::mirror_copy::MirrorCopy;
 use berth_model::DatastoreId;
-use berth_model::handover::{AgentLink, Handover, MachineModel, Offer, Shape};
+use berth_model::handover::{AgentLink, Handover, HandoverOffer, MachineModel, VmShape};
 use berth_model::migration::MigrationCost;
-use berth_node_hypervisor::{Awaiting, GuestStream, Hypervisor, LaunchPlan, RunningVm};
+use berth_node_hypervisor::{GuestStream, Hypervisor, IncomingVm, LaunchPlan, RunningVm};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,25 +24,25 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
 
 /// A source that sends says something several times a second.
-const SILENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The cell hears of the move so much later at most, for the source's account of it.
 const COST_LIMIT: Duration = Duration::from_millis(250);
 /// For a machine that takes no more to have said why.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::vm) struct Receiving {
-    pub passages: Passages,
-    pub patience: Patience,
+    pub passages: MigrationChannels,
+    pub patience: AbortConditions,
     pub hypervisor: Arc<dyn Hypervisor>,
     /// Where the image's base disk would be on each datastore that this host reaches.
     pub bases: BTreeMap<DatastoreId, PathBuf>,
-    pub twins: Vec<Twin>,
+    pub twins: Vec<MirrorCopy>,
 }
 
 impl Receiving {
     /// Until the machine has all of the source's.
-    pub(super) async fn copy(&mut self, party: &mut Party) -> Result<(), String> {
-        let mut unpacking = Unpacking::new(party);
+    pub(super) async fn copy(&mut self, party: &mut MigrationParticipant) -> Result<(), String> {
+        let mut unpacking = StorageReceiver::new(party);
         let copied = self.copy_with(party, &mut unpacking).await;
         if copied.is_err() {
             unpacking.give_up().await;
@@ -52,8 +52,8 @@ impl Receiving {
 
     async fn copy_with(
         &mut self,
-        party: &mut Party,
-        unpacking: &mut Unpacking,
+        party: &mut MigrationParticipant,
+        unpacking: &mut StorageReceiver,
     ) -> Result<(), String> {
         let settings = party.settings.clone();
         let unkept = |error| format!("cannot write to the target's run directory: {error}");
@@ -66,12 +66,12 @@ impl Receiving {
         off_thread(keep).await.map_err(unkept)?;
         let opened = self.passages.open(settings.container, party.part.clone());
         let conduit = party.conduit.insert(opened);
-        let (mut heard, mut model) = (self.patience.during(conduit.hear()).await?, None);
+        let (mut heard, mut model) = (self.patience.during(conduit.receive()).await?, None);
         if let Handover::Model(named) = heard {
-            (heard, model) = (self.patience.during(conduit.hear()).await?, Some(named));
+            (heard, model) = (self.patience.during(conduit.receive()).await?, Some(named));
         }
-        let Handover::Offer(offer) = heard else { return Err(out_of_turn()) };
-        let Offer { shape, started_at, log_credit } = *offer;
+        let Handover::Offer(offer) = heard else { return Err(unexpected_message()) };
+        let HandoverOffer { shape, started_at, log_credit } = *offer;
         party.log_credit = log_credit;
         records::save_shape(&settings.run_directory, &shape).map_err(unkept)?;
         records::save_started(&settings.run_directory, started_at).map_err(unkept)?;
@@ -91,7 +91,7 @@ impl Receiving {
             None => self.hypervisor.receive(&plan, shape.balloon).await,
         };
         drop(admission);
-        let Awaiting { machine, state } =
+        let IncomingVm { machine, state } =
             awaiting.map_err(|error| format!("the target VM did not start: {error}"))?;
         party.machine = Some(machine.clone());
         if let Some(model) = model {
@@ -109,7 +109,7 @@ impl Receiving {
         Ok(())
     }
 
-    fn plan(&self, settings: &VmSettings, shape: &Shape) -> Result<LaunchPlan, String> {
+    fn plan(&self, settings: &VmSettings, shape: &VmShape) -> Result<LaunchPlan, String> {
         let mut plan = settings.plan();
         let nodes = plan.numa.len().max(1);
         if nodes != usize::from(shape.numa_nodes) {
@@ -120,15 +120,15 @@ impl Receiving {
             let reached = self.bases.get(&shape.image_datastore).cloned();
             plan.base = reached.unwrap_or_else(|| settings.directory.join(records::BASE_FILE));
         }
-        let Shape { vcpus, memory, cpu_model, .. } = shape.clone();
+        let VmShape { vcpus, memory, cpu_model, .. } = shape.clone();
         Ok(LaunchPlan { vcpus, memory, cpu_model, ..plan })
     }
 }
 
 /// QEMU leaves out the features of a named CPU model, or of `host`, that this host lacks.
 async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(), String> {
-    let own = machine.model().await.map_err(|error| format!(
-        "cannot query the target VM: {error}"))?;
+    let own =
+        machine.model().await.map_err(|error| format!("cannot query the target VM: {error}"))?;
     match own.as_ref().and_then(|own| source.missing_in(own)) {
         None => Ok(()),
         Some((register, bits)) => Err(format!(
@@ -139,10 +139,10 @@ async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(
 }
 
 /// Tells the source that the guest runs, and hears what that took by its clock.
-pub(super) async fn take_leave(mut conduit: Conduit, cost: &mut MigrationCost) {
+pub(super) async fn finish_handover(mut conduit: ChannelEnd, cost: &mut MigrationCost) {
     let told = async {
-        conduit.say(Handover::WentOn).await?;
-        conduit.hear().await
+        conduit.send(Handover::WentOn).await?;
+        conduit.receive().await
     };
     if let Ok(Ok(Handover::Cost(told))) = timeout(COST_LIMIT, told).await {
         *cost = told;
@@ -150,16 +150,16 @@ pub(super) async fn take_leave(mut conduit: Conduit, cost: &mut MigrationCost) {
 }
 
 async fn fill(
-    conduit: &mut Conduit,
+    conduit: &mut ChannelEnd,
     machine: &dyn RunningVm,
     mut state: Box<dyn GuestStream>,
-    unpacking: &mut Unpacking,
+    unpacking: &mut StorageReceiver,
 ) -> Result<(MigrationCost, Box<AgentLink>), String> {
     unpacking.ready(conduit, machine).await?;
     let mut taken = 0;
     let (mut cost, link) = loop {
-        let silent = |_| format!("the source sent nothing for {} s", SILENCE.as_secs());
-        let heard = timeout(SILENCE, conduit.hear()).await.map_err(silent)??;
+        let silent = |_| format!("the source sent nothing for {} s", IDLE_TIMEOUT.as_secs());
+        let heard = timeout(IDLE_TIMEOUT, conduit.receive()).await.map_err(silent)??;
         if let Handover::Whole { cost, link } = heard {
             break (cost, link);
         }
@@ -171,7 +171,7 @@ async fn fill(
             return Err(failed(machine, &error).await);
         }
         taken += piece.len() as u64;
-        conduit.say(Handover::Took(taken)).await?;
+        conduit.send(Handover::Took(taken)).await?;
     };
     let whole = Instant::now();
     // One that has read all that it needs may have closed it.
@@ -188,7 +188,7 @@ async fn fill(
 }
 
 async fn failed(machine: &dyn RunningVm, error: &dyn std::error::Error) -> String {
-    match timeout(LAST_WORDS, machine.ended()).await {
+    match timeout(FINAL_MESSAGE_TIMEOUT, machine.ended()).await {
         Ok(ended) if ended.last_words.is_empty() => "the target VM stopped".to_owned(),
         Ok(ended) => format!("the target VM stopped: {}", ended.last_words),
         Err(_) => format!("the target VM cannot load the source's state: {error}"),

@@ -6,7 +6,7 @@
 //! - Dropping the run's channel end closes the disk streams, so no guest write waits for an aborted
 //!   migration.
 
-use super::Conduit;
+use super::ChannelEnd;
 use berth_model::handover::Handover;
 use berth_model::stream::DATA_MAX;
 use berth_node_hypervisor::GuestStream;
@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf};
 use tokio::sync::mpsc;
 
-impl Conduit {
+impl ChannelEnd {
     /// From now on each of these is joined to the one at its position on the other host.
     pub(super) fn carry(&mut self, disks: Vec<Box<dyn GuestStream>>) {
         let (to_run, ours) = mpsc::channel(self.sender.max_capacity());

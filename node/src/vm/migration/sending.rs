@@ -5,15 +5,15 @@
 //!   and its writes have left this host.
 //! - Little data is in flight at any time, because the paused guest must wait for all of it.
 
-use super::luggage::Packing;
-use super::passage::out_of_turn;
-use super::{Conduit, Party, Passages, Patience, leave};
+use super::channel::unexpected_message;
+use super::storage::StorageSender;
+use super::{AbortConditions, ChannelEnd, MigrationChannels, MigrationParticipant, ownership};
 use crate::vm::VmFacts;
-use crate::vm::guest_link::Request;
+use crate::vm::guest_link::GuestLinkRequest;
 use crate::vm::records::{self, off_thread};
 use crate::vm_settings::VmSettings;
-use crate::volumes::twins::Twin;
-use berth_model::handover::{Handover, Offer, Shape};
+use crate::volumes::mirror_copy::MirrorCopy;
+use berth_model::handover::{Handover, HandoverOffer, VmShape};
 use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
 use berth_model::stream::DATA_MAX;
 use berth_model::{Bytes, Fact, Timestamp};
@@ -27,33 +27,33 @@ use tokio::time::{Instant, timeout};
 /// Bytes that the target has not taken yet. A quarter of it did not shorten the halt, and nearly doubled the copy.
 const WINDOW: u64 = 1 << 20;
 /// The guest may be halted for as long as the target says nothing.
-pub(super) const SILENCE: Duration = Duration::from_secs(10);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two words to the cell of how far it is; most are over before the first.
-const TELL: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// For the link to the agent.
 const AGENT_LIMIT: Duration = Duration::from_secs(2);
 
 pub(in crate::vm) struct Sending {
-    pub passages: Passages,
-    pub patience: Patience,
-    pub requests: mpsc::Sender<Request>,
+    pub passages: MigrationChannels,
+    pub patience: AbortConditions,
+    pub requests: mpsc::Sender<GuestLinkRequest>,
     pub started_at: Timestamp,
     pub log_credit: u64,
-    pub twins: Vec<Twin>,
+    pub twins: Vec<MirrorCopy>,
     pub facts: VmFacts,
 }
 
 impl Sending {
     /// Until the target says that the guest runs there.
-    pub(super) async fn copy(&mut self, party: &mut Party) -> Result<(), String> {
+    pub(super) async fn copy(&mut self, party: &mut MigrationParticipant) -> Result<(), String> {
         let Sending { passages, patience, requests, started_at, log_credit, twins, facts } = self;
-        let (mut packing, order) = (Packing::new(party), party.part.order.clone());
+        let (mut packing, order) = (StorageSender::new(party), party.part.order.clone());
         let (began, settings) = (Instant::now(), party.settings.clone());
         let machine = party.machine.clone().ok_or("the source VM has stopped")?;
         let kept = records::save_part(&settings.run_directory, &party.part)
             .and_then(|()| records::shape(&settings.run_directory));
-        let shape = kept.map_err(|error| format!(
-            "cannot access the source's run directory: {error}"))?;
+        let shape =
+            kept.map_err(|error| format!("cannot access the source's run directory: {error}"))?;
         let conduit = party.conduit.insert(passages.open(settings.container, party.part.clone()));
         let (bandwidth, cost) = (party.part.order.bandwidth, &mut party.cost);
         let work = async {
@@ -62,23 +62,25 @@ impl Sending {
                 None => shape_of(&settings, machine.as_ref()).await.map_err(failed)?,
             };
             if let Some(model) = machine.model().await.map_err(failed)? {
-                conduit.say(Handover::Model(Box::new(model))).await?;
+                conduit.send(Handover::Model(Box::new(model))).await?;
             }
-            let offer = Offer { shape, started_at: *started_at, log_credit: *log_credit };
-            conduit.say(Handover::Offer(Box::new(offer))).await?;
+            let offer = HandoverOffer { shape, started_at: *started_at, log_credit: *log_credit };
+            conduit.send(Handover::Offer(Box::new(offer))).await?;
             // Only a link to an agent that was met can be handed over.
-            let _ = ask(requests, Request::Sample).await;
+            let _ = ask(requests, GuestLinkRequest::Sample).await;
             packing.send_files(conduit, twins).await?;
             packing.mirror(conduit, machine.as_ref()).await?;
             let mut state = machine.send(bandwidth).await.map_err(failed)?;
             let gone_out = async { machine.gone_out().await.map_err(failed) };
             let switched = packing.switch_over(machine.as_ref());
             let (sent, halted_at, ()) =
-                tokio::try_join!(pour(&mut state, conduit), gone_out, switched)?;
+                tokio::try_join!(stream_state(&mut state, conduit), gone_out, switched)?;
             packing.send_log(conduit, None).await?;
-            let (link, pushed) = tokio::join!(ask(requests, Request::HandOver), push(&settings));
+            let (link, pushed) =
+                tokio::join!(ask(requests, GuestLinkRequest::HandOver), push(&settings));
             pushed.map_err(|error| format!("the source's datastore failed: {error}"))?;
-            let link = link.map(Box::new).ok_or("the source has no connection to the guest agent")?;
+            let link =
+                link.map(Box::new).ok_or("the source has no connection to the guest agent")?;
             let until_now = || MigrationCost {
                 total_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
                 downtime_ms: berth_node_base::clock::now().0.saturating_sub(halted_at.0),
@@ -86,22 +88,22 @@ impl Sending {
             };
             *cost = until_now();
             let whole = Handover::Whole { cost: *cost, link };
-            timeout(SILENCE, hand_over(conduit, whole, &settings, &order))
+            timeout(IDLE_TIMEOUT, hand_over(conduit, whole, &settings, &order))
                 .await
-                .map_err(|_| silent())??;
+                .map_err(|_| timed_out())??;
             *cost = until_now();
-            conduit.say(Handover::Cost(*cost)).await
+            conduit.send(Handover::Cost(*cost)).await
         };
         tokio::select! {
             done = patience.during(work) => done?,
-            never = tell_progress(machine.as_ref(), &settings, order.number, facts) => match never {},
+            never = report_progress(machine.as_ref(), &settings, order.number, facts) => match never {},
         }
         party.conduit = None;
         Ok(())
     }
 }
 
-async fn tell_progress(
+async fn report_progress(
     machine: &dyn RunningVm,
     settings: &VmSettings,
     number: MigrationNumber,
@@ -109,7 +111,7 @@ async fn tell_progress(
 ) -> Infallible {
     let (container, memory) = (settings.container, settings.order.spec.demand.memory_class());
     loop {
-        tokio::time::sleep(TELL).await;
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
         if let Some(progress) = machine.progress(memory).await {
             // The next says more.
             let _ = facts.try_send(Fact::VmMoving { container, number, progress });
@@ -118,9 +120,9 @@ async fn tell_progress(
 }
 
 /// Of a machine that was started on this host.
-async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<Shape, MonitorError> {
+async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<VmShape, MonitorError> {
     let plan = settings.plan();
-    Ok(Shape {
+    Ok(VmShape {
         vcpus: plan.vcpus,
         memory: plan.memory,
         numa_nodes: u16::try_from(plan.numa.len().max(1)).unwrap_or(u16::MAX),
@@ -131,15 +133,18 @@ async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<Shap
 }
 
 /// Until the machine's state ends; answers how much that was.
-async fn pour(state: &mut Box<dyn GuestStream>, conduit: &mut Conduit) -> Result<Bytes, String> {
+async fn stream_state(
+    state: &mut Box<dyn GuestStream>,
+    conduit: &mut ChannelEnd,
+) -> Result<Bytes, String> {
     let (mut sent, mut taken) = (0, 0);
     let mut buffer = vec![0; DATA_MAX];
     loop {
         let has_room = sent - taken < WINDOW;
         tokio::select! {
             biased;
-            heard = conduit.hear() => {
-                let Handover::Took(all) = heard? else { return Err(out_of_turn()) };
+            heard = conduit.receive() => {
+                let Handover::Took(all) = heard? else { return Err(unexpected_message()) };
                 taken = all.min(sent);
             }
             read = state.read(&mut buffer), if has_room => {
@@ -149,30 +154,30 @@ async fn pour(state: &mut Box<dyn GuestStream>, conduit: &mut Conduit) -> Result
                 }
                 sent += count as u64;
                 let piece = Handover::State(buffer[..count].to_vec());
-                timeout(SILENCE, conduit.say(piece)).await.map_err(|_| silent())??;
+                timeout(IDLE_TIMEOUT, conduit.send(piece)).await.map_err(|_| timed_out())??;
             }
-            () = tokio::time::sleep(SILENCE), if !has_room => return Err(silent()),
+            () = tokio::time::sleep(IDLE_TIMEOUT), if !has_room => return Err(timed_out()),
         }
     }
 }
 
 async fn hand_over(
-    conduit: &mut Conduit,
+    conduit: &mut ChannelEnd,
     whole: Handover,
     settings: &VmSettings,
     order: &MigrationOrder,
 ) -> Result<(), String> {
-    conduit.say(whole).await?;
+    conduit.send(whole).await?;
     loop {
-        let heard = conduit.hear().await?;
+        let heard = conduit.receive().await?;
         if heard == Handover::WentOn {
             return Ok(());
         }
         if heard == Handover::HasAll {
-            leave::grant(conduit, settings, order).await?;
+            ownership::grant(conduit, settings, order).await?;
             continue;
         }
-        let Handover::Took(_) = heard else { return Err(out_of_turn()) };
+        let Handover::Took(_) = heard else { return Err(unexpected_message()) };
     }
 }
 
@@ -194,8 +199,8 @@ pub(super) async fn push(settings: &VmSettings) -> std::io::Result<()> {
 
 /// What the link to the agent answers in time.
 async fn ask<T>(
-    requests: &mpsc::Sender<Request>,
-    request: impl FnOnce(oneshot::Sender<T>) -> Request,
+    requests: &mpsc::Sender<GuestLinkRequest>,
+    request: impl FnOnce(oneshot::Sender<T>) -> GuestLinkRequest,
 ) -> Option<T> {
     let (answer, answered) = oneshot::channel();
     let asking = async {
@@ -209,6 +214,6 @@ fn failed(error: MonitorError) -> String {
     format!("cannot send the source VM: {error}")
 }
 
-pub(super) fn silent() -> String {
-    format!("the target did not respond for {} s", SILENCE.as_secs())
+pub(super) fn timed_out() -> String {
+    format!("the target did not respond for {} s", IDLE_TIMEOUT.as_secs())
 }

@@ -1,7 +1,7 @@
 //! What a node does not know that finds a run of an earlier one.
 
 use super::*;
-use crate::vm::lifecycle::{Kind, Verdict};
+use crate::vm::lifecycle::{RunOutcome, RunOutcomeKind};
 use berth_model::{Exit, Shares, Timestamp, VolumeState};
 
 #[actix_rt::test]
@@ -78,7 +78,8 @@ async fn an_end_that_was_cut_short_at_any_step_is_told_once_and_the_next_run_has
         running.ended().await;
         if recorded {
             let exit = Exit { code: 9, oom_killed: false, error: String::new() };
-            let verdict = Verdict { kind: Kind::Exited, exit, finished_at: Timestamp(2) };
+            let verdict =
+                RunOutcome { kind: RunOutcomeKind::Exited, exit, finished_at: Timestamp(2) };
             let (container, epoch, started_at) = (first.container, first.epoch, Some(Timestamp(1)));
             let exit = RecordedExit { container, epoch, started_at, verdict };
             records::record_exit(&first.directory, &exit, true).unwrap();

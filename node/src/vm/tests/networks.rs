@@ -1,9 +1,9 @@
 //! NICs of container VMs, as far as their guests are told of them.
 
-use super::leases::Leases;
+use super::dhcp_leases::NicLeases;
 use super::*;
 use berth_model::guest::{GuestLease, GuestNic};
-use berth_model::network::Outer;
+use berth_model::network::ExternalNetwork;
 use berth_model::{
     Attachments, Confinement, Meta, Network, NetworkId, Nic, Rates, Subnet, Timestamp, Trust,
 };
@@ -68,7 +68,7 @@ fn a_guest_asks_the_gateway_that_it_goes_out_by() {
         (vec![inner.clone()], None, Some(&inner)),
         (vec![], None, None),
     ] {
-        let nics = guest_spec::guest_nics(&spec, &attached(&networks), &Leases::default());
+        let nics = guest_spec::guest_nics(&spec, &attached(&networks), &NicLeases::default());
         assert_eq!(nics.nics.len(), networks.len());
         let gateways: Vec<Ipv4Addr> = nics.nics.iter().filter_map(|nic| nic.gateway).collect();
         assert_eq!(
@@ -91,7 +91,7 @@ fn a_guest_asks_name_servers_on_its_networks_itself_after_the_gateway() {
         ("192.0.2.53 172.18.0.9 192.0.2.54", "172.18.0.1 172.18.0.9 192.0.2.54"),
     ] {
         spec.dns = named.split(' ').map(str::to_owned).collect();
-        let told = guest_spec::guest_nics(&spec, &attachments, &Leases::default()).dns;
+        let told = guest_spec::guest_nics(&spec, &attachments, &NicLeases::default()).dns;
         let told: Vec<String> = told.iter().map(IpAddr::to_string).collect();
         assert_eq!(told.join(" "), asked, "{named}");
     }
@@ -99,7 +99,7 @@ fn a_guest_asks_name_servers_on_its_networks_itself_after_the_gateway() {
 
 /// One of the building, whose names this server knows.
 fn container_network(number: u8, dhcp: bool) -> Network {
-    let outer = Outer { uplink: "lan".to_owned(), dhcp, dns: vec![resolver(number)] };
+    let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp, dns: vec![resolver(number)] };
     Network { outer: Some(outer), ..network(number, false) }
 }
 
@@ -114,7 +114,7 @@ fn on_networks_of_the_building_alone_a_guest_asks_their_name_servers() {
     let mut spec = scripted("true");
     let asked = |spec: &ContainerSpec, networks: &[&Network]| {
         let networks: Vec<Network> = networks.iter().copied().cloned().collect();
-        guest_spec::guest_nics(spec, &attached(&networks), &Leases::default()).dns
+        guest_spec::guest_nics(spec, &attached(&networks), &NicLeases::default()).dns
     };
     assert_eq!(asked(&spec, &[&lan, &other]), [resolver(19), resolver(20)]);
     assert_eq!(asked(&spec, &[&lan, &ours]), [IpAddr::from(ours.gateway)]);
@@ -126,7 +126,7 @@ fn on_networks_of_the_building_alone_a_guest_asks_their_name_servers() {
 fn neighbours_are_asked_for_before_search_domains_are_tried() {
     let mut spec = scripted("true");
     let options = |spec: &ContainerSpec, network: Network| {
-        guest_spec::guest_nics(spec, &attached(&[network]), &Leases::default()).dns_options
+        guest_spec::guest_nics(spec, &attached(&[network]), &NicLeases::default()).dns_options
     };
     let bridge = Network { name: "bridge".to_owned(), ..network(17, false) };
     let nothing: [&str; 0] = [];
@@ -142,7 +142,8 @@ fn neighbours_are_asked_for_before_search_domains_are_tried() {
 fn an_ipv6_address_follows_from_the_other() {
     let subnet6 = Some("fd00:1::/64".parse().unwrap());
     let networks = [Network { subnet6, ..network(18, false) }, network(19, true)];
-    let told = guest_spec::guest_nics(&scripted("true"), &attached(&networks), &Leases::default());
+    let told =
+        guest_spec::guest_nics(&scripted("true"), &attached(&networks), &NicLeases::default());
     let [first, second] = told.nics.try_into().unwrap();
     assert_eq!(first.address6, Some(("fd00:1::ac12:2".parse().unwrap(), 64)));
     assert_eq!(first.gateway6, Some("fd00:1::ac12:1".parse().unwrap()));
@@ -153,8 +154,8 @@ fn an_ipv6_address_follows_from_the_other() {
 fn a_guest_gets_a_nic_once_a_server_has_given_it_an_address() {
     let mut attachments = attached(&[network(18, false), container_network(19, true)]);
     attachments.nics[1].address = Ipv4Addr::UNSPECIFIED;
-    let (mut leases, spec) = (Leases::default(), scripted("true"));
-    let told = |leases: &Leases, attachments: &Attachments| -> Vec<GuestNic> {
+    let (mut leases, spec) = (NicLeases::default(), scripted("true"));
+    let told = |leases: &NicLeases, attachments: &Attachments| -> Vec<GuestNic> {
         guest_spec::guest_nics(&spec, attachments, leases).nics
     };
     let slots = |nics: &[GuestNic]| nics.iter().map(|nic| nic.slot).collect::<Vec<u8>>();
@@ -175,12 +176,12 @@ fn a_guest_gets_a_nic_once_a_server_has_given_it_an_address() {
 
     // The next node knows the address from the cell, and the guest for how long it has it.
     let attachments = leases.fill(&attachments);
-    let next = told(&Leases::of_running(&attachments), &attachments);
+    let next = told(&NicLeases::of_running(&attachments), &attachments);
     let unknown = GuestLease { server: Ipv4Addr::UNSPECIFIED, seconds: 0 };
     assert_eq!(next[1], GuestNic { lease: Some(unknown), ..nics[1] });
 
     leases.keep(&attached(&[network(18, false)]));
-    assert_eq!(leases, Leases::default());
+    assert_eq!(leases, NicLeases::default());
 }
 
 #[actix_rt::test]

@@ -1,10 +1,10 @@
 //! One backup store: its objects and their names. `writing` creates backups, `reading` restores and
-//! verifies them, and `clearing` deletes them.
+//! verifies them, and `deletion` deletes them.
 //!
 //! A chunk or manifest under its final name is complete, even after a power loss. The volume's job
 //! lock serialises backups of one volume.
 
-pub(super) mod clearing;
+pub(super) mod deletion;
 mod reading;
 mod reuse;
 mod writing;
@@ -54,7 +54,7 @@ pub struct BackupStore {
 
 /// The manifest of a backup. Chunks without a manifest are not a backup.
 #[derive(Serialize, Deserialize)]
-struct List {
+struct BackupManifest {
     format: u16,
     volume: Volume,
     /// Pieces without content are left out.
@@ -63,7 +63,7 @@ struct List {
 
 /// The objects under `chunks/`.
 #[derive(Default)]
-struct Listing {
+struct ChunkListing {
     /// With the time when each was written.
     chunks: BTreeMap<Digest, Timestamp>,
     /// Those that were found to be corrupt.
@@ -117,7 +117,7 @@ impl BackupStore {
     pub async fn list(&self, endpoint: EndpointId) -> Result<Vec<String>, String> {
         let endpoint = self.root.clone().join(endpoint.to_string());
         let volumes = self.objects.list_with_delimiter(Some(&endpoint)).await;
-        let volumes = volumes.map_err(|error| self.tell(&error))?.common_prefixes;
+        let volumes = volumes.map_err(|error| self.describe_error(&error))?.common_prefixes;
         let mut backups = Vec::new();
         for volumes in volumes.chunks(LOOKS) {
             let names = try_join_all(volumes.iter().map(|volume| self.names(volume))).await?;
@@ -131,7 +131,11 @@ impl BackupStore {
     }
 
     /// The list of `volume/name`, and the folder that has its pieces.
-    async fn find(&self, endpoint: EndpointId, backup: &str) -> Result<(Path, List), String> {
+    async fn find(
+        &self,
+        endpoint: EndpointId,
+        backup: &str,
+    ) -> Result<(Path, BackupManifest), String> {
         if let Some((volume, name)) = backup.split_once('/') {
             let folder = self.folder(endpoint, volume);
             if let Some(list) = self.list_of(&folder, name).await? {
@@ -145,9 +149,9 @@ impl BackupStore {
         self.root.clone().join(endpoint.to_string()).join(volume)
     }
 
-    async fn list_of(&self, folder: &Path, name: &str) -> Result<Option<List>, String> {
+    async fn list_of(&self, folder: &Path, name: &str) -> Result<Option<BackupManifest>, String> {
         let path = list_path(folder, name);
-        let text = self.get(&path).await.map_err(|error| self.tell(&error))?;
+        let text = self.get(&path).await.map_err(|error| self.describe_error(&error))?;
         let Some(text) = text else { return Ok(None) };
         let list = parse(&text).map_err(|why| format!("{path} in {}: {why}", self.name))?;
         Ok(Some(list))
@@ -156,7 +160,7 @@ impl BackupStore {
     /// Of the backups in a volume's folder, ascending.
     async fn names(&self, folder: &Path) -> Result<Vec<String>, String> {
         let listed = self.objects.list_with_delimiter(Some(folder)).await;
-        let objects = listed.map_err(|error| self.tell(&error))?.objects;
+        let objects = listed.map_err(|error| self.describe_error(&error))?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
         let names = names.filter_map(|name| name.strip_suffix(".json"));
         let mut names: Vec<_> = names.map(str::to_owned).collect();
@@ -164,11 +168,11 @@ impl BackupStore {
         Ok(names)
     }
 
-    async fn chunks(&self, folder: &Path) -> Result<Listing, String> {
+    async fn chunks(&self, folder: &Path) -> Result<ChunkListing, String> {
         let mut objects = self.objects.list(Some(&folder.clone().join(CHUNKS)));
-        let mut listing = Listing::default();
+        let mut listing = ChunkListing::default();
         while let Some(object) = objects.next().await {
-            let object = object.map_err(|error| self.tell(&error))?;
+            let object = object.map_err(|error| self.describe_error(&error))?;
             let name = object.location.filename().unwrap_or_default();
             if let Some(name) = name.strip_suffix(CORRUPT) {
                 listing.marked.extend(Digest::try_from(name.to_owned()).ok());
@@ -198,7 +202,7 @@ impl BackupStore {
             return written.map_err(|error| format!("backup store {}: {error}", self.name));
         }
         let put = self.objects.put_opts(path, content.into(), PutOptions::default()).await;
-        put.map(drop).map_err(|error| self.tell(&error))
+        put.map(drop).map_err(|error| self.describe_error(&error))
     }
 
     /// Where this lies, if the store is a directory.
@@ -226,7 +230,7 @@ impl BackupStore {
         synced.await.map_err(|error| format!("backup store {}: {error}", self.name))
     }
 
-    fn tell(&self, error: &impl std::fmt::Display) -> String {
+    fn describe_error(&self, error: &impl std::fmt::Display) -> String {
         conceal(format!("backup store {}: {error}", self.name), &self.secrets)
     }
 }
@@ -249,12 +253,13 @@ fn conceal(text: String, secrets: &[String]) -> String {
     secrets.iter().fold(text, |text, secret| text.replace(secret, "…"))
 }
 
-fn parse(text: &[u8]) -> Result<List, String> {
+fn parse(text: &[u8]) -> Result<BackupManifest, String> {
     #[derive(Deserialize)]
-    struct Head {
+    struct ManifestHead {
         format: u16,
     }
-    let Head { format } = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    let ManifestHead { format } =
+        serde_json::from_slice(text).map_err(|error| error.to_string())?;
     if format != FORMAT {
         return Err(format!("unsupported format {format}, this build reads {FORMAT}"));
     }

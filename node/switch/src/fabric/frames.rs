@@ -1,6 +1,6 @@
 //! Ethernet frames: tags, headers and the addresses in their payloads.
 
-use super::Lost;
+use super::DropReason;
 use berth_model::network::Nic;
 use smoltcp::wire::{
     ArpOperation, ArpPacket, ArpRepr, ETHERNET_HEADER_LEN, EthernetAddress, EthernetFrame,
@@ -15,17 +15,17 @@ const TAGGED: [u8; 2] = [0x81, 0x00];
 const TAG_BYTES: usize = 4;
 
 /// Takes the tag out of a frame; 0 for one that has none.
-pub fn untag(frame: &mut Vec<u8>) -> Result<u16, Lost> {
+pub fn untag(frame: &mut Vec<u8>) -> Result<u16, DropReason> {
     if frame.get(KIND..KIND + 2) != Some(TAGGED.as_slice()) {
         return Ok(0);
     }
     let Some(&[high, low]) = frame.get(KIND + 2..KIND + TAG_BYTES) else {
-        return Err(Lost::Malformed);
+        return Err(DropReason::Malformed);
     };
     frame.drain(KIND..KIND + TAG_BYTES);
     // The other bits are priorities.
     match u16::from_be_bytes([high, low]) & 0x0fff {
-        0 => Err(Lost::Tag),
+        0 => Err(DropReason::Tag),
         tag => Ok(tag),
     }
 }
@@ -79,26 +79,26 @@ pub fn said_as(kind: EthernetProtocol, from: [u8; 6], frame: &[u8]) -> Option<&[
 }
 
 /// Who sent an IPv4 packet.
-pub fn source(packet: &[u8]) -> Result<Ipv4Addr, Lost> {
+pub fn source(packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
     match Ipv4Packet::new_checked(packet) {
         Ok(packet) if packet.version() == 4 && packet.header_len() >= 20 => Ok(packet.src_addr()),
-        Ok(_) | Err(_) => Err(Lost::Malformed),
+        Ok(_) | Err(_) => Err(DropReason::Malformed),
     }
 }
 
 /// Whose MAC a NIC asks for by ARP.
-pub fn asked(nic: &Nic, packet: &[u8]) -> Result<Ipv4Addr, Lost> {
+pub fn asked(nic: &Nic, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
     match said(nic, packet)? {
         (ArpOperation::Request, wanted) if wanted != nic.address => Ok(wanted),
         (ArpOperation::Request | ArpOperation::Reply | ArpOperation::Unknown(_), _) => {
-            Err(Lost::Receiver)
+            Err(DropReason::Receiver)
         }
     }
 }
 
 /// What a NIC says by ARP, and to whom. It speaks for itself, or it is not heard.
-pub fn said(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), Lost> {
-    let packet = ArpPacket::new_checked(packet).map_err(|_| Lost::Malformed)?;
+pub fn said(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), DropReason> {
+    let packet = ArpPacket::new_checked(packet).map_err(|_| DropReason::Malformed)?;
     let Ok(ArpRepr::EthernetIpv4 {
         operation,
         source_hardware_addr,
@@ -107,14 +107,14 @@ pub fn said(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), Lost> 
         ..
     }) = ArpRepr::parse(&packet)
     else {
-        return Err(Lost::Malformed);
+        return Err(DropReason::Malformed);
     };
     if source_hardware_addr.0 != nic.mac {
-        return Err(Lost::Mac);
+        return Err(DropReason::Mac);
     }
     // Also a probe, which comes from 0.0.0.0: nobody else has its address, and no answer says so.
     if source_protocol_addr != nic.address {
-        return Err(Lost::Address);
+        return Err(DropReason::Address);
     }
     Ok((operation, target_protocol_addr))
 }

@@ -4,8 +4,8 @@
 //! No guest receives another guest's neighbour, router or prefix advertisements. Multicast is not
 //! forwarded, because only neighbour discovery needs it.
 
-use super::heads::{Head, ICMPV6, Kind};
-use super::{Lost, frames};
+use super::headers::{ICMPV6, IpHeader, PacketKind};
+use super::{DropReason, frames};
 use berth_model::network::{Network, Nic};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
@@ -25,22 +25,22 @@ const HOP_LIMIT: u8 = 255;
 
 /// Whose packet it is, if it is one that others may get. What tells of neighbours and routers is
 /// none, nor what could hide it.
-pub fn source6(network: &Network, packet: &[u8]) -> Result<Ipv4Addr, Lost> {
-    let subnet = network.subnet6.ok_or(Lost::Receiver)?;
-    let head = Head::read(packet).ok_or(Lost::Malformed)?;
+pub fn source6(network: &Network, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
+    let subnet = network.subnet6.ok_or(DropReason::Receiver)?;
+    let head = IpHeader::read(packet).ok_or(DropReason::Malformed)?;
     match head.kind {
-        Kind::Ports { .. } | Kind::Ping | Kind::Notice | Kind::Rest => {}
-        Kind::Discovery | Kind::Other => return Err(Lost::Receiver),
+        PacketKind::Ports { .. } | PacketKind::Ping | PacketKind::Notice | PacketKind::Rest => {}
+        PacketKind::Discovery | PacketKind::Other => return Err(DropReason::Receiver),
     }
     match head.from {
-        IpAddr::V6(from) => subnet.whose(from).ok_or(Lost::Address),
-        IpAddr::V4(_) => Err(Lost::Malformed),
+        IpAddr::V6(from) => subnet.whose(from).ok_or(DropReason::Address),
+        IpAddr::V4(_) => Err(DropReason::Malformed),
     }
 }
 
 /// Whether a packet tells of neighbours and routers, or asks.
 pub fn is_discovery(packet: &[u8]) -> bool {
-    Head::read(packet).is_some_and(|head| head.kind == Kind::Discovery)
+    IpHeader::read(packet).is_some_and(|head| head.kind == PacketKind::Discovery)
 }
 
 /// The answer to a NIC's neighbour solicitation, as it goes back there.
@@ -49,25 +49,25 @@ pub fn answer6(
     network: &Network,
     packet: &[u8],
     mac_of: impl Fn(Ipv4Addr) -> Option<[u8; 6]>,
-) -> Result<Vec<u8>, Lost> {
-    let subnet = network.subnet6.ok_or(Lost::Receiver)?;
-    let head = Ipv6Packet::new_checked(packet).map_err(|_| Lost::Malformed)?;
+) -> Result<Vec<u8>, DropReason> {
+    let subnet = network.subnet6.ok_or(DropReason::Receiver)?;
+    let head = Ipv6Packet::new_checked(packet).map_err(|_| DropReason::Malformed)?;
     if (packet.get(NEXT), packet.get(KIND)) != (Some(&ICMPV6), Some(&SOLICITATION)) {
-        return Err(Lost::Receiver);
+        return Err(DropReason::Receiver);
     }
     let target = packet.get(TARGET..).and_then(|rest| rest.first_chunk::<16>());
-    let target = Ipv6Addr::from(*target.ok_or(Lost::Malformed)?);
+    let target = Ipv6Addr::from(*target.ok_or(DropReason::Malformed)?);
     if head.hop_limit() != HOP_LIMIT {
-        return Err(Lost::Malformed);
+        return Err(DropReason::Malformed);
     }
     // Also the search for another with its own address, which comes from `::`: there is none, and
     // no answer says so.
     let asker = head.src_addr();
     if subnet.whose(asker) != Some(nic.address) && !asker.is_unicast_link_local() {
-        return Err(Lost::Address);
+        return Err(DropReason::Address);
     }
     let wanted = subnet.whose(target).filter(|wanted| *wanted != nic.address);
-    let mac = EthernetAddress(wanted.and_then(mac_of).ok_or(Lost::Receiver)?);
+    let mac = EthernetAddress(wanted.and_then(mac_of).ok_or(DropReason::Receiver)?);
     let said = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert {
         flags: NdiscNeighborFlags::SOLICITED | NdiscNeighborFlags::OVERRIDE,
         target_addr: target,
@@ -133,11 +133,11 @@ mod tests {
             assert_eq!(message.payload(), [&[2, 1][..], &mac_of(address(7))].concat());
         }
         for (packet, lost) in [
-            (ask(of(2), of(8), SOLICITATION), Lost::Receiver),
-            (ask(of(2), of(2), SOLICITATION), Lost::Receiver),
-            (ask(of(3), of(7), SOLICITATION), Lost::Address),
-            (ask(Ipv6Addr::UNSPECIFIED, of(7), SOLICITATION), Lost::Address),
-            (ask(of(2), of(7), 136), Lost::Receiver),
+            (ask(of(2), of(8), SOLICITATION), DropReason::Receiver),
+            (ask(of(2), of(2), SOLICITATION), DropReason::Receiver),
+            (ask(of(3), of(7), SOLICITATION), DropReason::Address),
+            (ask(Ipv6Addr::UNSPECIFIED, of(7), SOLICITATION), DropReason::Address),
+            (ask(of(2), of(7), 136), DropReason::Receiver),
         ] {
             assert_eq!(answer(&packet), Err(lost));
         }
@@ -151,10 +151,10 @@ mod tests {
             source6(&network(), &packet)
         };
         assert_eq!(sent(of(2), 6), Ok(address(2)));
-        assert_eq!(sent("fe80::1".parse().unwrap(), 6), Err(Lost::Address));
-        assert_eq!(sent(of(2), 58), Err(Lost::Receiver));
+        assert_eq!(sent("fe80::1".parse().unwrap(), 6), Err(DropReason::Address));
+        assert_eq!(sent(of(2), 58), Err(DropReason::Receiver));
         // Options before the head of ICMP.
-        assert_eq!(sent(of(2), 60), Err(Lost::Receiver));
-        assert_eq!(source6(&told(1, None), &ask(of(2), of(7), 128)), Err(Lost::Receiver));
+        assert_eq!(sent(of(2), 60), Err(DropReason::Receiver));
+        assert_eq!(source6(&told(1, None), &ask(of(2), of(7), 128)), Err(DropReason::Receiver));
     }
 }

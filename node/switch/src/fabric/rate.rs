@@ -11,7 +11,7 @@ use std::time::Duration;
 const AHEAD: Duration = Duration::from_millis(20);
 
 /// The rate limiter of one NIC, in one direction.
-pub struct Bucket {
+pub struct NicRateLimiter {
     /// A second.
     bytes: u64,
     through: Duration,
@@ -19,12 +19,12 @@ pub struct Bucket {
 
 /// The rate limiters of a VM's NICs, in one direction.
 #[derive(Default)]
-pub struct Buckets(BTreeMap<u8, Bucket>);
+pub struct NicRateLimiters(BTreeMap<u8, NicRateLimiter>);
 
-impl Bucket {
+impl NicRateLimiter {
     /// `bytes` a second; 0 is no limit.
-    pub fn new(bytes: u64) -> Bucket {
-        Bucket { bytes, through: Duration::ZERO }
+    pub fn new(bytes: u64) -> NicRateLimiter {
+        NicRateLimiter { bytes, through: Duration::ZERO }
     }
 
     /// Counts a frame, and says how long to wait before the next.
@@ -39,16 +39,16 @@ impl Bucket {
     }
 }
 
-impl Buckets {
+impl NicRateLimiters {
     /// The same for the NIC `slot`, which has `bytes` a second from now on.
     pub fn pause(&mut self, slot: u8, bytes: u64, length: usize, now: Duration) -> Duration {
         if bytes == 0 {
             self.0.remove(&slot);
             return Duration::ZERO;
         }
-        let bucket = self.0.entry(slot).or_insert_with(|| Bucket::new(bytes));
+        let bucket = self.0.entry(slot).or_insert_with(|| NicRateLimiter::new(bytes));
         if bucket.bytes != bytes {
-            *bucket = Bucket::new(bytes);
+            *bucket = NicRateLimiter::new(bytes);
         }
         bucket.pause(length, now)
     }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     /// How long it takes to send so much, if each pause is kept and is `late` too long.
-    fn sending(mut bucket: Bucket, frames: u32, late: Duration) -> Duration {
+    fn sending(mut bucket: NicRateLimiter, frames: u32, late: Duration) -> Duration {
         let mut now = Duration::from_secs(7);
         for _ in 0..frames {
             let pause = bucket.pause(1000, now);
@@ -72,16 +72,16 @@ mod tests {
     fn a_nic_sends_as_much_as_it_may_also_if_timers_are_late() {
         for late in [0, 1, 10].map(Duration::from_millis) {
             // A megabyte at a megabyte a second.
-            let took = sending(Bucket::new(1_000_000), 1000, late);
+            let took = sending(NicRateLimiter::new(1_000_000), 1000, late);
             let expected = Duration::from_secs(1) - AHEAD;
             assert!((expected..=expected + late).contains(&took), "{took:?}");
         }
-        assert_eq!(sending(Bucket::new(0), 1000, Duration::ZERO), Duration::ZERO);
+        assert_eq!(sending(NicRateLimiter::new(0), 1000, Duration::ZERO), Duration::ZERO);
     }
 
     #[test]
     fn each_nic_has_its_own_and_a_new_limit_counts_at_once() {
-        let mut buckets = Buckets::default();
+        let mut buckets = NicRateLimiters::default();
         let now = Duration::from_secs(1);
         assert_eq!(buckets.pause(0, 1000, 1000, now), Duration::from_secs(1) - AHEAD);
         assert_eq!(buckets.pause(1, 0, 1000, now), Duration::ZERO);

@@ -1,9 +1,10 @@
 //! Each row of what becomes of a frame, and that none comes out where it must not.
 
 use super::*;
-use crate::state::Cable;
+use crate::state::NicSocketSpec;
 use berth_model::network::{
-    HostPort, Neighbour, Outer, PortTarget, Protocol, Rates, Subnet, Subnet6, Trust, mac_of,
+    ExternalNetwork, HostPort, Neighbour, PortTarget, Protocol, Rates, Subnet, Subnet6, Trust,
+    mac_of,
 };
 use berth_model::{ContainerId, EndpointId, HostId, Meta, Timestamp};
 use proptest::prelude::*;
@@ -41,8 +42,8 @@ pub fn nic(on: u8, last: u8, slot: u8) -> Nic {
     }
 }
 
-pub fn cable(nics: Vec<Nic>) -> Cable {
-    Cable { container: ContainerId::from_bytes([0; 32]), nics, dns: vec![], ports: vec![] }
+pub fn cable(nics: Vec<Nic>) -> NicSocketSpec {
+    NicSocketSpec { container: ContainerId::from_bytes([0; 32]), nics, dns: vec![], ports: vec![] }
 }
 
 fn neighbour(last: u8, at: u8) -> Neighbour {
@@ -99,11 +100,11 @@ fn to(last: u8) -> [u8; 6] {
     mac_of(address(last))
 }
 
-fn at(word: &str, slot: u8) -> Way {
-    Way::Cable { word: word.into(), slot }
+fn at(word: &str, slot: u8) -> FrameRoute {
+    FrameRoute::Cable { word: word.into(), slot }
 }
 
-fn check(cable: &str, frame: Vec<u8>, expected: Result<Vec<Way>, Lost>) {
+fn check(cable: &str, frame: Vec<u8>, expected: Result<Vec<FrameRoute>, DropReason>) {
     assert_eq!(fabric().forward_from_cable(cable, frame).map(|passage| passage.ways), expected);
 }
 
@@ -128,7 +129,7 @@ fn say(operation: ArpOperation, from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
 }
 
 /// As the directory has it.
-pub fn told(number: u8, outer: Option<Outer>) -> Network {
+pub fn told(number: u8, outer: Option<ExternalNetwork>) -> Network {
     Network {
         id: network(number),
         name: number.to_string(),
@@ -156,7 +157,7 @@ pub fn told(number: u8, outer: Option<Outer>) -> Network {
 
 /// Network 1 is the building's `lan`, and has number 7; network 2 is ours, with number 8.
 fn with_lan() -> Fabric {
-    let lan = Outer { uplink: "lan".into(), dhcp: false, dns: vec![] };
+    let lan = ExternalNetwork { uplink: "lan".into(), dhcp: false, dns: vec![] };
     let mut state = NetworkState::clone(fabric().state());
     let networks = [told(1, Some(lan)), told(2, None)];
     state.directory.networks = networks.map(|network| (network.id, network)).into();
@@ -165,24 +166,24 @@ fn with_lan() -> Fabric {
 
 #[test]
 fn what_comes_from_the_building_reaches_nics_that_are_there_and_nobody_else() {
-    let check = |uplink: &str, frame: Vec<u8>, expected: Result<Vec<Way>, Lost>| {
+    let check = |uplink: &str, frame: Vec<u8>, expected: Result<Vec<FrameRoute>, DropReason>| {
         let passed = with_lan().forward_from_uplink(uplink, frame).map(|passage| passage.ways);
         assert_eq!(passed, expected);
     };
     check("lan", frame(77, to(4)), Ok(vec![at("b", 0)]));
     check("lan", frame(77, BROADCAST), Ok(vec![at("a", 0), at("b", 0), at("c", 2)]));
-    check("lan", frame(77, to(3)), Err(Lost::Receiver));
-    check("lan", tagged(&frame(77, to(4)), 1), Err(Lost::Tag));
-    check("dmz", frame(77, to(4)), Err(Lost::Receiver));
-    check("lan", framed(&ipv4(address(77), address(4)), GATEWAY_MAC, to(4)), Err(Lost::Mac));
+    check("lan", frame(77, to(3)), Err(DropReason::Receiver));
+    check("lan", tagged(&frame(77, to(4)), 1), Err(DropReason::Tag));
+    check("dmz", frame(77, to(4)), Err(DropReason::Receiver));
+    check("lan", framed(&ipv4(address(77), address(4)), GATEWAY_MAC, to(4)), Err(DropReason::Mac));
 }
 
 #[test]
 fn what_goes_to_the_building_reaches_nics_here_or_the_uplink_and_no_other_host() {
-    let check = |frame: Vec<u8>, expected: Result<Vec<Way>, Lost>| {
+    let check = |frame: Vec<u8>, expected: Result<Vec<FrameRoute>, DropReason>| {
         assert_eq!(with_lan().forward_from_cable("a", frame).map(|passage| passage.ways), expected);
     };
-    let lan = || Way::Uplink("lan".into());
+    let lan = || FrameRoute::Uplink("lan".into());
     check(frame(2, to(4)), Ok(vec![at("b", 0)]));
     // A container VM at another host, and a station of the building.
     for last in [6, 77] {
@@ -193,11 +194,11 @@ fn what_goes_to_the_building_reaches_nics_here_or_the_uplink_and_no_other_host()
     check(ask(address(2), address(4)), Ok(vec![at("b", 0), at("c", 2), lan()]));
     let answer = say(ArpOperation::Reply, address(2), address(77));
     check(answer, Ok(vec![at("b", 0), at("c", 2), lan()]));
-    check(ask(address(4), address(77)), Err(Lost::Address));
-    check(framed(&ipv4(address(4), address(77)), to(2), to(77)), Err(Lost::Address));
-    check(frame(2, GATEWAY_MAC), Err(Lost::Receiver));
+    check(ask(address(4), address(77)), Err(DropReason::Address));
+    check(framed(&ipv4(address(4), address(77)), to(2), to(77)), Err(DropReason::Address));
+    check(frame(2, GATEWAY_MAC), Err(DropReason::Receiver));
     let passed = with_lan().forward_from_host(&host(2), [1; 16], frame(6, to(4)));
-    assert_eq!(passed.err(), Some(Lost::Receiver));
+    assert_eq!(passed.err(), Some(DropReason::Receiver));
 }
 
 #[test]
@@ -218,10 +219,10 @@ fn packets_of_ipv6_go_where_those_of_ipv4_go_if_the_network_has_it() {
         passed.map(|passage| passage.ways)
     };
     assert_eq!(sent(2, to(4)), Ok(vec![at("b", 0)]));
-    assert_eq!(sent(2, to(7)), Ok(vec![Way::Host(host(2))]));
-    assert_eq!(sent(2, GATEWAY_MAC), Ok(vec![Way::Gateway]));
-    assert_eq!(sent(4, to(5)), Err(Lost::Address));
-    assert_eq!(sent(2, [0x33, 0x33, 0, 0, 0, 1]), Err(Lost::Receiver));
+    assert_eq!(sent(2, to(7)), Ok(vec![FrameRoute::Host(host(2))]));
+    assert_eq!(sent(2, GATEWAY_MAC), Ok(vec![FrameRoute::Gateway]));
+    assert_eq!(sent(4, to(5)), Err(DropReason::Address));
+    assert_eq!(sent(2, [0x33, 0x33, 0, 0, 0, 1]), Err(DropReason::Receiver));
     assert_eq!(fabric.sender(network(1), &packet(7, 17)), Ok(address(7)));
     let heard = |from: u8, sender: [u8; 6]| {
         let passed =
@@ -229,7 +230,7 @@ fn packets_of_ipv6_go_where_those_of_ipv4_go_if_the_network_has_it() {
         passed.map(|passage| passage.ways)
     };
     assert_eq!(heard(6, to(6)), Ok(vec![at("b", 0)]));
-    assert_eq!(heard(7, to(6)), Err(Lost::Address));
+    assert_eq!(heard(7, to(6)), Err(DropReason::Address));
     assert_eq!(heard(99, GATEWAY_MAC), Ok(vec![at("b", 0)]));
 }
 
@@ -242,7 +243,7 @@ fn notes_of_gateways_are_heard_where_the_network_has_somebody() {
     assert_eq!(fabric.note(0x88b5, [9; 16], &note), None);
     note[6..12].copy_from_slice(&to(6));
     assert_eq!(fabric.note(0x88b5, [1; 16], &note), None, "only gateways write them");
-    assert_eq!(fabric.forward_from_host(&host(2), [1; 16], note).err(), Some(Lost::Receiver));
+    assert_eq!(fabric.forward_from_host(&host(2), [1; 16], note).err(), Some(DropReason::Receiver));
 }
 
 #[test]
@@ -264,35 +265,35 @@ fn a_machine_is_found_by_its_first_network_and_the_nic_that_speaks() {
 fn unicast_reaches_a_cable_a_host_or_the_gateway() {
     check("a", frame(2, to(4)), Ok(vec![at("b", 0)]));
     check("a", frame(2, to(5)), Ok(vec![at("c", 2)]));
-    check("a", frame(2, to(7)), Ok(vec![Way::Host(host(2))]));
-    check("a", frame(2, GATEWAY_MAC), Ok(vec![Way::Gateway]));
-    check("a", tagged(&frame(3, GATEWAY_MAC), 1), Ok(vec![Way::Gateway]));
+    check("a", frame(2, to(7)), Ok(vec![FrameRoute::Host(host(2))]));
+    check("a", frame(2, GATEWAY_MAC), Ok(vec![FrameRoute::Gateway]));
+    check("a", tagged(&frame(3, GATEWAY_MAC), 1), Ok(vec![FrameRoute::Gateway]));
 }
 
 #[test]
 fn a_broadcast_reaches_each_other_nic_and_each_host_once() {
-    let hosts = [Way::Host(host(2)), Way::Host(host(3))];
+    let hosts = [FrameRoute::Host(host(2)), FrameRoute::Host(host(3))];
     let all = [vec![at("b", 0), at("c", 2)], hosts.to_vec()].concat();
     check("a", frame(2, BROADCAST), Ok(all));
-    check("a", tagged(&frame(3, BROADCAST), 1), Err(Lost::Receiver));
+    check("a", tagged(&frame(3, BROADCAST), 1), Err(DropReason::Receiver));
 }
 
 #[test]
 fn who_is_not_there_gets_nothing() {
-    check("a", frame(2, to(77)), Err(Lost::Receiver));
-    check("a", frame(2, to(2)), Err(Lost::Receiver));
-    check("a", tagged(&frame(3, to(4)), 1), Err(Lost::Receiver));
+    check("a", frame(2, to(77)), Err(DropReason::Receiver));
+    check("a", frame(2, to(2)), Err(DropReason::Receiver));
+    check("a", tagged(&frame(3, to(4)), 1), Err(DropReason::Receiver));
 }
 
 #[test]
 fn senders_have_their_own_tag_mac_and_address() {
-    check("z", frame(2, to(4)), Err(Lost::Unplugged));
-    check("a", tagged(&frame(2, to(4)), 3), Err(Lost::Tag));
-    check("c", frame(5, to(4)), Err(Lost::Tag));
-    check("a", frame(4, to(5)), Err(Lost::Mac));
+    check("z", frame(2, to(4)), Err(DropReason::Unplugged));
+    check("a", tagged(&frame(2, to(4)), 3), Err(DropReason::Tag));
+    check("c", frame(5, to(4)), Err(DropReason::Tag));
+    check("a", frame(4, to(5)), Err(DropReason::Mac));
     let lie = framed(&ipv4(address(4), address(5)), to(2), to(5));
-    check("a", lie, Err(Lost::Address));
-    check("a", vec![0; 13], Err(Lost::Malformed));
+    check("a", lie, Err(DropReason::Address));
+    check("a", vec![0; 13], Err(DropReason::Malformed));
 }
 
 #[test]
@@ -300,7 +301,7 @@ fn neither_ipv4_nor_arp_goes_nowhere() {
     for receiver in [to(4), BROADCAST] {
         let mut other = frame(2, receiver);
         other[12..14].copy_from_slice(&[0x86, 0xdd]);
-        check("a", other, Err(Lost::Receiver));
+        check("a", other, Err(DropReason::Receiver));
     }
 }
 
@@ -308,14 +309,14 @@ fn neither_ipv4_nor_arp_goes_nowhere() {
 fn arp_is_answered_here() {
     let answered = fabric().forward_from_cable("a", ask(address(2), address(8))).unwrap();
     assert!(!answered.is_for_all());
-    let [Way::Back(answer)] = answered.ways.as_slice() else { panic!("{answered:?}") };
+    let [FrameRoute::Back(answer)] = answered.ways.as_slice() else { panic!("{answered:?}") };
     let packet = ArpPacket::new_checked(&answer[14..]).unwrap();
     assert_eq!(packet.operation(), ArpOperation::Reply);
     assert_eq!(packet.source_hardware_addr(), to(8));
-    check("a", ask(address(2), address(77)), Err(Lost::Receiver));
-    check("a", ask(address(2), address(2)), Err(Lost::Receiver));
-    check("a", ask(address(4), address(8)), Err(Lost::Address));
-    check("a", ask(Ipv4Addr::UNSPECIFIED, address(2)), Err(Lost::Address));
+    check("a", ask(address(2), address(77)), Err(DropReason::Receiver));
+    check("a", ask(address(2), address(2)), Err(DropReason::Receiver));
+    check("a", ask(address(4), address(8)), Err(DropReason::Address));
+    check("a", ask(Ipv4Addr::UNSPECIFIED, address(2)), Err(DropReason::Address));
 }
 
 #[test]
@@ -326,22 +327,22 @@ fn hosts_speak_only_for_who_is_there() {
     };
     check(2, 1, frame(6, to(4)), Ok(vec![at("b", 0)]));
     check(2, 1, frame(6, BROADCAST), Ok(vec![at("a", 0), at("b", 0), at("c", 2)]));
-    check(2, 1, frame(6, GATEWAY_MAC), Ok(vec![Way::Gateway]));
-    check(2, 3, frame(9, GATEWAY_MAC), Ok(vec![Way::Gateway]));
+    check(2, 1, frame(6, GATEWAY_MAC), Ok(vec![FrameRoute::Gateway]));
+    check(2, 3, frame(9, GATEWAY_MAC), Ok(vec![FrameRoute::Gateway]));
     check(3, 1, framed(&ipv4(address(200), address(4)), GATEWAY_MAC, to(4)), Ok(vec![at("b", 0)]));
-    check(3, 1, frame(6, to(4)), Err(Lost::Mac));
-    check(2, 1, frame(4, to(5)), Err(Lost::Mac));
-    check(2, 1, framed(&ipv4(address(7), address(4)), to(6), to(4)), Err(Lost::Address));
-    check(2, 1, frame(6, to(8)), Err(Lost::Receiver));
-    check(2, 9, frame(6, to(4)), Err(Lost::Receiver));
+    check(3, 1, frame(6, to(4)), Err(DropReason::Mac));
+    check(2, 1, frame(4, to(5)), Err(DropReason::Mac));
+    check(2, 1, framed(&ipv4(address(7), address(4)), to(6), to(4)), Err(DropReason::Address));
+    check(2, 1, frame(6, to(8)), Err(DropReason::Receiver));
+    check(2, 9, frame(6, to(4)), Err(DropReason::Receiver));
 }
 
 #[test]
 fn ways_lead_to_cables_then_neighbours_then_targets_of_ports() {
     let fabric = fabric();
     assert_eq!(fabric.way_to(network(1), address(2)), Some((at("a", 0), to(2))));
-    assert_eq!(fabric.way_to(network(1), address(8)), Some((Way::Host(host(3)), to(8))));
-    assert_eq!(fabric.way_to(network(3), address(9)), Some((Way::Host(host(2)), to(9))));
+    assert_eq!(fabric.way_to(network(1), address(8)), Some((FrameRoute::Host(host(3)), to(8))));
+    assert_eq!(fabric.way_to(network(3), address(9)), Some((FrameRoute::Host(host(2)), to(9))));
     assert_eq!(fabric.way_to(network(2), address(4)), None);
 }
 
@@ -390,11 +391,11 @@ proptest! {
         let cables = &fabric.state().cables;
         let mine = cables[&word].nics.iter().find(|nic| nic.slot == slot).unwrap();
         prop_assert_eq!(mine.network, passage.network);
-        let ways: BTreeSet<&Way> = passage.ways.iter().collect();
+        let ways: BTreeSet<&FrameRoute> = passage.ways.iter().collect();
         prop_assert_eq!(ways.len(), passage.ways.len(), "never twice");
         for way in ways {
-            let Way::Cable { word: other, slot } = way else {
-                prop_assert_eq!((way, receiver), (&Way::Gateway, GATEWAY_MAC));
+            let FrameRoute::Cable { word: other, slot } = way else {
+                prop_assert_eq!((way, receiver), (&FrameRoute::Gateway, GATEWAY_MAC));
                 continue;
             };
             prop_assert_ne!(other, &word);

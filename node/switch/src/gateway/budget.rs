@@ -6,7 +6,7 @@
 //!
 //! A flow is not refused while memory remains. It gets smaller buffers and runs slower instead.
 
-use super::packets::Kind;
+use super::packets::FlowProtocol;
 use berth_model::NetworkId;
 use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const EACH: usize = 4 << 10;
 const FILES_MAX: u64 = 1 << 20;
 
 pub struct Budget {
-    accounts: Mutex<BTreeMap<Payer, Weak<Account>>>,
+    accounts: Mutex<BTreeMap<BudgetOwner, Weak<Account>>>,
     /// Each conversation may need one.
     files: Arc<Semaphore>,
     files_each: usize,
@@ -32,7 +32,7 @@ pub struct Budget {
 
 /// The account that a flow is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Payer {
+pub enum BudgetOwner {
     /// A machine here, by the word of its cable.
     Cable(String),
     /// One of another host, to which a published port leads.
@@ -48,14 +48,14 @@ pub struct Account {
 }
 
 /// A part of a budget, returned on drop.
-pub type Share = OwnedSemaphorePermit;
+pub type BudgetPermit = OwnedSemaphorePermit;
 
 /// The resources granted to one flow.
-pub struct Room {
+pub struct FlowAllowance {
     /// Bytes that the guest said and the far end has not taken yet.
     pub from_guest: usize,
     pub to_guest: usize,
-    _shares: [Share; 3],
+    _shares: [BudgetPermit; 3],
 }
 
 impl Budget {
@@ -71,7 +71,7 @@ impl Budget {
         Budget { accounts, files: Arc::new(Semaphore::new(files)), files_each: files / 4 }
     }
 
-    pub fn account(&self, payer: Payer) -> Arc<Account> {
+    pub fn account(&self, payer: BudgetOwner) -> Arc<Account> {
         let mut accounts = self.lock();
         if let Some(known) = accounts.get(&payer).and_then(Weak::upgrade) {
             return known;
@@ -91,28 +91,28 @@ impl Budget {
         self.lock().retain(|_, account| account.strong_count() > 0);
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Payer, Weak<Account>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<BudgetOwner, Weak<Account>>> {
         self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Account {
     /// For one more conversation; `None` if there is nothing left.
-    pub fn open(&self, kind: Kind) -> Option<Room> {
+    pub fn open(&self, kind: FlowProtocol) -> Option<FlowAllowance> {
         let (from_guest, to_guest) = match kind {
-            Kind::Tcp => buffers(self.buffers.available_permits()),
-            Kind::Udp | Kind::Echo => (0, 0),
+            FlowProtocol::Tcp => buffers(self.buffers.available_permits()),
+            FlowProtocol::Udp | FlowProtocol::Echo => (0, 0),
         };
         let shares = [
             take(&self.buffers, EACH + from_guest + to_guest)?,
             take(&self.files, 1)?,
             take(&self.files_of_all, 1)?,
         ];
-        Some(Room { from_guest, to_guest, _shares: shares })
+        Some(FlowAllowance { from_guest, to_guest, _shares: shares })
     }
 
     /// For a packet that waits.
-    pub fn hold(&self, length: usize) -> Option<Share> {
+    pub fn hold(&self, length: usize) -> Option<BudgetPermit> {
         take(&self.waiting, length)
     }
 }
@@ -129,7 +129,7 @@ fn buffers(left: usize) -> (usize, usize) {
     }
 }
 
-fn take(from: &Arc<Semaphore>, count: usize) -> Option<Share> {
+fn take(from: &Arc<Semaphore>, count: usize) -> Option<BudgetPermit> {
     Arc::clone(from).try_acquire_many_owned(u32::try_from(count).ok()?).ok()
 }
 
@@ -137,32 +137,34 @@ fn take(from: &Arc<Semaphore>, count: usize) -> Option<Share> {
 mod tests {
     use super::*;
 
-    fn payer(word: &str) -> Payer {
-        Payer::Cable(word.to_owned())
+    fn payer(word: &str) -> BudgetOwner {
+        BudgetOwner::Cable(word.to_owned())
     }
 
     #[test]
     fn a_machine_has_many_connections_and_not_more_memory_than_its_own() {
         let budget = Budget::with_files(FILES_MAX);
         let greedy = budget.account(payer("greedy"));
-        let rooms: Vec<Room> = std::iter::from_fn(|| greedy.open(Kind::Tcp)).collect();
+        let rooms: Vec<FlowAllowance> =
+            std::iter::from_fn(|| greedy.open(FlowProtocol::Tcp)).collect();
         assert!(rooms.len() > 1024, "{}", rooms.len());
         let bytes: usize = rooms.iter().map(|room| room.from_guest + room.to_guest).sum();
         assert!(bytes <= BUFFERS_MAX, "{bytes}");
         assert!(rooms[0].from_guest > rooms[1024].from_guest);
-        let rest: Vec<Room> = std::iter::from_fn(|| greedy.open(Kind::Udp)).collect();
-        assert!(budget.account(payer("greedy")).open(Kind::Udp).is_none());
-        assert!(budget.account(payer("other")).open(Kind::Tcp).is_some());
+        let rest: Vec<FlowAllowance> =
+            std::iter::from_fn(|| greedy.open(FlowProtocol::Udp)).collect();
+        assert!(budget.account(payer("greedy")).open(FlowProtocol::Udp).is_none());
+        assert!(budget.account(payer("other")).open(FlowProtocol::Tcp).is_some());
         drop((rooms, rest));
-        assert_eq!(greedy.open(Kind::Tcp).unwrap().from_guest, 256 << 10);
+        assert_eq!(greedy.open(FlowProtocol::Tcp).unwrap().from_guest, 256 << 10);
     }
 
     #[test]
     fn files_are_left_for_others_and_for_listeners() {
         let budget = Budget::with_files(1024);
         let machines = ["a", "b", "c", "d", "e"].map(|word| budget.account(payer(word)));
-        let open = |account: &Arc<Account>| -> Vec<Room> {
-            std::iter::from_fn(|| account.open(Kind::Udp)).collect()
+        let open = |account: &Arc<Account>| -> Vec<FlowAllowance> {
+            std::iter::from_fn(|| account.open(FlowProtocol::Udp)).collect()
         };
         let rooms = machines.each_ref().map(open);
         assert_eq!(rooms.map(|rooms| rooms.len()), [192, 192, 192, 192, 0]);
@@ -172,7 +174,7 @@ mod tests {
     fn packets_that_wait_are_counted_until_somebody_looks() {
         let budget = Budget::with_files(1024);
         let account = budget.account(payer("a"));
-        let held: Vec<Share> = std::iter::from_fn(|| account.hold(1400)).collect();
+        let held: Vec<BudgetPermit> = std::iter::from_fn(|| account.hold(1400)).collect();
         assert_eq!(held.len(), WAITING_MAX / 1400);
         drop(held);
         assert!(account.hold(1400).is_some());

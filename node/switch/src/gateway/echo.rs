@@ -3,7 +3,7 @@
 //! No privileges are needed. Pings to the outside are dropped if `net.ipv4.ping_group_range` does
 //! not allow them.
 
-use super::flows::Conversation;
+use super::flows::FlowHandle;
 use super::packets::{self, Flow};
 use super::udp;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
@@ -22,7 +22,7 @@ pub fn answer(flow: &Flow, packet: &[u8]) -> Option<Vec<u8>> {
     reply(flow, packets::content(packet)?)
 }
 
-pub async fn serve(conversation: Conversation) {
+pub async fn serve(conversation: FlowHandle) {
     if let Ok(socket) = connect(conversation.flow.remote.ip()).await {
         udp::exchange(conversation, &socket, packets::content, reply).await;
     }

@@ -7,11 +7,11 @@
 //! - When a guest migrates, its flows are returned to the caller, which announces them to the new
 //!   host.
 
-use super::budget::{Account, Budget, Payer, Room, Share};
+use super::budget::{Account, Budget, BudgetOwner, BudgetPermit, FlowAllowance};
 use super::fragments;
-use super::packets::{Flow, Kind};
-use crate::fabric::{Fabric, Way};
-use crate::wires::Wires;
+use super::packets::{Flow, FlowProtocol};
+use crate::datapath::Datapath;
+use crate::fabric::{Fabric, FrameRoute};
 use berth_model::NetworkId;
 use berth_model::network::SwitchAddress;
 use std::collections::BTreeMap;
@@ -27,57 +27,57 @@ const PAIRS_MAX: usize = 1024;
 const WAITING_MAX: usize = 256;
 
 /// A guest's address and protocol.
-type Holder = (Kind, NetworkId, Ipv4Addr);
+type FlowOwner = (FlowProtocol, NetworkId, Ipv4Addr);
 /// The guest's endpoint and the remote endpoint.
-type Ends = (SocketAddr, SocketAddr);
+type FlowEnds = (SocketAddr, SocketAddr);
 
 pub struct Flows {
-    wires: Arc<Wires>,
+    wires: Arc<Datapath>,
     budget: Budget,
-    open: Mutex<BTreeMap<Holder, Guest>>,
+    open: Mutex<BTreeMap<FlowOwner, GuestFlows>>,
 }
 
 /// The flows of one guest.
-struct Guest {
+struct GuestFlows {
     /// Its host, if that is another.
     at: Option<SwitchAddress>,
-    flows: BTreeMap<Ends, Open>,
+    flows: BTreeMap<FlowEnds, OpenFlow>,
 }
 
 /// The table entry of an open flow.
-struct Open {
-    packets: mpsc::Sender<Waiting>,
+struct OpenFlow {
+    packets: mpsc::Sender<QueuedPacket>,
     account: Arc<Account>,
     used: Instant,
 }
 
 /// A packet queued for its flow's handler.
-struct Waiting {
+struct QueuedPacket {
     packet: Vec<u8>,
-    _share: Share,
+    _share: BudgetPermit,
 }
 
 /// The gateway's end of a flow. Dropping it closes the flow.
-pub struct Conversation {
+pub struct FlowHandle {
     pub flow: Flow,
-    pub room: Room,
+    pub room: FlowAllowance,
     flows: Arc<Flows>,
-    packets: mpsc::Receiver<Waiting>,
+    packets: mpsc::Receiver<QueuedPacket>,
 }
 
 impl Flows {
-    pub fn new(wires: Arc<Wires>) -> Arc<Flows> {
+    pub fn new(wires: Arc<Datapath>) -> Arc<Flows> {
         Arc::new(Flows { wires, budget: Budget::new(), open: Mutex::default() })
     }
 
-    pub fn wires(&self) -> &Arc<Wires> {
+    pub fn wires(&self) -> &Arc<Datapath> {
         &self.wires
     }
 
     /// Gives a guest's packet to whoever has its flow; `false` if nobody does.
     pub fn hand(&self, flow: &Flow, packet: &[u8]) -> bool {
         let mut open = self.lock();
-        let of_guest = open.get_mut(&holder(flow));
+        let of_guest = open.get_mut(&flow_owner(flow));
         let Some(found) = of_guest.and_then(|guest| guest.flows.get_mut(&ends(flow))) else {
             return false;
         };
@@ -87,24 +87,25 @@ impl Flows {
         }
         // What finds no room is lost, and whoever minds sends it again.
         if let Some(share) = found.account.hold(packet.len()) {
-            let _lost = found.packets.try_send(Waiting { packet: packet.to_vec(), _share: share });
+            let _lost =
+                found.packets.try_send(QueuedPacket { packet: packet.to_vec(), _share: share });
         }
         true
     }
 
     /// `None`: somebody has the flow, or the machine has nothing left for one more. Of other kinds
     /// than TCP the least used one gives way.
-    pub fn open(self: &Arc<Self>, flow: Flow) -> Option<Conversation> {
+    pub fn open(self: &Arc<Self>, flow: Flow) -> Option<FlowHandle> {
         let way = self.wires.fabric().way_to(flow.network, flow.holder()).map(|(way, _)| way);
-        let account = self.budget.account(payer(&flow, way.as_ref()));
+        let account = self.budget.account(budget_owner(&flow, way.as_ref()));
         let mut open = self.lock();
-        let new = || Guest { at: host(way.as_ref()), flows: BTreeMap::new() };
-        let guest = open.entry(holder(&flow)).or_insert_with(new);
+        let new = || GuestFlows { at: host(way.as_ref()), flows: BTreeMap::new() };
+        let guest = open.entry(flow_owner(&flow)).or_insert_with(new);
         if guest.flows.contains_key(&ends(&flow)) {
             return None;
         }
         let room = account.open(flow.kind);
-        if flow.kind != Kind::Tcp && (room.is_none() || guest.flows.len() >= PAIRS_MAX) {
+        if flow.kind != FlowProtocol::Tcp && (room.is_none() || guest.flows.len() >= PAIRS_MAX) {
             let least = guest.flows.iter().min_by_key(|(_, open)| open.used);
             if let Some(least) = least.map(|(ends, _)| *ends) {
                 guest.flows.remove(&least);
@@ -112,14 +113,16 @@ impl Flows {
         }
         let Some(room) = room else {
             if guest.flows.is_empty() {
-                open.remove(&holder(&flow));
+                open.remove(&flow_owner(&flow));
             }
             return None;
         };
         let (sender, packets) = mpsc::channel(WAITING_MAX);
-        guest.flows.insert(ends(&flow), Open { packets: sender, account, used: Instant::now() });
+        guest
+            .flows
+            .insert(ends(&flow), OpenFlow { packets: sender, account, used: Instant::now() });
         self.wires.connections.fetch_add(1, Ordering::Relaxed);
-        Some(Conversation { flow, room, flows: Arc::clone(self), packets })
+        Some(FlowHandle { flow, room, flows: Arc::clone(self), packets })
     }
 
     /// To the guest, also what is longer than a frame.
@@ -132,7 +135,7 @@ impl Flows {
 
     /// Ends one that another host's gateway has from now on.
     pub fn leave(&self, flow: &Flow) {
-        if let Some(guest) = self.lock().get_mut(&holder(flow)) {
+        if let Some(guest) = self.lock().get_mut(&flow_owner(flow)) {
             guest.flows.remove(&ends(flow));
         }
     }
@@ -158,12 +161,12 @@ impl Flows {
         moved
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Holder, Guest>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<FlowOwner, GuestFlows>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Conversation {
+impl FlowHandle {
     /// The guest's next packet; `None` if the conversation is to end.
     pub async fn hear(&mut self) -> Option<Vec<u8>> {
         self.packets.recv().await.map(|waiting| waiting.packet)
@@ -183,12 +186,12 @@ impl Conversation {
     }
 }
 
-impl Drop for Conversation {
+impl Drop for FlowHandle {
     fn drop(&mut self) {
         self.packets.close();
         self.flows.wires.connections.fetch_sub(1, Ordering::Relaxed);
         let mut open = self.flows.lock();
-        let holder = holder(&self.flow);
+        let holder = flow_owner(&self.flow);
         let Some(guest) = open.get_mut(&holder) else { return };
         // Another may have the same ends by now, if this one had to give way.
         if guest.flows.get(&ends(&self.flow)).is_some_and(|open| open.packets.is_closed()) {
@@ -200,27 +203,31 @@ impl Drop for Conversation {
     }
 }
 
-fn holder(flow: &Flow) -> Holder {
+fn flow_owner(flow: &Flow) -> FlowOwner {
     (flow.kind, flow.network, flow.holder())
 }
 
-fn ends(flow: &Flow) -> Ends {
+fn ends(flow: &Flow) -> FlowEnds {
     (flow.guest, flow.remote)
 }
 
 /// The host that a way leads to, if it is another.
-fn host(way: Option<&Way>) -> Option<SwitchAddress> {
+fn host(way: Option<&FrameRoute>) -> Option<SwitchAddress> {
     match way? {
-        Way::Host(host) => Some(*host),
-        Way::Cable { .. } | Way::Gateway | Way::Back(_) | Way::Uplink(_) => None,
+        FrameRoute::Host(host) => Some(*host),
+        FrameRoute::Cable { .. }
+        | FrameRoute::Gateway
+        | FrameRoute::Back(_)
+        | FrameRoute::Uplink(_) => None,
     }
 }
 
-fn payer(flow: &Flow, way: Option<&Way>) -> Payer {
+fn budget_owner(flow: &Flow, way: Option<&FrameRoute>) -> BudgetOwner {
     match way {
-        Some(Way::Cable { word, .. }) => Payer::Cable(word.clone()),
-        Some(Way::Host(_) | Way::Gateway | Way::Back(_) | Way::Uplink(_)) | None => {
-            Payer::Elsewhere(flow.network, flow.holder())
-        }
+        Some(FrameRoute::Cable { word, .. }) => BudgetOwner::Cable(word.clone()),
+        Some(
+            FrameRoute::Host(_) | FrameRoute::Gateway | FrameRoute::Back(_) | FrameRoute::Uplink(_),
+        )
+        | None => BudgetOwner::Elsewhere(flow.network, flow.holder()),
     }
 }

@@ -7,7 +7,7 @@
 //! IPv6 fragments are dropped and counted.
 
 use super::packets::PACKET_MAX;
-use crate::fabric::{Fabric, Lost};
+use crate::fabric::{DropReason, Fabric};
 use berth_model::NetworkId;
 use berth_model::network::MTU;
 use smoltcp::wire::{IPV4_HEADER_LEN, IpProtocol, Ipv4Packet};
@@ -19,17 +19,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// As long as Linux waits for the rest.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of one guest: a packet of full length, and what it costs to keep its parts.
 const BYTES_MAX: usize = PACKET_MAX + (8 << 10);
 /// Next header of IPv6 packets that are parts.
 const PART_OF_IPV6: u8 = 44;
 
 #[derive(Default)]
-pub struct Fragments(Mutex<BTreeMap<(NetworkId, Ipv4Addr), Vec<Parts>>>);
+pub struct Fragments(Mutex<BTreeMap<(NetworkId, Ipv4Addr), Vec<Reassembly>>>);
 
 /// The fragments of one packet received so far.
-struct Parts {
+struct Reassembly {
     of: (Ipv4Addr, IpProtocol, u16),
     since: Instant,
     /// The first one's.
@@ -46,10 +46,14 @@ impl Fragments {
         &self,
         network: NetworkId,
         packet: &'a [u8],
-    ) -> Result<Option<Cow<'a, [u8]>>, Lost> {
+    ) -> Result<Option<Cow<'a, [u8]>>, DropReason> {
         if packet.first().is_some_and(|first| first >> 4 == 6) {
             let is_part = packet.get(6) == Some(&PART_OF_IPV6);
-            return if is_part { Err(Lost::Fragment) } else { Ok(Some(Cow::Borrowed(packet))) };
+            return if is_part {
+                Err(DropReason::Fragment)
+            } else {
+                Ok(Some(Cow::Borrowed(packet)))
+            };
         }
         let head = opened(packet)?;
         if !head.more_frags() && head.frag_offset() == 0 {
@@ -60,19 +64,19 @@ impl Fragments {
         let of_guest = known.entry(from).or_default();
         let now = Instant::now();
         let before = of_guest.len();
-        of_guest.retain(|parts| now - parts.since < PATIENCE);
+        of_guest.retain(|parts| now - parts.since < REASSEMBLY_TIMEOUT);
         let mut is_lost = of_guest.len() < before;
         let of = (head.dst_addr(), head.next_header(), head.ident());
         let mut parts = match of_guest.iter().position(|parts| parts.of == of) {
             Some(place) => of_guest.remove(place),
-            None => Parts::new(of, now),
+            None => Reassembly::new(of, now),
         };
         parts.add(packet, &head);
         let whole = parts.whole();
         if whole.is_none() {
             of_guest.push(parts);
             // The oldest make room.
-            while of_guest.iter().map(Parts::bytes).sum::<usize>() > BYTES_MAX {
+            while of_guest.iter().map(Reassembly::bytes).sum::<usize>() > BYTES_MAX {
                 of_guest.remove(0);
                 is_lost = true;
             }
@@ -82,7 +86,7 @@ impl Fragments {
         }
         match whole {
             Some(whole) => Ok(Some(Cow::Owned(whole))),
-            None if is_lost => Err(Lost::Fragment),
+            None if is_lost => Err(DropReason::Fragment),
             None => Ok(None),
         }
     }
@@ -92,14 +96,14 @@ impl Fragments {
         self.lock().retain(|(network, guest), _| fabric.way_to(*network, *guest).is_some());
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(NetworkId, Ipv4Addr), Vec<Parts>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(NetworkId, Ipv4Addr), Vec<Reassembly>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Parts {
-    fn new(of: (Ipv4Addr, IpProtocol, u16), since: Instant) -> Parts {
-        Parts { of, since, head: None, contents: BTreeMap::new(), length: None }
+impl Reassembly {
+    fn new(of: (Ipv4Addr, IpProtocol, u16), since: Instant) -> Reassembly {
+        Reassembly { of, since, head: None, contents: BTreeMap::new(), length: None }
     }
 
     fn add(&mut self, packet: &[u8], head: &Ipv4Packet<&[u8]>) {
@@ -141,20 +145,20 @@ impl Parts {
 }
 
 /// Its head is as long as one must be, so it can be written to.
-fn opened(packet: &[u8]) -> Result<Ipv4Packet<&[u8]>, Lost> {
+fn opened(packet: &[u8]) -> Result<Ipv4Packet<&[u8]>, DropReason> {
     let opened = Ipv4Packet::new_checked(packet).ok();
     let sound = opened.filter(|it| usize::from(it.header_len()) >= IPV4_HEADER_LEN);
-    sound.ok_or(Lost::Malformed)
+    sound.ok_or(DropReason::Malformed)
 }
 
 /// Says a packet in as many parts as it needs.
-pub fn cut(packet: &[u8], mut say: impl FnMut(&[u8])) -> Result<(), Lost> {
+pub fn cut(packet: &[u8], mut say: impl FnMut(&[u8])) -> Result<(), DropReason> {
     if packet.len() <= usize::from(MTU) {
         say(packet);
         return Ok(());
     }
     if packet[0] >> 4 != 4 {
-        return Err(Lost::Fragment);
+        return Err(DropReason::Fragment);
     }
     let whole = opened(packet)?;
     let (head, content) = (&packet[..usize::from(whole.header_len())], whole.payload());
@@ -164,13 +168,13 @@ pub fn cut(packet: &[u8], mut say: impl FnMut(&[u8])) -> Result<(), Lost> {
     for (place, content) in content.chunks(room).enumerate() {
         let begin = place * room;
         let mut part = [head, content].concat();
-        let length = u16::try_from(part.len()).map_err(|_| Lost::Malformed)?;
+        let length = u16::try_from(part.len()).map_err(|_| DropReason::Malformed)?;
         let mut head = Ipv4Packet::new_unchecked(part.as_mut_slice());
         head.set_total_len(length);
         head.set_ident(number);
         head.clear_flags();
         head.set_more_frags(begin + content.len() < whole.payload().len());
-        head.set_frag_offset(u16::try_from(begin).map_err(|_| Lost::Malformed)?);
+        head.set_frag_offset(u16::try_from(begin).map_err(|_| DropReason::Malformed)?);
         head.fill_checksum();
         say(&part);
     }
@@ -179,7 +183,7 @@ pub fn cut(packet: &[u8], mut say: impl FnMut(&[u8])) -> Result<(), Lost> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::packets::{self, Flow, Kind};
+    use super::super::packets::{self, Flow, FlowProtocol};
     use super::*;
 
     const NETWORK: NetworkId = NetworkId::from_bytes([1; 32]);
@@ -188,7 +192,7 @@ mod tests {
     fn parts(from: u8, length: usize) -> (Vec<u8>, Vec<Vec<u8>>) {
         let content: Vec<u8> = (0..length).map(|place| (place % 251) as u8).collect();
         let (guest, remote) = (([192, 0, 2, 1], 53).into(), ([172, 18, 0, from], 4000).into());
-        let flow = Flow { kind: Kind::Udp, network: NETWORK, guest, remote };
+        let flow = Flow { kind: FlowProtocol::Udp, network: NETWORK, guest, remote };
         let packet = packets::udp(&flow, &content).unwrap();
         let mut parts = Vec::new();
         cut(&packet, |part| parts.push(part.to_vec())).unwrap();
@@ -225,7 +229,7 @@ mod tests {
         let mut lost = 0;
         for _ in 0..100 {
             let (_, parts) = parts(2, 4000);
-            lost += usize::from(fragments.join(NETWORK, &parts[0]) == Err(Lost::Fragment));
+            lost += usize::from(fragments.join(NETWORK, &parts[0]) == Err(DropReason::Fragment));
         }
         assert!((40..60).contains(&lost), "{lost}");
         assert!(matches!(fragments.join(NETWORK, &rest), Ok(Some(_))));

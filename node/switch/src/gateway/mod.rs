@@ -15,35 +15,35 @@
 
 mod budget;
 mod echo;
+mod flow_notices;
 mod flows;
 mod fragments;
-mod notes;
-mod own;
+mod host_addresses;
 mod packets;
-mod passages;
 mod pktinfo;
 mod published;
 mod reach;
+mod return_paths;
 mod rules;
 mod tcp;
 mod udp;
 
-pub use notes::NOTE;
-pub use own::has as is_own;
+pub use flow_notices::NOTE;
+pub use host_addresses::has as is_own;
 pub use published::PublishOptions;
-pub use reach::{Place, Reach};
+pub use reach::{AddressClass, EgressPolicy};
 
+use super::datapath::Datapath;
+use super::dns::DnsServer;
 use super::fabric::Fabric;
-use super::names::Names;
-use super::wires::Wires;
 use berth_model::NetworkId;
 use berth_model::network::{PortTarget, SwitchAddress};
 use flows::Flows;
 use fragments::Fragments;
-use packets::{Flow, Kind};
-use passages::Passages;
+use packets::{Flow, FlowProtocol};
 use published::Published;
-use rules::{Answer, Rules};
+use return_paths::ReturnPaths;
+use rules::{FlowVerdict, GatewayRules};
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -56,17 +56,17 @@ const RECALL: Duration = Duration::from_secs(20);
 pub struct Gateway {
     flows: Arc<Flows>,
     fragments: Fragments,
-    names: Arc<Names>,
-    passages: Passages,
+    names: Arc<DnsServer>,
+    passages: ReturnPaths,
     published: Published,
-    known: RwLock<Known>,
+    known: RwLock<GatewayView>,
     /// Guests may go out to it: only in tests, which have their outside there.
     loopback: bool,
 }
 
 /// The state that the gateway's decisions are based on.
-struct Known {
-    rules: Rules,
+struct GatewayView {
+    rules: GatewayRules,
     /// Since when the cables of machines are here. One may have been on another host before.
     plugged: BTreeMap<String, Instant>,
 }
@@ -80,35 +80,39 @@ pub enum Origin {
 }
 
 /// The remote end of a flow that a guest opened.
-enum Far {
+enum RemoteEnd {
     Outside,
     Published(PortTarget),
-    Names(Questions),
+    Names(DnsQueries),
 }
 
 /// The DNS queries of one container VM.
-struct Questions {
-    names: Arc<Names>,
-    wires: Arc<Wires>,
+struct DnsQueries {
+    names: Arc<DnsServer>,
+    wires: Arc<Datapath>,
     cable: String,
 }
 
 impl Gateway {
-    pub fn new(wires: Arc<Wires>, names: Arc<Names>, publishing: PublishOptions) -> Arc<Gateway> {
+    pub fn new(
+        wires: Arc<Datapath>,
+        names: Arc<DnsServer>,
+        publishing: PublishOptions,
+    ) -> Arc<Gateway> {
         Gateway::with(wires, names, publishing, false)
     }
 
     fn with(
-        wires: Arc<Wires>,
-        names: Arc<Names>,
+        wires: Arc<Datapath>,
+        names: Arc<DnsServer>,
         publishing: PublishOptions,
         loopback: bool,
     ) -> Arc<Gateway> {
-        let rules = Rules::new(&wires.fabric(), loopback);
-        let known = RwLock::new(Known { rules, plugged: BTreeMap::new() });
+        let rules = GatewayRules::new(&wires.fabric(), loopback);
+        let known = RwLock::new(GatewayView { rules, plugged: BTreeMap::new() });
         let flows = Flows::new(wires);
         let published = Published::new(Arc::clone(&flows), publishing);
-        let (fragments, passages) = (Fragments::default(), Passages::default());
+        let (fragments, passages) = (Fragments::default(), ReturnPaths::default());
         Arc::new(Gateway { flows, fragments, names, passages, published, known, loopback })
     }
 
@@ -118,18 +122,18 @@ impl Gateway {
         self.learn(fabric);
         self.fragments.follow(fabric);
         for ((host, network), flows) in self.flows.follow(fabric) {
-            self.tell(&host, network, &flows);
+            self.announce_flows(&host, network, &flows);
         }
         self.published.follow(fabric);
     }
 
     fn learn(&self, fabric: &Fabric) {
-        let (rules, now) = (Rules::new(fabric, self.loopback), Instant::now());
+        let (rules, now) = (GatewayRules::new(fabric, self.loopback), Instant::now());
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let cables = fabric.state().cables.keys();
         let since = |word: &String| known.plugged.get(word).copied().unwrap_or(now);
         let plugged = cables.map(|word| (word.clone(), since(word))).collect();
-        *known = Known { rules, plugged };
+        *known = GatewayView { rules, plugged };
     }
 
     /// Takes a guest's packet. Never waits.
@@ -172,7 +176,7 @@ impl Gateway {
 
     fn begin(&self, cable: String, flow: Flow, packet: &[u8]) {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        if flow.kind == Kind::Tcp && !packets::is_call(packet) {
+        if flow.kind == FlowProtocol::Tcp && !packets::is_syn(packet) {
             // It began before this switch did, or before the machine came here. If it is another
             // gateway's, that one will say so.
             if known.plugged.get(&cable).is_some_and(|since| since.elapsed() > RECALL) {
@@ -181,41 +185,41 @@ impl Gateway {
             }
             return;
         }
-        let answer = known.rules.answer(&cable, &flow, own::has);
+        let answer = known.rules.answer(&cable, &flow, host_addresses::has);
         drop(known);
         let far = match answer {
-            Answer::Outside => Far::Outside,
-            Answer::Published(target) => Far::Published(target),
-            Answer::Names => {
+            FlowVerdict::Outside => RemoteEnd::Outside,
+            FlowVerdict::Published(target) => RemoteEnd::Published(target),
+            FlowVerdict::Names => {
                 let (names, wires) = (Arc::clone(&self.names), Arc::clone(self.flows.wires()));
-                Far::Names(Questions { names, wires, cable })
+                RemoteEnd::Names(DnsQueries { names, wires, cable })
             }
-            Answer::Pong => {
+            FlowVerdict::Pong => {
                 if let Some(pong) = echo::answer(&flow, packet) {
                     self.flows.say(&flow, &pong);
                 }
                 return;
             }
-            Answer::Refused => return self.refuse(&flow, packet),
+            FlowVerdict::Refused => return self.refuse(&flow, packet),
         };
         let Some(conversation) = self.flows.open(flow) else { return self.refuse(&flow, packet) };
         self.flows.hand(&flow, packet);
         match flow.kind {
-            Kind::Tcp => actix_rt::spawn(tcp::serve(conversation, far)),
-            Kind::Udp => actix_rt::spawn(udp::serve(conversation, far)),
-            Kind::Echo => actix_rt::spawn(echo::serve(conversation)),
+            FlowProtocol::Tcp => actix_rt::spawn(tcp::serve(conversation, far)),
+            FlowProtocol::Udp => actix_rt::spawn(udp::serve(conversation, far)),
+            FlowProtocol::Echo => actix_rt::spawn(echo::serve(conversation)),
         };
     }
 
     /// TCP is reset; of all else nothing is heard.
     fn refuse(&self, flow: &Flow, packet: &[u8]) {
-        if flow.kind == Kind::Tcp {
+        if flow.kind == FlowProtocol::Tcp {
             tcp::refuse(self.flows.wires(), flow, packet.to_vec());
         }
     }
 }
 
-impl Questions {
+impl DnsQueries {
     /// `stream`: by TCP.
     async fn ask(&self, query: &[u8], stream: bool) -> Option<Vec<u8>> {
         let fabric = self.wires.fabric();

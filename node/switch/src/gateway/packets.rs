@@ -16,7 +16,7 @@ pub const PACKET_MAX: usize = 0xffff;
 
 /// The protocol of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Kind {
+pub enum FlowProtocol {
     Tcp,
     Udp,
     /// Pings.
@@ -27,7 +27,7 @@ pub enum Kind {
 /// have IPv6 ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
-    pub kind: Kind,
+    pub kind: FlowProtocol,
     pub network: NetworkId,
     /// The port of a ping is its identifier.
     pub guest: SocketAddr,
@@ -36,7 +36,7 @@ pub struct Flow {
 }
 
 /// A parsed packet: its endpoints and payload.
-struct Opened<'a> {
+struct ParsedPacket<'a> {
     from: IpAddr,
     to: IpAddr,
     protocol: IpProtocol,
@@ -68,7 +68,7 @@ impl Flow {
     }
 }
 
-fn open(packet: &[u8]) -> Option<Opened<'_>> {
+fn open(packet: &[u8]) -> Option<ParsedPacket<'_>> {
     match packet.first()? >> 4 {
         4 => {
             let packet = Ipv4Packet::new_checked(packet).ok().filter(|it| it.frag_offset() == 0)?;
@@ -77,33 +77,33 @@ fn open(packet: &[u8]) -> Option<Opened<'_>> {
                 return None;
             }
             let (protocol, content) = (packet.next_header(), packet.payload());
-            Some(Opened { from: from.into(), to: to.into(), protocol, content })
+            Some(ParsedPacket { from: from.into(), to: to.into(), protocol, content })
         }
         6 => {
             let packet = Ipv6Packet::new_checked(packet).ok()?;
             let (from, to) = (packet.src_addr().into(), packet.dst_addr().into());
             let (protocol, content) = (packet.next_header(), packet.payload());
-            Some(Opened { from, to, protocol, content })
+            Some(ParsedPacket { from, to, protocol, content })
         }
         _ => None,
     }
 }
 
-fn ends(packet: &[u8]) -> Option<(Kind, SocketAddr, SocketAddr)> {
-    let Opened { from, to, protocol, content } = open(packet)?;
+fn ends(packet: &[u8]) -> Option<(FlowProtocol, SocketAddr, SocketAddr)> {
+    let ParsedPacket { from, to, protocol, content } = open(packet)?;
     let is_one = |it: IpAddr| !(it.is_unspecified() || it.is_multicast());
     if !is_one(from) || !is_one(to) {
         return None;
     }
     let (kind, from_port, to_port) = if protocol == IpProtocol::Tcp || protocol == IpProtocol::Udp {
-        let kind = if protocol == IpProtocol::Tcp { Kind::Tcp } else { Kind::Udp };
+        let kind = if protocol == IpProtocol::Tcp { FlowProtocol::Tcp } else { FlowProtocol::Udp };
         // Both begin with them. The rest is read by whoever takes the packet.
         let &[a, b, c, d] = content.first_chunk()?;
         (kind, u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]))
     } else {
-        (Kind::Echo, ping(protocol, content)?, 0)
+        (FlowProtocol::Echo, ping(protocol, content)?, 0)
     };
-    if kind != Kind::Echo && (from_port == 0 || to_port == 0) {
+    if kind != FlowProtocol::Echo && (from_port == 0 || to_port == 0) {
         return None;
     }
     Some((kind, SocketAddr::new(from, from_port), SocketAddr::new(to, to_port)))
@@ -123,7 +123,7 @@ fn ping(protocol: IpProtocol, content: &[u8]) -> Option<u16> {
 }
 
 /// The first packet of a TCP connection.
-pub fn is_call(packet: &[u8]) -> bool {
+pub fn is_syn(packet: &[u8]) -> bool {
     let head = content(packet).and_then(|content| TcpPacket::new_checked(content).ok());
     head.is_some_and(|head| head.syn() && !head.ack())
 }

@@ -8,18 +8,18 @@ use std::os::fd::{AsFd, AsRawFd as _};
 
 /// A datagram's client and the local address that it was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Asked {
+pub struct DatagramAddresses {
     pub client: SocketAddr,
     pub address: IpAddr,
 }
 
 /// An aligned buffer for one control message with addresses.
 #[repr(C, align(8))]
-struct Control([u8; 64]);
+struct ControlBuffer([u8; 64]);
 
 /// Has a socket that is bound to all addresses tell which one was asked.
 #[expect(unsafe_code, reason = "rustix does not know this option")]
-pub fn tell(socket: impl AsFd, address: IpAddr) -> io::Result<()> {
+pub fn enable_pktinfo(socket: impl AsFd, address: IpAddr) -> io::Result<()> {
     let (level, option) = match address {
         IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_PKTINFO),
         IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),
@@ -33,9 +33,9 @@ pub fn tell(socket: impl AsFd, address: IpAddr) -> io::Result<()> {
 
 /// How long a datagram is, and who asked whom.
 #[expect(unsafe_code, reason = "rustix does not read this control message")]
-pub fn receive(socket: impl AsFd, room: &mut [u8]) -> io::Result<(usize, Asked)> {
+pub fn receive(socket: impl AsFd, room: &mut [u8]) -> io::Result<(usize, DatagramAddresses)> {
     let mut name = MaybeUninit::<libc::sockaddr_storage>::zeroed();
-    let mut control = Control([0; 64]);
+    let mut control = ControlBuffer([0; 64]);
     let mut part = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
     // SAFETY: it consists of numbers and pointers, for which zeros are values.
     let mut message: libc::msghdr = unsafe { zeroed() };
@@ -43,7 +43,7 @@ pub fn receive(socket: impl AsFd, room: &mut [u8]) -> io::Result<(usize, Asked)>
     message.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
     (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
     message.msg_control = control.0.as_mut_ptr().cast();
-    message.msg_controllen = size_of::<Control>() as _;
+    message.msg_controllen = size_of::<ControlBuffer>() as _;
     // SAFETY: all that the message points to outlives the call, and is as long as it says.
     let length = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, 0) };
     let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
@@ -51,16 +51,16 @@ pub fn receive(socket: impl AsFd, room: &mut [u8]) -> io::Result<(usize, Asked)>
     let name = unsafe { name.assume_init() };
     let found = client(&name).zip(address(&message));
     let (client, address) = found.ok_or(io::ErrorKind::InvalidData)?;
-    Ok((length, Asked { client, address }))
+    Ok((length, DatagramAddresses { client, address }))
 }
 
 /// Answers a client from the address that it asked.
 #[expect(unsafe_code, reason = "rustix does not write this control message")]
-pub fn answer(socket: impl AsFd, content: &[u8], to: Asked) -> io::Result<()> {
+pub fn answer(socket: impl AsFd, content: &[u8], to: DatagramAddresses) -> io::Result<()> {
     let mut name = MaybeUninit::<libc::sockaddr_storage>::zeroed();
     // SAFETY: the room is that of any address, and aligned for it.
     let name_length = unsafe { write_client(to.client, name.as_mut_ptr()) };
-    let mut control = Control([0; 64]);
+    let mut control = ControlBuffer([0; 64]);
     let mut part =
         libc::iovec { iov_base: content.as_ptr().cast_mut().cast(), iov_len: content.len() };
     // SAFETY: it consists of numbers and pointers, for which zeros are values.
@@ -174,7 +174,7 @@ mod tests {
         for (any, asked) in [("0.0.0.0", ["127.0.0.1", "127.0.0.2"]), ("::", ["::1", "::1"])] {
             let any: IpAddr = any.parse().unwrap();
             let server = UdpSocket::bind((any, 0)).unwrap();
-            tell(&server, any).unwrap();
+            enable_pktinfo(&server, any).unwrap();
             let port = server.local_addr().unwrap().port();
             for asked in asked {
                 let address: IpAddr = asked.parse().unwrap();

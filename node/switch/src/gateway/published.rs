@@ -11,10 +11,10 @@
 //! - Ports that the host itself needs are never bound, because their service could not get them
 //!   back after a restart.
 
-use super::flows::{Conversation, Flows};
-use super::packets::{self, Flow, Kind, PACKET_MAX};
-use super::pktinfo::{self, Asked};
-use super::{own, tcp, udp};
+use super::flows::{FlowHandle, Flows};
+use super::packets::{self, Flow, FlowProtocol, PACKET_MAX};
+use super::pktinfo::{self, DatagramAddresses};
+use super::{host_addresses, tcp, udp};
 use crate::fabric::Fabric;
 use berth_model::network::{HostPort, PortTarget, Protocol};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
@@ -85,7 +85,7 @@ impl Published {
                 let (address, protocol) = (SocketAddr::new(address, port.port), port.protocol);
                 let (flows, options) = (Arc::clone(&self.flows), Arc::clone(&self.options));
                 let target = target.clone();
-                actix_rt::spawn(Listener { address, protocol, target, flows, options }.serve());
+                actix_rt::spawn(PortListener { address, protocol, target, flows, options }.serve());
             }
             served.insert(*port, sender);
         }
@@ -96,15 +96,15 @@ impl Published {
 /// would not send its answer to a gateway, or speaks with that client by another port already.
 /// `client` is `None` for a guest, which may be on another network of the target and get the answer
 /// there.
-pub fn speak(
+pub fn connect_to_guest(
     flows: &Arc<Flows>,
-    kind: Kind,
+    kind: FlowProtocol,
     target: &PortTarget,
     client: Option<SocketAddr>,
-) -> Option<Conversation> {
+) -> Option<FlowHandle> {
     let is_far = |address: IpAddr| match address {
         IpAddr::V4(near) => {
-            !(near.is_loopback() || target.subnet.contains(near) || own::has(address))
+            !(near.is_loopback() || target.subnet.contains(near) || host_addresses::has(address))
         }
         // The target is spoken to by IPv4.
         IpAddr::V6(_) => false,
@@ -118,7 +118,7 @@ pub fn speak(
 }
 
 /// The listener of one published port.
-struct Listener {
+struct PortListener {
     address: SocketAddr,
     protocol: Protocol,
     /// Closed once the port is no longer published.
@@ -127,7 +127,7 @@ struct Listener {
     options: Arc<PublishOptions>,
 }
 
-impl Listener {
+impl PortListener {
     async fn serve(mut self) {
         match self.protocol {
             Protocol::Tcp => {
@@ -202,7 +202,9 @@ impl Listener {
     }
 
     fn admit(&self, stream: TcpStream, client: SocketAddr) {
-        if let Some(called) = speak(&self.flows, Kind::Tcp, &self.target.borrow(), Some(client)) {
+        if let Some(called) =
+            connect_to_guest(&self.flows, FlowProtocol::Tcp, &self.target.borrow(), Some(client))
+        {
             actix_rt::spawn(tcp::Connection::call(called).join(stream));
         } else {
             let _gone = stream.set_zero_linger();
@@ -235,9 +237,9 @@ impl Listener {
 
     fn take(
         &self,
-        clients: &mut BTreeMap<Asked, mpsc::Sender<Vec<u8>>>,
+        clients: &mut BTreeMap<DatagramAddresses, mpsc::Sender<Vec<u8>>>,
         socket: &Arc<UdpSocket>,
-        asked: Asked,
+        asked: DatagramAddresses,
         datagram: Vec<u8>,
     ) {
         if let Some(known) = clients.get(&asked).filter(|known| !known.is_closed()) {
@@ -247,7 +249,12 @@ impl Listener {
         if clients.len() >= CLIENTS_MAX {
             clients.retain(|_, known| !known.is_closed());
         }
-        let called = speak(&self.flows, Kind::Udp, &self.target.borrow(), Some(asked.client));
+        let called = connect_to_guest(
+            &self.flows,
+            FlowProtocol::Udp,
+            &self.target.borrow(),
+            Some(asked.client),
+        );
         let Some(called) = called else { return };
         let (sender, datagrams) = mpsc::channel(WAITING_MAX);
         let _fits = sender.try_send(datagram);
@@ -258,9 +265,9 @@ impl Listener {
 
 /// Carries datagrams between a client and the guest.
 async fn carry(
-    mut called: Conversation,
+    mut called: FlowHandle,
     socket: Arc<UdpSocket>,
-    asked: Asked,
+    asked: DatagramAddresses,
     mut datagrams: mpsc::Receiver<Vec<u8>>,
 ) {
     loop {
@@ -277,13 +284,13 @@ async fn carry(
                     let _lost = pktinfo::answer(&*socket, content, asked);
                 }
             }
-            () = sleep(udp::SILENCE) => return,
+            () = sleep(udp::IDLE_TIMEOUT) => return,
         }
     }
 }
 
 /// The next datagram, if one is there.
-fn read(socket: &UdpSocket) -> io::Result<(Asked, Vec<u8>)> {
+fn read(socket: &UdpSocket) -> io::Result<(DatagramAddresses, Vec<u8>)> {
     let mut room = [0; PACKET_MAX];
     let (length, asked) =
         socket.try_io(Interest::READABLE, || pktinfo::receive(socket, &mut room))?;
@@ -298,7 +305,7 @@ fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 
 fn open(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = bound(address, SocketType::DGRAM)?;
-    pktinfo::tell(&socket, address.ip())?;
+    pktinfo::enable_pktinfo(&socket, address.ip())?;
     Ok(socket.into())
 }
 
@@ -328,14 +335,14 @@ async fn bind_in<S: Send + 'static>(
     address: SocketAddr,
     bind: fn(SocketAddr) -> io::Result<S>,
 ) -> io::Result<S> {
-    let Some(namespace) = namespace else { return own::bind(address, bind) };
+    let Some(namespace) = namespace else { return host_addresses::bind(address, bind) };
     let namespace = File::open(namespace)?;
     let (sender, bound) = oneshot::channel();
     // A thread that went there is of no use here: this one ends.
     std::thread::Builder::new().name("publish".into()).spawn(move || {
         let kind = Some(LinkNameSpaceType::Network);
         let gone = move_into_link_name_space(namespace.as_fd(), kind).map_err(io::Error::from);
-        drop(sender.send(gone.and_then(|()| own::bind(address, bind))));
+        drop(sender.send(gone.and_then(|()| host_addresses::bind(address, bind))));
     })?;
     bound.await.map_err(io::Error::other)?
 }

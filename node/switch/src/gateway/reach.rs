@@ -26,7 +26,7 @@ const TRANSLATED: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// The class of an address, from a guest's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum AddressClass {
     /// A host that serves the published ports of this cluster, and nothing else for guests.
     Host,
     /// What nobody may reach: this machine's own, links, groups, metadata services, schedulers,
@@ -36,7 +36,7 @@ pub enum Place {
 }
 
 /// The policy for the addresses that guests may reach.
-pub struct Reach {
+pub struct EgressPolicy {
     /// Of the cluster.
     hosts: BTreeSet<IpAddr>,
     /// Beside those of the state.
@@ -45,8 +45,8 @@ pub struct Reach {
     loopback: bool,
 }
 
-impl Reach {
-    pub fn new(state: &NetworkState, loopback: bool) -> Reach {
+impl EgressPolicy {
+    pub fn new(state: &NetworkState, loopback: bool) -> EgressPolicy {
         let directory = &state.directory;
         let neighbours = directory.neighbours.values().map(|neighbour| neighbour.at);
         let switches = directory.hosts.values().copied().chain(neighbours);
@@ -57,7 +57,7 @@ impl Reach {
             let known = if is_fellow { &mut hosts } else { &mut closed };
             known.extend(&addresses.all);
         }
-        Reach { hosts, closed, loopback }
+        EgressPolicy { hosts, closed, loopback }
     }
 
     /// `state` is what it was made of; `is_own`: the host has this address.
@@ -66,23 +66,24 @@ impl Reach {
         state: &NetworkState,
         address: IpAddr,
         is_own: fn(IpAddr) -> bool,
-    ) -> Place {
+    ) -> AddressClass {
         if self.is_special(address) {
-            return Place::Closed;
+            return AddressClass::Closed;
         }
         // All hosts serve the same ports, so one port answers for another's.
         if self.hosts.contains(&address) || (!address.is_loopback() && is_own(address)) {
-            return Place::Host;
+            return AddressClass::Host;
         }
         if self.closed.contains(&address) || state.closed.contains(&address) {
-            return Place::Closed;
+            return AddressClass::Closed;
         }
         let is_closed = match address {
             IpAddr::V4(address) => state.closed_subnets.iter().any(|it| it.contains(address)),
-            IpAddr::V6(address) => translated(address)
-                .is_some_and(|behind| self.place(state, behind.into(), is_own) != Place::Outside),
+            IpAddr::V6(address) => translated(address).is_some_and(|behind| {
+                self.place(state, behind.into(), is_own) != AddressClass::Outside
+            }),
         };
-        if is_closed { Place::Closed } else { Place::Outside }
+        if is_closed { AddressClass::Closed } else { AddressClass::Outside }
     }
 
     fn is_special(&self, address: IpAddr) -> bool {

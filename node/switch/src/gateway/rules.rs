@@ -7,8 +7,8 @@
 //! - A guest on an internal network, or with a trust level that forbids it, reaches nothing
 //!   outside.
 
-use super::packets::{Flow, Kind};
-use super::reach::{Place, Reach};
+use super::packets::{Flow, FlowProtocol};
+use super::reach::{AddressClass, EgressPolicy};
 use crate::fabric::Fabric;
 use crate::state::NetworkState;
 use berth_model::NetworkId;
@@ -19,14 +19,14 @@ use std::sync::Arc;
 const DNS_PORT: u16 = 53;
 
 /// The inputs of the gateway's access decisions.
-pub struct Rules {
+pub struct GatewayRules {
     state: Arc<NetworkState>,
-    reach: Reach,
+    reach: EgressPolicy,
 }
 
 /// The decision on a flow that a guest opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum FlowVerdict {
     /// The gateway resolves names.
     Names,
     /// It answers the ping itself.
@@ -36,37 +36,41 @@ pub enum Answer {
     Refused,
 }
 
-impl Rules {
-    pub fn new(fabric: &Fabric, loopback: bool) -> Rules {
+impl GatewayRules {
+    pub fn new(fabric: &Fabric, loopback: bool) -> GatewayRules {
         let state = Arc::clone(fabric.state());
-        Rules { reach: Reach::new(&state, loopback), state }
+        GatewayRules { reach: EgressPolicy::new(&state, loopback), state }
     }
 
     /// `is_own`: the host has this address.
-    pub fn answer(&self, cable: &str, flow: &Flow, is_own: fn(IpAddr) -> bool) -> Answer {
-        let Some((nic, network)) = self.nic(cable, flow.network) else { return Answer::Refused };
+    pub fn answer(&self, cable: &str, flow: &Flow, is_own: fn(IpAddr) -> bool) -> FlowVerdict {
+        let Some((nic, network)) = self.nic(cable, flow.network) else {
+            return FlowVerdict::Refused;
+        };
         let trust = network.trust_of(nic);
         // On a network of the building its own router has this work.
         if trust == Trust::Closed || network.outer.is_some() || !is_of(flow, nic, network) {
-            return Answer::Refused;
+            return FlowVerdict::Refused;
         }
         let to = flow.remote.ip();
         let to_gateway = to == address(network, network.gateway, to);
-        if to_gateway && flow.kind == Kind::Echo {
-            return Answer::Pong;
+        if to_gateway && flow.kind == FlowProtocol::Echo {
+            return FlowVerdict::Pong;
         }
         if to_gateway && flow.remote.port() == DNS_PORT {
-            return Answer::Names;
+            return FlowVerdict::Names;
         }
         if network.internal || trust == Trust::Peers {
-            return Answer::Refused;
+            return FlowVerdict::Refused;
         }
         let place =
-            if to_gateway { Place::Host } else { self.reach.place(&self.state, to, is_own) };
+            if to_gateway { AddressClass::Host } else { self.reach.place(&self.state, to, is_own) };
         match place {
-            Place::Host => self.published(flow).map_or(Answer::Refused, Answer::Published),
-            Place::Outside if self.state.way_out => Answer::Outside,
-            Place::Outside | Place::Closed => Answer::Refused,
+            AddressClass::Host => {
+                self.published(flow).map_or(FlowVerdict::Refused, FlowVerdict::Published)
+            }
+            AddressClass::Outside if self.state.way_out => FlowVerdict::Outside,
+            AddressClass::Outside | AddressClass::Closed => FlowVerdict::Refused,
         }
     }
 
@@ -80,9 +84,9 @@ impl Rules {
 
     fn published(&self, flow: &Flow) -> Option<PortTarget> {
         let protocol = match flow.kind {
-            Kind::Tcp => Protocol::Tcp,
-            Kind::Udp => Protocol::Udp,
-            Kind::Echo => return None,
+            FlowProtocol::Tcp => Protocol::Tcp,
+            FlowProtocol::Udp => Protocol::Udp,
+            FlowProtocol::Echo => return None,
         };
         // By IPv6 there are only ports of all addresses.
         let own = match flow.remote.ip() {

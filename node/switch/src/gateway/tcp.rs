@@ -11,11 +11,11 @@
 //! - A reset at one end resets the other.
 //! - A connection to a dead remote end closes within minutes.
 
-use super::budget::Room;
-use super::flows::Conversation;
+use super::budget::FlowAllowance;
+use super::flows::FlowHandle;
 use super::packets::Flow;
-use super::{Far, Questions, published};
-use crate::wires::Wires;
+use super::{DnsQueries, RemoteEnd, published};
+use crate::datapath::Datapath;
 use berth_model::NetworkId;
 use berth_model::network::MTU;
 use rustix::net::sockopt;
@@ -41,21 +41,21 @@ use tokio::time::{Instant, sleep};
 /// Between the two ends of a connection that has both here.
 const BETWEEN: usize = 16 << 10;
 /// How long a guest has to answer a call.
-const PATIENCE: Duration = Duration::from_secs(30);
+const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Who is silent is asked whether it is there, and how much it takes. Gateways on the way remember
 /// those who speak each minute.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// How long the far end may be silent before it is asked whether it is there, how long it has to
 /// answer, and how often it is asked. A guest cannot ask: this end answers it.
-const FAR_SILENCE: Duration = Duration::from_secs(60);
-const FAR_PATIENCE: Duration = Duration::from_secs(15);
-const FAR_QUESTIONS: u32 = 4;
+const REMOTE_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+const REMOTE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const REMOTE_KEEPALIVE_PROBES: u32 = 4;
 /// Packets that are said in one go. A guest may ask for small ones, and would hold up all others.
 const AT_ONCE_MAX: usize = 128;
 
 /// A connection with a guest, which has one of its ends here.
 pub struct Connection {
-    conversation: Conversation,
+    conversation: FlowHandle,
     stack: Stack,
 }
 
@@ -63,19 +63,19 @@ pub struct Connection {
 struct Reset;
 
 /// Carries a connection that the guest began.
-pub async fn serve(conversation: Conversation, far: Far) {
+pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
     match far {
-        Far::Outside => match TcpStream::connect(conversation.flow.remote).await {
+        RemoteEnd::Outside => match TcpStream::connect(conversation.flow.remote).await {
             Ok(stream) => Connection::answer(conversation).join(stream).await,
-            Err(_) => refuse_call(conversation),
+            Err(_) => refuse_syn(conversation),
         },
-        Far::Published(target) => {
+        RemoteEnd::Published(target) => {
             let kind = conversation.flow.kind;
-            let called = published::speak(conversation.flows(), kind, &target, None);
-            let Some(called) = called else { return refuse_call(conversation) };
+            let called = published::connect_to_guest(conversation.flows(), kind, &target, None);
+            let Some(called) = called else { return refuse_syn(conversation) };
             let mut called = Connection::call(called);
             if !called.is_answered().await {
-                return refuse_call(conversation);
+                return refuse_syn(conversation);
             }
             let mut caller = Connection::answer(conversation);
             let (mut one, mut other) = duplex(BETWEEN);
@@ -85,7 +85,7 @@ pub async fn serve(conversation: Conversation, far: Far) {
                 called.abort();
             }
         }
-        Far::Names(questions) => {
+        RemoteEnd::Names(questions) => {
             let (mut one, other) = duplex(BETWEEN);
             // Each drops its end when it is done, which the other then sees.
             let _ended = tokio::join!(
@@ -97,21 +97,21 @@ pub async fn serve(conversation: Conversation, far: Far) {
 }
 
 /// Resets the connection that `packet` is of.
-pub fn refuse(wires: &Arc<Wires>, flow: &Flow, packet: Vec<u8>) {
-    let mut wire = Wire::new(wires, flow);
+pub fn refuse(wires: &Arc<Datapath>, flow: &Flow, packet: Vec<u8>) {
+    let mut wire = GuestDevice::new(wires, flow);
     wire.heard.push_back(packet);
     // Nobody listens there, and so the interface says it.
     interface(&mut wire, flow).poll(Moment::ZERO, &mut wire, &mut SocketSet::new(Vec::new()));
 }
 
-fn refuse_call(mut conversation: Conversation) {
+fn refuse_syn(mut conversation: FlowHandle) {
     if let Some(call) = conversation.heard() {
         refuse(conversation.flows().wires(), &conversation.flow, call);
     }
 }
 
 /// Answers questions about names, each with its length before it, until the guest has no more.
-async fn resolve(questions: Questions, mut stream: DuplexStream) -> io::Result<()> {
+async fn resolve(questions: DnsQueries, mut stream: DuplexStream) -> io::Result<()> {
     loop {
         let mut query = vec![0; usize::from(stream.read_u16().await?)];
         stream.read_exact(&mut query).await?;
@@ -123,18 +123,18 @@ async fn resolve(questions: Questions, mut stream: DuplexStream) -> io::Result<(
 
 impl Connection {
     /// Takes the guest's call, in the name of whom it called.
-    pub fn answer(conversation: Conversation) -> Connection {
+    pub fn answer(conversation: FlowHandle) -> Connection {
         let mut stack = Stack::new(&conversation);
         // One that cannot is closed, and ends as a connection that was reset.
         let remote = conversation.flow.remote;
         let _closed = stack.socket().listen(remote);
         let mut connection = Connection { conversation, stack };
-        connection.take_heard();
+        connection.take_received();
         connection
     }
 
     /// Calls the guest, in the name of the flow's other end.
-    pub fn call(conversation: Conversation) -> Connection {
+    pub fn call(conversation: FlowHandle) -> Connection {
         let mut stack = Stack::new(&conversation);
         let Flow { guest, remote, .. } = conversation.flow;
         let Stack { interface, sockets, socket, .. } = &mut stack;
@@ -148,7 +148,7 @@ impl Connection {
         // Small pieces go at once; an error here means that the peer is gone, which reading says
         // too.
         let _gone = stream.set_nodelay(true);
-        let _gone = ask_when_silent(&stream);
+        let _gone = enable_keepalive(&stream);
         if self.relay(&mut stream).await.is_err() {
             let _gone = stream.set_zero_linger();
         }
@@ -165,7 +165,7 @@ impl Connection {
                 heard = self.conversation.hear() => {
                     let Some(packet) = heard else { return Err(Reset) };
                     self.stack.wire.heard.push_back(packet);
-                    self.take_heard();
+                    self.take_received();
                 }
                 carried = poll_fn(|context| self.stack.carry(context, far)) => {
                     if carried.is_err() {
@@ -204,17 +204,17 @@ impl Connection {
         }
     }
 
-    fn take_heard(&mut self) {
+    fn take_received(&mut self) {
         while let Some(packet) = self.conversation.heard() {
             self.stack.wire.heard.push_back(packet);
         }
     }
 }
 
-fn ask_when_silent(stream: &TcpStream) -> rustix::io::Result<()> {
-    sockopt::set_tcp_keepidle(stream, FAR_SILENCE)?;
-    sockopt::set_tcp_keepintvl(stream, FAR_PATIENCE)?;
-    sockopt::set_tcp_keepcnt(stream, FAR_QUESTIONS)?;
+fn enable_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, REMOTE_KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(stream, REMOTE_KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, REMOTE_KEEPALIVE_PROBES)?;
     sockopt::set_socket_keepalive(stream, true)
 }
 
@@ -223,7 +223,7 @@ struct Stack {
     interface: Interface,
     sockets: SocketSet<'static>,
     socket: SocketHandle,
-    wire: Wire,
+    wire: GuestDevice,
     began: Instant,
     now: Moment,
     /// The far end knows that the guest has no more to say.
@@ -233,16 +233,16 @@ struct Stack {
 }
 
 impl Stack {
-    fn new(conversation: &Conversation) -> Stack {
-        let mut wire = Wire::new(conversation.flows().wires(), &conversation.flow);
+    fn new(conversation: &FlowHandle) -> Stack {
+        let mut wire = GuestDevice::new(conversation.flows().wires(), &conversation.flow);
         let interface = interface(&mut wire, &conversation.flow);
-        let Room { from_guest, to_guest, .. } = conversation.room;
+        let FlowAllowance { from_guest, to_guest, .. } = conversation.room;
         let (received, sent) = (vec![0; from_guest], vec![0; to_guest]);
         let mut socket = Socket::new(SocketBuffer::new(received), SocketBuffer::new(sent));
         socket.set_nagle_enabled(false);
         // What came last is to be acknowledged before time stands still, see `turn`.
         socket.set_ack_delay(None);
-        socket.set_timeout(Some(PATIENCE.into()));
+        socket.set_timeout(Some(GUEST_TIMEOUT.into()));
         socket.set_keep_alive(Some(KEEP_ALIVE.into()));
         let mut sockets = SocketSet::new(Vec::new());
         let socket = sockets.add(socket);
@@ -343,7 +343,7 @@ impl Stack {
 }
 
 /// One that has the address which the guest speaks to.
-fn interface(wire: &mut Wire, flow: &Flow) -> Interface {
+fn interface(wire: &mut GuestDevice, flow: &Flow) -> Interface {
     let mut config = Config::new(HardwareAddress::Ip);
     config.random_seed = rand::random();
     let mut interface = Interface::new(config, wire, Moment::ZERO);
@@ -356,37 +356,37 @@ fn interface(wire: &mut Wire, flow: &Flow) -> Interface {
 }
 
 /// The virtual network device that leads to one guest.
-struct Wire {
-    wires: Arc<Wires>,
+struct GuestDevice {
+    wires: Arc<Datapath>,
     network: NetworkId,
     guest: Ipv4Addr,
     heard: VecDeque<Vec<u8>>,
 }
 
 /// The receive token of that device.
-struct Heard(Vec<u8>);
+struct ReceiveToken(Vec<u8>);
 
 /// The transmit token of that device.
-struct Saying<'a>(&'a Wire);
+struct TransmitToken<'a>(&'a GuestDevice);
 
-impl Wire {
-    fn new(wires: &Arc<Wires>, flow: &Flow) -> Wire {
+impl GuestDevice {
+    fn new(wires: &Arc<Datapath>, flow: &Flow) -> GuestDevice {
         let (network, guest) = (flow.network, flow.holder());
-        Wire { wires: Arc::clone(wires), network, guest, heard: VecDeque::new() }
+        GuestDevice { wires: Arc::clone(wires), network, guest, heard: VecDeque::new() }
     }
 }
 
-impl Device for Wire {
-    type RxToken<'a> = Heard;
-    type TxToken<'a> = Saying<'a>;
+impl Device for GuestDevice {
+    type RxToken<'a> = ReceiveToken;
+    type TxToken<'a> = TransmitToken<'a>;
 
-    fn receive(&mut self, _: Moment) -> Option<(Heard, Saying<'_>)> {
+    fn receive(&mut self, _: Moment) -> Option<(ReceiveToken, TransmitToken<'_>)> {
         let packet = self.heard.pop_front()?;
-        Some((Heard(packet), Saying(self)))
+        Some((ReceiveToken(packet), TransmitToken(self)))
     }
 
-    fn transmit(&mut self, _: Moment) -> Option<Saying<'_>> {
-        Some(Saying(self))
+    fn transmit(&mut self, _: Moment) -> Option<TransmitToken<'_>> {
+        Some(TransmitToken(self))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -400,13 +400,13 @@ impl Device for Wire {
     }
 }
 
-impl RxToken for Heard {
+impl RxToken for ReceiveToken {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, take: F) -> R {
         take(&self.0)
     }
 }
 
-impl TxToken for Saying<'_> {
+impl TxToken for TransmitToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, fill: F) -> R {
         let mut packet = vec![0; length];
         let filled = fill(&mut packet);

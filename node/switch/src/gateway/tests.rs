@@ -1,7 +1,7 @@
 //! A guest in memory against real sockets on loopback, which is the outside here.
 
 use super::*;
-use crate::state::{Cable, NetworkState};
+use crate::state::{NetworkState, NicSocketSpec};
 use berth_model::network::{
     Directory, HostPort, MTU, Neighbour, Network, Nic, Protocol, Rates, Subnet, Subnet6, Trust,
     mac_of,
@@ -96,7 +96,7 @@ fn state() -> NetworkState {
         ..Directory::default()
     };
     let container = ContainerId::from_bytes([2; 32]);
-    let cable = Cable { container, nics: vec![nic], dns: vec![], ports: vec![] };
+    let cable = NicSocketSpec { container, nics: vec![nic], dns: vec![], ports: vec![] };
     let cables = [(CABLE.to_owned(), cable)].into();
     NetworkState { cables, directory, way_out: true, ..NetworkState::default() }
 }
@@ -110,8 +110,8 @@ fn serving(
     own: SwitchAddress,
     publishing: PublishOptions,
 ) -> (Arc<Gateway>, Packets) {
-    let (wires, packets) = Wires::loose(Fabric::new(Arc::new(state), Some(own)));
-    let gateway = Gateway::with(Arc::clone(&wires), Names::new(), publishing, true);
+    let (wires, packets) = Datapath::loose(Fabric::new(Arc::new(state), Some(own)));
+    let gateway = Gateway::with(Arc::clone(&wires), DnsServer::new(), publishing, true);
     gateway.follow(&wires.fabric());
     (gateway, packets)
 }

@@ -4,9 +4,9 @@
 //! - Only the endpoint that the guest sent to can reply.
 //! - A flow closes after one idle minute.
 
-use super::flows::Conversation;
+use super::flows::FlowHandle;
 use super::packets::{self, Flow, PACKET_MAX};
-use super::{Far, Questions, published};
+use super::{DnsQueries, RemoteEnd, published};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use std::io;
@@ -16,33 +16,33 @@ use tokio::net::UdpSocket;
 use tokio::task::coop::consume_budget;
 use tokio::time::sleep;
 
-pub const SILENCE: Duration = Duration::from_secs(60);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Questions of one port of a guest that wait for their answers.
-const QUESTIONS_MAX: usize = 64;
+const QUERIES_MAX: usize = 64;
 
 /// Carries a conversation that the guest began.
-pub async fn serve(conversation: Conversation, far: Far) {
+pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
     match far {
-        Far::Outside => {
+        RemoteEnd::Outside => {
             if let Ok(socket) = connect(conversation.flow.remote).await {
                 exchange(conversation, &socket, packets::datagram, packets::udp).await;
             }
         }
-        Far::Published(target) => {
+        RemoteEnd::Published(target) => {
             let kind = conversation.flow.kind;
-            let called = published::speak(conversation.flows(), kind, &target, None);
+            let called = published::connect_to_guest(conversation.flows(), kind, &target, None);
             if let Some(called) = called {
                 pass(conversation, called).await;
             }
         }
-        Far::Names(questions) => resolve(conversation, &questions).await,
+        RemoteEnd::Names(questions) => resolve(conversation, &questions).await,
     }
 }
 
 /// Carries what `content` finds in the guest's packets to `socket`, and what comes back in what
 /// `packet` makes of it.
 pub async fn exchange(
-    mut conversation: Conversation,
+    mut conversation: FlowHandle,
     socket: &UdpSocket,
     content: fn(&[u8]) -> Option<&[u8]>,
     packet: fn(&Flow, &[u8]) -> Option<Vec<u8>>,
@@ -62,7 +62,7 @@ pub async fn exchange(
                 // However fast they come, others have their turn.
                 consume_budget().await;
             }
-            () = sleep(SILENCE) => return,
+            () = sleep(IDLE_TIMEOUT) => return,
         }
     }
 }
@@ -70,7 +70,7 @@ pub async fn exchange(
 /// Tells the guest what has come. Room for the longest datagram is here only while one is read:
 /// many pairs are silent.
 fn receive(
-    conversation: &Conversation,
+    conversation: &FlowHandle,
     socket: &UdpSocket,
     packet: fn(&Flow, &[u8]) -> Option<Vec<u8>>,
 ) -> io::Result<()> {
@@ -100,12 +100,12 @@ async fn connect(remote: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Carries datagrams from guest to guest.
-async fn pass(mut one: Conversation, mut other: Conversation) {
+async fn pass(mut one: FlowHandle, mut other: FlowHandle) {
     loop {
         let (heard, to) = tokio::select! {
             heard = one.hear() => (heard, &other),
             heard = other.hear() => (heard, &one),
-            () = sleep(SILENCE) => return,
+            () = sleep(IDLE_TIMEOUT) => return,
         };
         let Some(heard) = heard else { return };
         let content = packets::datagram(&heard);
@@ -116,11 +116,11 @@ async fn pass(mut one: Conversation, mut other: Conversation) {
 }
 
 /// Answers questions about names, each when its answer is there.
-async fn resolve(mut conversation: Conversation, questions: &Questions) {
+async fn resolve(mut conversation: FlowHandle, questions: &DnsQueries) {
     let mut asked = FuturesUnordered::new();
     loop {
         tokio::select! {
-            heard = conversation.hear(), if asked.len() < QUESTIONS_MAX => {
+            heard = conversation.hear(), if asked.len() < QUERIES_MAX => {
                 let Some(heard) = heard else { return };
                 asked.push(async move {
                     questions.ask(packets::datagram(&heard)?, false).await
@@ -132,7 +132,7 @@ async fn resolve(mut conversation: Conversation, questions: &Questions) {
                     conversation.say(&packet);
                 }
             }
-            () = sleep(SILENCE) => return,
+            () = sleep(IDLE_TIMEOUT) => return,
         }
     }
 }

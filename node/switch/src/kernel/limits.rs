@@ -1,7 +1,7 @@
 //! Rate limits for the tap traffic that no kernel rule sees: tagged frames and frames that bypass
 //! the bridge. Excess frames are dropped, as in the kernel.
 
-use crate::fabric::rate::Bucket;
+use crate::fabric::rate::NicRateLimiter;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -9,37 +9,44 @@ use tokio::time::Instant;
 
 /// The direction of traffic, from the guest's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Toward {
+pub enum TrafficDirection {
     Others,
     Guest,
 }
 
-pub struct Limits {
+pub struct TapRateLimits {
     began: Instant,
     /// By machines' words and slots.
-    held: Mutex<BTreeMap<(String, u8, Toward), Limit>>,
+    held: Mutex<BTreeMap<(String, u8, TrafficDirection), TapRateLimit>>,
 }
 
-struct Limit {
+struct TapRateLimit {
     /// A second.
     bytes: u64,
-    bucket: Bucket,
+    bucket: NicRateLimiter,
     /// The next frame passes from then on.
     open: Duration,
 }
 
-impl Limits {
-    pub fn new() -> Limits {
-        Limits { began: Instant::now(), held: Mutex::default() }
+impl TapRateLimits {
+    pub fn new() -> TapRateLimits {
+        TapRateLimits { began: Instant::now(), held: Mutex::default() }
     }
 
     /// Whether a frame passes at so many bytes a second; 0 is no limit.
-    pub fn passes(&self, word: &str, slot: u8, toward: Toward, bytes: u64, length: usize) -> bool {
+    pub fn passes(
+        &self,
+        word: &str,
+        slot: u8,
+        toward: TrafficDirection,
+        bytes: u64,
+        length: usize,
+    ) -> bool {
         if bytes == 0 {
             return true;
         }
         let now = self.began.elapsed();
-        let new = || Limit { bytes, bucket: Bucket::new(bytes), open: now };
+        let new = || TapRateLimit { bytes, bucket: NicRateLimiter::new(bytes), open: now };
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         let limit = held.entry((word.to_owned(), slot, toward)).or_insert_with(new);
         if limit.bytes != bytes {
@@ -66,16 +73,16 @@ mod tests {
     #[tokio::test]
     async fn a_nic_gets_through_what_it_may_and_no_more() {
         tokio::time::pause();
-        let limits = Limits::new();
+        let limits = TapRateLimits::new();
         let mut passed = 0;
         for _ in 0..10_000 {
-            passed += u32::from(limits.passes("a", 1, Toward::Others, 1_000_000, 1000));
-            assert!(limits.passes("a", 2, Toward::Others, 0, 1000));
+            passed += u32::from(limits.passes("a", 1, TrafficDirection::Others, 1_000_000, 1000));
+            assert!(limits.passes("a", 2, TrafficDirection::Others, 0, 1000));
             tokio::time::advance(Duration::from_micros(100)).await;
         }
         // Ten times as much was tried in this second.
         assert!((950..=1050).contains(&passed), "{passed}");
-        assert!(limits.passes("b", 1, Toward::Others, 1_000_000, 1000));
-        assert!(limits.passes("a", 1, Toward::Guest, 1_000_000, 1000));
+        assert!(limits.passes("b", 1, TrafficDirection::Others, 1_000_000, 1000));
+        assert!(limits.passes("a", 1, TrafficDirection::Guest, 1_000_000, 1000));
     }
 }

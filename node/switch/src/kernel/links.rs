@@ -9,9 +9,9 @@
 //! The `ip` program is not used. Taps are created elsewhere and exist while a process has them
 //! open.
 
-use super::plan::{Behind, Bridge, Plan, Port, far_name};
-use super::seen::{self, Link, Seen};
-use crate::wires::Task;
+use super::observed::{self, ObservedLink, ObservedLinks};
+use super::plan::{Bridge, KernelPlan, Port, PortBacking, far_name};
+use crate::datapath::Task;
 use futures_util::TryStreamExt as _;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{
@@ -41,7 +41,7 @@ pub struct Links {
 /// A failed operation on a network interface.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {what} interface {interface}")]
-pub struct LinkTrouble {
+pub struct LinkSetupError {
     pub what: &'static str,
     pub interface: String,
     #[source]
@@ -56,8 +56,8 @@ impl Links {
     }
 
     /// Taps that are not there are left out.
-    pub async fn follow(&self, plan: &Plan) -> Result<(), LinkTrouble> {
-        let mut seen = Seen::read(&self.handle).await.map_err(cannot("read", "list"))?;
+    pub async fn follow(&self, plan: &KernelPlan) -> Result<(), LinkSetupError> {
+        let mut seen = ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
         let ports: BTreeSet<&String> =
             plan.bridges.values().flat_map(|bridge| bridge.ports.keys()).collect();
         self.remove(&mut seen, |name, _| ports.contains(name) || plan.bridges.contains_key(name))
@@ -72,7 +72,7 @@ impl Links {
 
     /// Makes the interface a port of the bridge, which is made if it is not there, and brings both
     /// up.
-    pub async fn enslave(&self, interface: &str, bridge: &str) -> Result<(), LinkTrouble> {
+    pub async fn enslave(&self, interface: &str, bridge: &str) -> Result<(), LinkSetupError> {
         let index = match self.find(bridge).await {
             Ok(found) => {
                 self.bring_up(bridge, found.index).await?;
@@ -85,11 +85,11 @@ impl Links {
     }
 
     /// Removes bridges that an earlier switch left and that no machine is on.
-    pub async fn sweep(&self) -> Result<(), LinkTrouble> {
-        let mut seen = Seen::read(&self.handle).await.map_err(cannot("read", "list"))?;
+    pub async fn sweep(&self) -> Result<(), LinkSetupError> {
+        let mut seen = ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
         let taps = seen.links.iter().filter(|(name, _)| is_machine(name));
         let used: BTreeSet<u32> = taps.filter_map(|(_, tap)| tap.bridge).collect();
-        let is_used = |link: &Link| {
+        let is_used = |link: &ObservedLink| {
             used.contains(&link.index) || link.bridge.is_some_and(|bridge| used.contains(&bridge))
         };
         self.remove(&mut seen, |_, link| is_used(link)).await
@@ -98,9 +98,9 @@ impl Links {
     /// Removes what we made and is not to stay, and takes such taps off their bridges.
     async fn remove(
         &self,
-        seen: &mut Seen,
-        stays: impl Fn(&String, &Link) -> bool,
-    ) -> Result<(), LinkTrouble> {
+        seen: &mut ObservedLinks,
+        stays: impl Fn(&String, &ObservedLink) -> bool,
+    ) -> Result<(), LinkSetupError> {
         let gone: Vec<String> = seen
             .links
             .iter()
@@ -125,7 +125,12 @@ impl Links {
         Ok(())
     }
 
-    async fn make(&self, name: &str, bridge: &Bridge, seen: &Seen) -> Result<(), LinkTrouble> {
+    async fn make(
+        &self,
+        name: &str,
+        bridge: &Bridge,
+        seen: &ObservedLinks,
+    ) -> Result<(), LinkSetupError> {
         let index = match seen.links.get(name) {
             Some(link) if link.is_up => link.index,
             Some(_) | None => self.make_bridge(name).await?,
@@ -137,12 +142,12 @@ impl Links {
                 ports.insert(name.as_str(), (link.index, port));
             }
         }
-        self.tell_macs(name, index, bridge, &ports, seen).await?;
-        self.tell_neighbours(name, index, bridge, seen).await
+        self.set_macs(name, index, bridge, &ports, seen).await?;
+        self.set_neighbours(name, index, bridge, seen).await
     }
 
     /// Of a bridge that is up.
-    async fn make_bridge(&self, name: &str) -> Result<u32, LinkTrouble> {
+    async fn make_bridge(&self, name: &str) -> Result<u32, LinkSetupError> {
         let bridge = LinkMessageBuilder::<LinkBridge>::new(name)
             .stp_state(BridgeStpState::Disabled)
             .forward_delay(0)
@@ -161,8 +166,8 @@ impl Links {
         name: &str,
         port: &Port,
         bridge: &Bridge,
-        seen: &Seen,
-    ) -> Result<Option<Link>, LinkTrouble> {
+        seen: &ObservedLinks,
+    ) -> Result<Option<ObservedLink>, LinkSetupError> {
         let there = seen.links.get(name);
         match port {
             Port::Machine { .. } | Port::Trunk => return Ok(there.cloned()),
@@ -199,10 +204,10 @@ impl Links {
     async fn join(
         &self,
         name: &str,
-        link: &Link,
+        link: &ObservedLink,
         bridge: u32,
         options: &[InfoBridgePort],
-    ) -> Result<(), LinkTrouble> {
+    ) -> Result<(), LinkSetupError> {
         let is_port = link.bridge == Some(bridge);
         if !is_port {
             let port = LinkUnspec::new_with_index(link.index).controller(bridge).build();
@@ -238,20 +243,20 @@ impl Links {
         }
     }
 
-    async fn bring_up(&self, name: &str, index: u32) -> Result<(), LinkTrouble> {
+    async fn bring_up(&self, name: &str, index: u32) -> Result<(), LinkSetupError> {
         let up = LinkUnspec::new_with_index(index).up().build();
         self.handle.link().change(up).execute().await.map_err(cannot("bring up", name))
     }
 
     /// Says behind which port each MAC is, and behind which host.
-    async fn tell_macs(
+    async fn set_macs(
         &self,
         name: &str,
         index: u32,
         bridge: &Bridge,
         ports: &BTreeMap<&str, (u32, &Port)>,
-        seen: &Seen,
-    ) -> Result<(), LinkTrouble> {
+        seen: &ObservedLinks,
+    ) -> Result<(), LinkSetupError> {
         let vxlan = ports.values().find_map(|(index, port)| match port {
             Port::Vxlan { port, .. } => Some((*index, *port)),
             Port::Machine { .. } | Port::Trunk | Port::Uplink { .. } => None,
@@ -260,7 +265,7 @@ impl Links {
         for ((_, mac), port) in told.filter(|((_, mac), _)| !bridge.fdb.contains_key(mac)) {
             self.forget(*port, *mac, NeighbourFlags::Controller).await.map_err(telling(name))?;
         }
-        let is_afar = |mac: &[u8; 6]| matches!(bridge.fdb.get(mac), Some(Behind::Vxlan(_)));
+        let is_afar = |mac: &[u8; 6]| matches!(bridge.fdb.get(mac), Some(PortBacking::Vxlan(_)));
         for (on, mac) in seen.afar.keys().filter(|(_, mac)| !is_afar(mac)) {
             if vxlan.is_some_and(|(vxlan, _)| vxlan == *on) {
                 self.forget(*on, *mac, NeighbourFlags::Own).await.map_err(telling(name))?;
@@ -268,11 +273,11 @@ impl Links {
         }
         for (mac, behind) in &bridge.fdb {
             let port = match behind {
-                Behind::Port(port) => ports.get(port.as_str()).map(|(port, _)| *port),
-                Behind::Vxlan(at) => {
+                PortBacking::Port(port) => ports.get(port.as_str()).map(|(port, _)| *port),
+                PortBacking::Vxlan(at) => {
                     let Some((vxlan, own_port)) = vxlan else { continue };
                     if !seen.finds(vxlan, *mac, *at, own_port) {
-                        self.tell_host(vxlan, *mac, *at).await.map_err(telling(name))?;
+                        self.set_host_entry(vxlan, *mac, *at).await.map_err(telling(name))?;
                     }
                     Some(vxlan)
                 }
@@ -287,7 +292,12 @@ impl Links {
     }
 
     /// The vxlan sends frames for this MAC there.
-    async fn tell_host(&self, vxlan: u32, mac: [u8; 6], at: SocketAddrV4) -> Result<(), Error> {
+    async fn set_host_entry(
+        &self,
+        vxlan: u32,
+        mac: [u8; 6],
+        at: SocketAddrV4,
+    ) -> Result<(), Error> {
         let entry = self.handle.neighbours().add_bridge(vxlan, &mac);
         let mut entry = entry.flags(NeighbourFlags::Own).destination(IpAddr::V4(*at.ip()));
         entry.message_mut().attributes.push(NeighbourAttribute::Port(at.port()));
@@ -304,13 +314,13 @@ impl Links {
     }
 
     /// Whose MACs the bridge tells by itself.
-    async fn tell_neighbours(
+    async fn set_neighbours(
         &self,
         name: &str,
         index: u32,
         bridge: &Bridge,
-        seen: &Seen,
-    ) -> Result<(), LinkTrouble> {
+        seen: &ObservedLinks,
+    ) -> Result<(), LinkSetupError> {
         let known = seen.neighbours.keys().filter(|(on, _)| *on == index);
         for (_, address) in known.filter(|(_, address)| !bridge.neighbours.contains_key(address)) {
             let mut entry = NeighbourMessage::default();
@@ -331,10 +341,10 @@ impl Links {
         Ok(())
     }
 
-    async fn find(&self, name: &str) -> Result<Link, Error> {
+    async fn find(&self, name: &str) -> Result<ObservedLink, Error> {
         let mut found = pin!(self.handle.link().get().match_name(name).execute());
         let message = found.try_next().await?.ok_or(Error::RequestFailed)?;
-        seen::link(message).map(|(_, link)| link).ok_or(Error::RequestFailed)
+        observed::link(message).map(|(_, link)| link).ok_or(Error::RequestFailed)
     }
 }
 
@@ -366,12 +376,12 @@ fn is_machine(name: &str) -> bool {
     digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-fn cannot(what: &'static str, interface: &str) -> impl FnOnce(Error) -> LinkTrouble + use<> {
+fn cannot(what: &'static str, interface: &str) -> impl FnOnce(Error) -> LinkSetupError + use<> {
     let interface = interface.to_owned();
-    move |source| LinkTrouble { what, interface, source: Box::new(source) }
+    move |source| LinkSetupError { what, interface, source: Box::new(source) }
 }
 
-fn telling(bridge: &str) -> impl FnOnce(Error) -> LinkTrouble + use<> {
+fn telling(bridge: &str) -> impl FnOnce(Error) -> LinkSetupError + use<> {
     cannot("set neighbour entries on", bridge)
 }
 

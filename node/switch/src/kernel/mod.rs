@@ -10,7 +10,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `plan` | the desired kernel state; pure |
-//! | `links`, `seen` | configure and read bridges, ports and neighbours |
+//! | `links`, `observed` | configure and read bridges, ports and neighbours |
 //! | `filter` | nftables rules |
 //! | `tap`, `packet_socket` | frame I/O on interfaces |
 //! | `limits` | rate limits for frames that `filter` does not see |
@@ -24,23 +24,23 @@
 pub mod filter;
 mod limits;
 pub mod links;
+mod observed;
 mod packet_socket;
 pub mod plan;
-mod seen;
 
 use super::UplinkOptions;
+use super::datapath::{Datapath, Task};
 use super::driver::Driver;
-use super::fabric::{self, Fabric, Lost, Way};
-use super::outer::bridge_of;
-use super::wires::{Task, Wires};
-use berth_node_base::causes::with_causes;
+use super::external::bridge_of;
+use super::fabric::{self, DropReason, Fabric, FrameRoute};
+use berth_node_base::error_chain::with_causes;
 use berth_node_base::nic::tap_name;
 use berth_node_base::tap::Trunk;
-use filter::{Filter, Guards};
-use limits::{Limits, Toward};
+use filter::{FilterSpec, NftFilter};
+use limits::{TapRateLimits, TrafficDirection};
 use links::Links;
 use packet_socket::PacketSocket;
-use plan::{First, Plan, Port, trunk_name};
+use plan::{FirstNicNetwork, KernelPlan, Port, trunk_name};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -54,22 +54,22 @@ const FRAME_MAX: usize = 4096;
 const BRIDGES_ARE_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /// The driver that configures kernel forwarding.
-pub struct Kernel {
+pub struct KernelDriver {
     /// For the tasks that read trunks.
-    own: Weak<Kernel>,
+    own: Weak<KernelDriver>,
     /// They hold the driver, not it them.
-    wires: Weak<Wires>,
+    wires: Weak<Datapath>,
     /// This host's port for it.
     vxlan: Option<u16>,
     /// The host's bridges, by names of the building's networks.
     uplinks: BTreeMap<String, String>,
     links: Links,
     packets: PacketSocket,
-    limits: Limits,
-    wanted: Mutex<Wanted>,
-    guarding: Mutex<Guarding>,
+    limits: TapRateLimits,
+    wanted: Mutex<DesiredKernelState>,
+    guarding: Mutex<FilterState>,
     /// By numbers of their networks.
-    trunks: Mutex<BTreeMap<u32, Line>>,
+    trunks: Mutex<BTreeMap<u32, TrunkReader>>,
     news: Arc<Notify>,
     /// Ends with the driver.
     _working: Task,
@@ -77,51 +77,51 @@ pub struct Kernel {
 
 /// The most recently requested state.
 #[derive(Default)]
-struct Wanted {
+struct DesiredKernelState {
     fabric: Option<Arc<Fabric>>,
     /// Of machines that are there, and their interfaces.
     taps: BTreeMap<String, u32>,
-    plan: Arc<Plan>,
+    plan: Arc<KernelPlan>,
     /// The kernel has it.
     is_done: bool,
 }
 
 /// The state of the nftables filter.
 #[derive(Default)]
-struct Guarding {
+struct FilterState {
     /// `None` as long as there was nobody to guard.
-    filter: Option<Filter>,
-    holds: Guards,
+    filter: Option<NftFilter>,
+    holds: FilterSpec,
 }
 
 /// A trunk that is being read.
-struct Line {
+struct TrunkReader {
     trunk: Arc<Trunk>,
     reading: Task,
 }
 
-impl Kernel {
+impl KernelDriver {
     /// An error is that of the first thing that this process may not do. `vxlan` is its port,
     /// `uplinks` say which bridges of the host lead to networks of the building.
     pub fn open(
-        wires: &Arc<Wires>,
+        wires: &Arc<Datapath>,
         vxlan: Option<u16>,
         uplinks: &BTreeMap<String, UplinkOptions>,
-    ) -> io::Result<Arc<Kernel>> {
+    ) -> io::Result<Arc<KernelDriver>> {
         let (packets, links) = (PacketSocket::open()?, Links::open()?);
         let bridges = uplinks.iter().filter_map(|(name, options)| {
             let bridge = bridge_of(name, options)?;
             Some((name.clone(), bridge))
         });
         let (uplinks, news) = (bridges.collect(), Arc::new(Notify::new()));
-        Ok(Arc::new_cyclic(|own| Kernel {
+        Ok(Arc::new_cyclic(|own| KernelDriver {
             own: Weak::clone(own),
             wires: Arc::downgrade(wires),
             vxlan,
             uplinks,
             links,
             packets,
-            limits: Limits::new(),
+            limits: TapRateLimits::new(),
             wanted: Mutex::default(),
             guarding: Mutex::default(),
             trunks: Mutex::default(),
@@ -131,7 +131,7 @@ impl Kernel {
     }
 
     /// Makes the kernel what was told last. The error is for people.
-    async fn carry_out(&self) -> Result<(), String> {
+    async fn apply_plan(&self) -> Result<(), String> {
         let plan = Arc::clone(&lock(&self.wanted).plan);
         let has_begun = lock(&self.guarding).filter.is_some();
         if has_begun || !plan.bridges.is_empty() {
@@ -154,14 +154,14 @@ impl Kernel {
         Ok(())
     }
 
-    fn guard(&self, wanted: &Guards, and_before: bool) -> io::Result<()> {
+    fn guard(&self, wanted: &FilterSpec, and_before: bool) -> io::Result<()> {
         let mut guarding = lock(&self.guarding);
-        let Guarding { filter, holds } = &mut *guarding;
+        let FilterState { filter, holds } = &mut *guarding;
         let filter = match filter {
             Some(filter) => filter,
             None => {
-                tell_of_other_rules();
-                filter.insert(Filter::open()?)
+                warn_of_other_rules();
+                filter.insert(NftFilter::open()?)
             }
         };
         let mut guards = wanted.clone();
@@ -178,7 +178,7 @@ impl Kernel {
         Ok(())
     }
 
-    fn open_trunks(&self, plan: &Plan) -> io::Result<()> {
+    fn open_trunks(&self, plan: &KernelPlan) -> io::Result<()> {
         let has_trunk =
             |ports: &BTreeMap<String, Port>| ports.values().any(|it| *it == Port::Trunk);
         let bridges = plan.bridges.values().filter(|bridge| has_trunk(&bridge.ports));
@@ -189,7 +189,7 @@ impl Kernel {
             if let Entry::Vacant(vacant) = trunks.entry(number) {
                 let trunk = Arc::new(Trunk::open(&trunk_name(number))?);
                 let reading = Task::spawn(read(Arc::clone(&trunk), number, Weak::clone(&self.own)));
-                vacant.insert(Line { trunk, reading });
+                vacant.insert(TrunkReader { trunk, reading });
             }
         }
         Ok(())
@@ -207,17 +207,17 @@ impl Kernel {
             // The kernel knows the limits of the first.
             let rate = fabric.gate(word, slot).filter(|_| slot != 0);
             let rate = rate.map_or(0, |gate| gate.rates.out);
-            if slot == 0 && home.first == First::Outer {
+            if slot == 0 && home.first == FirstNicNetwork::Outer {
                 return; // It is on its way into the building.
             }
-            if self.limits.passes(word, slot, Toward::Others, rate, frame.len()) {
+            if self.limits.passes(word, slot, TrafficDirection::Others, rate, frame.len()) {
                 wires.take_from_machine(word, frame.to_vec());
             } else {
-                wires.lose(Lost::Full);
+                wires.lose(DropReason::Full);
             }
         } else if slot != 0 && fabric.machine(number, 0, *source).is_some() {
             // The bridge brings it here alone if it is for all: its filter sees no other way of it.
-            wires.lose(Lost::Tag);
+            wires.lose(DropReason::Tag);
         } else if let Some(bridge) = plan.bridges.get(&plan::bridge_name(number))
             && let Some((network, host)) = bridge.afar.get(source)
             && let Some(network) = network.as_bytes().first_chunk()
@@ -229,7 +229,7 @@ impl Kernel {
     }
 }
 
-impl Driver for Kernel {
+impl Driver for KernelDriver {
     fn follow(&self, fabric: &Arc<Fabric>) {
         let names = fabric.state().cables.keys().map(|word| tap_name(word));
         let names: Vec<String> = names.collect();
@@ -252,7 +252,7 @@ impl Driver for Kernel {
             (wanted.fabric, wanted.taps) = (Some(Arc::clone(fabric)), taps);
         }
         // Services for firewalls remove all that a host has of nftables when they start.
-        let is_gone = |filter: &mut Filter| !filter.is_there();
+        let is_gone = |filter: &mut NftFilter| !filter.is_there();
         let is_open = lock(&self.guarding).filter.as_mut().is_some_and(is_gone);
         let is_cut = lock(&self.trunks).values().any(|line| line.reading.is_over());
         if !wanted.is_done || is_open || is_cut {
@@ -264,39 +264,39 @@ impl Driver for Kernel {
         lock(&self.wanted).plan.machines.contains_key(word)
     }
 
-    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), Lost> {
+    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), DropReason> {
         let wanted = lock(&self.wanted);
-        let home = wanted.plan.machines.get(word).ok_or(Lost::Unplugged)?;
-        let tap = *wanted.taps.get(&home.tap).ok_or(Lost::Unplugged)?;
+        let home = wanted.plan.machines.get(word).ok_or(DropReason::Unplugged)?;
+        let tap = *wanted.taps.get(&home.tap).ok_or(DropReason::Unplugged)?;
         let slot = fabric::slot(&frame);
         let is_for_all = frame.first().is_some_and(|first| first & 1 == 1);
         // By the bridge where it can, for the kernel's limits hold there. It passes on to machines
         // neither what has a tag nor what is for all.
-        let by_bridge = slot == 0 && !is_for_all && home.first == First::Ours;
+        let by_bridge = slot == 0 && !is_for_all && home.first == FirstNicNetwork::Ours;
         let trunks = lock(&self.trunks);
         let given = if let Some(line) = trunks.get(&home.number).filter(|_| by_bridge) {
             line.trunk.write(&frame)
         } else {
             let gate = wanted.fabric.as_ref().and_then(|fabric| fabric.gate(word, slot));
             let rate = gate.map_or(0, |gate| gate.rates.into);
-            if !self.limits.passes(word, slot, Toward::Guest, rate, frame.len()) {
-                return Err(Lost::Full);
+            if !self.limits.passes(word, slot, TrafficDirection::Guest, rate, frame.len()) {
+                return Err(DropReason::Full);
             }
             self.packets.send(tap, &frame)
         };
         given.map_err(|error| match error.raw_os_error() {
-            Some(libc::ENOBUFS | libc::EAGAIN) => Lost::Full,
-            Some(_) | None => Lost::Unplugged,
+            Some(libc::ENOBUFS | libc::EAGAIN) => DropReason::Full,
+            Some(_) | None => DropReason::Unplugged,
         })
     }
 
     /// Only to networks of the building. What else comes to the trunk went nowhere: bridges pass
     /// nothing on to machines that these do not know.
-    fn has_carried(&self, from: &str, slot: u8, way: &Way) -> bool {
+    fn has_carried(&self, from: &str, slot: u8, way: &FrameRoute) -> bool {
         let wanted = lock(&self.wanted);
         let home = wanted.plan.machines.get(from);
-        let is_there = home.is_some_and(|home| home.first == First::Outer);
-        slot == 0 && is_there && matches!(way, Way::Uplink(_))
+        let is_there = home.is_some_and(|home| home.first == FirstNicNetwork::Outer);
+        slot == 0 && is_there && matches!(way, FrameRoute::Uplink(_))
     }
 
     fn dropped(&self) -> BTreeMap<String, u64> {
@@ -307,12 +307,12 @@ impl Driver for Kernel {
 }
 
 /// Carries out what was told, one after the other.
-async fn work(kernel: Weak<Kernel>, news: Arc<Notify>) {
+async fn work(kernel: Weak<KernelDriver>, news: Arc<Notify>) {
     let mut said = None;
     loop {
         news.notified().await;
         let Some(kernel) = kernel.upgrade() else { return };
-        let trouble = kernel.carry_out().await.err();
+        let trouble = kernel.apply_plan().await.err();
         if let Some(trouble) = &trouble
             && said.as_ref() != Some(trouble)
         {
@@ -323,7 +323,7 @@ async fn work(kernel: Weak<Kernel>, news: Arc<Notify>) {
 }
 
 /// Takes what comes out of a trunk.
-async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<Kernel>) {
+async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
     let mut room = vec![0; FRAME_MAX];
     loop {
         let length = match trunk.read(&mut room).await {
@@ -339,7 +339,7 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<Kernel>) {
 }
 
 /// Docker Engine's, for one: they drop what they do not know.
-fn tell_of_other_rules() {
+fn warn_of_other_rules() {
     if std::fs::read_to_string(BRIDGES_ARE_FILTERED).is_ok_and(|text| text.trim() == "1") {
         tracing::info!(
             "this host's iptables rules apply to traffic between container VMs; if they drop it, \

@@ -10,9 +10,9 @@
 //! A VM's tap joins the bridge of its first NIC's network, or of the next NIC's network if the VM
 //! has left the first. Frames of its other NICs are tagged, and only the trunk receives them.
 
-use super::filter::{Guard, Guards};
-use crate::fabric::{Fabric, Gate, Way};
-use crate::state::Cable;
+use super::filter::{FilterSpec, NicFilterSpec};
+use crate::fabric::{Fabric, FrameRoute, NicPolicy};
+use crate::state::NicSocketSpec;
 use berth_model::network::{GATEWAY_MAC, Network, Nic, SwitchAddress};
 use berth_model::{NetworkId, Rates, Trust};
 use berth_node_base::nic::tap_name;
@@ -21,12 +21,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 /// The desired kernel network state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct KernelPlan {
     /// By their names.
     pub bridges: BTreeMap<String, Bridge>,
-    pub guards: Guards,
+    pub guards: FilterSpec,
     /// Machines with taps, by their words.
-    pub machines: BTreeMap<String, Home>,
+    pub machines: BTreeMap<String, TapBridge>,
 }
 
 /// The one of a network, whose number it has; number 0 is of machines that are on none.
@@ -36,7 +36,7 @@ pub struct Bridge {
     /// By names of interfaces.
     pub ports: BTreeMap<String, Port>,
     /// Where each MAC is.
-    pub fdb: BTreeMap<[u8; 6], Behind>,
+    pub fdb: BTreeMap<[u8; 6], PortBacking>,
     /// Whose MAC the bridge tells by itself.
     pub neighbours: BTreeMap<Ipv4Addr, [u8; 6]>,
     /// Whose frames may come by vxlan, and from which hosts.
@@ -64,7 +64,7 @@ pub enum Port {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Behind {
+pub enum PortBacking {
     /// Of this name.
     Port(String),
     /// The bridge's vxlan, at this host.
@@ -73,16 +73,16 @@ pub enum Behind {
 
 /// The bridge that a VM's tap is attached to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Home {
+pub struct TapBridge {
     pub tap: String,
     /// Of its bridge.
     pub number: u32,
-    pub first: First,
+    pub first: FirstNicNetwork,
 }
 
 /// The network of a VM's first NIC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum First {
+pub enum FirstNicNetwork {
     Ours,
     /// One of the building, which the bridge leads to without the switch.
     Outer,
@@ -97,8 +97,8 @@ pub fn plan(
     taps: &BTreeSet<String>,
     vxlan: Option<u16>,
     uplinks: &BTreeMap<String, String>,
-) -> Plan {
-    let mut plan = Plan::default();
+) -> KernelPlan {
+    let mut plan = KernelPlan::default();
     for (word, cable) in &fabric.state().cables {
         let tap = tap_name(word);
         if taps.contains(&tap) {
@@ -122,8 +122,8 @@ pub fn plan(
         let hosts = afar.values().map(|at| IpAddr::V4(*at.ip())).collect();
         plan.guards.vxlan = Some((port, hosts));
     }
-    plan.know_who_is_here(fabric);
-    plan.know_who_is_elsewhere(fabric, &afar);
+    plan.add_local_vms(fabric);
+    plan.add_remote_vms(fabric, &afar);
     for bridge in plan.bridges.values() {
         let trunk = trunk_name(bridge.number);
         if bridge.ports.contains_key(&trunk) {
@@ -136,7 +136,7 @@ pub fn plan(
     plan
 }
 
-impl Plan {
+impl KernelPlan {
     fn bridge(&mut self, number: u32) -> &mut Bridge {
         let new = || Bridge { number, ..Bridge::default() };
         self.bridges.entry(bridge_name(number)).or_insert_with(new)
@@ -148,7 +148,7 @@ impl Plan {
         fabric: &Fabric,
         word: &str,
         tap: String,
-        cable: &Cable,
+        cable: &NicSocketSpec,
         uplinks: &BTreeMap<String, String>,
     ) {
         let first = cable.nics.iter().find(|nic| nic.slot == 0);
@@ -158,9 +158,9 @@ impl Plan {
         let outer = network.and_then(|network| network.outer.as_ref());
         let uplink = outer.and_then(|outer| uplinks.get(&outer.uplink));
         let first_is = match (network, uplink) {
-            (_, Some(_)) => First::Outer,
-            (Some(network), None) if is_ours(network) => First::Ours,
-            (Some(_) | None, None) => First::Elsewhere,
+            (_, Some(_)) => FirstNicNetwork::Outer,
+            (Some(network), None) if is_ours(network) => FirstNicNetwork::Ours,
+            (Some(_) | None, None) => FirstNicNetwork::Elsewhere,
         };
         let bridge = self.bridge(number);
         let asks = uplink.is_some();
@@ -173,13 +173,13 @@ impl Plan {
         if uplink.is_none() || cable.nics.len() > 1 {
             bridge.ports.insert(trunk_name(number), Port::Trunk);
         }
-        let guard = Guard { asks, ..guard(cable, first, fabric.gate(word, 0)) };
+        let guard = NicFilterSpec { asks, ..guard(cable, first, fabric.gate(word, 0)) };
         self.guards.machines.insert(tap.clone(), guard);
-        self.machines.insert(word.to_owned(), Home { tap, number, first: first_is });
+        self.machines.insert(word.to_owned(), TapBridge { tap, number, first: first_is });
     }
 
     /// NICs of this host, with taps or without, on bridges that are there.
-    fn know_who_is_here(&mut self, fabric: &Fabric) {
+    fn add_local_vms(&mut self, fabric: &Fabric) {
         for (word, cable) in &fabric.state().cables {
             for nic in &cable.nics {
                 let Some(network) = fabric.network_of(nic) else { continue };
@@ -192,21 +192,17 @@ impl Plan {
                     continue;
                 }
                 let port = home.map_or_else(|| trunk_name(network.number), |it| it.tap.clone());
-                bridge.fdb.insert(nic.mac, Behind::Port(port));
+                bridge.fdb.insert(nic.mac, PortBacking::Port(port));
                 if is_ours(network) {
                     bridge.neighbours.insert(nic.address, nic.mac);
-                    bridge.know_gateway(network);
+                    bridge.add_gateway(network);
                 }
             }
         }
     }
 
     /// Those on other hosts: `afar` says which of them the kernel reaches.
-    fn know_who_is_elsewhere(
-        &mut self,
-        fabric: &Fabric,
-        afar: &BTreeMap<SwitchAddress, SocketAddrV4>,
-    ) {
+    fn add_remote_vms(&mut self, fabric: &Fabric, afar: &BTreeMap<SwitchAddress, SocketAddrV4>) {
         let directory = &fabric.state().directory;
         for &(id, address) in directory.neighbours.keys() {
             let network = directory.networks.get(&id).filter(|network| is_ours(network));
@@ -214,13 +210,13 @@ impl Plan {
                 network.and_then(|network| self.bridges.get_mut(&bridge_name(network.number)));
             let Some(bridge) = bridge else { continue };
             // Those that are here have cables.
-            let Some((Way::Host(at), mac)) = fabric.way_to(id, address) else { continue };
+            let Some((FrameRoute::Host(at), mac)) = fabric.way_to(id, address) else { continue };
             let behind = match afar.get(&at) {
                 Some(host) => {
                     bridge.afar.insert(mac, (id, at));
-                    Behind::Vxlan(*host)
+                    PortBacking::Vxlan(*host)
                 }
-                None => Behind::Port(trunk_name(bridge.number)),
+                None => PortBacking::Port(trunk_name(bridge.number)),
             };
             bridge.fdb.insert(mac, behind);
             bridge.neighbours.insert(address, mac);
@@ -229,17 +225,21 @@ impl Plan {
 }
 
 impl Bridge {
-    fn know_gateway(&mut self, network: &Network) {
-        self.fdb.insert(GATEWAY_MAC, Behind::Port(trunk_name(self.number)));
+    fn add_gateway(&mut self, network: &Network) {
+        self.fdb.insert(GATEWAY_MAC, PortBacking::Port(trunk_name(self.number)));
         self.neighbours.insert(network.gateway, GATEWAY_MAC);
     }
 }
 
 /// What a machine may do, by what is enforced at its first NIC. Where its bridge leads is not said.
-fn guard(cable: &Cable, first: Option<(&Nic, &Network)>, gate: Option<&Gate>) -> Guard {
+fn guard(
+    cable: &NicSocketSpec,
+    first: Option<(&Nic, &Network)>,
+    gate: Option<&NicPolicy>,
+) -> NicFilterSpec {
     let macs = cable.nics.iter().map(|nic| nic.mac).collect();
     let (Some((nic, network)), Some(gate)) = (first, gate) else {
-        return Guard {
+        return NicFilterSpec {
             macs,
             sender: None,
             trust: Trust::Closed,
@@ -251,7 +251,7 @@ fn guard(cable: &Cable, first: Option<(&Nic, &Network)>, gate: Option<&Gate>) ->
         };
     };
     let address6 = network.subnet6.map(|subnet| subnet.of(nic.address));
-    Guard {
+    NicFilterSpec {
         macs,
         sender: Some((nic.mac, nic.address, address6)),
         trust: gate.trust,

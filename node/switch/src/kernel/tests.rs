@@ -2,8 +2,8 @@
 //! the tests read themselves.
 
 use super::*;
-use crate::state::{Cable, NetworkState};
-use berth_model::network::{MTU, Network, Nic, Outer, Rates, Subnet, Trust, mac_of};
+use crate::state::{NetworkState, NicSocketSpec};
+use berth_model::network::{ExternalNetwork, MTU, Network, Nic, Rates, Subnet, Trust, mac_of};
 use berth_model::{ContainerId, EndpointId, Meta, NetworkId, Timestamp};
 use berth_node_base::testing::{DEADLINE, is_alone};
 use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, Ipv4Packet};
@@ -41,7 +41,11 @@ pub fn network(number: u8, uplink: Option<&str>) -> Network {
         number: number.into(),
         trust: Trust::Open,
         subnet6: None,
-        outer: uplink.map(|uplink| Outer { uplink: uplink.into(), dhcp: false, dns: vec![] }),
+        outer: uplink.map(|uplink| ExternalNetwork {
+            uplink: uplink.into(),
+            dhcp: false,
+            dns: vec![],
+        }),
     }
 }
 
@@ -61,8 +65,8 @@ pub fn nic(on: u8, last: u8, slot: u8) -> Nic {
     }
 }
 
-pub fn cable(nics: Vec<Nic>) -> Cable {
-    Cable { container: ContainerId::from_bytes([0; 32]), nics, dns: vec![], ports: vec![] }
+pub fn cable(nics: Vec<Nic>) -> NicSocketSpec {
+    NicSocketSpec { container: ContainerId::from_bytes([0; 32]), nics, dns: vec![], ports: vec![] }
 }
 
 /// Of the machine that these tests call so.
@@ -144,9 +148,9 @@ fn state() -> NetworkState {
     state
 }
 
-async fn started() -> (Arc<Wires>, Arc<Kernel>) {
-    let wires = Arc::new(Wires::new(Fabric::new(Arc::new(state()), None), None));
-    let kernel = Kernel::open(&wires, None, &BTreeMap::new()).unwrap();
+async fn started() -> (Arc<Datapath>, Arc<KernelDriver>) {
+    let wires = Arc::new(Datapath::new(Fabric::new(Arc::new(state()), None), None));
+    let kernel = KernelDriver::open(&wires, None, &BTreeMap::new()).unwrap();
     wires.drive(vec![Arc::clone(&kernel) as Arc<dyn Driver>]);
     let is_done = || {
         wires.plug_in();

@@ -28,7 +28,7 @@ struct Host {
     link: Trunk,
     machines: BTreeMap<char, Trunk>,
     /// Until it is stopped.
-    switch: Option<(Arc<Wires>, Arc<Kernel>)>,
+    switch: Option<(Arc<Datapath>, Arc<KernelDriver>)>,
 }
 
 impl Host {
@@ -51,8 +51,9 @@ impl Host {
         let own = machines().into_iter().filter(|(_, host, _)| *host == number);
         let machines = own.map(|(each, ..)| (each, Trunk::open(&tap(each)).unwrap())).collect();
         let fabric = Fabric::new(Arc::new(state(number)), Some(switch(number)));
-        let wires = Arc::new(Wires::new(fabric, None));
-        let kernel = Kernel::open(&wires, Some(vxlan(number).port()), &BTreeMap::new()).unwrap();
+        let wires = Arc::new(Datapath::new(fabric, None));
+        let kernel =
+            KernelDriver::open(&wires, Some(vxlan(number).port()), &BTreeMap::new()).unwrap();
         wires.drive(vec![Arc::clone(&kernel) as Arc<dyn Driver>]);
         let is_done = || {
             wires.plug_in();

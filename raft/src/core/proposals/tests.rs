@@ -8,16 +8,16 @@ fn proposals(limit: usize) -> Proposals<u32> {
     Proposals::new(limit, 100)
 }
 
-fn proposal(reply: u32) -> Proposal<u32> {
+fn proposal(reply: u32) -> PendingProposal<u32> {
     let deadline = clock::now() + Duration::from_secs(60);
-    Proposal { command: Bytes::from(vec![0; 100]), deadline, urgency: Urgency::Need, reply }
+    PendingProposal { command: Bytes::from(vec![0; 100]), deadline, urgency: Urgency::Need, reply }
 }
 
 fn at(index: u64, term: u64) -> Position {
     Position { index, term }
 }
 
-fn applied(index: u64, answer: u8) -> Answer {
+fn applied(index: u64, answer: u8) -> ProposalAnswer {
     Ok(Applied { index, answer: vec![answer] })
 }
 
@@ -70,7 +70,7 @@ fn more_than_the_limit_is_full_but_urgent_commands_still_fit() {
         assert!(proposals.take(proposal(reply)).is_none());
     }
     assert_eq!(proposals.take(proposal(4)), Some((4, Err(ProposeError::Full))));
-    let urgent = Proposal { urgency: Urgency::Urgent, ..proposal(5) };
+    let urgent = PendingProposal { urgency: Urgency::Urgent, ..proposal(5) };
     assert!(proposals.take(urgent).is_none());
     let pack = proposals.pack().unwrap();
     assert!(matches!(&pack.waiters[0], Some(waiter) if waiter.reply == 5));
@@ -86,7 +86,7 @@ fn an_entry_is_bounded_in_commands_and_bytes() {
     let mut proposals = self::proposals(10);
     for reply in 0..3 {
         let command = Bytes::from(vec![0; 200 << 10]);
-        proposals.take(Proposal { command, ..proposal(reply) });
+        proposals.take(PendingProposal { command, ..proposal(reply) });
     }
     assert_eq!(proposals.pack().unwrap().commands.len(), 1);
 }
@@ -121,7 +121,7 @@ fn a_forwarded_command_waits_again_only_when_it_was_surely_not_proposed() {
 fn deadlines_tell_what_was_never_proposed_from_what_may_have_been() {
     let mut proposals = proposals(10);
     let now = clock::now();
-    let late = |reply| Proposal { deadline: now, ..proposal(reply) };
+    let late = |reply| PendingProposal { deadline: now, ..proposal(reply) };
     proposals.take(late(1));
     let pack = proposals.pack().unwrap();
     assert_eq!(proposals.proposed(at(5, 2), pack), []);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
-use super::{Bytes, Change, Content, Naming, SimulatedDisk};
+use super::{Bytes, Naming, SimulatedDisk, SimulatedDiskContent, UnsyncedChange};
 
 /// The disk as one process sees it. Once that is gone, nothing that it does has any effect: dropping
 /// what it held is no last breath.
@@ -44,7 +44,10 @@ impl SimulatedFiles {
         })
     }
 
-    fn name(&self, work: impl FnOnce(&mut Content) -> io::Result<()>) -> io::Result<()> {
+    fn name(
+        &self,
+        work: impl FnOnce(&mut SimulatedDiskContent) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut content = self.disk.content();
         if content.life != self.life {
             return Ok(());
@@ -111,7 +114,7 @@ impl SimulatedFile {
     }
 
     /// Changes nothing any more if the process is gone: its last breath is not heard.
-    fn change(&self, change: Change) -> io::Result<()> {
+    fn change(&self, change: UnsyncedChange) -> io::Result<()> {
         let mut content = self.disk.content();
         if content.life != self.life {
             return Ok(());
@@ -119,8 +122,8 @@ impl SimulatedFile {
         let (used, room) = (content.used(), content.room);
         let bytes = content.files.get(&self.file).ok_or(io::ErrorKind::NotFound)?;
         let end = match &change {
-            Change::Length(length) => *length,
-            Change::Write { at, bytes } => at + bytes.len(),
+            UnsyncedChange::Length(length) => *length,
+            UnsyncedChange::Write { at, bytes } => at + bytes.len(),
         };
         let more = end.saturating_sub(bytes.now.len());
         if more > 0 && room.is_some_and(|room| used + more as u64 > room) {
@@ -137,7 +140,7 @@ impl SimulatedFile {
 
 impl Handle for SimulatedFile {
     fn truncate(&self, offset: usize) -> io::Result<()> {
-        self.change(Change::Length(offset))
+        self.change(UnsyncedChange::Length(offset))
     }
 
     fn file_size(&self) -> io::Result<usize> {
@@ -156,7 +159,7 @@ impl Handle for SimulatedFile {
         if fails {
             // What programs read is not what the disk holds, and the system forgets that. Lengths stand
             // in its journal, which has them yet to write.
-            bytes.changes.retain(|change| matches!(change, Change::Length(_)));
+            bytes.changes.retain(|change| matches!(change, UnsyncedChange::Length(_)));
             return content.fail(io::Error::other("input/output error"));
         }
         bytes.sync();
@@ -179,7 +182,7 @@ impl Read for SimulatedFile {
 
 impl Write for SimulatedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.change(Change::Write { at: self.offset, bytes: bytes.to_vec() })?;
+        self.change(UnsyncedChange::Write { at: self.offset, bytes: bytes.to_vec() })?;
         self.offset += bytes.len();
         Ok(bytes.len())
     }
@@ -204,13 +207,13 @@ impl Seek for SimulatedFile {
 
 impl WriteExt for SimulatedFile {
     fn truncate(&mut self, offset: usize) -> io::Result<()> {
-        self.change(Change::Length(offset))?;
+        self.change(UnsyncedChange::Length(offset))?;
         self.offset = offset;
         Ok(())
     }
 
     fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
         let length = self.file_size()?.max(offset + size);
-        self.change(Change::Length(length))
+        self.change(UnsyncedChange::Length(length))
     }
 }

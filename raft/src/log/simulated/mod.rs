@@ -31,11 +31,11 @@ const SECTOR: usize = 512;
 /// Clones are the same disk.
 #[derive(Clone)]
 pub struct SimulatedDisk {
-    content: Arc<Mutex<Content>>,
+    content: Arc<Mutex<SimulatedDiskContent>>,
 }
 
 /// The state that all clones of a disk share.
-struct Content {
+struct SimulatedDiskContent {
     names: BTreeMap<PathBuf, u64>,
     files: BTreeMap<u64, Bytes>,
     made: u64,
@@ -56,11 +56,11 @@ struct Content {
 struct Bytes {
     now: Vec<u8>,
     synced: Vec<u8>,
-    changes: Vec<Change>,
+    changes: Vec<UnsyncedChange>,
 }
 
 /// A change of a file that is not synced yet.
-enum Change {
+enum UnsyncedChange {
     Length(usize),
     Write { at: usize, bytes: Vec<u8> },
 }
@@ -73,7 +73,7 @@ enum Naming {
 
 /// How much unsynced data survives a power cut.
 #[derive(Clone, Copy)]
-enum Leaves {
+enum PowerCutSurvival {
     Nothing,
     All,
     /// The first so many pieces.
@@ -83,7 +83,7 @@ enum Leaves {
 
 impl SimulatedDisk {
     pub fn new(seed: u64) -> Self {
-        let content = Content {
+        let content = SimulatedDiskContent {
             names: BTreeMap::new(),
             files: BTreeMap::new(),
             made: 0,
@@ -160,13 +160,13 @@ impl SimulatedDisk {
         self.content().flip_bit()
     }
 
-    fn content(&self) -> MutexGuard<'_, Content> {
+    fn content(&self) -> MutexGuard<'_, SimulatedDiskContent> {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Content {
-    fn draw(&mut self, below: u64) -> u64 {
+impl SimulatedDiskContent {
+    fn random_below(&mut self, below: u64) -> u64 {
         // SplitMix64, by Steele, Lea and Flood.
         self.dice = self.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.dice;
@@ -228,7 +228,7 @@ impl Content {
     fn lose_power(&mut self) {
         self.kill();
         let mut renamed = std::mem::take(&mut self.renamed);
-        let kept = self.draw(renamed.len() as u64 + 1) as usize;
+        let kept = self.random_below(renamed.len() as u64 + 1) as usize;
         renamed.truncate(kept);
         renamed.iter().for_each(|naming| naming.apply(&mut self.synced_names));
         // Where a name cannot be mended, the next log does not open.
@@ -246,13 +246,13 @@ impl Content {
         self.names = self.synced_names.clone();
         let mut files = std::mem::take(&mut self.files);
         for bytes in files.values_mut() {
-            let leaves = match self.draw(4) {
-                0 => Leaves::Nothing,
-                1 => Leaves::All,
-                2 => Leaves::First(self.draw(bytes.pieces())),
-                _ => Leaves::Any,
+            let leaves = match self.random_below(4) {
+                0 => PowerCutSurvival::Nothing,
+                1 => PowerCutSurvival::All,
+                2 => PowerCutSurvival::First(self.random_below(bytes.pieces())),
+                _ => PowerCutSurvival::Any,
             };
-            bytes.lose(leaves, || self.draw(2) == 0);
+            bytes.lose(leaves, || self.random_below(2) == 0);
         }
         self.files = files;
     }
@@ -267,8 +267,8 @@ impl Content {
             let end = self.files.get(file)?.synced.iter().rposition(|byte| *byte != 0);
             logs.extend(end.map(|end| (path.clone(), *file, end as u64 + 1)));
         }
-        let (path, file, length) = logs.get(self.draw(logs.len() as u64) as usize)?.clone();
-        let (at, bit) = (self.draw(length) as usize, self.draw(8));
+        let (path, file, length) = logs.get(self.random_below(logs.len() as u64) as usize)?.clone();
+        let (at, bit) = (self.random_below(length) as usize, self.random_below(8));
         let bytes = self.files.get_mut(&file)?;
         *bytes.synced.get_mut(at)? ^= 1 << bit;
         if let Some(byte) = bytes.now.get_mut(at) {
@@ -297,11 +297,11 @@ impl Naming {
     }
 }
 
-impl Change {
+impl UnsyncedChange {
     fn apply(&self, to: &mut Vec<u8>) {
         match self {
-            Change::Length(length) => to.resize(*length, 0),
-            Change::Write { at, bytes } => write(to, *at, bytes),
+            UnsyncedChange::Length(length) => to.resize(*length, 0),
+            UnsyncedChange::Write { at, bytes } => write(to, *at, bytes),
         }
     }
 }
@@ -315,7 +315,7 @@ fn write(to: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 }
 
 impl Bytes {
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: UnsyncedChange) {
         change.apply(&mut self.now);
         self.changes.push(change);
     }
@@ -328,22 +328,22 @@ impl Bytes {
 
     /// Lengths and sectors that are not synced.
     fn pieces(&self) -> u64 {
-        let pieces = |change: &Change| match change {
-            Change::Length(_) => 1,
-            Change::Write { bytes, .. } => bytes.len().div_ceil(SECTOR) as u64 + 1,
+        let pieces = |change: &UnsyncedChange| match change {
+            UnsyncedChange::Length(_) => 1,
+            UnsyncedChange::Write { bytes, .. } => bytes.len().div_ceil(SECTOR) as u64 + 1,
         };
         self.changes.iter().map(pieces).sum()
     }
 
-    fn lose(&mut self, leaves: Leaves, mut toss: impl FnMut() -> bool) {
+    fn lose(&mut self, leaves: PowerCutSurvival, mut toss: impl FnMut() -> bool) {
         let mut piece = 0;
         let mut stays = || {
             piece += 1;
             match leaves {
-                Leaves::Nothing => false,
-                Leaves::All => true,
-                Leaves::First(count) => piece <= count,
-                Leaves::Any => toss(),
+                PowerCutSurvival::Nothing => false,
+                PowerCutSurvival::All => true,
+                PowerCutSurvival::First(count) => piece <= count,
+                PowerCutSurvival::Any => toss(),
             }
         };
         // The file after each change. The system writes whole sectors of it, so that none has a later
@@ -352,9 +352,9 @@ impl Bytes {
         for change in self.changes.drain(..) {
             change.apply(&mut whole);
             match change {
-                Change::Length(_) if !stays() => {}
-                Change::Length(_) => change.apply(&mut self.synced),
-                Change::Write { at, bytes } => {
+                UnsyncedChange::Length(_) if !stays() => {}
+                UnsyncedChange::Length(_) => change.apply(&mut self.synced),
+                UnsyncedChange::Write { at, bytes } => {
                     let end = at + bytes.len();
                     for sector in (at - at % SECTOR..end).step_by(SECTOR) {
                         if stays() {

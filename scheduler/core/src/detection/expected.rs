@@ -4,7 +4,7 @@
 
 use crate::fleet::Fleet;
 use berth_model::HostId;
-use berth_model::availability::witness::{MachineKind, Watched};
+use berth_model::availability::witness::{MachineKind, WatchedLease};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 const KINDS_MAX: usize = 3;
 
 /// Of what the watched hosts run, the commonest first.
-pub fn kinds(fleet: &Fleet, watched: &[Watched]) -> Vec<MachineKind> {
+pub fn kinds(fleet: &Fleet, watched: &[WatchedLease]) -> Vec<MachineKind> {
     let hosts: BTreeSet<HostId> = watched.iter().map(|one| one.host).collect();
     let mut counted: Vec<(MachineKind, usize)> = Vec::new();
     for host in hosts.into_iter().filter_map(|id| fleet.host(id)) {

@@ -24,8 +24,8 @@ mod suspect;
 mod tests;
 
 use crate::fleet::Fleet;
-use berth_model::availability::witness::{Sighting, Watch, Watched};
-use berth_model::availability::{Finding, Hindrance, Incident, Proof};
+use berth_model::availability::witness::{LeaseObservation, LeaseWatch, WatchedLease};
+use berth_model::availability::{FailoverBlocker, Finding, Incident, Proof};
 use berth_model::{CommandBody, FeatureLevel, HostId};
 use std::collections::{BTreeMap, BTreeSet};
 use suspect::Suspect;
@@ -35,14 +35,14 @@ pub const QUIET_MS: u64 = 2000;
 /// Between two looks; more is a stall of the leader itself.
 const STALL_MS: u64 = 3000;
 /// A command that has not shown in the fleet is proposed again after so long.
-const AGAIN_MS: u64 = 1000;
-const FENCE_COMMAND_AGAIN_MS: u64 = 90_000;
+const RETRY_MS: u64 = 1000;
+const FENCE_COMMAND_RETRY_MS: u64 = 90_000;
 /// Hosts that are watched at once; those that run something come first.
 const SUSPECTS_MAX: usize = 2048;
 
 /// An action for the leader to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum DetectorAction {
     Propose(CommandBody),
     /// Run the host's fence command, and propose `DeclareDead` if it succeeds.
     SwitchOff {
@@ -61,7 +61,7 @@ pub struct Detector {
     switchable: BTreeSet<String>,
     suspects: BTreeMap<HostId, Suspect>,
     /// By witness; none is empty.
-    watched: BTreeMap<HostId, Vec<Watched>>,
+    watched: BTreeMap<HostId, Vec<WatchedLease>>,
     /// Witnesses whose part of that has changed.
     uninformed: BTreeSet<HostId>,
     looked: Option<u64>,
@@ -87,12 +87,12 @@ impl Detector {
         now: u64,
         quiet: &[HostId],
         is_present: impl Fn(HostId) -> bool,
-    ) -> Vec<Step> {
+    ) -> Vec<DetectorAction> {
         let mut steps = Vec::new();
         let away = self.looked.replace(now).map_or(0, |before| now.saturating_sub(before));
         if away > STALL_MS {
             self.suspects.clear();
-            steps.push(Step::Stalled { ms: away });
+            steps.push(DetectorAction::Stalled { ms: away });
         }
         let mut hosts = suspects(fleet, quiet);
         // Who only lacks a datastore can bear witness on its others.
@@ -116,7 +116,7 @@ impl Detector {
                 }
                 let command =
                     fleet.roll_call().is_none().then(|| next_of_cut(fleet, incident, suspect, now));
-                steps.extend(command.flatten().map(Step::Propose));
+                steps.extend(command.flatten().map(DetectorAction::Propose));
             }
             if is_deaf || fleet.is_braked(host.cluster) {
                 suspect.since = now;
@@ -124,7 +124,9 @@ impl Detector {
             if let Some(incident) =
                 fleet.incident_of(host.id).filter(|_| fleet.roll_call().is_none())
             {
-                steps.extend(next_command(fleet, incident, suspect, now).map(Step::Propose));
+                steps.extend(
+                    next_command(fleet, incident, suspect, now).map(DetectorAction::Propose),
+                );
                 if self.switchable.contains(&incident.host_name) {
                     steps.extend(switch_off(fleet, incident, suspect, now));
                 }
@@ -135,7 +137,7 @@ impl Detector {
     }
 
     /// Of others than it was asked for, a witness says nothing.
-    pub fn sighted(&mut self, witness: HostId, sightings: &[Sighting], now: u64) {
+    pub fn sighted(&mut self, witness: HostId, sightings: &[LeaseObservation], now: u64) {
         for sighting in sightings {
             if let Some(suspect) = self.suspects.get_mut(&sighting.host) {
                 suspect.sighted(witness, *sighting, now);
@@ -144,7 +146,7 @@ impl Detector {
     }
 
     /// What a host is to watch.
-    pub fn watched_by(&self, witness: HostId) -> Vec<Watched> {
+    pub fn watched_by(&self, witness: HostId) -> Vec<WatchedLease> {
         self.watched.get(&witness).cloned().unwrap_or_default()
     }
 
@@ -154,12 +156,12 @@ impl Detector {
     }
 
     fn assign(&mut self, fleet: &Fleet) {
-        let mut watched: BTreeMap<HostId, Vec<Watched>> = BTreeMap::new();
+        let mut watched: BTreeMap<HostId, Vec<WatchedLease>> = BTreeMap::new();
         for (host, suspect) in &self.suspects {
             let incident = fleet.incident_of(*host).or(fleet.cut_of(*host));
             let fence = incident.and_then(|incident| fleet.fence_of(incident));
             for (datastore, witness) in suspect.witnesses() {
-                let one = Watched { host: *host, datastore, fence: fence.clone() };
+                let one = WatchedLease { host: *host, datastore, fence: fence.clone() };
                 watched.entry(witness).or_default().push(one);
             }
         }
@@ -170,7 +172,7 @@ impl Detector {
 }
 
 /// All that a host is told, if its node and the cell know of that.
-pub fn watch_for(fleet: &Fleet, host: HostId, watched: Vec<Watched>) -> Option<Watch> {
+pub fn watch_for(fleet: &Fleet, host: HostId, watched: Vec<WatchedLease>) -> Option<LeaseWatch> {
     let host = fleet.host(host).filter(|host| suspect::knows_fences(host))?;
     if fleet.feature_level() < FeatureLevel::AVAILABILITY {
         return None;
@@ -181,7 +183,7 @@ pub fn watch_for(fleet: &Fleet, host: HostId, watched: Vec<Watched>) -> Option<W
     let landmarks = neighbours.chain(policy.isolation_addresses.iter().map(ToString::to_string));
     let landmarks = landmarks.collect();
     let expected = expected::kinds(fleet, &watched);
-    Some(Watch { lease_seconds: policy.lease_seconds, landmarks, watched, expected })
+    Some(LeaseWatch { lease_seconds: policy.lease_seconds, landmarks, watched, expected })
 }
 
 fn suspects(fleet: &Fleet, quiet: &[HostId]) -> BTreeSet<HostId> {
@@ -215,7 +217,7 @@ fn next_command(
         let is_sure = incident.off.is_some() || found == Some(incident.finding);
         is_sure.then(|| fencing(fleet, incident, suspect, now)).flatten()
     })?;
-    suspect.may_propose(&command, now, AGAIN_MS).then_some(command)
+    suspect.may_propose(&command, now, RETRY_MS).then_some(command)
 }
 
 /// The same of a host that has lost a datastore. Its runs are fenced only while the leases that the incident says
@@ -237,7 +239,7 @@ fn next_of_cut(
         }
         (!evidence.is_empty()).then(|| fencing(fleet, incident, suspect, now)).flatten()
     })?;
-    suspect.may_propose(&command, now, AGAIN_MS).then_some(command)
+    suspect.may_propose(&command, now, RETRY_MS).then_some(command)
 }
 
 /// With the strongest proof that is enough for any fenced run; `timer` is the last resort.
@@ -261,25 +263,37 @@ fn fencing(
     now: u64,
 ) -> Option<CommandBody> {
     // It looks at every run, so not at each call.
-    let is_due = suspect.is_due_to_fence(fleet.availability_changed(), now, AGAIN_MS);
+    let is_due = suspect.is_due_to_fence(fleet.availability_changed(), now, RETRY_MS);
     let any = is_due && fleet.to_fence(incident).next().is_some();
     any.then_some(CommandBody::FenceHost { incident: incident.number })
 }
 
 /// A host that may be dead is made so, if anything waits for that or may still hold the locks of its disks.
-fn switch_off(fleet: &Fleet, incident: &Incident, suspect: &mut Suspect, now: u64) -> Option<Step> {
+fn switch_off(
+    fleet: &Fleet,
+    incident: &Incident,
+    suspect: &mut Suspect,
+    now: u64,
+) -> Option<DetectorAction> {
     let policy = fleet.availability_policy(incident.cluster);
     let is_lost = matches!(suspect.finding(policy, now), Some(Finding::Dead | Finding::Unheard));
     let may = policy.armed && !fleet.is_braked(incident.cluster) && incident.off.is_none();
-    let is_due = suspect.switched.is_none_or(|then| now >= then + FENCE_COMMAND_AGAIN_MS);
+    let is_due = suspect.switched.is_none_or(|then| now >= then + FENCE_COMMAND_RETRY_MS);
     if !(is_lost && may && is_due) {
         return None;
     }
-    let waits =
-        |vm| matches!(fleet.rescue(incident, vm), Err(Hindrance::NoProof | Hindrance::Moving));
+    let waits = |vm| {
+        matches!(
+            fleet.rescue(incident, vm),
+            Err(FailoverBlocker::NoProof | FailoverBlocker::Moving)
+        )
+    };
     if incident.casualties.is_empty() && !fleet.placed_on(incident.host).any(waits) {
         return None;
     }
     suspect.switched = Some(now);
-    Some(Step::SwitchOff { incident: incident.number, host_name: incident.host_name.clone() })
+    Some(DetectorAction::SwitchOff {
+        incident: incident.number,
+        host_name: incident.host_name.clone(),
+    })
 }

@@ -1,7 +1,7 @@
 //! One unresponsive host: its witnesses, their observations, and the resulting diagnosis.
 
 use crate::fleet::Fleet;
-use berth_model::availability::witness::{LeaseSeen, Sighting, Standing};
+use berth_model::availability::witness::{HostConnectivity, LeaseObservation, LeaseStatus};
 use berth_model::availability::{
     AvailabilityPolicy, Evidence, FENCES_LABEL, FenceNumber, Finding, Proof,
 };
@@ -22,7 +22,7 @@ pub(super) struct Suspect {
     /// When its fence command was last run.
     pub switched: Option<u64>,
     /// By datastore and witness: the latest sighting, and when it came.
-    seen: BTreeMap<(DatastoreId, HostId), Option<(Sighting, u64)>>,
+    seen: BTreeMap<(DatastoreId, HostId), Option<(LeaseObservation, u64)>>,
     /// When a lease of it was last seen to change.
     renewed: Option<u64>,
     proposed: Option<(CommandBody, u64)>,
@@ -74,10 +74,10 @@ impl Suspect {
         }
     }
 
-    pub fn sighted(&mut self, witness: HostId, sighting: Sighting, now: u64) {
+    pub fn sighted(&mut self, witness: HostId, sighting: LeaseObservation, now: u64) {
         let Some(seen) = self.seen.get_mut(&(sighting.datastore, witness)) else { return };
         *seen = Some((sighting, now));
-        if matches!(sighting.lease, LeaseSeen::Renewed(_)) {
+        if matches!(sighting.lease, LeaseStatus::Renewed(_)) {
             self.renewed = Some(now);
         }
     }
@@ -87,20 +87,20 @@ impl Suspect {
         let has_lasted =
             |since: u64, seconds: u32| now.saturating_sub(since) >= u64::from(seconds) * 1000;
         let leases = self.leases(now);
-        let says = |standing| leases.values().any(|lease| *lease == LeaseSeen::Renewed(standing));
+        let says = |standing| leases.values().any(|lease| *lease == LeaseStatus::Renewed(standing));
         let is = |seen| leases.values().any(|lease| *lease == seen);
-        if says(Standing::Connected) {
+        if says(HostConnectivity::Connected) {
             None
-        } else if says(Standing::AgentDown) {
+        } else if says(HostConnectivity::AgentDown) {
             Some(Finding::AgentDown)
-        } else if says(Standing::Partitioned) {
+        } else if says(HostConnectivity::Partitioned) {
             Some(Finding::Partitioned)
-        } else if says(Standing::Isolated) {
+        } else if says(HostConnectivity::Isolated) {
             // A link that is back within a lease costs nothing.
             has_lasted(self.since, policy.lease_seconds).then_some(Finding::Isolated)
-        } else if is(LeaseSeen::Stale) {
+        } else if is(LeaseStatus::Stale) {
             None
-        } else if is(LeaseSeen::Ended) {
+        } else if is(LeaseStatus::Ended) {
             Some(Finding::Dead)
         } else {
             let sign_of_life = self.renewed.map_or(self.since, |renewed| renewed.max(self.since));
@@ -109,7 +109,7 @@ impl Suspect {
     }
 
     pub fn evidence(&self, now: u64) -> Vec<Evidence> {
-        let evidence = |(witness, seen): (HostId, &Sighting)| Evidence {
+        let evidence = |(witness, seen): (HostId, &LeaseObservation)| Evidence {
             witness,
             datastore: seen.datastore,
             lease: seen.lease,
@@ -122,7 +122,7 @@ impl Suspect {
         let (leases, mut evidence) = (self.leases(now), self.evidence(now));
         evidence.retain(|seen| {
             datastores.contains(&seen.datastore)
-                && leases.get(&seen.datastore) == Some(&LeaseSeen::Ended)
+                && leases.get(&seen.datastore) == Some(&LeaseStatus::Ended)
         });
         evidence
     }
@@ -134,7 +134,8 @@ impl Suspect {
             || self.fresh(now).map(|(_, seen)| seen).filter(|seen| seen.fence == Some(fence));
         let obeyed = after().any(|seen| seen.obeyed).then_some(Proof::Obeyed);
         let ended = after().filter(|seen| {
-            seen.lease == LeaseSeen::Ended && leases.get(&seen.datastore) == Some(&LeaseSeen::Ended)
+            seen.lease == LeaseStatus::Ended
+                && leases.get(&seen.datastore) == Some(&LeaseStatus::Ended)
         });
         obeyed.into_iter().chain(ended.map(|seen| Proof::LeaseEnded(seen.datastore))).collect()
     }
@@ -158,7 +159,7 @@ impl Suspect {
         may
     }
 
-    fn fresh(&self, now: u64) -> impl Iterator<Item = (HostId, &Sighting)> {
+    fn fresh(&self, now: u64) -> impl Iterator<Item = (HostId, &LeaseObservation)> {
         self.seen.iter().filter_map(move |((_, witness), seen)| {
             let (sighting, at) = seen.as_ref()?;
             (now <= at + FRESH_MS).then_some((*witness, sighting))
@@ -166,12 +167,12 @@ impl Suspect {
     }
 
     /// Each lease as the witness has it who knows most: a change is seen at once, an end only by who looked for long.
-    fn leases(&self, now: u64) -> BTreeMap<DatastoreId, LeaseSeen> {
-        let weight = |lease: &LeaseSeen| match lease {
-            LeaseSeen::Missing => 0,
-            LeaseSeen::Stale => 1,
-            LeaseSeen::Ended => 2,
-            LeaseSeen::Renewed(_) => 3,
+    fn leases(&self, now: u64) -> BTreeMap<DatastoreId, LeaseStatus> {
+        let weight = |lease: &LeaseStatus| match lease {
+            LeaseStatus::Missing => 0,
+            LeaseStatus::Stale => 1,
+            LeaseStatus::Ended => 2,
+            LeaseStatus::Renewed(_) => 3,
         };
         let mut leases = BTreeMap::new();
         for (_, seen) in self.fresh(now) {
@@ -188,7 +189,7 @@ pub(super) fn knows_fences(host: &Host) -> bool {
 
 /// Whether a lease has ended by `now` that had not by `recorded`.
 pub(super) fn has_more_ends(now: &[Evidence], recorded: &[Evidence]) -> bool {
-    let has_ended = |one: &&Evidence| one.lease == LeaseSeen::Ended;
+    let has_ended = |one: &&Evidence| one.lease == LeaseStatus::Ended;
     let was_known = |one: &Evidence| {
         recorded.iter().filter(has_ended).any(|then| then.datastore == one.datastore)
     };

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::fleet::testing::*;
-use berth_model::availability::witness::{LeaseSeen, Standing};
+use berth_model::availability::witness::{HostConnectivity, LeaseStatus};
 
 /// A leader of three hosts, of which the first runs an exactly-one and an at-least-one, and falls silent.
 struct Leader {
@@ -26,7 +26,7 @@ impl Leader {
     fn sees(
         &mut self,
         seconds: u64,
-        leases: [LeaseSeen; 2],
+        leases: [LeaseStatus; 2],
         obeyed: bool,
     ) -> (Finding, [&'static str; 2]) {
         for _ in 0..seconds * 4 {
@@ -34,7 +34,7 @@ impl Leader {
             for (witness, lease) in [host_id(2), host_id(3)].into_iter().zip(leases) {
                 let sightings = self.detector.watched_by(witness).into_iter().map(|watched| {
                     let fence = watched.fence.map(|fence| fence.number);
-                    Sighting {
+                    LeaseObservation {
                         host: watched.host,
                         datastore: watched.datastore,
                         lease,
@@ -46,9 +46,9 @@ impl Leader {
             }
             for step in self.detector.look(&self.cell.fleet, self.now, &[], |_| true) {
                 match step {
-                    Step::Propose(command) => drop(self.cell.apply(command).unwrap()),
-                    Step::SwitchOff { .. } => self.switched += 1,
-                    Step::Stalled { .. } => {}
+                    DetectorAction::Propose(command) => drop(self.cell.apply(command).unwrap()),
+                    DetectorAction::SwitchOff { .. } => self.switched += 1,
+                    DetectorAction::Stalled { .. } => {}
                 }
             }
         }
@@ -67,7 +67,7 @@ fn a_witness_learns_what_machines_it_may_have_to_start_before_the_lease_has_ende
         watch_for(&leader.cell.fleet, host_id(2), watched).unwrap().expected
     };
     assert_eq!(expected(&leader), []);
-    assert_eq!(leader.sees(1, [LeaseSeen::Stale; 2], false), (Finding::Suspect, UNTOUCHED));
+    assert_eq!(leader.sees(1, [LeaseStatus::Stale; 2], false), (Finding::Suspect, UNTOUCHED));
     let told: BTreeSet<_> = expected(&leader).iter().map(|kind| kind.memory).collect();
     let runs = leader.cell.fleet.placed_on(host_id(1));
     assert_eq!(told, runs.map(|vm| vm.spec.demand.memory_class()).collect());
@@ -79,7 +79,7 @@ fn a_host_is_watched_on_what_it_shares_before_it_is_called_silent() {
     let (cell, mut detector) = (Cell::guarded(4), Detector::default());
     assert_eq!(detector.look(&cell.fleet, 0, &[host_id(3)], |host| host != host_id(1)), []);
     assert_eq!(detector.take_uninformed(), [host_id(2), host_id(4)].into());
-    let watched = Watched { host: host_id(3), datastore: store_id(100), fence: None };
+    let watched = WatchedLease { host: host_id(3), datastore: store_id(100), fence: None };
     assert_eq!(detector.watched_by(host_id(4)), [watched]);
     detector.look(&cell.fleet, 250, &[], |_| true);
     assert_eq!((detector.take_uninformed().len(), detector.watched_by(host_id(4))), (2, vec![]));
@@ -88,25 +88,29 @@ fn a_host_is_watched_on_what_it_shares_before_it_is_called_silent() {
 #[test]
 fn a_host_whose_leases_have_ended_is_dead() {
     let mut leader = Leader::new(&[]);
-    assert_eq!(leader.sees(100, [LeaseSeen::Stale; 2], false), (Finding::Suspect, UNTOUCHED));
-    assert_eq!(leader.sees(1, [LeaseSeen::Ended, LeaseSeen::Stale], false), (Finding::Dead, LOST));
+    assert_eq!(leader.sees(100, [LeaseStatus::Stale; 2], false), (Finding::Suspect, UNTOUCHED));
+    assert_eq!(
+        leader.sees(1, [LeaseStatus::Ended, LeaseStatus::Stale], false),
+        (Finding::Dead, LOST)
+    );
 }
 
 #[test]
 fn one_witness_that_sees_a_renewal_outweighs_one_that_sees_none() {
     for (standing, finding) in [
-        (Standing::AgentDown, Finding::AgentDown),
-        (Standing::Partitioned, Finding::Partitioned),
-        (Standing::Connected, Finding::Suspect),
+        (HostConnectivity::AgentDown, Finding::AgentDown),
+        (HostConnectivity::Partitioned, Finding::Partitioned),
+        (HostConnectivity::Connected, Finding::Suspect),
     ] {
-        let leases = [LeaseSeen::Ended, LeaseSeen::Renewed(standing)];
+        let leases = [LeaseStatus::Ended, LeaseStatus::Renewed(standing)];
         assert_eq!(Leader::new(&[]).sees(100, leases, false), (finding, UNTOUCHED));
     }
 }
 
 #[test]
 fn what_an_isolated_host_runs_starts_elsewhere_once_its_keeper_has_ended_it() {
-    let (mut leader, leases) = (Leader::new(&[]), [LeaseSeen::Renewed(Standing::Isolated); 2]);
+    let (mut leader, leases) =
+        (Leader::new(&[]), [LeaseStatus::Renewed(HostConnectivity::Isolated); 2]);
     assert_eq!(leader.sees(9, leases, false), (Finding::Suspect, UNTOUCHED));
     assert_eq!(leader.sees(100, leases, false), (Finding::Isolated, UNTOUCHED));
     assert_eq!(leader.sees(1, leases, true), (Finding::Isolated, LOST));
@@ -114,14 +118,14 @@ fn what_an_isolated_host_runs_starts_elsewhere_once_its_keeper_has_ended_it() {
 
 #[test]
 fn without_a_lease_time_is_proof_enough_for_an_at_least_one_alone() {
-    let (mut leader, leases) = (Leader::new(&[]), [LeaseSeen::Missing; 2]);
+    let (mut leader, leases) = (Leader::new(&[]), [LeaseStatus::Missing; 2]);
     assert_eq!(leader.sees(59, leases, false), (Finding::Suspect, UNTOUCHED));
     assert_eq!(leader.sees(100, leases, false), (Finding::Unheard, ["running", "waiting"]));
 }
 
 #[test]
 fn a_leader_that_stood_still_counts_anew() {
-    let (mut leader, leases) = (Leader::new(&[]), [LeaseSeen::Missing; 2]);
+    let (mut leader, leases) = (Leader::new(&[]), [LeaseStatus::Missing; 2]);
     leader.sees(50, leases, false);
     leader.now += 30_000;
     assert_eq!(leader.sees(59, leases, false), (Finding::Suspect, UNTOUCHED));
@@ -132,19 +136,19 @@ fn what_an_earlier_leader_found_fences_nothing_by_itself() {
     let mut leader = Leader::new(&[]);
     let (incident, finding) = (1, Finding::Isolated);
     leader.cell.apply(CommandBody::JudgeHost { incident, finding, evidence: Vec::new() }).unwrap();
-    leader.sees(20, [LeaseSeen::Stale; 2], false);
+    leader.sees(20, [LeaseStatus::Stale; 2], false);
     assert_eq!(leader.cell.fate(2), None);
 }
 
 #[test]
 fn a_fence_command_is_run_for_a_host_that_may_be_dead_and_for_no_other() {
     let mut leader = Leader::new(&["host-1"]);
-    leader.sees(100, [LeaseSeen::Renewed(Standing::AgentDown); 2], false);
+    leader.sees(100, [LeaseStatus::Renewed(HostConnectivity::AgentDown); 2], false);
     assert_eq!(leader.switched, 0);
-    leader.sees(100, [LeaseSeen::Missing; 2], false);
+    leader.sees(100, [LeaseStatus::Missing; 2], false);
     assert_eq!(leader.switched, 1);
     leader.cell.apply(CommandBody::DeclareDead { incident: 1, proof: Proof::Command }).unwrap();
-    assert_eq!(leader.sees(200, [LeaseSeen::Missing; 2], false), (Finding::Dead, LOST));
+    assert_eq!(leader.sees(200, [LeaseStatus::Missing; 2], false), (Finding::Dead, LOST));
     assert_eq!(leader.switched, 1);
 }
 

@@ -4,9 +4,9 @@
 //! fails instead of returning a gap. Events are part of snapshots, so a replica that starts from
 //! one serves watches without a gap.
 
-use super::hash::{self, Sum};
-use super::{At, Fleet};
-use berth_model::event::{Event, Subject, What};
+use super::hash::{self, HashSum};
+use super::{ApplyContext, Fleet};
+use berth_model::event::{Event, FleetEventKind, Subject};
 use berth_model::{EndpointId, VmState};
 use berth_wire::planted::{self, Bug};
 use imbl::Vector;
@@ -30,12 +30,12 @@ pub(super) struct EventLog {
     ring: Vector<Event>,
     /// Index of the newest that was dropped.
     dropped: u64,
-    hash: Sum,
+    hash: HashSum,
 }
 
 impl EventLog {
     pub fn from_parts(ring: Vec<Event>, dropped: u64) -> Self {
-        let mut hash = Sum::default();
+        let mut hash = HashSum::default();
         ring.iter().for_each(|event| hash.add(hash::event(event)));
         Self { ring: ring.into(), dropped, hash }
     }
@@ -58,7 +58,7 @@ impl EventLog {
         self.dropped
     }
 
-    pub fn hash(&self) -> Sum {
+    pub fn hash(&self) -> HashSum {
         self.hash
     }
 
@@ -77,29 +77,29 @@ impl EventLog {
 }
 
 /// A number for each, those with data apart.
-pub(super) fn code(what: What) -> u64 {
+pub(super) fn code(what: FleetEventKind) -> u64 {
     match what {
-        What::Created => 1,
-        What::Changed => 2,
-        What::Removed => 3,
-        What::State(state) => 0x100 | u64::from(state),
-        What::Refused => 4,
-        What::Displaced => 5,
-        What::Expired => 6,
-        What::HostConnected => 7,
-        What::HostSilent => 8,
-        What::MaintenanceBegan => 9,
-        What::MaintenanceEnded => 10,
-        What::HostFound(finding) => 0x200 | finding as u64,
-        What::HostFenced => 11,
-        What::Lost => 12,
-        What::DeltaReplaced => 13,
-        What::BrakeEngaged => 14,
-        What::BrakeReleased => 15,
-        What::MigrationBegan => 32,
-        What::Migrated => 33,
-        What::MigrationFailed => 34,
-        What::DrainBegan => 35,
+        FleetEventKind::Created => 1,
+        FleetEventKind::Changed => 2,
+        FleetEventKind::Removed => 3,
+        FleetEventKind::State(state) => 0x100 | u64::from(state),
+        FleetEventKind::Refused => 4,
+        FleetEventKind::Displaced => 5,
+        FleetEventKind::Expired => 6,
+        FleetEventKind::HostConnected => 7,
+        FleetEventKind::HostSilent => 8,
+        FleetEventKind::MaintenanceBegan => 9,
+        FleetEventKind::MaintenanceEnded => 10,
+        FleetEventKind::HostFound(finding) => 0x200 | finding as u64,
+        FleetEventKind::HostFenced => 11,
+        FleetEventKind::Lost => 12,
+        FleetEventKind::DeltaReplaced => 13,
+        FleetEventKind::BrakeEngaged => 14,
+        FleetEventKind::BrakeReleased => 15,
+        FleetEventKind::MigrationBegan => 32,
+        FleetEventKind::Migrated => 33,
+        FleetEventKind::MigrationFailed => 34,
+        FleetEventKind::DrainBegan => 35,
     }
 }
 
@@ -122,7 +122,13 @@ impl Fleet {
         self.events.after(index)
     }
 
-    pub(super) fn tell(&mut self, at: At, endpoint: EndpointId, subject: Subject, what: What) {
+    pub(super) fn emit(
+        &mut self,
+        at: ApplyContext,
+        endpoint: EndpointId,
+        subject: Subject,
+        what: FleetEventKind,
+    ) {
         if planted::is(Bug::EventDropped) && at.index.is_multiple_of(16) {
             return;
         }
@@ -130,8 +136,13 @@ impl Fleet {
     }
 
     /// Of an object of the cell's own.
-    pub(super) fn tell_all(&mut self, at: At, subject: Subject, what: What) {
-        self.tell(at, EndpointId::SYSTEM, subject, what);
+    pub(super) fn emit_cell_event(
+        &mut self,
+        at: ApplyContext,
+        subject: Subject,
+        what: FleetEventKind,
+    ) {
+        self.emit(at, EndpointId::SYSTEM, subject, what);
     }
 }
 
@@ -146,7 +157,7 @@ mod tests {
             at: Timestamp(index),
             endpoint: EndpointId::SYSTEM,
             subject: Subject::Host(HostId::from_bytes([1; 16])),
-            what: What::Changed,
+            what: FleetEventKind::Changed,
         }
     }
 

@@ -11,8 +11,9 @@
 
 use super::{Fleet, HostLoad};
 use berth_model::{
-    Bytes, Cluster, ContainerVm, Datastore, DatastoreId, Endpoint, EndpointId, Event, Held, Host,
-    Image, Network, PlacementWish, Reservation, Rule, Subject, Volume, VolumeSchedule, VolumeStore,
+    Bytes, Cluster, ContainerVm, Datastore, DatastoreId, Endpoint, EndpointId, Event, Host,
+    HostAllocations, Image, Network, PlacementSpec, Reservation, Rule, Subject, Volume,
+    VolumeSchedule, VolumeStore,
 };
 use berth_wire::codec;
 use serde::Serialize;
@@ -20,9 +21,9 @@ use std::sync::Arc;
 
 /// The sum of the hashes of all objects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sum(u64);
+pub(super) struct HashSum(u64);
 
-impl Sum {
+impl HashSum {
     pub fn get(self) -> u64 {
         self.0
     }
@@ -38,7 +39,7 @@ impl Sum {
 
 /// Distinguishes objects of different kinds that have the same encoding.
 #[derive(Clone, Copy)]
-enum Kind {
+enum HashedKind {
     Cluster = 1,
     Endpoint,
     Host,
@@ -64,7 +65,7 @@ enum Kind {
 struct Mixer(u64);
 
 impl Mixer {
-    fn new(kind: Kind) -> Self {
+    fn new(kind: HashedKind) -> Self {
         Self(fold(kind as u64 ^ 0x9e37_79b9_7f4a_7c15, 0xa076_1d64_78bd_642f))
     }
 
@@ -105,26 +106,26 @@ fn fold(a: u64, b: u64) -> u64 {
     (product as u64) ^ ((product >> 64) as u64)
 }
 
-fn encoded(kind: Kind, value: &impl Serialize) -> u64 {
+fn encoded(kind: HashedKind, value: &impl Serialize) -> u64 {
     Mixer::new(kind).bytes(&codec::encode(value)).end()
 }
 
 pub(super) fn cluster(cluster: &Cluster) -> u64 {
-    encoded(Kind::Cluster, cluster)
+    encoded(HashedKind::Cluster, cluster)
 }
 
 pub(super) fn endpoint(endpoint: &Endpoint) -> u64 {
-    encoded(Kind::Endpoint, endpoint)
+    encoded(HashedKind::Endpoint, endpoint)
 }
 
 /// Without what is charged, see [`host_charge`].
 pub(super) fn host(host: &Host) -> u64 {
-    let bare = Host { held: Held::default(), ..Host::clone(host) };
-    encoded(Kind::Host, &bare)
+    let bare = Host { held: HostAllocations::default(), ..Host::clone(host) };
+    encoded(HashedKind::Host, &bare)
 }
 
 pub(super) fn host_charge(host: &Host, load: HostLoad) -> u64 {
-    let mixer = Mixer::new(Kind::HostCharge)
+    let mixer = Mixer::new(HashedKind::HostCharge)
         .id(host.id.as_bytes())
         .number(load.charged.cpu.0)
         .number(load.charged.memory.0)
@@ -139,51 +140,54 @@ pub(super) fn host_charge(host: &Host, load: HostLoad) -> u64 {
 pub(super) fn datastore(datastore: &Datastore) -> u64 {
     let bare =
         Datastore { charged: Bytes::ZERO, hosts: Arc::default(), ..Datastore::clone(datastore) };
-    encoded(Kind::Datastore, &bare)
+    encoded(HashedKind::Datastore, &bare)
 }
 
 pub(super) fn datastore_charge(datastore: &Datastore) -> u64 {
-    Mixer::new(Kind::DatastoreCharge).id(datastore.id.as_bytes()).number(datastore.charged.0).end()
+    Mixer::new(HashedKind::DatastoreCharge)
+        .id(datastore.id.as_bytes())
+        .number(datastore.charged.0)
+        .end()
 }
 
 /// Of one in maintenance, beside the others. A cell without any has the hash that replicas of the first
 /// release give it.
 pub(super) fn datastore_shut(id: DatastoreId) -> u64 {
-    Mixer::new(Kind::DatastoreShut).id(id.as_bytes()).end()
+    Mixer::new(HashedKind::DatastoreShut).id(id.as_bytes()).end()
 }
 
 pub(super) fn volume(volume: &Volume) -> u64 {
-    encoded(Kind::Volume, volume)
+    encoded(HashedKind::Volume, volume)
 }
 
 pub(super) fn volume_store(key: &(EndpointId, String), store: &VolumeStore) -> u64 {
-    encoded(Kind::VolumeStore, &(key, store))
+    encoded(HashedKind::VolumeStore, &(key, store))
 }
 
 pub(super) fn volume_schedule(key: &(EndpointId, String), schedule: &VolumeSchedule) -> u64 {
-    encoded(Kind::VolumeSchedule, &(key, schedule))
+    encoded(HashedKind::VolumeSchedule, &(key, schedule))
 }
 
 pub(super) fn network(network: &Network) -> u64 {
-    encoded(Kind::Network, network)
+    encoded(HashedKind::Network, network)
 }
 
 pub(super) fn image(image: &Image) -> u64 {
-    encoded(Kind::Image, image)
+    encoded(HashedKind::Image, image)
 }
 
 /// What a container VM was made with. Whoever changes it puts the new hash in the old one's place.
 pub(super) fn container_made(vm: &ContainerVm) -> u64 {
     let meta = &vm.meta;
     encoded(
-        Kind::ContainerMade,
+        HashedKind::ContainerMade,
         &(&vm.id, &vm.name, &vm.spec, meta.endpoint, meta.created, meta.created_at, &meta.labels),
     )
 }
 
 pub(super) fn container_state(vm: &ContainerVm) -> u64 {
     let state = encoded(
-        Kind::ContainerState,
+        HashedKind::ContainerState,
         &(
             &vm.id,
             &vm.state,
@@ -201,19 +205,19 @@ pub(super) fn container_state(vm: &ContainerVm) -> u64 {
     // A cell without any of it has the hash that replicas of the first release give it.
     match (vm.comes_back, vm.ended_before, &*vm.failed_on) {
         (false, None, []) => state,
-        besides => encoded(Kind::ContainerState, &(state, besides)),
+        besides => encoded(HashedKind::ContainerState, &(state, besides)),
     }
 }
 
-pub(super) fn wish(wish: &PlacementWish) -> u64 {
-    encoded(Kind::Wish, wish)
+pub(super) fn placement_spec(wish: &PlacementSpec) -> u64 {
+    encoded(HashedKind::Wish, wish)
 }
 
 /// `wish` is the hash of its wish: many reservations share one.
 pub(super) fn reservation(held: &Reservation, wish: u64) -> u64 {
     let place = &held.place;
     let zero = [0; 16];
-    let mut mixer = Mixer::new(Kind::Reservation)
+    let mut mixer = Mixer::new(HashedKind::Reservation)
         .id(held.id.as_bytes())
         .number(wish)
         .id(held.gang.as_ref().map_or(&zero, |gang| gang.as_bytes()))
@@ -236,11 +240,11 @@ pub(super) fn reservation(held: &Reservation, wish: u64) -> u64 {
 }
 
 pub(super) fn rule(rule: &Rule) -> u64 {
-    encoded(Kind::Rule, rule)
+    encoded(HashedKind::Rule, rule)
 }
 
 pub(super) fn event(event: &Event) -> u64 {
-    let mixer = Mixer::new(Kind::Event)
+    let mixer = Mixer::new(HashedKind::Event)
         .number(event.index)
         .number(event.at.0)
         .id(event.endpoint.as_bytes());
@@ -260,7 +264,7 @@ pub(super) fn event(event: &Event) -> u64 {
 
 /// Of an entry that is kept for a while: idempotency keys, ends of container VMs, tokens, replicas.
 pub(super) fn kept(entry: &impl Serialize) -> u64 {
-    encoded(Kind::Kept, entry)
+    encoded(HashedKind::Kept, entry)
 }
 
 impl Fleet {
@@ -268,7 +272,8 @@ impl Fleet {
     pub fn state_hash(&self) -> u64 {
         let cell = self.cell.map(|cell| *cell.as_bytes()).unwrap_or_default();
         let awaited = self.roll_call.iter().flat_map(|call| &call.awaited);
-        let mixer = awaited.fold(Mixer::new(Kind::State), |mixer, host| mixer.id(host.as_bytes()));
+        let mixer =
+            awaited.fold(Mixer::new(HashedKind::State), |mixer, host| mixer.id(host.as_bytes()));
         self.speakers
             .iter()
             .fold(mixer, |mixer, speaker| mixer.number(kept(&speaker)))
@@ -294,8 +299,8 @@ impl Fleet {
     }
 
     /// The sum from nothing.
-    pub(super) fn fresh_hash(&self) -> Sum {
-        let mut sum = Sum::default();
+    pub(super) fn fresh_hash(&self) -> HashSum {
+        let mut sum = HashSum::default();
         self.clusters().for_each(|one| sum.add(cluster(one)));
         self.endpoints().for_each(|one| sum.add(endpoint(one)));
         for one in self.hosts() {
@@ -318,7 +323,7 @@ impl Fleet {
             sum.add(container_made(one));
             sum.add(container_state(one));
         }
-        self.reservations().for_each(|one| sum.add(reservation(one, wish(&one.wish))));
+        self.reservations().for_each(|one| sum.add(reservation(one, placement_spec(&one.wish))));
         self.rules().for_each(|one| sum.add(rule(one)));
         self.promises.iter().for_each(|promise| sum.add(kept(&promise)));
         sum

@@ -4,20 +4,20 @@
 //! Guarantees: they equal the result of [`Fleet::rebuild`] (checked by `invariants`) and are never
 //! stored.
 //!
-//! Does not: make decisions. `ledger` calls it for every object that is added or removed.
+//! Does not: make decisions. `accounting` calls it for every object that is added or removed.
 
-use super::books::Books;
+use super::accounting::waits_for_place;
 use super::events::state_code;
-use super::ledger::waits_for_place;
-use super::network::leases::Lease;
-use super::network::ports::Published;
-use super::rules::{Levels, Stand};
+use super::host_loads::HostLoadTable;
+use super::network::leases::AddressLease;
+use super::network::ports::PublishedPorts;
+use super::rules::{HostPosition, Levels};
 use super::{Fleet, hash};
 use berth_model::network::{HostAddresses, Neighbour};
 use berth_model::{
-    Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Held, Host, HostId,
-    HostPort, HostState, NetworkId, Protocol, Reservation, ReservationId, Resources, SwitchAddress,
-    Timestamp, Usage, VmState, Volume, VolumeId,
+    Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Host, HostAllocations,
+    HostId, HostPort, HostState, NetworkId, Protocol, Reservation, ReservationId, Resources,
+    SwitchAddress, Timestamp, Usage, VmState, Volume, VolumeId,
 };
 use imbl::{OrdMap, OrdSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -25,7 +25,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 /// The order in which container VMs are placed: highest priority first, then oldest.
-pub(super) type Turn = (i32, u64, ContainerId);
+pub(super) type QueuePosition = (i32, u64, ContainerId);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Indexes {
@@ -36,8 +36,8 @@ pub(super) struct Indexes {
     /// Reservations that a container VM is made on.
     pub claims: OrdMap<ReservationId, ContainerId>,
     /// Pending and waiting ones.
-    pub unplaced: OrdSet<Turn>,
-    pub unplaced_of: OrdMap<EndpointId, OrdSet<Turn>>,
+    pub unplaced: OrdSet<QueuePosition>,
+    pub unplaced_of: OrdMap<EndpointId, OrdSet<QueuePosition>>,
     /// Being removed, and no connected host reaches what they left behind.
     pub homeless: OrdSet<ContainerId>,
     /// Container VMs by the volumes that they name; none stands without any.
@@ -50,12 +50,12 @@ pub(super) struct Indexes {
     /// Which network has which number.
     pub numbers: OrdMap<u32, NetworkId>,
     /// Addresses and MACs on networks, with who holds them or wishes for them; see `leases`.
-    pub leases: OrdSet<(NetworkId, Lease, ContainerId)>,
+    pub leases: OrdSet<(NetworkId, AddressLease, ContainerId)>,
     /// No address of the network below it is free. It spares a search and says nothing else, so that replicas
     /// agree whatever it is.
     pub free: OrdMap<NetworkId, u32>,
     /// Ports of hosts that are held; see `ports`.
-    pub published: OrdMap<HostPort, Arc<Published>>,
+    pub published: OrdMap<HostPort, Arc<PublishedPorts>>,
     /// Of those that are drawn for every address, none below it is free. Says no more than `free`
     /// does.
     pub free_ports: OrdMap<Protocol, u16>,
@@ -237,7 +237,7 @@ impl Indexes {
             self.unplaced.insert(turn(vm));
             self.unplaced_of.entry(vm.endpoint()).or_default().insert(turn(vm));
         }
-        if is_homeless(&vm.state) {
+        if is_unassigned_removal(&vm.state) {
             self.homeless.insert(vm.id);
         }
         self.counts[usize::from(state_code(&vm.state))] += 1;
@@ -256,7 +256,7 @@ impl Indexes {
                 }
             }
         }
-        if is_homeless(&vm.state) {
+        if is_unassigned_removal(&vm.state) {
             self.homeless.remove(&vm.id);
         }
         self.counts[usize::from(state_code(&vm.state))] -= 1;
@@ -283,11 +283,11 @@ pub(super) fn disks_of(held: &Reservation) -> impl Iterator<Item = (DatastoreId,
     delta.into_iter().chain(others)
 }
 
-fn turn(vm: &ContainerVm) -> Turn {
+fn turn(vm: &ContainerVm) -> QueuePosition {
     (-i32::from(vm.spec.demand.priority), vm.meta.created, vm.id)
 }
 
-fn is_homeless(state: &VmState) -> bool {
+fn is_unassigned_removal(state: &VmState) -> bool {
     matches!(state, VmState::Removing { host: None, .. })
 }
 
@@ -330,21 +330,21 @@ impl Fleet {
         self.indexes =
             Indexes { opportunity: self.index, topology: (self.index, 0), ..Indexes::default() };
         self.levels = Levels::default();
-        self.books = Books::default();
+        self.books = HostLoadTable::default();
         let hosts: Vec<Arc<HostRecord>> = self.hosts.values().cloned().collect();
         for host in &hosts {
             let row = self.books.enter(host.id);
-            let bare = Host { held: Held::default(), row, ..host.host.clone() };
+            let bare = Host { held: HostAllocations::default(), row, ..host.host.clone() };
             let record = HostRecord { changed: self.index, ..HostRecord::new(bare) };
             self.hosts.insert(host.id, Arc::new(record));
             self.indexes.hosts.add(host);
             self.indexes.put_switch(host, None);
             self.indexes.host_changes.insert((self.index, host.id));
-            self.levels.put(host.id, Stand::of(host, false));
+            self.levels.put(host.id, HostPosition::of(host, false));
         }
         for host in &hosts {
             if self.is_kept(host) {
-                self.levels.put(host.id, Stand::of(host, true));
+                self.levels.put(host.id, HostPosition::of(host, true));
             }
         }
         let clusters: Vec<ClusterId> = self.clusters.keys().copied().collect();
@@ -376,7 +376,7 @@ impl Fleet {
             let usage = Usage { disk: volume.charge(), ..Usage::default() };
             self.rebuild_usage(volume.endpoint(), usage);
         }
-        self.refill_books();
+        self.rebuild_host_loads();
         self.rebuild_names();
         self.recount_all();
         self.hash = self.fresh_hash();

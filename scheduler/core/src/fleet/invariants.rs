@@ -4,7 +4,9 @@ use super::admit::numa_share;
 use super::indexes::{Indexes, assigned_host, disks_of};
 use super::network::leases;
 use super::{Fleet, HostLoad};
-use berth_model::{Bytes, Demand, Held, HostId, NumaNodes, Place, Resources, VmState};
+use berth_model::{
+    Bytes, Demand, HostAllocations, HostId, NumaNodes, Placement, Resources, VmState,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Fleet {
@@ -27,7 +29,7 @@ impl Fleet {
 
     /// Sums equal their parts.
     fn check_sums(&self) -> Result<(), String> {
-        let mut on_hosts: BTreeMap<HostId, Sum> = BTreeMap::new();
+        let mut on_hosts: BTreeMap<HostId, HostTotals> = BTreeMap::new();
         let mut on_datastores = BTreeMap::new();
         for vm in self.containers() {
             if let Some((host, charge)) = vm.state.charged() {
@@ -38,7 +40,7 @@ impl Fleet {
             }
         }
         for held in self.reservations() {
-            let Place { host, numa, .. } = &held.place;
+            let Placement { host, numa, .. } = &held.place;
             on_hosts.entry(*host).or_default().add(held.charge, *numa, &held.wish.demand);
             for (datastore, size) in disks_of(held) {
                 *on_datastores.entry(datastore).or_insert(Bytes::ZERO) += size;
@@ -51,7 +53,7 @@ impl Fleet {
         }
         for host in self.hosts() {
             let sum = on_hosts.remove(&host.id).unwrap_or_default();
-            let kept = Sum { load: self.load_of_host(host), held: host.held.clone() };
+            let kept = HostTotals { load: self.load_of_host(host), held: host.held.clone() };
             if kept != sum {
                 return Err(format!("{} says {kept:?}, its parts sum up to {sum:?}", host.id));
             }
@@ -139,7 +141,7 @@ impl Fleet {
         }
         let holders = self.containers().filter(|vm| vm.state.holds_volumes());
         let attached = holders.filter_map(|vm| vm.spec.network.attachments());
-        let attached = attached.filter(|own| self.outer_way(own).is_none());
+        let attached = attached.filter(|own| self.external_route(own).is_none());
         let ports = attached.flat_map(|attachments| &attachments.ports);
         if ports.filter(|port| port.taken > 0).count() != self.indexes.published.len() {
             return Err("two container VMs have one port of the hosts".to_owned());
@@ -194,12 +196,12 @@ impl Fleet {
 
 /// The recomputed allocations of one host.
 #[derive(Debug, Default, PartialEq)]
-struct Sum {
+struct HostTotals {
     load: HostLoad,
-    held: Held,
+    held: HostAllocations,
 }
 
-impl Sum {
+impl HostTotals {
     fn add(&mut self, charge: Resources, numa: NumaNodes, demand: &Demand) {
         self.load.charged = self.load.charged + charge;
         self.load.placed += 1;

@@ -4,13 +4,13 @@
 //! changes nothing; another command under the same key is refused. Keys are forgotten ten minutes
 //! of leader time after their use, and the oldest sooner when there are more than [`KEYS_MAX`]: as
 //! many as a cell commits in a minute at the most. Fleeting keys, which no client knows, are forgotten
-//! after [`FLEETING`]. Reservations that have ended are kept here too, under their ids, if their
+//! after [`TRANSIENT`]. Reservations that have ended are kept here too, under their ids, if their
 //! request can come again: see `reservations`. Does not: keep rejections. A rejected command changed
 //! nothing, so trying it again is harmless.
 //!
 //! Cells below [`FeatureLevel::LASTING_KEYS`] have room for fewer, and make no difference between them.
 
-use super::hash::{self, Sum};
+use super::hash::{self, HashSum};
 use berth_model::change::{Answer, Change};
 use berth_model::command::{CommandBody, Principal};
 use berth_model::{EndpointId, FeatureLevel, IdempotencyKey, Rejection, Timestamp};
@@ -22,30 +22,30 @@ use std::time::Duration;
 pub(super) const KEYS_MAX: usize = 524_288;
 /// Of cells below [`FeatureLevel::LASTING_KEYS`].
 const KEYS_MAX_ONCE: usize = 65_536;
-pub(super) const KEPT_MS: u64 = 10 * 60 * 1000;
+pub(super) const RETENTION_MS: u64 = 10 * 60 * 1000;
 
 /// How long a command without a client's key may be tried for.
-pub const FLEETING: Duration = Duration::from_secs(30);
-const FLEETING_MS: u64 = FLEETING.as_millis() as u64;
+pub const TRANSIENT: Duration = Duration::from_secs(30);
+const TRANSIENT_MS: u64 = TRANSIENT.as_millis() as u64;
 
 pub(super) type Fingerprint = [u8; 32];
 
 /// The stored result of a command with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct KeyRecord {
     pub fingerprint: Fingerprint,
     pub change: Change,
-    /// It is forgotten [`KEPT_MS`] later; before its use, for one that is forgotten sooner.
+    /// It is forgotten [`RETENTION_MS`] later; before its use, for one that is forgotten sooner.
     pub used_at: Timestamp,
 }
 
 /// The idempotency keys that the cell remembers.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Keys {
-    kept: OrdMap<IdempotencyKey, Kept>,
+pub(super) struct IdempotencyKeys {
+    kept: OrdMap<IdempotencyKey, KeyRecord>,
     /// The same, oldest first.
     by_age: OrdSet<(Timestamp, IdempotencyKey)>,
-    hash: Sum,
+    hash: HashSum,
 }
 
 /// What makes two requests the same: who asks, for which endpoint, for what. Nobody can come with
@@ -57,17 +57,17 @@ pub(super) fn fingerprint(
     endpoint: EndpointId,
     body: &CommandBody,
 ) -> Fingerprint {
-    if is_fleeting(level, key) {
+    if is_transient(level, key) {
         return Fingerprint::default();
     }
     Sha256::digest(berth_wire::codec::encode(&(principal, endpoint, body))).into()
 }
 
-fn is_fleeting(level: FeatureLevel, key: &IdempotencyKey) -> bool {
+fn is_transient(level: FeatureLevel, key: &IdempotencyKey) -> bool {
     level >= FeatureLevel::LASTING_KEYS && key.is_fleeting()
 }
 
-impl Keys {
+impl IdempotencyKeys {
     pub fn has(&self, key: &IdempotencyKey) -> bool {
         self.kept.contains_key(key)
     }
@@ -81,7 +81,7 @@ impl Keys {
     ) -> Option<Answer> {
         let kept = self.kept.get(key)?;
         // The first try of one that is fleeting now may have come when there was no such thing.
-        Some(if kept.fingerprint == *fingerprint || is_fleeting(level, key) {
+        Some(if kept.fingerprint == *fingerprint || is_transient(level, key) {
             Ok(kept.change.clone())
         } else {
             Err(Rejection::KeyReused)
@@ -95,9 +95,9 @@ impl Keys {
         (fingerprint, change): (Fingerprint, Change),
         now: Timestamp,
     ) {
-        let early = if is_fleeting(level, &key) { KEPT_MS - FLEETING_MS } else { 0 };
+        let early = if is_transient(level, &key) { RETENTION_MS - TRANSIENT_MS } else { 0 };
         let used_at = Timestamp(now.0.saturating_sub(early));
-        self.put(key, Kept { fingerprint, change, used_at });
+        self.put(key, KeyRecord { fingerprint, change, used_at });
         let most = if level < FeatureLevel::LASTING_KEYS { KEYS_MAX_ONCE } else { KEYS_MAX };
         while self.kept.len() > most {
             let Some((used_at, oldest)) = self.by_age.get_min().copied() else { break };
@@ -105,7 +105,7 @@ impl Keys {
         }
     }
 
-    pub fn put(&mut self, key: IdempotencyKey, kept: Kept) {
+    pub fn put(&mut self, key: IdempotencyKey, kept: KeyRecord) {
         let used_at = kept.used_at;
         self.hash.add(hash::kept(&(key, &kept)));
         if let Some(before) = self.kept.insert(key, kept) {
@@ -117,7 +117,7 @@ impl Keys {
 
     pub fn expire(&mut self, now: Timestamp) {
         while let Some((used_at, key)) = self.by_age.get_min().copied() {
-            if used_at.0.saturating_add(KEPT_MS) > now.0 {
+            if used_at.0.saturating_add(RETENTION_MS) > now.0 {
                 break;
             }
             self.forget(used_at, key);
@@ -131,11 +131,11 @@ impl Keys {
         }
     }
 
-    pub fn hash(&self) -> Sum {
+    pub fn hash(&self) -> HashSum {
         self.hash
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&IdempotencyKey, &Kept)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&IdempotencyKey, &KeyRecord)> {
         self.kept.iter()
     }
 }

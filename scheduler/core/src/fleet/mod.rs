@@ -11,53 +11,53 @@
 //! datastore of a replaced delta disk.
 //!
 //! The commands are grouped by noun: `container`, `volume`, `network`, `cluster`, `cell` and `auth`.
-//! `admit` has the placement filters. Every change of a container VM goes through `ledger`, which
+//! `admit` has the placement filters. Every change of a container VM goes through `accounting`, which
 //! maintains the sums and indexes.
 
-mod stored_text;
+mod accounting;
 pub mod admit;
 mod auth;
-mod books;
 mod cell;
 mod cluster;
 mod container;
 mod diff;
 mod events;
-mod foresee;
 pub mod format;
 mod hash;
+mod host_loads;
 mod indexes;
 mod invariants;
 mod keys;
-mod ledger;
 mod names;
 mod network;
+mod projection;
 mod query;
 mod reservations;
 pub mod rules;
 pub mod snapshot;
+mod stored_text;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
 mod volume;
 
-pub use books::{HostLoad, LoadChange};
+pub use cell::replica_info::ReplicaInfo;
 pub use cell::roll_call::{ORPHAN_OF, RollCall};
-pub use cell::speakers::Speaker;
-pub use cluster::datastores::DatastoreTroubles;
+pub use cluster::datastores::DatastoreProblems;
 pub use container::departed::Departed;
-pub(crate) use container::migrations::{Traveller, immovable};
+pub(crate) use container::migrations::{MigrationCandidate, immovable};
 pub use diff::Diff;
 pub use events::Compacted;
-pub(crate) use foresee::HostBooks;
+pub use host_loads::{HostLoad, LoadChange};
 pub use indexes::{ClusterLoad, HostCounts};
-pub use keys::FLEETING;
-pub use network::Whereabouts;
-pub(crate) use network::ports::Published;
+pub use keys::TRANSIENT;
+pub use network::NetworkLocations;
+pub(crate) use network::ports::PublishedPorts;
+pub(crate) use projection::ProjectedHostLoad;
 pub use query::{Prefixed, ReservationsByHost};
 
-use auth::revocations::Revoked;
+use auth::revocations::RevocationList;
 use auth::tokens::Tokens;
 use berth_model::change::{Answer, Change};
 use berth_model::command::{Command, CommandBody, Condition};
@@ -68,15 +68,15 @@ use berth_model::{
     VolumeStore,
 };
 use berth_wire::planted::{self, Bug};
-use books::Books;
 use container::departed::DepartedLog;
-use container::happenings::HappeningLog;
+use container::docker_events::DockerEventLog;
 use events::EventLog;
+use host_loads::HostLoadTable;
 use imbl::OrdMap;
 use indexes::{HostRecord, Indexes, ReservationRecord};
-use keys::Keys;
-use names::Names;
-use rules::{Group, GroupKey, Levels, RuleBook};
+use keys::IdempotencyKeys;
+use names::ObjectNames;
+use rules::{GroupCounts, GroupKey, Levels, RuleIndex};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -102,44 +102,44 @@ pub struct Fleet {
     volume_schedules: OrdMap<(EndpointId, String), Arc<VolumeSchedule>>,
     networks: OrdMap<NetworkId, Arc<Network>>,
     /// The rules; how they are found is derived from them.
-    rules: RuleBook,
+    rules: RuleIndex,
     departed: DepartedLog,
-    keys: Keys,
+    keys: IdempotencyKeys,
     events: EventLog,
     /// What owners of endpoints are told.
-    happenings: HappeningLog,
+    happenings: DockerEventLog,
     /// Of clusters that keep room for restarts.
-    promises: OrdMap<ClusterId, cluster::promises::Promise>,
+    promises: OrdMap<ClusterId, cluster::placement_conflicts::LastPlacement>,
     availability: cluster::availability::Availability,
     migrations: container::migrations::Migrations,
     /// After a restore, until every host has answered.
     roll_call: Option<RollCall>,
     feature_level: FeatureLevel,
     /// What replicas said of themselves.
-    speakers: OrdMap<u64, Speaker>,
+    speakers: OrdMap<u64, ReplicaInfo>,
     tokens: Tokens,
-    revoked: Revoked,
+    revoked: RevocationList,
     // What follows is derived from the objects and not in snapshots.
-    names: Names,
+    names: ObjectNames,
     indexes: Indexes,
     levels: Levels,
     /// What hosts hold.
-    books: Books,
+    books: HostLoadTable,
     /// Counts of what is placed, for rules.
-    groups: OrdMap<GroupKey, Arc<Group>>,
+    groups: OrdMap<GroupKey, Arc<GroupCounts>>,
     /// Over all objects above but those that hold a sum of their own.
-    hash: hash::Sum,
+    hash: hash::HashSum,
 }
 
 /// The log position of a command, and the endpoint on whose behalf it runs.
 #[derive(Clone, Copy, Debug)]
-struct At {
+struct ApplyContext {
     index: u64,
     time: Timestamp,
     endpoint: EndpointId,
 }
 
-impl At {
+impl ApplyContext {
     fn meta(self, endpoint: EndpointId, labels: BTreeMap<String, String>) -> Meta {
         Meta { endpoint, created: self.index, modified: self.index, created_at: self.time, labels }
     }
@@ -180,9 +180,9 @@ impl Fleet {
         if let Some(condition) = condition {
             self.check_condition(condition)?;
         }
-        let at = At { index: self.index, time: self.time, endpoint };
-        let change = self.carry_out(at, body)?;
-        self.recover(At { endpoint: EndpointId::SYSTEM, ..at });
+        let at = ApplyContext { index: self.index, time: self.time, endpoint };
+        let change = self.apply_body(at, body)?;
+        self.recover(ApplyContext { endpoint: EndpointId::SYSTEM, ..at });
         self.start_due(at);
         if let Some((key, fingerprint)) = key {
             self.keys.keep(level, key, (fingerprint, change.clone()), self.time);
@@ -231,9 +231,9 @@ impl Fleet {
         Err(Rejection::ConditionFailed { modified })
     }
 
-    fn carry_out(&mut self, at: At, body: CommandBody) -> Answer {
+    fn apply_body(&mut self, at: ApplyContext, body: CommandBody) -> Answer {
         if let CommandBody::FoundCell { bootstrap, level } = body {
-            return self.found_cell(at, bootstrap, level);
+            return self.create_cell(at, bootstrap, level);
         }
         if let CommandBody::Bootstrap(bootstrap) = body {
             return self.bootstrap(at, bootstrap);
@@ -283,7 +283,7 @@ impl Fleet {
             CommandBody::Extend { id, expires_at } => self.extend(at, id, expires_at),
             CommandBody::GiveUpHost { host } => self.give_up_host(at, host),
             CommandBody::ReplicaSpeaks { replica, newest, nodes, certified_at } => {
-                self.replica_speaks(at, replica, Speaker { newest, nodes, certified_at })
+                self.set_replica_info(at, replica, ReplicaInfo { newest, nodes, certified_at })
             }
             CommandBody::RaiseLevel { to, replicas } => self.raise_level(at, to, &replicas),
             CommandBody::CreateToken(new) => self.create_token(at, *new),
@@ -299,9 +299,9 @@ impl Fleet {
                 self.update_container(at, id, &update, None)
             }
             CommandBody::SignalContainer { id, signal } => self.signal_container(at, id, signal),
-            CommandBody::VisitContainer { id } => self.visit_container(at, id),
+            CommandBody::VisitContainer { id } => self.inspect_container(at, id),
             CommandBody::Tell { told } => {
-                told.into_iter().for_each(|told| self.happened(at, at.endpoint, told));
+                told.into_iter().for_each(|told| self.emit_docker_event(at, at.endpoint, told));
                 Ok(Change::Nothing)
             }
             CommandBody::TagImage { id, reference } => self.tag_image(at, id, reference),
@@ -322,7 +322,7 @@ impl Fleet {
             }
             CommandBody::StartVolumeJob { id, work } => self.start_volume_job(at, id, *work),
             CommandBody::TellVolumeJob { id, since, report } => {
-                self.tell_volume_job(at, id, since, *report)
+                self.report_volume_job(at, id, since, *report)
             }
             CommandBody::SetVolumeSchedule { endpoint, name, schedule } => {
                 self.set_volume_schedule(at, endpoint, name, schedule.map(|schedule| *schedule))

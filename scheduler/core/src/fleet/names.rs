@@ -19,7 +19,7 @@ const REFERENCE_MAX: usize = 512;
 
 /// The index from names to objects.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Names {
+pub(super) struct ObjectNames {
     pub clusters: OrdMap<String, ClusterId>,
     pub endpoints: OrdMap<String, EndpointId>,
     pub hosts: OrdMap<String, HostId>,
@@ -71,7 +71,7 @@ pub(super) fn taken(kind: NameKind, name: &str) -> Rejection {
 
 impl Fleet {
     pub(super) fn rebuild_names(&mut self) {
-        self.names = Names::default();
+        self.names = ObjectNames::default();
         let names = &mut self.names;
         for cluster in self.clusters.values() {
             names.clusters.insert(cluster.name.clone(), cluster.id);

@@ -8,35 +8,36 @@
 //! all; the same reservation asked for twice is held once, even if it has ended meanwhile. Does not: choose a place; nor keep one
 //! past its time: expiry goes by the leader's stamp, with whatever command brings it.
 
-use super::admit::{Delta, Disks, Load, Wish, check_shape};
+use super::admit::{AdmissionRequest, Delta, Disks, LoadBasis, check_shape};
 use super::keys::Fingerprint;
-use super::rules::Matched;
-use super::{At, Fleet, hash};
+use super::rules::MatchedRules;
+use super::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::{Planned, Reserve, ReserveItem};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
     ContainerVm, DatastoreId, Demand, EndpointId, FeatureLevel, GangId, HostId, IdempotencyKey,
-    Place, PlacementWish, Rejection, Reservation, ReservationId, Resources, Timestamp, Victim,
+    Placement, PlacementSpec, Rejection, Reservation, ReservationId, Resources, Timestamp, Victim,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// One shape of a `Reserve`, evaluated once for all items that share it.
-struct Shape {
-    wish: Arc<PlacementWish>,
+struct ReserveShape {
+    wish: Arc<PlacementSpec>,
     checked: Result<(), Rejection>,
     hash: u64,
     /// For the endpoint that the last item named.
-    matched: Option<(EndpointId, Matched)>,
+    matched: Option<(EndpointId, MatchedRules)>,
 }
 
 impl Fleet {
-    pub(super) fn reserve(&mut self, at: At, reserve: Reserve) -> Answer {
+    pub(super) fn reserve(&mut self, at: ApplyContext, reserve: Reserve) -> Answer {
         let Reserve { planned, wishes, items, gang } = reserve;
-        let mut shapes: Vec<Shape> = wishes.into_iter().map(|wish| self.shape(wish)).collect();
+        let mut shapes: Vec<ReserveShape> =
+            wishes.into_iter().map(|wish| self.shape(wish)).collect();
         let before = gang.map(|_| self.clone());
-        let repeated = self.let_go_of(&items);
+        let repeated = self.ended_requests(&items);
         let mut answers = Vec::with_capacity(items.len());
         for item in items {
             let again = item.id.request().is_some_and(|request| repeated.contains(&request));
@@ -54,7 +55,7 @@ impl Fleet {
 
     /// Requests that come again, of which something has ended. One that goes on asks for nothing twice:
     /// what it still waits for comes without what it had.
-    fn let_go_of(&self, items: &[ReserveItem]) -> BTreeSet<IdempotencyKey> {
+    fn ended_requests(&self, items: &[ReserveItem]) -> BTreeSet<IdempotencyKey> {
         if self.feature_level < FeatureLevel::ENDED_RESERVATIONS {
             return BTreeSet::new();
         }
@@ -63,17 +64,17 @@ impl Fleet {
         items.iter().filter(has_ended).filter_map(|item| item.id.request()).collect()
     }
 
-    fn shape(&self, wish: Arc<PlacementWish>) -> Shape {
+    fn shape(&self, wish: Arc<PlacementSpec>) -> ReserveShape {
         let checked = self.check_demand(&wish.demand);
-        let hash = hash::wish(&wish);
-        Shape { wish, checked, hash, matched: None }
+        let hash = hash::placement_spec(&wish);
+        ReserveShape { wish, checked, hash, matched: None }
     }
 
     fn reserve_one(
         &mut self,
-        at: At,
+        at: ApplyContext,
         planned: Planned,
-        shapes: &mut [Shape],
+        shapes: &mut [ReserveShape],
         item: ReserveItem,
         (gang, again): (Option<GangId>, bool),
     ) -> Result<ReservationId, Rejection> {
@@ -101,17 +102,17 @@ impl Fleet {
         if shape.matched.as_ref().is_none_or(|(owner, _)| *owner != endpoint) {
             shape.matched = Some((endpoint, self.matched(endpoint, &shape.wish.labels)));
         }
-        let matched = shape.matched.as_ref().map_or(Matched::NONE, |(_, matched)| matched);
+        let matched = shape.matched.as_ref().map_or(MatchedRules::NONE, |(_, matched)| matched);
         let charge = if victims.is_empty() {
             let charge = self.admit_place(endpoint, demand, &place, matched)?;
-            self.promise(planned, place.host)?;
+            self.record_placement(planned, place.host)?;
             charge
         } else {
             let before = self.clone();
             let admitted = self
                 .displace_reservations(at, place.host, demand.priority, &victims)
                 .and_then(|()| self.admit_place(endpoint, demand, &place, matched))
-                .and_then(|charge| self.promise(planned, place.host).map(|()| charge));
+                .and_then(|charge| self.record_placement(planned, place.host).map(|()| charge));
             match admitted {
                 Ok(charge) => charge,
                 Err(rejection) => {
@@ -130,7 +131,7 @@ impl Fleet {
             meta: at.meta(endpoint, Default::default()),
         };
         self.hold(held, matched, shape.hash);
-        self.tell(at, endpoint, Subject::Reservation(id), What::Created);
+        self.emit(at, endpoint, Subject::Reservation(id), FleetEventKind::Created);
         Ok(id)
     }
 
@@ -139,11 +140,11 @@ impl Fleet {
         &self,
         endpoint: EndpointId,
         demand: &Demand,
-        place: &Place,
-        matched: &Matched,
+        place: &Placement,
+        matched: &MatchedRules,
     ) -> Result<Resources, Rejection> {
         let host = self.host(place.host).ok_or(Rejection::NoSuchHost)?;
-        let wish = Wish {
+        let wish = AdmissionRequest {
             endpoint,
             demand,
             matched,
@@ -151,7 +152,7 @@ impl Fleet {
             delta: place.delta.map_or(Delta::Anywhere, Delta::New),
             disks: Disks::of(place),
             numa: Some(place.numa),
-            load: Load::Now,
+            load: LoadBasis::Now,
             recovers: false,
         };
         check_pins(demand, place)?;
@@ -163,7 +164,7 @@ impl Fleet {
     /// Ends reservations on `host` for something of `priority`.
     fn displace_reservations(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         priority: i16,
         victims: &[Victim],
@@ -181,7 +182,7 @@ impl Fleet {
 
     pub(super) fn displace_reservation(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         priority: i16,
         id: ReservationId,
@@ -193,7 +194,7 @@ impl Fleet {
         if !may {
             return Err(Rejection::NotDisplaceable(id.to_string()));
         }
-        self.end_reservation(at, id, What::Displaced);
+        self.end_reservation(at, id, FleetEventKind::Displaced);
         Ok(())
     }
 
@@ -204,13 +205,13 @@ impl Fleet {
     }
 
     /// Ids that are not there, or are another's, are left out of the count.
-    pub(super) fn release(&mut self, at: At, ids: &[ReservationId]) -> Answer {
+    pub(super) fn release(&mut self, at: ApplyContext, ids: &[ReservationId]) -> Answer {
         let mut count = 0;
         for id in ids {
             let held = self.reservation(*id);
             if held.is_some_and(|held| at.may_touch(held.meta.endpoint) && !held.is_for_migration())
             {
-                self.end_reservation(at, *id, What::Removed);
+                self.end_reservation(at, *id, FleetEventKind::Removed);
                 count += 1;
             }
         }
@@ -219,7 +220,7 @@ impl Fleet {
 
     pub(super) fn extend(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ReservationId,
         expires_at: Option<Timestamp>,
     ) -> Answer {
@@ -239,7 +240,7 @@ impl Fleet {
         }
         let owner = held.meta.endpoint;
         self.change_reservation(at, id, |held| held.expires_at = expires_at);
-        self.tell(at, owner, Subject::Reservation(id), What::Changed);
+        self.emit(at, owner, Subject::Reservation(id), FleetEventKind::Changed);
         Ok(Change::Extended { reservation: id })
     }
 
@@ -249,18 +250,24 @@ impl Fleet {
             if until > self.time {
                 break;
             }
-            let at = At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
-            self.end_reservation(at, id, What::Expired);
+            let at =
+                ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+            self.end_reservation(at, id, FleetEventKind::Expired);
         }
     }
 
     /// Takes a reservation out. A container VM that was made on it goes on without.
-    pub(super) fn end_reservation(&mut self, at: At, id: ReservationId, why: What) {
+    pub(super) fn end_reservation(
+        &mut self,
+        at: ApplyContext,
+        id: ReservationId,
+        why: FleetEventKind,
+    ) {
         let Some(held) = self.reservations.get(&id).cloned() else { return };
         if let Some(container) = self.indexes.claims.get(&id).copied() {
             self.change_container(at, container, |vm| vm.reservation = None);
         }
-        self.let_go(&held);
+        self.remove_reservation(&held);
         if self.feature_level >= FeatureLevel::ENDED_RESERVATIONS
             && let Some(key) = id.ended()
         {
@@ -268,7 +275,7 @@ impl Fleet {
             self.keys.keep(self.feature_level, key, ended, self.time);
         }
         self.note_opportunity(at.index);
-        self.tell(at, held.meta.endpoint, Subject::Reservation(id), why);
+        self.emit(at, held.meta.endpoint, Subject::Reservation(id), why);
     }
 
     /// The reservation that a new container VM is to be made on: its own endpoint's, not given to
@@ -312,12 +319,12 @@ fn covers(held: &Demand, asked: &Demand) -> bool {
 }
 
 /// The filters look at where disks are to go, not at where the demand wants them.
-fn check_pins(demand: &Demand, place: &Place) -> Result<(), Rejection> {
+fn check_pins(demand: &Demand, place: &Placement) -> Result<(), Rejection> {
     let disks = demand.disks.iter().map(|disk| disk.datastore).zip(&place.disks);
     let delta = place.delta.iter().map(|delta| (demand.datastore, delta));
     for (wanted, chosen) in delta.chain(disks) {
         if let Some(datastore) = wanted.filter(|wanted| wanted != chosen) {
-            let refusal = berth_model::Refusal::DatastoreUnreachable { datastore };
+            let refusal = berth_model::PlacementRefusal::DatastoreUnreachable { datastore };
             return Err(Rejection::DatastoreRefuses(refusal));
         }
     }
@@ -325,7 +332,7 @@ fn check_pins(demand: &Demand, place: &Place) -> Result<(), Rejection> {
 }
 
 /// The datastores of a place, each once, ascending.
-pub(super) fn datastores_of(place: &Place) -> Vec<DatastoreId> {
+pub(super) fn datastores_of(place: &Placement) -> Vec<DatastoreId> {
     let mut all: Vec<DatastoreId> = place.delta.into_iter().chain(place.disks.clone()).collect();
     all.sort_unstable();
     all.dedup();

@@ -4,7 +4,7 @@
 //! These texts are part of the state hash, so replicas of different releases must compute the same
 //! bytes. They are therefore frozen, while the `Display` texts may be reworded.
 
-use berth_model::{Refusal, Rejection};
+use berth_model::{PlacementRefusal, Rejection};
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the tests pin the other texts that are stored")]
 pub(super) fn stored_text(rejection: &Rejection) -> String {
@@ -54,44 +54,50 @@ pub(super) fn stored_text(rejection: &Rejection) -> String {
     }
 }
 
-fn refusal_text(refusal: &Refusal) -> String {
+fn refusal_text(refusal: &PlacementRefusal) -> String {
     match refusal {
-        Refusal::Silent => "its node is silent".to_owned(),
-        Refusal::Maintenance => "it is in maintenance".to_owned(),
-        Refusal::OtherCluster => "it is in another cluster".to_owned(),
-        Refusal::OtherHost => "another host is asked for".to_owned(),
-        Refusal::CpuShort { needed, free } => format!("{needed} needed, {free} free"),
-        Refusal::MemoryShort { needed, free } => {
+        PlacementRefusal::Silent => "its node is silent".to_owned(),
+        PlacementRefusal::Maintenance => "it is in maintenance".to_owned(),
+        PlacementRefusal::OtherCluster => "it is in another cluster".to_owned(),
+        PlacementRefusal::OtherHost => "another host is asked for".to_owned(),
+        PlacementRefusal::CpuShort { needed, free } => format!("{needed} needed, {free} free"),
+        PlacementRefusal::MemoryShort { needed, free } => {
             format!("{} of memory needed, {free} free", needed.rounded_up())
         }
-        Refusal::DiskShort { needed, free, .. } => {
+        PlacementRefusal::DiskShort { needed, free } => {
             format!("{} of disk needed, {free} free", needed.rounded_up())
         }
-        Refusal::DatastoreUnreachable { datastore } => format!("it does not reach {datastore}"),
-        Refusal::NoDatastore => "it reaches no datastore".to_owned(),
-        Refusal::ImageUnreachable => "it reaches no datastore that holds the image".to_owned(),
-        Refusal::LabelMissing { name, value } => format!("it has no label {name}={value}"),
-        Refusal::RuleBroken { name, kind, .. } => format!("rule {name} ({kind}) would be broken"),
-        Refusal::ReservationShort { needed, free } => {
+        PlacementRefusal::DatastoreUnreachable { datastore } => {
+            format!("it does not reach {datastore}")
+        }
+        PlacementRefusal::NoDatastore => "it reaches no datastore".to_owned(),
+        PlacementRefusal::ImageUnreachable => {
+            "it reaches no datastore that holds the image".to_owned()
+        }
+        PlacementRefusal::LabelMissing { name, value } => format!("it has no label {name}={value}"),
+        PlacementRefusal::RuleBroken { name, kind, .. } => {
+            format!("rule {name} ({kind}) would be broken")
+        }
+        PlacementRefusal::ReservationShort { needed, free } => {
             format!("{} of reserved memory needed, {free} not reserved yet", needed.rounded_up())
         }
-        Refusal::ResourceShort { name, needed, free } => {
+        PlacementRefusal::ResourceShort { name, needed, free } => {
             format!("{needed} of {name} needed, {free} free")
         }
-        Refusal::NumaShort { needed, fitting } => {
+        PlacementRefusal::NumaShort { needed, fitting } => {
             format!("{needed} NUMA nodes with enough left needed, {fitting} there")
         }
-        Refusal::NoShares => "its node cannot weigh container VMs (no cgroups)".to_owned(),
-        Refusal::NetworkUnreachable { network } => format!("it does not reach {network}"),
-        Refusal::NoSuchDatastore { disk } => {
+        PlacementRefusal::NoShares => "its node cannot weigh container VMs (no cgroups)".to_owned(),
+        PlacementRefusal::NetworkUnreachable { network } => format!("it does not reach {network}"),
+        PlacementRefusal::NoSuchDatastore { disk } => {
             format!("it reaches no datastore that suits the {disk} disk")
         }
-        Refusal::QuotaExceeded { what, limit, used, needed } => {
+        PlacementRefusal::QuotaExceeded { what, limit, used, needed } => {
             let [used, needed] = [used, needed].map(|amount| what.amount(*amount));
             format!("the endpoint may hold {}: {used} held, {needed} asked for", what.limit(*limit))
         }
-        Refusal::FailoverHost => "it is kept for the loss of another host".to_owned(),
-        Refusal::FailoverShort { kept, .. } => kept.to_string(),
+        PlacementRefusal::FailoverHost => "it is kept for the loss of another host".to_owned(),
+        PlacementRefusal::FailoverShort { kept, .. } => kept.to_string(),
     }
 }
 
@@ -106,10 +112,10 @@ mod tests {
         let name = || "a".to_owned();
         let rejections = [
             Rejection::VolumeHeld { volume: name(), holder: name() },
-            Rejection::HostRefuses { host: host_id(1), refusal: Refusal::Maintenance },
+            Rejection::HostRefuses { host: host_id(1), refusal: PlacementRefusal::Maintenance },
             Rejection::StaleEpoch { held: Epoch(1), offered: Epoch(3) },
             Rejection::NoSuchContainer(vm_id(1)),
-            Rejection::NoSuchHost(host_id(1)),
+            Rejection::NoSuchHost,
             Rejection::NoSuchVolume(VolumeId::from_bytes([1; 16])),
             Rejection::NoSuchNetwork(name()),
             Rejection::PortTaken { port: name(), holder: name() },

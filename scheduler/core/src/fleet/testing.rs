@@ -27,10 +27,10 @@ use berth_model::image::ImageConfig;
 use berth_model::placement::rule::Term;
 use berth_model::report::Fact;
 use berth_model::{
-    Bytes, CellId, ClusterId, ContainerId, DatastoreId, DatastoreTrouble, Demand, EndpointId,
-    Epoch, Exit, FeatureLevel, GangId, HostFacts, HostId, IdempotencyKey, ImageId, MilliCpus,
-    NumaNodes, Place, PlacementWish, Rejection, RequestId, ReservationId, Resources, RuleId,
-    RuleKind, RuleSpec, Selector, Strength, Supply, Timestamp, VmState,
+    Bytes, CellId, ClusterId, ContainerId, DatastoreFault, DatastoreId, Demand, EndpointId, Epoch,
+    Exit, FeatureLevel, GangId, HostFacts, HostId, IdempotencyKey, ImageId, MilliCpus, NumaNodes,
+    Placement, PlacementSpec, Rejection, RequestId, ReservationId, Resources, RuleId, RuleKind,
+    RuleSpec, Selector, Strength, Supply, Timestamp, VmState,
 };
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -143,7 +143,7 @@ pub fn facts(n: u8, cluster: &str, datastores: &[u8]) -> HostFacts {
 }
 
 /// The label of a host that finds this wrong with a datastore of [`facts`].
-pub fn trouble(datastore: u8, trouble: DatastoreTrouble) -> (String, String) {
+pub fn problem_label(datastore: u8, trouble: DatastoreFault) -> (String, String) {
     (format!("{DATASTORE_LABEL}store-{datastore}"), trouble.name().to_owned())
 }
 
@@ -227,7 +227,7 @@ pub fn command(endpoint: EndpointId, body: CommandBody) -> Command {
 }
 
 /// For the first wish of its command.
-pub fn reserve_item(n: u8, place: Place) -> ReserveItem {
+pub fn reserve_item(n: u8, place: Placement) -> ReserveItem {
     let id = reservation_id(n);
     ReserveItem { id, wish: 0, endpoint: ENDPOINT, place, hold_ms: None, victims: Vec::new() }
 }
@@ -239,14 +239,14 @@ pub fn labels(text: &str) -> BTreeMap<String, String> {
 }
 
 /// A demand without disks, under labels.
-pub fn wish(labels: &str) -> PlacementWish {
+pub fn placement_spec(labels: &str) -> PlacementSpec {
     let demand = Demand { disk: Bytes::ZERO, ..demand() };
-    PlacementWish { demand, labels: self::labels(labels) }
+    PlacementSpec { demand, labels: self::labels(labels) }
 }
 
 /// On a host, without disks.
-pub fn on(host: u8) -> Place {
-    Place { host: host_id(host), numa: NumaNodes::NONE, delta: None, disks: Vec::new() }
+pub fn on(host: u8) -> Placement {
+    Placement { host: host_id(host), numa: NumaNodes::NONE, delta: None, disks: Vec::new() }
 }
 
 pub fn selector(labels: &str) -> Selector {
@@ -329,8 +329,8 @@ impl Cell {
     pub fn reserve(
         &mut self,
         n: u8,
-        wish: PlacementWish,
-        place: Place,
+        wish: PlacementSpec,
+        place: Placement,
     ) -> Result<ReservationId, Rejection> {
         let item = reserve_item(n, place);
         self.reserve_all(vec![wish], vec![item], None).remove(0)
@@ -338,7 +338,7 @@ impl Cell {
 
     pub fn reserve_all(
         &mut self,
-        wishes: Vec<PlacementWish>,
+        wishes: Vec<PlacementSpec>,
         items: Vec<ReserveItem>,
         gang: Option<GangId>,
     ) -> Vec<Result<ReservationId, Rejection>> {

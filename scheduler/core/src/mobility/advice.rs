@@ -3,14 +3,14 @@
 //!
 //! Guarantees: each result comes from the planner's own code, on any replica's fleet.
 
-use super::party::{Licence, Party, manner_of};
-use super::record::Record;
-use super::round::{Proposal, Round, Tried, in_drain_order};
-use super::scheme::{self, Scale, Scheme};
+use super::cluster_plan::{self, ClusterPlan, LoadMetric};
+use super::history::MigrationHistory;
+use super::move_group::{MoveGroup, MoveInitiator, manner_of};
+use super::round::{MoveAttempt, MoveProposal, Round, in_drain_order};
 use super::usage::Usage;
 use crate::fleet::{Fleet, immovable};
 use berth_model::availability::{BalancingGoal, BalancingMode};
-use berth_model::mobility::{Cause, Drain, Move, Obstacle, Reason};
+use berth_model::mobility::{Cause, Drain, MigrationBlocker, MigrationReason, Move};
 use berth_model::{ClusterId, ContainerId, HostId, Rejection, ReservationId, Timestamp};
 use berth_scheduler_solvers::balancing::Imbalance;
 
@@ -31,7 +31,7 @@ pub struct Advice {
     /// Once all proposals have, too.
     pub after: Imbalance,
     /// In their order: drains, rules, moves back, and unless the mode is off, balancing or packing.
-    pub proposals: Vec<Proposal>,
+    pub proposals: Vec<MoveProposal>,
     /// Hosts in use that could all be emptied, and switched off.
     pub could_be_emptied: Vec<HostId>,
 }
@@ -85,20 +85,21 @@ pub fn moves_for(
     cold: bool,
 ) -> Result<Vec<Move>, Rejection> {
     let vm = fleet.container(id).ok_or(Rejection::NoSuchContainer(id))?;
-    let party = Party::of(fleet, id, Licence::Named { cold });
-    let party = party.ok_or_else(|| immovable(vm, Obstacle::NotRunning))?;
-    let check =
-        |moves: &[Move]| fleet.clone().foresee_begun(moves, Reason::new(Cause::Operator, ""));
+    let party = MoveGroup::of(fleet, id, MoveInitiator::Named { cold });
+    let party = party.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
+    let check = |moves: &[Move]| {
+        fleet.clone().project_begun(moves, MigrationReason::new(Cause::Operator, ""))
+    };
     if let Some(to) = to {
         let host = fleet.host(to).ok_or(Rejection::NoSuchHost)?.facts.name.clone();
         let moves = party.sent_to(to)?;
         if moves.is_empty() {
-            return Err(immovable(vm, Obstacle::AlreadyThere { host }));
+            return Err(immovable(vm, MigrationBlocker::AlreadyThere { host }));
         }
         return check(&moves).map(|()| moves);
     }
     fleet.may_leave(vm).map_err(|why| immovable(vm, why))?;
-    let shunned = Record::of(fleet, fleet.time()).failure(id).map(|failure| failure.to);
+    let shunned = MigrationHistory::of(fleet, fleet.time()).failure(id).map(|failure| failure.to);
     let mut targets = party.targets(|host| host.id != party.first().from, shunned)?;
     let taken = targets.iter().take(TRIES_MAX).position(|target| check(&target.moves).is_ok());
     let moves = targets.swap_remove(taken.unwrap_or(0)).moves;
@@ -108,7 +109,7 @@ pub fn moves_for(
 /// `None` if there is no such host.
 pub fn drain_status(fleet: &Fleet, host: HostId, now: Timestamp) -> Option<DrainStatus> {
     fleet.host(host)?;
-    let record = Record::of(fleet, now);
+    let record = MigrationHistory::of(fleet, now);
     let mut round = Round::sooner_or_later(fleet, &record, now, SEARCHES_MAX);
     let leaving = |id| (id, leaving(&mut round, id, host));
     let mut left: Vec<_> = in_drain_order(fleet, host).into_iter().map(leaving).collect();
@@ -129,23 +130,23 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
     }
     // Whether or not there is another host to ask.
     if let Some(vm) = round.fleet.container(id)
-        && let Err(why) = manner_of(round.fleet, vm, Licence::Drain)
+        && let Err(why) = manner_of(round.fleet, vm, MoveInitiator::Drain)
     {
         return Leaving::Held(immovable(vm, why));
     }
     match round.drain(id, host) {
-        Tried::Begun | Tried::Needless | Tried::Waits => {
+        MoveAttempt::Begun | MoveAttempt::Needless | MoveAttempt::Waits => {
             let mut moves = round.proposals.iter().rev().flat_map(|proposal| &proposal.moves);
             moves.find(|one| one.container == id).map_or(Leaving::Later, |one| Leaving::Next(*one))
         }
-        Tried::BacksOff => {
-            let companions = round.ahead.convoy(id);
+        MoveAttempt::BacksOff => {
+            let companions = round.ahead.rack_move_members(id);
             let failures = companions.iter().filter_map(|id| round.record.failure(*id));
             failures.max_by_key(|failure| failure.until).map_or(Leaving::Later, |failure| {
                 Leaving::Failed { why: failure.why.clone(), until: failure.until }
             })
         }
-        Tried::Stuck(rejection) => Leaving::Held(rejection),
+        MoveAttempt::Stuck(rejection) => Leaving::Held(rejection),
     }
 }
 
@@ -154,24 +155,24 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
 pub fn advise(fleet: &Fleet, usage: &Usage, cluster: ClusterId, now: Timestamp) -> Option<Advice> {
     fleet.cluster(cluster)?;
     let policy = fleet.availability_policy(cluster).balancing;
-    let record = Record::of(fleet, now);
+    let record = MigrationHistory::of(fleet, now);
     let mut round = Round::sooner_or_later(fleet, &record, now, SEARCHES_MAX);
-    let (scale, goal) = match Scale::of(fleet, cluster, usage) {
+    let (scale, goal) = match LoadMetric::of(fleet, cluster, usage) {
         Some(scale) => (scale, policy.goal),
-        None => (Scale::Charges, BalancingGoal::Reservations),
+        None => (LoadMetric::Charges, BalancingGoal::Reservations),
     };
     let before = scale.imbalance(&round.ahead, cluster);
     do_duties(&mut round, cluster);
-    let could_be_emptied = scheme::pack(&round, cluster, true).emptied;
+    let could_be_emptied = cluster_plan::pack(&round, cluster, true).emptied;
     let scheme = match (policy.mode, goal) {
-        (BalancingMode::Off, _) => Scheme::default(),
+        (BalancingMode::Off, _) => ClusterPlan::default(),
         (BalancingMode::Advise | BalancingMode::Automatic, BalancingGoal::Pack) => {
-            scheme::pack(&round, cluster, false)
+            cluster_plan::pack(&round, cluster, false)
         }
         (
             BalancingMode::Advise | BalancingMode::Automatic,
             BalancingGoal::Reservations | BalancingGoal::Use,
-        ) => scheme::balance(&round, cluster, scale),
+        ) => cluster_plan::balance(&round, cluster, scale),
     };
     for step in scheme.steps {
         round.send(step.container, step.to, step.reason);

@@ -7,20 +7,20 @@
 //! every breath. Each step is checked again at its turn. A large cluster is looked at less often, and one that was
 //! even by its charges not at all until the fleet has changed.
 
+use super::cluster_plan::{self, ClusterPlanStep, LoadMetric};
 use super::later;
-use super::round::{Round, Tried};
-use super::scheme::{self, Scale, Step};
+use super::round::{MoveAttempt, Round};
 use super::usage::Usage;
 use berth_model::availability::{Balancing, BalancingGoal};
 use berth_model::{ClusterId, Timestamp};
 
 /// Between two looks, and so much more for each host.
-const LOOK_MS: u64 = 5_000;
-const LOOK_MS_PER_HOST: u64 = 20;
+const CHECK_INTERVAL_MS: u64 = 5_000;
+const CHECK_INTERVAL_MS_PER_HOST: u64 = 20;
 /// The same after a look that planned and found nothing to move, times this.
 const FRUITLESS: u64 = 6;
 /// What is left of a scheme after so long is of another cluster than there is now.
-const SCHEME_MS: u64 = 600_000;
+const PLAN_TIMEOUT_MS: u64 = 600_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Balancer {
@@ -30,7 +30,7 @@ pub(super) struct Balancer {
     /// Index of the fleet whose charges were even.
     even_at: Option<u64>,
     uneven_since: Option<Timestamp>,
-    steps: Vec<Step>,
+    steps: Vec<ClusterPlanStep>,
     planned_at: Timestamp,
 }
 
@@ -40,7 +40,7 @@ impl Balancer {
         if self.policy != Some(policy) {
             *self = Balancer { policy: Some(policy), ..Balancer::default() };
         }
-        if later(self.planned_at, SCHEME_MS) < round.now {
+        if later(self.planned_at, PLAN_TIMEOUT_MS) < round.now {
             self.steps.clear();
         }
         let is_due = self.next_look <= round.now && self.even_at != Some(round.fleet.index());
@@ -53,12 +53,12 @@ impl Balancer {
     fn look(&mut self, round: &Round<'_>, cluster: ClusterId, policy: Balancing, usage: &Usage) {
         let (fleet, now) = (&round.ahead, round.now);
         let hosts = u64::from(fleet.load_of_cluster(cluster).hosts);
-        let pause = LOOK_MS + LOOK_MS_PER_HOST * hosts;
+        let pause = CHECK_INTERVAL_MS + CHECK_INTERVAL_MS_PER_HOST * hosts;
         self.next_look = later(now, pause);
-        let scale = Scale::of(fleet, cluster, usage).filter(|scale| match policy.goal {
+        let scale = LoadMetric::of(fleet, cluster, usage).filter(|scale| match policy.goal {
             BalancingGoal::Reservations | BalancingGoal::Use => scale.is_uneven(fleet, cluster),
             BalancingGoal::Pack => {
-                let hosts = scheme::hosts_in(fleet, cluster);
+                let hosts = cluster_plan::hosts_in(fleet, cluster);
                 hosts.filter(|host| fleet.load_of_host(host).placed > 0).nth(1).is_some()
             }
         });
@@ -73,9 +73,9 @@ impl Balancer {
         }
         let scheme = match policy.goal {
             BalancingGoal::Reservations | BalancingGoal::Use => {
-                scheme::balance(round, cluster, scale)
+                cluster_plan::balance(round, cluster, scale)
             }
-            BalancingGoal::Pack => scheme::pack(round, cluster, false),
+            BalancingGoal::Pack => cluster_plan::pack(round, cluster, false),
         };
         if scheme.steps.is_empty() {
             self.next_look = later(now, FRUITLESS * pause);
@@ -86,19 +86,19 @@ impl Balancer {
     /// Begins what can begin. A step that finds no room behind one that waits may need that one's.
     fn carry_out(&mut self, round: &mut Round<'_>) {
         let mut waits = false;
-        self.steps.retain(|Step { container, from, to, reason }| {
+        self.steps.retain(|ClusterPlanStep { container, from, to, reason }| {
             if round.host_of(*container) != Some(*from) {
                 return false;
             }
             let tried = if round.has_turn(*to) {
                 round.send(*container, *to, reason.clone())
             } else {
-                Tried::Waits
+                MoveAttempt::Waits
             };
-            waits |= tried == Tried::Waits;
+            waits |= tried == MoveAttempt::Waits;
             match tried {
-                Tried::Waits | Tried::Stuck(_) => waits,
-                Tried::Begun | Tried::Needless | Tried::BacksOff => false,
+                MoveAttempt::Waits | MoveAttempt::Stuck(_) => waits,
+                MoveAttempt::Begun | MoveAttempt::Needless | MoveAttempt::BacksOff => false,
             }
         });
     }

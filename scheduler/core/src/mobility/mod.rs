@@ -17,28 +17,28 @@
 
 mod advice;
 mod balancer;
-mod convoy;
-mod party;
-mod record;
+mod cluster_plan;
+mod history;
+mod move_group;
+mod rack_move;
 mod round;
-mod scheme;
-mod suspects;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod violations;
 
 pub use advice::{Advice, DrainStatus, Leaving, advise, drain_status, moves_for};
-pub use round::Proposal;
+pub use round::MoveProposal;
 pub use usage::Usage;
 
 use crate::fleet::Fleet;
 use balancer::Balancer;
 use berth_model::availability::BalancingMode;
 use berth_model::{ClusterId, ContainerId, FeatureLevel, HostId, Timestamp};
-use record::Record;
-use round::{Round, Tried, in_drain_order};
+use history::MigrationHistory;
+use round::{MoveAttempt, Round, in_drain_order};
 use std::collections::{BTreeMap, BTreeSet};
-use suspects::Suspects;
+use violations::ViolationScan;
 
 /// Searches for a host in one call, for each of the duties; each looks at a whole cluster.
 const SEARCHES_MAX: u32 = 32;
@@ -49,8 +49,8 @@ const REST_MAX_MS: u64 = 32_000;
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Mover {
-    record: Record,
-    suspects: Suspects,
+    record: MigrationHistory,
+    suspects: ViolationScan,
     /// Until when, and for how long that was.
     resting: BTreeMap<ContainerId, (Timestamp, u64)>,
     topology: (u64, u64),
@@ -60,7 +60,7 @@ pub struct Mover {
 impl Mover {
     /// What is to begin now. `now` is by the clock of the fleet's stamps; once or twice a second is enough. The next
     /// call should see a fleet to which these were applied.
-    pub fn plan(&mut self, fleet: &Fleet, usage: &Usage, now: Timestamp) -> Vec<Proposal> {
+    pub fn plan(&mut self, fleet: &Fleet, usage: &Usage, now: Timestamp) -> Vec<MoveProposal> {
         if fleet.roll_call().is_some() || fleet.check_level(FeatureLevel::AVAILABILITY).is_err() {
             return Vec::new();
         }
@@ -98,7 +98,7 @@ impl Mover {
     }
 
     /// A proposal was refused, or nobody knows what came of it.
-    pub fn refused(&mut self, proposal: &Proposal, now: Timestamp) {
+    pub fn refused(&mut self, proposal: &MoveProposal, now: Timestamp) {
         proposal.moves.iter().for_each(|one| self.rest(one.container, now));
     }
 
@@ -108,7 +108,7 @@ impl Mover {
         }
         for id in in_drain_order(round.fleet, host) {
             // One that waits for a limit is not overtaken by those after it.
-            if self.attempt(round, id, |round, id| round.drain(id, host)) == Tried::Waits {
+            if self.attempt(round, id, |round, id| round.drain(id, host)) == MoveAttempt::Waits {
                 return;
             }
         }
@@ -118,16 +118,16 @@ impl Mover {
         &mut self,
         round: &mut Round<'a>,
         id: ContainerId,
-        duty: impl FnOnce(&mut Round<'a>, ContainerId) -> Tried,
-    ) -> Tried {
+        duty: impl FnOnce(&mut Round<'a>, ContainerId) -> MoveAttempt,
+    ) -> MoveAttempt {
         if self.resting.get(&id).is_some_and(|(until, _)| round.now < *until) {
-            return Tried::Needless;
+            return MoveAttempt::Needless;
         }
         let tried = duty(round, id);
         match &tried {
-            Tried::Stuck(_) => self.rest(id, round.now),
-            Tried::Needless => self.suspects.acquit(&mut round.ahead, id),
-            Tried::Begun | Tried::Waits | Tried::BacksOff => {}
+            MoveAttempt::Stuck(_) => self.rest(id, round.now),
+            MoveAttempt::Needless => self.suspects.acquit(&mut round.ahead, id),
+            MoveAttempt::Begun | MoveAttempt::Waits | MoveAttempt::BacksOff => {}
         }
         tried
     }

@@ -5,16 +5,16 @@
 //! and within the limits) and after all migrations have finished. A move that must wait for the
 //! first condition does not take a worse host instead.
 
-use super::party::{Licence, Party, Target, host_penalty};
-use super::record::Record;
-use super::suspects::misplacement;
-use super::{convoy, later};
+use super::history::MigrationHistory;
+use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, host_penalty};
+use super::violations::misplacement;
+use super::{later, rack_move};
 use crate::fleet::{Fleet, immovable};
-use crate::placement::keeping::{Keeping, Newcomer};
-use berth_model::mobility::{Cause, Move, Obstacle, Reason};
+use crate::placement::failover_capacity::{FailoverCapacity, MemberSpec};
+use berth_model::mobility::{Cause, MigrationBlocker, MigrationReason, Move};
 use berth_model::{
-    ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, Refusal, Rejection,
-    Timestamp, Victim,
+    ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, PlacementRefusal,
+    Rejection, Timestamp, Victim,
 };
 use std::cmp::Reverse;
 
@@ -25,14 +25,14 @@ const TRIES_MAX: usize = 32;
 
 /// Moves that start together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proposal {
+pub struct MoveProposal {
     pub moves: Vec<Move>,
-    pub reason: Reason,
+    pub reason: MigrationReason,
 }
 
 /// The result of trying to plan one required move.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Tried {
+pub(super) enum MoveAttempt {
     Begun,
     /// There is nothing to do about it.
     Needless,
@@ -45,17 +45,17 @@ pub(super) enum Tried {
 
 pub(super) struct Round<'a> {
     pub fleet: &'a Fleet,
-    pub record: &'a Record,
+    pub record: &'a MigrationHistory,
     pub now: Timestamp,
     /// When all that is under way or proposed has arrived.
     pub ahead: Fleet,
     /// With what is proposed just begun; `None` where nobody asks when a move could begin.
     begun: Option<Fleet>,
-    pub proposals: Vec<Proposal>,
+    pub proposals: Vec<MoveProposal>,
     pub searches_left: u32,
 }
 
-impl Proposal {
+impl MoveProposal {
     pub fn command(&self) -> CommandBody {
         CommandBody::Migrate { moves: self.moves.clone(), reason: self.reason.clone() }
     }
@@ -63,14 +63,19 @@ impl Proposal {
 
 impl<'a> Round<'a> {
     /// For what is to begin now.
-    pub fn within_limits(fleet: &'a Fleet, record: &'a Record, now: Timestamp, most: u32) -> Self {
+    pub fn within_limits(
+        fleet: &'a Fleet,
+        record: &'a MigrationHistory,
+        now: Timestamp,
+        most: u32,
+    ) -> Self {
         Round { begun: Some(fleet.clone()), ..Round::sooner_or_later(fleet, record, now, most) }
     }
 
     /// For what would be done, one move after the other. `most` bounds the searches.
     pub fn sooner_or_later(
         fleet: &'a Fleet,
-        record: &'a Record,
+        record: &'a MigrationHistory,
         now: Timestamp,
         most: u32,
     ) -> Self {
@@ -79,36 +84,38 @@ impl<'a> Round<'a> {
     }
 
     /// Off a host that is drained.
-    pub fn drain(&mut self, id: ContainerId, host: HostId) -> Tried {
+    pub fn drain(&mut self, id: ContainerId, host: HostId) -> MoveAttempt {
         if self.host_of(id) != Some(host) {
-            return Tried::Needless;
+            return MoveAttempt::Needless;
         }
         let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
-        let reason = Reason::new(Cause::Drain, format!("{name} is being drained"));
+        let reason = MigrationReason::new(Cause::Drain, format!("{name} is being drained"));
         self.search(id, reason, |_, other| other.id != host, |_, _| true)
     }
 
     /// To where no required rule stands against it.
-    pub fn repair(&mut self, id: ContainerId) -> Tried {
-        let one = self.ahead.traveller(id);
-        let Some(Refusal::RuleBroken { name, kind, .. }) =
+    pub fn repair(&mut self, id: ContainerId) -> MoveAttempt {
+        let one = self.ahead.migration_candidate(id);
+        let Some(PlacementRefusal::RuleBroken { name, kind, .. }) =
             one.and_then(|one| self.ahead.rule_against_rest(&one))
         else {
-            return Tried::Needless;
+            return MoveAttempt::Needless;
         };
-        let reason = Reason::new(Cause::Rule, format!("rule {name} ({kind}) is violated"));
+        let reason = MigrationReason::new(Cause::Rule, format!("rule {name} ({kind}) is violated"));
         self.search(id, reason, |round, host| round.is_settled(host.id), |_, _| true)
     }
 
     /// To a host that its rules prefer.
-    pub fn fail_back(&mut self, id: ContainerId) -> Tried {
-        let Some((matched, here)) = misplacement(&self.ahead, id) else { return Tried::Needless };
+    pub fn fail_back(&mut self, id: ContainerId) -> MoveAttempt {
+        let Some((matched, here)) = misplacement(&self.ahead, id) else {
+            return MoveAttempt::Needless;
+        };
         // A host that is better only for a companion is found by that one's search.
         let is_preferred = |round: &Self, host: &Host| {
             host_penalty(round.fleet, &matched, host) < here && round.is_settled(host.id)
         };
-        let reason = Reason::new(Cause::MoveBack, "its rules prefer that host");
-        let is_better = |party: &Party, target: &Target| {
+        let reason = MigrationReason::new(Cause::MoveBack, "its rules prefer that host");
+        let is_better = |party: &MoveGroup, target: &MoveTarget| {
             let now = party.penalty();
             target.penalty.hosts < now.hosts && target.penalty.all <= now.all
         };
@@ -116,24 +123,27 @@ impl<'a> Round<'a> {
     }
 
     /// To the host that it left for a maintenance.
-    pub fn move_back(&mut self, id: ContainerId, home: HostId) -> Tried {
+    pub fn move_back(&mut self, id: ContainerId, home: HostId) -> MoveAttempt {
         let cluster = self.fleet.host(home).map(|home| home.cluster);
         if !cluster.is_some_and(|cluster| self.fleet.availability_policy(cluster).move_back) {
-            return Tried::Needless;
+            return MoveAttempt::Needless;
         }
         self.send(
             id,
             home,
-            Reason::new(Cause::MoveBack, "it returns to the host that it left for maintenance"),
+            MigrationReason::new(
+                Cause::MoveBack,
+                "it returns to the host that it left for maintenance",
+            ),
         )
     }
 
     /// To this host, unless a rule of either strength is against that.
-    pub fn send(&mut self, id: ContainerId, to: HostId, reason: Reason) -> Tried {
+    pub fn send(&mut self, id: ContainerId, to: HostId, reason: MigrationReason) -> MoveAttempt {
         if self.host_of(id).is_none_or(|host| host == to) {
-            return Tried::Needless;
+            return MoveAttempt::Needless;
         }
-        let is_no_worse = |party: &Party, target: &Target| {
+        let is_no_worse = |party: &MoveGroup, target: &MoveTarget| {
             let now = party.penalty();
             target.penalty.hosts <= now.hosts && target.penalty.all <= now.all
         };
@@ -169,25 +179,32 @@ impl<'a> Round<'a> {
     fn search(
         &mut self,
         id: ContainerId,
-        reason: Reason,
+        reason: MigrationReason,
         is_wanted: impl Fn(&Self, &Host) -> bool,
-        is_good: impl Fn(&Party, &Target) -> bool,
-    ) -> Tried {
-        let licence = if reason.cause == Cause::Drain { Licence::Drain } else { Licence::Unasked };
+        is_good: impl Fn(&MoveGroup, &MoveTarget) -> bool,
+    ) -> MoveAttempt {
+        let licence = if reason.cause == Cause::Drain {
+            MoveInitiator::Drain
+        } else {
+            MoveInitiator::Unasked
+        };
         let Some(from) = self.host_of(id).and_then(|host| self.fleet.host(host)) else {
-            return Tried::Needless;
+            return MoveAttempt::Needless;
         };
         if self.record.backs_off(id, self.now) {
-            return Tried::BacksOff;
+            return MoveAttempt::BacksOff;
         }
-        let is_barred = licence == Licence::Unasked && !self.fleet.moves_unasked(from.cluster);
+        let is_barred =
+            licence == MoveInitiator::Unasked && !self.fleet.moves_unasked(from.cluster);
         if is_barred || !self.has_turn(from.id) {
-            return Tried::Waits;
+            return MoveAttempt::Waits;
         }
         self.searches_left -= 1;
-        let Some(party) = Party::of(&self.ahead, id, licence) else { return Tried::Needless };
+        let Some(party) = MoveGroup::of(&self.ahead, id, licence) else {
+            return MoveAttempt::Needless;
+        };
         if party.ids().any(|member| self.record.backs_off(member, self.now)) {
-            return Tried::BacksOff;
+            return MoveAttempt::BacksOff;
         }
         let shunned = self.record.failure(id).map(|failure| failure.to);
         match party.targets(|host| is_wanted(self, host), shunned) {
@@ -195,20 +212,29 @@ impl<'a> Round<'a> {
                 targets.retain(|target| is_good(&party, target));
                 self.offer(&party, targets, reason)
             }
-            Err(rejection) if licence == Licence::Drain => {
-                let targets = convoy::targets(&self.ahead, id);
+            Err(rejection) if licence == MoveInitiator::Drain => {
+                let targets = rack_move::targets(&self.ahead, id);
                 let mut moves = targets.iter().take(1).flat_map(|target| &target.moves);
                 if moves.any(|one| self.record.backs_off(one.container, self.now)) {
-                    return Tried::BacksOff;
+                    return MoveAttempt::BacksOff;
                 }
                 let tried = self.offer(&party, targets, reason);
-                if matches!(tried, Tried::Stuck(_)) { Tried::Stuck(rejection) } else { tried }
+                if matches!(tried, MoveAttempt::Stuck(_)) {
+                    MoveAttempt::Stuck(rejection)
+                } else {
+                    tried
+                }
             }
-            Err(rejection) => Tried::Stuck(rejection),
+            Err(rejection) => MoveAttempt::Stuck(rejection),
         }
     }
 
-    fn offer(&mut self, party: &Party, targets: Vec<Target>, reason: Reason) -> Tried {
+    fn offer(
+        &mut self,
+        party: &MoveGroup,
+        targets: Vec<MoveTarget>,
+        reason: MigrationReason,
+    ) -> MoveAttempt {
         let (mut refused, mut awaited) = (None, None);
         for target in targets.into_iter().take(TRIES_MAX) {
             if awaited.is_some_and(|class| class != target.class()) {
@@ -224,7 +250,7 @@ impl<'a> Round<'a> {
             let mut begun = self.begun.clone();
             if begun
                 .as_mut()
-                .is_some_and(|it| it.foresee_begun(&target.moves, reason.clone()).is_err())
+                .is_some_and(|it| it.project_begun(&target.moves, reason.clone()).is_err())
             {
                 awaited = Some(target.class());
                 continue;
@@ -233,32 +259,34 @@ impl<'a> Round<'a> {
             if matches!(reason.cause, Cause::Balance | Cause::MoveBack)
                 && let Err(why) = self.keeps_failover(&target)
             {
-                return Tried::Stuck(immovable(&party.first().vm, why));
+                return MoveAttempt::Stuck(immovable(&party.first().vm, why));
             }
             (self.ahead, self.begun) = (after, begun);
-            self.proposals.push(Proposal { moves: target.moves, reason });
-            return Tried::Begun;
+            self.proposals.push(MoveProposal { moves: target.moves, reason });
+            return MoveAttempt::Begun;
         }
         if awaited.is_some() {
-            return Tried::Waits;
+            return MoveAttempt::Waits;
         }
-        let nowhere = || immovable(&party.first().vm, Obstacle::Nowhere(Explanation::default()));
-        Tried::Stuck(refused.unwrap_or_else(nowhere))
+        let nowhere =
+            || immovable(&party.first().vm, MigrationBlocker::Nowhere(Explanation::default()));
+        MoveAttempt::Stuck(refused.unwrap_or_else(nowhere))
     }
 
     /// Whether what the cluster keeps for the loss of hosts is still there afterwards.
-    fn keeps_failover(&self, target: &Target) -> Result<(), Obstacle> {
+    fn keeps_failover(&self, target: &MoveTarget) -> Result<(), MigrationBlocker> {
         let Some(host) = self.ahead.host(target.host) else { return Ok(()) };
         let cluster = self.ahead.cluster(host.cluster);
-        if !cluster.is_some_and(|cluster| Keeping::is_asked(&cluster.policy.admission)) {
+        if !cluster.is_some_and(|cluster| FailoverCapacity::is_asked(&cluster.policy.admission)) {
             return Ok(());
         }
         let ids = target.moves.iter().map(|one| one.container);
         let without = self.ahead.without(&ids.clone().map(Victim::ContainerVm).collect::<Vec<_>>());
-        let mut keeping = Keeping::of(&without);
-        let newcomers = ids.filter_map(|id| Newcomer::of_container(self.ahead.container(id)?));
+        let mut keeping = FailoverCapacity::of(&without);
+        let newcomers = ids.filter_map(|id| MemberSpec::of_container(self.ahead.container(id)?));
         for (newcomer, ticket) in newcomers.zip(0..) {
-            let refused = |refusal| Obstacle::Refused { host: host.facts.name.clone(), refusal };
+            let refused =
+                |refusal| MigrationBlocker::Refused { host: host.facts.name.clone(), refusal };
             keeping.admit(&without, host, &newcomer).map_err(refused)?;
             keeping.take(&without, host, ticket, &newcomer);
         }

@@ -5,7 +5,7 @@ mod balancing;
 use super::*;
 use crate::fleet::testing::*;
 use berth_model::command::NewRule;
-use berth_model::mobility::{Cause, Manner, Migration, Obstacle};
+use berth_model::mobility::{Cause, Manner, Migration, MigrationBlocker};
 use berth_model::placement::rule::HostSelector;
 use berth_model::{CommandBody, Rejection, RuleKind, RuleSpec, Scope, Strength};
 
@@ -102,7 +102,7 @@ fn prefer(labels: &str, host: u8) -> CommandBody {
     CommandBody::CreateRule(Box::new(NewRule { spec, ..*new }))
 }
 
-fn held(leaving: &Leaving) -> &Obstacle {
+fn held(leaving: &Leaving) -> &MigrationBlocker {
     let Leaving::Held(Rejection::Immovable { why, .. }) = leaving else { panic!("{leaving:?}") };
     why
 }
@@ -129,7 +129,10 @@ fn a_drain_names_what_holds_each_and_goes_on_when_there_is_room() {
     world.apply(drain(1));
     world.pass(10);
     let left = world.left(1);
-    assert_eq!([held(&left[0]), held(&left[1])], [&Obstacle::Never, &Obstacle::Paused]);
+    assert_eq!(
+        [held(&left[0]), held(&left[1])],
+        [&MigrationBlocker::Never, &MigrationBlocker::Paused]
+    );
     assert!(held(&left[2]).to_string().contains("1 refused by capacity"), "{left:?}");
     world.cell.exited(4, 2, berth_model::Epoch(1), 0);
     world.pass(40);

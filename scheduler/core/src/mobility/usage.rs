@@ -15,12 +15,12 @@ const FRESH_MS: u64 = 120_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
-    vms: OrdMap<ContainerId, Measured>,
+    vms: OrdMap<ContainerId, VmUsageEstimate>,
 }
 
 /// The latest and the average usage of one container VM.
 #[derive(Clone, Copy, Debug)]
-struct Measured {
+struct VmUsageEstimate {
     latest: Resources,
     /// Cpu and memory in thousandths of their units, so that small steps are not rounded away.
     mean: [i128; 2],
@@ -46,7 +46,7 @@ impl Usage {
             let (cpu, memory) = (used.cpu.min(most.cpu), used.memory.min(most.memory));
             let sample = [cpu.0, memory.0].map(|amount| i128::from(amount) * 1000);
             let latest = Resources { cpu, memory };
-            let mut next = Measured { latest, mean: sample, since: now, at: now };
+            let mut next = VmUsageEstimate { latest, mean: sample, since: now, at: now };
             if let Some(before) = self.vms.get(id) {
                 let step = i128::from(now.0.saturating_sub(before.at.0).min(HORIZON_MS));
                 let past = i128::from(before.at.0.saturating_sub(before.since.0).min(HORIZON_MS));
@@ -54,7 +54,7 @@ impl Usage {
                     let mean = before.mean[part];
                     mean + (sample[part] - mean) * step / (past + step).max(1)
                 };
-                next = Measured { mean: [mix(0), mix(1)], since: before.since, ..next };
+                next = VmUsageEstimate { mean: [mix(0), mix(1)], since: before.since, ..next };
             }
             self.vms.insert(*id, next);
         }

@@ -4,17 +4,17 @@
 //! find room. Guarantees: an answer wherever the filters admit the host. Does not: weigh hosts.
 
 use super::score::PENALTY_MAX;
-use super::{Ask, DatastoreScore, Delta, Wish};
+use super::{AdmissionRequest, DatastoreScore, Delta, PlacementQuery};
 use crate::fleet::Fleet;
 use crate::fleet::admit::Disks;
-use crate::fleet::rules::{Bucket, Matched, Where, breaks, cost, datastore_breaks};
+use crate::fleet::rules::{Bucket, MatchedRules, PlacementBuckets, breaks, cost, datastore_breaks};
 use berth_model::{Bytes, Datastore, DatastoreId, Host, RuleKind, Scope};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// The datastores for the disks, and the penalty from preferred rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Chosen {
+pub struct ChosenDatastores {
     /// For the delta, made or placed already; `None` for a request without one.
     pub delta: Option<DatastoreId>,
     pub disks: Vec<DatastoreId>,
@@ -22,7 +22,12 @@ pub struct Chosen {
 }
 
 /// `None` if they find no room.
-pub fn choose(fleet: &Fleet, host: &Host, ask: &Ask<'_>, matched: &Matched) -> Option<Chosen> {
+pub fn choose(
+    fleet: &Fleet,
+    host: &Host,
+    ask: &PlacementQuery<'_>,
+    matched: &MatchedRules,
+) -> Option<ChosenDatastores> {
     let wish = ask.wish(matched);
     let mut choice = Choice { fleet, host, wish, taken: BTreeMap::new(), penalty: 0 };
     let delta = match ask.delta {
@@ -33,21 +38,28 @@ pub fn choose(fleet: &Fleet, host: &Host, ask: &Ask<'_>, matched: &Matched) -> O
                 Delta::New(only) => only == id,
                 Delta::Anywhere | Delta::Placed(_) => true,
             };
-            only && fleet.choose_disks(host, &Wish { delta: Delta::New(id), ..wish }).is_ok()
+            only && fleet
+                .choose_disks(host, &AdmissionRequest { delta: Delta::New(id), ..wish })
+                .is_ok()
         })?),
     };
-    let wish = Wish { delta: delta.map_or(ask.delta, |id| fixed_delta(ask.delta, id)), ..wish };
+    let wish = AdmissionRequest {
+        delta: delta.map_or(ask.delta, |id| fixed_delta(ask.delta, id)),
+        ..wish
+    };
     let mut disks = Vec::with_capacity(ask.demand.disks.len());
     for disk in &ask.demand.disks {
         let id = choice.best(disk.size, |id| {
             let mut prefix = disks.clone();
             prefix.push(id);
             disk.datastore.is_none_or(|only| only == id)
-                && fleet.choose_disks(host, &Wish { disks: Disks::At(&prefix), ..wish }).is_ok()
+                && fleet
+                    .choose_disks(host, &AdmissionRequest { disks: Disks::At(&prefix), ..wish })
+                    .is_ok()
         })?;
         disks.push(id);
     }
-    Some(Chosen { delta, disks, penalty: choice.penalty.min(PENALTY_MAX) })
+    Some(ChosenDatastores { delta, disks, penalty: choice.penalty.min(PENALTY_MAX) })
 }
 
 /// One that lies somewhere stays; one that is to be made is made there.
@@ -61,7 +73,7 @@ fn fixed_delta(delta: Delta, id: DatastoreId) -> Delta {
 struct Choice<'a> {
     fleet: &'a Fleet,
     host: &'a Host,
-    wish: Wish<'a>,
+    wish: AdmissionRequest<'a>,
     /// By the disks before.
     taken: BTreeMap<DatastoreId, Bytes>,
     penalty: u32,
@@ -94,7 +106,7 @@ impl Choice<'_> {
 }
 
 /// What preferred rules say against a new disk on the datastore.
-pub fn penalty(fleet: &Fleet, store: &Datastore, wish: &Wish<'_>) -> u32 {
+pub fn penalty(fleet: &Fleet, store: &Datastore, wish: &AdmissionRequest<'_>) -> u32 {
     if !wish.is_new() {
         return 0;
     }
@@ -113,7 +125,7 @@ pub fn penalty(fleet: &Fleet, store: &Datastore, wish: &Wish<'_>) -> u32 {
                 | RuleKind::Datastores { .. } => 0,
             };
             let bucket = [Bucket::datastore(store.id)];
-            cost(spoken, breaks(spoken, group, Where::In(&bucket), least))
+            cost(spoken, breaks(spoken, group, PlacementBuckets::In(&bucket), least))
         }
         Some(Scope::Host | Scope::Domain(_) | Scope::Cluster) => 0,
     });

@@ -3,18 +3,18 @@
 //! Guarantees: counts of all hosts; they add up to the hosts that were asked. Does not: count what is
 //! on its way; it speaks of the fleet that it is given.
 
-use super::keeping::Keeping;
-use super::{Ask, datastore, relax};
+use super::failover_capacity::FailoverCapacity;
+use super::{PlacementQuery, datastore, relax};
 use crate::fleet::Fleet;
-use crate::fleet::rules::Matched;
-use berth_model::placement::explanation::{Refusal, Relaxation};
+use crate::fleet::rules::MatchedRules;
+use berth_model::placement::explanation::{PlacementRefusal, Relaxation};
 use berth_model::placement::reservation::Victim;
 use berth_model::{Explanation, Host};
 use std::borrow::Cow;
 
 /// How many hosts each filter refused, the reasons of the first `hosts_max` of them, and the
 /// smallest change that would let the request in. To be asked when no host passes.
-pub fn explain(fleet: &Fleet, ask: &Ask<'_>, hosts_max: usize) -> Explanation {
+pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Explanation {
     let taken_over = ask.instead_of.filter(|id| fleet.reservation(*id).is_some());
     let fleet = match taken_over {
         Some(id) => Cow::Owned(fleet.without(&[Victim::Reservation(id)])),
@@ -23,8 +23,11 @@ pub fn explain(fleet: &Fleet, ask: &Ask<'_>, hosts_max: usize) -> Explanation {
     let matched = ask.matched(&fleet);
     let wish = ask.wish(&matched);
     let mut explanation = Explanation::default();
-    let mut keeping =
-        if ask.is_under_admission() { Keeping::of(&fleet) } else { Keeping::default() };
+    let mut keeping = if ask.is_under_admission() {
+        FailoverCapacity::of(&fleet)
+    } else {
+        FailoverCapacity::default()
+    };
     let mut kept_from = 0_u32;
     for host in fleet.hosts() {
         let judged = fleet.admit(host, &wish).and_then(|()| {
@@ -51,12 +54,12 @@ pub fn explain(fleet: &Fleet, ask: &Ask<'_>, hosts_max: usize) -> Explanation {
 
 /// Whether what the host's cluster keeps for restarts would still be there.
 fn kept(
-    keeping: &mut Keeping,
+    keeping: &mut FailoverCapacity,
     fleet: &Fleet,
     host: &Host,
-    ask: &Ask<'_>,
-    matched: &Matched,
-) -> Result<(), Refusal> {
+    ask: &PlacementQuery<'_>,
+    matched: &MatchedRules,
+) -> Result<(), PlacementRefusal> {
     if keeping.is_empty() {
         return Ok(());
     }

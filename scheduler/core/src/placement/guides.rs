@@ -22,7 +22,7 @@ const LOOKED_AT_MAX: usize = 1 << 14;
 /// See the module; best fit where too little is placed.
 #[derive(Clone, Debug, Default)]
 pub struct Guides {
-    learned: Option<(Seen, Guide)>,
+    learned: Option<(WorkloadSample, Guide)>,
     /// What was learned, weighed by how much lay idle when it was last looked at.
     adapted: Option<Guide>,
     best_fit: BestFit,
@@ -39,7 +39,7 @@ impl Default for BestFit {
 
 /// The host sizes and the placed shapes, each with its count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Seen {
+struct WorkloadSample {
     sizes: BTreeMap<(u64, u64), u32>,
     mix: BTreeMap<(u64, u64), u64>,
 }
@@ -79,7 +79,7 @@ impl Guides {
     }
 }
 
-fn guide_of(seen: &Seen) -> Guide {
+fn guide_of(seen: &WorkloadSample) -> Guide {
     let size =
         |&(cpu, memory): &(u64, u64)| Resources { cpu: MilliCpus(cpu), memory: Bytes(memory) };
     let hosts: Vec<_> = seen.sizes.iter().map(|(key, count)| (size(key), *count)).collect();
@@ -93,11 +93,11 @@ fn packing_clusters(fleet: &Fleet) -> BTreeSet<ClusterId> {
 }
 
 /// What the clusters that pack have and run, where that is enough to learn from.
-fn look(fleet: &Fleet, packing: &BTreeSet<ClusterId>) -> Option<Seen> {
+fn look(fleet: &Fleet, packing: &BTreeSet<ClusterId>) -> Option<WorkloadSample> {
     if packing.is_empty() {
         return None;
     }
-    let mut seen = Seen::default();
+    let mut seen = WorkloadSample::default();
     for host in fleet.hosts().filter(|host| packing.contains(&host.cluster)) {
         let limit = fleet.limit_of_host(host);
         *seen.sizes.entry((limit.cpu.0, limit.memory.0)).or_default() += 1;
@@ -116,8 +116,8 @@ fn look(fleet: &Fleet, packing: &BTreeSet<ClusterId>) -> Option<Seen> {
 }
 
 /// Whether less than a twentieth of both hosts and shapes is of another kind.
-fn near(old: &Seen, new: &Seen) -> bool {
-    let sizes = |seen: &Seen| {
+fn near(old: &WorkloadSample, new: &WorkloadSample) -> bool {
+    let sizes = |seen: &WorkloadSample| {
         seen.sizes.iter().map(|(key, count)| (*key, u64::from(*count))).collect::<BTreeMap<_, _>>()
     };
     moved(&sizes(old), &sizes(new)) < 50 && moved(&old.mix, &new.mix) < 50

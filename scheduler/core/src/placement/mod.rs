@@ -2,7 +2,7 @@
 //! pick one.
 //!
 //! Two implementations give the same result. [`scan`] checks every host of a fleet and is the
-//! reference. [`Mirror`], the placement index, takes about a microsecond and also counts decisions
+//! reference. [`PlacementIndex`], the placement index, takes about a microsecond and also counts decisions
 //! that are not committed yet. [`explain`] reports why no host fits: how many hosts each filter
 //! refused, and the smallest change of the request that would help.
 //!
@@ -11,12 +11,12 @@
 //!
 //! Does not: change the fleet. Apply validates every decision again.
 
-mod ask;
 mod datastore;
 mod explain;
+pub mod failover_capacity;
 mod guides;
-pub mod keeping;
-pub mod mirror;
+pub mod index;
+mod query;
 mod relax;
 pub mod scan;
 mod score;
@@ -24,9 +24,9 @@ mod score;
 mod tests;
 mod victims;
 
-pub use crate::fleet::admit::{Delta, FILTERS, Filter, Load, Wish};
-pub use ask::Ask;
+pub use crate::fleet::admit::{AdmissionRequest, Delta, FILTERS, HostFilter, LoadBasis};
 pub use explain::explain;
 pub use guides::Guides;
-pub use mirror::{Mirror, Ticket};
+pub use index::{PlacementIndex, Ticket};
+pub use query::PlacementQuery;
 pub use score::{DatastoreScore, Score};

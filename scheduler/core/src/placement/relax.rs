@@ -6,12 +6,12 @@
 //! the more it takes. Guarantees: with the change made, some host passes every filter. Does not:
 //! combine changes; where only several together would help, there is none.
 
-use super::{Ask, Delta, FILTERS, Load, Mirror, Wish};
+use super::{AdmissionRequest, Delta, FILTERS, LoadBasis, PlacementIndex, PlacementQuery};
 use crate::fleet::Fleet;
-use crate::fleet::rules::Matched;
+use crate::fleet::rules::MatchedRules;
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::network::NETWORKS_LABEL;
-use berth_model::placement::explanation::{Refusal, Relaxation};
+use berth_model::placement::explanation::{PlacementRefusal, Relaxation};
 use berth_model::rejection::QuotaKind;
 use berth_model::volume::VOLUMES_LABEL;
 use berth_model::{Bytes, Demand, EndpointId, Filter, Host, HostId, MilliCpus, Scope};
@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A reduced demand, with its cost and its description.
-type Cut = (u64, Relaxation, Demand);
+type ReducedDemand = (u64, Relaxation, Demand);
 
 /// Cuts that are tried against what clusters keep.
-const CUTS_TRIED: usize = 8;
+const REDUCTIONS_TRIED: usize = 8;
 /// Places in which one more host is tried.
 const DOMAINS_MAX: usize = 32;
 
@@ -50,36 +50,39 @@ fn cost_of(relaxation: &Relaxation) -> u64 {
 /// by a mirror before it is suggested.
 pub fn smallest(
     fleet: &Fleet,
-    ask: &Ask<'_>,
-    matched: &Matched,
+    ask: &PlacementQuery<'_>,
+    matched: &MatchedRules,
     keeps: bool,
 ) -> Option<Relaxation> {
     let wish = ask.wish(matched);
     if keeps && fits(fleet, &wish) {
         return Some(Relaxation::WithoutAdmission);
     }
-    let holds = |fleet: &Fleet, ask: &Ask<'_>| {
-        !keeps || Mirror::new(Arc::new(fleet.clone())).decide(ask).is_some()
+    let holds = |fleet: &Fleet, ask: &PlacementQuery<'_>| {
+        !keeps || PlacementIndex::new(Arc::new(fleet.clone())).decide(ask).is_some()
     };
     let mut best: Option<(u64, Relaxation)> = None;
-    let mut cuts: Vec<Cut> = fleet.hosts().flat_map(|host| cuts_for(fleet, host, &wish)).collect();
+    let mut cuts: Vec<ReducedDemand> =
+        fleet.hosts().flat_map(|host| reductions_for(fleet, host, &wish)).collect();
     // Stable, so that the first of equals is kept and the answer is the same everywhere.
     cuts.sort_by_key(|(cost, ..)| *cost);
-    let tried = cuts.into_iter().take(CUTS_TRIED);
-    let cut = tried.into_iter().find(|(_, _, less)| holds(fleet, &Ask { demand: less, ..*ask }));
+    let tried = cuts.into_iter().take(REDUCTIONS_TRIED);
+    let cut = tried
+        .into_iter()
+        .find(|(_, _, less)| holds(fleet, &PlacementQuery { demand: less, ..*ask }));
     if let Some((cost, relaxation, _)) = cut {
         keep(&mut best, cost, relaxation);
     }
     for (demand, delta, relaxation) in given_up(ask) {
-        let freer = Wish { demand: &demand, delta, ..wish };
-        let asked = Ask { demand: &demand, delta, ..*ask };
+        let freer = AdmissionRequest { demand: &demand, delta, ..wish };
+        let asked = PlacementQuery { demand: &demand, delta, ..*ask };
         offer(&mut best, relaxation, || fits(fleet, &freer) && holds(fleet, &asked));
     }
     if !keeps {
         for (position, spoken) in matched.required.iter().enumerate() {
             let mut fewer = matched.clone();
             fewer.required.remove(position);
-            let freer = Wish { matched: &fewer, ..wish };
+            let freer = AdmissionRequest { matched: &fewer, ..wish };
             let relaxation = Relaxation::WithoutRule(spoken.rule.name.clone());
             offer(&mut best, relaxation, || fits(fleet, &freer));
         }
@@ -112,19 +115,19 @@ fn offer(
     }
 }
 
-fn fits(fleet: &Fleet, wish: &Wish<'_>) -> bool {
+fn fits(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> bool {
     fleet.hosts().any(|host| fleet.admit(host, wish).is_ok())
 }
 
 /// Smaller demands that would fit on this one host.
-fn cuts_for(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Vec<Cut> {
+fn reductions_for(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Vec<ReducedDemand> {
     let demand = wish.demand;
     let free = match wish.load {
-        Load::Now => fleet.free_on_host(host),
-        Load::Ever => fleet.limit_of_host(host),
+        LoadBasis::Now => fleet.free_on_host(host),
+        LoadBasis::Ever => fleet.limit_of_host(host),
     };
     let mut cuts = Vec::new();
-    let fits = |demand: &Demand| fleet.admit(host, &Wish { demand, ..*wish }).is_ok();
+    let fits = |demand: &Demand| fleet.admit(host, &AdmissionRequest { demand, ..*wish }).is_ok();
 
     if MilliCpus::ZERO < free.cpu && free.cpu < demand.cpu {
         let less = Demand { cpu: free.cpu, ..demand.clone() };
@@ -160,8 +163,8 @@ fn cuts_for(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Vec<Cut> {
     }
     if demand.memory_reservation > Bytes::ZERO {
         let held = match wish.load {
-            Load::Now => fleet.load_of_host(host).reserved,
-            Load::Ever => Bytes::ZERO,
+            LoadBasis::Now => fleet.load_of_host(host).reserved,
+            LoadBasis::Ever => Bytes::ZERO,
         };
         let left = fleet.reservable_on_host(host).saturating_sub(held);
         let less = Demand { memory_reservation: left, ..demand.clone() };
@@ -174,17 +177,17 @@ fn cuts_for(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Vec<Cut> {
             ));
         }
     }
-    cuts.extend(fewer_things(fleet, host, wish));
+    cuts.extend(fewer_resources(fleet, host, wish));
     cuts
 }
 
-fn fewer_things(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Vec<Cut> {
+fn fewer_resources(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Vec<ReducedDemand> {
     let mut cuts = Vec::new();
     for (name, asked) in &wish.demand.resources {
         let all = host.facts.supply.resources.get(name).copied().unwrap_or(0);
         let held = match wish.load {
-            Load::Now => host.held.resources.get(name).copied().unwrap_or(0),
-            Load::Ever => 0,
+            LoadBasis::Now => host.held.resources.get(name).copied().unwrap_or(0),
+            LoadBasis::Ever => 0,
         };
         let left = all.saturating_sub(held);
         if left >= *asked {
@@ -195,7 +198,7 @@ fn fewer_things(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Vec<Cut> {
             0 => drop(less.resources.remove(name)),
             left => drop(less.resources.insert(name.clone(), left)),
         }
-        if fleet.admit(host, &Wish { demand: &less, ..*wish }).is_ok() {
+        if fleet.admit(host, &AdmissionRequest { demand: &less, ..*wish }).is_ok() {
             let amount = asked - left;
             let relaxation = Relaxation::LessResource { name: name.clone(), amount };
             cuts.push((cost(amount, *asked), relaxation, less));
@@ -249,7 +252,7 @@ fn free_disk(fleet: &Fleet, host: &Host, delta: Delta) -> Bytes {
 }
 
 /// The request with one of its wishes given up.
-fn given_up(ask: &Ask<'_>) -> Vec<(Demand, Delta, Relaxation)> {
+fn given_up(ask: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Relaxation)> {
     let demand = ask.demand;
     let mut freer = Vec::new();
     if demand.host.is_some() {
@@ -300,11 +303,12 @@ fn on_any_datastore(demand: &Demand) -> Option<Demand> {
 }
 
 /// The quota that is short, if it is the only one and some host would do otherwise.
-fn larger_quota(fleet: &Fleet, wish: &Wish<'_>) -> Option<Relaxation> {
-    let unlimited = Wish { endpoint: EndpointId::SYSTEM, ..*wish };
+fn larger_quota(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> Option<Relaxation> {
+    let unlimited = AdmissionRequest { endpoint: EndpointId::SYSTEM, ..*wish };
     let mut least: Option<(u64, Relaxation)> = None;
     for host in fleet.hosts() {
-        let Err(Refusal::QuotaExceeded { what, limit, used, needed }) = quota(fleet, host, wish)
+        let Err(PlacementRefusal::QuotaExceeded { what, limit, used, needed }) =
+            quota(fleet, host, wish)
         else {
             continue;
         };
@@ -319,13 +323,18 @@ fn larger_quota(fleet: &Fleet, wish: &Wish<'_>) -> Option<Relaxation> {
     least.map(|(_, relaxation)| relaxation)
 }
 
-fn quota(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+fn quota(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
     let at = Filter::ALL.iter().position(|filter| *filter == Filter::Quota);
     at.and_then(|at| FILTERS.get(at)).map_or(Ok(()), |filter| filter(fleet, host, wish))
 }
 
 /// Whether another quota than `what` is short too.
-fn is_short_of_more(fleet: &Fleet, host: &Host, wish: &Wish<'_>, what: QuotaKind) -> bool {
+fn is_short_of_more(
+    fleet: &Fleet,
+    host: &Host,
+    wish: &AdmissionRequest<'_>,
+    what: QuotaKind,
+) -> bool {
     let Some(endpoint) = fleet.endpoint(wish.endpoint) else { return false };
     let used = fleet.usage(wish.endpoint);
     let charge = wish.demand.charge(host.facts.vm_overhead);
@@ -346,24 +355,24 @@ fn is_short_of_more(fleet: &Fleet, host: &Host, wish: &Wish<'_>, what: QuotaKind
     })
 }
 
-fn fits_without_admission(fleet: &Fleet, wish: &Wish<'_>) -> bool {
+fn fits_without_admission(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> bool {
     let kept = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);
     let filters: Vec<_> = kept.map(|(_, filter)| filter).collect();
     fleet.hosts().any(|host| filters.iter().all(|filter| filter(fleet, host, wish).is_ok()))
 }
 
 /// A fault domain and a cluster.
-type Stand<'a> = (&'a [(String, String)], berth_model::ClusterId);
+type DomainAndCluster<'a> = (&'a [(String, String)], berth_model::ClusterId);
 
 /// One more host like one that is there, empty, where that one stands.
 fn one_more_host(
     fleet: &Fleet,
-    wish: &Wish<'_>,
+    wish: &AdmissionRequest<'_>,
     holds: impl Fn(&Fleet) -> bool,
 ) -> Option<Relaxation> {
     let by_domain =
         wish.matched.required.iter().any(|spoken| matches!(spoken.scope(), Some(Scope::Domain(_))));
-    let mut tried: BTreeMap<Stand<'_>, HostId> = BTreeMap::new();
+    let mut tried: BTreeMap<DomainAndCluster<'_>, HostId> = BTreeMap::new();
     // The largest of each place stands for what could be added there.
     for host in fleet.hosts() {
         let place = (host.facts.supply.domain.as_slice(), host.cluster);

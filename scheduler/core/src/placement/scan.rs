@@ -5,15 +5,15 @@
 //!
 //! Does not: keep any state.
 
-use super::datastore::{self, Chosen};
-use super::keeping::Keeping;
-use super::score::{self, Fill, Score};
-use super::{Ask, DatastoreScore, Delta, Guides, Load};
-use crate::fleet::rules::{Matched, Where, breaks, cost, host_breaks};
+use super::datastore::{self, ChosenDatastores};
+use super::failover_capacity::FailoverCapacity;
+use super::score::{self, HostFill, Score};
+use super::{DatastoreScore, Delta, Guides, LoadBasis, PlacementQuery};
+use crate::fleet::rules::{MatchedRules, PlacementBuckets, breaks, cost, host_breaks};
 use crate::fleet::{Fleet, HostLoad};
 use berth_model::cluster::Strategy;
 use berth_model::cluster::host::NumaNodes;
-use berth_model::placement::reservation::{Place, Victim};
+use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{
     Datastore, DatastoreId, Host, HostId, ReservationId, Resources, RuleKind, Scope,
 };
@@ -21,7 +21,7 @@ use std::cmp::Reverse;
 
 /// The best host, and the best datastores on it. One that takes over a reservation gets the place
 /// that this holds.
-pub fn decide(fleet: &Fleet, guides: &Guides, ask: &Ask<'_>) -> Option<Place> {
+pub fn decide(fleet: &Fleet, guides: &Guides, ask: &PlacementQuery<'_>) -> Option<Placement> {
     if let Some(id) = ask.instead_of.filter(|id| fleet.reservation(*id).is_some()) {
         return decide_on_reservation(fleet, ask, id);
     }
@@ -32,9 +32,9 @@ pub fn decide(fleet: &Fleet, guides: &Guides, ask: &Ask<'_>) -> Option<Place> {
 pub fn decide_among(
     fleet: &Fleet,
     guides: &Guides,
-    ask: &Ask<'_>,
+    ask: &PlacementQuery<'_>,
     wanted: impl Fn(HostId) -> bool,
-) -> Option<Place> {
+) -> Option<Placement> {
     let matched = ask.matched(fleet);
     let wish = ask.wish(&matched);
     let admitted = fleet.hosts().filter(|host| wanted(host.id) && fleet.admit(host, &wish).is_ok());
@@ -43,8 +43,11 @@ pub fn decide_among(
         let score = host_score(fleet, guides, host, ask, &matched, &chosen);
         Some((score.key(), score::host_order(host), host, chosen))
     });
-    let mut keeping =
-        if ask.is_under_admission() { Keeping::of(fleet) } else { Keeping::default() };
+    let mut keeping = if ask.is_under_admission() {
+        FailoverCapacity::of(fleet)
+    } else {
+        FailoverCapacity::default()
+    };
     let (_, _, host, chosen) = if keeping.is_empty() {
         scored.min_by_key(|(key, order, ..)| (*key, *order))?
     } else {
@@ -57,14 +60,18 @@ pub fn decide_among(
         })?
     };
     let numa = match ask.load {
-        Load::Now => fleet.choose_numa(host, ask.demand)?,
-        Load::Ever => NumaNodes::NONE,
+        LoadBasis::Now => fleet.choose_numa(host, ask.demand)?,
+        LoadBasis::Ever => NumaNodes::NONE,
     };
-    Some(Place { host: host.id, numa, delta: chosen.delta, disks: chosen.disks })
+    Some(Placement { host: host.id, numa, delta: chosen.delta, disks: chosen.disks })
 }
 
 /// The place that a reservation holds, if its host would have it without the reservation.
-fn decide_on_reservation(fleet: &Fleet, ask: &Ask<'_>, id: ReservationId) -> Option<Place> {
+fn decide_on_reservation(
+    fleet: &Fleet,
+    ask: &PlacementQuery<'_>,
+    id: ReservationId,
+) -> Option<Placement> {
     let held = fleet.reservation(id)?;
     let host = fleet.host(held.place.host)?;
     let matched = ask.matched(fleet);
@@ -75,14 +82,14 @@ fn decide_on_reservation(fleet: &Fleet, ask: &Ask<'_>, id: ReservationId) -> Opt
         Delta::Placed(id) | Delta::New(id) => Some(id),
         Delta::Anywhere => held.place.delta,
     };
-    Some(Place { delta, ..held.place.clone() })
+    Some(Placement { delta, ..held.place.clone() })
 }
 
 /// The best datastore for the delta of one that is to be created.
-pub fn decide_datastore(fleet: &Fleet, ask: &Ask<'_>) -> Option<DatastoreId> {
+pub fn decide_datastore(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<DatastoreId> {
     if let Some(id) = ask.instead_of.filter(|id| fleet.reservation(*id).is_some()) {
         let freed = fleet.without(&[Victim::Reservation(id)]);
-        return decide_datastore(&freed, &Ask { instead_of: None, ..*ask });
+        return decide_datastore(&freed, &PlacementQuery { instead_of: None, ..*ask });
     }
     let matched = ask.matched(fleet);
     let pinned = match ask.delta {
@@ -101,9 +108,9 @@ fn host_score(
     fleet: &Fleet,
     guides: &Guides,
     host: &Host,
-    ask: &Ask<'_>,
-    matched: &Matched,
-    chosen: &Chosen,
+    ask: &PlacementQuery<'_>,
+    matched: &MatchedRules,
+    chosen: &ChosenDatastores,
 ) -> Score {
     let score = fill_score(fleet, guides, host, ask.demand.charge(host.facts.vm_overhead));
     let rule_penalty = penalty(fleet, host, ask, matched).saturating_add(chosen.penalty);
@@ -114,14 +121,19 @@ fn host_score(
 pub(crate) fn fill_score(fleet: &Fleet, guides: &Guides, host: &Host, charge: Resources) -> Score {
     let strategy = fleet.cluster(host.cluster).map(|cluster| cluster.policy.strategy);
     let HostLoad { charged, placed, .. } = fleet.load_of_host(host);
-    let fill = Fill { limit: fleet.limit_of_host(host), charged, placed };
+    let fill = HostFill { limit: fleet.limit_of_host(host), charged, placed };
     let rank = strategy.unwrap_or(Strategy::Spread).into();
     Score::of(rank, guides.of(host.cluster), &fill, charge)
 }
 
 /// What preferred rules say against the host, its datastores apart. A create asks only those that
 /// count nothing.
-pub(crate) fn penalty(fleet: &Fleet, host: &Host, ask: &Ask<'_>, matched: &Matched) -> u32 {
+pub(crate) fn penalty(
+    fleet: &Fleet,
+    host: &Host,
+    ask: &PlacementQuery<'_>,
+    matched: &MatchedRules,
+) -> u32 {
     let wish = ask.wish(matched);
     let costs = matched.preferred.iter().map(|spoken| {
         let broken = match spoken.scope() {
@@ -130,11 +142,11 @@ pub(crate) fn penalty(fleet: &Fleet, host: &Host, ask: &Ask<'_>, matched: &Match
                 host_breaks(spoken, host, cluster)
             }
             Some(Scope::Datastore) => 0,
-            Some(_) if ask.load == Load::Ever => 0,
+            Some(_) if ask.load == LoadBasis::Ever => 0,
             Some(scope) => {
                 let bucket = fleet.bucket(host, scope);
                 let place = bucket.as_ref().map(std::slice::from_ref);
-                let place = place.map_or(Where::Nowhere, Where::In);
+                let place = place.map_or(PlacementBuckets::Nowhere, PlacementBuckets::In);
                 let group = fleet.group_of(spoken);
                 let least = match spoken.kind() {
                     RuleKind::Spread { .. } => fleet.least(spoken, group, &wish),
@@ -157,10 +169,10 @@ pub(crate) fn penalty(fleet: &Fleet, host: &Host, ask: &Ask<'_>, matched: &Match
 fn datastore_score(
     fleet: &Fleet,
     datastore: &Datastore,
-    ask: &Ask<'_>,
-    matched: &Matched,
+    ask: &PlacementQuery<'_>,
+    matched: &MatchedRules,
 ) -> Option<DatastoreScore> {
-    let ask = Ask { delta: Delta::New(datastore.id), load: Load::Ever, ..*ask };
+    let ask = PlacementQuery { delta: Delta::New(datastore.id), load: LoadBasis::Ever, ..*ask };
     let wish = ask.wish(matched);
     let (mut hosts, mut crowded) = (0_u32, true);
     for host in datastore.hosts.iter().filter_map(|id| fleet.host(*id)) {
@@ -182,7 +194,7 @@ fn datastore_score(
 }
 
 /// Whether cpu and memory are free now.
-fn has_room(fleet: &Fleet, host: &Host, ask: &Ask<'_>) -> bool {
+fn has_room(fleet: &Fleet, host: &Host, ask: &PlacementQuery<'_>) -> bool {
     let (free, charge) = (fleet.free_on_host(host), ask.demand.charge(host.facts.vm_overhead));
     charge.cpu <= free.cpu && charge.memory <= free.memory
 }

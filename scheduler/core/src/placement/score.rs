@@ -45,32 +45,32 @@ const STORE_HOSTS_MAX: u32 = (1 << 24) - 1;
 pub struct Score {
     /// Weights of the preferred rules that it would break, at most [`PENALTY_MAX`].
     pub rule_penalty: u32,
-    pub strategy: Rank,
+    pub strategy: StrategyRank,
     pub first: u32,
     pub load: u32,
 }
 
 /// Strategies in the order in which their clusters are filled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rank {
+pub enum StrategyRank {
     Pack,
     Spread,
     Balance,
 }
 
-impl From<Strategy> for Rank {
-    fn from(strategy: Strategy) -> Rank {
+impl From<Strategy> for StrategyRank {
+    fn from(strategy: Strategy) -> StrategyRank {
         match strategy {
-            Strategy::Pack => Rank::Pack,
-            Strategy::Spread => Rank::Spread,
-            Strategy::Balance => Rank::Balance,
+            Strategy::Pack => StrategyRank::Pack,
+            Strategy::Spread => StrategyRank::Spread,
+            Strategy::Balance => StrategyRank::Balance,
         }
     }
 }
 
 /// The host fields that a score uses.
 #[derive(Clone, Copy, Debug)]
-pub struct Fill {
+pub struct HostFill {
     pub limit: Resources,
     pub charged: Resources,
     pub placed: u32,
@@ -78,21 +78,21 @@ pub struct Fill {
 
 impl Score {
     #[inline]
-    pub fn of(rank: Rank, guide: &Guide, fill: &Fill, charge: Resources) -> Score {
-        let Fill { limit, charged, placed } = *fill;
+    pub fn of(rank: StrategyRank, guide: &Guide, fill: &HostFill, charge: Resources) -> Score {
+        let HostFill { limit, charged, placed } = *fill;
         let cpu = share(charged.cpu.0.saturating_add(charge.cpu.0), limit.cpu.0, ONE);
         let memory = share(charged.memory.0.saturating_add(charge.memory.0), limit.memory.0, ONE);
         let load = cpu.max(memory);
         let (first, load) = match rank {
-            Rank::Pack => {
+            StrategyRank::Pack => {
                 let free = Resources {
                     cpu: limit.cpu.saturating_sub(charged.cpu),
                     memory: limit.memory.saturating_sub(charged.memory),
                 };
                 (guide.cost(free, charge), ONE as u32 - load)
             }
-            Rank::Spread => (placed, load),
-            Rank::Balance => (cpu.abs_diff(memory) >> 10, load),
+            StrategyRank::Spread => (placed, load),
+            StrategyRank::Balance => (cpu.abs_diff(memory) >> 10, load),
         };
         Score { rule_penalty: 0, strategy: rank, first: first.min(FIRST_MAX), load }
     }
@@ -187,7 +187,11 @@ mod tests {
     use proptest::strategy::Strategy as _;
 
     fn score() -> impl proptest::strategy::Strategy<Value = Score> {
-        let rank = prop_oneof![Just(Rank::Pack), Just(Rank::Spread), Just(Rank::Balance)];
+        let rank = prop_oneof![
+            Just(StrategyRank::Pack),
+            Just(StrategyRank::Spread),
+            Just(StrategyRank::Balance)
+        ];
         (0..=PENALTY_MAX, rank, 0..=FIRST_MAX, 0..=ONE as u32).prop_map(
             |(rule_penalty, strategy, first, load)| Score { rule_penalty, strategy, first, load },
         )
@@ -219,9 +223,9 @@ mod tests {
         let of = |cpu, memory| {
             let charged = Resources { cpu: MilliCpus(cpu), memory: Bytes(memory) };
             Score::of(
-                Rank::Balance,
+                StrategyRank::Balance,
                 &Guide::best_fit(),
-                &Fill { limit, charged, placed: 1 },
+                &HostFill { limit, charged, placed: 1 },
                 charge,
             )
         };

@@ -11,11 +11,11 @@
 //! NUMA nodes). A reservation never preempts container VMs, because it could not wait for them to
 //! stop.
 
-use super::{Ask, Delta, datastore, score};
+use super::{Delta, PlacementQuery, datastore, score};
 use crate::fleet::Fleet;
-use crate::fleet::rules::Matched;
-use berth_model::placement::explanation::Refusal;
-use berth_model::placement::reservation::{Place, Victim};
+use crate::fleet::rules::MatchedRules;
+use berth_model::placement::explanation::PlacementRefusal;
+use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Demand, Filter, Host, NumaNodes, Reservation, VmState};
 
 /// Steps of the search on one host.
@@ -27,7 +27,7 @@ const TRIES_MAX: usize = 64;
 
 /// A possible victim, and its allocation in each dimension that is short.
 #[derive(Clone, Debug)]
-struct Candidate {
+struct VictimCandidate {
     victim: Victim,
     priority: i16,
     memory: u64,
@@ -37,21 +37,21 @@ struct Candidate {
 
 /// The cost of preempting a set of victims. Smaller is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Harm {
+struct PreemptionCost {
     count: usize,
     priority: i16,
     memory: u64,
     cpu: u64,
 }
 
-pub fn displace(fleet: &Fleet, ask: &Ask<'_>) -> Option<(Place, Vec<Victim>)> {
+pub fn displace(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
     // Refusals are common where little is left; only those who may displace pay for the search.
     if fleet.clusters().all(|cluster| !cluster.policy.preemption) {
         return None;
     }
     let matched = ask.matched(fleet);
     let held = fleet.reservations_by_host();
-    let mut found: Vec<(Harm, &Host, Vec<Victim>)> = Vec::new();
+    let mut found: Vec<(PreemptionCost, &Host, Vec<Victim>)> = Vec::new();
     let mut most = VICTIMS_MAX;
     for host in fleet.hosts().filter(|host| preempts(fleet, host)) {
         let Err(refusal) = fleet.admit(host, &ask.wish(&matched)) else { continue };
@@ -79,23 +79,23 @@ fn preempts(fleet: &Fleet, host: &Host) -> bool {
 fn sets(
     fleet: &Fleet,
     (host, held): (&Host, &[&Reservation]),
-    ask: &Ask<'_>,
-    refusal: &Refusal,
+    ask: &PlacementQuery<'_>,
+    refusal: &PlacementRefusal,
     most: usize,
-) -> Vec<(Harm, Vec<Victim>)> {
+) -> Vec<(PreemptionCost, Vec<Victim>)> {
     let short = shortage(fleet, host, ask.demand);
     let candidates = candidates(fleet, (host, held), ask);
-    if let Refusal::NumaShort { .. } = refusal
+    if let PlacementRefusal::NumaShort { .. } = refusal
         && short.iter().all(|short| *short == 0)
     {
-        let alone = candidates.iter().map(|one| (harm_of(&[one]), vec![one.victim]));
+        let alone = candidates.iter().map(|one| (preemption_cost(&[one]), vec![one.victim]));
         return alone.collect();
     }
     let chosen = cover(&candidates, &short, most);
     chosen
         .into_iter()
         .map(|chosen| {
-            let harm = harm_of(&chosen);
+            let harm = preemption_cost(&chosen);
             (harm, chosen.into_iter().map(|one| one.victim).collect())
         })
         .collect()
@@ -127,14 +127,14 @@ fn shortage(fleet: &Fleet, host: &Host, demand: &Demand) -> Vec<u64> {
 fn candidates(
     fleet: &Fleet,
     (host, held): (&Host, &[&Reservation]),
-    ask: &Ask<'_>,
-) -> Vec<Candidate> {
+    ask: &PlacementQuery<'_>,
+) -> Vec<VictimCandidate> {
     let candidate = |victim, demand: &Demand, charge: berth_model::Resources| {
         let mut holds = vec![charge.cpu.0, charge.memory.0, demand.memory_reservation.0];
         let things = ask.demand.resources.keys();
         holds.extend(things.map(|name| demand.resources.get(name).copied().unwrap_or(0)));
         let (memory, cpu) = (charge.memory.0, charge.cpu.0);
-        Candidate { victim, priority: demand.priority, memory, cpu, holds }
+        VictimCandidate { victim, priority: demand.priority, memory, cpu, holds }
     };
     let running = fleet.placed_on(host.id).filter_map(|vm| match &vm.state {
         VmState::Starting { charge, stop: None, .. }
@@ -154,14 +154,14 @@ fn candidates(
         .map(|held| candidate(Victim::Reservation(held.id), &held.wish.demand, held.charge));
     let waits = matches!(ask.delta, Delta::Placed(_));
     let running = running.filter(|_| waits);
-    let mut all: Vec<Candidate> =
+    let mut all: Vec<VictimCandidate> =
         running.chain(held).filter(|one| one.priority < ask.demand.priority).collect();
     all.sort_by_key(|one| (one.priority, one.memory, one.cpu, one.victim));
     all
 }
 
-fn harm_of(chosen: &[&Candidate]) -> Harm {
-    Harm {
+fn preemption_cost(chosen: &[&VictimCandidate]) -> PreemptionCost {
+    PreemptionCost {
         count: chosen.len(),
         priority: chosen.iter().map(|one| one.priority).max().unwrap_or(i16::MIN),
         memory: chosen.iter().map(|one| one.memory).sum(),
@@ -171,15 +171,15 @@ fn harm_of(chosen: &[&Candidate]) -> Harm {
 
 /// The least harmful set that holds what is short; `None` if more than `most` would have to go.
 fn cover<'a>(
-    candidates: &'a [Candidate],
+    candidates: &'a [VictimCandidate],
     short: &[u64],
     most: usize,
-) -> Option<Vec<&'a Candidate>> {
+) -> Option<Vec<&'a VictimCandidate>> {
     if short.iter().all(|short| *short == 0) {
         return None;
     }
     let fewest = fewest(candidates, short)?;
-    let mut search = Search { candidates, best: None, steps: 0, chosen: Vec::new() };
+    let mut search = VictimSearch { candidates, best: None, steps: 0, chosen: Vec::new() };
     for count in fewest..=most.min(candidates.len()) {
         search.choose(0, count, short);
         if let Some((_, best)) = search.best {
@@ -193,7 +193,7 @@ fn cover<'a>(
 }
 
 /// No fewer than this can hold what is short: dimension by dimension, the largest first.
-fn fewest(candidates: &[Candidate], short: &[u64]) -> Option<usize> {
+fn fewest(candidates: &[VictimCandidate], short: &[u64]) -> Option<usize> {
     let mut fewest = 1;
     for (dimension, short) in short.iter().enumerate() {
         let mut holds: Vec<u64> = candidates.iter().map(|one| one.holds[dimension]).collect();
@@ -215,14 +215,14 @@ fn fewest(candidates: &[Candidate], short: &[u64]) -> Option<usize> {
 }
 
 /// The state of the search for victims on one host.
-struct Search<'a> {
-    candidates: &'a [Candidate],
-    chosen: Vec<&'a Candidate>,
-    best: Option<(Harm, Vec<&'a Candidate>)>,
+struct VictimSearch<'a> {
+    candidates: &'a [VictimCandidate],
+    chosen: Vec<&'a VictimCandidate>,
+    best: Option<(PreemptionCost, Vec<&'a VictimCandidate>)>,
     steps: u32,
 }
 
-impl Search<'_> {
+impl VictimSearch<'_> {
     /// Tries every set of `count` more from `from` on.
     fn choose(&mut self, from: usize, count: usize, short: &[u64]) {
         self.steps += 1;
@@ -231,7 +231,7 @@ impl Search<'_> {
         }
         if count == 0 {
             if short.iter().all(|short| *short == 0) {
-                let harm = harm_of(&self.chosen);
+                let harm = preemption_cost(&self.chosen);
                 if self.best.as_ref().is_none_or(|(best, _)| harm < *best) {
                     self.best = Some((harm, self.chosen.clone()));
                 }
@@ -255,11 +255,11 @@ impl Search<'_> {
 }
 
 fn largest_first<'a>(
-    candidates: &'a [Candidate],
+    candidates: &'a [VictimCandidate],
     short: &[u64],
     most: usize,
-) -> Option<Vec<&'a Candidate>> {
-    let mut by_size: Vec<&Candidate> = candidates.iter().collect();
+) -> Option<Vec<&'a VictimCandidate>> {
+    let mut by_size: Vec<&VictimCandidate> = candidates.iter().collect();
     by_size.sort_by(|a, b| (b.memory, b.cpu, a.victim).cmp(&(a.memory, a.cpu, b.victim)));
     let mut left = short.to_vec();
     let mut chosen = Vec::new();
@@ -281,10 +281,10 @@ fn largest_first<'a>(
 fn place_without(
     fleet: &Fleet,
     host: &Host,
-    ask: &Ask<'_>,
-    matched: &Matched,
+    ask: &PlacementQuery<'_>,
+    matched: &MatchedRules,
     victims: &[Victim],
-) -> Option<Place> {
+) -> Option<Placement> {
     let freed = fleet.without(victims);
     let host = freed.host(host.id)?;
     freed.admit(host, &ask.wish(matched)).ok()?;
@@ -293,5 +293,5 @@ fn place_without(
         Some(_) => freed.choose_numa(host, ask.demand)?,
         None => NumaNodes::NONE,
     };
-    Some(Place { host: host.id, numa, delta: chosen.delta, disks: chosen.disks })
+    Some(Placement { host: host.id, numa, delta: chosen.delta, disks: chosen.disks })
 }

@@ -7,21 +7,21 @@
 //! proposed only if it differs from the recorded one. All state here can be lost: a new planner
 //! decides the same.
 
-use super::company::{self, Companies};
-use super::displacing::Displacing;
+use super::affinity_groups::{self, AffinityGroups};
 use super::draft::{
-    Class, Draft, Open, OpenItem, Order, class_of, has_left, is_unplaced, order_of,
+    DraftPlan, OpenItem, OpenPlan, VmAgeOrder, VmClass, class_of, has_left, is_unplaced, order_of,
     recorded_refusal, shows, start_at,
 };
 use super::fair::FairQueue;
-use super::hopes::{Hopes, Kinds};
-use super::parked::{Parked, Refused};
+use super::parked::{Parked, ParkedRefusal};
+use super::preemption::Preemptions;
 use super::relocating::after_failures;
+use super::requeue::{ChangeKinds, RequeueTriggers};
 use super::{Plan, Share};
 use crate::fleet::Fleet;
-use crate::placement::{Ask, Mirror, Ticket};
+use crate::placement::{PlacementIndex, PlacementQuery, Ticket};
 use berth_model::command::{Decision, PlaceItem};
-use berth_model::{ContainerId, ContainerVm, Place, Rejection};
+use berth_model::{ContainerId, ContainerVm, Placement, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -32,15 +32,15 @@ const EXPLANATIONS_MAX: usize = 8;
 
 /// A container VM in the queue: since when it has waited, and whether it represents its class.
 #[derive(Clone, Debug)]
-struct Waiting {
+struct QueuedVm {
     /// Of the caller's clock.
     since: u64,
-    class: Option<Arc<Class>>,
+    class: Option<Arc<VmClass>>,
 }
 
 /// The outcome of a proposed plan.
 #[derive(Debug)]
-pub enum Outcome<'a> {
+pub enum PlanOutcome<'a> {
     /// It was applied, and the fleet shows it.
     Applied(&'a [Result<ContainerId, Rejection>]),
     /// It was not, or nobody knows.
@@ -51,19 +51,19 @@ pub enum Outcome<'a> {
 #[derive(Debug, Default)]
 pub struct Planner {
     share: Share,
-    mirror: Option<Mirror>,
+    mirror: Option<PlacementIndex>,
     /// Tickets were given back that the mirror still counts.
     stale: bool,
-    queue: FairQueue<Order, Waiting>,
-    parked: Parked<Arc<Class>, Order, Waiting>,
+    queue: FairQueue<VmAgeOrder, QueuedVm>,
+    parked: Parked<Arc<VmClass>, VmAgeOrder, QueuedVm>,
     /// Where each refused one is parked.
-    parked_in: BTreeMap<ContainerId, Arc<Class>>,
-    hopes: Hopes,
-    open: BTreeMap<u64, Open>,
+    parked_in: BTreeMap<ContainerId, Arc<VmClass>>,
+    hopes: RequeueTriggers,
+    open: BTreeMap<u64, OpenPlan>,
     last_number: u64,
     /// In an open plan: nothing else is decided about them.
     busy: BTreeMap<ContainerId, u64>,
-    displacing: Displacing,
+    displacing: Preemptions,
 }
 
 impl Planner {
@@ -77,7 +77,7 @@ impl Planner {
     /// to [`Planner::settle`], unless there are no items.
     pub fn plan(&mut self, fleet: &Arc<Fleet>, now: u64) -> Plan {
         self.follow(fleet, now);
-        let mut draft = Draft::new(self.last_number + 1, fleet);
+        let mut draft = DraftPlan::new(self.last_number + 1, fleet);
         while draft.items.len() < ITEMS_MAX {
             let Some((order, waiting)) = self.queue.pop() else { break };
             let fleet = Arc::clone(fleet);
@@ -107,12 +107,12 @@ impl Planner {
     pub fn settle(
         &mut self,
         number: u64,
-        outcome: &Outcome<'_>,
+        outcome: &PlanOutcome<'_>,
         fleet: &Arc<Fleet>,
         now: u64,
     ) -> u64 {
         let Some(mut open) = self.open.remove(&number) else { return 0 };
-        let applied = matches!(outcome, Outcome::Applied(_));
+        let applied = matches!(outcome, PlanOutcome::Applied(_));
         for item in &mut open.items {
             let displaces = matches!(item.item.decision, Decision::Displace { .. });
             if let Some(ticket) = item.ticket.take_if(|_| !(applied && displaces)) {
@@ -123,8 +123,8 @@ impl Planner {
         let mut conflicts = 0;
         for (position, OpenItem { item, ticket, since }) in open.items.into_iter().enumerate() {
             let answer = match outcome {
-                Outcome::Applied(answers) => answers.get(position),
-                Outcome::Lost => None,
+                PlanOutcome::Applied(answers) => answers.get(position),
+                PlanOutcome::Lost => None,
             };
             self.busy.remove(&item.container);
             let taken = matches!(answer, Some(Ok(_)));
@@ -152,7 +152,7 @@ impl Planner {
     /// Brings the mirror and the queue up to `fleet`.
     pub fn follow(&mut self, fleet: &Arc<Fleet>, now: u64) {
         let Some(mirror) = &mut self.mirror else {
-            self.mirror = Some(Mirror::new(Arc::clone(fleet)));
+            self.mirror = Some(PlacementIndex::new(Arc::clone(fleet)));
             for vm in fleet.unplaced() {
                 self.consider(vm, now);
             }
@@ -191,7 +191,7 @@ impl Planner {
         for (order, waiting) in self.parked.hopeful(&self.hopes) {
             let class = self.parked_in.remove(&order.1);
             if let Some(vm) = fleet.container(order.1) {
-                self.push(vm, Waiting { class, ..waiting });
+                self.push(vm, QueuedVm { class, ..waiting });
             } else {
                 self.ask_next(class.as_ref());
             }
@@ -221,13 +221,13 @@ impl Planner {
             return;
         }
         if is_unplaced(vm) {
-            let before = self.push(vm, Waiting { since, class: None });
+            let before = self.push(vm, QueuedVm { since, class: None });
             // It stood in the queue on behalf of its class: from now on the next does.
             self.ask_next(before.and_then(|before| before.class).as_ref());
         }
     }
 
-    fn push(&mut self, vm: &ContainerVm, waiting: Waiting) -> Option<Waiting> {
+    fn push(&mut self, vm: &ContainerVm, waiting: QueuedVm) -> Option<QueuedVm> {
         let priority = vm.spec.demand.priority;
         self.queue.push(priority, vm.endpoint(), order_of(vm), waiting)
     }
@@ -248,24 +248,24 @@ impl Planner {
         }
     }
 
-    fn ask_next(&mut self, class: Option<&Arc<Class>>) {
+    fn ask_next(&mut self, class: Option<&Arc<VmClass>>) {
         let Some(class) = class else { return };
         let Some((order, waiting)) = self.parked.next(class) else { return };
         self.parked_in.remove(&order.1);
         let fleet = self.mirror.as_ref().map(|mirror| Arc::clone(mirror.fleet()));
         match fleet.as_ref().and_then(|fleet| fleet.container(order.1)) {
             Some(vm) => {
-                self.push(vm, Waiting { class: Some(Arc::clone(class)), ..waiting });
+                self.push(vm, QueuedVm { class: Some(Arc::clone(class)), ..waiting });
             }
             None => self.ask_next(Some(class)),
         }
     }
 
     /// Decides about one. False if this plan is full in another way than by items.
-    fn decide(&mut self, vm: &ContainerVm, waiting: Waiting, draft: &mut Draft) -> bool {
+    fn decide(&mut self, vm: &ContainerVm, waiting: QueuedVm, draft: &mut DraftPlan) -> bool {
         self.refresh();
         let Some(mirror) = &mut self.mirror else { return false };
-        let ask = Ask::of_container(&draft.fleet, vm);
+        let ask = PlacementQuery::of_container(&draft.fleet, vm);
         let decided = match vm.datastore {
             None => mirror.decide_datastore(&ask).map(|datastore| {
                 let ticket = mirror.take_datastore(&ask, datastore);
@@ -275,8 +275,8 @@ impl Planner {
                 if let Some(place) =
                     after_failures(mirror, &ask, vm).or_else(|| mirror.decide(&ask))
                 {
-                    if company::is_first(&draft.fleet, &mirror.matched(&ask)) {
-                        self.decide_company(vm, place, &waiting, draft);
+                    if affinity_groups::is_first(&draft.fleet, &mirror.matched(&ask)) {
+                        self.decide_affinity_group(vm, place, &waiting, draft);
                         return true;
                     }
                     Some((start_at(&draft.fleet, vm, &place), mirror.take(&ask, &place)))
@@ -304,21 +304,22 @@ impl Planner {
 
     /// For one that others have to follow, and that would go to `best` if it were alone. They are decided with it,
     /// before anything else takes their room.
-    fn decide_company(
+    fn decide_affinity_group(
         &mut self,
         vm: &ContainerVm,
-        best: Place,
-        waiting: &Waiting,
-        draft: &mut Draft,
+        best: Placement,
+        waiting: &QueuedVm,
+        draft: &mut DraftPlan,
     ) {
         let fleet = Arc::clone(&draft.fleet);
-        let mut all = draft.companies.get_or_insert_with(|| Companies::of(&fleet)).take(&fleet, vm);
+        let mut all =
+            draft.companies.get_or_insert_with(|| AffinityGroups::of(&fleet)).take(&fleet, vm);
         all.retain(|id| !self.busy.contains_key(id));
         let Some(mirror) = &mut self.mirror else { return };
-        let (ask, mut place) = (Ask::of_container(&fleet, vm), best);
+        let (ask, mut place) = (PlacementQuery::of_container(&fleet, vm), best);
         if all.len() > 1 {
             let ahead = draft.ahead(&self.open);
-            let takes_all = |host| company::takes_all(ahead, host, &all);
+            let takes_all = |host| affinity_groups::takes_all(ahead, host, &all);
             if !takes_all(place.host) {
                 place = mirror.decide_among(&ask, takes_all).unwrap_or(place);
             }
@@ -331,7 +332,7 @@ impl Planner {
                 && !self.parked_in.contains_key(&other.id)
                 && !self.displacing.waits(other.id);
             let is_next = other.spec.demand.priority >= vm.spec.demand.priority;
-            let ask = Ask::of_container(&fleet, other);
+            let ask = PlacementQuery::of_container(&fleet, other);
             if is_queued
                 && is_next
                 && draft.items.len() < ITEMS_MAX
@@ -350,7 +351,7 @@ impl Planner {
         }
     }
 
-    fn refuse(&mut self, vm: &ContainerVm, waiting: Waiting, draft: &mut Draft) -> bool {
+    fn refuse(&mut self, vm: &ContainerVm, waiting: QueuedVm, draft: &mut DraftPlan) -> bool {
         let class = waiting.class.clone().unwrap_or_else(|| Arc::new(class_of(&draft.fleet, vm)));
         let explanation = match draft.explained.get(&class) {
             Some(explanation) => explanation.clone(),
@@ -365,9 +366,9 @@ impl Planner {
                 explanation
             }
         };
-        let kinds = Kinds::that_help(&explanation);
-        let refused = Refused { endpoint: vm.endpoint(), kinds, at: self.hopes.now() };
-        let parked = Waiting { since: waiting.since, class: None };
+        let kinds = ChangeKinds::that_help(&explanation);
+        let refused = ParkedRefusal { endpoint: vm.endpoint(), kinds, at: self.hopes.now() };
+        let parked = QueuedVm { since: waiting.since, class: None };
         self.parked.park(Arc::clone(&class), refused, order_of(vm), parked);
         self.parked_in.insert(vm.id, class);
         draft.refusals.push(explanation.clone());
@@ -379,7 +380,7 @@ impl Planner {
 
     fn add(
         &mut self,
-        draft: &mut Draft,
+        draft: &mut DraftPlan,
         vm: &ContainerVm,
         decision: Decision,
         ticket: Option<Ticket>,
@@ -391,8 +392,8 @@ impl Planner {
         draft.items.push(OpenItem { item, ticket, since });
     }
 
-    fn finish(&mut self, draft: Draft) -> Plan {
-        let Draft { number, fleet, items, refusals, more, .. } = draft;
+    fn finish(&mut self, draft: DraftPlan) -> Plan {
+        let DraftPlan { number, fleet, items, refusals, more, .. } = draft;
         let plan = Plan {
             number,
             planned_at: fleet.index(),
@@ -403,7 +404,7 @@ impl Planner {
         };
         if !items.is_empty() {
             self.last_number = number;
-            self.open.insert(number, Open { items });
+            self.open.insert(number, OpenPlan { items });
         }
         plan
     }

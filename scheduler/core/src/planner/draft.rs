@@ -1,22 +1,22 @@
 //! A plan in the making, and what is known of container VMs that wait.
 
-use super::company::Companies;
+use super::affinity_groups::AffinityGroups;
 use crate::fleet::Fleet;
-use crate::placement::{Ask, Ticket, explain};
+use crate::placement::{PlacementQuery, Ticket, explain};
 use berth_model::command::{Decision, PlaceItem};
 use berth_model::{
-    ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId, ImageId, Place,
-    ReservationId, VmState,
+    ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId, ImageId,
+    Placement, ReservationId, VmState,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Orders container VMs by age, then by id.
-pub(super) type Order = (u64, ContainerId);
+pub(super) type VmAgeOrder = (u64, ContainerId);
 
 /// Requests that get the same result while the fleet is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Class {
+pub(super) struct VmClass {
     endpoint: EndpointId,
     image: ImageId,
     /// `None` while a datastore is sought.
@@ -29,7 +29,7 @@ pub(super) struct Class {
 
 /// A plan whose outcome is not known yet.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct OpenPlan {
     pub items: Vec<OpenItem>,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct OpenItem {
 }
 
 /// For one that is to start there.
-pub(super) fn start_at(fleet: &Fleet, vm: &ContainerVm, place: &Place) -> Decision {
+pub(super) fn start_at(fleet: &Fleet, vm: &ContainerVm, place: &Placement) -> Decision {
     let (host, numa, epoch) = (place.host, place.numa, fleet.incarnation().epoch_after(vm.epoch));
     if numa.is_empty() {
         Decision::Host { host, epoch }
@@ -70,20 +70,20 @@ pub(super) fn has_left(older: &ContainerVm, newer: Option<&ContainerVm>) -> bool
 }
 
 /// A plan under construction.
-pub(super) struct Draft {
+pub(super) struct DraftPlan {
     pub number: u64,
     pub fleet: Arc<Fleet>,
     pub items: Vec<OpenItem>,
     pub refusals: Vec<Explanation>,
     pub more: bool,
-    pub explained: BTreeMap<Arc<Class>, Explanation>,
+    pub explained: BTreeMap<Arc<VmClass>, Explanation>,
     /// Made when the first of a company is decided.
-    pub companies: Option<Companies>,
+    pub companies: Option<AffinityGroups>,
     /// The fleet with everything open applied; made when an explanation or a company needs it.
     ahead: Option<Fleet>,
 }
 
-impl Draft {
+impl DraftPlan {
     pub fn new(number: u64, fleet: &Arc<Fleet>) -> Self {
         Self {
             number,
@@ -111,12 +111,12 @@ impl Draft {
         }
     }
 
-    pub fn explain(&mut self, open: &BTreeMap<u64, Open>, vm: &ContainerVm) -> Explanation {
+    pub fn explain(&mut self, open: &BTreeMap<u64, OpenPlan>, vm: &ContainerVm) -> Explanation {
         let ahead = self.ahead(open);
-        explain(ahead, &Ask::of_container(ahead, vm), Explanation::HOSTS_MAX)
+        explain(ahead, &PlacementQuery::of_container(ahead, vm), Explanation::HOSTS_MAX)
     }
 
-    pub fn ahead(&mut self, open: &BTreeMap<u64, Open>) -> &Fleet {
+    pub fn ahead(&mut self, open: &BTreeMap<u64, OpenPlan>) -> &Fleet {
         self.ahead.get_or_insert_with(|| {
             let mut ahead = Fleet::clone(&self.fleet);
             let before = open.values().flat_map(|open| &open.items).chain(&self.items);
@@ -128,7 +128,7 @@ impl Draft {
     }
 }
 
-pub(super) fn order_of(vm: &ContainerVm) -> Order {
+pub(super) fn order_of(vm: &ContainerVm) -> VmAgeOrder {
     (vm.meta.created, vm.id)
 }
 
@@ -147,8 +147,8 @@ pub(super) fn recorded_refusal(vm: &ContainerVm) -> Option<&Explanation> {
     }
 }
 
-pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> Class {
-    Class {
+pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> VmClass {
+    VmClass {
         endpoint: vm.endpoint(),
         image: vm.spec.image,
         datastore: vm.datastore,

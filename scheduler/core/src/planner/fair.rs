@@ -16,13 +16,13 @@ use std::ops::Bound;
 /// replaces its entry.
 #[derive(Clone, Debug)]
 pub(super) struct FairQueue<K, V> {
-    levels: BTreeMap<Reverse<i16>, Level<K, V>>,
+    levels: BTreeMap<Reverse<i16>, PriorityLevel<K, V>>,
     len: usize,
 }
 
 /// Entries of one priority.
 #[derive(Clone, Debug)]
-struct Level<K, V> {
+struct PriorityLevel<K, V> {
     /// None is empty.
     lanes: BTreeMap<EndpointId, BTreeMap<K, V>>,
     /// Whose turn was last.
@@ -49,7 +49,7 @@ impl<K: Ord, V> FairQueue<K, V> {
         let level = self
             .levels
             .entry(Reverse(priority))
-            .or_insert_with(|| Level { lanes: BTreeMap::new(), served: None });
+            .or_insert_with(|| PriorityLevel { lanes: BTreeMap::new(), served: None });
         let before = level.lanes.entry(endpoint).or_default().insert(key, value);
         self.len += usize::from(before.is_none());
         before

@@ -12,19 +12,19 @@
 //!
 //! Does not: propose or read a clock; actors do. Apply validates every decision again.
 
-mod company;
+mod affinity_groups;
 mod containers;
-mod displacing;
 mod draft;
 mod fair;
-mod hopes;
 mod parked;
 pub mod placing;
+mod preemption;
 mod relocating;
+mod requeue;
 #[cfg(test)]
 mod tests;
 
-pub use containers::{ITEMS_MAX, Outcome, Planner};
+pub use containers::{ITEMS_MAX, PlanOutcome, Planner};
 
 use berth_model::command::PlaceItem;
 use berth_model::{ContainerId, Explanation};

@@ -4,32 +4,32 @@
 //! only if that one has found a place is the next one asked. So a thousand that wait for the same
 //! thing cost one decision a change, not a thousand. Does not: decide what a class is.
 
-use super::hopes::{Hopes, Kinds};
+use super::requeue::{ChangeKinds, RequeueTriggers};
 use berth_model::EndpointId;
 use std::collections::BTreeMap;
 
 /// `K` orders those of one class and names them; `V` is whatever goes with it.
 #[derive(Clone, Debug)]
 pub(super) struct Parked<C, K, V> {
-    classes: BTreeMap<C, Class<K, V>>,
+    classes: BTreeMap<C, ParkedClass<K, V>>,
 }
 
 /// The parked requests of one class.
 #[derive(Clone, Debug)]
-struct Class<K, V> {
+struct ParkedClass<K, V> {
     endpoint: EndpointId,
     /// What could help, and when the last one that was asked was refused.
-    kinds: Kinds,
+    kinds: ChangeKinds,
     since: u64,
     members: BTreeMap<K, V>,
 }
 
 /// The reason and time of a refusal.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Refused {
+pub(super) struct ParkedRefusal {
     pub endpoint: EndpointId,
-    pub kinds: Kinds,
-    /// `Hopes::now` of the refusal.
+    pub kinds: ChangeKinds,
+    /// `RequeueTriggers::now` of the refusal.
     pub at: u64,
 }
 
@@ -44,9 +44,9 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
         self.classes.is_empty()
     }
 
-    pub fn park(&mut self, class: C, refused: Refused, key: K, value: V) {
-        let Refused { endpoint, kinds, at } = refused;
-        let class = self.classes.entry(class).or_insert_with(|| Class {
+    pub fn park(&mut self, class: C, refused: ParkedRefusal, key: K, value: V) {
+        let ParkedRefusal { endpoint, kinds, at } = refused;
+        let class = self.classes.entry(class).or_insert_with(|| ParkedClass {
             endpoint,
             kinds,
             since: at,
@@ -68,7 +68,7 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
     }
 
     /// The first of each class that may fit now.
-    pub fn hopeful(&mut self, hopes: &Hopes) -> Vec<(K, V)> {
+    pub fn hopeful(&mut self, hopes: &RequeueTriggers) -> Vec<(K, V)> {
         let mut found = Vec::new();
         self.classes.retain(|_, class| {
             if hopes.any(class.endpoint, class.kinds, class.since) {
@@ -97,8 +97,8 @@ mod tests {
 
     const ENDPOINT: EndpointId = EndpointId::from_bytes([1; 16]);
 
-    fn refused(at: u64) -> Refused {
-        Refused { endpoint: ENDPOINT, kinds: Kinds::ALL, at }
+    fn refused(at: u64) -> ParkedRefusal {
+        ParkedRefusal { endpoint: ENDPOINT, kinds: ChangeKinds::ALL, at }
     }
 
     #[test]
@@ -108,7 +108,7 @@ mod tests {
             parked.park("same", refused(0), key, ());
         }
         parked.park("other", refused(0), 4, ());
-        let mut hopes = Hopes::default();
+        let mut hopes = RequeueTriggers::default();
         assert_eq!(parked.hopeful(&hopes), []);
         hopes.note_dropped();
         assert_eq!(parked.hopeful(&hopes), [(4, ()), (1, ())]);
@@ -123,7 +123,7 @@ mod tests {
     fn a_class_that_was_refused_anew_waits_for_a_newer_change() {
         let mut parked = Parked::default();
         parked.park("same", refused(0), 1, ());
-        let mut hopes = Hopes::default();
+        let mut hopes = RequeueTriggers::default();
         hopes.note_dropped();
         assert_eq!(parked.hopeful(&hopes).len(), 1);
         parked.park("same", refused(hopes.now()), 1, ());

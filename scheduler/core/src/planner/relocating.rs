@@ -4,22 +4,22 @@
 //! just failed on. Where there is none it stays, and where it does not fit any more it goes anywhere: none waits
 //! for this. Does not: count; `fleet::restarts` does.
 
-use crate::placement::{Ask, Mirror};
-use berth_model::availability::Care;
-use berth_model::{ContainerVm, Place};
+use crate::placement::{PlacementIndex, PlacementQuery};
+use berth_model::availability::HaPolicy;
+use berth_model::{ContainerVm, Placement};
 
 /// `None` leaves it to placement.
 pub(super) fn after_failures(
-    mirror: &mut Mirror,
-    ask: &Ask<'_>,
+    mirror: &mut PlacementIndex,
+    ask: &PlacementQuery<'_>,
     vm: &ContainerVm,
-) -> Option<Place> {
+) -> Option<Placement> {
     let (last, failures) = *vm.failed_on.last()?;
-    let same = |mirror: &mut Mirror| mirror.decide_among(ask, |host| host == last);
-    let other = |mirror: &mut Mirror| {
+    let same = |mirror: &mut PlacementIndex| mirror.decide_among(ask, |host| host == last);
+    let other = |mirror: &mut PlacementIndex| {
         mirror.decide_among(ask, |host| vm.failed_on.iter().all(|(failed, _)| *failed != host))
     };
-    if failures <= Care::of(&vm.spec).restarts.unwrap_or(0) {
+    if failures <= HaPolicy::of(&vm.spec).restarts.unwrap_or(0) {
         same(mirror).or_else(|| other(mirror))
     } else {
         other(mirror).or_else(|| same(mirror))

@@ -5,7 +5,7 @@ mod availability;
 mod random;
 mod volumes;
 
-use super::{ITEMS_MAX, Outcome, Plan, Planner, Share};
+use super::{ITEMS_MAX, Plan, PlanOutcome, Planner, Share};
 use crate::fleet::Fleet;
 use crate::fleet::testing::*;
 use berth_model::change::Change;
@@ -117,7 +117,7 @@ impl Story {
 
     fn settle(&mut self, plan: &Plan, answers: &[Result<ContainerId, Rejection>]) -> u64 {
         let fleet = self.fleet();
-        self.planner.settle(plan.number, &Outcome::Applied(answers), &fleet, 0)
+        self.planner.settle(plan.number, &PlanOutcome::Applied(answers), &fleet, 0)
     }
 
     /// Plans, applies and settles; every decision is to be taken.
@@ -243,7 +243,7 @@ fn a_refusal_that_was_never_recorded_is_proposed_again() {
     assert_eq!(first.items.len(), 1);
     assert_eq!(story.plan().items, []);
     let fleet = story.fleet();
-    story.planner.settle(first.number, &Outcome::Lost, &fleet, 0);
+    story.planner.settle(first.number, &PlanOutcome::Lost, &fleet, 0);
     assert_eq!(story.plan().items, first.items);
 }
 

@@ -2,8 +2,8 @@
 
 use super::{ByCluster, moves};
 use crate::fleet::Fleet;
-use crate::placement::{Ask, Mirror};
-use berth_model::{ClusterId, Demand, EndpointId, Host, HostId, HostState, PlacementWish};
+use crate::placement::{PlacementIndex, PlacementQuery};
+use berth_model::{ClusterId, Demand, EndpointId, Host, HostId, HostState, PlacementSpec};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -41,11 +41,11 @@ pub struct AfterLoss {
 pub(super) fn answer(
     fleet: &Arc<Fleet>,
     endpoint: EndpointId,
-    wish: &Arc<PlacementWish>,
+    wish: &Arc<PlacementSpec>,
     most: u64,
 ) -> Capacity {
-    let mut mirror = Mirror::new(Arc::clone(fleet));
-    let now = mirror.room_for(&Ask::hold(endpoint, wish), most);
+    let mut mirror = PlacementIndex::new(Arc::clone(fleet));
+    let now = mirror.room_for(&PlacementQuery::hold(endpoint, wish), most);
     let clusters = fleet
         .clusters()
         .filter(|cluster| wish.demand.cluster.is_none_or(|wanted| wanted == cluster.id))
@@ -56,21 +56,21 @@ pub(super) fn answer(
 }
 
 fn room_in(
-    mirror: &mut Mirror,
+    mirror: &mut PlacementIndex,
     endpoint: EndpointId,
-    wish: &PlacementWish,
+    wish: &PlacementSpec,
     cluster: ClusterId,
     most: u64,
 ) -> u64 {
     let demand = Demand { cluster: Some(cluster), ..wish.demand.clone() };
-    let wish = PlacementWish { demand, labels: wish.labels.clone() };
-    mirror.room_for(&Ask::hold(endpoint, &wish), most)
+    let wish = PlacementSpec { demand, labels: wish.labels.clone() };
+    mirror.room_for(&PlacementQuery::hold(endpoint, &wish), most)
 }
 
 fn worst_loss(
     fleet: &Arc<Fleet>,
     endpoint: EndpointId,
-    wish: &PlacementWish,
+    wish: &PlacementSpec,
     now: u64,
     most: u64,
 ) -> Option<AfterLoss> {
@@ -83,7 +83,7 @@ fn worst_loss(
     let mut worst: Option<AfterLoss> = None;
     for host in hosts.into_iter().take(usize::try_from(tries).unwrap_or(usize::MAX)) {
         let (mut mirror, homeless) = moves::after_loss(fleet, host.id);
-        let fit = mirror.room_for(&Ask::hold(endpoint, wish), most);
+        let fit = mirror.room_for(&PlacementQuery::hold(endpoint, wish), most);
         let loss = AfterLoss { host: host.id, fit, homeless, tried: tries, exact };
         let key = |loss: &AfterLoss| (loss.fit, Reverse(loss.homeless), loss.host);
         if worst.as_ref().is_none_or(|worst| key(&loss) < key(worst)) {

@@ -12,17 +12,17 @@ mod moves;
 mod tests;
 
 pub use capacity::{AfterLoss, Capacity};
-pub use moves::{Move, Moves, Subject};
+pub use moves::{Move, MoveSubject, Moves};
 
 use crate::fleet::Fleet;
-use berth_model::{ClusterId, EndpointId, HostId, PlacementWish};
+use berth_model::{ClusterId, EndpointId, HostId, PlacementSpec};
 use std::sync::Arc;
 
 /// A what-if query.
 #[derive(Clone, Debug)]
-pub enum Question {
+pub enum WhatIfQuery {
     /// How many more of this shape fit, `most` at most, now and after the loss of any one host.
-    Capacity { endpoint: EndpointId, wish: Arc<PlacementWish>, most: u64 },
+    Capacity { endpoint: EndpointId, wish: Arc<PlacementSpec>, most: u64 },
     /// These hosts are gone: what ran there is started elsewhere, if there is a place.
     LoseHosts { hosts: Vec<HostId> },
     /// This host is to be emptied: what runs there moves, if there is a place.
@@ -31,20 +31,20 @@ pub enum Question {
 
 /// The result of a what-if query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum WhatIfResult {
     Capacity(Capacity),
     /// To `LoseHosts` and `Drain`.
     Moves(Moves),
 }
 
 /// Answers on this fleet. Capacity after a loss is asked host by host, so it may take seconds.
-pub fn answer(fleet: &Arc<Fleet>, question: &Question) -> Answer {
+pub fn answer(fleet: &Arc<Fleet>, question: &WhatIfQuery) -> WhatIfResult {
     match question {
-        Question::Capacity { endpoint, wish, most } => {
-            Answer::Capacity(capacity::answer(fleet, *endpoint, wish, *most))
+        WhatIfQuery::Capacity { endpoint, wish, most } => {
+            WhatIfResult::Capacity(capacity::answer(fleet, *endpoint, wish, *most))
         }
-        Question::LoseHosts { hosts } => Answer::Moves(moves::lose(fleet, hosts)),
-        Question::Drain { host } => Answer::Moves(moves::drain(fleet, *host)),
+        WhatIfQuery::LoseHosts { hosts } => WhatIfResult::Moves(moves::lose(fleet, hosts)),
+        WhatIfQuery::Drain { host } => WhatIfResult::Moves(moves::drain(fleet, *host)),
     }
 }
 

@@ -1,19 +1,19 @@
 //! Where everything on some hosts would go, one after the other.
 //!
-//! A loss follows the restart plan of [`keeping`]: its order, its hosts; what the plan finds no place for
+//! A loss follows the restart plan of [`failover_capacity`]: its order, its hosts; what the plan finds no place for
 //! is tried as any request. A drain takes the more
 //! important first, then the older, and each decision is the mirror's best. Either counts those
 //! before it; what moves does not count where it was.
 
 use crate::fleet::Fleet;
-use crate::placement::keeping::{self, Key};
-use crate::placement::{Ask, Delta, Mirror, explain};
+use crate::placement::failover_capacity::{self, MemberKey};
+use crate::placement::{Delta, PlacementIndex, PlacementQuery, explain};
 use berth_model::cluster::Admission;
 use berth_model::command::{Command, CommandBody, Planned, Principal, Reserve, ReserveItem};
 use berth_model::report::Fact;
 use berth_model::{
-    ClusterPolicy, ContainerId, ContainerVm, Demand, EndpointId, Exit, Explanation, HostId, Place,
-    PlacementWish, RequestId, ReservationId, Victim,
+    ClusterPolicy, ContainerId, ContainerVm, Demand, EndpointId, Exit, Explanation, HostId,
+    Placement, PlacementSpec, RequestId, ReservationId, Victim,
 };
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,33 +29,33 @@ pub struct Moves {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
-    pub subject: Subject,
+    pub subject: MoveSubject,
     pub from: HostId,
     /// Where to, or why nowhere.
-    pub to: Result<Place, Box<Explanation>>,
+    pub to: Result<Placement, Box<Explanation>>,
 }
 
 /// Identifies a container VM or reservation that has to move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub enum MoveSubject {
     ContainerVm(ContainerId),
     /// Held places are not moved: whoever holds it asks for another, which would be this.
     Reservation(ReservationId),
 }
 
-impl Subject {
-    fn of(key: Key) -> Option<Subject> {
+impl MoveSubject {
+    fn of(key: MemberKey) -> Option<MoveSubject> {
         match key {
-            Key::Placed(Victim::ContainerVm(id)) => Some(Subject::ContainerVm(id)),
-            Key::Placed(Victim::Reservation(id)) => Some(Subject::Reservation(id)),
-            Key::Ticket(_) => None,
+            MemberKey::Placed(Victim::ContainerVm(id)) => Some(MoveSubject::ContainerVm(id)),
+            MemberKey::Placed(Victim::Reservation(id)) => Some(MoveSubject::Reservation(id)),
+            MemberKey::Ticket(_) => None,
         }
     }
 }
 
 /// The hosts are gone.
 pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
-    let mut ahead = Ahead::of(fleet);
+    let mut ahead = ProjectedFleet::of(fleet);
     for host in hosts {
         ahead.apply(CommandBody::HostSilent { host: *host });
     }
@@ -67,11 +67,11 @@ pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
         }
     }
     let lost: BTreeSet<HostId> = hosts.iter().copied().collect();
-    let plan = keeping::restart_plan(fleet, &lost);
-    let turn: BTreeMap<Subject, (usize, Option<HostId>)> = plan
+    let plan = failover_capacity::restart_plan(fleet, &lost);
+    let turn: BTreeMap<MoveSubject, (usize, Option<HostId>)> = plan
         .into_iter()
         .enumerate()
-        .filter_map(|(turn, (key, _, to))| Some((Subject::of(key)?, (turn, to))))
+        .filter_map(|(turn, (key, _, to))| Some((MoveSubject::of(key)?, (turn, to))))
         .collect();
     let mut moves = movers(fleet, hosts);
     // What the plan leaves out cannot be moved; it comes last, and its explanation says why.
@@ -86,7 +86,7 @@ pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
 
 /// The host takes nothing new, and what is there leaves.
 pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
-    let mut ahead = Ahead::of(fleet);
+    let mut ahead = ProjectedFleet::of(fleet);
     ahead.apply(CommandBody::SetMaintenance { host, maintenance: true });
     let moves = movers(fleet, &[host]);
     Moves { revision_index: fleet.index(), moves: ahead.place_all(moves) }
@@ -94,8 +94,8 @@ pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
 
 /// Loses one host in a copy of the fleet and starts what ran there elsewhere: the mirror of what is
 /// left, and how many found no place.
-pub(super) fn after_loss(fleet: &Arc<Fleet>, host: HostId) -> (Mirror, u64) {
-    let mut ahead = Ahead::of(fleet);
+pub(super) fn after_loss(fleet: &Arc<Fleet>, host: HostId) -> (PlacementIndex, u64) {
+    let mut ahead = ProjectedFleet::of(fleet);
     ahead.apply(CommandBody::HostSilent { host });
     let mut homeless = 0;
     let mut mirror = ahead.emptied(&movers(fleet, &[host]));
@@ -113,11 +113,11 @@ pub(super) fn after_loss(fleet: &Arc<Fleet>, host: HostId) -> (Mirror, u64) {
 }
 
 /// A container VM or reservation that needs another host.
-struct Mover {
-    subject: Subject,
+struct Evacuee {
+    subject: MoveSubject,
     from: HostId,
     endpoint: EndpointId,
-    wish: Arc<PlacementWish>,
+    wish: Arc<PlacementSpec>,
     delta: Delta,
     /// How the container VM's end is told to the copy.
     ended: Option<Fact>,
@@ -125,15 +125,15 @@ struct Mover {
     planned: Option<HostId>,
 }
 
-impl Mover {
-    fn of_container(vm: &ContainerVm, from: HostId, fleet: &Fleet) -> Option<Mover> {
+impl Evacuee {
+    fn of_container(vm: &ContainerVm, from: HostId, fleet: &Fleet) -> Option<Evacuee> {
         let datastore = vm.datastore?;
         // Pinned to a host that it has to leave, it goes nowhere, which the explanation says.
-        let wish = PlacementWish { demand: vm.spec.demand.clone(), labels: vm.labels().clone() };
+        let wish = PlacementSpec { demand: vm.spec.demand.clone(), labels: vm.labels().clone() };
         let exit = Exit { code: 255, oom_killed: false, error: String::new() };
         let (container, epoch, finished_at) = (vm.id, vm.epoch, fleet.time());
-        Some(Mover {
-            subject: Subject::ContainerVm(vm.id),
+        Some(Evacuee {
+            subject: MoveSubject::ContainerVm(vm.id),
             from,
             endpoint: vm.endpoint(),
             wish: Arc::new(wish),
@@ -143,27 +143,33 @@ impl Mover {
         })
     }
 
-    fn ask(&self) -> Ask<'_> {
-        let PlacementWish { demand, labels } = &*self.wish;
-        Ask { delta: self.delta, ..Ask::run(self.endpoint, demand, labels, None) }
+    fn ask(&self) -> PlacementQuery<'_> {
+        let PlacementSpec { demand, labels } = &*self.wish;
+        PlacementQuery {
+            delta: self.delta,
+            ..PlacementQuery::run(self.endpoint, demand, labels, None)
+        }
     }
 }
 
 /// What is on these hosts, in the order in which it is decided.
-fn movers(fleet: &Fleet, hosts: &[HostId]) -> Vec<Mover> {
+fn movers(fleet: &Fleet, hosts: &[HostId]) -> Vec<Evacuee> {
     let mut found = Vec::new();
     let reservations = fleet.reservations_by_host();
     for host in hosts {
         for vm in fleet.placed_on(*host) {
-            let key =
-                (Reverse(vm.spec.demand.priority), vm.meta.created, Subject::ContainerVm(vm.id));
-            found.extend(Mover::of_container(vm, *host, fleet).map(|mover| (key, mover)));
+            let key = (
+                Reverse(vm.spec.demand.priority),
+                vm.meta.created,
+                MoveSubject::ContainerVm(vm.id),
+            );
+            found.extend(Evacuee::of_container(vm, *host, fleet).map(|mover| (key, mover)));
         }
         let held = fleet.host(*host).map_or(&[][..], |host| reservations.on(host));
         for held in held.iter().filter(|held| !held.is_for_migration()) {
-            let subject = Subject::Reservation(held.id);
+            let subject = MoveSubject::Reservation(held.id);
             let key = (Reverse(held.wish.demand.priority), held.meta.created, subject);
-            let mover = Mover {
+            let mover = Evacuee {
                 subject,
                 from: *host,
                 endpoint: held.meta.endpoint,
@@ -180,11 +186,11 @@ fn movers(fleet: &Fleet, hosts: &[HostId]) -> Vec<Mover> {
 }
 
 /// A copy of the fleet to which the simulated moves are applied.
-struct Ahead {
+struct ProjectedFleet {
     fleet: Fleet,
 }
 
-impl Ahead {
+impl ProjectedFleet {
     fn of(fleet: &Fleet) -> Self {
         Self { fleet: fleet.clone() }
     }
@@ -205,25 +211,25 @@ impl Ahead {
     }
 
     /// Takes the movers away from where they are; the mirror of what is left.
-    fn emptied(&mut self, movers: &[Mover]) -> Mirror {
+    fn emptied(&mut self, movers: &[Evacuee]) -> PlacementIndex {
         let mut held = Vec::new();
         for mover in movers {
             match (&mover.subject, &mover.ended) {
-                (Subject::Reservation(id), _) => held.push(*id),
-                (Subject::ContainerVm(_), Some(fact)) => {
+                (MoveSubject::Reservation(id), _) => held.push(*id),
+                (MoveSubject::ContainerVm(_), Some(fact)) => {
                     let facts = vec![fact.clone()];
                     self.apply(CommandBody::Observe { host: mover.from, facts });
                 }
-                (Subject::ContainerVm(_), None) => {}
+                (MoveSubject::ContainerVm(_), None) => {}
             }
         }
         if !held.is_empty() {
             self.apply(CommandBody::Release { ids: held });
         }
-        Mirror::new(Arc::new(self.fleet.clone()))
+        PlacementIndex::new(Arc::new(self.fleet.clone()))
     }
 
-    fn place_all(&mut self, movers: Vec<Mover>) -> Vec<Move> {
+    fn place_all(&mut self, movers: Vec<Evacuee>) -> Vec<Move> {
         let mut mirror = self.emptied(&movers);
         let mut moves = Vec::with_capacity(movers.len());
         for mover in movers {
@@ -231,7 +237,7 @@ impl Ahead {
             let planned =
                 mover.planned.map(|host| Demand { host: Some(host), ..ask.demand.clone() });
             let found = match &planned {
-                Some(demand) => mirror.decide(&Ask { demand, ..ask }),
+                Some(demand) => mirror.decide(&PlacementQuery { demand, ..ask }),
                 None => mirror.decide(&ask),
             };
             let to = match found {
@@ -249,8 +255,8 @@ impl Ahead {
 
     /// Counts a move in the copy, for explanations of those after it. Its disks are where they
     /// were.
-    fn hold(&mut self, mover: &Mover, number: usize, place: &Place) {
-        let PlacementWish { demand, labels } = &*mover.wish;
+    fn hold(&mut self, mover: &Evacuee, number: usize, place: &Placement) {
+        let PlacementSpec { demand, labels } = &*mover.wish;
         let demand = Demand {
             disk: berth_model::Bytes::ZERO,
             disks: Vec::new(),
@@ -264,11 +270,11 @@ impl Ahead {
             id: ReservationId::from_bytes(id),
             wish: 0,
             endpoint: mover.endpoint,
-            place: Place { delta: None, disks: Vec::new(), ..place.clone() },
+            place: Placement { delta: None, disks: Vec::new(), ..place.clone() },
             hold_ms: None,
             victims: Vec::new(),
         };
-        let wish = Arc::new(PlacementWish { demand, labels: labels.clone() });
+        let wish = Arc::new(PlacementSpec { demand, labels: labels.clone() });
         let planned = Planned { at: self.fleet.index(), by: 0 };
         let reserve = Reserve { planned, wishes: vec![wish], items: vec![item], gang: None };
         self.apply(CommandBody::Reserve(Box::new(reserve)));

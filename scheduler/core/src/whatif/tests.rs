@@ -1,11 +1,11 @@
 //! What would be, on small cells.
 
-use super::{Answer, Capacity, Move, Question, Subject, answer};
+use super::{Capacity, Move, MoveSubject, WhatIfQuery, WhatIfResult, answer};
 use crate::fleet::testing::*;
 use berth_model::cluster::{Admission, ClusterPolicy};
 use berth_model::command::{CommandBody, Planned, Reserve, ReserveItem};
 use berth_model::{
-    Bytes, Demand, Filter, HostId, MilliCpus, NumaNodes, Permille, Place, PlacementWish,
+    Bytes, Demand, Filter, HostId, MilliCpus, NumaNodes, Permille, Placement, PlacementSpec,
     ReservationId,
 };
 use std::sync::Arc;
@@ -15,18 +15,18 @@ fn cpus(count: u64) -> Demand {
 }
 
 fn capacity(cell: &Cell, demand: Demand, most: u64) -> Capacity {
-    let wish = Arc::new(PlacementWish { demand, labels: Default::default() });
-    let question = Question::Capacity { endpoint: ENDPOINT, wish, most };
+    let wish = Arc::new(PlacementSpec { demand, labels: Default::default() });
+    let question = WhatIfQuery::Capacity { endpoint: ENDPOINT, wish, most };
     match answer(&Arc::new(cell.fleet.clone()), &question) {
-        Answer::Capacity(capacity) => capacity,
-        Answer::Moves(moves) => panic!("{moves:?}"),
+        WhatIfResult::Capacity(capacity) => capacity,
+        WhatIfResult::Moves(moves) => panic!("{moves:?}"),
     }
 }
 
-fn moves(cell: &Cell, question: &Question) -> Vec<Move> {
+fn moves(cell: &Cell, question: &WhatIfQuery) -> Vec<Move> {
     match answer(&Arc::new(cell.fleet.clone()), question) {
-        Answer::Moves(moves) => moves.moves,
-        Answer::Capacity(capacity) => panic!("{capacity:?}"),
+        WhatIfResult::Moves(moves) => moves.moves,
+        WhatIfResult::Capacity(capacity) => panic!("{capacity:?}"),
     }
 }
 
@@ -71,15 +71,15 @@ fn after_a_loss_the_more_important_find_a_place_first_and_the_rest_says_why_not(
     run_of(&mut cell, 1, 1, cpus(2));
     run_of(&mut cell, 2, 1, Demand { priority: 3, ..cpus(2) });
     run_of(&mut cell, 3, 2, cpus(2));
-    let found = moves(&cell, &Question::LoseHosts { hosts: vec![host_id(1)] });
-    assert_eq!(found[0].subject, Subject::ContainerVm(vm_id(2)));
+    let found = moves(&cell, &WhatIfQuery::LoseHosts { hosts: vec![host_id(1)] });
+    assert_eq!(found[0].subject, MoveSubject::ContainerVm(vm_id(2)));
     assert_eq!(targets(&found), [Some(host_id(2)), None]);
     let why = found[1].to.as_ref().unwrap_err();
     assert_eq!(why.refused.get(&Filter::Capacity), Some(&1));
     assert_eq!(why.refused.get(&Filter::Availability), Some(&1));
     // Nothing happened.
     assert_eq!(cell.fleet.load_of_host(cell.fleet.host(host_id(1)).unwrap()).placed, 2);
-    let both = Question::LoseHosts { hosts: vec![host_id(1), host_id(2)] };
+    let both = WhatIfQuery::LoseHosts { hosts: vec![host_id(1), host_id(2)] };
     assert_eq!(targets(&moves(&cell, &both)), [None, None, None]);
 }
 
@@ -95,9 +95,9 @@ fn what_is_kept_for_a_loss_is_there_for_it_and_not_for_a_drain() {
     };
     run_of(&mut cell, 2, 2, cpus(3));
     cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
-    let lost = moves(&cell, &Question::LoseHosts { hosts: vec![host_id(1)] });
+    let lost = moves(&cell, &WhatIfQuery::LoseHosts { hosts: vec![host_id(1)] });
     assert_eq!(targets(&lost), [Some(host_id(3))]);
-    let drained = moves(&cell, &Question::Drain { host: host_id(1) });
+    let drained = moves(&cell, &WhatIfQuery::Drain { host: host_id(1) });
     assert_eq!(targets(&drained), [None]);
     let why = drained[0].to.as_ref().unwrap_err();
     assert_eq!(why.refused.get(&Filter::Admission), Some(&1));
@@ -106,12 +106,13 @@ fn what_is_kept_for_a_loss_is_there_for_it_and_not_for_a_drain() {
 #[test]
 fn a_drain_moves_places_that_are_held_too() {
     let mut cell = Cell::shared(2);
-    let wish = PlacementWish {
+    let wish = PlacementSpec {
         demand: Demand { disk: Bytes::ZERO, ..cpus(4) },
         labels: Default::default(),
     };
     let id = ReservationId::from_bytes([5; 16]);
-    let place = Place { host: host_id(1), numa: NumaNodes::NONE, delta: None, disks: Vec::new() };
+    let place =
+        Placement { host: host_id(1), numa: NumaNodes::NONE, delta: None, disks: Vec::new() };
     let item =
         ReserveItem { id, wish: 0, endpoint: ENDPOINT, place, hold_ms: None, victims: Vec::new() };
     let reserve = Reserve {
@@ -121,7 +122,7 @@ fn a_drain_moves_places_that_are_held_too() {
         gang: None,
     };
     cell.apply(CommandBody::Reserve(Box::new(reserve))).unwrap();
-    let found = moves(&cell, &Question::Drain { host: host_id(1) });
-    assert_eq!(found[0].subject, Subject::Reservation(id));
+    let found = moves(&cell, &WhatIfQuery::Drain { host: host_id(1) });
+    assert_eq!(found[0].subject, MoveSubject::Reservation(id));
     assert_eq!(targets(&found), [Some(host_id(2))]);
 }

@@ -5,9 +5,9 @@
 use super::refine::refine;
 use super::rows::{HostRow, Imbalance, VmRow};
 use super::schedule::schedule;
-use super::search::Search;
+use super::search::MoveSearch;
 use super::settings::Settings;
-use super::state::State;
+use super::state::BalanceState;
 
 /// One live migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,13 +41,13 @@ pub fn plan(
     settings: &Settings,
     allowed: impl Fn(usize, usize, &[usize]) -> bool,
 ) -> Plan {
-    let start = State::new(hosts, vms);
+    let start = BalanceState::new(hosts, vms);
     let before = start.imbalance();
     let unchanged = Plan { moves: Vec::new(), before, after: before };
     if before.sum() <= u64::from(settings.threshold) {
         return unchanged;
     }
-    let search = Search::new(&start, settings);
+    let search = MoveSearch::new(&start, settings);
     let enough = u64::from(settings.target).saturating_mul(start.count());
     let mut plan = unchanged;
     // What single moves alone reach, kept in an order that is legal because it was made.
@@ -76,9 +76,9 @@ pub fn plan(
 /// Ends where single moves find nothing more, so that a second run finds nothing either.
 fn settle(
     plan: &mut Plan,
-    state: &mut State<'_>,
-    start: &State<'_>,
-    search: &Search<'_>,
+    state: &mut BalanceState<'_>,
+    start: &BalanceState<'_>,
+    search: &MoveSearch<'_>,
     enough: u64,
     allowed: &impl Fn(usize, usize, &[usize]) -> bool,
 ) {
@@ -96,8 +96,8 @@ fn settle(
 /// Single moves, the best first, until balance is good enough, none is worth it, or `most` were
 /// made.
 fn descend(
-    state: &mut State<'_>,
-    search: &Search<'_>,
+    state: &mut BalanceState<'_>,
+    search: &MoveSearch<'_>,
     enough: u64,
     most: u32,
     made: usize,

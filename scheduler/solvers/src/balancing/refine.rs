@@ -9,13 +9,13 @@
 //! superfluous. Local search over four changes of the set of moves: another target, two targets
 //! exchanged, another container VM of the same host instead, no move.
 
-use super::search::{Search, Weights};
-use super::state::State;
+use super::search::{DimensionWeights, MoveSearch};
+use super::state::BalanceState;
 
 /// Improves where `state` has put everything. `enough` is the spread that is good enough.
 pub fn refine(
-    state: &mut State<'_>,
-    search: &Search<'_>,
+    state: &mut BalanceState<'_>,
+    search: &MoveSearch<'_>,
     enough: u64,
     allowed: &impl Fn(usize, usize, &[usize]) -> bool,
 ) {
@@ -33,8 +33,8 @@ pub fn refine(
 }
 
 struct Refiner<'s, 'a, 'b, A> {
-    state: &'s mut State<'a>,
-    search: &'b Search<'b>,
+    state: &'s mut BalanceState<'a>,
+    search: &'b MoveSearch<'b>,
     allowed: &'b A,
 }
 
@@ -78,7 +78,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
     /// sees.
     fn exchange(&mut self) {
         let moved = self.moved();
-        let mut weights = Weights::of(self.state);
+        let mut weights = DimensionWeights::of(self.state);
         for (place, &one) in moved.iter().enumerate() {
             for &other in &moved[place + 1..] {
                 let (here, there) = (self.state.at[one], self.state.at[other]);
@@ -90,14 +90,14 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
                     continue;
                 }
                 if self.try_shifts([(one, there), (other, here)]) {
-                    weights = Weights::of(self.state);
+                    weights = DimensionWeights::of(self.state);
                 }
             }
         }
     }
 
     /// What the spread would gain, as estimated.
-    fn exchanging(&self, weights: &Weights, one: usize, other: usize) -> i128 {
+    fn exchanging(&self, weights: &DimensionWeights, one: usize, other: usize) -> i128 {
         let change = |host: usize, left: usize, came: usize| {
             let whole = self.state.wholes[host];
             let left = whole.shares(self.state.vms[left].load);

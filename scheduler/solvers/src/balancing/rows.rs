@@ -3,7 +3,7 @@
 //! Guarantees: whole numbers; a host or container VM is its place in its slice. Does not: check that
 //! rows agree with a fleet.
 
-use super::state::State;
+use super::state::BalanceState;
 use berth_model::{Bytes, Resources};
 
 /// One host that is to be balanced with the others.
@@ -55,5 +55,5 @@ impl Imbalance {
 
 /// How unequal `hosts` are with `vms` where they are.
 pub fn imbalance(hosts: &[HostRow], vms: &[VmRow]) -> Imbalance {
-    State::new(hosts, vms).imbalance()
+    BalanceState::new(hosts, vms).imbalance()
 }

@@ -5,15 +5,15 @@
 //! Does not: break rings by a third host; that would be a move more.
 
 use super::plan::Move;
-use super::search::Search;
-use super::state::State;
+use super::search::MoveSearch;
+use super::state::BalanceState;
 
 /// Orders the moves that bring `start` to `goal` (where each container VM is in the end), the most
 /// gainful of those that fit first.
 pub fn schedule(
-    mut state: State<'_>,
+    mut state: BalanceState<'_>,
     goal: &[usize],
-    search: &Search<'_>,
+    search: &MoveSearch<'_>,
     allowed: &impl Fn(usize, usize, &[usize]) -> bool,
 ) -> Option<Vec<Move>> {
     let mut waiting: Vec<usize> = (0..goal.len()).filter(|&vm| goal[vm] != state.at[vm]).collect();

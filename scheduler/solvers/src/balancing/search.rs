@@ -12,22 +12,22 @@
 //! first, then leaves a handful of container VMs of thousands.
 
 use super::settings::Settings;
-use super::state::{Shares, State, Whole, cost};
+use super::state::{BalanceState, HostShares, Reciprocal, cost};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 /// A move that is worth its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct BestMove {
     pub vm: usize,
     pub to: usize,
 }
 
 /// The inputs that stay constant while one plan is computed.
-pub struct Search<'a> {
+pub struct MoveSearch<'a> {
     settings: &'a Settings,
     /// Hosts that may receive, by size, so that what a load is there is computed once for each.
-    kinds: Vec<(Whole, Vec<usize>)>,
+    kinds: Vec<(Reciprocal, Vec<usize>)>,
     costs: Vec<u64>,
 }
 
@@ -36,31 +36,31 @@ const WEIGHT_BITS: u32 = 32;
 
 /// The current weight of each dimension: the derivative of the spread with respect to the sum of
 /// squares.
-pub struct Weights {
+pub struct DimensionWeights {
     cpu: i128,
     memory: i128,
     mean: (i64, i64),
 }
 
-impl Weights {
-    pub fn of(state: &State<'_>) -> Weights {
-        Weights::at_least(state, 1)
+impl DimensionWeights {
+    pub fn of(state: &BalanceState<'_>) -> DimensionWeights {
+        DimensionWeights::at_least(state, 1)
     }
 
     /// Where one dimension is nearly even, its derivative makes any move look ruinous, whatever that
     /// gains in the other. These take it for a quarter as uneven as the other; `None` if it is.
-    fn tempered(state: &State<'_>) -> Option<Weights> {
+    fn tempered(state: &BalanceState<'_>) -> Option<DimensionWeights> {
         let hosts = state.count().max(1);
         let (cpu, memory) = (state.cpu.spread(hosts), state.memory.spread(hosts));
         let least = cpu.max(memory) / 4;
-        (cpu.min(memory) < least).then(|| Weights::at_least(state, least))
+        (cpu.min(memory) < least).then(|| DimensionWeights::at_least(state, least))
     }
 
-    fn at_least(state: &State<'_>, least: u64) -> Weights {
+    fn at_least(state: &BalanceState<'_>, least: u64) -> DimensionWeights {
         let hosts = state.count().max(1);
         let weight =
             |spread: u64| (i128::from(hosts) << WEIGHT_BITS) / i128::from(2 * spread.max(least));
-        Weights {
+        DimensionWeights {
             cpu: weight(state.cpu.spread(hosts)),
             memory: weight(state.memory.spread(hosts)),
             mean: ((state.cpu.shares / hosts) as i64, (state.memory.shares / hosts) as i64),
@@ -69,21 +69,21 @@ impl Weights {
 
     /// What the spread gains when `host` takes `came` for `left`, before it follows from a change
     /// of the mean; times 2^32.
-    pub fn swapping(&self, host: Shares, left: Shares, came: Shares) -> i128 {
+    pub fn swapping(&self, host: HostShares, left: HostShares, came: HostShares) -> i128 {
         let cpu = swaps(host.cpu, left.cpu, came.cpu, self.mean.0);
         let memory = swaps(host.memory, left.memory, came.memory, self.mean.1);
         self.cpu * i128::from(cpu) + self.memory * i128::from(memory)
     }
 
     /// What the spread loses when a host at `x` gives `a`.
-    fn giving(&self, x: Shares, a: Shares) -> i128 {
+    fn giving(&self, x: HostShares, a: HostShares) -> i128 {
         let cpu = gives(x.cpu, a.cpu, self.mean.0);
         let memory = gives(x.memory, a.memory, self.mean.1);
         self.cpu * i128::from(cpu) + self.memory * i128::from(memory)
     }
 
     /// What the spread gains when a host at `y` receives `b`.
-    fn receiving(&self, y: Shares, b: Shares) -> i128 {
+    fn receiving(&self, y: HostShares, b: HostShares) -> i128 {
         let cpu = receives(y.cpu, b.cpu, self.mean.0);
         let memory = receives(y.memory, b.memory, self.mean.1);
         self.cpu * i128::from(cpu) + self.memory * i128::from(memory)
@@ -105,14 +105,14 @@ fn swaps(x: u64, left: u64, came: u64, mean: i64) -> i64 {
     change.saturating_mul(2 * x + change)
 }
 
-impl<'a> Search<'a> {
-    pub fn new(state: &State<'_>, settings: &'a Settings) -> Search<'a> {
+impl<'a> MoveSearch<'a> {
+    pub fn new(state: &BalanceState<'_>, settings: &'a Settings) -> MoveSearch<'a> {
         let costs = state
             .vms
             .iter()
             .map(|vm| cost(vm.memory, settings.cost_per_move, settings.cost_per_gib))
             .collect();
-        Search { settings, kinds: kinds(state), costs }
+        MoveSearch { settings, kinds: kinds(state), costs }
     }
 
     pub fn cost(&self, vm: usize) -> u64 {
@@ -126,22 +126,22 @@ impl<'a> Search<'a> {
     /// The best move that is worth its cost. `allowed` is asked last and about few.
     pub fn best(
         &self,
-        state: &State<'_>,
+        state: &BalanceState<'_>,
         allowed: &impl Fn(usize, usize, &[usize]) -> bool,
-    ) -> Option<Found> {
-        let best_by = |weights: Weights| self.best_by(state, weights, allowed);
-        best_by(Weights::of(state)).or_else(|| best_by(Weights::tempered(state)?))
+    ) -> Option<BestMove> {
+        let best_by = |weights: DimensionWeights| self.best_by(state, weights, allowed);
+        best_by(DimensionWeights::of(state)).or_else(|| best_by(DimensionWeights::tempered(state)?))
     }
 
     fn best_by(
         &self,
-        state: &State<'_>,
-        weights: Weights,
+        state: &BalanceState<'_>,
+        weights: DimensionWeights,
         allowed: &impl Fn(usize, usize, &[usize]) -> bool,
-    ) -> Option<Found> {
-        let idlest: Vec<[Shares; 1]> =
+    ) -> Option<BestMove> {
+        let idlest: Vec<[HostShares; 1]> =
             self.kinds.iter().map(|(_, hosts)| [idlest(state, hosts)]).collect();
-        let skylines: Vec<Vec<Shares>> =
+        let skylines: Vec<Vec<HostShares>> =
             self.kinds.iter().map(|(_, hosts)| skyline(state, hosts)).collect();
         let bounds: Vec<(i128, Reverse<usize>)> = (0..state.vms.len())
             .filter(|&vm| state.may_leave(vm) && state.hosts[state.at[vm]].may_give)
@@ -151,7 +151,7 @@ impl<'a> Search<'a> {
         // A heap, since only the first few are ever looked at.
         let mut order = BinaryHeap::from(bounds);
         let now = state.spread();
-        let mut best: Option<(i128, Found)> = None;
+        let mut best: Option<(i128, BestMove)> = None;
         while let Some((bound, Reverse(vm))) = order.pop() {
             let most = best.map_or(0, |(most, _)| most);
             if bound <= most {
@@ -167,10 +167,10 @@ impl<'a> Search<'a> {
 
     /// The most that moving `vm` could be worth if it may go to any of `targets`, which are given
     /// for each kind of host.
-    fn bound<T: AsRef<[Shares]>>(
+    fn bound<T: AsRef<[HostShares]>>(
         &self,
-        state: &State<'_>,
-        weights: &Weights,
+        state: &BalanceState<'_>,
+        weights: &DimensionWeights,
         targets: &[T],
         vm: usize,
     ) -> Option<i128> {
@@ -195,12 +195,12 @@ impl<'a> Search<'a> {
     /// Takes the best target of `vm` into `best` if it beats what is there.
     fn target(
         &self,
-        state: &State<'_>,
-        weights: &Weights,
+        state: &BalanceState<'_>,
+        weights: &DimensionWeights,
         vm: usize,
         now: u64,
         allowed: &impl Fn(usize, usize, &[usize]) -> bool,
-        best: &mut Option<(i128, Found)>,
+        best: &mut Option<(i128, BestMove)>,
     ) {
         let (from, load) = (state.at[vm], state.vms[vm].load);
         let given = weights.giving(state.shares[from], state.wholes[from].shares(load));
@@ -214,30 +214,30 @@ impl<'a> Search<'a> {
                     continue;
                 }
                 if self.is_worth(state, vm, to, now) && allowed(vm, to, &state.at) {
-                    *best = Some((worth, Found { vm, to }));
+                    *best = Some((worth, BestMove { vm, to }));
                 }
             }
         }
     }
 
     /// Exactly, where the estimate only ranks.
-    fn is_worth(&self, state: &State<'_>, vm: usize, to: usize, now: u64) -> bool {
+    fn is_worth(&self, state: &BalanceState<'_>, vm: usize, to: usize, now: u64) -> bool {
         now.saturating_sub(state.spread_after(vm, to)) >= self.costs[vm]
     }
 }
 
 /// A host as little loaded in each dimension as the least loaded one.
-fn idlest(state: &State<'_>, hosts: &[usize]) -> Shares {
-    let least = |of: fn(&Shares) -> u64| {
+fn idlest(state: &BalanceState<'_>, hosts: &[usize]) -> HostShares {
+    let least = |of: fn(&HostShares) -> u64| {
         hosts.iter().map(|&host| of(&state.shares[host])).min().unwrap_or(0)
     };
-    Shares { cpu: least(|shares| shares.cpu), memory: least(|shares| shares.memory) }
+    HostShares { cpu: least(|shares| shares.cpu), memory: least(|shares| shares.memory) }
 }
 
 /// The hosts that no other one undercuts in both dimensions: one of them is the best target for any
 /// load, as far as balance goes.
-fn skyline(state: &State<'_>, hosts: &[usize]) -> Vec<Shares> {
-    let mut all: Vec<Shares> = hosts.iter().map(|&host| state.shares[host]).collect();
+fn skyline(state: &BalanceState<'_>, hosts: &[usize]) -> Vec<HostShares> {
+    let mut all: Vec<HostShares> = hosts.iter().map(|&host| state.shares[host]).collect();
     all.sort_unstable_by_key(|shares| (shares.cpu, shares.memory));
     let mut least = u64::MAX;
     all.retain(|shares| {
@@ -248,8 +248,8 @@ fn skyline(state: &State<'_>, hosts: &[usize]) -> Vec<Shares> {
     all
 }
 
-fn kinds(state: &State<'_>) -> Vec<(Whole, Vec<usize>)> {
-    let mut kinds: BTreeMap<Whole, Vec<usize>> = BTreeMap::new();
+fn kinds(state: &BalanceState<'_>) -> Vec<(Reciprocal, Vec<usize>)> {
+    let mut kinds: BTreeMap<Reciprocal, Vec<usize>> = BTreeMap::new();
     for (host, row) in state.hosts.iter().enumerate() {
         if row.may_receive {
             kinds.entry(state.wholes[host]).or_default().push(host);

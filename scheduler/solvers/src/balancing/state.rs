@@ -40,14 +40,17 @@ impl Sums {
 
 /// The used shares of one host's CPU and memory, in millionths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Shares {
+pub struct HostShares {
     pub cpu: u64,
     pub memory: u64,
 }
 
-impl Shares {
-    pub fn of(load: Resources, size: Resources) -> Shares {
-        Shares { cpu: share(load.cpu.0, size.cpu.0), memory: share(load.memory.0, size.memory.0) }
+impl HostShares {
+    pub fn of(load: Resources, size: Resources) -> HostShares {
+        HostShares {
+            cpu: share(load.cpu.0, size.cpu.0),
+            memory: share(load.memory.0, size.memory.0),
+        }
     }
 }
 
@@ -55,26 +58,26 @@ impl Shares {
 /// are slightly below the exact shares, which is fine for ranking because all candidates use the
 /// same function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Whole {
+pub struct Reciprocal {
     cpu: u64,
     memory: u64,
 }
 
-/// Fixed point of [`Whole`]: a size of one still fits.
-const WHOLE_BITS: u32 = 43;
+/// Fixed point of [`Reciprocal`]: a size of one still fits.
+const RECIPROCAL_BITS: u32 = 43;
 
-impl Whole {
-    fn of(size: Resources) -> Whole {
-        let one = |whole: u64| (ONE << WHOLE_BITS) / whole.max(1);
-        Whole { cpu: one(size.cpu.0), memory: one(size.memory.0) }
+impl Reciprocal {
+    fn of(size: Resources) -> Reciprocal {
+        let one = |whole: u64| (ONE << RECIPROCAL_BITS) / whole.max(1);
+        Reciprocal { cpu: one(size.cpu.0), memory: one(size.memory.0) }
     }
 
-    pub fn shares(self, load: Resources) -> Shares {
+    pub fn shares(self, load: Resources) -> HostShares {
         let share = |part: u64, whole: u64| {
-            let share = (u128::from(part) * u128::from(whole)) >> WHOLE_BITS;
+            let share = (u128::from(part) * u128::from(whole)) >> RECIPROCAL_BITS;
             u64::try_from(share).unwrap_or(u64::MAX).min(1_000 * ONE)
         };
-        Shares { cpu: share(load.cpu.0, self.cpu), memory: share(load.memory.0, self.memory) }
+        HostShares { cpu: share(load.cpu.0, self.cpu), memory: share(load.memory.0, self.memory) }
     }
 }
 
@@ -89,31 +92,31 @@ fn share(part: u64, whole: u64) -> u64 {
 
 /// The positions, loads and allocations while a plan is computed.
 #[derive(Clone, Debug)]
-pub struct State<'a> {
+pub struct BalanceState<'a> {
     pub hosts: &'a [HostRow],
     pub vms: &'a [VmRow],
     /// Where each container VM is.
     pub at: Vec<usize>,
     /// Which container VMs each host has.
     pub on: Vec<Vec<usize>>,
-    pub shares: Vec<Shares>,
-    pub wholes: Vec<Whole>,
+    pub shares: Vec<HostShares>,
+    pub wholes: Vec<Reciprocal>,
     pub cpu: Sums,
     pub memory: Sums,
     loads: Vec<Resources>,
     charges: Vec<Resources>,
 }
 
-impl<'a> State<'a> {
+impl<'a> BalanceState<'a> {
     /// Container VMs on a host that is not listed take part in nothing.
-    pub fn new(hosts: &'a [HostRow], vms: &'a [VmRow]) -> State<'a> {
-        let mut state = State {
+    pub fn new(hosts: &'a [HostRow], vms: &'a [VmRow]) -> BalanceState<'a> {
+        let mut state = BalanceState {
             hosts,
             vms,
             at: vms.iter().map(|vm| vm.host).collect(),
             on: vec![Vec::new(); hosts.len()],
-            shares: vec![Shares::default(); hosts.len()],
-            wholes: hosts.iter().map(|host| Whole::of(host.size)).collect(),
+            shares: vec![HostShares::default(); hosts.len()],
+            wholes: hosts.iter().map(|host| Reciprocal::of(host.size)).collect(),
             cpu: Sums::default(),
             memory: Sums::default(),
             loads: hosts.iter().map(|host| host.held_load).collect(),
@@ -127,7 +130,7 @@ impl<'a> State<'a> {
             }
         }
         for (host, row) in hosts.iter().enumerate() {
-            let shares = Shares::of(state.loads[host], row.size);
+            let shares = HostShares::of(state.loads[host], row.size);
             state.shares[host] = shares;
             state.cpu.add(shares.cpu);
             state.memory.add(shares.memory);
@@ -196,8 +199,8 @@ impl<'a> State<'a> {
     /// The spread as it would be with `vm` on `to`.
     pub fn spread_after(&self, vm: usize, to: usize) -> u64 {
         let (from, load) = (self.at[vm], self.vms[vm].load);
-        let left = Shares::of(without(self.loads[from], load), self.hosts[from].size);
-        let came = Shares::of(self.loads[to] + load, self.hosts[to].size);
+        let left = HostShares::of(without(self.loads[from], load), self.hosts[from].size);
+        let came = HostShares::of(self.loads[to] + load, self.hosts[to].size);
         let (mut cpu, mut memory) = (self.cpu, self.memory);
         for (host, shares) in [(from, left), (to, came)] {
             cpu.remove(self.shares[host].cpu);
@@ -209,7 +212,7 @@ impl<'a> State<'a> {
     }
 
     fn set_load(&mut self, host: usize, load: Resources) {
-        let shares = Shares::of(load, self.hosts[host].size);
+        let shares = HostShares::of(load, self.hosts[host].size);
         self.cpu.remove(self.shares[host].cpu);
         self.memory.remove(self.shares[host].memory);
         self.cpu.add(shares.cpu);

@@ -126,7 +126,7 @@ fn skewed(count: usize, container_vms: usize) -> (Vec<HostRow>, Vec<VmRow>) {
 
 /// The plain way: over and over the one move that lowers the imbalance most, until it is `until`.
 fn move_by_move(hosts: &[HostRow], vms: &[VmRow], until: u64) -> (usize, u64) {
-    let mut state = super::state::State::new(hosts, vms);
+    let mut state = super::state::BalanceState::new(hosts, vms);
     let mut moves = 0;
     loop {
         let now = state.spread();

@@ -4,16 +4,16 @@
 //! here are exact or err on the side of marking: a plan marked for nothing costs its making.
 //! Does not: make plans.
 
-use super::book::Place;
+use super::capacity::CpuMemory;
 use super::cluster::{Cluster, Vm};
-use super::plan::Step;
-use super::ring::{Stretches, holds};
-use super::room::Room;
-use super::{Failover, NOWHERE, book};
+use super::plan::RestartStep;
+use super::plan_cache::StepRef;
+use super::ring::{RingRanges, holds};
+use super::{Failover, NOWHERE, plan_cache};
 
 impl Cluster {
     /// Where a step looked in vain.
-    pub(super) fn passed(&self, step: &Step) -> Stretches {
+    pub(super) fn passed(&self, step: &RestartStep) -> RingRanges {
         self.ring.passed(step.entry, step.target)
     }
 }
@@ -43,7 +43,7 @@ impl Failover {
     }
 
     /// Whether the plan for these hosts may change when the marked plans are made anew.
-    pub(super) fn in_doubt(&self, lost: &book::Lost) -> bool {
+    pub(super) fn in_doubt(&self, lost: &plan_cache::LostHosts) -> bool {
         let marked = |plan: &u32| self.book.plan(*plan).dirty;
         match lost.positions() {
             [a, b] => {
@@ -56,7 +56,7 @@ impl Failover {
 
     pub(super) fn room_fell(&mut self, position: u32) {
         let free = self.cluster.free(position);
-        let fits = |step: &Step| free.is_some_and(|free| free.covers(step.after));
+        let fits = |step: &RestartStep| free.is_some_and(|free| free.covers(step.after));
         let users = self.book.users(position).iter();
         let burst = users.filter(|place| self.clean_step(place).is_some_and(|step| !fits(step)));
         let plans: Vec<u32> = burst.map(|place| place.plan).collect();
@@ -98,7 +98,7 @@ impl Failover {
             let found = kept.steps.iter().position(|kept| kept.step.vm == member);
             let Some(step) = found.filter(|_| !kept.dirty) else { continue };
             let passed = self.cluster.passed(&kept.steps[step].step);
-            let place = Place { plan, step: step as u32 };
+            let place = StepRef { plan, step: step as u32 };
             let mut hosts = self.cluster.scope(group).hosts(bucket).iter();
             if hosts.any(|host| holds(&passed, *host) && self.could_move(&place, *host)) {
                 plans.push(plan);
@@ -142,7 +142,7 @@ impl Failover {
     /// Whether a step of a clean plan that passed over a host could stop there now, as far as room
     /// and class go; groups may still forbid it. A pair knows only part of its load there, so that
     /// its step may be marked for nothing.
-    fn could_move(&self, place: &Place, position: u32) -> bool {
+    fn could_move(&self, place: &StepRef, position: u32) -> bool {
         let Some(step) = self.clean_step(place) else { return false };
         let Some(free) = self.cluster.free(position) else { return false };
         let Some(placed) = self.cluster.placed(step.vm) else { return false };
@@ -152,13 +152,13 @@ impl Failover {
         let plan = self.book.plan(place.plan);
         let earlier = &plan.steps[..place.step as usize];
         let load = earlier.iter().rev().find(|kept| kept.step.target == position);
-        let load = load.map_or(Room::NONE, |kept| kept.step.after);
+        let load = load.map_or(CpuMemory::NONE, |kept| kept.step.after);
         free.covers(load.plus(placed.vm.demand))
             && !plan.lost.positions().contains(&position)
             && self.cluster.allowed(placed.vm.class).is_none_or(|hosts| hosts.contains(position))
     }
 
-    fn clean_step(&self, place: &Place) -> Option<&Step> {
+    fn clean_step(&self, place: &StepRef) -> Option<&RestartStep> {
         let plan = self.book.plan(place.plan);
         if plan.dirty {
             return None;

@@ -2,14 +2,14 @@
 //!
 //! Guarantees: room is always limit less what the VMs placed there ask for; the tree, the orders and
 //! the counts agree with it after each change. Every change is undone exactly by its opposite.
-//! Does not: remember plans (see `book`), nor refuse a placement that does not fit: what was
+//! Does not: remember plans (see `plan_cache`), nor refuse a placement that does not fit: what was
 //! decided elsewhere is a fact here, and an overfull host simply has no room.
 
 use std::cmp::Reverse;
 
-use super::group::{Allowed, Group, Scope};
-use super::ring::{Entry, Ring};
-use super::room::{Room, Rooms};
+use super::capacity::{CapacityTree, CpuMemory};
+use super::group::{Allowed, AntiAffinityGroup, Scope};
+use super::ring::{Ring, RingEntry};
 use super::{Handle, Slot};
 
 /// The class of VMs that may use every host.
@@ -19,7 +19,7 @@ pub const ANY_HOST: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Host {
     /// What container VMs may take in all: capacity times overcommit, less reserves.
-    pub limit: Room,
+    pub limit: CpuMemory,
     /// Whether it may receive restarts (available, not drained).
     pub receives: bool,
     /// Whether its failure is to be tolerated.
@@ -31,7 +31,7 @@ pub struct Host {
 /// A VM, as restarts see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vm {
-    pub demand: Room,
+    pub demand: CpuMemory,
     /// The larger, the earlier.
     pub priority: i16,
     /// A hash of its id, uniform over 64 bits: where its search for a host begins.
@@ -44,11 +44,11 @@ pub struct Vm {
 
 /// A VM that is on a host.
 #[derive(Clone, Debug)]
-pub(super) struct Placed {
+pub(super) struct PlacedVm {
     pub(super) vm: Vm,
     /// The ring position of its host.
     pub(super) home: u32,
-    pub(super) entry: Entry,
+    pub(super) entry: RingEntry,
     /// Tells it from another that had the handle before, even if all else is the same.
     pub(super) birth: u32,
 }
@@ -56,9 +56,9 @@ pub(super) struct Placed {
 #[derive(Clone, Debug)]
 struct HostState {
     host: Host,
-    charged: Room,
+    charged: CpuMemory,
     /// Ascending: the order in which they restart.
-    vms: Vec<Rank>,
+    vms: Vec<RestartRank>,
     /// How many of them have groups.
     grouped: u32,
 }
@@ -67,20 +67,20 @@ struct HostState {
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(super) ring: Ring,
-    pub(super) rooms: Rooms,
+    pub(super) rooms: CapacityTree,
     hosts: Vec<HostState>,
-    vms: Vec<Option<Placed>>,
+    vms: Vec<Option<PlacedVm>>,
     births: u32,
     classes: Vec<Option<Allowed>>,
     scopes: Vec<Option<Scope>>,
-    groups: Vec<Option<Group>>,
+    groups: Vec<Option<AntiAffinityGroup>>,
 }
 
 /// The restart order: the smallest rank restarts first. The field order is the policy: priority,
 /// then size (first fit wastes least when large VMs go first), then hash and handle to make the
 /// order total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Rank {
+pub(super) struct RestartRank {
     priority: Reverse<i16>,
     memory: Reverse<u64>,
     cpu: Reverse<u64>,
@@ -88,9 +88,9 @@ pub(super) struct Rank {
     pub(super) vm: Handle,
 }
 
-impl Rank {
+impl RestartRank {
     fn of(vm: Handle, placed: &Vm) -> Self {
-        let Room { cpu, memory } = placed.demand;
+        let CpuMemory { cpu, memory } = placed.demand;
         Self {
             priority: Reverse(placed.priority),
             memory: Reverse(memory),
@@ -100,8 +100,8 @@ impl Rank {
         }
     }
 
-    pub(super) fn demand(&self) -> Room {
-        Room { cpu: self.cpu.0, memory: self.memory.0 }
+    pub(super) fn demand(&self) -> CpuMemory {
+        CpuMemory { cpu: self.cpu.0, memory: self.memory.0 }
     }
 }
 
@@ -113,11 +113,11 @@ impl Cluster {
         let standby: Vec<bool> = hosts.iter().map(|host| host.standby).collect();
         let ring = Ring::new(&standby);
         let mut cluster = Self {
-            rooms: Rooms::new(hosts.len()),
+            rooms: CapacityTree::new(hosts.len()),
             hosts: (0..ring.len())
                 .map(|position| HostState {
                     host: hosts[ring.slot(position) as usize],
-                    charged: Room::NONE,
+                    charged: CpuMemory::NONE,
                     vms: Vec::new(),
                     grouped: 0,
                 })
@@ -164,7 +164,7 @@ impl Cluster {
                 assert_eq!(known.scope, scope, "group {group} has another scope");
                 known.limit = limit;
             }
-            None => put(&mut self.groups, group, Group::new(scope, limit)),
+            None => put(&mut self.groups, group, AntiAffinityGroup::new(scope, limit)),
         }
     }
 
@@ -198,11 +198,11 @@ impl Cluster {
             }
         }
         let entry = self.ring.entry(vm.hash);
-        let rank = Rank::of(handle, &vm);
+        let rank = RestartRank::of(handle, &vm);
         let grouped = u32::from(!vm.groups.is_empty());
         self.births = self.births.wrapping_add(1);
-        put(&mut self.vms, handle, Placed { vm, home, entry, birth: self.births });
-        let at = self.seat(home, rank);
+        put(&mut self.vms, handle, PlacedVm { vm, home, entry, birth: self.births });
+        let at = self.insertion_point(home, rank);
         let state = &mut self.hosts[home as usize];
         state.vms.insert(at, rank);
         state.charged = state.charged.plus(rank.demand());
@@ -212,10 +212,10 @@ impl Cluster {
 
     /// Records that a VM is gone; says what it was and where. Nothing for a handle not in use.
     pub fn remove(&mut self, handle: Handle) -> Option<(Vm, Slot)> {
-        let rank = Rank::of(handle, &self.placed(handle)?.vm);
+        let rank = RestartRank::of(handle, &self.placed(handle)?.vm);
         let home = self.placed(handle)?.home;
-        let at = self.seat(home, rank);
-        let Placed { vm, .. } = self.vms.get_mut(handle as usize)?.take()?;
+        let at = self.insertion_point(home, rank);
+        let PlacedVm { vm, .. } = self.vms.get_mut(handle as usize)?.take()?;
         let state = &mut self.hosts[home as usize];
         state.vms.remove(at);
         state.charged = state.charged.less(vm.demand);
@@ -241,12 +241,12 @@ impl Cluster {
         self.hosts[self.ring.position(slot) as usize].host
     }
 
-    pub(super) fn placed(&self, handle: Handle) -> Option<&Placed> {
+    pub(super) fn placed(&self, handle: Handle) -> Option<&PlacedVm> {
         at(&self.vms, handle)
     }
 
     /// A VM of which the caller knows that it is placed.
-    pub(super) fn known(&self, handle: Handle) -> &Placed {
+    pub(super) fn known(&self, handle: Handle) -> &PlacedVm {
         self.placed(handle).expect("plans and orders name only placed VMs")
     }
 
@@ -255,7 +255,7 @@ impl Cluster {
     }
 
     /// The room that restarts find on a host; nothing where it receives none.
-    pub(super) fn free(&self, position: u32) -> Option<Room> {
+    pub(super) fn free(&self, position: u32) -> Option<CpuMemory> {
         let state = &self.hosts[position as usize];
         state.host.receives.then(|| state.host.limit.less(state.charged))
     }
@@ -264,7 +264,7 @@ impl Cluster {
         at(&self.classes, class)
     }
 
-    pub(super) fn group(&self, group: u32) -> &Group {
+    pub(super) fn group(&self, group: u32) -> &AntiAffinityGroup {
         at(&self.groups, group).expect("VMs name only groups that are set")
     }
 
@@ -277,7 +277,7 @@ impl Cluster {
     }
 
     /// The VMs of one host, in the order in which they restart.
-    pub(super) fn vms_of(&self, position: u32) -> &[Rank] {
+    pub(super) fn vms_of(&self, position: u32) -> &[RestartRank] {
         &self.hosts[position as usize].vms
     }
 
@@ -287,9 +287,9 @@ impl Cluster {
     }
 
     /// The VMs of several hosts, in the order in which they restart.
-    pub(super) fn restart_order(&self, lost: &[u32]) -> Vec<Rank> {
+    pub(super) fn restart_order(&self, lost: &[u32]) -> Vec<RestartRank> {
         let ranks = lost.iter().flat_map(|position| self.vms_of(*position));
-        let mut order: Vec<Rank> = ranks.copied().collect();
+        let mut order: Vec<RestartRank> = ranks.copied().collect();
         if lost.len() > 1 {
             order.sort_unstable();
         }
@@ -297,17 +297,17 @@ impl Cluster {
     }
 
     /// Every handle in use.
-    pub(super) fn handles(&self) -> impl Iterator<Item = (Handle, &Placed)> {
+    pub(super) fn handles(&self) -> impl Iterator<Item = (Handle, &PlacedVm)> {
         let numbered = self.vms.iter().enumerate();
         numbered.filter_map(|(handle, placed)| Some((handle as Handle, placed.as_ref()?)))
     }
 
-    fn seat(&self, home: u32, new: Rank) -> usize {
+    fn insertion_point(&self, home: u32, new: RestartRank) -> usize {
         self.hosts[home as usize].vms.partition_point(|other| *other < new)
     }
 
     fn refresh(&mut self, position: u32) {
-        let free = self.free(position).unwrap_or(Room::NONE);
+        let free = self.free(position).unwrap_or(CpuMemory::NONE);
         self.rooms.set(position, free);
     }
 }

@@ -74,12 +74,12 @@ fn overruled(host: Host, kept: &BTreeSet<Slot>, slot: Slot) -> Host {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ANY_HOST, Room};
+    use super::super::{ANY_HOST, CpuMemory};
     use super::*;
 
     fn vm(cpu: u64) -> Vm {
         Vm {
-            demand: Room::new(cpu, 1),
+            demand: CpuMemory::new(cpu, 1),
             priority: 0,
             hash: cpu << 50,
             class: ANY_HOST,
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn a_dedicated_host_takes_only_restarts_and_takes_them_first() {
-        let limit = Room::new(10, 100);
+        let limit = CpuMemory::new(10, 100);
         let host = Host { limit, receives: true, counted: true, standby: false };
         let mut policy = Dedicated::new(&[host; 3], BTreeSet::from([1]));
         let refusal = policy.would_hold(7, &vm(5), 1).expect_err("kept");
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(policy.failover().restart_plan(&[0]), [(7, Some(1)), (8, Some(1))]);
         policy.failover().place(9, vm(10), 2);
         assert_eq!(policy.failover().holds(), Ok(()), "each host fits on the dedicated one");
-        policy.set_host(1, Host { limit: Room::new(8, 100), ..host });
+        policy.set_host(1, Host { limit: CpuMemory::new(8, 100), ..host });
         let refusal = policy.failover().holds().expect_err("ten fit on no other host");
         let Shortfall::Loss { lost, vm, .. } = &refusal else { panic!("{refusal}") };
         assert_eq!((lost.as_slice(), *vm), ([2].as_slice(), 9));

@@ -70,7 +70,7 @@ impl Scope {
 
 /// At most `limit` members in one bucket of `scope`.
 #[derive(Clone, Debug)]
-pub(super) struct Group {
+pub(super) struct AntiAffinityGroup {
     pub(super) scope: u32,
     pub(super) limit: u32,
     /// Ascending.
@@ -79,7 +79,7 @@ pub(super) struct Group {
     counts: Vec<(u32, u32)>,
 }
 
-impl Group {
+impl AntiAffinityGroup {
     pub(super) fn new(scope: u32, limit: u32) -> Self {
         Self { scope, limit, members: Vec::new(), counts: Vec::new() }
     }

@@ -45,7 +45,7 @@
 //! First fit decreasing: Johnson, "Near-optimal bin packing algorithms", 1973. Stabbing queries by
 //! canonical nodes: Bentley, "Solutions to Klee's rectangle problems", 1977.
 
-mod book;
+mod capacity;
 mod changes;
 mod cluster;
 mod dedicated;
@@ -53,8 +53,8 @@ mod group;
 mod pairs;
 mod percentage;
 mod plan;
+mod plan_cache;
 mod ring;
-mod room;
 mod shortfall;
 mod slots;
 #[cfg(test)]
@@ -62,15 +62,15 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+pub use capacity::CpuMemory;
 pub use cluster::{ANY_HOST, Cluster, Host, Vm};
 pub use dedicated::Dedicated;
 pub use percentage::Percentage;
-pub use room::Room;
 pub use shortfall::{Dimension, Shortfall};
 pub use slots::{SlotPolicy, SlotSize};
 
-use book::{Book, Change, Lost};
-use plan::{Scratch, Step};
+use plan::{RestartStep, Scratch};
+use plan_cache::{LostHosts, PlanCache, StepChange};
 use ring::NOWHERE;
 
 /// A host, by its dense number.
@@ -88,7 +88,7 @@ pub enum Tolerance {
 
 /// A trial placement that can be kept or undone.
 #[derive(Clone, Debug)]
-struct Trial {
+struct TrialPlacement {
     handle: Handle,
     slot: Slot,
     undo: Vec<Undo>,
@@ -96,9 +96,9 @@ struct Trial {
 
 #[derive(Clone, Debug)]
 enum Undo {
-    Replaced { plan: u32, steps: Vec<Step> },
-    Added { lost: Lost },
-    Discarded { lost: Lost, steps: Vec<Step> },
+    Replaced { plan: u32, steps: Vec<RestartStep> },
+    Added { lost: LostHosts },
+    Discarded { lost: LostHosts, steps: Vec<RestartStep> },
 }
 
 /// Restart plans for every loss that is tolerated, kept up to date.
@@ -106,18 +106,18 @@ enum Undo {
 pub struct Failover {
     cluster: Cluster,
     tolerance: Tolerance,
-    book: Book,
+    book: PlanCache,
     /// Per position, the other hosts of pairs that are planned, and their plans.
     partners: Vec<BTreeMap<u32, u32>>,
     scratch: Scratch,
     /// What `pairs` made last: the steps of a pair, and hosts that steps were diverted from.
-    merged: Vec<Step>,
+    merged: Vec<RestartStep>,
     diverted: Vec<u32>,
     /// Plans marked since the last settling.
     marked: Vec<u32>,
     /// Positions that have less room since the last settling.
     squeezed: Vec<u32>,
-    trial: Option<Trial>,
+    trial: Option<TrialPlacement>,
     plans_made: u64,
 }
 
@@ -136,7 +136,7 @@ impl Failover {
         let mut failover = Self {
             cluster,
             tolerance,
-            book: Book::new(hosts),
+            book: PlanCache::new(hosts),
             partners: vec![BTreeMap::new(); hosts as usize],
             scratch: Scratch::default(),
             merged: Vec::new(),
@@ -171,7 +171,7 @@ impl Failover {
     pub fn would_hold(&mut self, handle: Handle, vm: &Vm, slot: Slot) -> Result<(), Shortfall> {
         self.withdraw();
         self.settle(false);
-        self.trial = Some(Trial { handle, slot, undo: Vec::new() });
+        self.trial = Some(TrialPlacement { handle, slot, undo: Vec::new() });
         self.enter(handle, vm.clone(), slot);
         let standing = self.book.uncovered().iter().find(|lost| !self.in_doubt(lost)).copied();
         let found = standing.or_else(|| self.settle(true));
@@ -288,8 +288,8 @@ impl Failover {
     /// How many plans have been made so far, how many pairs are kept as plans, and how many
     /// entries the reverse indexes hold.
     #[must_use]
-    pub fn effort(&self) -> Effort {
-        Effort {
+    pub fn effort(&self) -> PlanningEffort {
+        PlanningEffort {
             plans_made: self.plans_made,
             pairs_kept: self.book.pairs(),
             entries: self.book.entries(),
@@ -309,7 +309,7 @@ impl Failover {
 
     /// Makes the marked plans anew. With `early`, stops at the first that leaves a VM without a
     /// place and names it; the rest stay marked, and the trial must be withdrawn.
-    fn settle(&mut self, early: bool) -> Option<Lost> {
+    fn settle(&mut self, early: bool) -> Option<LostHosts> {
         let mut singles = std::mem::take(&mut self.marked);
         let hosts = self.cluster.hosts();
         // Pairs that a change marked by itself; those of the singles come with them.
@@ -318,7 +318,7 @@ impl Failover {
         let mut found = None;
         let mut changed = Vec::new();
         for plan in &singles {
-            let lost = Lost::one(*plan);
+            let lost = LostHosts::one(*plan);
             changed.push((*plan, self.remake_single(lost, *plan)));
             found = self.book.uncovered().get(&lost).copied().filter(|_| early);
             if found.is_some() {
@@ -343,7 +343,7 @@ impl Failover {
     }
 
     /// Says what came out differently, where pairs want to know.
-    fn remake_single(&mut self, lost: Lost, position: u32) -> Vec<Change> {
+    fn remake_single(&mut self, lost: LostHosts, position: u32) -> Vec<StepChange> {
         let steps = if self.cluster.counted(position) {
             self.plans_made += 1;
             self.cluster.steps(lost.positions(), &mut self.scratch)
@@ -354,7 +354,7 @@ impl Failover {
         let Some(before) = before else { return Vec::new() };
         let changes = match self.tolerance {
             Tolerance::One => Vec::new(),
-            Tolerance::Two => book::changes(&before, &steps),
+            Tolerance::Two => plan_cache::changes(&before, &steps),
         };
         if let Some(trial) = &mut self.trial {
             trial.undo.push(Undo::Replaced { plan: position, steps: before });
@@ -362,7 +362,7 @@ impl Failover {
         changes
     }
 
-    fn keep(&mut self, plan: u32, steps: &[Step]) {
+    fn keep(&mut self, plan: u32, steps: &[RestartStep]) {
         let before = self.book.replace(&self.cluster.ring, plan, steps);
         if let (Some(trial), Some(steps)) = (&mut self.trial, before) {
             trial.undo.push(Undo::Replaced { plan, steps });
@@ -391,7 +391,7 @@ impl Failover {
 
     /// Names what the loss leaves without a place. The plan is made again for it, because a pair
     /// keeps only a part of its own.
-    fn shortfall(&mut self, lost: Lost) -> Shortfall {
+    fn shortfall(&mut self, lost: LostHosts) -> Shortfall {
         let steps = self.cluster.steps(lost.positions(), &mut self.scratch);
         let unplaced: Vec<Handle> =
             steps.iter().filter(|step| step.target == NOWHERE).map(|step| step.vm).collect();
@@ -401,7 +401,7 @@ impl Failover {
         Shortfall::Loss {
             lost: lost.positions().iter().map(slot).collect(),
             vms: unplaced.len() as u32,
-            missing: unplaced.iter().fold(Room::NONE, |sum, vm| sum.plus(needs(*vm))),
+            missing: unplaced.iter().fold(CpuMemory::NONE, |sum, vm| sum.plus(needs(*vm))),
             vm: first,
             needs: needs(first),
         }
@@ -410,7 +410,7 @@ impl Failover {
 
 /// The work spent on plans so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Effort {
+pub struct PlanningEffort {
     pub plans_made: u64,
     pub pairs_kept: usize,
     pub entries: usize,

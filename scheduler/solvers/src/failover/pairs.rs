@@ -16,10 +16,10 @@
 
 use std::collections::BTreeSet;
 
-use super::book::{Change, Kept, Lost, Place};
-use super::plan::Step;
+use super::capacity::CpuMemory;
+use super::plan::RestartStep;
+use super::plan_cache::{CachedStep, LostHosts, StepChange, StepRef};
 use super::ring::{NOWHERE, holds};
-use super::room::Room;
 use super::{Failover, Undo};
 
 /// With more changes than this in a single plan, its pairs are made anew unasked.
@@ -27,8 +27,8 @@ const CHANGES_MAX: usize = 8;
 
 impl Failover {
     /// Adds to `pairs` the plans that must be made anew after the singles were.
-    pub(super) fn find_pairs(&mut self, changed: &[(u32, Vec<Change>)], pairs: &mut Vec<u32>) {
-        let mut meeting: BTreeSet<Lost> = BTreeSet::new();
+    pub(super) fn find_pairs(&mut self, changed: &[(u32, Vec<StepChange>)], pairs: &mut Vec<u32>) {
+        let mut meeting: BTreeSet<LostHosts> = BTreeSet::new();
         let altered = |host: u32| {
             let found = changed.binary_search_by_key(&host, |(position, _)| *position);
             found.is_ok_and(|at| !changed[at].1.is_empty())
@@ -50,7 +50,7 @@ impl Failover {
                 }
             }
             let rivals = self.rivals(*position, changes).into_iter();
-            meeting.extend(rivals.map(|other| Lost::two(*position, other)));
+            meeting.extend(rivals.map(|other| LostHosts::two(*position, other)));
         }
         let mut squeezed = std::mem::take(&mut self.squeezed);
         squeezed.sort_unstable();
@@ -71,7 +71,7 @@ impl Failover {
         }
     }
 
-    pub(super) fn remake_pair(&mut self, plan: u32) -> Option<Lost> {
+    pub(super) fn remake_pair(&mut self, plan: u32) -> Option<LostHosts> {
         let lost = self.book.plan(plan).lost;
         self.plans_made += 1;
         if !self.merge(lost) {
@@ -88,7 +88,7 @@ impl Failover {
         self.book.uncovered().get(&lost).copied()
     }
 
-    pub(super) fn add_pair(&mut self, lost: Lost) -> u32 {
+    pub(super) fn add_pair(&mut self, lost: LostHosts) -> u32 {
         let plan = self.book.add(lost);
         if let [a, b] = *lost.positions() {
             self.partners[a as usize].insert(b, plan);
@@ -97,7 +97,7 @@ impl Failover {
         plan
     }
 
-    pub(super) fn discard_pair(&mut self, lost: Lost) {
+    pub(super) fn discard_pair(&mut self, lost: LostHosts) {
         let [a, b] = *lost.positions() else { return };
         if let Some(plan) = self.partners[a as usize].remove(&b) {
             self.partners[b as usize].remove(&a);
@@ -114,7 +114,7 @@ impl Failover {
     /// searched. Kept are steps that come out differently, by target or by load on it, and those
     /// that could have; whatever alters the others alters the single plan too, and that makes all
     /// its pairs anew.
-    fn merge(&mut self, lost: Lost) -> bool {
+    fn merge(&mut self, lost: LostHosts) -> bool {
         self.merged.clear();
         let [a, b] = *lost.positions() else { return false };
         if !self.cluster.counted(a) || !self.cluster.counted(b) {
@@ -161,7 +161,7 @@ impl Failover {
                 }
             }
             step.after = match step.target {
-                NOWHERE => Room::NONE,
+                NOWHERE => CpuMemory::NONE,
                 target => scratch.charge(demand, target),
             };
             if step.target != single.target {
@@ -187,19 +187,19 @@ impl Failover {
     /// a step, which has more room in the pair than in the plan for `a`, is such a target or was
     /// passed over by a changed VM. Then the steps of the pair and those of the plan for `a`, the
     /// changed ones included, find the same loads as before or as in their single plan.
-    fn disturbs(&self, a: u32, changes: &[Change], b: u32, pair: u32) -> bool {
+    fn disturbs(&self, a: u32, changes: &[StepChange], b: u32, pair: u32) -> bool {
         let own = &self.book.plan(pair).steps;
         let at_b = &self.book.plan(b).steps;
         let touches = |host: u32| {
             host == b
                 || at_b.iter().any(|kept| kept.step.target == host)
-                || own.iter().any(|Kept { step, .. }| {
+                || own.iter().any(|CachedStep { step, .. }| {
                     step.target == host || holds(&self.cluster.passed(step), host)
                 })
         };
-        let both = |change: &Change| [change.before, change.now].into_iter().flatten();
-        let grouped = |step: Step| !self.cluster.known(step.vm).vm.groups.is_empty();
-        let concerns = |change: &Change| {
+        let both = |change: &StepChange| [change.before, change.now].into_iter().flatten();
+        let grouped = |step: RestartStep| !self.cluster.known(step.vm).vm.groups.is_empty();
+        let concerns = |change: &StepChange| {
             let new = change.now.is_some_and(grouped);
             new || both(change).any(|step| {
                 own.iter().any(|kept| kept.step.vm == step.vm)
@@ -207,7 +207,7 @@ impl Failover {
             })
         };
         changes.iter().any(concerns)
-            || own.iter().any(|Kept { step, .. }| {
+            || own.iter().any(|CachedStep { step, .. }| {
                 let home = self.cluster.known(step.vm).home;
                 let single = self.book.plan(if home == a { a } else { b }).steps.iter();
                 let from = single.map(|kept| kept.step).find(|single| single.vm == step.vm);
@@ -221,7 +221,7 @@ impl Failover {
     }
 
     /// The hosts whose plans may not simply be added to the changed one for `a`.
-    fn rivals(&self, a: u32, changes: &[Change]) -> BTreeSet<u32> {
+    fn rivals(&self, a: u32, changes: &[StepChange]) -> BTreeSet<u32> {
         let mut rivals = BTreeSet::new();
         if !self.cluster.counted(a) {
             return rivals;
@@ -246,7 +246,8 @@ impl Failover {
             }
             let load = steps.iter().rev().find(|kept| kept.step.target == step.target);
             let load = load.map_or(step.after, |kept| kept.step.after);
-            let spare = self.cluster.free(step.target).map_or(Room::NONE, |free| free.less(load));
+            let spare =
+                self.cluster.free(step.target).map_or(CpuMemory::NONE, |free| free.less(load));
             let others = self.single_users(step.target).filter(|(plan, _)| *plan != a);
             rivals.extend(others.filter(|(_, load)| !spare.covers(*load)).map(|(plan, _)| plan));
         }
@@ -254,28 +255,28 @@ impl Failover {
     }
 
     /// Adds the pairs of plans that together put more on a host than it has room for.
-    fn crowd(&self, position: u32, meeting: &mut BTreeSet<Lost>) {
-        let free = self.cluster.free(position).unwrap_or(Room::NONE);
-        let mut loads: Vec<(u32, Room)> = self.single_users(position).collect();
+    fn crowd(&self, position: u32, meeting: &mut BTreeSet<LostHosts>) {
+        let free = self.cluster.free(position).unwrap_or(CpuMemory::NONE);
+        let mut loads: Vec<(u32, CpuMemory)> = self.single_users(position).collect();
         loads.sort_unstable();
         // The last entry of a plan is its whole load.
         loads.reverse();
         loads.dedup_by_key(|(plan, _)| *plan);
-        let widest = loads.iter().fold(Room::NONE, |widest, (_, load)| widest.widest(*load));
+        let widest = loads.iter().fold(CpuMemory::NONE, |widest, (_, load)| widest.widest(*load));
         loads.retain(|(_, load)| !free.covers(load.plus(widest)));
         for (nth, (a, load)) in loads.iter().enumerate() {
             let spare = free.less(*load);
             let others = loads[nth + 1..].iter().filter(|(_, load)| !spare.covers(*load));
-            meeting.extend(others.map(|(b, _)| Lost::two(*a, *b)));
+            meeting.extend(others.map(|(b, _)| LostHosts::two(*a, *b)));
         }
     }
 
     /// The plans for single losses that use a host, with what they have put there; the largest
     /// entry of a plan is its whole load.
-    fn single_users(&self, position: u32) -> impl Iterator<Item = (u32, Room)> {
+    fn single_users(&self, position: u32) -> impl Iterator<Item = (u32, CpuMemory)> {
         let hosts = self.cluster.hosts();
         let users = self.book.users(position).iter().filter(move |place| place.plan < hosts);
-        users.map(|Place { plan, step }| {
+        users.map(|StepRef { plan, step }| {
             (*plan, self.book.plan(*plan).steps[*step as usize].step.after)
         })
     }
@@ -290,9 +291,10 @@ impl Failover {
 
     fn groups_meet(&self, a: u32, b: u32, group: u32) -> bool {
         let scope = self.cluster.scope(group);
-        let members = |plan: u32| -> Vec<&Step> {
+        let members = |plan: u32| -> Vec<&RestartStep> {
             let steps = self.book.plan(plan).steps.iter().map(|kept| &kept.step);
-            let within = |step: &&Step| self.cluster.known(step.vm).vm.groups.contains(&group);
+            let within =
+                |step: &&RestartStep| self.cluster.known(step.vm).vm.groups.contains(&group);
             steps.filter(within).collect()
         };
         let (at_a, at_b) = (members(a), members(b));
@@ -301,7 +303,7 @@ impl Failover {
         }
         // Members lost with one host make room in its bucket, where that has other hosts, for
         // members of the other that had to pass over these.
-        let freed = |home: u32, steps: &[&Step]| {
+        let freed = |home: u32, steps: &[&RestartStep]| {
             let hosts = scope.bucket(home).map_or(&[][..], |bucket| scope.hosts(bucket));
             hosts
                 .iter()
@@ -311,7 +313,8 @@ impl Failover {
         if freed(a, &at_b) || freed(b, &at_a) {
             return true;
         }
-        let bucket = |step: &Step| (step.target != NOWHERE).then(|| scope.bucket(step.target));
+        let bucket =
+            |step: &RestartStep| (step.target != NOWHERE).then(|| scope.bucket(step.target));
         at_a.iter().any(|x| {
             let put = bucket(x).flatten();
             put.is_some() && at_b.iter().any(|y| bucket(y).flatten() == put)

@@ -5,7 +5,7 @@
 //!
 //! Source: the "cluster resource percentage" policy of vSphere HA.
 
-use super::room::Room;
+use super::capacity::CpuMemory;
 use super::shortfall::{Dimension, Shortfall};
 
 /// Totals of a cluster, and which percentage of them is kept.
@@ -13,8 +13,8 @@ use super::shortfall::{Dimension, Shortfall};
 pub struct Percentage {
     cpu_percent: u8,
     memory_percent: u8,
-    total: Room,
-    used: Room,
+    total: CpuMemory,
+    used: CpuMemory,
 }
 
 impl Percentage {
@@ -24,22 +24,22 @@ impl Percentage {
         Self {
             cpu_percent: cpu_percent.min(100),
             memory_percent: memory_percent.min(100),
-            total: Room::NONE,
-            used: Room::NONE,
+            total: CpuMemory::NONE,
+            used: CpuMemory::NONE,
         }
     }
 
     /// What a host offers changed: from nothing for one that came, to nothing for one that left or
     /// receives no restarts.
-    pub fn set_host(&mut self, before: Room, after: Room) {
+    pub fn set_host(&mut self, before: CpuMemory, after: CpuMemory) {
         self.total = self.total.less(before).plus(after);
     }
 
-    pub fn place(&mut self, demand: Room) {
+    pub fn place(&mut self, demand: CpuMemory) {
         self.used = self.used.plus(demand);
     }
 
-    pub fn remove(&mut self, demand: Room) {
+    pub fn remove(&mut self, demand: CpuMemory) {
         self.used = self.used.less(demand);
     }
 
@@ -47,7 +47,7 @@ impl Percentage {
     ///
     /// # Errors
     /// The dimension that is short; cpu before memory.
-    pub fn would_hold(&self, demand: Room) -> Result<(), Shortfall> {
+    pub fn would_hold(&self, demand: CpuMemory) -> Result<(), Shortfall> {
         let (total, used) = (self.total, self.used);
         short(Dimension::Cpu, self.cpu_percent, total.cpu, used.cpu, demand.cpu)?;
         short(Dimension::Memory, self.memory_percent, total.memory, used.memory, demand.memory)
@@ -58,7 +58,7 @@ impl Percentage {
     /// # Errors
     /// As [`Percentage::would_hold`].
     pub fn holds(&self) -> Result<(), Shortfall> {
-        self.would_hold(Room::NONE)
+        self.would_hold(CpuMemory::NONE)
     }
 }
 
@@ -87,11 +87,11 @@ mod tests {
     fn a_quarter_of_four_hosts_is_kept_and_the_refusal_says_so() {
         let mut policy = Percentage::new(25, 25);
         for _ in 0..4 {
-            policy.set_host(Room::NONE, Room::new(8_000, 800));
+            policy.set_host(CpuMemory::NONE, CpuMemory::new(8_000, 800));
         }
-        policy.place(Room::new(20_000, 1_000));
-        assert_eq!(policy.would_hold(Room::new(4_000, 1_400)), Ok(()));
-        let refusal = policy.would_hold(Room::new(4_001, 10)).expect_err("a core too much");
+        policy.place(CpuMemory::new(20_000, 1_000));
+        assert_eq!(policy.would_hold(CpuMemory::new(4_000, 1_400)), Ok(()));
+        let refusal = policy.would_hold(CpuMemory::new(4_001, 10)).expect_err("a core too much");
         assert_eq!(
             refusal,
             Shortfall::Percentage {
@@ -104,18 +104,18 @@ mod tests {
             }
         );
         assert!(refusal.to_string().contains("8000 of 32000"), "{refusal}");
-        policy.set_host(Room::new(8_000, 800), Room::NONE);
-        policy.set_host(Room::new(8_000, 800), Room::NONE);
+        policy.set_host(CpuMemory::new(8_000, 800), CpuMemory::NONE);
+        policy.set_host(CpuMemory::new(8_000, 800), CpuMemory::NONE);
         assert!(policy.holds().is_err(), "two hosts drained: less than a quarter is free");
-        policy.remove(Room::new(20_000, 1_000));
+        policy.remove(CpuMemory::new(20_000, 1_000));
         assert_eq!(policy.holds(), Ok(()));
     }
 
     #[test]
     fn a_kept_share_is_rounded_up() {
         let mut policy = Percentage::new(50, 0);
-        policy.set_host(Room::NONE, Room::new(3, 3));
-        assert_eq!(policy.would_hold(Room::new(1, 3)), Ok(()));
-        assert!(policy.would_hold(Room::new(2, 3)).is_err());
+        policy.set_host(CpuMemory::NONE, CpuMemory::new(3, 3));
+        assert_eq!(policy.would_hold(CpuMemory::new(1, 3)), Ok(()));
+        assert!(policy.would_hold(CpuMemory::new(2, 3)).is_err());
     }
 }

@@ -12,29 +12,29 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::{Cluster, Placed, Rank};
-use super::ring::{Entry, NOWHERE};
-use super::room::Room;
+use super::capacity::CpuMemory;
+use super::cluster::{Cluster, PlacedVm, RestartRank};
+use super::ring::{NOWHERE, RingEntry};
 use super::{Handle, Slot};
 
 /// The result for one VM in a restart plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Step {
+pub(super) struct RestartStep {
     pub(super) vm: Handle,
     /// Of the VM: a step for another under the same handle is another step.
     pub(super) birth: u32,
     /// The ring position that takes it, or [`NOWHERE`].
     pub(super) target: u32,
     /// Where it began to look.
-    pub(super) entry: Entry,
+    pub(super) entry: RingEntry,
     /// What the plan has put on the target so far, this VM included.
-    pub(super) after: Room,
+    pub(super) after: CpuMemory,
 }
 
 /// What a plan in the making has taken; kept between plans only for its memory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scratch {
-    pub(super) load: Vec<Room>,
+    pub(super) load: Vec<CpuMemory>,
     touched: Vec<u32>,
     /// By (group, bucket): members placed less members lost.
     counts: BTreeMap<(u32, u32), i64>,
@@ -42,15 +42,15 @@ pub(super) struct Scratch {
 
 impl Scratch {
     pub(super) fn clear(&mut self, hosts: u32) {
-        self.load.resize(hosts as usize, Room::NONE);
+        self.load.resize(hosts as usize, CpuMemory::NONE);
         for position in self.touched.drain(..) {
-            self.load[position as usize] = Room::NONE;
+            self.load[position as usize] = CpuMemory::NONE;
         }
         self.counts.clear();
     }
 
     /// Puts a load on a host; says what the host has then.
-    pub(super) fn charge(&mut self, demand: Room, target: u32) -> Room {
+    pub(super) fn charge(&mut self, demand: CpuMemory, target: u32) -> CpuMemory {
         let load = &mut self.load[target as usize];
         *load = load.plus(demand);
         self.touched.push(target);
@@ -58,7 +58,7 @@ impl Scratch {
     }
 
     /// Counts a VM in, or out, of its groups' buckets at a host.
-    pub(super) fn shift(&mut self, cluster: &Cluster, placed: &Placed, position: u32, by: i64) {
+    pub(super) fn shift(&mut self, cluster: &Cluster, placed: &PlacedVm, position: u32, by: i64) {
         for group in &placed.vm.groups {
             if let Some(bucket) = cluster.bucket(*group, position) {
                 *self.counts.entry((*group, bucket)).or_default() += by;
@@ -75,13 +75,14 @@ impl Cluster {
         let mut lost: Vec<u32> = lost.iter().map(|slot| self.ring.position(*slot)).collect();
         lost.sort_unstable();
         lost.dedup();
-        let slot = |step: &Step| (step.target != NOWHERE).then(|| self.ring.slot(step.target));
+        let slot =
+            |step: &RestartStep| (step.target != NOWHERE).then(|| self.ring.slot(step.target));
         let steps = self.steps(&lost, &mut Scratch::default());
         steps.iter().map(|step| (step.vm, slot(step))).collect()
     }
 
     /// The same by ring positions, which must be distinct.
-    pub(super) fn steps(&self, lost: &[u32], scratch: &mut Scratch) -> Vec<Step> {
+    pub(super) fn steps(&self, lost: &[u32], scratch: &mut Scratch) -> Vec<RestartStep> {
         scratch.clear(self.hosts());
         let order = self.restart_order(lost);
         for rank in order.iter().filter(|_| lost.iter().any(|home| self.grouped(*home))) {
@@ -89,26 +90,26 @@ impl Cluster {
             scratch.shift(self, placed, placed.home, -1);
         }
         let mut steps = Vec::with_capacity(order.len());
-        for Rank { vm, .. } in order {
+        for RestartRank { vm, .. } in order {
             let placed = self.known(vm);
             let found = self.find(placed, lost, scratch);
             let after = found.map(|target| {
                 scratch.shift(self, placed, target, 1);
                 scratch.charge(placed.vm.demand, target)
             });
-            steps.push(Step {
+            steps.push(RestartStep {
                 vm,
                 target: found.unwrap_or(NOWHERE),
                 birth: placed.birth,
                 entry: placed.entry,
-                after: after.unwrap_or(Room::NONE),
+                after: after.unwrap_or(CpuMemory::NONE),
             });
         }
         steps
     }
 
     /// The first host that takes a VM beside what the plan has placed.
-    pub(super) fn find(&self, placed: &Placed, lost: &[u32], scratch: &Scratch) -> Option<u32> {
+    pub(super) fn find(&self, placed: &PlacedVm, lost: &[u32], scratch: &Scratch) -> Option<u32> {
         let allowed = self.allowed(placed.vm.class);
         for (mut from, to) in self.ring.tried(placed.entry) {
             while let Some(position) = self.rooms.first(from, to, placed.vm.demand) {
@@ -128,7 +129,7 @@ impl Cluster {
         None
     }
 
-    fn takes(&self, position: u32, placed: &Placed, scratch: &Scratch) -> bool {
+    fn takes(&self, position: u32, placed: &PlacedVm, scratch: &Scratch) -> bool {
         let Some(free) = self.free(position) else { return false };
         free.covers(scratch.load[position as usize].plus(placed.vm.demand))
             && placed.vm.groups.iter().all(|group| {

@@ -16,13 +16,13 @@ pub(super) const NOWHERE: u32 = u32::MAX;
 
 /// The positions at which a VM enters the standby ring and the main ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct RingEntry {
     standby: u32,
     ordinary: u32,
 }
 
 /// Ranges `from..to` of ring positions, in the order in which they are tried.
-pub(super) type Stretches = [(u32, u32); 4];
+pub(super) type RingRanges = [(u32, u32); 4];
 
 #[derive(Clone, Debug)]
 pub(super) struct Ring {
@@ -59,15 +59,15 @@ impl Ring {
         self.slots[position as usize]
     }
 
-    pub(super) fn entry(&self, hash: u64) -> Entry {
-        Entry {
+    pub(super) fn entry(&self, hash: u64) -> RingEntry {
+        RingEntry {
             standby: scaled(hash, 0, self.standby),
             ordinary: scaled(hash, self.standby, self.len()),
         }
     }
 
     /// Every position, from the entry round and back to it, standby first.
-    pub(super) fn tried(&self, entry: Entry) -> Stretches {
+    pub(super) fn tried(&self, entry: RingEntry) -> RingRanges {
         let (standby, all) = (self.standby, self.len());
         [
             (entry.standby, standby),
@@ -78,7 +78,7 @@ impl Ring {
     }
 
     /// What was tried in vain before `target`; everything where the target is [`NOWHERE`].
-    pub(super) fn passed(&self, entry: Entry, target: u32) -> Stretches {
+    pub(super) fn passed(&self, entry: RingEntry, target: u32) -> RingRanges {
         let mut stretches = self.tried(entry);
         let found = stretches.iter().position(|(from, to)| (*from..*to).contains(&target));
         if let Some(found) = found {
@@ -91,7 +91,7 @@ impl Ring {
     }
 }
 
-pub(super) fn holds(stretches: &Stretches, position: u32) -> bool {
+pub(super) fn holds(stretches: &RingRanges, position: u32) -> bool {
     stretches.iter().any(|(from, to)| (*from..*to).contains(&position))
 }
 

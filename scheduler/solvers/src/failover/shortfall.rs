@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use super::room::Room;
+use super::capacity::CpuMemory;
 use super::{Handle, Slot};
 
 /// The capacity that admission control keeps and that would be gone.
@@ -16,10 +16,10 @@ pub enum Shortfall {
         lost: Vec<Slot>,
         /// How many VMs have no place, and what they need together.
         vms: u32,
-        missing: Room,
+        missing: CpuMemory,
         /// The most important of them, and what it needs.
         vm: Handle,
-        needs: Room,
+        needs: CpuMemory,
     },
     /// A share of the cluster is kept free.
     Percentage {
@@ -38,7 +38,7 @@ pub enum Shortfall {
         hosts: u32,
         kept: u64,
         /// The size of one slot, with the request.
-        size: Room,
+        size: CpuMemory,
         total: u64,
         /// Slots that would be taken, with the request.
         used: u64,

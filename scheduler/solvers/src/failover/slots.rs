@@ -13,14 +13,14 @@
 use std::collections::BTreeMap;
 
 use super::Slot;
-use super::room::Room;
+use super::capacity::CpuMemory;
 use super::shortfall::Shortfall;
 
 /// How large a slot is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotSize {
     /// This; a dimension of zero takes no part.
-    Fixed(Room),
+    Fixed(CpuMemory),
     /// The largest demand of any VM, each dimension by itself.
     LargestDemand,
 }
@@ -32,8 +32,8 @@ pub struct SlotPolicy {
     /// How many of the largest hosts may fail.
     tolerated: u32,
     /// What hosts offer that may receive; their slots are counted in `cut`.
-    hosts: BTreeMap<Slot, Room>,
-    cut: Cut,
+    hosts: BTreeMap<Slot, CpuMemory>,
+    cut: SlotCounts,
     /// How many VMs ask for how much, by dimension; these give the largest demand.
     cpu: BTreeMap<u64, u32>,
     memory: BTreeMap<u64, u32>,
@@ -43,15 +43,15 @@ pub struct SlotPolicy {
 
 /// The number of slots of one size that the hosts have.
 #[derive(Clone, Debug, Default)]
-struct Cut {
-    size: Room,
+struct SlotCounts {
+    size: CpuMemory,
     total: u64,
     /// How many hosts have how many slots.
     hosts: BTreeMap<u64, u32>,
 }
 
-impl Cut {
-    fn of(hosts: &BTreeMap<Slot, Room>, size: Room) -> Self {
+impl SlotCounts {
+    fn of(hosts: &BTreeMap<Slot, CpuMemory>, size: CpuMemory) -> Self {
         let mut cut = Self { size, ..Self::default() };
         for room in hosts.values() {
             cut.add(*room);
@@ -59,13 +59,13 @@ impl Cut {
         cut
     }
 
-    fn add(&mut self, room: Room) {
+    fn add(&mut self, room: CpuMemory) {
         let slots = slots_of(room, self.size);
         self.total = self.total.saturating_add(slots);
         *self.hosts.entry(slots).or_default() += 1;
     }
 
-    fn take(&mut self, room: Room) {
+    fn take(&mut self, room: CpuMemory) {
         let slots = slots_of(room, self.size);
         self.total -= slots.min(self.total);
         leave(&mut self.hosts, slots);
@@ -91,13 +91,13 @@ impl SlotPolicy {
     pub fn new(size: SlotSize, tolerated: u32) -> Self {
         let fixed = match size {
             SlotSize::Fixed(size) => size,
-            SlotSize::LargestDemand => Room::NONE,
+            SlotSize::LargestDemand => CpuMemory::NONE,
         };
         Self {
             size,
             tolerated,
             hosts: BTreeMap::new(),
-            cut: Cut { size: fixed, ..Cut::default() },
+            cut: SlotCounts { size: fixed, ..SlotCounts::default() },
             cpu: BTreeMap::new(),
             memory: BTreeMap::new(),
             used: 0,
@@ -105,7 +105,7 @@ impl SlotPolicy {
     }
 
     /// What a host offers; nothing for one that left or receives no restarts.
-    pub fn set_host(&mut self, slot: Slot, room: Option<Room>) {
+    pub fn set_host(&mut self, slot: Slot, room: Option<CpuMemory>) {
         let before = match room {
             Some(room) => self.hosts.insert(slot, room),
             None => self.hosts.remove(&slot),
@@ -118,31 +118,31 @@ impl SlotPolicy {
         }
     }
 
-    pub fn place(&mut self, demand: Room) {
+    pub fn place(&mut self, demand: CpuMemory) {
         self.used = self.used.saturating_add(self.taken(demand));
         *self.cpu.entry(demand.cpu).or_default() += 1;
         *self.memory.entry(demand.memory).or_default() += 1;
-        self.cut_again();
+        self.recount_slots();
     }
 
-    pub fn remove(&mut self, demand: Room) {
+    pub fn remove(&mut self, demand: CpuMemory) {
         self.used = self.used.saturating_sub(self.taken(demand));
         leave(&mut self.cpu, demand.cpu);
         leave(&mut self.memory, demand.memory);
-        self.cut_again();
+        self.recount_slots();
     }
 
     /// Whether enough slots would be free with one VM more.
     ///
     /// # Errors
     /// How many are kept, and for what.
-    pub fn would_hold(&self, demand: Room) -> Result<(), Shortfall> {
+    pub fn would_hold(&self, demand: CpuMemory) -> Result<(), Shortfall> {
         let used = self.used.saturating_add(self.taken(demand));
         match self.size {
             SlotSize::LargestDemand if !self.cut.size.covers(demand) => {
-                self.judge(&Cut::of(&self.hosts, self.cut.size.widest(demand)), used)
+                self.check_slots(&SlotCounts::of(&self.hosts, self.cut.size.widest(demand)), used)
             }
-            SlotSize::LargestDemand | SlotSize::Fixed(_) => self.judge(&self.cut, used),
+            SlotSize::LargestDemand | SlotSize::Fixed(_) => self.check_slots(&self.cut, used),
         }
     }
 
@@ -151,10 +151,10 @@ impl SlotPolicy {
     /// # Errors
     /// As [`SlotPolicy::would_hold`].
     pub fn holds(&self) -> Result<(), Shortfall> {
-        self.judge(&self.cut, self.used)
+        self.check_slots(&self.cut, self.used)
     }
 
-    fn judge(&self, cut: &Cut, used: u64) -> Result<(), Shortfall> {
+    fn check_slots(&self, cut: &SlotCounts, used: u64) -> Result<(), Shortfall> {
         let kept = cut.largest(self.tolerated);
         if used <= cut.total.saturating_sub(kept) {
             return Ok(());
@@ -163,7 +163,7 @@ impl SlotPolicy {
         Err(Shortfall::Slots { hosts, kept, size, total, used })
     }
 
-    fn taken(&self, demand: Room) -> u64 {
+    fn taken(&self, demand: CpuMemory) -> u64 {
         match self.size {
             SlotSize::LargestDemand => 1,
             SlotSize::Fixed(size) => {
@@ -173,17 +173,17 @@ impl SlotPolicy {
         }
     }
 
-    fn cut_again(&mut self) {
+    fn recount_slots(&mut self) {
         let largest = |demands: &BTreeMap<u64, u32>| demands.keys().next_back().copied();
         let size = match self.size {
             SlotSize::Fixed(_) => return,
-            SlotSize::LargestDemand => Room {
+            SlotSize::LargestDemand => CpuMemory {
                 cpu: largest(&self.cpu).unwrap_or(0),
                 memory: largest(&self.memory).unwrap_or(0),
             },
         };
         if size != self.cut.size {
-            self.cut = Cut::of(&self.hosts, size);
+            self.cut = SlotCounts::of(&self.hosts, size);
         }
     }
 }
@@ -194,7 +194,7 @@ fn slots_for(demand: u64, size: u64) -> u64 {
 }
 
 /// How many slots a host has; in an empty cluster, whose slots have no size, none are needed.
-fn slots_of(room: Room, size: Room) -> u64 {
+fn slots_of(room: CpuMemory, size: CpuMemory) -> u64 {
     let cpu = room.cpu.checked_div(size.cpu);
     let memory = room.memory.checked_div(size.memory);
     cpu.into_iter().chain(memory).min().unwrap_or(0)
@@ -215,9 +215,9 @@ mod tests {
 
     fn three_hosts(size: SlotSize) -> SlotPolicy {
         let mut policy = SlotPolicy::new(size, 1);
-        policy.set_host(0, Some(Room::new(9_000, 9)));
-        policy.set_host(1, Some(Room::new(9_000, 6)));
-        policy.set_host(2, Some(Room::new(6_000, 6)));
+        policy.set_host(0, Some(CpuMemory::new(9_000, 9)));
+        policy.set_host(1, Some(CpuMemory::new(9_000, 6)));
+        policy.set_host(2, Some(CpuMemory::new(6_000, 6)));
         policy
     }
 
@@ -227,38 +227,39 @@ mod tests {
     fn the_largest_demand_cuts_the_hosts_and_the_largest_host_is_kept() {
         let mut policy = three_hosts(SlotSize::LargestDemand);
         for (cpu, memory) in [(2_000, 1), (2_000, 1), (1_000, 2), (1_000, 1), (1_000, 1)] {
-            policy.place(Room::new(cpu, memory));
+            policy.place(CpuMemory::new(cpu, memory));
         }
-        assert_eq!(policy.would_hold(Room::new(1_000, 1)), Ok(()));
-        policy.place(Room::new(1_000, 1));
-        let refusal = policy.would_hold(Room::new(1, 1)).expect_err("the seventh of six slots");
-        let size = Room::new(2_000, 2);
+        assert_eq!(policy.would_hold(CpuMemory::new(1_000, 1)), Ok(()));
+        policy.place(CpuMemory::new(1_000, 1));
+        let refusal =
+            policy.would_hold(CpuMemory::new(1, 1)).expect_err("the seventh of six slots");
+        let size = CpuMemory::new(2_000, 2);
         assert_eq!(refusal, Shortfall::Slots { hosts: 1, kept: 4, size, total: 10, used: 7 });
-        assert!(policy.would_hold(Room::new(3_000, 1)).is_err(), "larger slots are fewer");
-        policy.remove(Room::new(1_000, 2));
-        assert_eq!(policy.would_hold(Room::new(1, 1)), Ok(()), "smaller slots are more");
+        assert!(policy.would_hold(CpuMemory::new(3_000, 1)).is_err(), "larger slots are fewer");
+        policy.remove(CpuMemory::new(1_000, 2));
+        assert_eq!(policy.would_hold(CpuMemory::new(1, 1)), Ok(()), "smaller slots are more");
     }
 
     #[test]
     fn with_a_fixed_size_a_big_vm_takes_several_slots() {
-        let mut policy = three_hosts(SlotSize::Fixed(Room::new(1_000, 1)));
-        policy.place(Room::new(2_500, 1));
-        policy.place(Room::new(500, 7));
-        assert_eq!(policy.would_hold(Room::new(1_000, 2)), Ok(()), "12 of 21 less 9");
-        assert!(policy.would_hold(Room::new(1_000, 3)).is_err());
+        let mut policy = three_hosts(SlotSize::Fixed(CpuMemory::new(1_000, 1)));
+        policy.place(CpuMemory::new(2_500, 1));
+        policy.place(CpuMemory::new(500, 7));
+        assert_eq!(policy.would_hold(CpuMemory::new(1_000, 2)), Ok(()), "12 of 21 less 9");
+        assert!(policy.would_hold(CpuMemory::new(1_000, 3)).is_err());
         policy.set_host(0, None);
         assert!(policy.holds().is_err(), "10 taken, 6 are left when one of 6 is kept");
-        policy.remove(Room::new(500, 7));
+        policy.remove(CpuMemory::new(500, 7));
         assert_eq!(policy.holds(), Ok(()));
     }
 
     #[test]
     fn a_big_vm_that_left_makes_the_slots_what_they_were() {
         let mut policy = three_hosts(SlotSize::LargestDemand);
-        policy.place(Room::new(1_000, 1));
+        policy.place(CpuMemory::new(1_000, 1));
         let before = format!("{policy:?}");
-        policy.place(Room::new(4_000, 4));
-        policy.remove(Room::new(4_000, 4));
+        policy.place(CpuMemory::new(4_000, 4));
+        policy.remove(CpuMemory::new(4_000, 4));
         assert_eq!(format!("{policy:?}"), before);
     }
 }

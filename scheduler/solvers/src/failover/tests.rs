@@ -9,10 +9,10 @@ use super::*;
 /// The restart plan by plain scans, straight from its description.
 fn plain(cluster: &Cluster, lost: &[Slot]) -> Vec<(Handle, Option<Slot>)> {
     let lost: Vec<u32> = lost.iter().map(|slot| cluster.ring.position(*slot)).collect();
-    let mut order: Vec<(Handle, &cluster::Placed)> =
+    let mut order: Vec<(Handle, &cluster::PlacedVm)> =
         cluster.handles().filter(|(_, placed)| lost.contains(&placed.home)).collect();
     order.sort_by_key(|(handle, placed)| {
-        let Room { cpu, memory } = placed.vm.demand;
+        let CpuMemory { cpu, memory } = placed.vm.demand;
         let size = std::cmp::Reverse((placed.vm.priority, memory, cpu));
         (size, placed.vm.hash, *handle)
     });
@@ -48,7 +48,7 @@ fn room_in_group(
     at: u32,
 ) -> bool {
     let bucket = cluster.bucket(group, at);
-    let member = |vm: &cluster::Placed| vm.vm.groups.contains(&group);
+    let member = |vm: &cluster::PlacedVm| vm.vm.groups.contains(&group);
     let run = cluster.handles().filter(|(_, other)| {
         member(other) && !lost.contains(&other.home) && cluster.bucket(group, other.home) == bucket
     });
@@ -129,7 +129,7 @@ enum Operation {
     },
     Resize {
         slot: Slot,
-        limit: Room,
+        limit: CpuMemory,
     },
     Receive {
         slot: Slot,
@@ -152,8 +152,8 @@ enum Operation {
 
 const GROUPS: u32 = 4;
 
-fn room(most: u64) -> impl Strategy<Value = Room> {
-    (0..=most, 0..=most).prop_map(|(cpu, memory)| Room::new(cpu, memory))
+fn room(most: u64) -> impl Strategy<Value = CpuMemory> {
+    (0..=most, 0..=most).prop_map(|(cpu, memory)| CpuMemory::new(cpu, memory))
 }
 
 fn vm() -> impl Strategy<Value = Vm> {
@@ -196,7 +196,7 @@ fn operation(hosts: u32) -> impl Strategy<Value = Operation> {
 fn scene(hosts: u32, standby: u32, tolerance: Tolerance) -> Failover {
     let hosts: Vec<Host> = (0..hosts)
         .map(|slot| Host {
-            limit: Room::new(10 + u64::from(slot) % 3, 12),
+            limit: CpuMemory::new(10 + u64::from(slot) % 3, 12),
             receives: true,
             counted: slot % 7 != 6,
             standby: standby >> slot & 1 == 1,
@@ -318,12 +318,12 @@ fn within(operations: Vec<Operation>, hosts: u32) -> Vec<Operation> {
 }
 
 fn plain_vm(memory: u64, hash: u64) -> Vm {
-    let demand = Room::new(1_000, memory);
+    let demand = CpuMemory::new(1_000, memory);
     Vm { demand, priority: 0, hash, class: ANY_HOST, groups: Box::new([]) }
 }
 
 fn plain_hosts(count: usize, memory: u64) -> Vec<Host> {
-    let limit = Room::new(16_000, memory);
+    let limit = CpuMemory::new(16_000, memory);
     vec![Host { limit, receives: true, counted: true, standby: false }; count]
 }
 
@@ -334,7 +334,7 @@ fn the_placement_that_would_fill_the_last_spare_host_is_refused_and_says_which_l
     failover.place(1, plain_vm(9, 2), 1);
     assert_eq!(failover.holds(), Ok(()));
     let refusal = failover.would_hold(2, &plain_vm(1, 3), 2).expect_err("nobody could take ten");
-    let needs = Room::new(1_000, 10);
+    let needs = CpuMemory::new(1_000, 10);
     assert_eq!(
         refusal,
         Shortfall::Loss { lost: vec![0], vms: 1, missing: needs, vm: 0, needs },

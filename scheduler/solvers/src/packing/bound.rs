@@ -7,15 +7,15 @@
 //! Source: with any prices, all container VMs together are worth more than so many times the best
 //! fill of one host (weak duality; Farley 1990 for prices of a search that has not ended).
 
-use super::knapsack::{Item, Limits, fill};
-use super::prices::{Effort, fits, price};
+use super::knapsack::{KnapsackItem, SearchLimits, fill};
+use super::prices::{PricingEffort, fits, price};
 use super::shapes::count_shapes;
 use berth_model::Resources;
 
 /// As thorough as a benchmark may be: seconds at most.
-const EFFORT: Effort = Effort {
+const EFFORT: PricingEffort = PricingEffort {
     patterns: 3_000,
-    search: Limits { nodes: 2_000_000, slack_millionths: 0 },
+    search: SearchLimits { nodes: 2_000_000, slack_millionths: 0 },
     gap_millionths: 0,
     only_present: true,
 };
@@ -44,9 +44,9 @@ fn by_volume(size: Resources, shapes: &[(Resources, u64)]) -> u64 {
 
 fn by_prices(size: Resources, shapes: &[(Resources, u64)]) -> u64 {
     let priced = price(&[(size, 1)], shapes, EFFORT, ONE);
-    let items: Vec<Item> = priced
+    let items: Vec<KnapsackItem> = priced
         .iter()
-        .map(|row| Item {
+        .map(|row| KnapsackItem {
             cpu: row.charge.cpu.0,
             memory: row.charge.memory.0,
             value: row.price,

@@ -7,21 +7,21 @@
 
 /// The step of one dimension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct GridStep {
     pub size: u64,
     /// How many of them the largest host has.
     pub most: usize,
 }
 
-impl Step {
+impl GridStep {
     /// The step for hosts up to `largest`, of which it must not be more than `most_steps`, and for
     /// `amounts` (what one takes, how many there are).
-    pub fn choose(largest: u64, most_steps: u64, amounts: &[(u64, u64)]) -> Step {
+    pub fn choose(largest: u64, most_steps: u64, amounts: &[(u64, u64)]) -> GridStep {
         let most_steps = most_steps.max(1);
         let finest = largest.div_ceil(most_steps).max(1);
         let common = amounts.iter().fold(0, |common, &(amount, _)| measure(common, amount));
         if common >= finest {
-            return Step::of(common, largest);
+            return GridStep::of(common, largest);
         }
         let mut best = (loss(finest, amounts), finest);
         for &(amount, _) in amounts {
@@ -37,11 +37,11 @@ impl Step {
                 }
             }
         }
-        Step::of(best.1, largest)
+        GridStep::of(best.1, largest)
     }
 
-    fn of(size: u64, largest: u64) -> Step {
-        Step { size, most: usize::try_from(largest / size).unwrap_or(usize::MAX) }
+    fn of(size: u64, largest: u64) -> GridStep {
+        GridStep { size, most: usize::try_from(largest / size).unwrap_or(usize::MAX) }
     }
 
     pub fn up(self, amount: u64) -> usize {
@@ -81,14 +81,14 @@ mod tests {
 
     #[test]
     fn a_common_measure_loses_nothing() {
-        let step = Step::choose(112 << 10, 1024, &[(1792, 5), (3584, 3), (57_344, 1)]);
-        assert_eq!(step, Step { size: 1792, most: 64 });
+        let step = GridStep::choose(112 << 10, 1024, &[(1792, 5), (3584, 3), (57_344, 1)]);
+        assert_eq!(step, GridStep { size: 1792, most: 64 });
     }
 
     #[test]
     fn an_overhead_on_each_shape_costs_little() {
         let amounts = [(1792 + 25, 27), (3584 + 25, 9), (7168 + 25, 3), (14_336 + 25, 1)];
-        let step = Step::choose(112 << 10, 2048, &amounts);
+        let step = GridStep::choose(112 << 10, 2048, &amounts);
         let whole: u128 = amounts.iter().map(|&(a, n)| u128::from(a) * u128::from(n)).sum();
         assert!(loss(step.size, &amounts) * 50 < whole, "{step:?}");
     }
@@ -99,7 +99,7 @@ mod tests {
             largest in 1_u64..5_000_000, most in 1_u64..3000,
             amounts in prop::collection::vec((0_u64..3_000_000, 0_u64..100), 0..6)
         ) {
-            let step = Step::choose(largest, most, &amounts);
+            let step = GridStep::choose(largest, most, &amounts);
             prop_assert!(step.most as u64 <= most);
             for (amount, _) in amounts {
                 prop_assert!(step.up(amount) as u64 * step.size >= amount);

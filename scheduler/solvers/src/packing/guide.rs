@@ -24,10 +24,10 @@
 //! Gupta and Radovanović, "Interior-Point-Based Online Stochastic Bin Packing", 2020.
 
 use super::Settings;
-use super::grid::Step;
-use super::knapsack::{Limits, Table};
-use super::prices::{Effort, Priced, fits, price};
-use super::shapes::{count_shapes, most_telling};
+use super::grid::GridStep;
+use super::knapsack::{FillTable, SearchLimits};
+use super::prices::{Priced, PricingEffort, fits, price};
+use super::shapes::{count_shapes, dominant_shapes};
 use berth_model::Resources;
 use std::sync::Arc;
 
@@ -41,12 +41,12 @@ const DOES_NOT_FIT: u32 = u32::MAX;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guide {
     learned: Option<Arc<Learned>>,
-    weights: Weights,
+    weights: GuideWeights,
 }
 
 /// The weights of the cost terms other than waste, in 256ths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Weights {
+struct GuideWeights {
     /// Of the room that stays free.
     stay: u32,
     /// Of opening an empty host, in its worth.
@@ -55,9 +55,9 @@ struct Weights {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Learned {
-    cpu: Step,
-    memory: Step,
-    worth: Table,
+    cpu: GridStep,
+    memory: GridStep,
+    worth: FillTable,
     prices: Vec<Priced>,
     /// Sizes of hosts: a free vector of exactly this size is an empty host.
     sizes: Vec<Resources>,
@@ -68,7 +68,7 @@ struct Learned {
 impl Guide {
     /// A guide that knows nothing: best fit.
     pub fn best_fit() -> Guide {
-        Guide { learned: None, weights: Weights::default() }
+        Guide { learned: None, weights: GuideWeights::default() }
     }
 
     /// Learns from the hosts (size, how many) and the shapes present (charge, how many), with the
@@ -84,18 +84,18 @@ impl Guide {
     ) -> Guide {
         let kinds = count_shapes(hosts.iter().map(|&(size, count)| (size, u64::from(count))));
         let Some(largest) = largest(&kinds) else { return Guide::best_fit() };
-        let kinds = most_telling(kinds, largest, settings.host_kinds as usize);
+        let kinds = dominant_shapes(kinds, largest, settings.host_kinds as usize);
         let shapes = count_shapes(mix.iter().copied().filter(|&(charge, _)| {
             (charge.cpu.0 > 0 || charge.memory.0 > 0)
                 && kinds.iter().any(|&(size, _)| fits(size, charge) > 0)
         }));
-        let shapes = most_telling(shapes, largest, settings.shapes as usize);
+        let shapes = dominant_shapes(shapes, largest, settings.shapes as usize);
         if shapes.is_empty() {
             return Guide::best_fit();
         }
-        let effort = Effort {
+        let effort = PricingEffort {
             patterns: settings.patterns,
-            search: Limits {
+            search: SearchLimits {
                 nodes: u64::from(settings.nodes),
                 slack_millionths: u64::from(settings.gap_millionths) / 4,
             },
@@ -105,9 +105,9 @@ impl Guide {
         let prices = price(&kinds, &shapes, effort, ONE);
         let cells = u64::from(settings.cells);
         let amounts: Vec<_> = shapes.iter().map(|&(charge, n)| (charge.cpu.0, n)).collect();
-        let cpu = Step::choose(largest.cpu.0, cells.isqrt(), &amounts);
+        let cpu = GridStep::choose(largest.cpu.0, cells.isqrt(), &amounts);
         let amounts: Vec<_> = shapes.iter().map(|&(charge, n)| (charge.memory.0, n)).collect();
-        let memory = Step::choose(largest.memory.0, cells / (cpu.most as u64 + 1), &amounts);
+        let memory = GridStep::choose(largest.memory.0, cells / (cpu.most as u64 + 1), &amounts);
         let items: Vec<(usize, usize, u32)> = prices
             .iter()
             .map(|row| {
@@ -119,12 +119,12 @@ impl Guide {
             learned: Some(Arc::new(Learned {
                 cpu,
                 memory,
-                worth: Table::new(cpu.most, memory.most, &items),
+                worth: FillTable::new(cpu.most, memory.most, &items),
                 prices,
                 largest,
                 sizes: kinds.into_iter().map(|(size, _)| size).collect(),
             })),
-            weights: Weights { stay: settings.stay_weight, opening: settings.opening_weight },
+            weights: GuideWeights { stay: settings.stay_weight, opening: settings.opening_weight },
         }
     }
 
@@ -149,7 +149,7 @@ impl Guide {
             let more = u128::from(idle) * u128::from(slope) / u128::from(whole.max(1));
             weight.max(most.min(weight.saturating_add(u32::try_from(more).unwrap_or(u32::MAX))))
         };
-        let weights = Weights {
+        let weights = GuideWeights {
             stay: raise(settings.stay_weight, settings.stay_slope, settings.stay_most),
             opening: raise(settings.opening_weight, settings.opening_slope, settings.opening_most),
         };
@@ -205,7 +205,13 @@ impl Learned {
         u32::try_from(self.prices[at].price).ok()
     }
 
-    fn cost(&self, before: Resources, after: Resources, shape: Resources, weights: Weights) -> u32 {
+    fn cost(
+        &self,
+        before: Resources,
+        after: Resources,
+        shape: Resources,
+        weights: GuideWeights,
+    ) -> u32 {
         let had = self.worth(before);
         let stays = self.worth(after);
         let waste = had.saturating_sub(stays).saturating_sub(self.price(shape).unwrap_or(0));

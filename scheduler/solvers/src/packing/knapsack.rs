@@ -1,7 +1,7 @@
 //! The best fill of one free vector: an unbounded or bounded knapsack over cpu and memory.
 //!
 //! Guarantees: two exact ways. [`fill`] searches one free vector in exact units and gives the counts
-//! too; [`Table`] holds the value of every free vector of a grid at once, for lookups in
+//! too; [`FillTable`] holds the value of every free vector of a grid at once, for lookups in
 //! nanoseconds. Integers only, so that every machine finds the same.
 //! Does not: round; what it is given are already whole units.
 //!
@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 
 /// One kind of item, in whole units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Item {
+pub struct KnapsackItem {
     pub cpu: u64,
     pub memory: u64,
     pub value: u64,
@@ -23,7 +23,7 @@ pub struct Item {
 
 /// The best fill of one free vector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fill {
+pub struct KnapsackFill {
     pub value: u64,
     /// How many of each item, in the order that they were given.
     pub counts: Vec<u64>,
@@ -46,7 +46,7 @@ const NO_BOUND: u128 = u128::MAX;
 
 /// Bounds the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct SearchLimits {
     /// Nodes of the tree at most.
     pub nodes: u64,
     /// A branch that could be better by less than so many millionths is not worth a look. Shapes
@@ -55,7 +55,7 @@ pub struct Limits {
 }
 
 /// The best fill of `cpu` and `memory` within the limits.
-pub fn fill(cpu: u64, memory: u64, items: &[Item], limits: Limits) -> Fill {
+pub fn fill(cpu: u64, memory: u64, items: &[KnapsackItem], limits: SearchLimits) -> KnapsackFill {
     let mut order: Vec<usize> = (0..items.len())
         .filter(|&at| {
             let item = &items[at];
@@ -68,8 +68,8 @@ pub fn fill(cpu: u64, memory: u64, items: &[Item], limits: Limits) -> Fill {
         .collect();
     let whole = (cpu, memory);
     order.sort_by_key(|&at| (Reverse(density(&items[at], whole, (1, 1))), at));
-    let sorted: Vec<Item> = order.iter().map(|&at| items[at]).collect();
-    let mut search = Search {
+    let sorted: Vec<KnapsackItem> = order.iter().map(|&at| items[at]).collect();
+    let mut search = KnapsackSearch {
         densities: suffix_densities(&sorted, whole),
         shares: sorted.iter().map(|item| shares(item, whole)).collect(),
         counts: vec![0; sorted.len()],
@@ -81,7 +81,7 @@ pub fn fill(cpu: u64, memory: u64, items: &[Item], limits: Limits) -> Fill {
         cut: false,
         items: sorted,
     };
-    let root = Left { cpu, memory, shares: (1 << SHARE_BITS, 1 << SHARE_BITS), value: 0 };
+    let root = SearchNode { cpu, memory, shares: (1 << SHARE_BITS, 1 << SHARE_BITS), value: 0 };
     let ceiling = search.bound(0, root);
     search.descend(0, root);
     let mut counts = vec![0; items.len()];
@@ -89,11 +89,11 @@ pub fn fill(cpu: u64, memory: u64, items: &[Item], limits: Limits) -> Fill {
         counts[*at] = *count;
     }
     let ceiling = if search.cut { ceiling.max(search.enough) } else { search.enough };
-    Fill { value: search.best, counts, ceiling }
+    KnapsackFill { value: search.best, counts, ceiling }
 }
 
 /// What an item takes of the whole in each dimension, rounded down.
-fn shares(item: &Item, whole: (u64, u64)) -> (u64, u64) {
+fn shares(item: &KnapsackItem, whole: (u64, u64)) -> (u64, u64) {
     let share = |part: u64, whole: u64| {
         let share = (u128::from(part) << SHARE_BITS) / u128::from(whole.max(1));
         u64::try_from(share).unwrap_or(u64::MAX)
@@ -102,7 +102,7 @@ fn shares(item: &Item, whole: (u64, u64)) -> (u64, u64) {
 }
 
 /// Value per weight, rounded up, so that a bound made of it stays a bound.
-fn density(item: &Item, whole: (u64, u64), weighting: (u64, u64)) -> u128 {
+fn density(item: &KnapsackItem, whole: (u64, u64), weighting: (u64, u64)) -> u128 {
     let (cpu, memory) = shares(item, whole);
     let weight =
         u128::from(cpu) * u128::from(weighting.0) + u128::from(memory) * u128::from(weighting.1);
@@ -114,7 +114,7 @@ fn density(item: &Item, whole: (u64, u64), weighting: (u64, u64)) -> u128 {
 }
 
 /// For each depth and weighting, the densest item from there on.
-fn suffix_densities(items: &[Item], whole: (u64, u64)) -> Vec<[u128; WEIGHTINGS.len()]> {
+fn suffix_densities(items: &[KnapsackItem], whole: (u64, u64)) -> Vec<[u128; WEIGHTINGS.len()]> {
     let mut densities = vec![[0; WEIGHTINGS.len()]; items.len() + 1];
     for (depth, item) in items.iter().enumerate().rev() {
         let mut row = densities[depth + 1];
@@ -129,7 +129,7 @@ fn suffix_densities(items: &[Item], whole: (u64, u64)) -> Vec<[u128; WEIGHTINGS.
 /// A node of the search tree: the remaining free vector and the value so far. The remaining shares
 /// are never too small, because the shares of items are rounded down.
 #[derive(Clone, Copy)]
-struct Left {
+struct SearchNode {
     cpu: u64,
     memory: u64,
     shares: (u64, u64),
@@ -137,8 +137,8 @@ struct Left {
 }
 
 /// The state of the branch-and-bound search.
-struct Search {
-    items: Vec<Item>,
+struct KnapsackSearch {
+    items: Vec<KnapsackItem>,
     densities: Vec<[u128; WEIGHTINGS.len()]>,
     shares: Vec<(u64, u64)>,
     counts: Vec<u64>,
@@ -151,9 +151,9 @@ struct Search {
     cut: bool,
 }
 
-impl Search {
+impl KnapsackSearch {
     /// No fill with the items from `depth` on is worth more.
-    fn bound(&self, depth: usize, left: Left) -> u64 {
+    fn bound(&self, depth: usize, left: SearchNode) -> u64 {
         let mut bound = u128::MAX;
         for (density, weighting) in self.densities[depth].iter().zip(WEIGHTINGS) {
             if *density == NO_BOUND {
@@ -165,7 +165,7 @@ impl Search {
         left.value.saturating_add(u64::try_from(bound).unwrap_or(u64::MAX))
     }
 
-    fn descend(&mut self, depth: usize, left: Left) {
+    fn descend(&mut self, depth: usize, left: SearchNode) {
         if left.value > self.best {
             self.best = left.value;
             let slack = u128::from(self.best) * u128::from(self.slack_millionths) / 1_000_000;
@@ -184,7 +184,7 @@ impl Search {
         let by_cpu = left.cpu.checked_div(item.cpu).unwrap_or(u64::MAX);
         let by_memory = left.memory.checked_div(item.memory).unwrap_or(u64::MAX);
         for count in (0..=by_cpu.min(by_memory).min(item.most)).rev() {
-            let next = Left {
+            let next = SearchNode {
                 cpu: left.cpu - count * item.cpu,
                 memory: left.memory - count * item.memory,
                 shares: (left.shares.0 - count * shares.0, left.shares.1 - count * shares.1),
@@ -207,16 +207,16 @@ impl Search {
 
 /// The value of the best fill of every free vector of a grid, with unlimited copies of each item.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table {
+pub struct FillTable {
     cpu_steps: usize,
     memory_steps: usize,
     values: Vec<u32>,
 }
 
-impl Table {
+impl FillTable {
     /// Free vectors from nothing to `cpu_steps` and `memory_steps`, both included. `items` are
     /// (cpu, memory, value) in steps.
-    pub fn new(cpu_steps: usize, memory_steps: usize, items: &[(usize, usize, u32)]) -> Table {
+    pub fn new(cpu_steps: usize, memory_steps: usize, items: &[(usize, usize, u32)]) -> FillTable {
         let width = memory_steps + 1;
         let mut values = vec![0_u32; (cpu_steps + 1) * width];
         for cpu in 0..=cpu_steps {
@@ -244,7 +244,7 @@ impl Table {
                 row[memory] = best;
             }
         }
-        Table { cpu_steps, memory_steps, values }
+        FillTable { cpu_steps, memory_steps, values }
     }
 
     /// The value of the best fill of so many steps; what lies beyond the grid counts as its edge.
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn brute(cpu: u64, memory: u64, items: &[Item]) -> u64 {
+    fn brute(cpu: u64, memory: u64, items: &[KnapsackItem]) -> u64 {
         let Some((item, rest)) = items.split_first() else { return 0 };
         let mut best = 0;
         for count in 0..=item.most {
@@ -274,13 +274,13 @@ mod tests {
         best
     }
 
-    const EXACT: Limits = Limits { nodes: u64::MAX, slack_millionths: 0 };
+    const EXACT: SearchLimits = SearchLimits { nodes: u64::MAX, slack_millionths: 0 };
 
-    fn items() -> impl Strategy<Value = Vec<Item>> {
+    fn items() -> impl Strategy<Value = Vec<KnapsackItem>> {
         prop::collection::vec((0_u64..6, 0_u64..9, 1_u64..50, 1_u64..5), 1..5).prop_map(|rows| {
             rows.into_iter()
                 .filter(|row| row.0 + row.1 > 0)
-                .map(|(cpu, memory, value, most)| Item { cpu, memory, value, most })
+                .map(|(cpu, memory, value, most)| KnapsackItem { cpu, memory, value, most })
                 .collect()
         })
     }
@@ -293,7 +293,7 @@ mod tests {
             let fill = fill(cpu, memory, &items, EXACT);
             prop_assert_eq!(fill.value, brute(cpu, memory, &items));
             prop_assert_eq!(fill.ceiling, fill.value);
-            let sum = |pick: fn(&Item) -> u64| -> u64 {
+            let sum = |pick: fn(&KnapsackItem) -> u64| -> u64 {
                 fill.counts.iter().zip(&items).map(|(count, item)| count * pick(item)).sum()
             };
             prop_assert!(sum(|item| item.cpu) <= cpu && sum(|item| item.memory) <= memory);
@@ -305,20 +305,20 @@ mod tests {
             cpu in 0_u64..20, memory in 0_u64..30, items in items(),
             nodes in 0_u64..40, slack_millionths in 0_u64..300_000,
         ) {
-            let fill = fill(cpu, memory, &items, Limits { nodes, slack_millionths });
+            let fill = fill(cpu, memory, &items, SearchLimits { nodes, slack_millionths });
             let best = brute(cpu, memory, &items);
             prop_assert!(fill.value <= best && best <= fill.ceiling);
         }
 
         #[test]
         fn the_table_holds_what_the_search_finds(items in items()) {
-            let unbounded: Vec<Item> =
-                items.iter().map(|item| Item { most: u64::MAX, ..*item }).collect();
+            let unbounded: Vec<KnapsackItem> =
+                items.iter().map(|item| KnapsackItem { most: u64::MAX, ..*item }).collect();
             let rows: Vec<(usize, usize, u32)> = items
                 .iter()
                 .map(|item| (item.cpu as usize, item.memory as usize, item.value as u32))
                 .collect();
-            let table = Table::new(14, 21, &rows);
+            let table = FillTable::new(14, 21, &rows);
             for cpu in 0..=14 {
                 for memory in 0..=21 {
                     let found = fill(cpu, memory, &unbounded, EXACT).value;

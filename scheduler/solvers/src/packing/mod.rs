@@ -11,12 +11,12 @@
 //! apply never calls this module.
 
 mod bound;
+mod free_capacity;
 mod grid;
 mod guide;
 mod knapsack;
 mod moves;
 mod prices;
-mod rooms;
 mod settings;
 mod shapes;
 mod simplex;

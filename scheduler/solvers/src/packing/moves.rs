@@ -16,8 +16,8 @@
 //! (Glover, "Ejection Chains, Reference Structures and Alternating Path Methods", 1996).
 
 use super::Settings;
+use super::free_capacity::FreeCapacityIndex;
 use super::guide::Guide;
-use super::rooms::Rooms;
 use berth_model::{Bytes, Resources};
 use std::cmp::Reverse;
 
@@ -113,7 +113,7 @@ struct Packer<'a, A> {
     guide: &'a Guide,
     settings: &'a Settings,
     allowed: A,
-    rooms: Rooms,
+    rooms: FreeCapacityIndex,
     /// Hosts in use that may receive and are within their limit.
     receives: Vec<bool>,
     /// Where each container VM is after the moves so far.
@@ -143,7 +143,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
                 used[row.host] = used[row.host] + row.charge;
             }
         }
-        let rooms = Rooms::new(hosts.iter().enumerate().map(|(host, row)| {
+        let rooms = FreeCapacityIndex::new(hosts.iter().enumerate().map(|(host, row)| {
             let free = Resources {
                 cpu: row.limit.cpu.saturating_sub(used[host].cpu),
                 memory: row.limit.memory.saturating_sub(used[host].memory),
@@ -192,7 +192,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
     /// Closes as many of the cheapest hosts as could be emptied if all idle room were good for
     /// something: a host that is to be emptied soon is no place to move to.
     fn set_aside(&mut self, candidates: &[(u64, usize, usize)]) {
-        let (mut idle, mut whole, mut open) = (Rooming::default(), Rooming::default(), 0_u64);
+        let (mut idle, mut whole, mut open) = (FreeTotals::default(), FreeTotals::default(), 0_u64);
         for (host, row) in self.hosts.iter().enumerate() {
             if self.rooms.is_open(host) {
                 idle.add(self.guide, self.rooms.free(host));
@@ -258,7 +258,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
             if to == from || !(self.allowed)(vm, to, &self.at) {
                 continue;
             }
-            for other in self.who_makes_room(to, charge) {
+            for other in self.eviction_candidates(to, charge) {
                 if self.looks == 0 {
                     return false;
                 }
@@ -281,7 +281,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
 
     /// Container VMs of `host` that would leave enough room for `charge` and are smaller, the
     /// cheapest to move first.
-    fn who_makes_room(&self, host: usize, charge: Resources) -> Vec<usize> {
+    fn eviction_candidates(&self, host: usize, charge: Resources) -> Vec<usize> {
         let free = self.rooms.free(host);
         let bulk = self.bulk(charge, host);
         if !self.hosts[host].may_give {
@@ -328,13 +328,13 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
 
 /// Totals of free capacity, by value and by volume.
 #[derive(Clone, Copy, Debug, Default)]
-struct Rooming {
+struct FreeTotals {
     worth: u128,
     cpu: u128,
     memory: u128,
 }
 
-impl Rooming {
+impl FreeTotals {
     fn add(&mut self, guide: &Guide, room: Resources) {
         self.worth += u128::from(guide.worth(room));
         self.cpu += u128::from(room.cpu.0);
@@ -342,7 +342,7 @@ impl Rooming {
     }
 
     /// In millionths, of the scarcest of what can be told.
-    fn share_of(self, whole: Rooming) -> u128 {
+    fn share_of(self, whole: FreeTotals) -> u128 {
         let share = |part: u128, whole: u128| (part * 1_000_000).checked_div(whole);
         [(self.worth, whole.worth), (self.cpu, whole.cpu), (self.memory, whole.memory)]
             .into_iter()

@@ -13,7 +13,7 @@
 //! II, Operations Research 1961 and 1963 (column generation with a knapsack as its pricing);
 //! Farley, "A Note on Bounding a Class of Linear Programming Problems", 1990 (when to stop).
 
-use super::knapsack::{Fill, Item, Limits, fill};
+use super::knapsack::{KnapsackFill, KnapsackItem, SearchLimits, fill};
 use super::simplex::Simplex;
 use berth_model::Resources;
 
@@ -27,11 +27,11 @@ pub struct Priced {
 
 /// Bounds the work of the pricing search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Effort {
+pub struct PricingEffort {
     /// Patterns made at most.
     pub patterns: u32,
     /// Of the knapsack search per pattern.
-    pub search: Limits,
+    pub search: SearchLimits,
     /// Stops when the bound is within this many millionths of the value.
     pub gap_millionths: u32,
     /// A pattern holds no more of a shape than there are: right for a bound. A guide looks at what
@@ -47,7 +47,7 @@ const FINE: f64 = (1_u64 << 40) as f64;
 pub fn price(
     hosts: &[(Resources, u64)],
     shapes: &[(Resources, u64)],
-    effort: Effort,
+    effort: PricingEffort,
     one: u64,
 ) -> Vec<Priced> {
     let mut priced: Vec<Priced> =
@@ -69,11 +69,11 @@ pub fn price(
     priced
 }
 
-fn items_of(shapes: &[(Resources, u64)], values: &[f64], only_present: bool) -> Vec<Item> {
+fn items_of(shapes: &[(Resources, u64)], values: &[f64], only_present: bool) -> Vec<KnapsackItem> {
     shapes
         .iter()
         .zip(values)
-        .map(|(&(charge, count), &value)| Item {
+        .map(|(&(charge, count), &value)| KnapsackItem {
             cpu: charge.cpu.0,
             memory: charge.memory.0,
             value: (value.max(0.0) * FINE) as u64,
@@ -137,7 +137,7 @@ impl Master {
     }
 
     /// Values of the shapes, at the best bound that was met.
-    fn solve(mut self, effort: Effort) -> Vec<f64> {
+    fn solve(mut self, effort: PricingEffort) -> Vec<f64> {
         let (width, rows) = (self.shapes.len(), self.shapes.len() + self.kinds.len());
         let mut column = vec![0.0; rows];
         for (entry, share) in column.iter_mut().zip(&self.shares) {
@@ -160,7 +160,7 @@ impl Master {
             }
             let values: Vec<f64> = duals[..width].iter().map(|dual| (-dual).max(0.0)).collect();
             let items = items_of(&self.shapes, &values, effort.only_present);
-            let fills: Vec<Fill> = self
+            let fills: Vec<KnapsackFill> = self
                 .kinds
                 .iter()
                 .map(|(size, _)| fill(size.cpu.0, size.memory.0, &items, search))
@@ -192,7 +192,7 @@ impl Master {
     }
 
     /// Brings in the pattern that promises most over the price of its kind of host.
-    fn enter_best(&mut self, fills: &[Fill], duals: &[f64], column: &mut [f64]) -> bool {
+    fn enter_best(&mut self, fills: &[KnapsackFill], duals: &[f64], column: &mut [f64]) -> bool {
         let width = self.shapes.len();
         let mut best: Option<(f64, usize)> = None;
         for (kind, fill) in fills.iter().enumerate() {
@@ -239,9 +239,9 @@ mod tests {
         Resources { cpu: MilliCpus::whole(cpu), memory: Bytes::gib(memory) }
     }
 
-    const EFFORT: Effort = Effort {
+    const EFFORT: PricingEffort = PricingEffort {
         patterns: 200,
-        search: Limits { nodes: 100_000, slack_millionths: 0 },
+        search: SearchLimits { nodes: 100_000, slack_millionths: 0 },
         gap_millionths: 10,
         only_present: true,
     };

@@ -1,6 +1,6 @@
 //! The multiset of shapes, in an order that every machine agrees on.
 //!
-//! Guarantees: [`count_shapes`] merges equal charges; [`most_telling`] keeps the shapes that take
+//! Guarantees: [`count_shapes`] merges equal charges; [`dominant_shapes`] keeps the shapes that take
 //! most room and gives the count of each rare one to the kept shape that most resembles it.
 //! Does not: change what anything is charged; it only says what the mix looks like from afar.
 
@@ -18,7 +18,7 @@ pub fn count_shapes(charges: impl IntoIterator<Item = (Resources, u64)>) -> Vec<
 }
 
 /// At most `most` shapes: those that take most of `largest`, all counts together.
-pub fn most_telling(
+pub fn dominant_shapes(
     mut shapes: Vec<(Resources, u64)>,
     largest: Resources,
     most: usize,
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn a_rare_shape_counts_for_the_one_it_resembles() {
         let shapes = count_shapes([(shape(1, 1), 50), (shape(8, 8), 50), (shape(7, 9), 1)]);
-        let kept = most_telling(shapes, shape(16, 16), 2);
+        let kept = dominant_shapes(shapes, shape(16, 16), 2);
         assert_eq!(kept, vec![(shape(1, 1), 50), (shape(8, 8), 51)]);
     }
 }

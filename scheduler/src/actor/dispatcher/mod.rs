@@ -8,16 +8,16 @@
 //! Does not: send or receive bytes (sessions do), or react to an unresponsive host (see
 //! `detecting`).
 
-mod detecting;
+mod detection_driver;
 
-pub(super) use detecting::Sighted;
+pub(super) use detection_driver::Sighted;
 
 use super::clock::{self, millis};
-use super::machine::{Published, Reign};
+use super::machine::{Leadership, PublishedState};
 use super::mailbox::{Mailbox, Posted};
-use super::node_session::{End, NodeSession, Refresh};
-use super::proposer::{Done, ProposeFailure, Proposer};
-use super::{Changed, EndsTheProcess, changes};
+use super::node_session::{EndSession, NodeSession, Refresh};
+use super::proposer::{AppliedProposal, ProposeFailure, Proposer};
+use super::{AbortOnPanic, Changed, changes};
 use crate::options::FenceCommands;
 use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message,
@@ -29,31 +29,31 @@ use berth_model::session::Schedulers;
 use berth_model::{HostId, HostState, Timestamp};
 use berth_raft::ReplicaId;
 use berth_scheduler_core::directory::hosts_concerned;
-use berth_scheduler_core::fleet::{Fleet, Whereabouts};
+use berth_scheduler_core::fleet::{Fleet, NetworkLocations};
 use berth_scheduler_core::liveness::Liveness;
-use detecting::Detecting;
+use detection_driver::DetectionDriver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(super) const TICK: Duration = Duration::from_millis(250);
 /// How long changes of networks are gathered: with each start or end, all hosts there hear of it.
-const GATHERING: Duration = Duration::from_millis(100);
+const COALESCE_DELAY: Duration = Duration::from_millis(100);
 /// A heartbeat a second from each of 10,000 hosts, and what else they say.
 const MAILBOX: usize = 16_384;
 
 pub(super) struct Dispatcher {
     id: ReplicaId,
-    published: Published,
+    published: PublishedState,
     proposer: Proposer,
     metrics: SchedulerMetrics,
     mailbox: Mailbox,
-    reign: Reign,
+    reign: Leadership,
     /// When it last became another.
     reign_began: Instant,
     liveness: Liveness,
-    detecting: Detecting,
-    sessions: BTreeMap<HostId, Session>,
+    detecting: DetectionDriver,
+    sessions: BTreeMap<HostId, SessionEntry>,
     /// The last session's number; a session that was replaced must not speak for its host.
     last_number: u64,
     /// Changes up to this index are in `stale` or dealt with.
@@ -63,7 +63,7 @@ pub(super) struct Dispatcher {
     /// The same of networks alone.
     uninformed: BTreeSet<HostId>,
     /// Networks as they were when this was last looked at.
-    networks: Whereabouts,
+    networks: NetworkLocations,
     /// What nodes were last told of the schedulers.
     told: Option<Schedulers>,
     /// The cell's time with the newest command of this reign, and when that was seen.
@@ -72,11 +72,11 @@ pub(super) struct Dispatcher {
     expiring: bool,
     /// A roll call was going on when this reign last looked.
     calls_roll: bool,
-    _guard: EndsTheProcess,
+    _guard: AbortOnPanic,
 }
 
 /// The dispatcher's record of one node session.
-struct Session {
+struct SessionEntry {
     number: u64,
     address: Addr<NodeSession>,
 }
@@ -88,38 +88,38 @@ pub(super) struct Admit {
 }
 
 /// The response to a node's request for a session.
-pub(super) enum Admission {
+pub(super) enum SessionAdmission {
     Admitted { number: u64, reign_began: Instant },
     Redirected { leader: Option<ReplicaId> },
 }
 
 /// A message arrived from the node.
-pub(super) struct Heard {
+pub(super) struct NodeActivity {
     pub host: HostId,
     pub number: u64,
 }
 
 /// A session has ended.
-pub(super) struct Ended {
+pub(super) struct SessionEnded {
     pub host: HostId,
     pub number: u64,
 }
 
 /// Stops the dispatcher when the scheduler shuts down.
-pub(super) struct Dissolve;
+pub(super) struct StopDispatcher;
 
 impl Message for Admit {
-    type Result = Admission;
+    type Result = SessionAdmission;
 }
 
-impl Message for Dissolve {
+impl Message for StopDispatcher {
     type Result = ();
 }
 
 impl Dispatcher {
     pub fn new(
         id: ReplicaId,
-        published: Published,
+        published: PublishedState,
         proposer: Proposer,
         metrics: SchedulerMetrics,
         silent_after: Duration,
@@ -132,21 +132,21 @@ impl Dispatcher {
             proposer,
             mailbox: Mailbox::new(&metrics, "node_session"),
             metrics,
-            reign: Reign::Other { leader: None },
+            reign: Leadership::Other { leader: None },
             reign_began: clock::now(),
             liveness: Liveness::new(u64::try_from(ticks).unwrap_or(u64::MAX)),
-            detecting: Detecting::new(fence_commands),
+            detecting: DetectionDriver::new(fence_commands),
             sessions: BTreeMap::new(),
             last_number: 0,
             seen: 0,
             stale: BTreeSet::new(),
             uninformed: BTreeSet::new(),
-            networks: Whereabouts::default(),
+            networks: NetworkLocations::default(),
             told: None,
             stamped: None,
             expiring: false,
             calls_roll: false,
-            _guard: EndsTheProcess,
+            _guard: AbortOnPanic,
         }
     }
 
@@ -155,7 +155,7 @@ impl Dispatcher {
     }
 
     /// Takes note of fleet and reign as they are now.
-    fn look(&mut self) {
+    fn sync_with_fleet(&mut self) {
         let reign = *self.published.reign.borrow();
         let fleet = self.fleet();
         if reign != self.reign {
@@ -164,7 +164,7 @@ impl Dispatcher {
             self.calls_roll = false;
             self.detecting.forget();
             match reign {
-                Reign::Ours { term } => {
+                Leadership::Ours { term } => {
                     tracing::info!(
                         term,
                         hosts = fleet.hosts().len(),
@@ -173,11 +173,11 @@ impl Dispatcher {
                     self.liveness.restart(connected(&fleet));
                     self.seen = fleet.index();
                 }
-                Reign::Other { leader } => self.dismiss_all(leader),
+                Leadership::Other { leader } => self.close_all_sessions(leader),
             }
         }
         if reign.is_ours() {
-            self.tell_of_roll_call(&fleet);
+            self.log_roll_call(&fleet);
         }
         if reign.is_ours() && fleet.index() > self.seen {
             self.stale.extend(fleet.hosts_changed_since(self.seen));
@@ -194,7 +194,7 @@ impl Dispatcher {
     }
 
     /// Logs where a roll call begins and where it ends, once each in a reign.
-    fn tell_of_roll_call(&mut self, fleet: &Fleet) {
+    fn log_roll_call(&mut self, fleet: &Fleet) {
         let call = fleet.roll_call();
         if std::mem::replace(&mut self.calls_roll, call.is_some()) == call.is_some() {
             return;
@@ -225,18 +225,18 @@ impl Dispatcher {
         self.uninformed.retain(|host| is_left(host, Refresh::Directory));
     }
 
-    fn look_at_networks(&mut self, context: &mut Context<Self>) {
+    fn sync_networks(&mut self, context: &mut Context<Self>) {
         if self.reign.is_ours() {
             let fleet = self.fleet();
             self.uninformed.extend(hosts_concerned(&fleet, &mut self.networks));
             self.refresh_stale();
         }
-        context.run_later(GATHERING, Self::look_at_networks);
+        context.run_later(COALESCE_DELAY, Self::sync_networks);
     }
 
-    fn dismiss_all(&mut self, leader: Option<ReplicaId>) {
+    fn close_all_sessions(&mut self, leader: Option<ReplicaId>) {
         for session in std::mem::take(&mut self.sessions).into_values() {
-            self.mailbox.post(&session.address, End::Redirected { leader });
+            self.mailbox.post(&session.address, EndSession::Redirected { leader });
         }
         self.count_sessions();
         self.liveness.restart([]);
@@ -251,11 +251,11 @@ impl Dispatcher {
     fn tick(&mut self, context: &mut Context<Self>) {
         if self.reign.is_ours() {
             for host in self.liveness.tick() {
-                self.silence(host, context);
+                self.propose_host_silent(host, context);
             }
-            self.let_time_pass(context);
+            self.propose_expiry(context);
         }
-        self.look();
+        self.sync_with_fleet();
         self.detect_on_tick(context);
         // Armed anew each time: ticks that were missed are not made up for, since a leader that
         // stalled must not count its own absence against the hosts.
@@ -264,7 +264,7 @@ impl Dispatcher {
 
     /// Time goes on in the fleet only with the commands that are stamped. Where a reservation's time
     /// is over and nobody else says anything, an empty command brings the stamp.
-    fn let_time_pass(&mut self, context: &mut Context<Self>) {
+    fn propose_expiry(&mut self, context: &mut Context<Self>) {
         let due = self.fleet().next_expiry().is_some_and(|until| is_due(until, self.stamped));
         if !due || self.expiring {
             return;
@@ -275,7 +275,7 @@ impl Dispatcher {
         let stamp = CommandBody::Release { ids: Vec::new() };
         let proposal = async move { proposer.propose(principal, stamp).await };
         context.spawn(proposal.into_actor(self).map(
-            |outcome: Result<Done, ProposeFailure>, actor, _| {
+            |outcome: Result<AppliedProposal, ProposeFailure>, actor, _| {
                 actor.expiring = false;
                 if let Err(error) = outcome {
                     tracing::warn!(%error, "cannot expire reservations; retrying");
@@ -284,11 +284,11 @@ impl Dispatcher {
         ));
     }
 
-    fn silence(&mut self, host: HostId, context: &mut Context<Self>) {
+    fn propose_host_silent(&mut self, host: HostId, context: &mut Context<Self>) {
         tracing::warn!(%host, "host is unresponsive: heartbeat timed out");
         self.metrics.hosts_silenced.inc();
         if let Some(session) = self.sessions.remove(&host) {
-            self.mailbox.post(&session.address, End::Silent);
+            self.mailbox.post(&session.address, EndSession::Silent);
             self.count_sessions();
         }
         let proposer = self.proposer.clone();
@@ -297,7 +297,7 @@ impl Dispatcher {
             proposer.propose_urgent(principal, CommandBody::HostSilent { host }).await
         };
         context.spawn(proposal.into_actor(self).map(
-            move |outcome: Result<Done, ProposeFailure>, actor, _| match outcome {
+            move |outcome: Result<AppliedProposal, ProposeFailure>, actor, _| match outcome {
                 Ok(_) => {
                     if !actor.sessions.contains_key(&host) {
                         actor.liveness.forget(host);
@@ -333,19 +333,19 @@ impl Actor for Dispatcher {
         context.add_stream(changes(self.published.fleet.clone()));
         context.add_stream(changes(self.published.reign.clone()));
         context.run_later(TICK, Self::tick);
-        context.run_later(GATHERING, Self::look_at_networks);
+        context.run_later(COALESCE_DELAY, Self::sync_networks);
     }
 }
 
 impl StreamHandler<Changed> for Dispatcher {
     fn handle(&mut self, _: Changed, context: &mut Self::Context) {
-        self.look();
+        self.sync_with_fleet();
         self.detect_on_change(context);
     }
 
     /// The replica is gone: there is nothing to dispatch any more.
     fn finished(&mut self, context: &mut Self::Context) {
-        self.dismiss_all(None);
+        self.close_all_sessions(None);
         context.stop();
     }
 }
@@ -354,44 +354,44 @@ impl Handler<Admit> for Dispatcher {
     type Result = MessageResult<Admit>;
 
     fn handle(&mut self, admit: Admit, _: &mut Self::Context) -> Self::Result {
-        self.look();
-        if let Reign::Other { leader } = self.reign {
+        self.sync_with_fleet();
+        if let Leadership::Other { leader } = self.reign {
             self.metrics.registrations_redirected.inc();
-            return MessageResult(Admission::Redirected { leader });
+            return MessageResult(SessionAdmission::Redirected { leader });
         }
         if self.fleet().cell().is_none() {
-            return MessageResult(Admission::Redirected { leader: None });
+            return MessageResult(SessionAdmission::Redirected { leader: None });
         }
         self.last_number += 1;
         let (host, number) = (admit.host, self.last_number);
-        let session = Session { number, address: admit.address };
+        let session = SessionEntry { number, address: admit.address };
         if let Some(before) = self.sessions.insert(host, session) {
-            self.mailbox.post(&before.address, End::Replaced);
+            self.mailbox.post(&before.address, EndSession::Replaced);
         }
         self.liveness.heard(host);
         self.count_sessions();
         self.detecting.greet(host);
-        MessageResult(Admission::Admitted { number, reign_began: self.reign_began })
+        MessageResult(SessionAdmission::Admitted { number, reign_began: self.reign_began })
     }
 }
 
-impl Handler<Posted<Heard>> for Dispatcher {
+impl Handler<Posted<NodeActivity>> for Dispatcher {
     type Result = ();
 
-    fn handle(&mut self, posted: Posted<Heard>, _: &mut Self::Context) {
-        let Heard { host, number } = posted.message;
+    fn handle(&mut self, posted: Posted<NodeActivity>, _: &mut Self::Context) {
+        let NodeActivity { host, number } = posted.message;
         if self.sessions.get(&host).is_some_and(|session| session.number == number) {
             self.liveness.heard(host);
         }
     }
 }
 
-impl Handler<Posted<Ended>> for Dispatcher {
+impl Handler<Posted<SessionEnded>> for Dispatcher {
     type Result = ();
 
     /// The timer goes on: the node may be back with a new session before it runs out.
-    fn handle(&mut self, posted: Posted<Ended>, _: &mut Self::Context) {
-        let Ended { host, number } = posted.message;
+    fn handle(&mut self, posted: Posted<SessionEnded>, _: &mut Self::Context) {
+        let SessionEnded { host, number } = posted.message;
         if self.sessions.get(&host).is_some_and(|session| session.number == number) {
             self.sessions.remove(&host);
             self.count_sessions();
@@ -399,11 +399,11 @@ impl Handler<Posted<Ended>> for Dispatcher {
     }
 }
 
-impl Handler<Dissolve> for Dispatcher {
+impl Handler<StopDispatcher> for Dispatcher {
     type Result = ();
 
-    fn handle(&mut self, _: Dissolve, context: &mut Self::Context) {
-        self.dismiss_all(None);
+    fn handle(&mut self, _: StopDispatcher, context: &mut Self::Context) {
+        self.close_all_sessions(None);
         context.stop();
     }
 }

@@ -6,8 +6,8 @@
 //!    └─ no: Redirect, end      └─ rejected: Refused, end
 //! ```
 //!
-//! This file has admission, registration and the link. Outbound messages are in `telling`, inbound
-//! messages in `hearing`.
+//! This file has admission, registration and the link. Outbound messages are in `outbound`, inbound
+//! messages in `inbound`.
 //!
 //! Guarantees: reports are acknowledged in order, and only after they are committed. At most one
 //! `Observe` and one `HostSeen` are in flight, however often the node sends its facts. Each update
@@ -18,27 +18,27 @@
 //! Does not: outlive its link. The node reconnects, resends its unacknowledged reports and receives
 //! the full assignment.
 
-mod hearing;
-mod telling;
+mod inbound;
+mod outbound;
 
 use super::clock;
-use super::dispatcher::{Admission, Admit, Dispatcher, Ended};
-use super::machine::Published;
+use super::dispatcher::{Admit, Dispatcher, SessionAdmission, SessionEnded};
+use super::machine::PublishedState;
 use super::mailbox::{Mailbox, Posted};
-use super::mover::Measured;
+use super::mover::HostUsageReport;
 use super::proposer::{ProposeFailure, Proposer};
 use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, StreamHandler,
     WrapFuture,
 };
 use berth_metrics::scheduler::SchedulerMetrics;
-use berth_model::availability::witness::{Watch, Watched};
+use berth_model::availability::witness::{LeaseWatch, WatchedLease};
 use berth_model::command::{CommandBody, Principal};
 use berth_model::report::Report;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_model::{Assignment, HostFacts, HostId, HostState};
 use berth_raft::ReplicaId;
-use berth_scheduler_core::directory::Sent;
+use berth_scheduler_core::directory::SentDirectory;
 use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use futures_util::stream;
 use std::collections::VecDeque;
@@ -53,22 +53,22 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The dependencies of a session.
 #[derive(Clone)]
-pub(super) struct Surroundings {
-    pub published: Published,
+pub(super) struct NodeSessionContext {
+    pub published: PublishedState,
     pub proposer: Proposer,
     pub metrics: SchedulerMetrics,
     pub dispatcher: Addr<Dispatcher>,
-    pub measured: tokio::sync::mpsc::Sender<Measured>,
+    pub measured: tokio::sync::mpsc::Sender<HostUsageReport>,
     pub silent_after: Duration,
 }
 
 pub(super) struct NodeSession {
     host: HostId,
     facts: HostFacts,
-    around: Surroundings,
+    around: NodeSessionContext,
     mailbox: Mailbox,
     outbox: mpsc::Sender<FromScheduler>,
-    state: State,
+    state: NodeSessionState,
     /// Given by the dispatcher; 0 before.
     number: u64,
     /// When this scheduler began to lead.
@@ -76,12 +76,12 @@ pub(super) struct NodeSession {
     /// As the node has it, if all went well.
     sent: Option<Assignment>,
     /// The same of networks.
-    directory: Option<Sent>,
+    directory: Option<SentDirectory>,
     /// As the node was told last.
     told: Option<Schedulers>,
     /// The leases of others that it is to read, and what it was told last of that.
-    watched: Vec<Watched>,
-    watch: Option<Watch>,
+    watched: Vec<WatchedLease>,
+    watch: Option<LeaseWatch>,
     reports: VecDeque<Report>,
     reporting: bool,
     /// The log has yet to be given `facts`.
@@ -93,7 +93,7 @@ pub(super) struct NodeSession {
 
 /// The phase of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum NodeSessionState {
     Registering,
     Registered,
     Over,
@@ -108,11 +108,11 @@ pub(super) enum Refresh {
 }
 
 /// Replaces the list of leases that the node watches.
-pub(super) struct Witness(pub Vec<Watched>);
+pub(super) struct SetWatchList(pub Vec<WatchedLease>);
 
 /// Sent by the dispatcher to end the session.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum End {
+pub(super) enum EndSession {
     /// The node dialled again.
     Replaced,
     /// This replica does not lead any more.
@@ -123,7 +123,7 @@ pub(super) enum End {
 
 impl NodeSession {
     /// Starts the session on the current arbiter.
-    pub fn open(host: HostId, link: Link, facts: HostFacts, around: Surroundings) {
+    pub fn open(host: HostId, link: Link, facts: HostFacts, around: NodeSessionContext) {
         let (sender, receiver) = link.split();
         let (outbox, messages) = mpsc::channel(OUTBOX);
         actix_rt::spawn(write(sender, messages));
@@ -137,7 +137,7 @@ impl NodeSession {
                 around,
                 mailbox,
                 outbox,
-                state: State::Registering,
+                state: NodeSessionState::Registering,
                 number: 0,
                 reign_began: clock::now(),
                 sent: None,
@@ -154,17 +154,17 @@ impl NodeSession {
         });
     }
 
-    fn ask_to_be_admitted(&mut self, context: &mut Context<Self>) {
+    fn request_admission(&mut self, context: &mut Context<Self>) {
         let admit = Admit { host: self.host, address: context.address() };
         let admission = self.around.dispatcher.send(admit);
         context.wait(admission.into_actor(self).map(|admission, actor, context| match admission {
-            Ok(Admission::Admitted { number, reign_began }) => {
+            Ok(SessionAdmission::Admitted { number, reign_began }) => {
                 (actor.number, actor.reign_began) = (number, reign_began);
                 actor.register(context);
             }
-            Ok(Admission::Redirected { leader }) => {
+            Ok(SessionAdmission::Redirected { leader }) => {
                 // The leader may be one that the node has never heard of.
-                actor.tell_schedulers(context);
+                actor.send_schedulers(context);
                 actor.send(FromScheduler::Redirect { leader }, context);
                 actor.end("redirected", context);
             }
@@ -178,7 +178,7 @@ impl NodeSession {
         let principal = Principal::Node(self.host);
         let facts = Box::new(self.facts.clone());
         let body = CommandBody::HostSeen { host: self.host, facts };
-        let known = self.is_known_as_it_is();
+        let known = self.is_registration_current();
         let proposal = async move {
             if known { Ok(()) } else { proposer.propose_urgent(principal, body).await.map(|_| ()) }
         };
@@ -197,7 +197,7 @@ impl NodeSession {
         }));
     }
 
-    fn is_known_as_it_is(&self) -> bool {
+    fn is_registration_current(&self) -> bool {
         let fleet = self.around.published.fleet.borrow();
         fleet.host(self.host).is_some_and(|host| match host.state {
             HostState::Connected { .. } => *host.facts == self.facts,
@@ -206,7 +206,7 @@ impl NodeSession {
     }
 
     fn registered(&mut self, context: &mut Context<Self>) {
-        if self.state != State::Registering {
+        if self.state != NodeSessionState::Registering {
             return;
         }
         let (cell, incarnation) = {
@@ -217,7 +217,7 @@ impl NodeSession {
         let silent_after_ms =
             u64::try_from(self.around.silent_after.as_millis()).unwrap_or(u64::MAX);
         self.send(FromScheduler::Welcome { cell, incarnation, silent_after_ms }, context);
-        self.state = State::Registered;
+        self.state = NodeSessionState::Registered;
         tracing::info!(host = %self.host, name = %self.facts.name, "node registered");
         self.refresh(context);
         self.record_facts(context);
@@ -235,8 +235,8 @@ impl NodeSession {
 
     /// What is in the outbox still goes out; then the link is closed.
     fn end(&mut self, reason: &str, context: &mut Context<Self>) {
-        if self.state != State::Over {
-            self.state = State::Over;
+        if self.state != NodeSessionState::Over {
+            self.state = NodeSessionState::Over;
             self.around.metrics.session_ended(reason);
         }
         context.stop();
@@ -247,12 +247,12 @@ impl Actor for NodeSession {
     type Context = Context<Self>;
 
     fn started(&mut self, context: &mut Self::Context) {
-        self.ask_to_be_admitted(context);
+        self.request_admission(context);
     }
 
     fn stopped(&mut self, _: &mut Self::Context) {
         if self.number != 0 {
-            let ended = Ended { host: self.host, number: self.number };
+            let ended = SessionEnded { host: self.host, number: self.number };
             self.mailbox.post(&self.around.dispatcher, ended);
         }
     }
@@ -285,23 +285,23 @@ impl Handler<Posted<Refresh>> for NodeSession {
     }
 }
 
-impl Handler<Posted<Witness>> for NodeSession {
+impl Handler<Posted<SetWatchList>> for NodeSession {
     type Result = ();
 
-    fn handle(&mut self, posted: Posted<Witness>, context: &mut Self::Context) {
+    fn handle(&mut self, posted: Posted<SetWatchList>, context: &mut Self::Context) {
         self.watched = posted.message.0;
-        self.tell_watch(context);
+        self.send_watch(context);
     }
 }
 
-impl Handler<Posted<End>> for NodeSession {
+impl Handler<Posted<EndSession>> for NodeSession {
     type Result = ();
 
-    fn handle(&mut self, posted: Posted<End>, context: &mut Self::Context) {
+    fn handle(&mut self, posted: Posted<EndSession>, context: &mut Self::Context) {
         match posted.message {
-            End::Replaced => self.end("replaced", context),
-            End::Silent => self.end("silent", context),
-            End::Redirected { leader } => {
+            EndSession::Replaced => self.end("replaced", context),
+            EndSession::Silent => self.end("silent", context),
+            EndSession::Redirected { leader } => {
                 self.send(FromScheduler::Redirect { leader }, context);
                 self.end("redirected", context);
             }

@@ -18,9 +18,9 @@ pub(super) use run::{Around, Placer};
 use super::clock;
 use super::handle::SubmitError;
 use berth_model::command::Principal;
-use berth_model::{GangId, PlacementWish, RequestId};
+use berth_model::{GangId, PlacementSpec, RequestId};
 use berth_scheduler_core::planner::placing::{
-    PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Wanted,
+    PlaceAnswer, PlaceBatch, PlaceFailure, PlaceItemRequest, PlaceMode,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -37,8 +37,8 @@ pub struct PlaceRequest {
     /// From now. What was not applied by then is not applied later.
     pub deadline: Duration,
     /// Each shape once; many requests may share one.
-    pub wishes: Vec<Arc<PlacementWish>>,
-    pub items: Vec<PlaceWish>,
+    pub wishes: Vec<Arc<PlacementSpec>>,
+    pub items: Vec<PlaceItemRequest>,
     /// Set: all items have a place, or none is held.
     pub gang: Option<GangId>,
     pub mode: PlaceMode,
@@ -56,56 +56,56 @@ const TO_EXPLAIN: Duration = Duration::from_millis(500);
 /// The doors of all desks.
 #[derive(Debug)]
 pub(super) struct Placers {
-    inboxes: Vec<mpsc::Sender<Arrived>>,
+    inboxes: Vec<mpsc::Sender<QueuedPlaceRequest>>,
     /// Whose turn is next.
     next: AtomicUsize,
-    slots: Slots,
+    slots: InFlightLimit,
 }
 
 /// A request that is queued for a placement worker.
 #[derive(Debug)]
-pub(super) struct Arrived {
-    wanted: Wanted,
+pub(super) struct QueuedPlaceRequest {
+    wanted: PlaceBatch,
     deadline: Duration,
     wait: Duration,
-    reply: Reply,
+    reply: PlaceReply,
 }
 
 /// The response channel of a request. The request counts as in flight until this is dropped.
 #[derive(Debug)]
-pub(super) struct Reply {
-    answer: oneshot::Sender<Result<PlaceAnswer, PlaceTrouble>>,
+pub(super) struct PlaceReply {
+    answer: oneshot::Sender<Result<PlaceAnswer, PlaceFailure>>,
     came: Instant,
     request_id: RequestId,
-    _slots: Taken,
+    _slots: InFlightPermit,
 }
 
 /// Limits the items in flight on this replica.
 #[derive(Clone, Debug)]
-struct Slots {
+struct InFlightLimit {
     taken: Arc<AtomicUsize>,
     limit: usize,
 }
 
 /// Counts the items of one request as in flight until it is dropped.
 #[derive(Debug)]
-struct Taken {
+struct InFlightPermit {
     slots: Arc<AtomicUsize>,
     count: usize,
 }
 
-impl Slots {
-    fn take(&self, count: usize) -> Result<Taken, SubmitError> {
+impl InFlightLimit {
+    fn take(&self, count: usize) -> Result<InFlightPermit, SubmitError> {
         if count > self.limit {
             return Err(SubmitError::TooLarge);
         }
         let before = self.taken.fetch_add(count, Ordering::Relaxed);
-        let taken = Taken { slots: Arc::clone(&self.taken), count };
+        let taken = InFlightPermit { slots: Arc::clone(&self.taken), count };
         if before + count > self.limit { Err(SubmitError::Full) } else { Ok(taken) }
     }
 }
 
-impl Drop for Taken {
+impl Drop for InFlightPermit {
     fn drop(&mut self) {
         self.slots.fetch_sub(self.count, Ordering::Relaxed);
     }
@@ -113,9 +113,9 @@ impl Drop for Taken {
 
 impl Placers {
     /// `limit` bounds the items under way. The inboxes are for the desks.
-    pub fn new(desks: usize, limit: usize) -> (Self, Vec<mpsc::Receiver<Arrived>>) {
+    pub fn new(desks: usize, limit: usize) -> (Self, Vec<mpsc::Receiver<QueuedPlaceRequest>>) {
         let (inboxes, outboxes) = (0..desks).map(|_| mpsc::channel(limit)).unzip();
-        let slots = Slots { taken: Arc::default(), limit };
+        let slots = InFlightLimit { taken: Arc::default(), limit };
         (Self { inboxes, next: AtomicUsize::new(0), slots }, outboxes)
     }
 
@@ -123,15 +123,15 @@ impl Placers {
         let slots = self.slots.take(request.items.len().max(1))?;
         let (answer, answered) = oneshot::channel();
         let (came, request_id) = (clock::now(), request.request_id);
-        let reply = Reply { answer, came, request_id, _slots: slots };
+        let reply = PlaceReply { answer, came, request_id, _slots: slots };
         let wait = match request.mode {
             PlaceMode::Hold { .. } => {
                 request.wait.unwrap_or_default().min(request.deadline.saturating_sub(TO_EXPLAIN))
             }
             PlaceMode::Decide => Duration::ZERO,
         };
-        let arrived = Arrived {
-            wanted: Wanted {
+        let arrived = QueuedPlaceRequest {
+            wanted: PlaceBatch {
                 principal: request.principal,
                 request_id: request.request_id,
                 traceparent: request.traceparent,
@@ -162,16 +162,16 @@ impl Placers {
     }
 }
 
-impl From<PlaceTrouble> for SubmitError {
-    fn from(trouble: PlaceTrouble) -> Self {
+impl From<PlaceFailure> for SubmitError {
+    fn from(trouble: PlaceFailure) -> Self {
         match trouble {
-            PlaceTrouble::Rejected(rejection) => SubmitError::Rejected(rejection),
-            PlaceTrouble::Full => SubmitError::Full,
-            PlaceTrouble::NoLeader => SubmitError::NoLeader,
-            PlaceTrouble::Unknown => SubmitError::Unknown,
-            PlaceTrouble::TooLarge => SubmitError::TooLarge,
-            PlaceTrouble::Stopped => SubmitError::Stopped,
-            PlaceTrouble::LowSpace => SubmitError::LowSpace,
+            PlaceFailure::Rejected(rejection) => SubmitError::Rejected(rejection),
+            PlaceFailure::Full => SubmitError::Full,
+            PlaceFailure::NoLeader => SubmitError::NoLeader,
+            PlaceFailure::Unknown => SubmitError::Unknown,
+            PlaceFailure::TooLarge => SubmitError::TooLarge,
+            PlaceFailure::Stopped => SubmitError::Stopped,
+            PlaceFailure::LowSpace => SubmitError::LowSpace,
         }
     }
 }
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn what_is_under_way_is_bounded_in_items() {
-        let slots = Slots { taken: Arc::default(), limit: 10 };
+        let slots = InFlightLimit { taken: Arc::default(), limit: 10 };
         assert!(matches!(slots.take(11), Err(SubmitError::TooLarge)));
         let first = slots.take(6).unwrap();
         assert!(matches!(slots.take(5), Err(SubmitError::Full)));

@@ -1,17 +1,18 @@
 //! The loop of one placement worker, on its own thread. It passes new requests, command outcomes
 //! and finished explanations to the worker, and carries out the worker's output.
 
-use super::super::EndsTheProcess;
+use super::super::AbortOnPanic;
 use super::super::clock::{self, Ticker, millis};
 use super::super::handle::ReadError;
-use super::super::machine::Published;
+use super::super::machine::PublishedState;
 use super::super::proposer::Proposer;
-use super::super::reader::Reader;
-use super::{Arrived, Reply};
+use super::super::reader::FleetReader;
+use super::{PlaceReply, QueuedPlaceRequest};
 use berth_metrics::scheduler::{PlacementOutcomes, PlacerMetrics, SchedulerMetrics};
 use berth_raft::ProposeError;
 use berth_scheduler_core::planner::placing::{
-    Counts, Desk, ExplainTask, Explained, Limits, Now, Outcome, PlaceAnswer, PlaceTrouble, Proposal,
+    ExplainTask, Explained, Now, PlaceAnswer, PlaceFailure, PlacementWorker, ReserveOutcome,
+    ReserveProposal, WorkerCounts, WorkerLimits,
 };
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -27,38 +28,38 @@ const REST: Duration = Duration::from_secs(5);
 const ARRIVALS: usize = 4096;
 
 pub(in crate::actor) struct Placer {
-    desk: Desk<Reply>,
-    inbox: mpsc::Receiver<Arrived>,
-    published: Published,
-    reader: Reader,
+    desk: PlacementWorker<PlaceReply>,
+    inbox: mpsc::Receiver<QueuedPlaceRequest>,
+    published: PublishedState,
+    reader: FleetReader,
     proposer: Proposer,
     /// How long one try to commit may take, or to hear how far the cell is.
     timeout: Duration,
     metrics: SchedulerMetrics,
     gauges: PlacerMetrics,
     ticker: Ticker,
-    commands: FuturesUnordered<BoxFuture<'static, (u64, Outcome)>>,
-    readings: FuturesUnordered<BoxFuture<'static, Result<(), PlaceTrouble>>>,
+    commands: FuturesUnordered<BoxFuture<'static, (u64, ReserveOutcome)>>,
+    readings: FuturesUnordered<BoxFuture<'static, Result<(), PlaceFailure>>>,
     explanations: FuturesUnordered<JoinHandle<Explained>>,
-    _guard: EndsTheProcess,
+    _guard: AbortOnPanic,
 }
 
 /// What a desk's loop is given.
 pub(in crate::actor) struct Around {
-    pub inbox: mpsc::Receiver<Arrived>,
-    pub published: Published,
-    pub reader: Reader,
+    pub inbox: mpsc::Receiver<QueuedPlaceRequest>,
+    pub published: PublishedState,
+    pub reader: FleetReader,
     pub proposer: Proposer,
     pub timeout: Duration,
     pub metrics: SchedulerMetrics,
 }
 
 /// An event that wakes the loop.
-enum Event {
-    Arrived(Arrived),
-    Settled(u64, Outcome),
+enum PlacerEvent {
+    Arrived(QueuedPlaceRequest),
+    Settled(u64, ReserveOutcome),
     /// This replica is as far as the cell was, or why not.
-    Confirmed(Result<(), PlaceTrouble>),
+    Confirmed(Result<(), PlaceFailure>),
     Explained(Explained),
     /// The fleet changed, or it is time.
     Turn,
@@ -67,10 +68,10 @@ enum Event {
 }
 
 impl Placer {
-    pub fn new(limits: Limits, around: Around) -> Self {
+    pub fn new(limits: WorkerLimits, around: Around) -> Self {
         let Around { inbox, published, reader, proposer, timeout, metrics } = around;
         Self {
-            desk: Desk::new(limits),
+            desk: PlacementWorker::new(limits),
             inbox,
             published,
             reader,
@@ -82,7 +83,7 @@ impl Placer {
             commands: FuturesUnordered::new(),
             readings: FuturesUnordered::new(),
             explanations: FuturesUnordered::new(),
-            _guard: EndsTheProcess,
+            _guard: AbortOnPanic,
         }
     }
 
@@ -92,7 +93,7 @@ impl Placer {
         rest.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let event = self.next(&mut rest).await;
-            let ended = matches!(event, Event::Ended);
+            let ended = matches!(event, PlacerEvent::Ended);
             self.take(event);
             self.take_what_is_ready();
             if ended {
@@ -107,7 +108,7 @@ impl Placer {
         }
     }
 
-    async fn next(&mut self, rest: &mut tokio::time::Interval) -> Event {
+    async fn next(&mut self, rest: &mut tokio::time::Interval) -> PlacerEvent {
         let now = self.now();
         let turn = self.desk.next_turn(now).map(|at| self.ticker.at(at));
         let at_turn = async {
@@ -118,44 +119,44 @@ impl Placer {
         };
         let hopes = self.desk.hopes_for_change();
         tokio::select! {
-            Some((number, outcome)) = self.commands.next() => Event::Settled(number, outcome),
-            Some(outcome) = self.readings.next() => Event::Confirmed(outcome),
+            Some((number, outcome)) = self.commands.next() => PlacerEvent::Settled(number, outcome),
+            Some(outcome) = self.readings.next() => PlacerEvent::Confirmed(outcome),
             Some(explained) = self.explanations.next() => made(explained),
-            arrived = self.inbox.recv() => arrived.map_or(Event::Ended, Event::Arrived),
+            arrived = self.inbox.recv() => arrived.map_or(PlacerEvent::Ended, PlacerEvent::Arrived),
             changed = self.published.fleet.changed(), if hopes => {
-                if changed.is_ok() { Event::Turn } else { Event::Ended }
+                if changed.is_ok() { PlacerEvent::Turn } else { PlacerEvent::Ended }
             }
-            () = at_turn => Event::Turn,
-            _ = rest.tick() => Event::Rest,
+            () = at_turn => PlacerEvent::Turn,
+            _ = rest.tick() => PlacerEvent::Rest,
         }
     }
 
-    fn take(&mut self, event: Event) {
+    fn take(&mut self, event: PlacerEvent) {
         match event {
-            Event::Arrived(arrived) => self.submit(arrived),
-            Event::Settled(number, outcome) => {
+            PlacerEvent::Arrived(arrived) => self.submit(arrived),
+            PlacerEvent::Settled(number, outcome) => {
                 let (fleet, now) = (self.published.fleet.borrow().clone(), self.now());
                 self.desk.settle(number, outcome, &fleet, now);
             }
-            Event::Confirmed(outcome) => self.desk.confirm(&outcome),
-            Event::Explained(explained) => {
+            PlacerEvent::Confirmed(outcome) => self.desk.confirm(&outcome),
+            PlacerEvent::Explained(explained) => {
                 for (filter, hosts) in &explained.explanation.refused {
                     self.metrics.refused(filter.name(), u64::from(*hosts));
                 }
                 self.desk.explained(&explained);
             }
-            Event::Rest => {
+            PlacerEvent::Rest => {
                 self.desk.retain(|reply| !reply.answer.is_closed());
                 self.desk.rest();
             }
-            Event::Turn | Event::Ended => {}
+            PlacerEvent::Turn | PlacerEvent::Ended => {}
         }
     }
 
     /// Everything else that is there already, so that one turn decides for all of it.
     fn take_what_is_ready(&mut self) {
         while let Some(Some((number, outcome))) = self.commands.next().now_or_never() {
-            self.take(Event::Settled(number, outcome));
+            self.take(PlacerEvent::Settled(number, outcome));
         }
         while let Some(Some(explained)) = self.explanations.next().now_or_never() {
             self.take(made(explained));
@@ -166,8 +167,8 @@ impl Placer {
         }
     }
 
-    fn submit(&mut self, arrived: Arrived) {
-        let Arrived { wanted, deadline, wait, reply } = arrived;
+    fn submit(&mut self, arrived: QueuedPlaceRequest) {
+        let QueuedPlaceRequest { wanted, deadline, wait, reply } = arrived;
         let since = millis(reply.came.elapsed());
         let begin = self.ticker.ms().saturating_sub(since);
         let wait_until = if wait.is_zero() { 0 } else { begin.saturating_add(millis(wait)) };
@@ -195,8 +196,8 @@ impl Placer {
         self.gauges.turned(sync, followed.elapsed().as_secs_f64());
     }
 
-    fn propose(&self, proposal: Proposal) {
-        let Proposal { number, bytes, left } = proposal;
+    fn propose(&self, proposal: ReserveProposal) {
+        let ReserveProposal { number, bytes, left } = proposal;
         let left = Duration::from_millis(left.max(1));
         let timeout = self.timeout.min(left);
         let (proposer, reader) = (self.proposer.clone(), self.reader.clone());
@@ -205,16 +206,16 @@ impl Placer {
             let _watching = watching;
             let outcome = match proposer.propose_encoded(bytes, timeout).await {
                 Ok((index, answer)) => match reader.reach(index, left).await {
-                    Ok(()) => Outcome::Answered { index, answer },
+                    Ok(()) => ReserveOutcome::Answered { index, answer },
                     // Whoever looked at the fleet that is shown would take it for undone.
-                    Err(_) => Outcome::Unknown,
+                    Err(_) => ReserveOutcome::Unknown,
                 },
-                Err(ProposeError::Unknown) => Outcome::Unknown,
-                Err(ProposeError::Full) => Outcome::Refused(PlaceTrouble::Full),
-                Err(ProposeError::NoLeader) => Outcome::Refused(PlaceTrouble::NoLeader),
-                Err(ProposeError::TooLarge) => Outcome::Refused(PlaceTrouble::TooLarge),
-                Err(ProposeError::Stopped) => Outcome::Refused(PlaceTrouble::Stopped),
-                Err(ProposeError::LowSpace) => Outcome::Refused(PlaceTrouble::LowSpace),
+                Err(ProposeError::Unknown) => ReserveOutcome::Unknown,
+                Err(ProposeError::Full) => ReserveOutcome::Refused(PlaceFailure::Full),
+                Err(ProposeError::NoLeader) => ReserveOutcome::Refused(PlaceFailure::NoLeader),
+                Err(ProposeError::TooLarge) => ReserveOutcome::Refused(PlaceFailure::TooLarge),
+                Err(ProposeError::Stopped) => ReserveOutcome::Refused(PlaceFailure::Stopped),
+                Err(ProposeError::LowSpace) => ReserveOutcome::Refused(PlaceFailure::LowSpace),
             };
             (number, outcome)
         };
@@ -229,9 +230,9 @@ impl Placer {
             let _watching = watching;
             match reader.newest(timeout).await {
                 Ok(_) => Ok(()),
-                Err(ReadError::Full) => Err(PlaceTrouble::Full),
-                Err(ReadError::NoLeader | ReadError::TimedOut) => Err(PlaceTrouble::NoLeader),
-                Err(ReadError::Stopped) => Err(PlaceTrouble::Stopped),
+                Err(ReadError::Full) => Err(PlaceFailure::Full),
+                Err(ReadError::NoLeader | ReadError::TimedOut) => Err(PlaceFailure::NoLeader),
+                Err(ReadError::Stopped) => Err(PlaceFailure::Stopped),
             }
         };
         self.readings.push(reading.boxed());
@@ -242,13 +243,13 @@ impl Placer {
             let seconds = reply.came.elapsed().as_secs_f64();
             let outcome = match &answer {
                 Ok(_) => "answered",
-                Err(PlaceTrouble::Rejected(_)) => "rejected",
-                Err(PlaceTrouble::Full) => "full",
-                Err(PlaceTrouble::NoLeader) => "no_leader",
-                Err(PlaceTrouble::Unknown) => "unknown",
-                Err(PlaceTrouble::TooLarge) => "too_large",
-                Err(PlaceTrouble::Stopped) => "stopped",
-                Err(PlaceTrouble::LowSpace) => "low_space",
+                Err(PlaceFailure::Rejected(_)) => "rejected",
+                Err(PlaceFailure::Full) => "full",
+                Err(PlaceFailure::NoLeader) => "no_leader",
+                Err(PlaceFailure::Unknown) => "unknown",
+                Err(PlaceFailure::TooLarge) => "too_large",
+                Err(PlaceFailure::Stopped) => "stopped",
+                Err(PlaceFailure::LowSpace) => "low_space",
             };
             self.gauges.answered(outcome, seconds);
             let request = reply.request_id;
@@ -257,7 +258,7 @@ impl Placer {
                     let items = items.len();
                     tracing::debug!(%request, items, revision, seconds, "placement request answered");
                 }
-                Err(PlaceTrouble::Unknown) => {
+                Err(PlaceFailure::Unknown) => {
                     tracing::warn!(%request, seconds, "outcome of a placement request is unknown");
                 }
                 Err(trouble) => {
@@ -267,7 +268,7 @@ impl Placer {
             // Whoever asked may have gone.
             let _ = reply.answer.send(answer);
         }
-        let Counts { decided, held, told, refused, conflicts } = self.desk.take_counts();
+        let WorkerCounts { decided, held, told, refused, conflicts } = self.desk.take_counts();
         self.gauges.decided(decided, PlacementOutcomes { held, told, refused });
         self.metrics.conflicts("placements", conflicts);
         self.gauges.set_queued(self.desk.queued());
@@ -280,13 +281,13 @@ impl Placer {
     }
 }
 
-fn made(explained: Result<Explained, tokio::task::JoinError>) -> Event {
+fn made(explained: Result<Explained, tokio::task::JoinError>) -> PlacerEvent {
     match explained {
-        Ok(explained) => Event::Explained(explained),
+        Ok(explained) => PlacerEvent::Explained(explained),
         // Only at the end of the runtime, or by a panic, which the desk's guard would have seen.
         Err(error) => {
             tracing::error!(%error, "cannot compute a placement explanation");
-            Event::Turn
+            PlacerEvent::Turn
         }
     }
 }

@@ -4,7 +4,7 @@
 use super::cell::*;
 use super::node::FakeNode;
 use crate::actor::machine::SchedulerMachine;
-use crate::actor::reader::Reader;
+use crate::actor::reader::FleetReader;
 use crate::actor::{backups, clock};
 use crate::backup::schedule::BackupOptions;
 use crate::{Consistency, Request, SubmitError};
@@ -181,7 +181,7 @@ async fn a_replica_that_cannot_tell_how_old_its_state_is_writes_no_backup() {
         keep: 2,
         keep_for: Duration::ZERO,
     };
-    let (members, reader) = (raft.members(), Reader::new(raft, published));
+    let (members, reader) = (raft.members(), FleetReader::new(raft, published));
     let id = fleet.cell().unwrap();
     let writing = tokio::spawn(backups::run(options, id, 1, members, reader, metrics.clone()));
     eventually("a look", || (metrics.age_seconds.get() == -1).then_some(())).await;

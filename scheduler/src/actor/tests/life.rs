@@ -6,7 +6,7 @@ use crate::{Consistency, Request, SubmitError};
 use berth_model::command::CommandBody;
 use berth_model::{Bytes, Change, Demand, Filter, IdempotencyKey, MilliCpus, Rejection, VmState};
 use berth_scheduler_core::fleet::testing::*;
-use berth_scheduler_core::placement::{Ask, Load};
+use berth_scheduler_core::placement::{LoadBasis, PlacementQuery};
 
 #[actix_rt::test]
 async fn a_container_is_created_started_stopped_and_removed_through_a_follower() {
@@ -62,7 +62,10 @@ async fn starts_are_spread_over_hosts_and_the_dry_run_says_so_before() {
         let system = berth_model::EndpointId::SYSTEM;
         let image = fleet.image(system, IMAGE).map(|image| &image.datastores);
         let (demand, labels) = (demand(), Default::default());
-        let ask = Ask { load: Load::Now, ..Ask::create(system, &demand, &labels, image) };
+        let ask = PlacementQuery {
+            load: LoadBasis::Now,
+            ..PlacementQuery::create(system, &demand, &labels, image)
+        };
         let planned = scheduler.explain(&fleet, &ask, 4).unwrap();
         run(scheduler, n).await;
         let fleet = linearizable(scheduler).await;

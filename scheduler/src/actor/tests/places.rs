@@ -2,11 +2,13 @@
 
 use super::cell::*;
 use super::node::FakeNode;
-use crate::{PlaceAnswer, PlaceMode, PlaceRequest, PlaceWish, Question, Scheduler, SubmitError};
+use crate::{
+    PlaceAnswer, PlaceItemRequest, PlaceMode, PlaceRequest, Scheduler, SubmitError, WhatIfQuery,
+};
 use berth_model::cluster::ClusterPolicy;
 use berth_model::command::{CommandBody, Principal};
 use berth_model::{
-    Bytes, Demand, EndpointId, Filter, GangId, MilliCpus, Permille, PlacementWish, RequestId,
+    Bytes, Demand, EndpointId, Filter, GangId, MilliCpus, Permille, PlacementSpec, RequestId,
     ReservationId, VmState,
 };
 use berth_scheduler_core::fleet::testing::*;
@@ -26,7 +28,7 @@ fn whole() -> Demand {
 
 fn ask(items: usize, demand: Demand) -> PlaceRequest {
     let mut random = rand::rng();
-    let items = (0..items).map(|_| PlaceWish {
+    let items = (0..items).map(|_| PlaceItemRequest {
         wish: 0,
         endpoint: EndpointId::SYSTEM,
         id: ReservationId::random(&mut random),
@@ -37,7 +39,7 @@ fn ask(items: usize, demand: Demand) -> PlaceRequest {
         request_id: RequestId::random(&mut rand::rng()),
         traceparent: None,
         deadline: PATIENCE,
-        wishes: vec![Arc::new(PlacementWish { demand, labels: Default::default() })],
+        wishes: vec![Arc::new(PlacementSpec { demand, labels: Default::default() })],
         gang: None,
         mode: PlaceMode::Hold { hold_ms: None },
         wait: None,
@@ -286,9 +288,10 @@ async fn what_would_be_is_answered_on_the_newest_fleet() {
     let cell = TestCell::started(1).await;
     let _nodes = nodes(&cell, 3);
     with_hosts(cell.any(), 3).await;
-    let wish = Arc::new(PlacementWish { demand: whole(), labels: Default::default() });
-    let question = Question::Capacity { endpoint: EndpointId::SYSTEM, wish, most: 100 };
-    let whatif::Answer::Capacity(capacity) = cell.any().what_if(question).await.unwrap() else {
+    let wish = Arc::new(PlacementSpec { demand: whole(), labels: Default::default() });
+    let question = WhatIfQuery::Capacity { endpoint: EndpointId::SYSTEM, wish, most: 100 };
+    let whatif::WhatIfResult::Capacity(capacity) = cell.any().what_if(question).await.unwrap()
+    else {
         panic!("an answer to another question");
     };
     assert_eq!(capacity.now, 3);

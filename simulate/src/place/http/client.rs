@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The largest that the API gives.
 const PAGE: u32 = 1000;
 /// Of an answer that is no success, as much is told.
-const TOLD_MAX: usize = 200;
+const ERROR_TEXT_MAX: usize = 200;
 
 pub struct Client {
     http: reqwest::Client,
@@ -22,19 +22,19 @@ pub struct Client {
 
 /// A request, with the parser for its response and the expected number of items.
 #[derive(Clone, Copy)]
-pub struct Asked {
+pub struct BenchRequest {
     pub path: &'static str,
-    pub read: fn(&[u8], u64) -> Result<Answer, String>,
+    pub read: fn(&[u8], u64) -> Result<BenchResponse, String>,
 }
 
-pub const PLACEMENTS: Asked = Asked {
+pub const PLACEMENTS: BenchRequest = BenchRequest {
     path: "/v1/placements",
     read: |bytes, _| serde_json::from_slice(bytes).map_err(|error| error.to_string()),
 };
 
 /// The parsed part of a response.
 #[derive(Deserialize)]
-pub struct Answer {
+pub struct BenchResponse {
     pub placed: u64,
     pub refused: u64,
 }
@@ -96,5 +96,5 @@ impl Client {
 }
 
 fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(&bytes[..bytes.len().min(TOLD_MAX)]).into_owned()
+    String::from_utf8_lossy(&bytes[..bytes.len().min(ERROR_TEXT_MAX)]).into_owned()
 }

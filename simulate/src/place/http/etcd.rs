@@ -3,7 +3,7 @@
 
 use super::super::PlaceError;
 use super::super::cell::free_addresses;
-use super::client::{Answer, Asked, Client};
+use super::client::{BenchRequest, BenchResponse, Client};
 use super::servers::{end, until};
 use crate::clock;
 use base64::Engine as _;
@@ -17,15 +17,15 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 
 /// One write.
-pub const PUT: Asked = Asked { path: "/v3/kv/put", read: |_, count| Ok(all(count)) };
+pub const PUT: BenchRequest = BenchRequest { path: "/v3/kv/put", read: |_, count| Ok(all(count)) };
 /// Many at once.
-pub const TXN: Asked = Asked { path: "/v3/kv/txn", read: read_txn };
+pub const TXN: BenchRequest = BenchRequest { path: "/v3/kv/txn", read: read_txn };
 
-fn all(count: u64) -> Answer {
-    Answer { placed: count, refused: 0 }
+fn all(count: u64) -> BenchResponse {
+    BenchResponse { placed: count, refused: 0 }
 }
 
-fn read_txn(bytes: &[u8], count: u64) -> Result<Answer, String> {
+fn read_txn(bytes: &[u8], count: u64) -> Result<BenchResponse, String> {
     #[derive(Deserialize)]
     struct Txn {
         succeeded: bool,
@@ -71,7 +71,7 @@ impl Etcd {
             let client = clients[id];
             let data = directory.join(format!("etcd-{id}"));
             let log = directory.join(format!("etcd-{id}.log"));
-            let log = std::fs::File::create(&log).map_err(PlaceError::file("make", &log))?;
+            let log = std::fs::File::create(&log).map_err(PlaceError::file_error("make", &log))?;
             let (peer, at) = (format!("http://{peer}"), format!("http://{client}"));
             let child = Command::new(program)
                 .args(["--name", &format!("m{id}"), "--initial-cluster", &named.join(",")])

@@ -5,7 +5,7 @@
 
 use super::super::PlaceError;
 use super::super::placing::Placings;
-use super::client::{Answer, Asked};
+use super::client::{BenchRequest, BenchResponse};
 use crate::clock::{self, milliseconds};
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 /// No request takes so long that is answered at all.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Of an answer that is no success, as much is told.
-const TOLD_MAX: usize = 200;
+const ERROR_TEXT_MAX: usize = 200;
 /// Headers of an answer, and bytes of it, beyond which it is none of those that are asked for.
 const HEADERS_MAX: usize = 32;
 const ANSWER_MAX: usize = 16 << 20;
@@ -25,7 +25,7 @@ const ANSWER_MAX: usize = 16 << 20;
 /// Sends all bodies, `in_flight` at once; the clock runs once all connections stand.
 pub async fn run(
     server: SocketAddr,
-    asked: Asked,
+    asked: BenchRequest,
     bodies: Vec<(Vec<u8>, u64)>,
     in_flight: u32,
 ) -> Result<Placings, PlaceError> {
@@ -68,7 +68,7 @@ impl<R> Flood<R> {
     }
 
     /// What came of a request for `count` writes.
-    pub fn note(&self, sent: Instant, count: u64, answer: Result<Answer, String>) {
+    pub fn note(&self, sent: Instant, count: u64, answer: Result<BenchResponse, String>) {
         match answer {
             Ok(answer) if answer.placed + answer.refused == count => {
                 let mut found = self.found.borrow_mut();
@@ -108,7 +108,7 @@ pub async fn connect(server: SocketAddr) -> Result<TcpStream, String> {
 }
 
 /// All bytes of a request.
-fn request(server: SocketAddr, asked: Asked, body: &[u8]) -> Vec<u8> {
+fn request(server: SocketAddr, asked: BenchRequest, body: &[u8]) -> Vec<u8> {
     let (path, length) = (asked.path, body.len());
     let mut request = format!(
         "POST {path} HTTP/1.1\r\nhost: {server}\r\ncontent-type: application/json\r\n\
@@ -155,7 +155,7 @@ impl Connection {
         };
         let body = &self.answer[body];
         if !(200..300).contains(&status) {
-            let text = String::from_utf8_lossy(&body[..body.len().min(TOLD_MAX)]);
+            let text = String::from_utf8_lossy(&body[..body.len().min(ERROR_TEXT_MAX)]);
             return Err(format!("{status}: {text}"));
         }
         Ok(body)

@@ -5,7 +5,7 @@
 
 use super::super::PlaceError;
 use super::super::placing::Placings;
-use super::client::{Answer, Asked};
+use super::client::{BenchRequest, BenchResponse};
 use super::etcd::Put;
 use super::flood::{Flood, connect, in_time};
 use crate::clock;
@@ -17,9 +17,9 @@ use protobuf::CodedOutputStream;
 use std::net::SocketAddr;
 
 /// One write.
-pub const PUT: Asked = Asked { path: "/etcdserverpb.KV/Put", read };
+pub const PUT: BenchRequest = BenchRequest { path: "/etcdserverpb.KV/Put", read };
 /// Many at once.
-pub const TXN: Asked = Asked { path: "/etcdserverpb.KV/Txn", read };
+pub const TXN: BenchRequest = BenchRequest { path: "/etcdserverpb.KV/Txn", read };
 /// Requests at once on one connection, at most: `h2` gives up a connection when some 100 small
 /// frames wait to be read, and an answer may be two.
 const STREAMS: u32 = 32;
@@ -29,7 +29,7 @@ const PREFIX: usize = 5;
 /// Sends all bodies, `in_flight` at once; the clock runs once all connections stand.
 pub async fn run(
     server: SocketAddr,
-    asked: Asked,
+    asked: BenchRequest,
     bodies: Vec<(Vec<u8>, u64)>,
     in_flight: u32,
 ) -> Result<Placings, PlaceError> {
@@ -125,10 +125,10 @@ fn framed(message: &[u8]) -> Bytes {
 
 /// Both answers have a header in field 1, and it a revision in field 3. A transaction without
 /// conditions is done if it is answered.
-fn read(answer: &[u8], count: u64) -> Result<Answer, String> {
+fn read(answer: &[u8], count: u64) -> Result<BenchResponse, String> {
     let header = answer.get(PREFIX..).and_then(|message| find(message, 1));
     match header.and_then(|(_, header)| find(header, 3)) {
-        Some((1.., _)) => Ok(Answer { placed: count, refused: 0 }),
+        Some((1.., _)) => Ok(BenchResponse { placed: count, refused: 0 }),
         Some(_) | None => Err("a response has no revision".to_owned()),
     }
 }

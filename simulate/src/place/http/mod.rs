@@ -6,26 +6,30 @@
 //!
 //! Does not: use TLS for the API, which listens on loopback.
 
-pub mod beside;
 mod client;
+pub mod comparison;
 mod etcd;
 mod flood;
 mod grpc;
 mod servers;
 
+use super::phases::{BENCH, placings};
 use super::placing::{Placings, Wave};
-use super::story::{BENCH, placings};
 use super::{ONE_BY_ONE, Options, PlaceError};
 use crate::checks::none_of;
-use crate::made_up;
-use crate::sheet::Sheet;
+use crate::report::BenchReport;
+use crate::synthetic;
 use berth_model::view::{DemandRequest, PlacementItem, PlacementRequest, ReservationView};
 use client::{Client, PLACEMENTS};
 use servers::Servers;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-pub async fn tell(options: Options, program: &Path, directory: &Path) -> Result<Sheet, PlaceError> {
+pub async fn run_bench(
+    options: Options,
+    program: &Path,
+    directory: &Path,
+) -> Result<BenchReport, PlaceError> {
     if !options.has_sessions() {
         return Err(PlaceError::HttpHosts(options.hosts));
     }
@@ -35,14 +39,14 @@ pub async fn tell(options: Options, program: &Path, directory: &Path) -> Result<
     outcome
 }
 
-async fn steps(options: Options, servers: &Servers) -> Result<Sheet, PlaceError> {
+async fn steps(options: Options, servers: &Servers) -> Result<BenchReport, PlaceError> {
     let Options { hosts, vms, replicas, batch, .. } = options;
     let about = format!(
         "{hosts} simulated hosts with one session each, {vms} placements, {replicas} `berth \
          scheduler` replicas on this machine, fsync on; HTTP/1.1 to the leader; client CPU is not \
          counted; no hypervisor"
     );
-    let mut sheet = Sheet::new(BENCH, about);
+    let mut sheet = BenchReport::new(BENCH, about);
     let leader = servers.leader().await?;
     let cases = [
         // Half of all in batches, the rest one by one: nothing is released between them.
@@ -73,7 +77,7 @@ async fn steps(options: Options, servers: &Servers) -> Result<Sheet, PlaceError>
 }
 
 async fn checks(
-    sheet: &mut Sheet,
+    sheet: &mut BenchReport,
     options: Options,
     servers: &Servers,
     placed: u64,
@@ -132,7 +136,7 @@ fn bodies(wave: Wave) -> Result<Vec<(Vec<u8>, u64)>, PlaceError> {
 }
 
 fn item(number: u32) -> PlacementItem {
-    let demand = made_up::demand(number);
+    let demand = synthetic::demand(number);
     let demand = DemandRequest {
         cpu_millis: Some(demand.cpu.0),
         memory_bytes: Some(demand.memory.0),

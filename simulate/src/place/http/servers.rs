@@ -3,7 +3,7 @@
 //! Guarantees: everything lies in one directory; a process that does not end at SIGTERM is killed.
 
 use super::super::cell::{free_addresses, is_on_disk, raise_open_files, start_nodes};
-use super::super::node::Tally;
+use super::super::node::NodeTotals;
 use super::super::{ENDPOINT, Options, PlaceError};
 use super::client::Client;
 use crate::clock;
@@ -28,7 +28,7 @@ const END_LIMIT: Duration = Duration::from_secs(20);
 
 pub struct Servers {
     replicas: Vec<Replica>,
-    pub tally: Rc<Tally>,
+    pub tally: Rc<NodeTotals>,
     directory: PathBuf,
 }
 
@@ -62,7 +62,7 @@ impl Servers {
         let mut replicas = Vec::new();
         for (id, api) in &addresses.api {
             let folder = directory.join(format!("scheduler-{id}"));
-            std::fs::create_dir_all(&folder).map_err(PlaceError::file("make", &folder))?;
+            std::fs::create_dir_all(&folder).map_err(PlaceError::file_error("make", &folder))?;
             let identity = Identity::new(authority.cell(), Role::Scheduler, id.to_string());
             let tls = authority.issue_files(&identity, &["127.0.0.1"], &folder, "scheduler")?;
             let text = configuration(options, *id, &addresses, &folder, &tls);
@@ -136,9 +136,9 @@ impl Replica {
         program: &Path,
     ) -> Result<Replica, PlaceError> {
         let file = folder.join("scheduler.toml");
-        std::fs::write(&file, configuration).map_err(PlaceError::file("write", &file))?;
+        std::fs::write(&file, configuration).map_err(PlaceError::file_error("write", &file))?;
         let log = folder.join("log");
-        let stderr = std::fs::File::create(&log).map_err(PlaceError::file("make", &log))?;
+        let stderr = std::fs::File::create(&log).map_err(PlaceError::file_error("make", &log))?;
         let child = Command::new(program)
             .args(["scheduler", "--config"])
             .arg(&file)

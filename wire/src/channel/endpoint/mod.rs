@@ -4,9 +4,9 @@
 //! messages from [`Endpoint::pop`]. It writes as much of [`Endpoint::outgoing`] as the pipe accepts
 //! and reports the amount to [`Endpoint::written`].
 //!
-//! The handshake is in `greeting`. Saving and restoring an endpoint is in `saved`.
+//! The handshake is in `handshake`. Saving and restoring an endpoint is in `saved`.
 
-mod greeting;
+mod handshake;
 mod saved;
 
 use super::error::{ChannelError, Full};
@@ -22,7 +22,7 @@ const OUTBOX: usize = 128 << 10;
 
 /// Whether the endpoint is in sync with its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum SyncState {
     /// The host never connected, or damage was found; on a guest: waits for a Hello.
     Out,
     /// The host said Hello and waits for the reply with this nonce.
@@ -58,7 +58,7 @@ pub struct Endpoint {
     side: Side,
     protocols: RangeInclusive<u16>,
     agreed: Option<u16>,
-    step: Step,
+    step: SyncState,
     /// Host: own; guest: of the host that it talks to.
     incarnation: Option<u64>,
     /// Rises each time a guest hears a host endpoint that it did not know.
@@ -101,7 +101,7 @@ impl Endpoint {
             side,
             protocols,
             agreed: None,
-            step: Step::Out,
+            step: SyncState::Out,
             incarnation: None,
             hosts_met: 0,
             decoder: Decoder::default(),
@@ -129,7 +129,7 @@ impl Endpoint {
 
     /// Whether messages flow now, as far as this end knows.
     pub fn in_step(&self) -> bool {
-        self.step == Step::In
+        self.step == SyncState::In
     }
 
     /// Guest: how many host endpoints it has met. Each new one knows nothing of what was said
@@ -212,22 +212,22 @@ impl Endpoint {
 
     /// Takes in bytes of the pipe, as they came.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<(), ChannelError> {
-        if let Step::Ended(error) = self.step {
+        if let SyncState::Ended(error) = self.step {
             return Err(error);
         }
         self.decoder.push(bytes);
         let mut outcome = Ok(());
         loop {
             let mode = match (self.step, self.side) {
-                (Step::In, _) => Mode::InStep,
-                (Step::Out, Side::Guest) => Mode::SeekHello,
-                (Step::Greeting(nonce), _) => Mode::SeekReply(nonce),
+                (SyncState::In, _) => Mode::InStep,
+                (SyncState::Out, Side::Guest) => Mode::SeekHello,
+                (SyncState::Greeting(nonce), _) => Mode::SeekReply(nonce),
                 // Nothing that comes before the next hello means anything.
-                (Step::Out, Side::Host) => {
+                (SyncState::Out, Side::Host) => {
                     self.decoder.clear();
                     return outcome;
                 }
-                (Step::Ended(error), _) => {
+                (SyncState::Ended(error), _) => {
                     self.decoder.clear();
                     return Err(error);
                 }
@@ -240,10 +240,10 @@ impl Endpoint {
             if let Err(error) = accepted {
                 outcome = Err(error);
                 match error {
-                    ChannelError::OutOfStep => self.fall_out(),
+                    ChannelError::OutOfStep => self.lose_sync(),
                     ChannelError::GuestForgot | ChannelError::Protocol { .. } => {
                         self.forget_outgoing();
-                        self.step = Step::Ended(error);
+                        self.step = SyncState::Ended(error);
                     }
                 }
             }
@@ -254,9 +254,9 @@ impl Endpoint {
         match (frame, self.side) {
             (Frame::Hello(hello), Side::Guest) => self.greet(&hello),
             (Frame::HelloReply(reply), Side::Host) => match self.step {
-                Step::Greeting(_) => self.meet(&reply),
+                SyncState::Greeting(_) => self.on_hello_reply(&reply),
                 // A reply to a hello that a later one overtook.
-                Step::In | Step::Out | Step::Ended(_) => Ok(()),
+                SyncState::In | SyncState::Out | SyncState::Ended(_) => Ok(()),
             },
             (Frame::Data { sequence, taken, last, payload }, _) => {
                 self.release(taken)?;
@@ -314,9 +314,9 @@ impl Endpoint {
         Ok(())
     }
 
-    fn fall_out(&mut self) {
+    fn lose_sync(&mut self) {
         self.forget_outgoing();
-        self.step = Step::Out;
+        self.step = SyncState::Out;
         self.lost_due = self.side == Side::Guest;
     }
 
@@ -329,7 +329,7 @@ impl Endpoint {
         if std::mem::take(&mut self.lost_due) {
             frame::write_lost(&mut self.outbox);
         }
-        if self.step != Step::In {
+        if self.step != SyncState::In {
             return;
         }
         let write_data = if self.agreed >= Some(SUMS_SINCE) {

@@ -13,7 +13,7 @@ const COUNT_MAX: u64 = u64::MAX / 2;
 
 /// The header of a saved endpoint.
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct SavedHeader {
     incarnation: u64,
     agreed: u16,
     hosts_met: u64,
@@ -27,7 +27,7 @@ impl Endpoint {
     /// `None` until the two have met. If the copy goes on, this one must not have taken another message, and its peer
     /// must not have heard more of it.
     pub fn save(&self) -> Option<Vec<u8>> {
-        let head = codec::encode(&Head {
+        let head = codec::encode(&SavedHeader {
             incarnation: self.incarnation?,
             agreed: self.agreed?,
             hosts_met: self.hosts_met,
@@ -45,7 +45,7 @@ impl Endpoint {
     pub fn restore(mut self, saved: &[u8]) -> Option<Endpoint> {
         let (length, rest) = saved.split_first_chunk()?;
         let (head, mut rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        let Head { incarnation, agreed, hosts_met, taken, base, chunks } =
+        let SavedHeader { incarnation, agreed, hosts_met, taken, base, chunks } =
             codec::decode(head, head.len()).ok()?;
         if hosts_met.max(taken).max(base) > COUNT_MAX {
             return None;
@@ -70,8 +70,14 @@ mod tests {
 
     fn restores([hosts_met, taken, base]: [u64; 3]) -> bool {
         let chunks = Vec::new();
-        let head =
-            codec::encode(&Head { incarnation: 1, agreed: 1, hosts_met, taken, base, chunks });
+        let head = codec::encode(&SavedHeader {
+            incarnation: 1,
+            agreed: 1,
+            hosts_met,
+            taken,
+            base,
+            chunks,
+        });
         let length = u32::try_from(head.len()).unwrap().to_le_bytes();
         Endpoint::host(1..=1).restore(&[&length[..], &head].concat()).is_some()
     }

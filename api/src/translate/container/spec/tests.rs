@@ -28,14 +28,14 @@ pub fn image(config: ImageConfig) -> Image {
     }
 }
 
-pub fn merged(wanted: Wanted, config: ImageConfig) -> Result<Merged, Invalid> {
+pub fn merged(wanted: ContainerOptions, config: ImageConfig) -> Result<Merged, Invalid> {
     merge(
         ContainerId::from_bytes([7; 32]),
         wanted,
         &image(config),
         "busybox",
         &EndpointDefaults::default(),
-        Within::default(),
+        PlacementScope::default(),
         String::new(),
     )
 }
@@ -46,10 +46,10 @@ fn words(text: &str) -> Vec<String> {
 
 /// Entrypoint and command of a client over an image with `e` and `c`.
 fn check(entrypoint: Option<&[&str]>, command: &str) -> String {
-    let wanted = Wanted {
+    let wanted = ContainerOptions {
         entrypoint: entrypoint.map(|all| all.iter().map(|w| (*w).to_owned()).collect()),
         command: words(command),
-        ..Wanted::default()
+        ..ContainerOptions::default()
     };
     let config =
         ImageConfig { entrypoint: words("e"), command: words("c"), ..ImageConfig::default() };
@@ -86,18 +86,18 @@ fn everything_else_comes_from_the_image_unless_the_client_says_it() {
         volumes: words("/data"),
         ..ImageConfig::default()
     };
-    let spec = merged(Wanted::default(), config.clone()).unwrap();
+    let spec = merged(ContainerOptions::default(), config.clone()).unwrap();
     assert_eq!((spec.spec.user.as_str(), spec.spec.working_directory.as_str()), ("u", "/w"));
     assert_eq!((spec.spec.stop_signal, spec.spec.stop_timeout_seconds), (3, Some(10)));
     assert_eq!(spec.spec.hostname, "070707070707");
     assert_eq!(spec.warnings.len(), 1, "{:?}", spec.warnings);
-    let own = Wanted {
+    let own = ContainerOptions {
         user: "v".into(),
         working_directory: "/x".into(),
         stop_signal: Some(9),
         stop_timeout: Some(FOR_EVER),
         hostname: "ship".into(),
-        ..Wanted::default()
+        ..ContainerOptions::default()
     };
     let spec = merged(own, config).unwrap().spec;
     assert_eq!((spec.user.as_str(), spec.working_directory.as_str()), ("v", "/x"));
@@ -110,9 +110,16 @@ fn a_delta_disk_is_as_large_as_the_endpoint_says_unless_the_client_says_it() {
     let defaults = EndpointDefaults { disk: Bytes::gib(3), ..EndpointDefaults::default() };
     let (id, image) = (ContainerId::from_bytes([7; 32]), image(ImageConfig::default()));
     for (disk, gib) in [(None, 3), (Some(DiskSize(Bytes::gib(5))), 5)] {
-        let wanted = Wanted { command: words("c"), disk, ..Wanted::default() };
-        let done =
-            merge(id, wanted, &image, "busybox", &defaults, Within::default(), String::new());
+        let wanted = ContainerOptions { command: words("c"), disk, ..ContainerOptions::default() };
+        let done = merge(
+            id,
+            wanted,
+            &image,
+            "busybox",
+            &defaults,
+            PlacementScope::default(),
+            String::new(),
+        );
         assert_eq!(done.unwrap().spec.demand.disk, Bytes::gib(gib));
     }
 }
@@ -127,7 +134,11 @@ fn an_image_s_volumes_are_directories_where_nothing_else_is() {
     };
     let confinement =
         Confinement { tmpfs: vec![TmpfsMount::new("/run/")], ..Confinement::default() };
-    let wanted = Wanted { volumes: vec![volume.into()], confinement, ..Wanted::default() };
+    let wanted = ContainerOptions {
+        volumes: vec![volume.into()],
+        confinement,
+        ..ContainerOptions::default()
+    };
     let merged = merged(wanted, config).unwrap();
     assert_eq!(merged.spec.mounted().len(), 1);
     let own = ["/b".to_owned(), format!("/{volume}"), volume.to_owned()];
@@ -138,22 +149,26 @@ fn an_image_s_volumes_are_directories_where_nothing_else_is() {
 #[test]
 fn what_would_break_in_the_guest_is_refused_here() {
     let command = || ImageConfig { command: words("c"), ..ImageConfig::default() };
-    let refused = |wanted: Wanted| merged(wanted, command()).unwrap_err().to_string();
-    let text = refused(Wanted { working_directory: "x".into(), ..Wanted::default() });
+    let refused = |wanted: ContainerOptions| merged(wanted, command()).unwrap_err().to_string();
+    let text =
+        refused(ContainerOptions { working_directory: "x".into(), ..ContainerOptions::default() });
     assert!(text.contains("needs to be an absolute path"), "{text}");
-    let text = refused(Wanted { command: vec!["a\0b".into()], ..Wanted::default() });
+    let text =
+        refused(ContainerOptions { command: vec!["a\0b".into()], ..ContainerOptions::default() });
     assert!(text.contains("zero byte"), "{text}");
-    let text = refused(Wanted { environment: vec!["=x".into()], ..Wanted::default() });
+    let text =
+        refused(ContainerOptions { environment: vec!["=x".into()], ..ContainerOptions::default() });
     assert!(text.starts_with("invalid environment variable"), "{text}");
-    let text = refused(Wanted { hostname: "a b".into(), ..Wanted::default() });
+    let text = refused(ContainerOptions { hostname: "a b".into(), ..ContainerOptions::default() });
     assert!(text.starts_with("invalid hostname"), "{text}");
 }
 
 #[test]
 fn sizes_that_could_not_run_are_refused_here() {
     let command = || ImageConfig { command: words("c"), ..ImageConfig::default() };
-    let memory = |bytes| Wanted { memory: Some(bytes), ..Wanted::default() };
-    let disk = |bytes| Wanted { disk: Some(DiskSize(bytes)), ..Wanted::default() };
+    let memory = |bytes| ContainerOptions { memory: Some(bytes), ..ContainerOptions::default() };
+    let disk =
+        |bytes| ContainerOptions { disk: Some(DiskSize(bytes)), ..ContainerOptions::default() };
     for small in [memory(Bytes(1)), memory(Bytes::mib(5)), disk(Bytes::kib(1))] {
         assert!(merged(small, command()).is_err());
     }
@@ -165,7 +180,8 @@ fn sizes_that_could_not_run_are_refused_here() {
 #[test]
 fn what_is_not_done_as_asked_is_warned_of() {
     let health = serde_json::from_value(serde_json::json!({"Test": ["FROB"]})).unwrap();
-    let wanted = Wanted { command: words("c"), swap: true, health, ..Wanted::default() };
+    let wanted =
+        ContainerOptions { command: words("c"), swap: true, health, ..ContainerOptions::default() };
     let merged = merged(wanted, ImageConfig::default()).unwrap();
     assert_eq!(merged.spec.health, None);
     let [swap, health] = &merged.warnings[..] else { panic!("{:?}", merged.warnings) };

@@ -1,7 +1,7 @@
 //! Where volumes of a datastore go, and that whatever stays is told.
 
 use super::*;
-use crate::translate::container::spec::{self, Wanted, Within};
+use crate::translate::container::spec::{self, ContainerOptions, PlacementScope};
 use berth_model::change::Change;
 use berth_model::cluster::host::{Accelerator, DatastoreFacts};
 use berth_model::command::{
@@ -137,12 +137,12 @@ impl Cell {
             subpath: String::new(),
             found: None,
         };
-        let wanted = Wanted {
+        let wanted = ContainerOptions {
             command: vec!["true".to_owned()],
             volumes: vec![Mount::Volume(mount).text()],
-            ..Wanted::default()
+            ..ContainerOptions::default()
         };
-        let (id, within) = (ContainerId::from_bytes([n; 32]), Within::default());
+        let (id, within) = (ContainerId::from_bytes([n; 32]), PlacementScope::default());
         let merged =
             spec::merge(id, wanted, &image, "busybox", &Default::default(), within, String::new());
         let new = NewContainer {

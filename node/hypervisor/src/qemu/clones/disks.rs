@@ -2,8 +2,8 @@
 //! may have no path to them. Volumes are hot-plugged as new disks.
 
 use super::super::command_line::{self, Disk};
-use super::super::qmp::{Command, Monitor};
-use super::super::{direct, in_use, volumes};
+use super::super::qmp::{Monitor, QmpCommand};
+use super::super::{direct_io, in_use, volumes};
 use crate::{LaunchError, VolumeDisk};
 use serde_json::json;
 use std::fs::File;
@@ -14,7 +14,7 @@ const VOLUMES: u32 = 20;
 
 /// The files to attach as the base and delta disks.
 #[derive(Clone, Copy, Debug)]
-pub struct Contents<'a> {
+pub struct DiskContents<'a> {
     pub base: &'a Path,
     pub delta: &'a Path,
     /// What the delta stands on.
@@ -27,9 +27,9 @@ pub struct Contents<'a> {
     pub first: u32,
 }
 
-impl Contents<'_> {
+impl DiskContents<'_> {
     /// What the monitor is told to plug them.
-    pub fn plug(&self) -> Result<Vec<Command>, LaunchError> {
+    pub fn plug(&self) -> Result<Vec<QmpCommand>, LaunchError> {
         let [base, delta] = self.nodes;
         let open = |path: &Path, write| {
             let file = File::options().read(true).write(write).open(path);
@@ -37,9 +37,9 @@ impl Contents<'_> {
         };
         let number = |offset: u32| self.first + offset;
         let mut commands = vec![
-            Command::give(number(0), open(self.base, false)?),
-            Command::give(number(1), open(self.delta, true)?),
-            Command::give(number(2), open(self.blank, false)?),
+            QmpCommand::give(number(0), open(self.base, false)?),
+            QmpCommand::give(number(1), open(self.delta, true)?),
+            QmpCommand::give(number(2), open(self.blank, false)?),
         ];
         let mut content = Disk::Delta.content(delta, path(number(1)).as_ref(), self.kept);
         content["backing"] = command_line::blank(path(number(2)).as_ref());
@@ -48,22 +48,22 @@ impl Contents<'_> {
             (Disk::Delta, delta, content),
         ];
         for (disk, node, content) in contents {
-            commands.push(Command::new("blockdev-add", content));
+            commands.push(QmpCommand::new("blockdev-add", content));
             commands.push(exchange(disk, node));
         }
         Ok(commands)
     }
 
     /// What it is told to take them away again.
-    pub fn unplug(&self) -> Vec<Command> {
+    pub fn unplug(&self) -> Vec<QmpCommand> {
         let [base, delta] = self.nodes;
         let mut commands = Vec::new();
         for (disk, node) in [(Disk::Base, base), (Disk::Delta, delta)] {
             commands.push(exchange(disk, disk.empty_node()));
-            commands.push(Command::new("blockdev-del", json!({ "node-name": node })));
+            commands.push(QmpCommand::new("blockdev-del", json!({ "node-name": node })));
         }
         for number in self.first..self.first + 3 {
-            commands.push(Command::new("remove-fd", json!({ "fdset-id": number })));
+            commands.push(QmpCommand::new("remove-fd", json!({ "fdset-id": number })));
         }
         commands
     }
@@ -74,16 +74,16 @@ pub async fn plug(monitor: &Monitor, disks: &[VolumeDisk]) -> Result<(), LaunchE
     // One after the other: QEMU does not say which disk it is that another process holds.
     for (disk, number) in disks.iter().zip(VOLUMES..) {
         let file_path = disk.path();
-        let (file, direct) = direct::open(&file_path, disk.writes).await?;
+        let (file, direct) = direct_io::open(&file_path, disk.writes).await?;
         let content = command_line::volumes::content(disk, path(number).as_ref(), direct);
-        let file = Command::give(number, file).meant_for(&disk.volume.id.serial());
-        let commands = vec![file, Command::new("blockdev-add", content)];
+        let file = QmpCommand::give(number, file).meant_for(&disk.volume.id.serial());
+        let commands = vec![file, QmpCommand::new("blockdev-add", content)];
         let opened = monitor.execute_all(commands).await;
         opened.map_err(|error| in_use(LaunchError::Monitor(error), &file_path))?;
         volumes::grow(monitor, disk).await.map_err(LaunchError::Monitor)?;
     }
     let devices = command_line::volumes::devices(disks);
-    let commands = devices.map(|device| Command::new("device_add", device)).collect();
+    let commands = devices.map(|device| QmpCommand::new("device_add", device)).collect();
     monitor.execute_all(commands).await.map_err(LaunchError::Monitor)
 }
 
@@ -93,7 +93,7 @@ pub fn path(number: u32) -> String {
 }
 
 /// Puts other content behind a disk, whose device stays.
-fn exchange(disk: Disk, node: &str) -> Command {
+fn exchange(disk: Disk, node: &str) -> QmpCommand {
     let path = format!("/machine/peripheral/{}", disk.device_id());
-    Command::new("qom-set", json!({ "path": path, "property": "drive", "value": node }))
+    QmpCommand::new("qom-set", json!({ "path": path, "property": "drive", "value": node }))
 }

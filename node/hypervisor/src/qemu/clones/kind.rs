@@ -1,6 +1,6 @@
 //! Defines which VMs can share a template and which must boot cold. Pure.
 
-use super::super::command_line::Uplink;
+use super::super::command_line::NetworkBackend;
 use crate::LaunchPlan;
 use berth_model::Bytes;
 use berth_model::availability::witness::MachineKind;
@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 
 /// The properties that a guest sees while it boots. VMs of one kind share a template.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Kind {
+pub struct TemplateKind {
     pub vcpus: u64,
     pub memory: Bytes,
     /// As QEMU names it.
     pub cpu_model: String,
-    pub network: Uplink,
+    pub network: NetworkBackend,
 }
 
 /// A page that any clone touches is given to its template first, which keeps it: in the end a template takes as
@@ -23,7 +23,7 @@ const MEMORY_MAX: Bytes = Bytes::gib(1);
 
 /// The reason a VM boots instead of starting as a clone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cold {
+pub enum ColdBootReason {
     /// Its container asks for it.
     Asked,
     /// It is bound to several NUMA nodes, which a guest learns of while it boots.
@@ -38,47 +38,47 @@ pub enum Cold {
     Failed,
 }
 
-impl Cold {
+impl ColdBootReason {
     /// As metrics and logs name it.
     pub const fn name(self) -> &'static str {
         match self {
-            Cold::Asked => "asked",
-            Cold::Numa => "numa",
-            Cold::Large => "large",
-            Cold::Off => "off",
-            Cold::NoTemplate => "no-template",
-            Cold::Failed => "failed",
+            ColdBootReason::Asked => "asked",
+            ColdBootReason::Numa => "numa",
+            ColdBootReason::Large => "large",
+            ColdBootReason::Off => "off",
+            ColdBootReason::NoTemplate => "no-template",
+            ColdBootReason::Failed => "failed",
         }
     }
 }
 
-impl Kind {
+impl TemplateKind {
     /// `None` if such machines boot.
-    pub fn expected(kind: &MachineKind) -> Option<Kind> {
-        (kind.memory <= MEMORY_MAX).then(|| Kind {
+    pub fn expected(kind: &MachineKind) -> Option<TemplateKind> {
+        (kind.memory <= MEMORY_MAX).then(|| TemplateKind {
             vcpus: kind.vcpus,
             memory: kind.memory,
             cpu_model: kind.cpu_model.clone(),
-            network: Uplink::of(&kind.network),
+            network: NetworkBackend::of(&kind.network),
         })
     }
 
     /// Of the machine of a plan, or why it is of none.
-    pub fn of(plan: &LaunchPlan) -> Result<Kind, Cold> {
+    pub fn of(plan: &LaunchPlan) -> Result<TemplateKind, ColdBootReason> {
         if plan.spec.labels.get(BOOT_LABEL).is_some_and(|value| value == COLD_BOOT) {
-            return Err(Cold::Asked);
+            return Err(ColdBootReason::Asked);
         }
         if plan.numa.len() > 1 {
-            return Err(Cold::Numa);
+            return Err(ColdBootReason::Numa);
         }
         if plan.memory > MEMORY_MAX {
-            return Err(Cold::Large);
+            return Err(ColdBootReason::Large);
         }
-        Ok(Kind {
+        Ok(TemplateKind {
             vcpus: plan.vcpus,
             memory: plan.memory,
             cpu_model: plan.cpu_model.clone(),
-            network: Uplink::of(&plan.network),
+            network: NetworkBackend::of(&plan.network),
         })
     }
 }
@@ -88,8 +88,8 @@ mod tests {
     use super::*;
     use berth_model::{ContainerId, ContainerSpec, Epoch};
 
-    fn check(spec: ContainerSpec, numa: &[u16]) -> Result<Kind, Cold> {
-        Kind::of(&LaunchPlan {
+    fn check(spec: ContainerSpec, numa: &[u16]) -> Result<TemplateKind, ColdBootReason> {
+        TemplateKind::of(&LaunchPlan {
             container: ContainerId::from_bytes([1; 32]),
             epoch: Epoch(1),
             vcpus: 1,
@@ -113,12 +113,12 @@ mod tests {
         let plain = crate::testing::scripted("true");
         let mut large = plain.clone();
         large.demand.memory = Bytes::gib(1);
-        assert_eq!(check(large, &[]), Err(Cold::Large));
+        assert_eq!(check(large, &[]), Err(ColdBootReason::Large));
         let kind = check(plain.clone(), &[3]).unwrap();
         assert_eq!((kind.vcpus, kind.memory), (1, Bytes::mib(128)));
-        assert_eq!(check(plain.clone(), &[0, 1]), Err(Cold::Numa));
+        assert_eq!(check(plain.clone(), &[0, 1]), Err(ColdBootReason::Numa));
         let mut strict = plain;
         strict.labels.insert(BOOT_LABEL.to_owned(), COLD_BOOT.to_owned());
-        assert_eq!(check(strict, &[]), Err(Cold::Asked));
+        assert_eq!(check(strict, &[]), Err(ColdBootReason::Asked));
     }
 }

@@ -19,9 +19,9 @@
 //! | `template` | template files |
 //! | `spare` | a waiting VM and its handover to a run |
 //! | `disks` | attaches disk contents to an existing VM |
-//! | `rehearsal` | warms a VM up before it waits |
-//! | `giving_back` | returns freed guest memory to the host |
-//! | `stock` | sizes the warm pool; pure |
+//! | `warm_up` | warms a VM up before it waits |
+//! | `memory_release` | returns freed guest memory to the host |
+//! | `pool_sizing` | sizes the warm pool; pure |
 //! | `keeper` | creates and stops templates and spares in the background |
 //!
 //! Guarantees:
@@ -33,34 +33,33 @@
 //! Clones share their template's kernel address layout. A container that needs its own requests it
 //! with [`berth_model::container::BOOT_LABEL`].
 
-mod bench;
 mod disks;
-pub(super) mod giving_back;
-mod keeper;
 mod kind;
-mod rehearsal;
+pub(super) mod memory_release;
+mod pool_manager;
+mod pool_sizing;
 mod spare;
-mod stock;
+mod spare_directory;
 mod template;
+mod warm_up;
 
-pub use super::command_line::Uplink;
-pub use kind::{Cold, Kind};
-pub use stock::Limits;
+pub use super::command_line::NetworkBackend;
+pub use kind::{ColdBootReason, TemplateKind};
+pub use pool_sizing::PoolLimits;
 
-use super::command_line::{Listeners, Machine};
-use super::confinement::{Binding, Entrance};
+use super::command_line::{ListenerFds, MachineConfig};
+use super::confinement::{NumaBinding, ProcessConfinement};
 use super::jail::Jail;
-use super::process::Process;
+use super::process::QemuProcess;
 use super::qmp::Monitor;
 use super::{QemuOptions, running};
 use crate::{LaunchError, LaunchPlan};
-use bench::Bench;
 use berth_metrics::clones::CloneMetrics;
 use berth_model::availability::witness::MachineKind;
-use keeper::Shelf;
-use rehearsal::Stage;
+use pool_manager::KindPool;
 use serde_json::json;
-use spare::{Purpose, Spare};
+use spare::{RestorePurpose, Spare};
+use spare_directory::SpareDirectory;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
@@ -69,6 +68,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use template::Template;
 use tokio::sync::{Notify, watch};
+use warm_up::WarmUpDisks;
 
 /// What a node is told about its clones.
 #[derive(Clone, Debug)]
@@ -78,20 +78,20 @@ pub struct ClonesOptions {
     /// On the file system of the run directories.
     pub spares: PathBuf,
     /// `None`: every machine boots by itself.
-    pub limits: Option<Limits>,
+    pub limits: Option<PoolLimits>,
     /// A kind that is made ready before anybody asks. The CPU model `auto` stands for that of the last
     /// launch, or else the host's level.
-    pub usual: Option<Kind>,
+    pub usual: Option<TemplateKind>,
     pub metrics: CloneMetrics,
 }
 
 /// Clones of one node.
 #[derive(Debug)]
 pub struct Clones {
-    workshop: Workshop,
-    limits: Option<Limits>,
+    workshop: CloneFactory,
+    limits: Option<PoolLimits>,
     metrics: CloneMetrics,
-    shelves: Mutex<BTreeMap<Kind, Shelf>>,
+    shelves: Mutex<BTreeMap<TemplateKind, KindPool>>,
     /// Something about the shelves changed.
     changed: Notify,
     /// Nothing is to be made.
@@ -101,14 +101,14 @@ pub struct Clones {
 
 /// The resources needed to create templates and spares.
 #[derive(Debug)]
-struct Workshop {
+struct CloneFactory {
     program: PathBuf,
     monitor_timeout: std::time::Duration,
-    machine: Machine,
+    machine: MachineConfig,
     surroundings: String,
     templates: PathBuf,
     spares: PathBuf,
-    stage: Stage,
+    stage: WarmUpDisks,
     jail: Jail,
 }
 
@@ -116,7 +116,7 @@ impl Clones {
     /// Ends what an earlier node left, and begins to make what is usual here.
     pub async fn open(
         qemu: &QemuOptions,
-        machine: Machine,
+        machine: MachineConfig,
         version: &str,
         jail: Jail,
         options: ClonesOptions,
@@ -126,17 +126,17 @@ impl Clones {
         for path in [&stage_directory, &spares] {
             fs::create_dir_all(path).map_err(LaunchError::io("make", path))?;
         }
-        let ended = bench::sweep(&spares);
+        let ended = spare_directory::sweep(&spares);
         if ended > 0 {
             tracing::info!(ended, "stopped the spare VMs of a previous node process");
         }
-        let surroundings = template::surroundings(&machine, version, jail.cables.taps);
+        let surroundings = template::host_fingerprint(&machine, version, jail.cables.taps);
         let mut kinds = template::survey(&templates, &surroundings);
         kinds.extend(usual);
-        let timeout = rehearsal::TIMEOUT.max(qemu.deadlines.boot * 2);
-        let stage = Stage { directory: stage_directory, makers: qemu.makers(), timeout };
+        let timeout = warm_up::TIMEOUT.max(qemu.deadlines.boot * 2);
+        let stage = WarmUpDisks { directory: stage_directory, makers: qemu.makers(), timeout };
         let (program, monitor_timeout) = (qemu.program.clone(), qemu.monitor_timeout());
-        let workshop = Workshop {
+        let workshop = CloneFactory {
             program,
             monitor_timeout,
             machine,
@@ -146,7 +146,7 @@ impl Clones {
             stage,
             jail,
         };
-        let shelves = kinds.into_iter().map(|kind| (kind, Shelf::new())).collect();
+        let shelves = kinds.into_iter().map(|kind| (kind, KindPool::new())).collect();
         let shelves = Mutex::new(shelves);
         let (changed, settled) = (Notify::new(), watch::Sender::new(limits.is_none()));
         let clones = Arc::new(Clones {
@@ -159,7 +159,7 @@ impl Clones {
             keeper: Mutex::default(),
         });
         if limits.is_some() {
-            let keeper = tokio::spawn(keeper::keep(Arc::downgrade(&clones)));
+            let keeper = tokio::spawn(pool_manager::manage_pools(Arc::downgrade(&clones)));
             *clones.keeper.lock().unwrap_or_else(PoisonError::into_inner) = Some(keeper);
         }
         Ok(clones)
@@ -170,9 +170,9 @@ impl Clones {
     pub async fn start(
         &self,
         plan: &LaunchPlan,
-        binding: Option<&Binding>,
-        entrance: &Entrance,
-    ) -> Result<Result<(Process, Monitor), Cold>, LaunchError> {
+        binding: Option<&NumaBinding>,
+        entrance: &ProcessConfinement,
+    ) -> Result<Result<(QemuProcess, Monitor), ColdBootReason>, LaunchError> {
         let cloned = match self.spare_for(plan, binding).await {
             Ok((spare, how)) => match spare.become_machine(plan, entrance).await {
                 Ok(machine) => Ok((machine, how)),
@@ -199,11 +199,13 @@ impl Clones {
 
     /// Makes the template and spares of a kind, unless that would take the place of one that is in use.
     pub fn expect_kind(&self, kind: &MachineKind) {
-        let Some(kind) = Kind::expected(kind).filter(|_| self.limits.is_some()) else { return };
-        let mut shelves = self.shelves();
-        if !shelves.contains_key(&kind) && shelves.len() < keeper::KINDS_MAX {
+        let Some(kind) = TemplateKind::expected(kind).filter(|_| self.limits.is_some()) else {
+            return;
+        };
+        let mut shelves = self.lock_pools();
+        if !shelves.contains_key(&kind) && shelves.len() < pool_manager::KINDS_MAX {
             tracing::info!(?kind, "preparing a template for the VMs of an unresponsive host");
-            shelves.insert(kind, Shelf::new());
+            shelves.insert(kind, KindPool::new());
             drop(shelves);
             self.settled.send_replace(false);
             self.changed.notify_one();
@@ -224,7 +226,7 @@ impl Clones {
             keeper.abort();
             let _ = keeper.await;
         }
-        let shelves = std::mem::take(&mut *self.shelves());
+        let shelves = std::mem::take(&mut *self.lock_pools());
         for spare in shelves.into_values().flat_map(|shelf| shelf.spares) {
             spare.end().await;
         }
@@ -233,27 +235,27 @@ impl Clones {
     async fn spare_for(
         &self,
         plan: &LaunchPlan,
-        binding: Option<&Binding>,
-    ) -> Result<(Spare, &'static str), Cold> {
-        let kind = Kind::of(plan)?;
+        binding: Option<&NumaBinding>,
+    ) -> Result<(Spare, &'static str), ColdBootReason> {
+        let kind = TemplateKind::of(plan)?;
         if self.limits.is_none() {
-            return Err(Cold::Off);
+            return Err(ColdBootReason::Off);
         }
         let (template, spare) = self.take(&kind, binding.is_none());
         if let Some(spare) = spare {
             return Ok((spare, "spare"));
         }
-        let template = template.ok_or(Cold::NoTemplate)?;
-        match self.workshop.spare(&kind, &template, binding, Purpose::Start).await {
+        let template = template.ok_or(ColdBootReason::NoTemplate)?;
+        match self.workshop.spare(&kind, &template, binding, RestorePurpose::Start).await {
             Ok(spare) => Ok((spare, "restored")),
             Err(error) => Err(self.failed(plan, &error)),
         }
     }
 
     /// Takes note of the demand; a bound machine has to be made where it is to run.
-    fn take(&self, kind: &Kind, spare: bool) -> (Option<Template>, Option<Spare>) {
-        let mut shelves = self.shelves();
-        let shelf = shelves.entry(kind.clone()).or_insert_with(Shelf::new);
+    fn take(&self, kind: &TemplateKind, spare: bool) -> (Option<Template>, Option<Spare>) {
+        let mut shelves = self.lock_pools();
+        let shelf = shelves.entry(kind.clone()).or_insert_with(KindPool::new);
         let taken = shelf.take(spare);
         drop(shelves);
         self.settled.send_replace(false);
@@ -261,35 +263,36 @@ impl Clones {
         taken
     }
 
-    fn failed(&self, plan: &LaunchPlan, error: &LaunchError) -> Cold {
+    fn failed(&self, plan: &LaunchPlan, error: &LaunchError) -> ColdBootReason {
         let (container, epoch) = (plan.container, plan.epoch);
         tracing::warn!(%container, %epoch, %error, "cannot start a clone; booting the VM cold");
-        Cold::Failed
+        ColdBootReason::Failed
     }
 
-    fn shelves(&self) -> MutexGuard<'_, BTreeMap<Kind, Shelf>> {
+    fn lock_pools(&self) -> MutexGuard<'_, BTreeMap<TemplateKind, KindPool>> {
         self.shelves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Workshop {
-    fn bench(&self) -> Result<Bench, LaunchError> {
-        Bench::make(&self.spares).map_err(LaunchError::io("create a spare VM in", &self.spares))
+impl CloneFactory {
+    fn spare_directory(&self) -> Result<SpareDirectory, LaunchError> {
+        SpareDirectory::make(&self.spares)
+            .map_err(LaunchError::io("create a spare VM in", &self.spares))
     }
 
     /// Starts a hypervisor on a bench, with `files` open.
     async fn spawn(
         &self,
         bench: &Path,
-        entrance: Entrance,
+        entrance: ProcessConfinement,
         files: Vec<OwnedFd>,
-        words: impl FnOnce(Listeners) -> Vec<OsString>,
-    ) -> Result<(Process, Monitor), LaunchError> {
+        words: impl FnOnce(ListenerFds) -> Vec<OsString>,
+    ) -> Result<(QemuProcess, Monitor), LaunchError> {
         super::start(&self.program, bench, self.monitor_timeout, entrance, files, words).await
     }
 
     fn died(&self, bench: &Path) -> LaunchError {
-        LaunchError::NotStarted { last_words: running::last_words(bench) }
+        LaunchError::NotStarted { last_words: running::output_tail(bench) }
     }
 }
 

@@ -9,18 +9,18 @@
 //!
 //! The location of the pid file always determines the owner. A VM found in `spares` is killed, and
 //! one found in a run directory is adopted (see `Qemu::adopt`). Dropping a spare kills it (see
-//! [`Bench`]).
+//! [`SpareDirectory`]).
 
-use super::super::command_line::{self, CONTENTS, Memory, Uplink};
-use super::super::confinement::{Binding, Entrance};
-use super::super::process::{self, PID_FILE, Process};
-use super::super::qmp::{Command, Monitor};
-use super::super::{cable, delta, in_use, migration, sockets};
-use super::bench::Bench;
-use super::disks::Contents;
-use super::kind::Kind;
+use super::super::command_line::{self, CONTENTS, MemoryBacking, NetworkBackend};
+use super::super::confinement::{NumaBinding, ProcessConfinement};
+use super::super::process::{self, PID_FILE, QemuProcess};
+use super::super::qmp::{Monitor, QmpCommand};
+use super::super::{delta, in_use, migration, nic_socket, sockets};
+use super::disks::DiskContents;
+use super::kind::TemplateKind;
+use super::spare_directory::SpareDirectory;
 use super::template::Template;
-use super::{Workshop, disks, giving_back};
+use super::{CloneFactory, disks, memory_release};
 use crate::{CONSOLE_FILE, LaunchError, LaunchPlan};
 use serde_json::json;
 use std::fs;
@@ -34,7 +34,7 @@ use tokio::io::AsyncWriteExt as _;
 const LOG: u32 = 10;
 const RESTORE_LIMIT: Duration = Duration::from_secs(30);
 /// For so long one that is to stand ready makes way for others: a host that never rests gets its spares, too.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LOW_PRIORITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Files that go with a machine; the pid file goes last.
 const FILES: [&str; 6] = [
@@ -42,13 +42,13 @@ const FILES: [&str; 6] = [
     sockets::MONITOR,
     sockets::DEBUG_MONITOR,
     CONSOLE_FILE,
-    process::WORDS_FILE,
+    process::OUTPUT_FILE,
     PID_FILE,
 ];
 
 /// The reason a VM is restored from its template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum RestorePurpose {
     /// Somebody waits for it.
     Start,
     /// It shows that its template is of use. Until one has, every machine of its kind boots.
@@ -59,34 +59,35 @@ pub enum Purpose {
 
 #[derive(Debug)]
 pub struct Spare {
-    process: Process,
+    process: QemuProcess,
     monitor: Monitor,
-    bench: Bench,
+    bench: SpareDirectory,
 }
 
-impl Workshop {
+impl CloneFactory {
     /// Restores a machine and leaves it halted; one that nobody waits for has rehearsed by then.
     pub async fn spare(
         &self,
-        kind: &Kind,
+        kind: &TemplateKind,
         template: &Template,
-        binding: Option<&Binding>,
-        purpose: Purpose,
+        binding: Option<&NumaBinding>,
+        purpose: RestorePurpose,
     ) -> Result<Spare, LaunchError> {
         // The first machine of a template only shows under which number they open it.
         let spare = match self.begin(kind, template, binding).await? {
             Some(begun) => begun,
             None => self.begin(kind, template, binding).await?.ok_or_else(|| {
                 let last_words = "QEMU opens the template under a different file descriptor each \
-                    time".to_owned();
+                    time"
+                    .to_owned();
                 LaunchError::NotStarted { last_words }
             })?,
         };
         let state = &template.state;
         let restored = match purpose {
-            Purpose::Start => self.restore(&spare, state).await,
-            Purpose::Proof => self.make_ready(&spare, state, kind).await,
-            Purpose::Stock => self.make_ready_beside_others(&spare, state, kind).await,
+            RestorePurpose::Start => self.restore(&spare, state).await,
+            RestorePurpose::Proof => self.make_ready(&spare, state, kind).await,
+            RestorePurpose::Stock => self.make_ready_beside_others(&spare, state, kind).await,
         };
         match restored {
             Ok(()) => Ok(spare),
@@ -101,48 +102,48 @@ impl Workshop {
     /// holes in the wrong file.
     async fn begin(
         &self,
-        kind: &Kind,
+        kind: &TemplateKind,
         template: &Template,
-        binding: Option<&Binding>,
+        binding: Option<&NumaBinding>,
     ) -> Result<Option<Spare>, LaunchError> {
         let opened = template.memory().and_then(|memory| Ok((memory.metadata()?, memory)));
         let (identity, memory) =
             opened.map_err(LaunchError::io("open a template for", &self.spares))?;
         let inherited = memory.as_raw_fd();
         let path = PathBuf::from(format!("/proc/self/fd/{inherited}"));
-        let bench = self.bench()?;
+        let bench = self.spare_directory()?;
         let node = binding.and_then(|binding| binding.numbers().first().copied());
         let (wire, mut files) = self.jail.cables.wire(kind.network, &bench.path)?;
         files.push(memory.into());
         let pretended_holes =
             self.machine.clones_give_back.then(|| template.memory_number.load(Relaxed));
-        let entrance = Entrance {
-            processors: binding.map(Binding::processors),
+        let entrance = ProcessConfinement {
+            processors: binding.map(NumaBinding::processors),
             // What the guest writes is copied by small pages anyway; for the hypervisor's own small tables
             // huge ones are 2 to 3 MiB of waste.
             small_pages: true,
             pretended_holes,
-            ..Entrance::default()
+            ..ProcessConfinement::default()
         };
         let entrance = self.jail.entrance(self.machine.user_network, kind.network, entrance);
         let started = self.spawn(&bench.path, entrance, files, |listeners| {
-            let memory = Memory::Read(&path, node);
+            let memory = MemoryBacking::Read(&path, node);
             let (machine, name) = (&self.machine, &bench.name);
             let mut words =
-                command_line::words_of_kind(machine, kind, name, memory, &wire, listeners);
+                command_line::template_arguments(machine, kind, name, memory, &wire, listeners);
             self.jail.enter(&mut words);
             words
         });
         let (process, monitor) = started.await?;
         let spare = Spare { process, monitor, bench };
         let Some(expected) = pretended_holes else { return Ok(Some(spare)) };
-        let numbers = giving_back::numbers_of(&identity, spare.process.pid());
+        let numbers = memory_release::descriptors_of(&identity, spare.process.pid());
         let numbers = numbers.map_err(LaunchError::io("inspect", &spare.bench.path))?;
         let opened = numbers.into_iter().find(|number| *number != inherited);
         if opened == Some(expected) {
             return Ok(Some(spare));
         }
-        template.memory_number.store(opened.unwrap_or(giving_back::UNKNOWN), Relaxed);
+        template.memory_number.store(opened.unwrap_or(memory_release::UNKNOWN), Relaxed);
         spare.end().await;
         Ok(None)
     }
@@ -152,11 +153,11 @@ impl Workshop {
         &self,
         spare: &Spare,
         state: &[u8],
-        kind: &Kind,
+        kind: &TemplateKind,
     ) -> Result<(), LaunchError> {
         spare.process.yield_processors();
         let mut making = std::pin::pin!(self.make_ready(spare, state, kind));
-        let is_made = match tokio::time::timeout(PATIENCE, making.as_mut()).await {
+        let is_made = match tokio::time::timeout(LOW_PRIORITY_TIMEOUT, making.as_mut()).await {
             Ok(made) => made.map(|()| true)?,
             Err(_) => false,
         };
@@ -169,7 +170,7 @@ impl Workshop {
         &self,
         spare: &Spare,
         state: &[u8],
-        kind: &Kind,
+        kind: &TemplateKind,
     ) -> Result<(), LaunchError> {
         spare.process.give_way();
         self.restore(spare, state).await?;
@@ -182,9 +183,9 @@ impl Workshop {
         process::name(directory, &spare.bench.name).map_err(LaunchError::io("name", directory))?;
         let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
         let commands = vec![
-            Command::new("migrate-set-capabilities", super::capabilities()),
+            QmpCommand::new("migrate-set-capabilities", super::capabilities()),
             lend,
-            Command::new("migrate-incoming", migration::socket_uri()),
+            QmpCommand::new("migrate-incoming", migration::socket_uri()),
         ];
         spare.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
         let write = async {
@@ -201,8 +202,8 @@ impl Workshop {
 }
 
 /// The commands that hand a machine its disks and its log. Blocks.
-fn open_files(plan: &LaunchPlan) -> Result<Vec<Command>, LaunchError> {
-    let contents = Contents {
+fn open_files(plan: &LaunchPlan) -> Result<Vec<QmpCommand>, LaunchError> {
+    let contents = DiskContents {
         base: &plan.base,
         delta: &plan.delta,
         blank: &delta::blank(&plan.datastore, plan.delta_size),
@@ -213,7 +214,7 @@ fn open_files(plan: &LaunchPlan) -> Result<Vec<Command>, LaunchError> {
     };
     let mut commands = contents.plug()?;
     let log = fs::File::options().append(true).create(true).open(&plan.log);
-    commands.push(Command::give(LOG, log.map_err(LaunchError::io("open", &plan.log))?));
+    commands.push(QmpCommand::give(LOG, log.map_err(LaunchError::io("open", &plan.log))?));
     Ok(commands)
 }
 
@@ -222,8 +223,8 @@ impl Spare {
     pub async fn become_machine(
         self,
         plan: &LaunchPlan,
-        entrance: &Entrance,
-    ) -> Result<(Process, Monitor), LaunchError> {
+        entrance: &ProcessConfinement,
+    ) -> Result<(QemuProcess, Monitor), LaunchError> {
         match self.hand_over(plan, entrance).await {
             Ok(()) => Ok((self.process, self.monitor)),
             Err(error) => {
@@ -233,14 +234,18 @@ impl Spare {
         }
     }
 
-    async fn hand_over(&self, plan: &LaunchPlan, entrance: &Entrance) -> Result<(), LaunchError> {
+    async fn hand_over(
+        &self,
+        plan: &LaunchPlan,
+        entrance: &ProcessConfinement,
+    ) -> Result<(), LaunchError> {
         let Spare { process, monitor, bench } = self;
         let own = plan.clone();
         let mut commands = delta::off_thread(&plan.delta, move || open_files(&own)).await?;
         let log = json!({ "out": disks::path(LOG), "append": true });
         let log = json!({ "id": "log", "backend": { "type": "file", "data": log } });
-        commands.push(Command::new("chardev-add", log));
-        commands.push(Command::new("device_add", command_line::log_device()));
+        commands.push(QmpCommand::new("chardev-add", log));
+        commands.push(QmpCommand::new("device_add", command_line::log_device()));
         // Its guest is halted until both are done.
         let (admitted, plugged) =
             tokio::join!(entrance.admit(process.pid()), monitor.execute_all(commands));
@@ -248,7 +253,8 @@ impl Spare {
         admitted.map_err(LaunchError::io("confine", &bench.path))?;
         plugged.map_err(|error| in_use(LaunchError::Monitor(error), &plan.delta))?;
         disks::plug(monitor, &plan.volumes).await?;
-        let cable = (Uplink::of(&plan.network) == Uplink::Switch).then_some(cable::FILE);
+        let cable = (NetworkBackend::of(&plan.network) == NetworkBackend::Switch)
+            .then_some(nic_socket::FILE);
         for file in cable.into_iter().chain(FILES) {
             let target = plan.run_directory.join(file);
             fs::rename(bench.path.join(file), &target).map_err(LaunchError::io("move", &target))?;

@@ -15,13 +15,13 @@
 //! - A template is never modified.
 //! - Removing a template does not affect clones that have mapped it.
 
-use super::super::command_line::{self, Machine, Memory};
-use super::super::confinement::Entrance;
+use super::super::command_line::{self, MachineConfig, MemoryBacking};
+use super::super::confinement::ProcessConfinement;
 use super::super::migration;
-use super::super::process::{self, Process};
-use super::super::qmp::{Command, Monitor};
-use super::kind::Kind;
-use super::{Workshop, giving_back};
+use super::super::process::{self, QemuProcess};
+use super::super::qmp::{Monitor, QmpCommand};
+use super::kind::TemplateKind;
+use super::{CloneFactory, memory_release};
 use crate::{LaunchError, MonitorError};
 use berth_model::cluster::host::Accelerator;
 use std::fs;
@@ -46,7 +46,7 @@ pub struct Template {
     memory: Arc<fs::File>,
     /// The rest of the machine.
     pub state: Arc<[u8]>,
-    /// Under which the latest of its clones opened `memory`, see [`giving_back`].
+    /// Under which the latest of its clones opened `memory`, see [`memory_release`].
     pub memory_number: Arc<AtomicI32>,
 }
 
@@ -59,12 +59,12 @@ impl Template {
         let memory = memory.map_err(LaunchError::io("read", &path))?.into();
         let path = directory.join(STATE_FILE);
         let state = tokio::fs::read(&path).await.map_err(LaunchError::io("read", &path))?.into();
-        Ok(Template { memory, state, memory_number: Arc::new(giving_back::UNKNOWN.into()) })
+        Ok(Template { memory, state, memory_number: Arc::new(memory_release::UNKNOWN.into()) })
     }
 
     /// For one clone.
     pub fn memory(&self) -> std::io::Result<fs::File> {
-        Ok(process::out_of_the_way(&*self.memory)?.into())
+        Ok(process::move_to_high_fd(&*self.memory)?.into())
     }
 }
 
@@ -112,7 +112,7 @@ fn sealed(path: &Path) -> std::io::Result<fs::File> {
 
 /// All that makes a template of another host, boot or build useless here. `taps`: its network
 /// device is another one to the guest, too, for it offers more.
-pub fn surroundings(machine: &Machine, version: &str, taps: bool) -> String {
+pub fn host_fingerprint(machine: &MachineConfig, version: &str, taps: bool) -> String {
     let stamp = |path: &Path| {
         use std::os::unix::fs::MetadataExt as _;
         fs::metadata(path).map_or_else(
@@ -133,8 +133,8 @@ pub fn surroundings(machine: &Machine, version: &str, taps: bool) -> String {
 }
 
 /// Name of the directory of a kind's template.
-fn key(surroundings: &str, kind: &Kind) -> String {
-    let Kind { vcpus, memory, cpu_model, network } = kind;
+fn key(surroundings: &str, kind: &TemplateKind) -> String {
+    let TemplateKind { vcpus, memory, cpu_model, network } = kind;
     let about = format!("{surroundings} {vcpus} {} {cpu_model} {network:?}", memory.0);
     // FNV-1a, which stays the same from build to build.
     let hash = about.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -163,12 +163,12 @@ fn prune(templates: &Path) {
 }
 
 /// Kinds of which there are templates, of whatever boot and build; those of others are removed.
-pub fn survey(templates: &Path, surroundings: &str) -> Vec<Kind> {
+pub fn survey(templates: &Path, surroundings: &str) -> Vec<TemplateKind> {
     let mut kinds = Vec::new();
     for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
         let path = entry.path();
         let Ok(bytes) = fs::read(path.join(KIND_FILE)) else { continue };
-        let Ok(kind) = serde_json::from_slice::<Kind>(&bytes) else { continue };
+        let Ok(kind) = serde_json::from_slice::<TemplateKind>(&bytes) else { continue };
         if entry.file_name().to_str() != Some(&key(surroundings, &kind))
             && let Err(error) = fs::remove_dir_all(&path)
         {
@@ -179,9 +179,9 @@ pub fn survey(templates: &Path, surroundings: &str) -> Vec<Kind> {
     kinds
 }
 
-impl Workshop {
+impl CloneFactory {
     /// The template of a kind, made if there is none.
-    pub async fn template(&self, kind: &Kind) -> Result<Template, LaunchError> {
+    pub async fn template(&self, kind: &TemplateKind) -> Result<Template, LaunchError> {
         let directory = self.templates.join(key(&self.surroundings, kind));
         if directory.join(KIND_FILE).is_file() {
             return Template::open(&directory).await;
@@ -221,18 +221,21 @@ impl Workshop {
             .map_err(LaunchError::io("lock", &path))
     }
 
-    async fn make_template(&self, kind: &Kind, making: &Path) -> Result<(), LaunchError> {
+    async fn make_template(&self, kind: &TemplateKind, making: &Path) -> Result<(), LaunchError> {
         let memory = making.join(MEMORY_FILE);
-        let bench = self.bench()?;
+        let bench = self.spare_directory()?;
         // It makes way for nobody: until it is there, every machine of its kind boots.
-        let entrance =
-            self.jail.entrance(self.machine.user_network, kind.network, Entrance::default());
+        let entrance = self.jail.entrance(
+            self.machine.user_network,
+            kind.network,
+            ProcessConfinement::default(),
+        );
         let (wire, files) = self.jail.cables.wire(kind.network, &bench.path)?;
         let started = self.spawn(&bench.path, entrance, files, |listeners| {
-            let memory = Memory::Written(&memory);
+            let memory = MemoryBacking::Written(&memory);
             let (machine, name) = (&self.machine, &bench.name);
             let mut words =
-                command_line::words_of_kind(machine, kind, name, memory, &wire, listeners);
+                command_line::template_arguments(machine, kind, name, memory, &wire, listeners);
             self.jail.enter(&mut words);
             words
         });
@@ -247,9 +250,9 @@ impl Workshop {
 
     async fn save(
         &self,
-        process: &Process,
+        process: &QemuProcess,
         monitor: &Monitor,
-        kind: &Kind,
+        kind: &TemplateKind,
         bench: &Path,
         making: &Path,
     ) -> Result<(), LaunchError> {
@@ -259,9 +262,9 @@ impl Workshop {
         }
         let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
         let commands = vec![
-            Command::new("migrate-set-capabilities", super::capabilities()),
+            QmpCommand::new("migrate-set-capabilities", super::capabilities()),
             lend,
-            Command::new("migrate", migration::socket_uri()),
+            QmpCommand::new("migrate", migration::socket_uri()),
         ];
         monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
         let (path, mut state) = (making.join(STATE_FILE), Vec::new());
@@ -275,13 +278,13 @@ impl Workshop {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Uplink;
+    use super::super::NetworkBackend;
     use super::*;
     use berth_model::Bytes;
 
-    fn kind() -> Kind {
+    fn kind() -> TemplateKind {
         let cpu_model = "Nehalem".to_owned();
-        Kind { vcpus: 1, memory: Bytes::mib(128), cpu_model, network: Uplink::User }
+        TemplateKind { vcpus: 1, memory: Bytes::mib(128), cpu_model, network: NetworkBackend::User }
     }
 
     #[test]
@@ -306,10 +309,10 @@ mod tests {
         assert!(same.starts_with("128m-1c-"), "{same}");
         let others = [
             key("b", &kind()),
-            key("a", &Kind { vcpus: 2, ..kind() }),
-            key("a", &Kind { network: Uplink::None, ..kind() }),
-            key("a", &Kind { network: Uplink::Switch, ..kind() }),
-            key("a", &Kind { cpu_model: "max".to_owned(), ..kind() }),
+            key("a", &TemplateKind { vcpus: 2, ..kind() }),
+            key("a", &TemplateKind { network: NetworkBackend::None, ..kind() }),
+            key("a", &TemplateKind { network: NetworkBackend::Switch, ..kind() }),
+            key("a", &TemplateKind { cpu_model: "max".to_owned(), ..kind() }),
         ];
         assert!(!others.contains(&same));
     }

@@ -1,6 +1,6 @@
 //! A container VM's own two disks, base and delta: their contents and their devices. Pure.
 
-use super::{Words, path_text};
+use super::{QemuArguments, path_text};
 use crate::LaunchPlan;
 use crate::qemu::delta;
 use berth_model::guest::{BASE_SERIAL, DELTA_SERIAL};
@@ -93,7 +93,7 @@ pub fn blank(file: &Path) -> Value {
     })
 }
 
-impl Words {
+impl QemuArguments {
     pub(super) fn disks(&mut self, plan: &LaunchPlan) {
         for (disk, node) in CONTENTS {
             self.json("-blockdev", plan.content(disk, node));

@@ -28,14 +28,14 @@ pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> St
 /// quarter of the guest's memory, is not accounted to any VM. When the cache overflows, it is
 /// flushed and all code is translated again.
 #[derive(Clone, Copy, Debug)]
-pub enum Translated {
+pub enum TcgOptions {
     /// The code of a boot is not needed again, and an ordinary container's fits.
     Boot = 32,
     /// A rehearsal leaves 30 MiB, which are what it was for; a container's own code comes on top.
     Clone = 64,
 }
 
-pub fn accelerator(accelerator: Accelerator, translated: Translated) -> String {
+pub fn accelerator(accelerator: Accelerator, translated: TcgOptions) -> String {
     match accelerator {
         Accelerator::Kvm => "kvm".to_owned(),
         Accelerator::Tcg | Accelerator::Simulated => format!("tcg,tb-size={}", translated as u32),

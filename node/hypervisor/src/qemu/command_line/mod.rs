@@ -19,14 +19,14 @@ mod execution;
 mod network;
 pub mod volumes;
 
-use super::clones::Kind;
+use super::clones::TemplateKind;
 use crate::{CONSOLE_FILE, LaunchPlan};
 use berth_model::cluster::host::Accelerator;
-use berth_model::guest::{AGENT_PORT, LOG_PORT, NOBODYS_MAC};
+use berth_model::guest::{AGENT_PORT, LOG_PORT, UNASSIGNED_MAC};
 use berth_model::{Bytes, VolumeId};
 pub use disks::{CONTENTS, Disk, blank};
-use execution::{Translated, accelerator, kernel_command_line};
-pub use network::{Uplink, Wire};
+use execution::{TcgOptions, accelerator, kernel_command_line};
+pub use network::{NetworkBackend, VmNetdev};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -46,7 +46,7 @@ const UNPACKS_KERNEL: Bytes = Bytes::mib(128);
 
 /// The settings shared by every container VM of a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Machine {
+pub struct MachineConfig {
     /// Such as `pc-q35-7.2`.
     pub machine_type: String,
     pub accelerator: Accelerator,
@@ -76,7 +76,7 @@ pub enum UserNetwork {
 
 /// File descriptors of the listening sockets that QEMU inherits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listeners {
+pub struct ListenerFds {
     pub agent: i32,
     pub monitor: i32,
     /// For people with a question, while the node holds the other one.
@@ -85,7 +85,7 @@ pub struct Listeners {
 
 /// The source of a VM's initial state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beginning {
+pub enum BootSource {
     Boot,
     /// From a machine of another host, which has a balloon or none. It stays halted when it has all of that.
     Arrival {
@@ -94,30 +94,30 @@ pub enum Beginning {
 }
 
 /// The words behind the program's name. `direct` are volumes that are written past the host's page cache.
-pub fn words(
-    machine: &Machine,
+pub fn arguments(
+    machine: &MachineConfig,
     plan: &LaunchPlan,
     direct: &BTreeSet<VolumeId>,
-    wire: &Wire,
-    listeners: Listeners,
+    wire: &VmNetdev,
+    listeners: ListenerFds,
 ) -> Vec<OsString> {
-    words_from(Beginning::Boot, machine, plan, direct, wire, listeners)
+    arguments_from(BootSource::Boot, machine, plan, direct, wire, listeners)
 }
 
-/// As [`words`], of a machine that need not boot.
-pub fn words_from(
-    beginning: Beginning,
-    machine: &Machine,
+/// As [`arguments`], of a machine that need not boot.
+pub fn arguments_from(
+    beginning: BootSource,
+    machine: &MachineConfig,
     plan: &LaunchPlan,
     direct: &BTreeSet<VolumeId>,
-    wire: &Wire,
-    listeners: Listeners,
+    wire: &VmNetdev,
+    listeners: ListenerFds,
 ) -> Vec<OsString> {
-    let mut words = Words::default();
-    words.machine(machine, &plan.name(), &plan.cpu_model, &plan.numa, Translated::Boot);
+    let mut words = QemuArguments::default();
+    words.machine(machine, &plan.name(), &plan.cpu_model, &plan.numa, TcgOptions::Boot);
     match beginning {
-        Beginning::Boot => words.kernel(machine, plan.memory),
-        Beginning::Arrival { .. } => {
+        BootSource::Boot => words.kernel(machine, plan.memory),
+        BootSource::Arrival { .. } => {
             words.pair("-incoming", "defer");
             words.flag("-S");
         }
@@ -127,7 +127,7 @@ pub fn words_from(
     words.root_ports();
     words.agent_port(listeners);
     words.log_port(&plan.log);
-    if beginning != (Beginning::Arrival { balloon: false }) {
+    if beginning != (BootSource::Arrival { balloon: false }) {
         words.balloon();
     }
     words.disks(plan);
@@ -137,9 +137,9 @@ pub fn words_from(
 }
 
 /// The same machine with nothing but the agent in it, to see whether a guest comes up.
-pub fn probe_words(machine: &Machine, listeners: Listeners) -> Vec<OsString> {
-    let mut words = Words::default();
-    words.machine(machine, "berth-probe", "host", &[], Translated::Boot);
+pub fn probe_arguments(machine: &MachineConfig, listeners: ListenerFds) -> Vec<OsString> {
+    let mut words = QemuArguments::default();
+    words.machine(machine, "berth-probe", "host", &[], TcgOptions::Boot);
     words.kernel(machine, UNPACKS_KERNEL);
     words.processors_and_memory(1, UNPACKS_KERNEL, &[]);
     words.console_and_monitors(listeners);
@@ -149,38 +149,38 @@ pub fn probe_words(machine: &Machine, listeners: Listeners) -> Vec<OsString> {
 
 /// The memory backing of a template or spare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Memory<'a> {
+pub enum MemoryBacking<'a> {
     /// In this file, for others to start from.
     Written(&'a Path),
     /// As this file has it; what is written stays in the machine. Bound to a NUMA node, if to any.
     Read(&'a Path, Option<u16>),
 }
 
-/// The machine of [`words`] before it is anybody's: nothing is in its disks, and it has no log port. With
+/// The machine of [`arguments`] before it is anybody's: nothing is in its disks, and it has no log port. With
 /// memory to be written it boots; with memory to be read it waits for the rest of its state.
-pub fn words_of_kind(
-    machine: &Machine,
-    kind: &Kind,
+pub fn template_arguments(
+    machine: &MachineConfig,
+    kind: &TemplateKind,
     name: &str,
-    memory: Memory<'_>,
-    wire: &Wire,
-    listeners: Listeners,
+    memory: MemoryBacking<'_>,
+    wire: &VmNetdev,
+    listeners: ListenerFds,
 ) -> Vec<OsString> {
-    let mut words = Words::default();
+    let mut words = QemuArguments::default();
     let translated = match memory {
-        Memory::Written(_) => Translated::Boot,
-        Memory::Read(..) => Translated::Clone,
+        MemoryBacking::Written(_) => TcgOptions::Boot,
+        MemoryBacking::Read(..) => TcgOptions::Clone,
     };
     words.machine(machine, name, &kind.cpu_model, &[], translated);
     words.processors(kind.vcpus, 1);
     let mib = kind.memory.as_mib();
     words.pair("-m", format!("size={mib}M"));
     let (path, share, node) = match memory {
-        Memory::Written(path) => {
+        MemoryBacking::Written(path) => {
             words.kernel(machine, kind.memory);
             (path, true, None)
         }
-        Memory::Read(path, node) => {
+        MemoryBacking::Read(path, node) => {
             words.pair("-incoming", "defer");
             (path, false, node)
         }
@@ -207,7 +207,7 @@ pub fn words_of_kind(
         );
         words.json("-device", disk.device(disk.empty_node()));
     }
-    words.network(machine, wire, NOBODYS_MAC);
+    words.network(machine, wire, UNASSIGNED_MAC);
     words.0
 }
 
@@ -229,9 +229,9 @@ pub fn processors_of_nodes(vcpus: u64, nodes: usize) -> Vec<Range<u64>> {
 
 /// A builder for QEMU's argument list.
 #[derive(Default)]
-struct Words(Vec<OsString>);
+struct QemuArguments(Vec<OsString>);
 
-impl Words {
+impl QemuArguments {
     fn flag(&mut self, flag: &str) {
         self.0.push(flag.into());
     }
@@ -247,11 +247,11 @@ impl Words {
 
     fn machine(
         &mut self,
-        machine: &Machine,
+        machine: &MachineConfig,
         name: &str,
         cpu_model: &str,
         numa: &[u16],
-        translated: Translated,
+        translated: TcgOptions,
     ) {
         self.pair("-name", format!("guest={name},process=berth-vm"));
         self.flag("-nodefaults");
@@ -267,7 +267,7 @@ impl Words {
     }
 
     /// Only a kernel that unpacks itself randomises its addresses.
-    fn kernel(&mut self, machine: &Machine, memory: Bytes) {
+    fn kernel(&mut self, machine: &MachineConfig, memory: Bytes) {
         let is_small = memory < UNPACKS_KERNEL;
         self.pair("-kernel", if is_small { &machine.unpacked_kernel } else { &machine.kernel });
         self.pair("-initrd", &machine.initramfs);
@@ -314,7 +314,7 @@ impl Words {
         self.json("-object", backend);
     }
 
-    fn console_and_monitors(&mut self, listeners: Listeners) {
+    fn console_and_monitors(&mut self, listeners: ListenerFds) {
         self.pair("-chardev", format!("file,id=console,path={CONSOLE_FILE},append=on"));
         self.pair("-serial", "chardev:console");
         for (id, fd) in [("monitor", listeners.monitor), ("debug-monitor", listeners.debug_monitor)]
@@ -336,7 +336,7 @@ impl Words {
         }
     }
 
-    fn agent_port(&mut self, listeners: Listeners) {
+    fn agent_port(&mut self, listeners: ListenerFds) {
         self.json(
             "-device",
             json!({

@@ -1,15 +1,15 @@
 //! A VM's network device and its backend. Pure.
 
-use super::{Machine, UserNetwork, Words, mac_text};
+use super::{MachineConfig, QemuArguments, UserNetwork, mac_text};
 use berth_model::container::NetworkMode;
-use berth_model::guest::NOBODYS_MAC;
+use berth_model::guest::UNASSIGNED_MAC;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// The kind of network backend of a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Uplink {
+pub enum NetworkBackend {
     /// It has no network device.
     None,
     /// The hypervisor's user-mode network.
@@ -18,19 +18,19 @@ pub enum Uplink {
     Switch,
 }
 
-impl Uplink {
-    pub fn of(network: &NetworkMode) -> Uplink {
+impl NetworkBackend {
+    pub fn of(network: &NetworkMode) -> NetworkBackend {
         match network {
-            NetworkMode::None => Uplink::None,
-            NetworkMode::Egress => Uplink::User,
-            NetworkMode::Attached(_) => Uplink::Switch,
+            NetworkMode::None => NetworkBackend::None,
+            NetworkMode::Egress => NetworkBackend::User,
+            NetworkMode::Attached(_) => NetworkBackend::Switch,
         }
     }
 }
 
-/// An [`Uplink`] instantiated for one VM.
+/// An [`NetworkBackend`] instantiated for one VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wire {
+pub enum VmNetdev {
     None,
     User,
     /// Names of the sockets that it binds and sends to.
@@ -44,12 +44,12 @@ pub enum Wire {
     },
 }
 
-impl Words {
+impl QemuArguments {
     /// The device is the same for all, behind the port that is kept for it.
-    pub(super) fn network(&mut self, machine: &Machine, wire: &Wire, mac: [u8; 6]) {
+    pub(super) fn network(&mut self, machine: &MachineConfig, wire: &VmNetdev, mac: [u8; 6]) {
         let (netdev, mac) = match wire {
-            Wire::None => return,
-            Wire::User => {
+            VmNetdev::None => return,
+            VmNetdev::User => {
                 let restrict = match machine.user_network {
                     UserNetwork::Open => false,
                     UserNetwork::Restricted => true,
@@ -58,20 +58,20 @@ impl Words {
                     json!({ "type": "user", "id": "nic", "restrict": restrict, "ipv6": false });
                 (user, mac)
             }
-            Wire::Switch { machine, switch } => {
+            VmNetdev::Switch { machine, switch } => {
                 let socket = |path: &String| json!({ "type": "unix", "path": path });
                 let cable = json!({
                     "type": "dgram", "id": "nic", "local": socket(machine), "remote": socket(switch),
                 });
                 // Its guest gives it one for each network that it is on.
-                (cable, NOBODYS_MAC)
+                (cable, UNASSIGNED_MAC)
             }
             // The hypervisor copies frames itself: `vhost` would want another right.
-            Wire::Tap { file } => {
+            VmNetdev::Tap { file } => {
                 let tap = json!({
                     "type": "tap", "id": "nic", "fd": file.to_string(), "vhost": false,
                 });
-                (tap, NOBODYS_MAC)
+                (tap, UNASSIGNED_MAC)
             }
         };
         self.json("-netdev", netdev);

@@ -6,8 +6,8 @@ use berth_model::container::NetworkMode;
 use berth_model::guest::{BASE_SERIAL, DELTA_SERIAL};
 use berth_model::{ContainerId, Epoch};
 
-fn machine(accelerator: Accelerator) -> Machine {
-    Machine {
+fn machine(accelerator: Accelerator) -> MachineConfig {
+    MachineConfig {
         machine_type: "pc-q35-7.2".to_owned(),
         accelerator,
         kernel: "/assets/vmlinuz".into(),
@@ -39,21 +39,21 @@ fn plan() -> LaunchPlan {
     }
 }
 
-fn cable() -> Wire {
-    Wire::Switch { machine: "nics/1.vm".to_owned(), switch: "/nics/1.switch".to_owned() }
+fn cable() -> VmNetdev {
+    VmNetdev::Switch { machine: "nics/1.vm".to_owned(), switch: "/nics/1.switch".to_owned() }
 }
 
-const LISTENERS: Listeners = Listeners { agent: 5, monitor: 6, debug_monitor: 7 };
+const LISTENERS: ListenerFds = ListenerFds { agent: 5, monitor: 6, debug_monitor: 7 };
 
-fn check(machine: &Machine, plan: &LaunchPlan) -> Vec<String> {
+fn check(machine: &MachineConfig, plan: &LaunchPlan) -> Vec<String> {
     let written = plan.volumes.iter().filter(|disk| disk.writes);
     let direct: BTreeSet<VolumeId> = written.map(|disk| disk.volume.id).collect();
-    let wire = match Uplink::of(&plan.network) {
-        Uplink::None => Wire::None,
-        Uplink::User => Wire::User,
-        Uplink::Switch => cable(),
+    let wire = match NetworkBackend::of(&plan.network) {
+        NetworkBackend::None => VmNetdev::None,
+        NetworkBackend::User => VmNetdev::User,
+        NetworkBackend::Switch => cable(),
     };
-    let words = words(machine, plan, &direct, &wire, LISTENERS);
+    let words = arguments(machine, plan, &direct, &wire, LISTENERS);
     words.into_iter().map(|word| word.into_string().unwrap()).collect()
 }
 
@@ -186,13 +186,21 @@ fn machines_have_a_balloon_unless_they_are_clones_that_cannot_give_back() {
         words.iter().filter(|word| word.to_string_lossy().contains("virtio-balloon")).count()
     };
     let machine = machine(Accelerator::Tcg);
-    assert_eq!(balloons(words(&machine, &plan(), &BTreeSet::new(), &Wire::User, LISTENERS)), 1);
-    let kind = Kind::of(&plan()).unwrap();
-    for memory in [Memory::Written(Path::new("/t")), Memory::Read(Path::new("/t"), None)] {
-        let words = words_of_kind(&machine, &kind, "x", memory, &Wire::User, LISTENERS);
+    assert_eq!(
+        balloons(arguments(&machine, &plan(), &BTreeSet::new(), &VmNetdev::User, LISTENERS)),
+        1
+    );
+    let kind = TemplateKind::of(&plan()).unwrap();
+    for memory in
+        [MemoryBacking::Written(Path::new("/t")), MemoryBacking::Read(Path::new("/t"), None)]
+    {
+        let words = template_arguments(&machine, &kind, "x", memory, &VmNetdev::User, LISTENERS);
         assert_eq!(balloons(words), 1);
-        let blind = Machine { clones_give_back: false, ..machine.clone() };
-        assert_eq!(balloons(words_of_kind(&blind, &kind, "x", memory, &Wire::User, LISTENERS)), 0);
+        let blind = MachineConfig { clones_give_back: false, ..machine.clone() };
+        assert_eq!(
+            balloons(template_arguments(&blind, &kind, "x", memory, &VmNetdev::User, LISTENERS)),
+            0
+        );
     }
 }
 
@@ -233,7 +241,7 @@ fn the_device_of_a_cable_is_that_of_the_user_mode_network_and_nobodys() {
         serde_json::from_str::<Value>(device).unwrap()
     };
     let (user, mut switch) = (device(&user), device(&switch));
-    assert_eq!(switch["mac"], mac_text(NOBODYS_MAC));
+    assert_eq!(switch["mac"], mac_text(UNASSIGNED_MAC));
     switch["mac"] = user["mac"].clone();
     assert_eq!(switch, user);
 }
@@ -242,7 +250,8 @@ fn the_device_of_a_cable_is_that_of_the_user_mode_network_and_nobodys() {
 fn a_tap_is_inherited_and_everything_else_stays() {
     let attached = LaunchPlan { network: NetworkMode::Attached(Box::default()), ..plan() };
     let machine = machine(Accelerator::Tcg);
-    let words = words(&machine, &attached, &BTreeSet::new(), &Wire::Tap { file: 9 }, LISTENERS);
+    let words =
+        arguments(&machine, &attached, &BTreeSet::new(), &VmNetdev::Tap { file: 9 }, LISTENERS);
     let words: Vec<String> = words.into_iter().map(|word| word.into_string().unwrap()).collect();
     let netdev: Value = serde_json::from_str(values(&words, "-netdev")[0]).unwrap();
     assert_eq!(netdev, json!({ "type": "tap", "id": "nic", "fd": "9", "vhost": false }));
@@ -252,7 +261,8 @@ fn a_tap_is_inherited_and_everything_else_stays() {
 
 #[test]
 fn a_restricted_network_is_one_for_qemu_too() {
-    let machine = Machine { user_network: UserNetwork::Restricted, ..machine(Accelerator::Tcg) };
+    let machine =
+        MachineConfig { user_network: UserNetwork::Restricted, ..machine(Accelerator::Tcg) };
     let words = check(&machine, &plan());
     assert!(values(&words, "-netdev")[0].contains("\"restrict\":true"));
 }
@@ -268,7 +278,7 @@ fn only_a_translated_guest_is_told_the_hosts_counter() {
 
 #[test]
 fn a_probe_has_an_agent_and_no_disk() {
-    let words: Vec<String> = probe_words(&machine(Accelerator::Kvm), LISTENERS)
+    let words: Vec<String> = probe_arguments(&machine(Accelerator::Kvm), LISTENERS)
         .into_iter()
         .map(|word| word.into_string().unwrap())
         .collect();
@@ -281,7 +291,8 @@ fn a_probe_has_an_agent_and_no_disk() {
 fn a_machine_too_small_to_unpack_its_kernel_gets_it_unpacked() {
     let kernel = |mib| {
         let plan = LaunchPlan { memory: Bytes::mib(mib), ..plan() };
-        let all = words(&machine(Accelerator::Kvm), &plan, &BTreeSet::new(), &cable(), LISTENERS);
+        let all =
+            arguments(&machine(Accelerator::Kvm), &plan, &BTreeSet::new(), &cable(), LISTENERS);
         all.into_iter().skip_while(|word| word != "-kernel").nth(1).unwrap()
     };
     assert_eq!([kernel(64), kernel(128)], ["/assets/vmlinux", "/assets/vmlinuz"]);

@@ -4,7 +4,7 @@
 //! QEMU knows each disk by its volume's serial number, so a node that adopts a VM can address its
 //! disks.
 
-use super::{Listeners, Words, path_text};
+use super::{ListenerFds, QemuArguments, path_text};
 use crate::VolumeDisk;
 use berth_model::VolumeId;
 use serde_json::{Value, json};
@@ -54,7 +54,7 @@ pub fn devices(disks: &[VolumeDisk]) -> impl Iterator<Item = Value> {
 }
 
 /// What `qemu-storage-daemon` is told to open a disk.
-pub fn storage_daemon(disk: &VolumeDisk, direct: bool, listeners: Listeners) -> Vec<OsString> {
+pub fn storage_daemon(disk: &VolumeDisk, direct: bool, listeners: ListenerFds) -> Vec<OsString> {
     // It takes our connection before it has a monitor. Else two of its threads race for that, and one time in
     // two hundred on a busy host it greets twice or never answers.
     let monitor = format!("socket,id=monitor,fd={},server=on,wait=on", listeners.monitor);
@@ -63,7 +63,7 @@ pub fn storage_daemon(disk: &VolumeDisk, direct: bool, listeners: Listeners) -> 
     words.map(OsString::from).into()
 }
 
-impl Words {
+impl QemuArguments {
     pub(super) fn volumes(&mut self, disks: &[VolumeDisk], direct: &BTreeSet<VolumeId>) {
         for disk in disks {
             let direct = direct.contains(&disk.volume.id);

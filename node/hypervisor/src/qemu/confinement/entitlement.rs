@@ -20,7 +20,7 @@ const WEIGHT: u16 = 100;
 /// One container VM's claim on the host's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Claim {
+pub struct MemoryClaim {
     /// Its hypervisor process with the whole guest in it.
     pub size: Bytes,
     /// Must be there whatever the others do; at most `size`.
@@ -31,9 +31,9 @@ pub struct Claim {
     pub memory_weight: u16,
 }
 
-impl Claim {
-    pub fn new(size: Bytes, reservation: Bytes, shares: Shares) -> Claim {
-        Claim {
+impl MemoryClaim {
+    pub fn new(size: Bytes, reservation: Bytes, shares: Shares) -> MemoryClaim {
+        MemoryClaim {
             size,
             reservation: reservation.min(size),
             cpu_weight: shares.cpu.unwrap_or(WEIGHT),
@@ -48,7 +48,7 @@ impl Claim {
 }
 
 /// Of `memory`, in the order of `claims`.
-pub fn entitlements(memory: Bytes, claims: &[Claim]) -> Vec<Bytes> {
+pub fn entitlements(memory: Bytes, claims: &[MemoryClaim]) -> Vec<Bytes> {
     let total = |level: u128| claims.iter().map(|claim| claim.at(level)).sum::<u128>();
     // At this level the lightest is full, and so is every other.
     let largest = claims.iter().map(|claim| claim.size.0).max().unwrap_or(0);
@@ -71,13 +71,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn claim(size: u64, memory_weight: u16, reservation: u64) -> Claim {
+    fn claim(size: u64, memory_weight: u16, reservation: u64) -> MemoryClaim {
         let (size, reservation) = (Bytes::mib(size), Bytes::mib(reservation));
-        Claim { size, reservation, cpu_weight: 100, memory_weight }
+        MemoryClaim { size, reservation, cpu_weight: 100, memory_weight }
     }
 
     /// In MiB.
-    fn check(memory: u64, claims: &[Claim]) -> Vec<u64> {
+    fn check(memory: u64, claims: &[MemoryClaim]) -> Vec<u64> {
         let shares = entitlements(Bytes::mib(memory), claims);
         // The level has finite steps, which cost less than a MiB.
         shares.into_iter().map(|bytes| (bytes.0 + (1 << 19)) >> 20).collect()
@@ -111,7 +111,7 @@ mod tests {
             memory in 0_u64..10_000,
             claims in proptest::collection::vec((1_u64..4000, 1_u16..=10_000, 0_u64..4000), 0..12),
         ) {
-            let claims: Vec<Claim> =
+            let claims: Vec<MemoryClaim> =
                 claims.iter().map(|(size, weight, least)| claim(*size, *weight, *least)).collect();
             let shares = entitlements(Bytes::mib(memory), &claims);
             let mut least = Bytes::ZERO;

@@ -3,7 +3,7 @@
 //! Two layouts are supported: one unified tree (cgroup v2), and one tree per controller (cgroup
 //! v1). If both are mounted, v1 is used when it has the cpu and memory controllers.
 
-use super::entitlement::Claim;
+use super::entitlement::MemoryClaim;
 use berth_model::Bytes;
 use berth_node_base::mounts;
 use std::path::{Path, PathBuf};
@@ -28,14 +28,14 @@ pub enum Hierarchy {
 
 /// The hard resource limits of a hypervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct CgroupLimits {
     pub memory: Bytes,
     pub processors: u64,
     pub threads: u64,
 }
 
 /// A control file of a group and the value to write to it.
-pub type Value = (PathBuf, String);
+pub type CgroupSetting = (PathBuf, String);
 
 impl Hierarchy {
     /// From `/proc/self/mountinfo`.
@@ -85,7 +85,7 @@ impl Hierarchy {
     }
 
     /// What bounds the group of one container VM. A kernel need not know all of it.
-    pub fn bounds(&self, group: &Path, bounds: &Bounds) -> Vec<Value> {
+    pub fn bounds(&self, group: &Path, bounds: &CgroupLimits) -> Vec<CgroupSetting> {
         let group = group.strip_prefix("/").unwrap_or(group);
         let quota = bounds.processors.saturating_mul(CPU_PERIOD);
         let (memory, threads) = (bounds.memory.0.to_string(), bounds.threads.to_string());
@@ -112,7 +112,7 @@ impl Hierarchy {
     }
 
     /// What stands in the group of one container VM that is entitled to `memory`.
-    pub fn member(&self, group: &Path, claim: &Claim, entitled: Bytes) -> Vec<Value> {
+    pub fn member(&self, group: &Path, claim: &MemoryClaim, entitled: Bytes) -> Vec<CgroupSetting> {
         let weight = u64::from(claim.cpu_weight).clamp(1, WEIGHT_MAX);
         let reservation = claim.reservation.min(claim.size);
         self.values(group, weight, reservation, entitled.max(reservation))
@@ -120,7 +120,12 @@ impl Hierarchy {
 
     /// What stands in the group around them: together they weigh and are entitled to as much as
     /// each by itself, as if their groups stood beside those of the rest of the machine.
-    pub fn around(&self, group: &Path, claims: &[Claim], entitled: &[Bytes]) -> Vec<Value> {
+    pub fn around(
+        &self,
+        group: &Path,
+        claims: &[MemoryClaim],
+        entitled: &[Bytes],
+    ) -> Vec<CgroupSetting> {
         let weight = claims.iter().map(|claim| u64::from(claim.cpu_weight)).sum::<u64>();
         let reserved = claims.iter().map(|claim| claim.reservation.min(claim.size)).sum();
         let mut values = self.values(
@@ -136,7 +141,13 @@ impl Hierarchy {
         values
     }
 
-    fn values(&self, group: &Path, weight: u64, reserved: Bytes, entitled: Bytes) -> Vec<Value> {
+    fn values(
+        &self,
+        group: &Path,
+        weight: u64,
+        reserved: Bytes,
+        entitled: Bytes,
+    ) -> Vec<CgroupSetting> {
         let group = group.strip_prefix("/").unwrap_or(group);
         match self {
             Hierarchy::Unified(root) => {
@@ -182,9 +193,9 @@ mod tests {
     const UNIFIED: &str = "\
         25 20 0:22 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,memory_recursiveprot\n";
 
-    fn claim() -> Claim {
+    fn claim() -> MemoryClaim {
         let (size, reservation) = (Bytes::mib(256), Bytes::mib(64));
-        Claim { size, reservation, cpu_weight: 250, memory_weight: 100 }
+        MemoryClaim { size, reservation, cpu_weight: 250, memory_weight: 100 }
     }
 
     fn values(hierarchy: &Hierarchy, entitled: Bytes) -> Vec<(String, String)> {
@@ -241,7 +252,7 @@ mod tests {
 
     #[test]
     fn each_version_says_the_bounds_in_its_own_words() {
-        let bounds = Bounds { memory: Bytes::mib(1), processors: 3, threads: 70 };
+        let bounds = CgroupLimits { memory: Bytes::mib(1), processors: 3, threads: 70 };
         let check = |hierarchy: Hierarchy| {
             let values = hierarchy.bounds(Path::new("/vm"), &bounds);
             let shown = values.iter().map(|(file, text)| format!("{} {text}", file.display()));

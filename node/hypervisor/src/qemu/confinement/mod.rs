@@ -19,20 +19,20 @@
 //! The resources created for a process are first recorded in its run directory, so any later node
 //! process can release them.
 
-mod binding;
+mod cgroups;
 mod entitlement;
-mod groups;
 mod hierarchy;
+mod numa_binding;
 
-pub use binding::Binding;
-pub use groups::{Groups, GroupsError, GroupsOptions};
+pub use cgroups::{Cgroups, CgroupsError, CgroupsOptions};
+pub use numa_binding::NumaBinding;
 
 use crate::{LaunchError, LaunchPlan};
 use berth_metrics::IntGauge;
 use berth_model::{Bytes, Shares};
-use entitlement::Claim;
-use groups::Group;
-use hierarchy::Bounds;
+use cgroups::Cgroup;
+use entitlement::MemoryClaim;
+use hierarchy::CgroupLimits;
 use rustix::thread::{CapabilitySet, CpuSet, UnshareFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -57,7 +57,7 @@ const IN_MEMORY: i64 = 0x0102_1994;
 #[derive(Clone, Debug)]
 pub struct Confiner {
     /// Or why there are none.
-    groups: Result<Arc<Groups>, String>,
+    groups: Result<Arc<Cgroups>, String>,
     gauges: Option<Gauges>,
 }
 
@@ -71,7 +71,7 @@ pub struct Gauges {
 /// The confinement settings saved in a process's run directory.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Record {
+struct ConfinementRecord {
     format: u16,
     numa: Vec<u16>,
     group: Option<GroupRecord>,
@@ -81,19 +81,19 @@ struct Record {
 #[serde(deny_unknown_fields)]
 struct GroupRecord {
     directories: Vec<PathBuf>,
-    claim: Claim,
+    claim: MemoryClaim,
 }
 
 /// The resources to release when a process has exited.
 #[derive(Debug, Default)]
-pub struct Hold {
-    group: Option<Group>,
+pub struct ConfinementGuard {
+    group: Option<Cgroup>,
     counted: Vec<IntGauge>,
 }
 
 /// The confinement applied to a process before `exec`.
 #[derive(Debug, Default)]
-pub struct Entrance {
+pub struct ProcessConfinement {
     pub processors: Option<CpuSet>,
     /// Writing `0` to each puts the writer into its group.
     pub doors: Vec<File>,
@@ -103,13 +103,13 @@ pub struct Entrance {
     pub null_mount: Option<std::ffi::CString>,
     /// The kernel gives it memory by small pages alone.
     pub small_pages: bool,
-    /// The descriptor in which it only seems to punch holes, see [`super::clones::giving_back`].
+    /// The descriptor in which it only seems to punch holes, see [`super::clones::memory_release`].
     pub pretended_holes: Option<std::os::fd::RawFd>,
     /// What it keeps of the node's rights and can have at most; `None`: all of them.
     pub rights: Option<CapabilitySet>,
 }
 
-impl Entrance {
+impl ProcessConfinement {
     /// Lets a process in that was started before; it is not held on processors by this. The kernel takes some
     /// 10 ms for it, in which this thread does other things.
     pub async fn admit(&self, pid: u32) -> io::Result<()> {
@@ -127,8 +127,8 @@ impl Entrance {
 
 impl Confiner {
     /// Groups as they can be had; a host without them is none that needs repair.
-    pub fn new(groups: Result<Arc<Groups>, GroupsError>, gauges: Option<Gauges>) -> Confiner {
-        let groups = groups.map_err(|error| berth_node_base::causes::with_causes(&error));
+    pub fn new(groups: Result<Arc<Cgroups>, CgroupsError>, gauges: Option<Gauges>) -> Confiner {
+        let groups = groups.map_err(|error| berth_node_base::error_chain::with_causes(&error));
         if let Err(reason) = &groups {
             tracing::warn!(
                 reason,
@@ -141,8 +141,10 @@ impl Confiner {
 
     /// For tools and tests that need none.
     pub fn without_groups() -> Confiner {
-        Confiner { groups: Err(
-            "control groups are disabled in this process".to_owned()), gauges: None }
+        Confiner {
+            groups: Err("control groups are disabled in this process".to_owned()),
+            gauges: None,
+        }
     }
 
     /// Whether container VMs are weighed against each other.
@@ -162,8 +164,8 @@ impl Confiner {
         &self,
         plan: &LaunchPlan,
         overhead: Bytes,
-        binding: Option<&Binding>,
-    ) -> Result<(Entrance, Hold), LaunchError> {
+        binding: Option<&NumaBinding>,
+    ) -> Result<(ProcessConfinement, ConfinementGuard), LaunchError> {
         let demand = &plan.spec.demand;
         if demand.shares.any()
             && let Err(reason) = &self.groups
@@ -176,14 +178,14 @@ impl Confiner {
             let reason = "memory shares require cgroup v2".to_owned();
             return Err(LaunchError::NoShares { reason });
         }
-        let numa = binding.map(Binding::numbers).unwrap_or_default();
-        let processors = binding.map(Binding::processors);
-        let mut entrance = Entrance { processors, ..Entrance::default() };
-        let mut hold = Hold::default();
+        let numa = binding.map(NumaBinding::numbers).unwrap_or_default();
+        let processors = binding.map(NumaBinding::processors);
+        let mut entrance = ProcessConfinement { processors, ..ProcessConfinement::default() };
+        let mut hold = ConfinementGuard::default();
         let size = plan.memory + overhead;
-        let claim = Claim::new(size, demand.memory_reservation, demand.shares);
+        let claim = MemoryClaim::new(size, demand.memory_reservation, demand.shares);
         let (groups, plan) = (self.groups.clone().ok(), plan.clone());
-        let record = Record { format: FORMAT, numa, group: None };
+        let record = ConfinementRecord { format: FORMAT, numa, group: None };
         let made = off_thread(move || make(&plan, record, groups, claim)).await?;
         if let Some((group, doors)) = made {
             entrance.doors = doors;
@@ -198,23 +200,23 @@ impl Confiner {
         &self,
         name: String,
         run_directory: &Path,
-    ) -> Result<(Entrance, Hold), LaunchError> {
+    ) -> Result<(ProcessConfinement, ConfinementGuard), LaunchError> {
         let Ok(groups) = self.groups.clone() else { return Ok(Default::default()) };
         let run_directory = run_directory.to_owned();
         let made = off_thread(move || {
-            let record = Record { format: FORMAT, numa: Vec::new(), group: None };
-            let claim = Claim::new(DISK_DAEMON, Bytes::ZERO, Shares::default());
+            let record = ConfinementRecord { format: FORMAT, numa: Vec::new(), group: None };
+            let claim = MemoryClaim::new(DISK_DAEMON, Bytes::ZERO, Shares::default());
             let memory = DISK_DAEMON + HEADROOM + unwritten();
-            let bounds = Bounds { memory, processors: HELPERS, threads: THREADS };
+            let bounds = CgroupLimits { memory, processors: HELPERS, threads: THREADS };
             make_group(&groups, &name, &run_directory, record, claim, &bounds)
         });
         let (group, doors) = made.await?;
-        let hold = Hold { group: Some(group), counted: Vec::new() };
-        Ok((Entrance { doors, ..Entrance::default() }, hold))
+        let hold = ConfinementGuard { group: Some(group), counted: Vec::new() };
+        Ok((ProcessConfinement { doors, ..ProcessConfinement::default() }, hold))
     }
 
     /// Takes over what confines the process that an earlier node started as `name`.
-    pub async fn resume(&self, run_directory: &Path, name: &str) -> Hold {
+    pub async fn resume(&self, run_directory: &Path, name: &str) -> ConfinementGuard {
         let (groups, name) = (self.groups.clone().ok(), name.to_owned());
         let path = run_directory.to_owned();
         let found = tokio::task::spawn_blocking(move || {
@@ -222,12 +224,14 @@ impl Confiner {
             let bound = !record.numa.is_empty();
             let group = record.group.map(|GroupRecord { directories, claim }| match groups {
                 Some(groups) => groups.resume(&name, claim, directories),
-                None => Group::of_another_node(&name, directories),
+                None => Cgroup::of_another_node(&name, directories),
             });
             Some((bound, group))
         });
-        let Some((bound, group)) = found.await.ok().flatten() else { return Hold::default() };
-        let mut hold = Hold { group, counted: Vec::new() };
+        let Some((bound, group)) = found.await.ok().flatten() else {
+            return ConfinementGuard::default();
+        };
+        let mut hold = ConfinementGuard { group, counted: Vec::new() };
         self.count(&mut hold, bound);
         hold
     }
@@ -245,11 +249,11 @@ impl Confiner {
                     "cannot save a container VM's shares; they revert when the node restarts");
             }
         });
-        // As in `Hold::release`.
+        // As in `ConfinementGuard::release`.
         let _ = weigh.await;
     }
 
-    fn count(&self, hold: &mut Hold, bound: bool) {
+    fn count(&self, hold: &mut ConfinementGuard, bound: bool) {
         let Some(gauges) = &self.gauges else { return };
         if bound {
             hold.counted.push(gauges.bound.clone());
@@ -261,7 +265,7 @@ impl Confiner {
     }
 }
 
-impl Hold {
+impl ConfinementGuard {
     /// To be called when the process is gone.
     pub async fn release(self) {
         self.counted.iter().for_each(IntGauge::dec);
@@ -283,7 +287,7 @@ pub async fn forget(run_directory: &Path) {
     let path = run_directory.to_owned();
     let forget = tokio::task::spawn_blocking(move || {
         if let Some(group) = read(&path).and_then(|record| record.group) {
-            groups::remove_all(&group.directories);
+            cgroups::remove_all(&group.directories);
         }
     });
     // As above.
@@ -292,10 +296,10 @@ pub async fn forget(run_directory: &Path) {
 
 fn make(
     plan: &LaunchPlan,
-    record: Record,
-    groups: Option<Arc<Groups>>,
-    claim: Claim,
-) -> Result<Option<(Group, Vec<File>)>, LaunchError> {
+    record: ConfinementRecord,
+    groups: Option<Arc<Cgroups>>,
+    claim: MemoryClaim,
+) -> Result<Option<(Cgroup, Vec<File>)>, LaunchError> {
     let (name, run_directory) = (plan.name(), &plan.run_directory);
     let Some(groups) = groups else {
         if !record.numa.is_empty() {
@@ -308,13 +312,13 @@ fn make(
 }
 
 fn make_group(
-    groups: &Arc<Groups>,
+    groups: &Arc<Cgroups>,
     name: &str,
     run_directory: &Path,
-    mut record: Record,
-    claim: Claim,
-    bounds: &Bounds,
-) -> Result<(Group, Vec<File>), LaunchError> {
+    mut record: ConfinementRecord,
+    claim: MemoryClaim,
+    bounds: &CgroupLimits,
+) -> Result<(Cgroup, Vec<File>), LaunchError> {
     let directories = groups.directories(name);
     record.group = Some(GroupRecord { directories, claim });
     keep(run_directory, &record)?;
@@ -329,7 +333,7 @@ fn make_group(
 }
 
 /// For a hypervisor that is reckoned to take `size`.
-fn bounds(size: Bytes, plan: &LaunchPlan) -> Bounds {
+fn bounds(size: Bytes, plan: &LaunchPlan) -> CgroupLimits {
     let volumes = plan.volumes.iter().filter(|disk| disk.writes);
     let volumes = volumes.map(|disk| (&disk.directory, disk.volume.size));
     let written = volumes.chain([(&plan.datastore, plan.delta_size)]);
@@ -338,7 +342,7 @@ fn bounds(size: Bytes, plan: &LaunchPlan) -> Bounds {
         rustix::fs::statfs(*directory).is_ok_and(|found| found.f_type == IN_MEMORY)
     });
     let disks: Bytes = in_memory.map(|(_, size)| size).sum();
-    Bounds {
+    CgroupLimits {
         // Tables of pages are in it, which grow with the guest.
         memory: size + Bytes(size.0 / 32) + HEADROOM + unwritten() + disks,
         processors: plan.vcpus + HELPERS,
@@ -359,7 +363,7 @@ fn unwritten() -> Bytes {
     Bytes(setting("dirty_bytes").unwrap_or(total / 100 * ratio))
 }
 
-fn keep(run_directory: &Path, record: &Record) -> Result<(), LaunchError> {
+fn keep(run_directory: &Path, record: &ConfinementRecord) -> Result<(), LaunchError> {
     let path = run_directory.join(FILE);
     let making = path.with_extension("making");
     let bytes = serde_json::to_vec(record).map_err(io::Error::from);
@@ -368,7 +372,7 @@ fn keep(run_directory: &Path, record: &Record) -> Result<(), LaunchError> {
 }
 
 /// `None` if the process was not confined.
-fn read(run_directory: &Path) -> Option<Record> {
+fn read(run_directory: &Path) -> Option<ConfinementRecord> {
     let path = run_directory.join(FILE);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
@@ -379,9 +383,9 @@ fn read(run_directory: &Path) -> Option<Record> {
             return None;
         }
     };
-    match serde_json::from_slice::<Record>(&bytes) {
+    match serde_json::from_slice::<ConfinementRecord>(&bytes) {
         Ok(record) if record.format == FORMAT => Some(record),
-        Ok(Record { format, .. }) => {
+        Ok(ConfinementRecord { format, .. }) => {
             tracing::warn!(path = %path.display(), format,
                 "ignoring a confinement record from another release of berth");
             None

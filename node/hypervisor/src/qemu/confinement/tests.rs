@@ -10,11 +10,11 @@ use std::os::fd::AsRawFd as _;
 
 /// Groups that nobody else has, and that are gone at the end.
 struct Bench {
-    groups: Arc<Groups>,
+    groups: Arc<Cgroups>,
     confiner: Confiner,
     gauges: Gauges,
     run_directory: tempfile::TempDir,
-    options: GroupsOptions,
+    options: CgroupsOptions,
 }
 
 impl Drop for Bench {
@@ -25,13 +25,13 @@ impl Drop for Bench {
 
 impl Bench {
     fn new() -> Bench {
-        let options = GroupsOptions {
+        let options = CgroupsOptions {
             parent: "/".into(),
             host_name: "test".to_owned(),
             host: HostId::from_bytes(rand::random()),
             memory: Bytes::gib(1),
         };
-        let groups = Arc::new(Groups::open(&options).unwrap());
+        let groups = Arc::new(Cgroups::open(&options).unwrap());
         let gauge = |name| IntGauge::new(name, name).unwrap();
         let gauges = Gauges { bound: gauge("bound"), grouped: gauge("grouped") };
         let confiner = Confiner::new(Ok(groups.clone()), Some(gauges.clone()));
@@ -64,7 +64,7 @@ impl Bench {
         }
     }
 
-    async fn confine(&self, plan: &LaunchPlan) -> (Entrance, Hold) {
+    async fn confine(&self, plan: &LaunchPlan) -> (ProcessConfinement, ConfinementGuard) {
         self.confiner.confine(plan, Bytes::ZERO, None).await.unwrap()
     }
 
@@ -116,7 +116,7 @@ async fn a_process_is_in_its_group_with_its_weight_and_the_group_goes_with_it() 
     assert_eq!(bench.gauges.grouped.get(), 1);
 
     // Another node of the host: what is in use stays, and is taken over.
-    let second = Arc::new(Groups::open(&bench.options).unwrap());
+    let second = Arc::new(Cgroups::open(&bench.options).unwrap());
     assert!(bench.exists(&plan));
     let confiner = Confiner::new(Ok(second), None);
     let resumed = confiner.resume(&plan.run_directory, &plan.name()).await;
@@ -188,7 +188,7 @@ async fn a_group_whose_process_never_came_is_swept_by_the_next_node() {
     let (_, hold) = bench.confine(&plan).await;
     drop(hold);
     assert!(bench.exists(&plan));
-    let _next = Groups::open(&bench.options).unwrap();
+    let _next = Cgroups::open(&bench.options).unwrap();
     assert!(!bench.exists(&plan));
     forget(&plan.run_directory).await;
 }
@@ -218,12 +218,12 @@ async fn shares_without_groups_are_refused_and_nothing_else_is() {
 
 #[test]
 fn a_parent_that_cannot_be_is_named() {
-    let options = GroupsOptions {
+    let options = CgroupsOptions {
         parent: "/cgroup.procs/below".into(),
         host_name: "test".to_owned(),
         host: HostId::from_bytes([1; 16]),
         memory: Bytes::gib(1),
     };
-    let error = Groups::open(&options).unwrap_err();
+    let error = Cgroups::open(&options).unwrap_err();
     assert!(error.to_string().contains("cgroup.procs/below"), "{error}");
 }

@@ -2,14 +2,14 @@
 
 mod saved;
 
-pub use saved::{Control, Saved};
+pub use saved::{GuestControl, SavedGuest};
 
-use super::exec::Beside;
-use super::script::{Script, Step};
+use super::exec::SimulatedExecs;
+use super::script::{Script, ScriptStep};
 use berth_model::container::health::CheckResult;
 use berth_model::guest::{
-    ExitCause, ExitStatus, GuestSpec, GuestToHost, HostToGuest, PROTOCOL_MAX, PROTOCOL_MIN,
-    STDIN_WINDOW, Standing, StartFailure,
+    ExitCause, ExitStatus, GuestSpec, GuestStatus, GuestToHost, HostToGuest, PROTOCOL_MAX,
+    PROTOCOL_MIN, STDIN_WINDOW, StartFailure,
 };
 use berth_model::stream::Sample;
 use berth_model::{Health, HealthReport};
@@ -32,11 +32,11 @@ pub async fn run(
     script: Script,
     log: &Path,
     mut connections: mpsc::UnboundedReceiver<DuplexStream>,
-    mut controls: mpsc::UnboundedReceiver<Control>,
+    mut controls: mpsc::UnboundedReceiver<GuestControl>,
     mut power: watch::Receiver<bool>,
     awaiting: bool,
 ) -> bool {
-    if script.begins_with(Step::NeverReady) {
+    if script.begins_with(ScriptStep::NeverReady) {
         // Connections are taken and never served, as of a guest that hangs in its boot.
         let _ = power.wait_for(|on| !on).await;
         return false;
@@ -46,7 +46,7 @@ pub async fn run(
         at: 0,
         endpoint: Endpoint::guest(PROTOCOL_MIN..=PROTOCOL_MAX),
         hosts_met: 0,
-        standing: Standing::Idle,
+        standing: GuestStatus::Idle,
         waiting: VecDeque::new(),
         log: log.to_owned(),
         records: 0,
@@ -61,7 +61,7 @@ pub async fn run(
         unheard: None,
         settles: Duration::ZERO,
         settling: None,
-        beside: Beside::default(),
+        beside: SimulatedExecs::default(),
         mute: false,
         health: None,
         still: awaiting,
@@ -88,7 +88,7 @@ pub async fn run(
             },
             count = read(&mut stream, &mut buffer), if !guest.still => match count {
                 0 => stream = None,
-                count => guest.hear(&buffer[..count]),
+                count => guest.receive(&buffer[..count]),
             },
             () = slept(pause) => guest.at += 1,
         }
@@ -117,7 +117,7 @@ struct Guest {
     at: usize,
     endpoint: Endpoint,
     hosts_met: u64,
-    standing: Standing,
+    standing: GuestStatus,
     /// Messages that the channel has no room for yet.
     waiting: VecDeque<GuestToHost>,
     log: PathBuf,
@@ -137,7 +137,7 @@ struct Guest {
     settles: Duration,
     /// Until when that is so, and what is told then.
     settling: Option<(Instant, ExitStatus)>,
-    beside: Beside,
+    beside: SimulatedExecs,
     mute: bool,
     health: Option<HealthReport>,
     /// Its machine is halted for a migration.
@@ -156,38 +156,38 @@ impl Guest {
                 return Some(left);
             }
             self.settling = None;
-            self.come_to_rest(status);
+            self.flush_disks(status);
         }
-        while matches!(self.standing, Standing::Running { .. }) && self.by_guest.is_none() {
-            let step = self.script.0.get(self.at).cloned().unwrap_or(Step::Exit(0));
+        while matches!(self.standing, GuestStatus::Running { .. }) && self.by_guest.is_none() {
+            let step = self.script.0.get(self.at).cloned().unwrap_or(ScriptStep::Exit(0));
             match step {
-                Step::Print(text) => self.write(Stream::Stdout, text.as_bytes()),
-                Step::Warn(text) => self.write(Stream::Stderr, text.as_bytes()),
-                Step::Sleep(time) => return Some(time),
-                Step::Cat => {
+                ScriptStep::Print(text) => self.write(Stream::Stdout, text.as_bytes()),
+                ScriptStep::Warn(text) => self.write(Stream::Stderr, text.as_bytes()),
+                ScriptStep::Sleep(time) => return Some(time),
+                ScriptStep::Cat => {
                     while let Some(bytes) = self.stdin.pop_front() {
                         self.write(Stream::Stdout, &bytes);
                         let upto = self.stdin_received + STDIN_WINDOW;
-                        self.say(GuestToHost::StdinCredit { upto });
+                        self.send(GuestToHost::StdinCredit { upto });
                     }
                     if !self.stdin_ended {
                         return None;
                     }
                 }
-                Step::Exit(code) => self.exit(ExitCause::Code(code)),
-                Step::Settle(time) => self.settles = time,
-                Step::Stubborn => self.stubborn = true,
-                Step::Immortal => self.immortal = true,
-                Step::Vanish => self.by_guest = Some(true),
-                Step::Mute => {
+                ScriptStep::Exit(code) => self.exit(ExitCause::Code(code)),
+                ScriptStep::Settle(time) => self.settles = time,
+                ScriptStep::Stubborn => self.stubborn = true,
+                ScriptStep::Immortal => self.immortal = true,
+                ScriptStep::Vanish => self.by_guest = Some(true),
+                ScriptStep::Mute => {
                     self.mute = true;
                     return None;
                 }
-                Step::FailLaunch
-                | Step::NeverReady
-                | Step::FailSetup
-                | Step::Missing
-                | Step::Forever => return None,
+                ScriptStep::FailLaunch
+                | ScriptStep::NeverReady
+                | ScriptStep::FailSetup
+                | ScriptStep::Missing
+                | ScriptStep::Forever => return None,
             }
             self.at += 1;
         }
@@ -220,7 +220,7 @@ impl Guest {
         }
     }
 
-    fn hear(&mut self, bytes: &[u8]) {
+    fn receive(&mut self, bytes: &[u8]) {
         // Out of step is told to the host by the endpoint itself.
         let _ = self.endpoint.receive(bytes);
         if self.endpoint.hosts_met() > self.hosts_met {
@@ -231,17 +231,17 @@ impl Guest {
                 uptime_ns: 0,
                 standing: self.standing.clone(),
             };
-            self.say(ready);
-            self.tell_health();
+            self.send(ready);
+            self.report_health();
         }
         while let Some(message) = self.endpoint.pop() {
             if let Ok(message) = codec::decode(&message, TO_GUEST_MESSAGE_MAX) {
-                self.obey(message);
+                self.apply_request(message);
             }
         }
     }
 
-    fn obey(&mut self, message: HostToGuest) {
+    fn apply_request(&mut self, message: HostToGuest) {
         match message {
             HostToGuest::Setup(spec) => {
                 self.set_up();
@@ -249,7 +249,8 @@ impl Guest {
             }
             HostToGuest::StdinData { bytes } => {
                 self.stdin_received += bytes.len() as u64;
-                if let Standing::Running { stdin_received, stdin_upto, .. } = &mut self.standing {
+                if let GuestStatus::Running { stdin_received, stdin_upto, .. } = &mut self.standing
+                {
                     *stdin_received = self.stdin_received;
                     *stdin_upto = self.stdin_received + STDIN_WINDOW;
                 }
@@ -258,13 +259,13 @@ impl Guest {
             HostToGuest::StdinEof => self.stdin_ended = true,
             HostToGuest::Signal { number } => {
                 if std::mem::take(&mut self.halted) {
-                    self.say(GuestToHost::Frozen { frozen: false });
+                    self.send(GuestToHost::Frozen { frozen: false });
                 }
                 self.unheard = Some(number);
-                self.hear_signal();
+                self.receive_signal();
             }
             HostToGuest::SampleStats => {
-                self.say(GuestToHost::Stats(Box::new(Sample {
+                self.send(GuestToHost::Stats(Box::new(Sample {
                     processes: 1,
                     ..Sample::default()
                 })));
@@ -272,28 +273,28 @@ impl Guest {
             // Scripts play on.
             HostToGuest::Freeze { frozen } => {
                 self.paused = frozen;
-                self.say(GuestToHost::Frozen { frozen });
-                self.hear_signal();
+                self.send(GuestToHost::Frozen { frozen });
+                self.receive_signal();
             }
             HostToGuest::Halt { seconds } => {
                 self.halted = seconds > 0;
-                self.say(GuestToHost::Frozen { frozen: self.halted });
+                self.send(GuestToHost::Frozen { frozen: self.halted });
             }
             HostToGuest::FreezeVolume { volume, seconds } => {
-                self.say(GuestToHost::VolumeFrozen { volume, frozen: seconds > 0 });
+                self.send(GuestToHost::VolumeFrozen { volume, frozen: seconds > 0 });
             }
             // A simulated guest asks for none.
             HostToGuest::Module(_) => {}
             HostToGuest::SetNics(nics) => {
                 let slots = nics.nics.iter().map(|nic| nic.slot).collect();
-                self.say(GuestToHost::NicsSet { slots });
+                self.send(GuestToHost::NicsSet { slots });
             }
             HostToGuest::Exec { exec, say } => {
                 for said in self.beside.hear(exec, say) {
-                    self.say(GuestToHost::Exec { exec, said });
+                    self.send(GuestToHost::Exec { exec, said });
                 }
             }
-            HostToGuest::Rehearse(_) => self.say(GuestToHost::Rehearsed),
+            HostToGuest::Rehearse(_) => self.send(GuestToHost::Rehearsed),
             HostToGuest::PowerOff => self.by_guest = Some(true),
             HostToGuest::Clock { .. }
             | HostToGuest::Entropy { .. }
@@ -304,10 +305,10 @@ impl Guest {
         }
     }
 
-    fn hear_signal(&mut self) {
+    fn receive_signal(&mut self) {
         let heard = |number: &mut u8| *number == SIGKILL || !self.paused;
         let Some(number) = self.unheard.take_if(heard) else { return };
-        let running = matches!(self.standing, Standing::Running { .. });
+        let running = matches!(self.standing, GuestStatus::Running { .. });
         let heard = number == SIGKILL || !self.stubborn;
         if running && heard && !self.immortal {
             self.exit(ExitCause::Signal(number));
@@ -315,25 +316,25 @@ impl Guest {
     }
 
     fn set_up(&mut self) {
-        if self.standing != Standing::Idle {
+        if self.standing != GuestStatus::Idle {
             return;
         }
         match self.script.0.first() {
-            Some(Step::FailSetup) => {
+            Some(ScriptStep::FailSetup) => {
                 let text = "cannot mount the delta disk: simulated failure".to_owned();
-                self.standing = Standing::SetupFailed { text: text.clone() };
-                self.say(GuestToHost::SetupFailed { text });
+                self.standing = GuestStatus::SetupFailed { text: text.clone() };
+                self.send(GuestToHost::SetupFailed { text });
             }
-            Some(Step::Missing) => {
+            Some(ScriptStep::Missing) => {
                 let text = "exec: \"missing\": executable file not found in $PATH".to_owned();
                 let failure = StartFailure { code: 127, text };
-                self.standing = Standing::StartFailed(failure.clone());
-                self.say(GuestToHost::StartFailed(failure));
+                self.standing = GuestStatus::StartFailed(failure.clone());
+                self.send(GuestToHost::StartFailed(failure));
             }
             Some(_) | None => {
                 self.standing =
-                    Standing::Running { pid: 2, stdin_received: 0, stdin_upto: STDIN_WINDOW };
-                self.say(GuestToHost::Started { pid: 2, time_ns: now_ns() });
+                    GuestStatus::Running { pid: 2, stdin_received: 0, stdin_upto: STDIN_WINDOW };
+                self.send(GuestToHost::Started { pid: 2, time_ns: now_ns() });
             }
         }
     }
@@ -342,7 +343,7 @@ impl Guest {
     fn check(&mut self, spec: &GuestSpec) {
         let Some(check) = &spec.health else { return };
         let code = match Script::read(&check.command).0.first() {
-            Some(Step::Exit(code)) => i32::from(*code),
+            Some(ScriptStep::Exit(code)) => i32::from(*code),
             Some(_) | None => 0,
         };
         let health = if code == 0 { Health::Healthy } else { Health::Unhealthy };
@@ -350,10 +351,10 @@ impl Guest {
         let result = CheckResult { began_ns, ended_ns: began_ns, code, output };
         self.health =
             Some(HealthReport { health, failing: u32::from(code != 0), log: vec![result] });
-        self.tell_health();
+        self.report_health();
     }
 
-    fn tell_health(&mut self) {
+    fn report_health(&mut self) {
         self.waiting.extend(self.health.clone().map(|report| GuestToHost::Health(report.into())));
     }
 
@@ -362,18 +363,18 @@ impl Guest {
         let status = ExitStatus { cause, oom_killed: false, time_ns: now_ns(), log_bytes };
         self.write(Stream::Exit, &codec::encode(&status));
         if self.settles.is_zero() {
-            return self.come_to_rest(status);
+            return self.flush_disks(status);
         }
-        self.standing = Standing::Ending;
+        self.standing = GuestStatus::Ending;
         self.settling = Some((Instant::now() + self.settles, status));
     }
 
-    fn come_to_rest(&mut self, status: ExitStatus) {
-        self.standing = Standing::Exited(status);
-        self.say(GuestToHost::Exited(status));
+    fn flush_disks(&mut self, status: ExitStatus) {
+        self.standing = GuestStatus::Exited(status);
+        self.send(GuestToHost::Exited(status));
     }
 
-    fn say(&mut self, message: GuestToHost) {
+    fn send(&mut self, message: GuestToHost) {
         self.waiting.push_back(message);
     }
 

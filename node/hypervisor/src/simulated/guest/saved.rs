@@ -1,8 +1,8 @@
 //! Pauses and saves a scripted guest, and restores it in another VM.
 
-use super::{Beside, Guest};
+use super::{Guest, SimulatedExecs};
 use berth_model::HealthReport;
-use berth_model::guest::{ExitStatus, PROTOCOL_MAX, PROTOCOL_MIN, Standing};
+use berth_model::guest::{ExitStatus, GuestStatus, PROTOCOL_MAX, PROTOCOL_MIN};
 use berth_wire::channel::Endpoint;
 use berth_wire::codec;
 use serde::{Deserialize, Serialize};
@@ -13,17 +13,17 @@ use tokio::time::Instant;
 
 /// A command from the hypervisor to the guest.
 #[derive(Debug)]
-pub enum Control {
-    Halt(oneshot::Sender<Saved>),
-    Load(Box<Saved>),
+pub enum GuestControl {
+    Halt(oneshot::Sender<SavedGuest>),
+    Load(Box<SavedGuest>),
     GoOn,
 }
 
 /// The guest's position in its script. The fields are those of [`Guest`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Saved {
+pub struct SavedGuest {
     at: usize,
-    standing: Standing,
+    standing: GuestStatus,
     records: u64,
     log_bytes: u64,
     stdin: VecDeque<Vec<u8>>,
@@ -34,7 +34,7 @@ pub struct Saved {
     settles: Duration,
     settling: Option<ExitStatus>,
     health: Option<HealthReport>,
-    beside: Beside,
+    beside: SimulatedExecs,
     endpoint: Option<Vec<u8>>,
     hosts_met: u64,
     /// Encoded.
@@ -42,16 +42,16 @@ pub struct Saved {
 }
 
 impl Guest {
-    pub(super) fn follow(&mut self, control: Control) {
+    pub(super) fn follow(&mut self, control: GuestControl) {
         match control {
-            Control::Halt(answer) => self.still = answer.send(self.save()).is_ok(),
-            Control::Load(saved) => self.load(*saved),
-            Control::GoOn => self.still = false,
+            GuestControl::Halt(answer) => self.still = answer.send(self.save()).is_ok(),
+            GuestControl::Load(saved) => self.load(*saved),
+            GuestControl::GoOn => self.still = false,
         }
     }
 
-    fn save(&self) -> Saved {
-        Saved {
+    fn save(&self) -> SavedGuest {
+        SavedGuest {
             at: self.at,
             standing: self.standing.clone(),
             records: self.records,
@@ -71,7 +71,7 @@ impl Guest {
         }
     }
 
-    fn load(&mut self, saved: Saved) {
+    fn load(&mut self, saved: SavedGuest) {
         self.at = saved.at;
         self.standing = saved.standing;
         self.records = saved.records;

@@ -5,8 +5,8 @@ mod stalls;
 use super::*;
 use berth_model::Incarnation;
 
-const POLICY: Policy =
-    Policy { lease_ms: 10_000, slow_after_ms: 3_000, node_silent_after_ms: 5_000 };
+const POLICY: KeeperPolicy =
+    KeeperPolicy { lease_ms: 10_000, slow_after_ms: 3_000, node_silent_after_ms: 5_000 };
 const RUN: RunId = RunId { container: ContainerId::from_bytes([1; 32]), epoch: Epoch(3) };
 const NUMBER: FenceNumber = FenceNumber { incarnation: Incarnation(0), count: 1 };
 
@@ -42,14 +42,19 @@ impl Host {
         renewals.into_iter().find(|renewal| renewal.datastore == 0)
     }
 
-    fn decide(&mut self, now: Millis) -> Decision {
-        let run = |activity| Run { id: RUN, promise: self.promise, datastores: vec![0], activity };
-        let survey = Survey { began: now, runs: self.activity.map(run).into_iter().collect() };
+    fn decide(&mut self, now: Millis) -> KeeperDecision {
+        let run = |activity| SurveyedRun {
+            id: RUN,
+            promise: self.promise,
+            datastores: vec![0],
+            activity,
+        };
+        let survey = RunSurvey { began: now, runs: self.activity.map(run).into_iter().collect() };
         self.keeper.decide(&survey, now)
     }
 
     #[track_caller]
-    fn check(&mut self, now: Millis, step: Option<Step>) -> Decision {
+    fn check(&mut self, now: Millis, step: Option<KeeperStep>) -> KeeperDecision {
         let decision = self.decide(now);
         assert_eq!(decision.steps, Vec::from_iter(step.map(|step| (RUN, step))), "at {now}");
         decision
@@ -71,15 +76,15 @@ fn a_lease_is_kept_then_slow_then_gone() {
 fn an_exactly_one_run_is_frozen_before_its_lease_ends_and_thawed_by_a_renewal() {
     let mut host = Host::new(Promise::ExactlyOne);
     assert_eq!(host.check(7_999, None).reset_at, 10_000);
-    assert_eq!(host.check(8_000, Some(Step::Freeze)).reset_at, 10_000);
-    assert_eq!(host.check(8_100, Some(Step::Freeze)).reset_at, 10_000, "not confirmed");
+    assert_eq!(host.check(8_000, Some(KeeperStep::Freeze)).reset_at, 10_000);
+    assert_eq!(host.check(8_100, Some(KeeperStep::Freeze)).reset_at, 10_000, "not confirmed");
     host.activity = Some(Activity::Frozen);
     assert_eq!(host.check(8_200, None).reset_at, 18_200);
     host.keeper.renewals(20_000);
     host.keeper.renewed(0, None, 20_000);
     host.check(20_000, None);
     host.renew(21_000, &[]);
-    host.check(21_000, Some(Step::Thaw));
+    host.check(21_000, Some(KeeperStep::Thaw));
     host.check(21_100, None);
 }
 
@@ -98,17 +103,17 @@ fn a_renewal_counts_from_when_it_began() {
     assert_eq!(host.keeper.renewals(5_000), [], "one at a time");
     host.keeper.renewed(0, Some(&[]), 7_000);
     host.check(8_999, None);
-    host.check(9_000, Some(Step::Freeze));
+    host.check(9_000, Some(KeeperStep::Freeze));
 }
 
 #[test]
 fn a_shorter_lease_counts_once_it_may_be_written_and_a_longer_one_once_it_is() {
     for (lease_ms, frozen_at) in [(5_000, 3_100), (600_000, 8_000)] {
         let mut host = Host::new(Promise::ExactlyOne);
-        host.keeper.hear(Standing::Connected, Some(lease_ms), 100);
+        host.keeper.hear(HostConnectivity::Connected, Some(lease_ms), 100);
         assert_eq!(host.keeper.renewals(100)[0].lease_ms, Some(lease_ms));
         host.check(frozen_at - 1, None);
-        host.check(frozen_at, Some(Step::Freeze));
+        host.check(frozen_at, Some(KeeperStep::Freeze));
     }
 }
 
@@ -119,7 +124,7 @@ fn a_fenced_run_has_its_grace_and_the_fence_is_obeyed_once_it_is_gone() {
     assert_eq!(host.check(1_000, None).stops, fence(3).runs);
     host.renew(3_000, &[fence(3)]);
     assert_eq!(host.check(3_999, None).stops, fence(1).runs);
-    assert_eq!(host.check(4_000, Some(Step::Kill)).obeyed, []);
+    assert_eq!(host.check(4_000, Some(KeeperStep::Kill)).obeyed, []);
     host.activity = Some(Activity::Launching);
     assert_eq!(host.check(4_100, None).obeyed, []);
     host.activity = Some(Activity::Absent);
@@ -131,7 +136,7 @@ fn a_fenced_run_has_its_grace_and_the_fence_is_obeyed_once_it_is_gone() {
 fn a_survey_from_before_a_fence_does_not_obey_it() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(1_000, &[fence(0)]);
-    let mut obeyed = |began| host.keeper.decide(&Survey { began, runs: vec![] }, 1_100).obeyed;
+    let mut obeyed = |began| host.keeper.decide(&RunSurvey { began, runs: vec![] }, 1_100).obeyed;
     assert_eq!(obeyed(1_000), []);
     assert_eq!(obeyed(1_001), [NUMBER]);
 }
@@ -141,11 +146,11 @@ fn there_is_no_grace_beyond_the_lease_nor_after_it() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(1_000, &[fence(60)]);
     host.check(8_999, None);
-    host.check(9_000, Some(Step::Kill));
+    host.check(9_000, Some(KeeperStep::Kill));
     // The keeper stood still, and hears of the renewal before it looks at the time.
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(30_000, &[fence(60)]);
-    host.check(30_000, Some(Step::Kill));
+    host.check(30_000, Some(KeeperStep::Kill));
 }
 
 #[test]
@@ -155,7 +160,7 @@ fn an_at_least_one_that_may_have_overlapped_is_left_to_the_node_for_a_moment() {
     assert_eq!(host.check(30_000, None).stops, fence(0).runs);
     host.renew(31_000, &[fence(60)]);
     host.check(31_499, None);
-    host.check(31_500, Some(Step::Kill));
+    host.check(31_500, Some(KeeperStep::Kill));
 }
 
 #[test]
@@ -174,10 +179,10 @@ fn the_node_gets_the_same_time_to_kill_an_at_least_one_whatever_made_it_due() {
             host.keeper.renewed(datastore, Some(&fences), now);
         }
         for now in [due, due + 1_499] {
-            let Decision { steps, stops, .. } = host.decide(now);
+            let KeeperDecision { steps, stops, .. } = host.decide(now);
             assert_eq!((steps, stops), (vec![], fence(0).runs), "{case}, at {now}");
         }
-        assert_eq!(host.decide(due + 1_500).steps, [(RUN, Step::Kill)], "{case}");
+        assert_eq!(host.decide(due + 1_500).steps, [(RUN, KeeperStep::Kill)], "{case}");
     }
 }
 
@@ -187,7 +192,7 @@ fn a_keeper_that_leaves_does_not_wait_for_the_node_to_kill_a_fenced_run() {
     host.renew(1_000, &[fence(0)]);
     host.check(1_000, None);
     host.keeper.leave(1_100);
-    host.check(1_100, Some(Step::Kill));
+    host.check(1_100, Some(KeeperStep::Kill));
 }
 
 #[test]
@@ -195,8 +200,8 @@ fn a_run_that_outlives_its_kill_starves_the_watchdog() {
     let mut host = Host::new(Promise::AtLeastOne);
     host.renew(1_000, &[fence(0)]);
     host.check(1_000, None);
-    host.check(2_500, Some(Step::Kill));
-    assert_eq!(host.check(40_000, Some(Step::Kill)).reset_at, 32_500);
+    host.check(2_500, Some(KeeperStep::Kill));
+    assert_eq!(host.check(40_000, Some(KeeperStep::Kill)).reset_at, 32_500);
 }
 
 #[test]
@@ -215,10 +220,10 @@ fn a_fence_is_deleted_long_after_nothing_is_left_of_its_runs() {
 
 #[test]
 fn a_new_keeper_thaws_only_after_a_renewal_of_its_own() {
-    for (fences, step) in [(vec![], Step::Thaw), (vec![fence(60)], Step::Kill)] {
+    for (fences, step) in [(vec![], KeeperStep::Thaw), (vec![fence(60)], KeeperStep::Kill)] {
         let (keeper, promise) = (Keeper::new(POLICY, 2, 50), Promise::ExactlyOne);
         let mut host = Host { keeper, promise, activity: Some(Activity::Executing) };
-        host.check(50, Some(Step::Freeze));
+        host.check(50, Some(KeeperStep::Freeze));
         host.renew(100, &fences);
         host.check(100, Some(step));
     }
@@ -240,11 +245,11 @@ fn a_keeper_that_leaves_withdraws_the_leases_that_runs_depend_on() {
 #[test]
 fn a_keeper_that_leaves_kills_what_it_cannot_thaw() {
     let mut host = Host::new(Promise::ExactlyOne);
-    host.check(8_000, Some(Step::Freeze));
+    host.check(8_000, Some(KeeperStep::Freeze));
     host.activity = Some(Activity::Frozen);
     host.keeper.leave(9_000);
     assert!(!host.check(9_000, None).over);
-    assert!(!host.check(11_000, Some(Step::Kill)).over);
+    assert!(!host.check(11_000, Some(KeeperStep::Kill)).over);
     host.activity = None;
     assert!(host.check(11_100, None).over);
 }
@@ -252,8 +257,8 @@ fn a_keeper_that_leaves_kills_what_it_cannot_thaw() {
 #[test]
 fn leases_say_what_the_node_does_until_it_is_silent() {
     let mut host = Host::new(Promise::AtLeastOne);
-    host.keeper.hear(Standing::Isolated, None, 100);
-    assert_eq!(host.renew(100, &[]).unwrap().standing, Standing::Isolated);
+    host.keeper.hear(HostConnectivity::Isolated, None, 100);
+    assert_eq!(host.renew(100, &[]).unwrap().standing, HostConnectivity::Isolated);
     assert_eq!(host.renew(200, &[]), None);
-    assert_eq!(host.renew(5_100, &[]).unwrap().standing, Standing::AgentDown);
+    assert_eq!(host.renew(5_100, &[]).unwrap().standing, HostConnectivity::AgentDown);
 }

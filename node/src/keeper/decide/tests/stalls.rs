@@ -1,8 +1,8 @@
 //! A keeper and a witness around one datastore, where anything may take any time.
 
 use super::*;
-use crate::witness::judge::{Judge, Reading};
-use berth_model::availability::witness::LeaseSeen;
+use crate::witness::judge::{LeaseJudge, LeaseReading};
+use berth_model::availability::witness::LeaseStatus;
 use berth_model::{DatastoreId, HostId};
 use proptest::prelude::*;
 
@@ -65,7 +65,7 @@ enum Writer {
 enum Reader {
     Idle,
     Reads { began: Millis, fence: Option<FenceNumber> },
-    Answers { began: Millis, fence: Option<FenceNumber>, reading: Option<Reading> },
+    Answers { began: Millis, fence: Option<FenceNumber>, reading: Option<LeaseReading> },
 }
 
 struct World {
@@ -76,11 +76,11 @@ struct World {
     activity: Activity,
     /// When the watchdog resets the host, if there is one.
     reset_at: Option<Millis>,
-    lease: Option<Reading>,
+    lease: Option<LeaseReading>,
     counter: u64,
     grace_seconds: u32,
     fenced: bool,
-    judge: Judge,
+    judge: LeaseJudge,
     reader: Reader,
     /// A witness has said that the run has ended.
     proved: bool,
@@ -98,7 +98,7 @@ impl World {
             counter: 0,
             grace_seconds,
             fenced: false,
-            judge: Judge::default(),
+            judge: LeaseJudge::default(),
             reader: Reader::Idle,
             proved: false,
         }
@@ -128,7 +128,7 @@ impl World {
             let (host, datastore) = (HostId::from_bytes([1; 16]), DatastoreId::from_bytes([2; 16]));
             if let Some(seen) = self.judge.sighting(host, datastore, self.witness_now()) {
                 self.proved |=
-                    seen.fence.is_some() && (seen.lease == LeaseSeen::Ended || seen.obeyed);
+                    seen.fence.is_some() && (seen.lease == LeaseStatus::Ended || seen.obeyed);
             }
             assert!(!self.proved || self.activity != Activity::Executing, "at {}", self.now);
         }
@@ -136,19 +136,19 @@ impl World {
 
     fn keep(&mut self, lease_ms: Millis, deaf: bool) {
         let Some(keeper) = &mut self.keeper else { return };
-        keeper.hear(Standing::Connected, Some(lease_ms), self.now);
+        keeper.hear(HostConnectivity::Connected, Some(lease_ms), self.now);
         if let Some(renewal) = keeper.renewals(self.now).pop() {
             self.writer = Writer::Writes(renewal);
         }
         let (promise, activity) = (Promise::ExactlyOne, self.activity);
-        let runs = vec![Run { id: RUN, promise, datastores: vec![0], activity }];
-        let decision = keeper.decide(&Survey { began: self.now, runs }, self.now);
+        let runs = vec![SurveyedRun { id: RUN, promise, datastores: vec![0], activity }];
+        let decision = keeper.decide(&RunSurvey { began: self.now, runs }, self.now);
         for (_, step) in decision.steps {
             self.activity = match step {
-                Step::Thaw => Activity::Executing,
-                Step::Freeze | Step::Kill if deaf => self.activity,
-                Step::Freeze => Activity::Frozen,
-                Step::Kill => Activity::Absent,
+                KeeperStep::Thaw => Activity::Executing,
+                KeeperStep::Freeze | KeeperStep::Kill if deaf => self.activity,
+                KeeperStep::Freeze => Activity::Frozen,
+                KeeperStep::Kill => Activity::Absent,
             };
         }
         if let Some(at) = self.reset_at.as_mut().filter(|_| decision.reset_at > self.now) {
@@ -168,7 +168,7 @@ impl World {
             Writer::Writes(Renewal { lease_ms, standing, obeyed, .. }) => {
                 self.counter += 1;
                 let reading =
-                    |lease_ms| Reading { counter: self.counter, lease_ms, standing, obeyed };
+                    |lease_ms| LeaseReading { counter: self.counter, lease_ms, standing, obeyed };
                 self.lease = lease_ms.filter(|_| !weather.full).map(reading);
                 Writer::Looks
             }

@@ -11,54 +11,55 @@ fn stop_order() -> impl Strategy<Value = StopOrder> {
 }
 
 /// Everything that can be thought of, in any order, likely or not.
-fn any_event() -> impl Strategy<Value = Event> {
-    let verdict = Verdict { kind: Kind::Exited, exit: exit(1), finished_at: Timestamp(1) };
+fn any_event() -> impl Strategy<Value = LifecycleEvent> {
+    let verdict =
+        RunOutcome { kind: RunOutcomeKind::Exited, exit: exit(1), finished_at: Timestamp(1) };
     let fixed = vec![
-        Event::Begin,
-        Event::Adopt,
-        Event::Order(Order::Kill),
-        Event::Left(Left::Recorded(verdict)),
-        Event::Left(Left::Machine { started_at: None }),
-        Event::Left(Left::Machine { started_at: Some(Timestamp(3)) }),
-        Event::Left(Left::Nothing { launched: true }),
-        Event::Left(Left::Nothing { launched: false }),
-        Event::Machine(Machine::Prepared),
-        Event::Machine(Machine::PrepareFailed(exit(128))),
-        Event::Machine(Machine::SlotTaken),
-        Event::Machine(Machine::Launched),
-        Event::Machine(Machine::LaunchFailed(exit(128))),
-        Event::Machine(Machine::Executing(true)),
-        Event::Machine(Machine::Executing(false)),
-        Event::Machine(Machine::EndLogged(true)),
-        Event::Machine(Machine::EndLogged(false)),
-        Event::Machine(Machine::LogOverflow),
-        Event::Machine(Machine::OutputLost),
-        Event::Machine(Machine::LostDisk),
+        LifecycleEvent::Begin,
+        LifecycleEvent::Adopt,
+        LifecycleEvent::Order(OrderEvent::Kill),
+        LifecycleEvent::Left(PreviousState::Recorded(verdict)),
+        LifecycleEvent::Left(PreviousState::Machine { started_at: None }),
+        LifecycleEvent::Left(PreviousState::Machine { started_at: Some(Timestamp(3)) }),
+        LifecycleEvent::Left(PreviousState::Nothing { launched: true }),
+        LifecycleEvent::Left(PreviousState::Nothing { launched: false }),
+        LifecycleEvent::Machine(HypervisorEvent::Prepared),
+        LifecycleEvent::Machine(HypervisorEvent::PrepareFailed(exit(128))),
+        LifecycleEvent::Machine(HypervisorEvent::SlotTaken),
+        LifecycleEvent::Machine(HypervisorEvent::Launched),
+        LifecycleEvent::Machine(HypervisorEvent::LaunchFailed(exit(128))),
+        LifecycleEvent::Machine(HypervisorEvent::Executing(true)),
+        LifecycleEvent::Machine(HypervisorEvent::Executing(false)),
+        LifecycleEvent::Machine(HypervisorEvent::EndLogged(true)),
+        LifecycleEvent::Machine(HypervisorEvent::EndLogged(false)),
+        LifecycleEvent::Machine(HypervisorEvent::LogOverflow),
+        LifecycleEvent::Machine(HypervisorEvent::OutputLost),
+        LifecycleEvent::Machine(HypervisorEvent::LostDisk),
         gone(),
-        Event::Agent(Agent::Idle),
-        Event::Agent(Agent::Starting),
-        Event::Agent(Agent::ProcessStarted),
-        Event::Agent(Agent::StartFailed(exit(127))),
-        Event::Agent(Agent::ProcessExited(exit(0))),
-        Event::Agent(Agent::Silent),
-        Event::Agent(Agent::Broken("x".to_owned())),
-        Event::Sought(None),
-        Event::Sought(Some((exit(0), Timestamp(2)))),
-        Event::Expired(Timer::Boot),
-        Event::Expired(Timer::Setup),
-        Event::Expired(Timer::Grace),
-        Event::Expired(Timer::End),
-        Event::Left(Left::Elsewhere),
-        Event::Migrating(Migrating::Ordered),
-        Event::Migrating(Migrating::Stayed),
-        Event::Migrating(Migrating::Moved),
-        Event::Chore(Chore::Recorded),
-        Event::Chore(Chore::Told),
-        Event::Chore(Chore::Cleaned),
+        LifecycleEvent::Agent(GuestAgentEvent::Idle),
+        LifecycleEvent::Agent(GuestAgentEvent::Starting),
+        LifecycleEvent::Agent(GuestAgentEvent::ProcessStarted),
+        LifecycleEvent::Agent(GuestAgentEvent::StartFailed(exit(127))),
+        LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit(0))),
+        LifecycleEvent::Agent(GuestAgentEvent::Silent),
+        LifecycleEvent::Agent(GuestAgentEvent::Broken("x".to_owned())),
+        LifecycleEvent::Sought(None),
+        LifecycleEvent::Sought(Some((exit(0), Timestamp(2)))),
+        LifecycleEvent::Expired(Timer::Boot),
+        LifecycleEvent::Expired(Timer::Setup),
+        LifecycleEvent::Expired(Timer::Grace),
+        LifecycleEvent::Expired(Timer::End),
+        LifecycleEvent::Left(PreviousState::Elsewhere),
+        LifecycleEvent::Migrating(MigrationEvent::Ordered),
+        LifecycleEvent::Migrating(MigrationEvent::Stayed),
+        LifecycleEvent::Migrating(MigrationEvent::Moved),
+        LifecycleEvent::Chore(TaskEvent::Recorded),
+        LifecycleEvent::Chore(TaskEvent::Told),
+        LifecycleEvent::Chore(TaskEvent::Cleaned),
     ];
     prop_oneof![
         8 => prop::sample::select(fixed),
-        1 => stop_order().prop_map(|order| Event::Order(Order::Stop(order))),
+        1 => stop_order().prop_map(|order| LifecycleEvent::Order(OrderEvent::Stop(order))),
     ]
 }
 
@@ -71,7 +72,7 @@ struct World {
     recorded: bool,
     left_over: bool,
     /// Answers on their way.
-    pending: VecDeque<Event>,
+    pending: VecDeque<LifecycleEvent>,
     timers: BTreeSet<Timer>,
     told_started: u32,
     told_ended: u32,
@@ -79,95 +80,103 @@ struct World {
 }
 
 impl World {
-    fn carry_out(&mut self, action: Action, luck: u8) {
+    fn carry_out(&mut self, action: LifecycleAction, luck: u8) {
         let lucky = !luck.is_multiple_of(4);
         match action {
-            Action::FindWhatIsLeft => {
+            LifecycleAction::FindWhatIsLeft => {
                 let left = if self.machine {
-                    Left::Machine { started_at: self.process.then_some(Timestamp(1)) }
+                    PreviousState::Machine { started_at: self.process.then_some(Timestamp(1)) }
                 } else {
-                    Left::Nothing { launched: self.left_over }
+                    PreviousState::Nothing { launched: self.left_over }
                 };
-                self.pending.push_back(Event::Left(left));
+                self.pending.push_back(LifecycleEvent::Left(left));
             }
-            Action::Prepare => self.pending.push_back(Event::Machine(if lucky {
-                Machine::Prepared
+            LifecycleAction::Prepare => self.pending.push_back(LifecycleEvent::Machine(if lucky {
+                HypervisorEvent::Prepared
             } else {
-                Machine::PrepareFailed(exit(128))
+                HypervisorEvent::PrepareFailed(exit(128))
             })),
-            Action::Queue => self.pending.push_back(Event::Machine(Machine::SlotTaken)),
-            Action::Launch => {
+            LifecycleAction::Queue => {
+                self.pending.push_back(LifecycleEvent::Machine(HypervisorEvent::SlotTaken))
+            }
+            LifecycleAction::Launch => {
                 assert!(!self.machine, "two machines of one run");
                 self.machine = lucky;
-                self.pending.push_back(Event::Machine(if lucky {
-                    Machine::Launched
+                self.pending.push_back(LifecycleEvent::Machine(if lucky {
+                    HypervisorEvent::Launched
                 } else {
-                    Machine::LaunchFailed(exit(128))
+                    HypervisorEvent::LaunchFailed(exit(128))
                 }));
             }
-            Action::Connect => {
+            LifecycleAction::Connect => {
                 if lucky {
-                    self.pending.push_back(Event::Agent(if self.process {
-                        Agent::ProcessStarted
+                    self.pending.push_back(LifecycleEvent::Agent(if self.process {
+                        GuestAgentEvent::ProcessStarted
                     } else {
-                        Agent::Idle
+                        GuestAgentEvent::Idle
                     }));
                 }
             }
-            Action::SetUp => {
+            LifecycleAction::SetUp => {
                 self.process = lucky;
-                self.pending.push_back(Event::Agent(match luck % 3 {
-                    0 => Agent::StartFailed(exit(127)),
-                    1 => Agent::ProcessStarted,
-                    _ => Agent::Broken("luck".to_owned()),
+                self.pending.push_back(LifecycleEvent::Agent(match luck % 3 {
+                    0 => GuestAgentEvent::StartFailed(exit(127)),
+                    1 => GuestAgentEvent::ProcessStarted,
+                    _ => GuestAgentEvent::Broken("luck".to_owned()),
                 }));
             }
-            Action::Signal(_) => {
+            LifecycleAction::Signal(_) => {
                 if lucky && self.process {
                     self.process = false;
-                    self.pending.push_back(Event::Agent(Agent::ProcessExited(exit(143))));
+                    self.pending.push_back(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(
+                        exit(143),
+                    )));
                 }
             }
-            Action::Arm(timer, _) => {
+            LifecycleAction::Arm(timer, _) => {
                 self.timers.insert(timer);
             }
-            Action::Disarm(timer) => {
+            LifecycleAction::Disarm(timer) => {
                 self.timers.remove(&timer);
             }
-            Action::AskExecuting => {
-                self.pending.push_back(Event::Machine(Machine::Executing(lucky)));
+            LifecycleAction::AskExecuting => {
+                self.pending.push_back(LifecycleEvent::Machine(HypervisorEvent::Executing(lucky)));
             }
-            Action::LookForEnd => {
-                self.pending.push_back(Event::Machine(Machine::EndLogged(lucky)));
+            LifecycleAction::LookForEnd => {
+                self.pending.push_back(LifecycleEvent::Machine(HypervisorEvent::EndLogged(lucky)));
             }
-            Action::PowerOff => {
+            LifecycleAction::PowerOff => {
                 self.machine = false;
                 self.process = false;
                 self.pending.push_back(gone());
             }
-            Action::SeekEnd => {
+            LifecycleAction::SeekEnd => {
                 assert!(!self.machine, "the log is read while it grows");
                 let found = (!lucky).then_some((exit(0), Timestamp(4)));
-                self.pending.push_back(Event::Sought(found));
+                self.pending.push_back(LifecycleEvent::Sought(found));
             }
-            Action::Record(_) => {
+            LifecycleAction::Record(_) => {
                 assert!(!self.machine, "an end is recorded while the machine runs");
                 self.recorded = true;
-                self.pending.push_back(Event::Chore(Chore::Recorded));
+                self.pending.push_back(LifecycleEvent::Chore(TaskEvent::Recorded));
             }
-            Action::TellStarted(_) => {
+            LifecycleAction::TellStarted(_) => {
                 assert_eq!(self.told_ended, 0, "a start after the end");
                 self.told_started += 1;
             }
-            Action::TellEnded(_) => {
+            LifecycleAction::TellEnded(_) => {
                 assert!(self.recorded, "an end is told before it is recorded");
                 assert!(!self.machine, "an end is told while the machine runs");
                 self.told_ended += 1;
-                self.pending.push_back(Event::Chore(Chore::Told));
+                self.pending.push_back(LifecycleEvent::Chore(TaskEvent::Told));
             }
-            Action::Clean => self.pending.push_back(Event::Chore(Chore::Cleaned)),
-            Action::Finish => self.finished = true,
-            Action::Send | Action::GiveUp | Action::Leave => panic!("nobody ordered a migration"),
+            LifecycleAction::Clean => {
+                self.pending.push_back(LifecycleEvent::Chore(TaskEvent::Cleaned))
+            }
+            LifecycleAction::Finish => self.finished = true,
+            LifecycleAction::Send | LifecycleAction::GiveUp | LifecycleAction::Leave => {
+                panic!("nobody ordered a migration")
+            }
         }
     }
 }
@@ -186,7 +195,7 @@ proptest! {
         }
         prop_assert!(run.told().len() <= 1);
         let started =
-            run.actions.iter().filter(|action| matches!(action, Action::TellStarted(_))).count();
+            run.actions.iter().filter(|action| matches!(action, LifecycleAction::TellStarted(_))).count();
         prop_assert!(started <= 1);
     }
 
@@ -206,19 +215,19 @@ proptest! {
             world.left_over = left_over || machine;
         }
         let mut run = Run::new();
-        let first = if adopted { Event::Adopt } else { Event::Begin };
+        let first = if adopted { LifecycleEvent::Adopt } else { LifecycleEvent::Begin };
         for action in run.on(first) {
             world.carry_out(action, 1);
         }
         // Life, with good luck and bad.
         for (choice, luck, order) in script {
             let event = match choice {
-                0 => Some(Event::Order(Order::Stop(order))),
-                1 => world.timers.pop_first().map(Event::Expired),
-                2 if world.machine => Some(Event::Agent(Agent::Silent)),
+                0 => Some(LifecycleEvent::Order(OrderEvent::Stop(order))),
+                1 => world.timers.pop_first().map(LifecycleEvent::Expired),
+                2 if world.machine => Some(LifecycleEvent::Agent(GuestAgentEvent::Silent)),
                 3 if world.process => {
                     world.process = false;
-                    Some(Event::Agent(Agent::ProcessExited(exit(0))))
+                    Some(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit(0))))
                 }
                 4 if world.machine => {
                     world.machine = false;
@@ -232,7 +241,7 @@ proptest! {
             }
         }
         // The kill, and then only what the world answers.
-        for action in run.on(Event::Order(Order::Kill)) {
+        for action in run.on(LifecycleEvent::Order(OrderEvent::Kill)) {
             world.carry_out(action, 1);
         }
         for luck in lucks {
@@ -258,43 +267,43 @@ proptest! {
         let mut run = Run::running();
         let order = StopOrder { signal: 15, grace_seconds: Some(seconds) };
         let mut timers = BTreeMap::new();
-        let mut events = VecDeque::from([Event::Order(Order::Stop(order))]);
+        let mut events = VecDeque::from([LifecycleEvent::Order(OrderEvent::Stop(order))]);
         let mut signals = vec![];
         while let Some(event) = events.pop_front() {
             for action in run.on(event) {
                 match action {
-                    Action::Arm(timer, after) => drop(timers.insert(timer, after)),
-                    Action::Disarm(timer) => drop(timers.remove(&timer)),
-                    Action::Signal(number) => {
+                    LifecycleAction::Arm(timer, after) => drop(timers.insert(timer, after)),
+                    LifecycleAction::Disarm(timer) => drop(timers.remove(&timer)),
+                    LifecycleAction::Signal(number) => {
                         signals.push(number);
                         if !deaf && number == 9 {
-                            events.push_back(Event::Agent(Agent::ProcessExited(exit(137))));
+                            events.push_back(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit(137))));
                         }
                     }
-                    Action::LookForEnd => {
-                        events.push_back(Event::Machine(Machine::EndLogged(writes_for_ever)));
+                    LifecycleAction::LookForEnd => {
+                        events.push_back(LifecycleEvent::Machine(HypervisorEvent::EndLogged(writes_for_ever)));
                     }
-                    Action::PowerOff => events.push_back(gone()),
-                    Action::SeekEnd => events.push_back(Event::Sought(None)),
-                    Action::Record(_) => events.push_back(Event::Chore(Chore::Recorded)),
-                    Action::TellEnded(_) => events.push_back(Event::Chore(Chore::Told)),
-                    Action::Clean => events.push_back(Event::Chore(Chore::Cleaned)),
-                    Action::FindWhatIsLeft
-                    | Action::Prepare
-                    | Action::Queue
-                    | Action::Launch
-                    | Action::Connect
-                    | Action::SetUp
-                    | Action::AskExecuting
-                    | Action::TellStarted(_)
-                    | Action::Send
-                    | Action::GiveUp
-                    | Action::Leave
-                    | Action::Finish => {}
+                    LifecycleAction::PowerOff => events.push_back(gone()),
+                    LifecycleAction::SeekEnd => events.push_back(LifecycleEvent::Sought(None)),
+                    LifecycleAction::Record(_) => events.push_back(LifecycleEvent::Chore(TaskEvent::Recorded)),
+                    LifecycleAction::TellEnded(_) => events.push_back(LifecycleEvent::Chore(TaskEvent::Told)),
+                    LifecycleAction::Clean => events.push_back(LifecycleEvent::Chore(TaskEvent::Cleaned)),
+                    LifecycleAction::FindWhatIsLeft
+                    | LifecycleAction::Prepare
+                    | LifecycleAction::Queue
+                    | LifecycleAction::Launch
+                    | LifecycleAction::Connect
+                    | LifecycleAction::SetUp
+                    | LifecycleAction::AskExecuting
+                    | LifecycleAction::TellStarted(_)
+                    | LifecycleAction::Send
+                    | LifecycleAction::GiveUp
+                    | LifecycleAction::Leave
+                    | LifecycleAction::Finish => {}
                 }
             }
             if events.is_empty() && let Some((timer, _)) = timers.pop_first() {
-                events.push_back(Event::Expired(timer));
+                events.push_back(LifecycleEvent::Expired(timer));
             }
         }
         prop_assert!(run.state.is_done());

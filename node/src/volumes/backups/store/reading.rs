@@ -1,8 +1,8 @@
 //! Restores and verifies backups.
 
-use super::{BackupStore, List, UNDER_WAY, blocking, chunk_path, marker_path, next_of};
-use crate::volumes::job_client::Client;
+use super::{BackupManifest, BackupStore, UNDER_WAY, blocking, chunk_path, marker_path, next_of};
 use crate::volumes::backups::chunks::{self, Digest};
+use crate::volumes::job_client::JobClient;
 use berth_model::{Bytes, EndpointId, Volume};
 use berth_node_hypervisor::PIECE;
 use object_store::Error;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 
 /// The result of checking a chunk.
-enum Found {
+enum ChunkStatus {
     Whole,
     Missing,
     Changed,
@@ -28,7 +28,7 @@ impl BackupStore {
         volume: &Volume,
         backup: &str,
         raw: &std::path::Path,
-        client: &Client,
+        client: &JobClient,
     ) -> Result<(), String> {
         let (folder, list) = self.find(volume.endpoint(), backup).await?;
         let (needed, size) = (list.volume.size.rounded_up(), volume.size);
@@ -54,7 +54,7 @@ impl BackupStore {
         &self,
         endpoint: EndpointId,
         backup: &str,
-        client: &Client,
+        client: &JobClient,
     ) -> Result<(), String> {
         let (folder, list) = self.find(endpoint, backup).await?;
         client.while_there(self.read(&folder, backup, list, None, client)).await
@@ -65,9 +65,9 @@ impl BackupStore {
         &self,
         folder: &Path,
         backup: &str,
-        list: List,
+        list: BackupManifest,
         file: Option<Arc<File>>,
-        client: &Client,
+        client: &JobClient,
     ) -> Result<(), String> {
         let size = list.volume.size;
         let (mut missing, mut changed) = (0_u64, 0_u64);
@@ -89,10 +89,10 @@ impl BackupStore {
             }
             match next_of(&mut under_way).await? {
                 None => break,
-                Some(Found::Whole) => {}
-                Some(Found::Missing) => missing += 1,
-                Some(Found::Changed) => changed += 1,
-                Some(Found::Unreadable(error)) => {
+                Some(ChunkStatus::Whole) => {}
+                Some(ChunkStatus::Missing) => missing += 1,
+                Some(ChunkStatus::Changed) => changed += 1,
+                Some(ChunkStatus::Unreadable(error)) => {
                     unreadable += 1;
                     first_error.get_or_insert(error);
                 }
@@ -125,17 +125,17 @@ impl BackupStore {
         piece: u64,
         size: Bytes,
         file: Option<Arc<File>>,
-    ) -> Result<Found, String> {
+    ) -> Result<ChunkStatus, String> {
         let packed = match self.get(&chunk_path(&folder, digest)).await {
             Ok(Some(packed)) => packed,
-            Ok(None) => return Ok(Found::Missing),
+            Ok(None) => return Ok(ChunkStatus::Missing),
             Err(error) => {
                 // Other errors of a bucket concern the server, not this chunk.
                 let is_denied = matches!(error, Error::PermissionDenied { .. });
-                let error = self.tell(&error);
+                let error = self.describe_error(&error);
                 let is_local = self.directory.is_some();
                 return if is_denied || is_local {
-                    Ok(Found::Unreadable(error))
+                    Ok(ChunkStatus::Unreadable(error))
                 } else {
                     Err(error)
                 };
@@ -146,15 +146,15 @@ impl BackupStore {
         let fetched = blocking(move || {
             let content = chunks::unpack(&packed, digest);
             let Some(content) = content.filter(|content| content.len() as u64 <= most) else {
-                return Ok(Found::Changed);
+                return Ok(ChunkStatus::Changed);
             };
             if let Some(file) = file {
                 file.write_all_at(&content, start)?;
             }
-            Ok(Found::Whole)
+            Ok(ChunkStatus::Whole)
         });
         let found = fetched.await?;
-        if matches!(found, Found::Changed)
+        if matches!(found, ChunkStatus::Changed)
             && let Err(error) = self.put(&marker_path(&folder, digest), Vec::new()).await
         {
             tracing::warn!(%digest, error,

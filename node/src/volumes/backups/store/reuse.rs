@@ -5,7 +5,7 @@
 //! or restore marked as corrupt, is uploaded again, which repairs the older backups too.
 //! Does not: find corruption, for which the whole chunk must be read.
 
-use super::{BackupStore, Listing, chunk_path, marker_path};
+use super::{BackupStore, ChunkListing, chunk_path, marker_path};
 use crate::volumes::backups::chunks::Digest;
 use object_store::GetOptions;
 use object_store::path::Path;
@@ -17,11 +17,11 @@ pub struct Reuse {
     store: BackupStore,
     folder: Path,
     marked: BTreeSet<Digest>,
-    state: Mutex<State>,
+    state: Mutex<ReuseState>,
 }
 
 #[derive(Default)]
-struct State {
+struct ReuseState {
     /// Listed, and not known to be bad.
     listed: BTreeSet<Digest>,
     /// Probed, uploaded, or being uploaded.
@@ -34,10 +34,10 @@ impl Reuse {
     pub(super) fn new(
         store: BackupStore,
         folder: Path,
-        Listing { chunks, marked }: Listing,
+        ChunkListing { chunks, marked }: ChunkListing,
     ) -> Reuse {
         let listed = chunks.into_keys().filter(|digest| !marked.contains(digest)).collect();
-        let state = Mutex::new(State { listed, bad: marked.clone(), ..State::default() });
+        let state = Mutex::new(ReuseState { listed, bad: marked.clone(), ..ReuseState::default() });
         Reuse { store, folder, marked, state }
     }
 
@@ -76,7 +76,7 @@ impl Reuse {
         (state.bad.intersection(&state.good).count(), obsolete)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ReuseState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

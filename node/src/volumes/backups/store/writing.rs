@@ -1,11 +1,13 @@
 //! Makes a backup: uploads the chunks that the store lacks, then the list.
 
 use super::reuse::Reuse;
-use super::{BackupStore, FORMAT, List, UNDER_WAY, blocking, chunk_path, list_path, next_of};
-use crate::volumes::job_client::Client;
+use super::{
+    BackupManifest, BackupStore, FORMAT, UNDER_WAY, blocking, chunk_path, list_path, next_of,
+};
 use crate::volumes::backups::chunks::{self, Digest};
+use crate::volumes::job_client::JobClient;
 use berth_model::{Bytes, Volume};
-use berth_node_hypervisor::{PIECE, Shown};
+use berth_node_hypervisor::{DiskExport, PIECE};
 use futures_util::future::join_all;
 use object_store::path::Path;
 use std::collections::BTreeMap;
@@ -24,9 +26,9 @@ impl BackupStore {
         volume: &Volume,
         name: &str,
         base: Option<&str>,
-        shown: &mut dyn Shown,
+        shown: &mut dyn DiskExport,
         keep: u16,
-        client: &Client,
+        client: &JobClient,
     ) -> Result<(), String> {
         self.save_with_warnings(volume, name, base, shown, keep, client).await.map(drop)
     }
@@ -37,9 +39,9 @@ impl BackupStore {
         volume: &Volume,
         name: &str,
         base: Option<&str>,
-        shown: &mut dyn Shown,
+        shown: &mut dyn DiskExport,
         keep: u16,
-        client: &Client,
+        client: &JobClient,
     ) -> Result<Vec<String>, String> {
         let folder = self.folder(volume.endpoint(), &volume.name);
         let saving = async {
@@ -76,8 +78,8 @@ impl BackupStore {
         volume: &Volume,
         name: &str,
         base: Option<&str>,
-        shown: &mut dyn Shown,
-        client: &Client,
+        shown: &mut dyn DiskExport,
+        client: &JobClient,
     ) -> Result<Arc<Reuse>, String> {
         // A directory that is gone, as where nothing is mounted, would be made anew below.
         self.sync().await?;
@@ -130,7 +132,8 @@ impl BackupStore {
         while let Some((piece, digest)) = next_of(&mut under_way).await? {
             chunks.insert(piece, digest);
         }
-        let list = List { format: FORMAT, volume: Volume { size, ..volume.clone() }, chunks };
+        let list =
+            BackupManifest { format: FORMAT, volume: Volume { size, ..volume.clone() }, chunks };
         let list = serde_json::to_vec(&list).map_err(|error| error.to_string())?;
         self.sync().await?;
         self.put(&list_path(folder, name), list).await?;

@@ -10,7 +10,7 @@ fn small_disk() -> Disk {
 }
 
 async fn warnings(store: &BackupStore, day: u64, base: Option<&str>, disk: &mut Disk) -> String {
-    let (volume, name, client) = (volume(), night(day), Client::patient());
+    let (volume, name, client) = (volume(), night(day), JobClient::patient());
     let saved = store.save_with_warnings(&volume, &name, base, disk, 1, &client).await;
     disk.changed.clear();
     saved.unwrap().join("; ")

@@ -4,13 +4,13 @@ mod faults;
 mod s3;
 mod server;
 
-use super::store::clearing::BY_HAND_MAX;
+use super::store::deletion::BY_HAND_MAX;
 use super::*;
 use crate::stage::Machine;
-use crate::volumes::job_client::Client;
+use crate::volumes::job_client::JobClient;
 use berth_model::volume::{JobState, VolumeJob, VolumeWork};
 use berth_model::{Bytes, EndpointId, Timestamp, Volume};
-use berth_node_hypervisor::{PIECE, Shown};
+use berth_node_hypervisor::{DiskExport, PIECE};
 use s3::StandIn;
 use std::collections::BTreeSet;
 use std::io;
@@ -58,7 +58,7 @@ impl Disk {
 }
 
 #[async_trait::async_trait]
-impl Shown for Disk {
+impl DiskExport for Disk {
     fn size(&self) -> Bytes {
         SIZE
     }
@@ -116,7 +116,7 @@ async fn save(
     keep: u16,
 ) -> Result<(), String> {
     disk.read.clear();
-    store.save(&volume(), name, base, disk, keep, &Client::patient()).await?;
+    store.save(&volume(), name, base, disk, keep, &JobClient::patient()).await?;
     disk.changed.clear();
     Ok(())
 }
@@ -124,12 +124,12 @@ async fn save(
 async fn load(store: &BackupStore, name: &str) -> Result<Vec<u8>, String> {
     let directory = tempfile::tempdir().unwrap();
     let raw = directory.path().join("raw");
-    store.load(&volume(), &format!("volume-1/{name}"), &raw, &Client::patient()).await?;
+    store.load(&volume(), &format!("volume-1/{name}"), &raw, &JobClient::patient()).await?;
     Ok(std::fs::read(raw).unwrap())
 }
 
 async fn verify(store: &BackupStore, name: &str) -> Result<(), String> {
-    store.verify(ENDPOINT, &format!("volume-1/{name}"), &Client::patient()).await
+    store.verify(ENDPOINT, &format!("volume-1/{name}"), &JobClient::patient()).await
 }
 
 #[actix_rt::test]
@@ -243,7 +243,7 @@ async fn backups_of_an_earlier_volume_of_that_name_stay() {
     let server = StandIn::start().await;
     let store = in_bucket(&server);
     let earlier = Volume { id: berth_model::VolumeId::from_bytes([7; 16]), ..volume() };
-    let (mut disk, client) = (Disk::new(), Client::patient());
+    let (mut disk, client) = (Disk::new(), JobClient::patient());
     store.save(&earlier, &night(1), None, &mut disk, 1, &client).await.unwrap();
     for day in 2..=3 {
         disk.write(0, 100 + day as u8);
@@ -262,7 +262,7 @@ async fn pieces_of_a_backup_that_has_no_list_yet_stay() {
     server.bucket().objects.insert(orphan.clone(), Vec::new());
     let mut early = volume();
     early.job.as_mut().unwrap().since = Timestamp(0);
-    let (mut disk, client) = (Disk::new(), Client::patient());
+    let (mut disk, client) = (Disk::new(), JobClient::patient());
     store.save(&early, &night(1), None, &mut disk, 1, &client).await.unwrap();
     assert!(server.bucket().objects.contains_key(&orphan));
     store.save(&volume(), &night(2), None, &mut disk, 1, &client).await.unwrap();
@@ -355,7 +355,7 @@ async fn what_cannot_be_is_refused_by_name() {
     save(&store, "x", None, &mut Disk::new(), 0).await.unwrap();
     let small = Volume { size: Bytes::mib(1), ..volume() };
     let raw = directory.path().join("raw");
-    let loaded = store.load(&small, "volume-1/x", &raw, &Client::patient()).await;
+    let loaded = store.load(&small, "volume-1/x", &raw, &JobClient::patient()).await;
     let told = "the backup needs 16.1 MiB, but the volume has 1 MiB; run berth volume resize \
                 volume-1 16.1MiB";
     assert_eq!(loaded.unwrap_err(), told);

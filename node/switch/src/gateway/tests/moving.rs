@@ -2,10 +2,10 @@
 //! between them.
 
 use super::*;
+use crate::datapath::Task;
 use crate::driver::Driver;
-use crate::fabric::{self, Lost};
+use crate::fabric::{self, DropReason};
 use crate::tunnel::Tunnel;
-use crate::wires::Task;
 use berth_model::HostId;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc::UnboundedSender;
@@ -13,7 +13,7 @@ use tokio::sync::mpsc::UnboundedSender;
 /// All that a switch has but its cables.
 struct Host {
     tunnel: Arc<Tunnel>,
-    wires: Arc<Wires>,
+    wires: Arc<Datapath>,
     gateway: Arc<Gateway>,
     _hearing: Option<Task>,
     _directory: tempfile::TempDir,
@@ -29,12 +29,12 @@ impl Driver for Plug {
         word == CABLE
     }
 
-    fn give(&self, _: &str, frame: Vec<u8>) -> Result<(), Lost> {
-        let packet = fabric::packet(&frame).ok_or(Lost::Malformed)?;
-        self.0.send((NETWORK, GUEST, packet.to_vec())).map_err(|_| Lost::Full)
+    fn give(&self, _: &str, frame: Vec<u8>) -> Result<(), DropReason> {
+        let packet = fabric::packet(&frame).ok_or(DropReason::Malformed)?;
+        self.0.send((NETWORK, GUEST, packet.to_vec())).map_err(|_| DropReason::Full)
     }
 
-    fn has_carried(&self, _: &str, _: u8, _: &fabric::Way) -> bool {
+    fn has_carried(&self, _: &str, _: u8, _: &fabric::FrameRoute) -> bool {
         false
     }
 
@@ -48,10 +48,10 @@ impl Host {
         let directory = tempfile::tempdir().unwrap();
         let tunnel = Tunnel::open(([127, 0, 0, 1], 0).into(), directory.path()).await.unwrap();
         let nothing = Fabric::new(Arc::default(), None);
-        let wires = Arc::new(Wires::new(nothing, Some(Arc::clone(&tunnel))));
+        let wires = Arc::new(Datapath::new(nothing, Some(Arc::clone(&tunnel))));
         wires.drive(vec![Arc::new(Plug(packets))]);
         let publishing = PublishOptions::default();
-        let gateway = Gateway::with(Arc::clone(&wires), Names::new(), publishing, true);
+        let gateway = Gateway::with(Arc::clone(&wires), DnsServer::new(), publishing, true);
         wires.lead_to(&gateway);
         let hearing = wires.hear();
         Host { tunnel, wires, gateway, _hearing: hearing, _directory: directory }
@@ -186,7 +186,8 @@ async fn datagrams_go_on_from_the_same_address() {
     let mut cell = Cell::start().await;
     let peer = UdpSocket::bind("127.0.0.2:0").await.unwrap();
     let remote = peer.local_addr().unwrap();
-    let flow = Flow { kind: Kind::Udp, network: NETWORK, guest: guest_beside(remote), remote };
+    let flow =
+        Flow { kind: FlowProtocol::Udp, network: NETWORK, guest: guest_beside(remote), remote };
     let said = packets::udp(&Flow { guest: flow.remote, remote: flow.guest, ..flow }, b"said");
     let said = said.unwrap();
     let mut seen = Vec::new();

@@ -229,7 +229,8 @@ async fn a_guest_sees_its_client_where_it_can_answer_it() {
     let (gateway, _packets) = gateway(state(), host(1));
     let speak = |client: &str| {
         let client = client.parse().unwrap();
-        published::speak(&gateway.flows, Kind::Tcp, &target(), Some(client)).unwrap()
+        published::connect_to_guest(&gateway.flows, FlowProtocol::Tcp, &target(), Some(client))
+            .unwrap()
     };
     let first = speak("203.0.113.9:4000");
     assert_eq!(first.flow.remote, "203.0.113.9:4000".parse().unwrap());
@@ -240,7 +241,8 @@ async fn a_guest_sees_its_client_where_it_can_answer_it() {
         assert_eq!(speak(near).flow.remote.ip(), GATEWAY, "{near}");
     }
     // A guest, wherever it is.
-    let third = published::speak(&gateway.flows, Kind::Tcp, &target(), None).unwrap();
+    let third =
+        published::connect_to_guest(&gateway.flows, FlowProtocol::Tcp, &target(), None).unwrap();
     assert_eq!(third.flow.remote.ip(), GATEWAY);
     drop(first);
     assert_eq!(speak("203.0.113.9:4000").flow.remote.ip(), Ipv4Addr::new(203, 0, 113, 9));
@@ -250,7 +252,8 @@ async fn a_guest_sees_its_client_where_it_can_answer_it() {
 async fn a_client_is_answered_by_the_host_that_it_spoke_to_last() {
     let (gateway, mut packets) = gateway(state(), host(1));
     let client: SocketAddr = "203.0.113.9:4000".parse().unwrap();
-    let here = published::speak(&gateway.flows, Kind::Udp, &target(), Some(client));
+    let here =
+        published::connect_to_guest(&gateway.flows, FlowProtocol::Udp, &target(), Some(client));
     let mut here = here.unwrap();
     let flow = here.flow;
     gateway.passes(&host(2), NETWORK, &packets::udp(&flow, b"question").unwrap());

@@ -1,13 +1,13 @@
 //! Each row of what becomes of a packet at the gateway.
 
 use super::*;
-use crate::fabric::sieve::ROWS;
+use crate::fabric::packet_filter::ROWS;
 use berth_model::HostId;
 use berth_model::network::HostAddresses;
 
 const OWN: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
-fn flow(kind: Kind, to: &str) -> Flow {
+fn flow(kind: FlowProtocol, to: &str) -> Flow {
     let remote = to.parse().unwrap();
     Flow { kind, network: NETWORK, guest: guest_beside(remote), remote }
 }
@@ -27,7 +27,7 @@ fn target() -> PortTarget {
     }
 }
 
-fn answer(change: impl FnOnce(&mut NetworkState), kind: Kind, to: &str) -> Answer {
+fn answer(change: impl FnOnce(&mut NetworkState), kind: FlowProtocol, to: &str) -> FlowVerdict {
     let mut state = state();
     let port = HostPort { protocol: Protocol::Tcp, port: 8080, address: Ipv4Addr::UNSPECIFIED };
     state.directory.ports.insert(port, target());
@@ -42,53 +42,53 @@ fn answer(change: impl FnOnce(&mut NetworkState), kind: Kind, to: &str) -> Answe
     state.directory.hosts = [(HostId::from_bytes([2; 16]), host(2))].into();
     state.directory.addresses = hosts.into();
     change(&mut state);
-    let rules = Rules::new(&Fabric::new(Arc::new(state), Some(host(1))), false);
+    let rules = GatewayRules::new(&Fabric::new(Arc::new(state), Some(host(1))), false);
     rules.answer(CABLE, &flow(kind, to), |address| address == OWN)
 }
 
 #[test]
 fn each_row() {
-    let published = || Answer::Published(target());
+    let published = || FlowVerdict::Published(target());
     for (kind, to, expected) in [
-        (Kind::Udp, "172.18.0.1:53", Answer::Names),
-        (Kind::Tcp, "172.18.0.1:53", Answer::Names),
-        (Kind::Echo, "172.18.0.1:0", Answer::Pong),
-        (Kind::Tcp, "172.18.0.1:8080", published()),
-        (Kind::Tcp, "192.0.2.1:8080", published()),
-        (Kind::Tcp, "192.0.2.2:8080", published()),
-        (Kind::Udp, "172.18.0.1:8080", Answer::Refused),
-        (Kind::Tcp, "172.18.0.1:22", Answer::Refused),
-        (Kind::Tcp, "192.0.2.1:22", Answer::Refused),
-        (Kind::Udp, "192.0.2.2:7950", Answer::Refused),
-        (Kind::Echo, "192.0.2.2:0", Answer::Refused),
-        (Kind::Tcp, "10.1.0.2:8080", published()),
-        (Kind::Tcp, "10.1.0.2:22", Answer::Refused),
-        (Kind::Tcp, "10.1.0.9:8080", Answer::Refused),
-        (Kind::Tcp, "192.0.2.9:22", Answer::Refused),
-        (Kind::Tcp, "198.51.100.7:7900", Answer::Refused),
-        (Kind::Tcp, "198.51.100.70:80", Answer::Refused),
-        (Kind::Tcp, "0.1.2.3:80", Answer::Refused),
-        (Kind::Tcp, "127.0.0.1:80", Answer::Refused),
-        (Kind::Tcp, "169.254.169.254:80", Answer::Refused),
-        (Kind::Tcp, "168.63.129.16:80", Answer::Refused),
-        (Kind::Tcp, "100.100.100.200:80", Answer::Refused),
-        (Kind::Tcp, "192.0.0.192:80", Answer::Refused),
-        (Kind::Udp, "240.0.0.1:80", Answer::Refused),
-        (Kind::Tcp, "203.0.113.9:443", Answer::Outside),
-        (Kind::Udp, "203.0.113.9:443", Answer::Outside),
-        (Kind::Echo, "203.0.113.9:0", Answer::Outside),
-        (Kind::Udp, "[fd00:1::ac12:1]:53", Answer::Names),
-        (Kind::Echo, "[fd00:1::ac12:1]:0", Answer::Pong),
-        (Kind::Tcp, "[fd00:1::ac12:1]:8080", published()),
-        (Kind::Tcp, "[fd00:1::ac12:1]:22", Answer::Refused),
-        (Kind::Tcp, "[::1]:80", Answer::Refused),
-        (Kind::Tcp, "[::ffff:203.0.113.9]:80", Answer::Refused),
-        (Kind::Tcp, "[fe80::1]:80", Answer::Refused),
-        (Kind::Udp, "[ff02::1]:80", Answer::Refused),
-        (Kind::Tcp, "[fd00:ec2::254]:80", Answer::Refused),
-        (Kind::Tcp, "[64:ff9b::a9fe:a9fe]:80", Answer::Refused),
-        (Kind::Tcp, "[64:ff9b::cb00:7109]:443", Answer::Outside),
-        (Kind::Tcp, "[2001:db8::9]:443", Answer::Outside),
+        (FlowProtocol::Udp, "172.18.0.1:53", FlowVerdict::Names),
+        (FlowProtocol::Tcp, "172.18.0.1:53", FlowVerdict::Names),
+        (FlowProtocol::Echo, "172.18.0.1:0", FlowVerdict::Pong),
+        (FlowProtocol::Tcp, "172.18.0.1:8080", published()),
+        (FlowProtocol::Tcp, "192.0.2.1:8080", published()),
+        (FlowProtocol::Tcp, "192.0.2.2:8080", published()),
+        (FlowProtocol::Udp, "172.18.0.1:8080", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "172.18.0.1:22", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "192.0.2.1:22", FlowVerdict::Refused),
+        (FlowProtocol::Udp, "192.0.2.2:7950", FlowVerdict::Refused),
+        (FlowProtocol::Echo, "192.0.2.2:0", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "10.1.0.2:8080", published()),
+        (FlowProtocol::Tcp, "10.1.0.2:22", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "10.1.0.9:8080", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "192.0.2.9:22", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "198.51.100.7:7900", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "198.51.100.70:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "0.1.2.3:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "127.0.0.1:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "169.254.169.254:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "168.63.129.16:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "100.100.100.200:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "192.0.0.192:80", FlowVerdict::Refused),
+        (FlowProtocol::Udp, "240.0.0.1:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "203.0.113.9:443", FlowVerdict::Outside),
+        (FlowProtocol::Udp, "203.0.113.9:443", FlowVerdict::Outside),
+        (FlowProtocol::Echo, "203.0.113.9:0", FlowVerdict::Outside),
+        (FlowProtocol::Udp, "[fd00:1::ac12:1]:53", FlowVerdict::Names),
+        (FlowProtocol::Echo, "[fd00:1::ac12:1]:0", FlowVerdict::Pong),
+        (FlowProtocol::Tcp, "[fd00:1::ac12:1]:8080", published()),
+        (FlowProtocol::Tcp, "[fd00:1::ac12:1]:22", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "[::1]:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "[::ffff:203.0.113.9]:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "[fe80::1]:80", FlowVerdict::Refused),
+        (FlowProtocol::Udp, "[ff02::1]:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "[fd00:ec2::254]:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "[64:ff9b::a9fe:a9fe]:80", FlowVerdict::Refused),
+        (FlowProtocol::Tcp, "[64:ff9b::cb00:7109]:443", FlowVerdict::Outside),
+        (FlowProtocol::Tcp, "[2001:db8::9]:443", FlowVerdict::Outside),
     ] {
         assert_eq!(answer(|_| {}, kind, to), expected, "{kind:?} to {to}");
     }
@@ -99,9 +99,9 @@ fn an_internal_network_has_names_and_nothing_else() {
     let internal = |state: &mut NetworkState| {
         state.directory.networks.get_mut(&NETWORK).unwrap().internal = true;
     };
-    assert_eq!(answer(internal, Kind::Udp, "172.18.0.1:53"), Answer::Names);
-    assert_eq!(answer(internal, Kind::Tcp, "172.18.0.1:8080"), Answer::Refused);
-    assert_eq!(answer(internal, Kind::Tcp, "203.0.113.9:443"), Answer::Refused);
+    assert_eq!(answer(internal, FlowProtocol::Udp, "172.18.0.1:53"), FlowVerdict::Names);
+    assert_eq!(answer(internal, FlowProtocol::Tcp, "172.18.0.1:8080"), FlowVerdict::Refused);
+    assert_eq!(answer(internal, FlowProtocol::Tcp, "203.0.113.9:443"), FlowVerdict::Refused);
 }
 
 #[test]
@@ -110,29 +110,36 @@ fn each_trust_level() {
         let held = |state: &mut NetworkState| {
             state.directory.networks.get_mut(&NETWORK).unwrap().trust = row.trust;
         };
-        let passes = |kind, to| answer(held, kind, to) != Answer::Refused;
-        assert_eq!(passes(Kind::Tcp, "203.0.113.9:443"), row.out, "{row:?}");
-        assert_eq!(passes(Kind::Tcp, "172.18.0.1:8080"), row.out, "{row:?}");
-        assert_eq!(passes(Kind::Udp, "172.18.0.1:53"), row.trust != Trust::Closed, "{row:?}");
+        let passes = |kind, to| answer(held, kind, to) != FlowVerdict::Refused;
+        assert_eq!(passes(FlowProtocol::Tcp, "203.0.113.9:443"), row.out, "{row:?}");
+        assert_eq!(passes(FlowProtocol::Tcp, "172.18.0.1:8080"), row.out, "{row:?}");
+        assert_eq!(
+            passes(FlowProtocol::Udp, "172.18.0.1:53"),
+            row.trust != Trust::Closed,
+            "{row:?}"
+        );
     }
 }
 
 #[test]
 fn what_comes_in_the_name_of_another_is_refused() {
     let state = Arc::new(state());
-    let rules = Rules::new(&Fabric::new(state, Some(host(1))), false);
-    let mut flow = flow(Kind::Tcp, "[2001:db8::9]:443");
-    assert_eq!(rules.answer(CABLE, &flow, |_| false), Answer::Outside);
+    let rules = GatewayRules::new(&Fabric::new(state, Some(host(1))), false);
+    let mut flow = flow(FlowProtocol::Tcp, "[2001:db8::9]:443");
+    assert_eq!(rules.answer(CABLE, &flow, |_| false), FlowVerdict::Outside);
     // Its end is the guest's, and answers would go there.
     flow.guest = "[fd00:2::ac12:2]:40000".parse().unwrap();
-    assert_eq!(rules.answer(CABLE, &flow, |_| false), Answer::Refused);
+    assert_eq!(rules.answer(CABLE, &flow, |_| false), FlowVerdict::Refused);
 }
 
 #[test]
 fn a_host_without_a_way_out_serves_ports_still() {
     let closed = |state: &mut NetworkState| state.way_out = false;
-    assert_eq!(answer(closed, Kind::Tcp, "203.0.113.9:443"), Answer::Refused);
-    assert_eq!(answer(closed, Kind::Tcp, "172.18.0.1:8080"), Answer::Published(target()));
+    assert_eq!(answer(closed, FlowProtocol::Tcp, "203.0.113.9:443"), FlowVerdict::Refused);
+    assert_eq!(
+        answer(closed, FlowProtocol::Tcp, "172.18.0.1:8080"),
+        FlowVerdict::Published(target())
+    );
 }
 
 /// What the gateway says to a packet of the guest.
@@ -143,7 +150,7 @@ async fn said(packet: &[u8]) -> Vec<u8> {
 }
 
 /// From the guest: the other way round than the gateway writes them.
-fn from_guest(kind: Kind, to: impl Into<SocketAddr>) -> Flow {
+fn from_guest(kind: FlowProtocol, to: impl Into<SocketAddr>) -> Flow {
     let to = to.into();
     Flow { kind, network: NETWORK, guest: to, remote: guest_beside(to) }
 }
@@ -153,7 +160,7 @@ async fn names_are_resolved() {
     // One question with the number 7: the address of `web`.
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     query.extend_from_slice(b"\x03web\0\0\x01\0\x01");
-    let packet = from_guest(Kind::Udp, SocketAddrV4::new(GATEWAY, 53));
+    let packet = from_guest(FlowProtocol::Udp, SocketAddrV4::new(GATEWAY, 53));
     let answer = said(&packets::udp(&packet, &query).unwrap()).await;
     assert!(packets::datagram(&answer).unwrap().ends_with(&[172, 18, 0, 3]));
 
@@ -180,7 +187,7 @@ async fn names_are_resolved() {
 
 #[actix_rt::test]
 async fn the_gateway_answers_pings() {
-    let packet = from_guest(Kind::Echo, SocketAddrV4::new(GATEWAY, 0));
+    let packet = from_guest(FlowProtocol::Echo, SocketAddrV4::new(GATEWAY, 0));
     let ping = Icmpv4Repr::EchoRequest { ident: 9, seq_no: 4, data: b"data" };
     let sums = phy::ChecksumCapabilities::default();
     let packet = packets::packet(&packet, IpProtocol::Icmp, ping.buffer_len(), |room| {
@@ -215,7 +222,7 @@ async fn datagrams_go_out_and_answers_come_back() {
         let address = peer.local_addr().unwrap();
         let (gateway, mut packets) = gateway(state(), host(1));
         let content: Vec<u8> = (0..length).map(byte).collect();
-        let question = packets::udp(&from_guest(Kind::Udp, address), &content).unwrap();
+        let question = packets::udp(&from_guest(FlowProtocol::Udp, address), &content).unwrap();
         let say = |part: &[u8]| gateway.take(Origin::Cable(CABLE.into()), NETWORK, part);
         fragments::cut(&question, say).unwrap();
         let mut heard = vec![0; 65_535];
@@ -249,7 +256,7 @@ async fn a_guest_that_has_spent_its_share_leaves_others_theirs() {
     let open = |guest: Ipv4Addr, port: u16| {
         let guest = SocketAddr::new(guest.into(), port);
         gateway.flows.open(Flow {
-            kind: Kind::Tcp,
+            kind: FlowProtocol::Tcp,
             network: NETWORK,
             guest,
             remote: address.into(),

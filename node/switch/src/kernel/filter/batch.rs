@@ -2,9 +2,9 @@
 //!
 //! A batch is applied atomically. [`super::Filter`] decides its contents.
 
-use super::expressions::{Rule, number};
+use super::expressions::{NftRule, number};
 use super::rules::{BRIDGE, Chain, HOST};
-use super::sets::{Form, Kind, Limit, Set, Unit, Worth};
+use super::sets::{ElementData, Limit, NftKeyType, Set, SetShape, Unit};
 use netlink_packet_core::{
     DefaultNla, Emitable as _, NLA_F_NESTED, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP,
     NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkMessage,
@@ -36,13 +36,13 @@ const NFTABLES: u16 = 10;
 const POLICY_ACCEPT: u32 = 1;
 
 /// One message of a batch.
-pub struct Request {
+pub struct NftMessage {
     family: NetfilterProtoFamily,
     flags: u16,
     message: NfTablesMessage,
 }
 
-pub fn tables() -> Vec<Request> {
+pub fn tables() -> Vec<NftMessage> {
     let table = |family| {
         let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
         request(family, NLM_F_CREATE, NfTablesMessage::NewTable(TableMessage { attributes }))
@@ -50,7 +50,7 @@ pub fn tables() -> Vec<Request> {
     vec![table(BRIDGE), table(HOST)]
 }
 
-pub fn no_tables() -> Vec<Request> {
+pub fn no_tables() -> Vec<NftMessage> {
     let table = |family| {
         let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
         request(family, 0, NfTablesMessage::DeleteTable(TableMessage { attributes }))
@@ -58,7 +58,7 @@ pub fn no_tables() -> Vec<Request> {
     vec![table(BRIDGE), table(HOST)]
 }
 
-pub fn set(set: &Set) -> Request {
+pub fn set(set: &Set) -> NftMessage {
     // The id is for rules of the same batch that name it so. Ours use names.
     let mut attributes = vec![
         SetAttribute::Table(TABLE.to_owned()),
@@ -72,17 +72,17 @@ pub fn set(set: &Set) -> Request {
         SetAttribute::UserData(byte_orders(set)),
     ];
     attributes.extend(match set.form {
-        Form::Members => vec![SetAttribute::Flags(SetFlags::empty())],
-        Form::Ranges => vec![
+        SetShape::Members => vec![SetAttribute::Flags(SetFlags::empty())],
+        SetShape::Ranges => vec![
             SetAttribute::Flags(SetFlags::Interval | SetFlags::Concat),
             SetAttribute::Description(vec![SetDescription::Concat(fields(set.key))]),
         ],
-        Form::Ports => vec![
+        SetShape::Ports => vec![
             SetAttribute::Flags(SetFlags::Map),
-            SetAttribute::DataType(Kind::Port as u32),
-            SetAttribute::DataLen(Kind::Port.length()),
+            SetAttribute::DataType(NftKeyType::Port as u32),
+            SetAttribute::DataLen(NftKeyType::Port.length()),
         ],
-        Form::Memory => vec![
+        SetShape::Memory => vec![
             SetAttribute::Flags(SetFlags::Eval | SetFlags::Timeout),
             SetAttribute::Timeout(MEMORY),
             SetAttribute::Description(vec![SetDescription::Size(MEMORY_SIZE)]),
@@ -91,7 +91,7 @@ pub fn set(set: &Set) -> Request {
     request(set.family, NLM_F_CREATE, NfTablesMessage::NewSet(SetMessage { attributes }))
 }
 
-pub fn chain(chain: &Chain) -> Request {
+pub fn chain(chain: &Chain) -> NftMessage {
     let mut attributes =
         vec![ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(chain.name.to_owned())];
     if let Some((hook, priority)) = chain.hook {
@@ -106,7 +106,7 @@ pub fn chain(chain: &Chain) -> Request {
 }
 
 /// Of all chains.
-pub fn no_rules() -> Vec<Request> {
+pub fn no_rules() -> Vec<NftMessage> {
     let rules = |family| {
         let attributes = vec![RuleAttribute::Table(TABLE.to_owned())];
         request(family, 0, NfTablesMessage::DeleteRule(RuleMessage { attributes }))
@@ -115,7 +115,7 @@ pub fn no_rules() -> Vec<Request> {
 }
 
 /// The last of its chain.
-pub fn rule(chain: &Chain, rule: &Rule) -> Request {
+pub fn rule(chain: &Chain, rule: &NftRule) -> NftMessage {
     let mut attributes = vec![
         RuleAttribute::Table(TABLE.to_owned()),
         RuleAttribute::Chain(chain.name.to_owned()),
@@ -129,29 +129,29 @@ pub fn rule(chain: &Chain, rule: &Rule) -> Request {
 }
 
 /// Removes all elements of a set.
-pub fn no_elements(set: &Set) -> Request {
+pub fn no_elements(set: &Set) -> NftMessage {
     let attributes = named(set);
     request(set.family, 0, NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }))
 }
 
-pub fn put(set: &Set, elements: &[(&Vec<u8>, &Worth)]) -> Vec<Request> {
-    let piece = |elements: &[(&Vec<u8>, &Worth)]| {
+pub fn put(set: &Set, elements: &[(&Vec<u8>, &ElementData)]) -> Vec<NftMessage> {
+    let piece = |elements: &[(&Vec<u8>, &ElementData)]| {
         let message = NfTablesMessage::NewSetElement(listed(set, elements, true));
         request(set.family, NLM_F_CREATE, message)
     };
     elements.chunks(ELEMENTS_AT_ONCE).map(piece).collect()
 }
 
-pub fn remove(set: &Set, elements: &[(&Vec<u8>, &Worth)]) -> Vec<Request> {
-    let piece = |elements: &[(&Vec<u8>, &Worth)]| {
+pub fn remove(set: &Set, elements: &[(&Vec<u8>, &ElementData)]) -> Vec<NftMessage> {
+    let piece = |elements: &[(&Vec<u8>, &ElementData)]| {
         let message = NfTablesMessage::DeleteSetElement(listed(set, elements, false));
         request(set.family, 0, message)
     };
     elements.chunks(ELEMENTS_AT_ONCE).map(piece).collect()
 }
 
-fn request(family: NetfilterProtoFamily, flags: u16, message: NfTablesMessage) -> Request {
-    Request { family, flags, message }
+fn request(family: NetfilterProtoFamily, flags: u16, message: NfTablesMessage) -> NftMessage {
+    NftMessage { family, flags, message }
 }
 
 fn named(set: &Set) -> Vec<SetElementList> {
@@ -159,16 +159,16 @@ fn named(set: &Set) -> Vec<SetElementList> {
 }
 
 /// `whole`: with what an element has beside its key.
-fn listed(set: &Set, elements: &[(&Vec<u8>, &Worth)], whole: bool) -> SetElementMessage {
-    let element = |(key, worth): &(&Vec<u8>, &Worth)| {
+fn listed(set: &Set, elements: &[(&Vec<u8>, &ElementData)], whole: bool) -> SetElementMessage {
+    let element = |(key, worth): &(&Vec<u8>, &ElementData)| {
         let mut attributes = vec![SetElementAttribute::Key(DataAttribute::Value(key.to_vec()))];
         attributes.extend(match worth {
-            Worth::Nothing => None,
-            Worth::Until(last) => Some(SetElementAttribute::KeyEnd(vec![value(last)])),
-            Worth::Port(port) => whole.then(|| {
+            ElementData::Nothing => None,
+            ElementData::Until(last) => Some(SetElementAttribute::KeyEnd(vec![value(last)])),
+            ElementData::Port(port) => whole.then(|| {
                 SetElementAttribute::Data(DataAttribute::Value(port.to_be_bytes().to_vec()))
             }),
-            Worth::Above(limit) => whole.then(|| {
+            ElementData::Above(limit) => whole.then(|| {
                 SetElementAttribute::ListExpressions(vec![ListAttribute::from(above(*limit))])
             }),
         });
@@ -210,10 +210,10 @@ fn value(bytes: &[u8]) -> DefaultNla {
 }
 
 /// Lengths of a key's parts: ranges are looked up part by part.
-fn fields(key: &[Kind]) -> Vec<DefaultNla> {
+fn fields(key: &[NftKeyType]) -> Vec<DefaultNla> {
     const FIELD: u16 = 1;
     const LENGTH: u16 = 1;
-    let field = |kind: &Kind| {
+    let field = |kind: &NftKeyType| {
         let length = number(LENGTH, kind.length());
         let mut bytes = vec![0; length.buffer_len()];
         length.emit(&mut bytes);
@@ -231,12 +231,12 @@ fn byte_orders(set: &Set) -> Vec<u8> {
     const AS_HERE: u32 = 1;
     const HIGHEST_FIRST: u32 = 2;
     let keys = match set.key {
-        [Kind::Interface] => AS_HERE,
+        [NftKeyType::Interface] => AS_HERE,
         [_] => HIGHEST_FIRST,
         _ => JOINED,
     };
     let mut orders = vec![(KEYS, keys)];
-    if set.form == Form::Ports {
+    if set.form == SetShape::Ports {
         orders.push((VALUES, HIGHEST_FIRST));
     }
     orders.iter().flat_map(|(of, order)| [*of, 4].into_iter().chain(order.to_ne_bytes())).collect()
@@ -250,14 +250,14 @@ fn comment(text: &str) -> Vec<u8> {
 }
 
 /// A netlink socket to nftables.
-pub struct Line {
+pub struct NftSocket {
     socket: Socket,
     /// Of the last message.
     sequence: u32,
 }
 
-impl Line {
-    pub fn open() -> io::Result<Line> {
+impl NftSocket {
+    pub fn open() -> io::Result<NftSocket> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
@@ -267,18 +267,18 @@ impl Line {
             // In a user namespace not even root may: there are few machines, too.
             set_socket_send_buffer_size(&socket, BATCH_MAX)?;
         }
-        Ok(Line { socket, sequence: 0 })
+        Ok(NftSocket { socket, sequence: 0 })
     }
 
     /// All of it, or nothing.
-    pub fn commit(&mut self, requests: Vec<Request>) -> io::Result<()> {
+    pub fn commit(&mut self, requests: Vec<NftMessage>) -> io::Result<()> {
         if requests.is_empty() {
             return Ok(());
         }
         let mut bytes = Vec::new();
         self.write(&mut bytes, 0, edge(ControlMessage::BatchBegin));
         let last = requests.len() - 1;
-        for (at, Request { family, flags, message }) in requests.into_iter().enumerate() {
+        for (at, NftMessage { family, flags, message }) in requests.into_iter().enumerate() {
             let flags = if at == last { flags | NLM_F_ACK } else { flags };
             let header = NetfilterHeader::new(family, 0, 0);
             self.write(&mut bytes, flags, NetfilterMessage::new(header, message));
@@ -353,7 +353,7 @@ impl Line {
     }
 
     /// Never waits: the kernel has worked before `send` comes back, and what it says is there.
-    fn exchange(&self, bytes: &[u8]) -> io::Result<Vec<Answer>> {
+    fn exchange(&self, bytes: &[u8]) -> io::Result<Vec<NftResponse>> {
         self.socket.send(bytes, 0)?;
         let mut all = Vec::new();
         loop {
@@ -373,14 +373,14 @@ fn edge(message: ControlMessage) -> NetfilterMessage {
     NetfilterMessage::new(header, message)
 }
 
-struct Answer {
+struct NftResponse {
     kind: u16,
     sequence: u32,
     error: Option<i32>,
     attributes: Vec<u8>,
 }
 
-impl Answer {
+impl NftResponse {
     fn check(&self) -> io::Result<()> {
         match self.error {
             None | Some(0) => Ok(()),
@@ -389,7 +389,7 @@ impl Answer {
     }
 }
 
-fn answers(mut bytes: &[u8]) -> Vec<Answer> {
+fn answers(mut bytes: &[u8]) -> Vec<NftResponse> {
     /// Of all netlink messages, which their lengths count.
     const HEAD: usize = 16;
     /// Of nftables, before the attributes: the family, a version and an id.
@@ -398,7 +398,7 @@ fn answers(mut bytes: &[u8]) -> Vec<Answer> {
     while let Ok(message) = NetlinkBuffer::new_checked(bytes) {
         let (kind, content) = (message.message_type(), message.payload());
         let code = content.first_chunk().map(|code| i32::from_ne_bytes(*code));
-        answers.push(Answer {
+        answers.push(NftResponse {
             kind,
             sequence: message.sequence_number(),
             error: code.filter(|_| kind == NLMSG_ERROR),

@@ -8,7 +8,7 @@
 //! The fields of a concatenated key occupy consecutive kernel registers, each aligned to 4 bytes.
 //! [`super::sets`] encodes its elements the same way.
 
-use crate::fabric::Lost;
+use crate::fabric::DropReason;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::nftables::{
     Bitwise, ChecksumType, Cmp, DataAttribute, Expressions, Immediate, Lookup, Meta, MetaKey,
@@ -31,7 +31,7 @@ const ACCEPT: Verdict = Verdict::Other(1);
 
 /// A field of a frame or of its kernel metadata.
 #[derive(Clone, Copy)]
-pub enum Part {
+pub enum FrameField {
     Known {
         key: MetaKey,
         length: u32,
@@ -48,55 +48,55 @@ pub enum Part {
     },
 }
 
-pub const OUT_OF: Part = Part::Known { key: MetaKey::Iifname, length: NAME };
-pub const INTO: Part = Part::Known { key: MetaKey::Oifname, length: NAME };
-pub const LAYER: Part = Part::Known { key: MetaKey::Nfproto, length: 1 };
-pub const PROTOCOL: Part = Part::Known { key: MetaKey::L4Proto, length: 1 };
-pub const TO_MAC: Part = Part::Read { base: LINK, offset: 0, length: 6 };
-pub const FROM_MAC: Part = Part::Read { base: LINK, offset: 6, length: 6 };
-pub const KIND: Part = Part::Read { base: LINK, offset: 12, length: 2 };
-pub const ARP_MAC: Part = Part::Read { base: NETWORK, offset: 8, length: 6 };
-pub const ARP_ADDRESS: Part = Part::Read { base: NETWORK, offset: 14, length: 4 };
-pub const FRAGMENT: Part = Part::Read { base: NETWORK, offset: 6, length: 2 };
-pub const FROM_ADDRESS: Part = Part::Read { base: NETWORK, offset: 12, length: 4 };
-pub const TO_ADDRESS: Part = Part::Read { base: NETWORK, offset: 16, length: 4 };
-pub const FRAGMENT6: Part = Part::ReadFragment { offset: 2, length: 2 };
-pub const FROM_ADDRESS6: Part = Part::Read { base: NETWORK, offset: 8, length: 16 };
-pub const TO_ADDRESS6: Part = Part::Read { base: NETWORK, offset: 24, length: 16 };
-pub const FROM_PORT: Part = Part::Read { base: TRANSPORT, offset: 0, length: 2 };
-pub const TO_PORT: Part = Part::Read { base: TRANSPORT, offset: 2, length: 2 };
-pub const UDP_CHECKSUM: Part = Part::Read { base: TRANSPORT, offset: 6, length: 2 };
-pub const TCP_FLAGS: Part = Part::Read { base: TRANSPORT, offset: 13, length: 1 };
-pub const ICMP_TYPE: Part = Part::Read { base: TRANSPORT, offset: 0, length: 1 };
+pub const OUT_OF: FrameField = FrameField::Known { key: MetaKey::Iifname, length: NAME };
+pub const INTO: FrameField = FrameField::Known { key: MetaKey::Oifname, length: NAME };
+pub const LAYER: FrameField = FrameField::Known { key: MetaKey::Nfproto, length: 1 };
+pub const PROTOCOL: FrameField = FrameField::Known { key: MetaKey::L4Proto, length: 1 };
+pub const TO_MAC: FrameField = FrameField::Read { base: LINK, offset: 0, length: 6 };
+pub const FROM_MAC: FrameField = FrameField::Read { base: LINK, offset: 6, length: 6 };
+pub const KIND: FrameField = FrameField::Read { base: LINK, offset: 12, length: 2 };
+pub const ARP_MAC: FrameField = FrameField::Read { base: NETWORK, offset: 8, length: 6 };
+pub const ARP_ADDRESS: FrameField = FrameField::Read { base: NETWORK, offset: 14, length: 4 };
+pub const FRAGMENT: FrameField = FrameField::Read { base: NETWORK, offset: 6, length: 2 };
+pub const FROM_ADDRESS: FrameField = FrameField::Read { base: NETWORK, offset: 12, length: 4 };
+pub const TO_ADDRESS: FrameField = FrameField::Read { base: NETWORK, offset: 16, length: 4 };
+pub const FRAGMENT6: FrameField = FrameField::ReadFragment { offset: 2, length: 2 };
+pub const FROM_ADDRESS6: FrameField = FrameField::Read { base: NETWORK, offset: 8, length: 16 };
+pub const TO_ADDRESS6: FrameField = FrameField::Read { base: NETWORK, offset: 24, length: 16 };
+pub const FROM_PORT: FrameField = FrameField::Read { base: TRANSPORT, offset: 0, length: 2 };
+pub const TO_PORT: FrameField = FrameField::Read { base: TRANSPORT, offset: 2, length: 2 };
+pub const UDP_CHECKSUM: FrameField = FrameField::Read { base: TRANSPORT, offset: 6, length: 2 };
+pub const TCP_FLAGS: FrameField = FrameField::Read { base: TRANSPORT, offset: 13, length: 1 };
+pub const ICMP_TYPE: FrameField = FrameField::Read { base: TRANSPORT, offset: 0, length: 1 };
 /// Whose MAC a neighbour announces.
-pub const ND_TARGET: Part = Part::Read { base: TRANSPORT, offset: 8, length: 16 };
+pub const ND_TARGET: FrameField = FrameField::Read { base: TRANSPORT, offset: 8, length: 16 };
 
 /// A sequence of expressions, evaluated until one does not match.
-pub struct Rule {
+pub struct NftRule {
     pub steps: Vec<Expressions>,
     /// Why it drops frames, if it counts them.
-    pub lost: Option<Lost>,
+    pub lost: Option<DropReason>,
 }
 
-pub fn rule() -> Rule {
-    Rule { steps: Vec::new(), lost: None }
+pub fn rule() -> NftRule {
+    NftRule { steps: Vec::new(), lost: None }
 }
 
-impl Rule {
-    pub fn is(self, part: Part, value: &[u8]) -> Rule {
+impl NftRule {
+    pub fn is(self, part: FrameField, value: &[u8]) -> NftRule {
         self.step(part.load(0)).compare(Operator::Equal, value)
     }
 
-    pub fn differs(self, part: Part, value: &[u8]) -> Rule {
+    pub fn differs(self, part: FrameField, value: &[u8]) -> NftRule {
         self.step(part.load(0)).compare(Operator::NotEqual, value)
     }
 
     /// Some bit of these.
-    pub fn has(self, part: Part, bits: &[u8]) -> Rule {
+    pub fn has(self, part: FrameField, bits: &[u8]) -> NftRule {
         self.masked_is_not(part, bits, &vec![0; bits.len()])
     }
 
-    pub fn masked_is_not(self, part: Part, mask: &[u8], value: &[u8]) -> Rule {
+    pub fn masked_is_not(self, part: FrameField, mask: &[u8], value: &[u8]) -> NftRule {
         let masked = Expressions::Bitwise(vec![
             Bitwise::SourceRegister(register(0)),
             Bitwise::DestinationRegister(register(0)),
@@ -107,14 +107,14 @@ impl Rule {
         self.step(part.load(0)).step(masked).compare(Operator::NotEqual, value)
     }
 
-    pub fn among(self, key: &[Part], set: &str) -> Rule {
+    pub fn among(self, key: &[FrameField], set: &str) -> NftRule {
         self.key(key).step(Expressions::Lookup(vec![
             Lookup::Set(set.to_owned()),
             Lookup::SourceRegister(register(0)),
         ]))
     }
 
-    pub fn not_among(self, key: &[Part], set: &str) -> Rule {
+    pub fn not_among(self, key: &[FrameField], set: &str) -> NftRule {
         self.key(key).step(Expressions::Lookup(vec![
             Lookup::Set(set.to_owned()),
             Lookup::SourceRegister(register(0)),
@@ -123,7 +123,7 @@ impl Rule {
     }
 
     /// Puts the key into a set, or makes it young again there.
-    pub fn remember(self, key: &[Part], set: &str) -> Rule {
+    pub fn remember(self, key: &[FrameField], set: &str) -> NftRule {
         const SET_NAME: u16 = 1;
         const OPERATION: u16 = 3;
         const KEY: u16 = 4;
@@ -141,7 +141,13 @@ impl Rule {
 
     /// Writes what the map has for the key into `port`. `checksum` is where the protocol has one that
     /// is to be right again.
-    pub fn renumber(self, key: &[Part], map: &str, port: Part, checksum: Option<u32>) -> Rule {
+    pub fn renumber(
+        self,
+        key: &[FrameField],
+        map: &str,
+        port: FrameField,
+        checksum: Option<u32>,
+    ) -> NftRule {
         let found = Expressions::Lookup(vec![
             Lookup::Set(map.to_owned()),
             Lookup::SourceRegister(register(0)),
@@ -159,32 +165,32 @@ impl Rule {
         self.key(key).step(found).step(Expressions::Payload(written))
     }
 
-    pub fn accept(self) -> Rule {
+    pub fn accept(self) -> NftRule {
         self.end(ACCEPT, None)
     }
 
     /// Goes on behind this rule when that chain has ended.
-    pub fn jump(self, chain: &str) -> Rule {
+    pub fn jump(self, chain: &str) -> NftRule {
         self.end(Verdict::Jump, Some(chain))
     }
 
-    pub fn goto(self, chain: &str) -> Rule {
+    pub fn goto(self, chain: &str) -> NftRule {
         self.end(Verdict::Goto, Some(chain))
     }
 
-    pub fn dropped(self) -> Rule {
+    pub fn dropped(self) -> NftRule {
         self.end(DROP, None)
     }
 
     /// Drops the frame and counts it.
-    pub fn lost(mut self, lost: Lost) -> Rule {
+    pub fn lost(mut self, lost: DropReason) -> NftRule {
         self.lost = Some(lost);
         let counter =
             Expressions::Other { expression_type: "counter".to_owned(), attributes: Vec::new() };
         self.step(counter).dropped()
     }
 
-    fn key(mut self, parts: &[Part]) -> Rule {
+    fn key(mut self, parts: &[FrameField]) -> NftRule {
         let mut word = 0;
         for part in parts {
             self.steps.push(part.load(word));
@@ -193,7 +199,7 @@ impl Rule {
         self
     }
 
-    fn compare(self, operator: Operator, value: &[u8]) -> Rule {
+    fn compare(self, operator: Operator, value: &[u8]) -> NftRule {
         self.step(Expressions::Cmp(vec![
             Cmp::SourceRegister(register(0)),
             Cmp::Op(operator),
@@ -201,7 +207,7 @@ impl Rule {
         ]))
     }
 
-    fn end(self, verdict: Verdict, chain: Option<&str>) -> Rule {
+    fn end(self, verdict: Verdict, chain: Option<&str>) -> NftRule {
         let chain = chain.map(|chain| VerdictAttribute::Chain(chain.to_owned()));
         let verdict = [VerdictAttribute::Code(verdict)].into_iter().chain(chain).collect();
         self.step(Expressions::Immediate(vec![
@@ -210,40 +216,40 @@ impl Rule {
         ]))
     }
 
-    fn step(mut self, step: Expressions) -> Rule {
+    fn step(mut self, step: Expressions) -> NftRule {
         self.steps.push(step);
         self
     }
 }
 
-impl Part {
+impl FrameField {
     fn length(self) -> u32 {
         match self {
-            Part::Known { length, .. }
-            | Part::Read { length, .. }
-            | Part::ReadFragment { length, .. } => length,
+            FrameField::Known { length, .. }
+            | FrameField::Read { length, .. }
+            | FrameField::ReadFragment { length, .. } => length,
         }
     }
 
     fn offset(self) -> u32 {
         match self {
-            Part::Known { .. } => 0,
-            Part::Read { offset, .. } | Part::ReadFragment { offset, .. } => offset,
+            FrameField::Known { .. } => 0,
+            FrameField::Read { offset, .. } | FrameField::ReadFragment { offset, .. } => offset,
         }
     }
 
     fn load(self, word: u32) -> Expressions {
         match self {
-            Part::Known { key, .. } => {
+            FrameField::Known { key, .. } => {
                 Expressions::Meta(vec![Meta::DestinationRegister(register(word)), Meta::Key(key)])
             }
-            Part::Read { base, offset, length } => Expressions::Payload(vec![
+            FrameField::Read { base, offset, length } => Expressions::Payload(vec![
                 Payload::DestinationRegister(register(word)),
                 Payload::Base(base),
                 Payload::Offset(offset),
                 Payload::Len(length),
             ]),
-            Part::ReadFragment { offset, length } => {
+            FrameField::ReadFragment { offset, length } => {
                 const REGISTER: u16 = 1;
                 const HEAD: u16 = 2;
                 const OFFSET: u16 = 3;

@@ -13,8 +13,8 @@
 //! - The filter stays in force while no berth process is running.
 //!
 //! The `nft` program is not used. Nothing prevents another program from flushing all tables, as
-//! firewall services do when they start. All traffic is then allowed until [`Filter::follow`] is
-//! called, so poll [`Filter::is_there`].
+//! firewall services do when they start. All traffic is then allowed until [`NftFilter::follow`] is
+//! called, so poll [`NftFilter::is_there`].
 
 mod batch;
 mod counters;
@@ -22,18 +22,18 @@ mod expressions;
 mod rules;
 mod sets;
 
-use batch::{Line, Request};
+use batch::{NftMessage, NftSocket};
 use berth_model::{Protocol, Rates, Subnet, Trust};
-use sets::{Elements, Form, SETS, Worth};
+use sets::{ElementData, Elements, SETS, SetShape};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The desired filter configuration for all VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Guards {
+pub struct FilterSpec {
     /// By names of their taps.
-    pub machines: BTreeMap<String, Guard>,
+    pub machines: BTreeMap<String, NicFilterSpec>,
     pub trunks: BTreeSet<String>,
     /// Beside these, interfaces of which no frame is for the host itself: others that are ports of
     /// our bridges, and our ports of the host's.
@@ -44,7 +44,7 @@ pub struct Guards {
 
 /// The filter configuration of one VM's first NIC. The MAC addresses cover all of its NICs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Guard {
+pub struct NicFilterSpec {
     /// Of all its NICs: frames of the others pass with tags.
     pub macs: BTreeSet<[u8; 6]>,
     /// `None`: it sends nothing without a tag.
@@ -64,24 +64,24 @@ pub struct Guard {
 }
 
 /// The nftables filter in the kernel.
-pub struct Filter {
-    line: Line,
+pub struct NftFilter {
+    line: NftSocket,
     /// `None`: nobody knows what the kernel has.
     held: Option<Elements>,
 }
 
-impl Filter {
+impl NftFilter {
     /// Makes the tables if they are not there. What an earlier switch put into them counts until
-    /// [`Filter::follow`].
-    pub fn open() -> io::Result<Filter> {
-        let mut line = Line::open()?;
+    /// [`NftFilter::follow`].
+    pub fn open() -> io::Result<NftFilter> {
+        let mut line = NftSocket::open()?;
         line.commit(batch::tables())?;
-        Ok(Filter { line, held: None })
+        Ok(NftFilter { line, held: None })
     }
 
     /// One transaction of what is new. An error leaves the kernel as it was; the next call begins
     /// anew.
-    pub fn follow(&mut self, guards: &Guards) -> io::Result<()> {
+    pub fn follow(&mut self, guards: &FilterSpec) -> io::Result<()> {
         let wanted = sets::elements(guards);
         let is_there = self.is_there();
         match self.held.take().filter(|_| is_there) {
@@ -107,12 +107,12 @@ impl Filter {
     /// Frames since this filter first followed, by the comment of the rule that dropped them: one of
     /// [`berth_metrics::node::SWITCH_LOSSES`].
     pub fn dropped(&self) -> io::Result<BTreeMap<String, u64>> {
-        Ok(counters::packets(&Line::open()?.rules()?))
+        Ok(counters::packets(&NftSocket::open()?.rules()?))
     }
 }
 
 /// All but what the kernel itself remembers, whatever is there.
-fn whole(wanted: &Elements) -> Vec<Request> {
+fn whole(wanted: &Elements) -> Vec<NftMessage> {
     let chains = rules::chains();
     let mut requests = batch::tables();
     requests.extend(SETS.iter().map(batch::set));
@@ -121,13 +121,13 @@ fn whole(wanted: &Elements) -> Vec<Request> {
     for chain in &chains {
         requests.extend(chain.rules.iter().map(|rule| batch::rule(chain, rule)));
     }
-    requests.extend(SETS.iter().filter(|set| set.form != Form::Memory).map(batch::no_elements));
+    requests.extend(SETS.iter().filter(|set| set.form != SetShape::Memory).map(batch::no_elements));
     requests.extend(changes(&Elements::new(), wanted));
     requests
 }
 
 /// From what the sets hold to what they are to hold.
-fn changes(held: &Elements, wanted: &Elements) -> Vec<Request> {
+fn changes(held: &Elements, wanted: &Elements) -> Vec<NftMessage> {
     let none = BTreeMap::new();
     let mut requests = Vec::new();
     for set in SETS {
@@ -142,9 +142,9 @@ fn changes(held: &Elements, wanted: &Elements) -> Vec<Request> {
 
 /// What `there` has and `here` has not.
 fn missing<'a>(
-    there: &'a BTreeMap<Vec<u8>, Worth>,
-    here: &BTreeMap<Vec<u8>, Worth>,
-) -> Vec<(&'a Vec<u8>, &'a Worth)> {
+    there: &'a BTreeMap<Vec<u8>, ElementData>,
+    here: &BTreeMap<Vec<u8>, ElementData>,
+) -> Vec<(&'a Vec<u8>, &'a ElementData)> {
     there.iter().filter(|(key, worth)| here.get(*key) != Some(*worth)).collect()
 }
 

@@ -12,10 +12,10 @@
 
 use super::expressions::{
     ARP_ADDRESS, ARP_MAC, FRAGMENT, FRAGMENT6, FROM_ADDRESS, FROM_ADDRESS6, FROM_MAC, FROM_PORT,
-    ICMP_TYPE, INTO, KIND, LAYER, ND_TARGET, OUT_OF, PROTOCOL, Part, Rule, TCP_FLAGS, TO_ADDRESS,
-    TO_ADDRESS6, TO_MAC, TO_PORT, UDP_CHECKSUM, rule,
+    FrameField, ICMP_TYPE, INTO, KIND, LAYER, ND_TARGET, NftRule, OUT_OF, PROTOCOL, TCP_FLAGS,
+    TO_ADDRESS, TO_ADDRESS6, TO_MAC, TO_PORT, UDP_CHECKSUM, rule,
 };
-use crate::fabric::Lost;
+use crate::fabric::DropReason;
 use berth_model::network::GATEWAY_MAC;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::InetHookNumber;
@@ -55,7 +55,7 @@ pub struct Chain {
     pub name: &'static str,
     /// Where the kernel calls it, and when among others there; else other chains do.
     pub hook: Option<(InetHookNumber, i32)>,
-    pub rules: Vec<Rule>,
+    pub rules: Vec<NftRule>,
 }
 
 pub fn chains() -> Vec<Chain> {
@@ -73,78 +73,81 @@ pub fn chains() -> Vec<Chain> {
             name: "input",
             hook: Some((InetHookNumber::LocalIn, 0)),
             rules: vec![
-                strangers(2, FROM_ADDRESS, "hosts"),
-                strangers(10, FROM_ADDRESS6, "hosts6"),
+                unknown_senders(2, FROM_ADDRESS, "hosts"),
+                unknown_senders(10, FROM_ADDRESS6, "hosts6"),
             ],
         },
     ]
 }
 
-fn prerouting() -> Vec<Rule> {
+fn prerouting() -> Vec<NftRule> {
     vec![
         // Else a station on the building's network passes for our gateway, which all levels trust.
-        rule().is(FROM_MAC, &GATEWAY_MAC).not_among(&[OUT_OF], "trunks").lost(Lost::Mac),
+        rule().is(FROM_MAC, &GATEWAY_MAC).not_among(&[OUT_OF], "trunks").lost(DropReason::Mac),
         rule().among(&[OUT_OF], "machines").jump("machine"),
     ]
 }
 
-fn machine() -> Vec<Rule> {
+fn machine() -> Vec<NftRule> {
     let mut rules = vec![
-        rule().not_among(&[OUT_OF, FROM_MAC], "macs").lost(Lost::Mac),
+        rule().not_among(&[OUT_OF, FROM_MAC], "macs").lost(DropReason::Mac),
         // Of other NICs than the first: the switch looks at them.
         rule().is(KIND, TAGGED).accept(),
-        rule().has(TO_MAC, GROUP).among(&[OUT_OF], "loud").lost(Lost::TooMany),
-        rule().differs(KIND, ARP).among(&[OUT_OF], "slow_out").lost(Lost::Full),
+        rule().has(TO_MAC, GROUP).among(&[OUT_OF], "loud").lost(DropReason::TooMany),
+        rule().differs(KIND, ARP).among(&[OUT_OF], "slow_out").lost(DropReason::Full),
         sender(ARP, &[OUT_OF, ARP_MAC, ARP_ADDRESS], "senders"),
         sender(IP, &[OUT_OF, FROM_MAC, FROM_ADDRESS], "senders"),
-        rule().is(KIND, IP6).not_among(&[OUT_OF], "speakers6").lost(Lost::Receiver),
+        rule().is(KIND, IP6).not_among(&[OUT_OF], "speakers6").lost(DropReason::Receiver),
         sender(IP6, &[OUT_OF, FROM_MAC, FROM_ADDRESS6], "senders6"),
         // Whoever announces a router misleads all others.
-        icmp6().is(ICMP_TYPE, ROUTER).lost(Lost::Address),
-        icmp6().is(ICMP_TYPE, REDIRECT).lost(Lost::Address),
+        icmp6().is(ICMP_TYPE, ROUTER).lost(DropReason::Address),
+        icmp6().is(ICMP_TYPE, REDIRECT).lost(DropReason::Address),
         announced(),
-        rule().differs(KIND, ARP).differs(KIND, IP).differs(KIND, IP6).lost(Lost::Receiver),
-        rule().among(&[OUT_OF], "closed").lost(Lost::Trust),
-        begins_inside(IP).lost(Lost::Trust),
-        begins_inside(IP6).differs(PROTOCOL, ICMP6).lost(Lost::Trust),
+        rule().differs(KIND, ARP).differs(KIND, IP).differs(KIND, IP6).lost(DropReason::Receiver),
+        rule().among(&[OUT_OF], "closed").lost(DropReason::Trust),
+        initiates_inside(IP).lost(DropReason::Trust),
+        initiates_inside(IP6).differs(PROTOCOL, ICMP6).lost(DropReason::Trust),
         // The gateway is found by it.
-        begins_inside(IP6).is(PROTOCOL, ICMP6).differs(ICMP_TYPE, SOLICITATION).lost(Lost::Trust),
+        initiates_inside(IP6)
+            .is(PROTOCOL, ICMP6)
+            .differs(ICMP_TYPE, SOLICITATION)
+            .lost(DropReason::Trust),
         leaves(IP, TO_ADDRESS, "fellows"),
         leaves(IP6, TO_ADDRESS6, "fellows6"),
     ];
     rules.extend(renumbered(OUT_OF, FROM_PORT, "back"));
     rules.push(rule().among(&[OUT_OF], "open").accept());
-    rules.extend(speaks(IP, TO_ADDRESS, "spoken"));
-    rules.extend(speaks(IP6, TO_ADDRESS6, "spoken6"));
+    rules.extend(track_udp(IP, TO_ADDRESS, "spoken"));
+    rules.extend(track_udp(IP6, TO_ADDRESS6, "spoken6"));
     rules
 }
 
 /// The host answers ARP for each of its addresses on each of its interfaces, bridges too: without
 /// this a guest, here or behind a vxlan, reaches all that the host serves.
-fn input() -> Vec<Rule> {
+fn input() -> Vec<NftRule> {
     vec![rule().among(&[OUT_OF], "sealed").dropped()]
 }
 
 /// Without these a frame comes out at another machine of the first NIC's network, which takes it
 /// for one of the network that has the tag there. Bridges of others may carry tags as they like.
-fn forward() -> Vec<Rule> {
+fn forward() -> Vec<NftRule> {
     let tagged = || rule().is(KIND, TAGGED);
     vec![
-        tagged().among(&[OUT_OF], "machines").not_among(&[INTO], "trunks").lost(Lost::Tag),
-        tagged().not_among(&[OUT_OF], "trunks").among(&[INTO], "machines").lost(Lost::Tag),
+        tagged().among(&[OUT_OF], "machines").not_among(&[INTO], "trunks").lost(DropReason::Tag),
+        tagged().not_among(&[OUT_OF], "trunks").among(&[INTO], "machines").lost(DropReason::Tag),
     ]
 }
 
-fn postrouting() -> Vec<Rule> {
+fn postrouting() -> Vec<NftRule> {
     vec![rule().among(&[INTO], "machines").jump("guarded")]
 }
 
-fn guarded() -> Vec<Rule> {
+fn guarded() -> Vec<NftRule> {
     let udp = |kind| rule().is(KIND, kind).is(PROTOCOL, UDP);
     vec![
         rule().differs(KIND, IP).differs(KIND, IP6).accept(),
-        rule().among(&[INTO], "slow_into").lost(Lost::Full),
-        rule().among(&[INTO], "closed").lost(Lost::Trust),
+        rule().among(&[INTO], "slow_into").lost(DropReason::Full),
+        rule().among(&[INTO], "closed").lost(DropReason::Trust),
         // The switch has looked at it.
         rule().is(FROM_MAC, &GATEWAY_MAC).accept(),
         rule().among(&[INTO], "open").goto("ports"),
@@ -162,53 +165,53 @@ fn guarded() -> Vec<Rule> {
         rule().is(KIND, IP).among(&[INTO, FROM_ADDRESS], "fellows").accept(),
         rule().is(KIND, IP6).among(&[INTO, FROM_ADDRESS6], "fellows6").accept(),
         rule().among(&[INTO, PROTOCOL, TO_PORT], "published").goto("ports"),
-        rule().lost(Lost::Trust),
+        rule().lost(DropReason::Trust),
     ]
 }
 
-fn ports() -> Vec<Rule> {
+fn ports() -> Vec<NftRule> {
     renumbered(INTO, TO_PORT, "renumber").into()
 }
 
-fn icmp6() -> Rule {
+fn icmp6() -> NftRule {
     rule().is(KIND, IP6).is(PROTOCOL, ICMP6)
 }
 
 /// Drops what does not come from whom it says.
-fn sender(kind: &[u8], key: &[Part], set: &str) -> Rule {
-    rule().is(KIND, kind).not_among(key, set).lost(Lost::Address)
+fn sender(kind: &[u8], key: &[FrameField], set: &str) -> NftRule {
+    rule().is(KIND, kind).not_among(key, set).lost(DropReason::Address)
 }
 
 /// Of one that speaks with the outside alone, to others on its network.
-fn begins_inside(kind: &[u8]) -> Rule {
+fn initiates_inside(kind: &[u8]) -> NftRule {
     rule().is(KIND, kind).among(&[OUT_OF], "outbound").differs(TO_MAC, &GATEWAY_MAC)
 }
 
 /// Drops what one that speaks with peers alone sends to others.
-fn leaves(kind: &[u8], to: Part, fellows: &str) -> Rule {
+fn leaves(kind: &[u8], to: FrameField, fellows: &str) -> NftRule {
     let sent = rule().is(KIND, kind).among(&[OUT_OF], "peers");
-    sent.not_among(&[OUT_OF, to], fellows).lost(Lost::Trust)
+    sent.not_among(&[OUT_OF, to], fellows).lost(DropReason::Trust)
 }
 
 /// A machine tells its MAC for its own addresses alone. `nft` has no words for this rule.
-fn announced() -> Rule {
+fn announced() -> NftRule {
     let said = icmp6().is(ICMP_TYPE, NEIGHBOUR);
-    said.not_among(&[OUT_OF, FROM_MAC, ND_TARGET], "senders6").lost(Lost::Address)
+    said.not_among(&[OUT_OF, FROM_MAC, ND_TARGET], "senders6").lost(DropReason::Address)
 }
 
 /// Remembers whom a machine spoke with by UDP, but not more than a few of them a second: the set
 /// is everybody's.
-fn speaks(kind: &[u8], to: Part, set: &str) -> [Rule; 2] {
+fn track_udp(kind: &[u8], to: FrameField, set: &str) -> [NftRule; 2] {
     let key = [OUT_OF, to, TO_PORT, FROM_PORT];
     let udp = || rule().is(KIND, kind).is(PROTOCOL, UDP);
     [
-        udp().not_among(&key, set).among(&[OUT_OF], "talkative").lost(Lost::TooMany),
+        udp().not_among(&key, set).among(&[OUT_OF], "talkative").lost(DropReason::TooMany),
         udp().remember(&key, set),
     ]
 }
 
 /// Gives a port the number that `map` has for it, if it has one.
-fn renumbered(interface: Part, port: Part, map: &str) -> [Rule; 3] {
+fn renumbered(interface: FrameField, port: FrameField, map: &str) -> [NftRule; 3] {
     let key = [interface, PROTOCOL, port];
     let udp = || rule().is(PROTOCOL, UDP);
     [
@@ -219,7 +222,7 @@ fn renumbered(interface: Part, port: Part, map: &str) -> [Rule; 3] {
 }
 
 /// Drops what comes to our vxlan from none of our hosts. `layer` is the number of IPv4 or IPv6.
-fn strangers(layer: u8, from: Part, hosts: &str) -> Rule {
+fn unknown_senders(layer: u8, from: FrameField, hosts: &str) -> NftRule {
     let arrived = rule().is(LAYER, &[layer]).is(PROTOCOL, UDP).among(&[TO_PORT], "vxlans");
-    arrived.not_among(&[from], hosts).lost(Lost::Mac)
+    arrived.not_among(&[from], hosts).lost(DropReason::Mac)
 }

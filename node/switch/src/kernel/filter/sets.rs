@@ -7,14 +7,14 @@
 //! inherits the sets of its predecessor.
 
 use super::rules::{BRIDGE, HOST};
-use super::{Guard, Guards};
+use super::{FilterSpec, NicFilterSpec};
 use berth_model::{Protocol, Trust};
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// So many a machine begins to speak with by UDP: at once, and then each second.
-const TALKS: Limit = Limit { each_second: 1000, at_once: 16_384, of: Unit::Packets };
+const UDP_PEER_RATE: Limit = Limit { each_second: 1000, at_once: 16_384, of: Unit::Packets };
 /// Frames to all that one machine may send into the building: as many as the switch lets through on
 /// networks of ours.
 const TO_ALL: Limit = Limit { each_second: 200, at_once: 200, of: Unit::Packets };
@@ -31,13 +31,13 @@ type Ipv6Range = (Ipv6Addr, Ipv6Addr);
 pub struct Set {
     pub family: NetfilterProtoFamily,
     pub name: &'static str,
-    pub key: &'static [Kind],
-    pub form: Form,
+    pub key: &'static [NftKeyType],
+    pub form: SetShape,
 }
 
 /// The type of a key field, numbered as in `nft`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum NftKeyType {
     Address = 7,
     Address6 = 8,
     Mac = 9,
@@ -47,7 +47,7 @@ pub enum Kind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum SetShape {
     Members,
     /// Its elements go from one key to another.
     Ranges,
@@ -58,8 +58,8 @@ pub enum Form {
 }
 
 pub const SETS: &[Set] = {
-    use Form::{Members, Memory, Ports, Ranges};
-    use Kind::{Address, Address6, Interface, Mac, Port, Protocol};
+    use NftKeyType::{Address, Address6, Interface, Mac, Port, Protocol};
+    use SetShape::{Members, Memory, Ports, Ranges};
     &[
         of_bridges("machines", &[Interface], Members),
         of_bridges("trunks", &[Interface], Members),
@@ -90,29 +90,29 @@ pub const SETS: &[Set] = {
     ]
 };
 
-const fn of_bridges(name: &'static str, key: &'static [Kind], form: Form) -> Set {
+const fn of_bridges(name: &'static str, key: &'static [NftKeyType], form: SetShape) -> Set {
     Set { family: BRIDGE, name, key, form }
 }
 
-impl Kind {
+impl NftKeyType {
     pub fn length(self) -> u32 {
         match self {
-            Kind::Address => 4,
-            Kind::Address6 => 16,
-            Kind::Mac => 6,
-            Kind::Protocol => 1,
-            Kind::Port => 2,
-            Kind::Interface => super::expressions::NAME,
+            NftKeyType::Address => 4,
+            NftKeyType::Address6 => 16,
+            NftKeyType::Mac => 6,
+            NftKeyType::Protocol => 1,
+            NftKeyType::Port => 2,
+            NftKeyType::Interface => super::expressions::NAME,
         }
     }
 }
 
 /// By names of sets, and by keys.
-pub type Elements = BTreeMap<&'static str, BTreeMap<Vec<u8>, Worth>>;
+pub type Elements = BTreeMap<&'static str, BTreeMap<Vec<u8>, ElementData>>;
 
 /// The data of an element, apart from its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Worth {
+pub enum ElementData {
     Nothing,
     /// The last key of its range.
     Until(Vec<u8>),
@@ -134,7 +134,7 @@ pub enum Unit {
     Bytes,
 }
 
-pub fn elements(guards: &Guards) -> Elements {
+pub fn elements(guards: &FilterSpec) -> Elements {
     let mut all = Sets::default();
     for trunk in &guards.trunks {
         all.add("trunks", &[&name(trunk)]);
@@ -162,7 +162,7 @@ pub fn elements(guards: &Guards) -> Elements {
 struct Sets(Elements);
 
 impl Sets {
-    fn guard(&mut self, machine: &[u8], guard: &Guard) {
+    fn guard(&mut self, machine: &[u8], guard: &NicFilterSpec) {
         self.add("machines", &[machine]);
         for mac in &guard.macs {
             self.add("macs", &[machine, mac]);
@@ -182,16 +182,16 @@ impl Sets {
             self.add("lent", &[machine]);
         }
         if guard.asks {
-            self.put("loud", &[machine], Worth::Above(TO_ALL));
+            self.put("loud", &[machine], ElementData::Above(TO_ALL));
         }
         let rates = [("slow_out", guard.rates.out), ("slow_into", guard.rates.into)];
         for (set, each_second) in rates.into_iter().filter(|(_, rate)| *rate != 0) {
             let limit = Limit { each_second, at_once: BYTES_AT_ONCE, of: Unit::Bytes };
-            self.put(set, &[machine], Worth::Above(limit));
+            self.put(set, &[machine], ElementData::Above(limit));
         }
     }
 
-    fn trust(&mut self, machine: &[u8], guard: &Guard) {
+    fn trust(&mut self, machine: &[u8], guard: &NicFilterSpec) {
         match guard.trust {
             Trust::Closed => self.add("closed", &[machine]),
             Trust::Outbound if guard.fellows.is_some() => self.add("outbound", &[machine]),
@@ -213,11 +213,11 @@ impl Sets {
             }
         }
         if guard.trust != Trust::Open {
-            self.put("talkative", &[machine], Worth::Above(TALKS));
+            self.put("talkative", &[machine], ElementData::Above(UDP_PEER_RATE));
         }
     }
 
-    fn fellows(&mut self, machine: &[u8], guard: &Guard) {
+    fn fellows(&mut self, machine: &[u8], guard: &NicFilterSpec) {
         let Some(subnet) = guard.fellows else { return };
         let (first, last) = (subnet.address & subnet.mask(), subnet.address | !subnet.mask());
         let groups = (Ipv4Addr::new(224, 0, 0, 0), Ipv4Addr::new(239, 255, 255, 255));
@@ -239,29 +239,29 @@ impl Sets {
 
     /// Ports with another number inside. Where several lead to one port of the container, nothing
     /// tells which of them an answer is of: it has the number of the lowest.
-    fn ports(&mut self, machine: &[u8], guard: &Guard) {
+    fn ports(&mut self, machine: &[u8], guard: &NicFilterSpec) {
         for (&(protocol, port), &inside) in &guard.ports {
             let key = |port: u16| joined(&[machine, &[number(protocol)], &port.to_be_bytes()]);
             if port == inside {
                 continue;
             }
-            self.0.entry("renumber").or_default().insert(key(port), Worth::Port(inside));
+            self.0.entry("renumber").or_default().insert(key(port), ElementData::Port(inside));
             if guard.ports.get(&(protocol, inside)) != Some(&inside) {
                 let back = self.0.entry("back").or_default();
-                back.entry(key(inside)).or_insert(Worth::Port(port));
+                back.entry(key(inside)).or_insert(ElementData::Port(port));
             }
         }
     }
 
     fn range(&mut self, set: &'static str, machine: &[u8], first: &[u8], last: &[u8]) {
-        self.put(set, &[machine, first], Worth::Until(joined(&[machine, last])));
+        self.put(set, &[machine, first], ElementData::Until(joined(&[machine, last])));
     }
 
     fn add(&mut self, set: &'static str, key: &[&[u8]]) {
-        self.put(set, key, Worth::Nothing);
+        self.put(set, key, ElementData::Nothing);
     }
 
-    fn put(&mut self, set: &'static str, key: &[&[u8]], worth: Worth) {
+    fn put(&mut self, set: &'static str, key: &[&[u8]], worth: ElementData) {
         self.0.entry(set).or_default().insert(joined(key), worth);
     }
 }
@@ -304,10 +304,10 @@ mod tests {
 
     const MAC: [u8; 6] = [0x02, 0x42, 10, 7, 0, 2];
 
-    fn guard(trust: Trust) -> Guard {
+    fn guard(trust: Trust) -> NicFilterSpec {
         let address = Ipv4Addr::new(10, 7, 0, 2);
         let address6 = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0x0a07, 2);
-        Guard {
+        NicFilterSpec {
             macs: [MAC].into(),
             sender: Some((MAC, address, Some(address6))),
             trust,
@@ -319,15 +319,15 @@ mod tests {
         }
     }
 
-    fn of(guard: Guard) -> Elements {
+    fn of(guard: NicFilterSpec) -> Elements {
         let machines = [("b0aa".to_owned(), guard)].into();
-        elements(&Guards { machines, ..Guards::default() })
+        elements(&FilterSpec { machines, ..FilterSpec::default() })
     }
 
     fn ports(elements: &Elements, set: &str) -> Vec<(u16, u16)> {
-        let of = |(key, worth): (&Vec<u8>, &Worth)| {
+        let of = |(key, worth): (&Vec<u8>, &ElementData)| {
             assert_eq!(key.len(), 24, "the name, the protocol and the port begin with words");
-            let Worth::Port(port) = worth else { panic!("{worth:?}") };
+            let ElementData::Port(port) = worth else { panic!("{worth:?}") };
             (u16::from_be_bytes([key[20], key[21]]), *port)
         };
         elements.get(set).into_iter().flatten().map(of).collect()
@@ -335,19 +335,20 @@ mod tests {
 
     #[test]
     fn every_key_is_as_long_as_its_set_has_it() {
-        let mut all = Guards::default();
+        let mut all = FilterSpec::default();
         for (trust, name) in Trust::ALL.into_iter().zip(["b00", "b01", "b02", "b03", "b04"]) {
             let fellows = Some(Subnet { address: Ipv4Addr::new(10, 7, 0, 0), prefix: 24 });
             let ports = [((Protocol::Tcp, 8080), 80)].into();
             let rates = Rates { out: 1, into: 2 };
-            let guard = Guard { fellows, ports, lent: true, asks: true, rates, ..guard(trust) };
+            let guard =
+                NicFilterSpec { fellows, ports, lent: true, asks: true, rates, ..guard(trust) };
             all.machines.insert(name.to_owned(), guard);
         }
         all.trunks.insert("bg1".to_owned());
         let hosts = [IpAddr::from([192, 0, 2, 1]), IpAddr::from([0u8; 16])];
         all.vxlan = Some((7151, hosts.into()));
         let elements = elements(&all);
-        for set in SETS.iter().filter(|set| set.form != Form::Memory) {
+        for set in SETS.iter().filter(|set| set.form != SetShape::Memory) {
             let length: u32 = match set.key {
                 [only] => only.length(),
                 parts => parts.iter().map(|part| part.length().next_multiple_of(4)).sum(),
@@ -363,7 +364,7 @@ mod tests {
     fn an_answer_has_the_number_that_was_asked() {
         let with = |ports: &[(u16, u16)]| {
             let ports = ports.iter().map(|(port, inside)| ((Protocol::Tcp, *port), *inside));
-            of(Guard { ports: ports.collect(), ..guard(Trust::Published) })
+            of(NicFilterSpec { ports: ports.collect(), ..guard(Trust::Published) })
         };
         let one = with(&[(8080, 80)]);
         assert_eq!(ports(&one, "renumber"), [(8080, 80)]);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::fabric::framed;
-use crate::fabric::sieve::ROWS;
+use crate::fabric::packet_filter::ROWS;
 use berth_model::network::GATEWAY_MAC;
 use berth_node_base::tap;
 use berth_node_base::testing::is_alone;
@@ -46,8 +46,8 @@ fn run(program: &str, words: &str) -> String {
 /// Two machines, the switch and the building at one bridge.
 struct Bridge {
     taps: BTreeMap<&'static str, OwnedFd>,
-    filter: Filter,
-    guards: Guards,
+    filter: NftFilter,
+    guards: FilterSpec,
 }
 
 impl Bridge {
@@ -61,8 +61,8 @@ impl Bridge {
             (name, tap)
         };
         let taps = names.map(open).into();
-        let filter = Filter::open().expect("this kernel has nftables for bridges");
-        let mut bridge = Bridge { taps, filter, guards: Guards::default() };
+        let filter = NftFilter::open().expect("this kernel has nftables for bridges");
+        let mut bridge = Bridge { taps, filter, guards: FilterSpec::default() };
         bridge.guards.trunks.insert(TRUNK.to_owned());
         bridge.trust(trust);
         for end in [FIRST, SECOND, OUTSIDE] {
@@ -79,7 +79,7 @@ impl Bridge {
     fn trust(&mut self, trust: Trust) {
         for end in [FIRST, SECOND] {
             let ports = [Protocol::Tcp, Protocol::Udp].map(|protocol| ((protocol, WEB), WEB));
-            let guard = Guard {
+            let guard = NicFilterSpec {
                 macs: [end.mac].into(),
                 sender: Some((end.mac, end.address, None)),
                 trust,
@@ -94,7 +94,7 @@ impl Bridge {
         self.follow();
     }
 
-    fn guard(&mut self, end: &End) -> &mut Guard {
+    fn guard(&mut self, end: &End) -> &mut NicFilterSpec {
         self.guards.machines.get_mut(end.tap).unwrap()
     }
 
@@ -213,7 +213,7 @@ fn the_kernel_has_the_rules_that_people_read() {
     run("nft", &format!("-f {read}"));
     let wanted = list();
     run("nft", "flush ruleset");
-    Filter::open().unwrap().follow(&Guards::default()).unwrap();
+    NftFilter::open().unwrap().follow(&FilterSpec::default()).unwrap();
     assert_eq!(list(), wanted);
 }
 
@@ -254,7 +254,7 @@ fn whom_a_machine_spoke_with_outlives_changes_and_switches() {
     bridge.guard(&FIRST).ports.insert((Protocol::Udp, 2000), 2000);
     bridge.follow();
     assert!(answers(&bridge, 1000) && answers(&bridge, 2000) && !answers(&bridge, 1001));
-    bridge.filter = Filter::open().unwrap();
+    bridge.filter = NftFilter::open().unwrap();
     assert!(answers(&bridge, 1000) && !answers(&bridge, 1001), "before it follows");
     bridge.follow();
     assert!(answers(&bridge, 1000) && answers(&bridge, 2000) && !answers(&bridge, 1001));

@@ -11,7 +11,7 @@ use std::process::Command;
 const VXLAN: u16 = 7151;
 
 /// Network 7 is ours, with `a` here and somebody at another host; network 9 is the building's.
-fn plan() -> Plan {
+fn plan() -> KernelPlan {
     let machine = |each, asks| (tap(each), Port::Machine { asks });
     let mac = |last| mac_of(address(last));
     let ours = Bridge {
@@ -23,10 +23,10 @@ fn plan() -> Plan {
         ]
         .into(),
         fdb: [
-            (mac(2), Behind::Port(tap('a'))),
-            (mac(3), Behind::Port("bg7".to_owned())),
-            (mac(4), Behind::Vxlan(SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 2), VXLAN))),
-            (mac(5), Behind::Vxlan(SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 3), 99))),
+            (mac(2), PortBacking::Port(tap('a'))),
+            (mac(3), PortBacking::Port("bg7".to_owned())),
+            (mac(4), PortBacking::Vxlan(SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 2), VXLAN))),
+            (mac(5), PortBacking::Vxlan(SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 3), 99))),
         ]
         .into(),
         neighbours: [2, 3, 4, 5].map(|last| (address(last), mac(last))).into(),
@@ -36,22 +36,23 @@ fn plan() -> Plan {
         number: 9,
         ports: [machine('b', true), ("bp9".to_owned(), Port::Uplink { bridge: "br0".to_owned() })]
             .into(),
-        fdb: [(mac(20), Behind::Port(tap('b')))].into(),
+        fdb: [(mac(20), PortBacking::Port(tap('b')))].into(),
         ..Bridge::default()
     };
     let bridges = [ours, outer].map(|bridge| (bridge_name(bridge.number), bridge));
-    Plan { bridges: bridges.into(), ..Plan::default() }
+    KernelPlan { bridges: bridges.into(), ..KernelPlan::default() }
 }
 
 /// Everything but counters.
 async fn look(links: &Links) -> String {
-    let Seen { links, fdb, afar, neighbours } = Seen::read(&links.handle).await.unwrap();
+    let ObservedLinks { links, fdb, afar, neighbours } =
+        ObservedLinks::read(&links.handle).await.unwrap();
     let links = links.iter().map(|(name, it)| (name, it.index, it.bridge, it.is_up));
     format!("{:?} {fdb:?} {afar:?} {neighbours:?}", links.collect::<Vec<_>>())
 }
 
 async fn names(links: &Links) -> Vec<String> {
-    let seen = Seen::read(&links.handle).await.unwrap();
+    let seen = ObservedLinks::read(&links.handle).await.unwrap();
     seen.links.into_keys().collect()
 }
 
@@ -64,7 +65,7 @@ async fn a_plan_is_followed_once_whoever_followed_it_before() {
     let (links, plan) = (Links::open().unwrap(), plan());
     links.make_bridge("br0").await.unwrap();
     links.follow(&plan).await.unwrap();
-    let seen = Seen::read(&links.handle).await.unwrap();
+    let seen = ObservedLinks::read(&links.handle).await.unwrap();
     for (name, bridge) in &plan.bridges {
         let index = seen.links[name].index;
         for (name, port) in &bridge.ports {
@@ -102,9 +103,9 @@ async fn what_is_no_longer_in_the_plan_goes_and_nothing_else() {
     let there = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 9), VXLAN);
     ours.fdb.remove(&mac_of(address(5)));
     ours.neighbours.remove(&address(5));
-    ours.fdb.insert(mac_of(address(3)), Behind::Vxlan(there));
+    ours.fdb.insert(mac_of(address(3)), PortBacking::Vxlan(there));
     links.follow(&plan).await.unwrap();
-    let seen = Seen::read(&links.handle).await.unwrap();
+    let seen = ObservedLinks::read(&links.handle).await.unwrap();
     let [bridge, vxlan] = ["bn7", "bx7"].map(|name| seen.links[name].index);
     assert!(!seen.fdb.contains_key(&(bridge, mac_of(address(5)))), "{seen:?}");
     assert!(!seen.neighbours.contains_key(&(bridge, address(5))), "{seen:?}");
@@ -114,7 +115,7 @@ async fn what_is_no_longer_in_the_plan_goes_and_nothing_else() {
     // A machine is on both, and a switch that begins leaves them to it.
     links.sweep().await.unwrap();
     assert!(names(&links).await.contains(&"bx7".to_owned()));
-    links.follow(&Plan::default()).await.unwrap();
+    links.follow(&KernelPlan::default()).await.unwrap();
     assert_eq!(names(&links).await, before);
     links.make_bridge("bn7").await.unwrap();
     links.sweep().await.unwrap();

@@ -57,17 +57,17 @@ fn fabric() -> Fabric {
     Fabric::new(Arc::new(state), Some(host(1)))
 }
 
-fn planned(vxlan: Option<u16>, uplinks: &[(&str, &str)]) -> Plan {
+fn planned(vxlan: Option<u16>, uplinks: &[(&str, &str)]) -> KernelPlan {
     let taps = ['a', 'c', 'd'].map(tap).into();
     let uplinks = uplinks.iter().map(|(name, bridge)| (name.to_string(), bridge.to_string()));
     plan(&fabric(), &taps, vxlan, &uplinks.collect())
 }
 
-fn behind(plan: &Plan, bridge: &str) -> Vec<(u8, String)> {
+fn behind(plan: &KernelPlan, bridge: &str) -> Vec<(u8, String)> {
     let entries = plan.bridges[bridge].fdb.iter().map(|(mac, behind)| {
         let place = match behind {
-            Behind::Port(port) => port.clone(),
-            Behind::Vxlan(at) => at.to_string(),
+            PortBacking::Port(port) => port.clone(),
+            PortBacking::Vxlan(at) => at.to_string(),
         };
         (mac[5], place)
     });
@@ -126,12 +126,12 @@ fn a_network_of_the_building_is_reached_without_the_switch() {
     assert_eq!(plan.bridges["bn9"].ports, ports.into());
     assert_eq!(behind(&plan, "bn9"), [at(20, &tap('c')), at(21, &tap('d'))]);
     assert!(plan.bridges["bn9"].neighbours.is_empty());
-    assert_eq!(plan.machines[&word('c')].first, First::Outer);
+    assert_eq!(plan.machines[&word('c')].first, FirstNicNetwork::Outer);
 
     let without = planned(None, &[]);
     let ports: Vec<String> = without.bridges["bn9"].ports.keys().cloned().collect();
     assert_eq!(ports, [tap('c'), tap('d'), "bg9".to_owned()]);
-    assert_eq!(without.machines[&word('c')].first, First::Elsewhere);
+    assert_eq!(without.machines[&word('c')].first, FirstNicNetwork::Elsewhere);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Cpu, memory and what else a host has: how much may be charged, and whether that is enough.
 
-use super::{Load, Wish, left_after};
+use super::{AdmissionRequest, LoadBasis, left_after};
 use crate::fleet::Fleet;
-use berth_model::placement::explanation::Refusal;
+use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Host, Permille, Resources};
 
 impl Fleet {
@@ -46,10 +46,10 @@ impl Fleet {
     pub(super) fn kept_share(
         &self,
         host: &Host,
-        wish: &Wish<'_>,
+        wish: &AdmissionRequest<'_>,
         cpu: Permille,
         memory: Permille,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PlacementRefusal> {
         let load = self.load_of_cluster(host.cluster);
         let charge = wish.demand.charge(host.facts.vm_overhead);
         let limit = Resources {
@@ -64,22 +64,26 @@ impl Fleet {
             return Ok(());
         };
         let kept = format!("{short} is kept for the loss of a host");
-        Err(Refusal::FailoverShort { lost: Vec::new(), kept })
+        Err(PlacementRefusal::FailoverShort { lost: Vec::new(), kept })
     }
 }
 
-pub(super) fn capacity(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+pub(super) fn capacity(
+    fleet: &Fleet,
+    host: &Host,
+    wish: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
     let demand = wish.demand;
     let free = match wish.load {
-        Load::Now => fleet.free_on_host(host),
-        Load::Ever => fleet.limit_of_host(host),
+        LoadBasis::Now => fleet.free_on_host(host),
+        LoadBasis::Ever => fleet.limit_of_host(host),
     };
     let needed = demand.charge(host.facts.vm_overhead);
     if needed.cpu > free.cpu {
-        return Err(Refusal::CpuShort { needed: needed.cpu, free: free.cpu });
+        return Err(PlacementRefusal::CpuShort { needed: needed.cpu, free: free.cpu });
     }
     if needed.memory > free.memory {
-        return Err(Refusal::MemoryShort { needed: needed.memory, free: free.memory });
+        return Err(PlacementRefusal::MemoryShort { needed: needed.memory, free: free.memory });
     }
     if demand.memory_reservation > Bytes::ZERO {
         reservation(fleet, host, wish)?;
@@ -91,31 +95,39 @@ pub(super) fn capacity(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<()
         super::numa::check(fleet, host, wish)?;
     }
     if demand.shares.any() && !host.facts.supply.shares {
-        return Err(Refusal::NoShares);
+        return Err(PlacementRefusal::NoShares);
     }
     Ok(())
 }
 
-fn reservation(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+fn reservation(
+    fleet: &Fleet,
+    host: &Host,
+    wish: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
     let needed = wish.demand.memory_reservation;
     let all = fleet.reservable_on_host(host);
     let free = match wish.load {
-        Load::Now => all.saturating_sub(fleet.load_of_host(host).reserved),
-        Load::Ever => all,
+        LoadBasis::Now => all.saturating_sub(fleet.load_of_host(host).reserved),
+        LoadBasis::Ever => all,
     };
-    if needed > free { Err(Refusal::ReservationShort { needed, free }) } else { Ok(()) }
+    if needed > free { Err(PlacementRefusal::ReservationShort { needed, free }) } else { Ok(()) }
 }
 
-fn resources(host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+fn resources(host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
     for (name, needed) in &wish.demand.resources {
         let all = host.facts.supply.resources.get(name).copied().unwrap_or(0);
         let held = match wish.load {
-            Load::Now => host.held.resources.get(name).copied().unwrap_or(0),
-            Load::Ever => 0,
+            LoadBasis::Now => host.held.resources.get(name).copied().unwrap_or(0),
+            LoadBasis::Ever => 0,
         };
         let free = all.saturating_sub(held);
         if *needed > free {
-            return Err(Refusal::ResourceShort { name: name.clone(), needed: *needed, free });
+            return Err(PlacementRefusal::ResourceShort {
+                name: name.clone(),
+                needed: *needed,
+                free,
+            });
         }
     }
     Ok(())

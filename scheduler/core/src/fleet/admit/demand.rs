@@ -2,7 +2,7 @@
 
 use super::Disks;
 use crate::fleet::Fleet;
-use berth_model::{Bytes, Demand, MilliCpus, NumaNodes, Place, Rejection, Shares};
+use berth_model::{Bytes, Demand, MilliCpus, NumaNodes, Placement, Rejection, Shares};
 use std::collections::BTreeSet;
 
 /// Most labels, networks or countable resources that one demand names of each.
@@ -29,7 +29,7 @@ impl Fleet {
 }
 
 /// Whether a place names what the demand needs named, no more and no less.
-pub(in super::super) fn check_shape(demand: &Demand, place: &Place) -> Result<(), Rejection> {
+pub(in super::super) fn check_shape(demand: &Demand, place: &Placement) -> Result<(), Rejection> {
     if place.delta.is_some() != (demand.disk > Bytes::ZERO) {
         return Err(invalid(
             "place",
@@ -52,7 +52,7 @@ pub(in super::super) fn check_shape(demand: &Demand, place: &Place) -> Result<()
 }
 
 impl<'a> Disks<'a> {
-    pub fn of(place: &'a Place) -> Self {
+    pub fn of(place: &'a Placement) -> Self {
         Disks::At(&place.disks)
     }
 }

@@ -6,9 +6,9 @@
 //! [`STEPS_MAX`]; a host whose disks cannot be sorted out within it is refused as too small.
 //! `disks_go_where_they_fit_exactly_if_they_can` holds it against trying everything.
 
-use super::{Delta, Wish};
+use super::{AdmissionRequest, Delta};
 use crate::fleet::Fleet;
-use berth_model::placement::explanation::Refusal;
+use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Datastore, DatastoreId, Host};
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub enum Disks<'a> {
 }
 
 /// A disk to create, and the datastores that could hold it by itself.
-struct Part {
+struct NewDisk {
     /// `None` is the delta.
     position: Option<usize>,
     size: Bytes,
@@ -33,7 +33,7 @@ struct Part {
 
 /// The constraints on the datastore of one disk. A datastore's class also counts as its label
 /// `class`, so that a request can select by it.
-struct Asked<'a> {
+struct DatastoreConstraints<'a> {
     name: &'a str,
     size: Bytes,
     labels: &'a BTreeMap<String, String>,
@@ -42,14 +42,18 @@ struct Asked<'a> {
 }
 
 /// The datastores for the delta disk, if it is to be created, and for the other disks.
-pub type Chosen = (Option<DatastoreId>, Vec<DatastoreId>);
+pub type DiskAssignment = (Option<DatastoreId>, Vec<DatastoreId>);
 
 impl Fleet {
     /// The datastores that the disks would be made on, if they fit.
-    pub fn choose_disks(&self, host: &Host, wish: &Wish<'_>) -> Result<Chosen, Refusal> {
+    pub fn choose_disks(
+        &self,
+        host: &Host,
+        wish: &AdmissionRequest<'_>,
+    ) -> Result<DiskAssignment, PlacementRefusal> {
         let mut parts = self.parts(host, wish)?;
         if let Some(together) = self.disks_together(wish).filter(|_| parts.len() > 1) {
-            return self.on_one(host, &parts, wish).ok_or_else(|| Refusal::RuleBroken {
+            return self.on_one(host, &parts, wish).ok_or_else(|| PlacementRefusal::RuleBroken {
                 rule: together.rule.id,
                 name: together.rule.name.clone(),
                 kind: together.kind().name().to_owned(),
@@ -62,12 +66,12 @@ impl Fleet {
                 self.datastore(*id).map_or(Bytes::ZERO, |store| self.free_for_host(host, store))
             });
         }
-        let mut search = Search { parts: &parts, free, taken: Vec::new(), steps: 0 };
+        let mut search = DiskSearch { parts: &parts, free, taken: Vec::new(), steps: 0 };
         if !search.go() {
             return Err(search.refusal());
         }
         let taken = std::mem::take(&mut search.taken);
-        Ok(sort_out(&parts, &taken, wish.demand.disks.len()))
+        Ok(assign_disks(&parts, &taken, wish.demand.disks.len()))
     }
 
     /// What disks that this host makes may still take there. Those that lie there already take nothing.
@@ -80,7 +84,11 @@ impl Fleet {
     }
 
     /// Whether a datastore has what any of the wish's disks asks for, room and host apart.
-    pub(in super::super) fn suits_any_disk(&self, store: &Datastore, wish: &Wish<'_>) -> bool {
+    pub(in super::super) fn suits_any_disk(
+        &self,
+        store: &Datastore,
+        wish: &AdmissionRequest<'_>,
+    ) -> bool {
         // As the demand asks, not as somebody chose for it: what else would do counts too.
         let delta = match (wish.delta, wish.demand.datastore) {
             (Delta::Placed(_), _) => wish.delta,
@@ -89,24 +97,33 @@ impl Fleet {
             (Delta::New(_), None) if wish.demand.disk == Bytes::ZERO => Delta::New(store.id),
             (Delta::New(_) | Delta::Anywhere, None) => Delta::Anywhere,
         };
-        let wish = Wish { delta, disks: Disks::Anywhere, ..*wish };
-        asked(&wish).any(|(_, asked)| suits(store, &asked))
+        let wish = AdmissionRequest { delta, disks: Disks::Anywhere, ..*wish };
+        constraints(&wish).any(|(_, asked)| suits(store, &asked))
     }
 
     /// The most that the disk at `position` beside the delta could take on this host, were it the
     /// only one.
-    pub fn room_for_disk(&self, host: &Host, wish: &Wish<'_>, position: usize) -> Bytes {
-        let asked = asked(wish).find(|(at, _)| *at == Some(position));
+    pub fn room_for_disk(
+        &self,
+        host: &Host,
+        wish: &AdmissionRequest<'_>,
+        position: usize,
+    ) -> Bytes {
+        let asked = constraints(wish).find(|(at, _)| *at == Some(position));
         let stores = asked.and_then(|(_, asked)| self.candidates(host, wish, &asked).ok());
         let room = |id| self.datastore(id).map(|store| self.free_for_host(host, store));
         stores.into_iter().flatten().filter_map(room).max().unwrap_or(Bytes::ZERO)
     }
 
-    fn parts(&self, host: &Host, wish: &Wish<'_>) -> Result<Vec<Part>, Refusal> {
+    fn parts(
+        &self,
+        host: &Host,
+        wish: &AdmissionRequest<'_>,
+    ) -> Result<Vec<NewDisk>, PlacementRefusal> {
         let mut parts = Vec::new();
-        for (position, asked) in asked(wish) {
+        for (position, asked) in constraints(wish) {
             let candidates = self.candidates(host, wish, &asked)?;
-            parts.push(Part { position, size: asked.size, candidates });
+            parts.push(NewDisk { position, size: asked.size, candidates });
         }
         Ok(parts)
     }
@@ -115,14 +132,14 @@ impl Fleet {
     fn candidates(
         &self,
         host: &Host,
-        wish: &Wish<'_>,
-        asked: &Asked<'_>,
-    ) -> Result<Vec<DatastoreId>, Refusal> {
+        wish: &AdmissionRequest<'_>,
+        asked: &DatastoreConstraints<'_>,
+    ) -> Result<Vec<DatastoreId>, PlacementRefusal> {
         let reached = &host.facts.datastores;
         if let Some(datastore) = asked.fixed.filter(|id| !reached.contains_key(id)) {
-            return Err(Refusal::DatastoreUnreachable { datastore });
+            return Err(PlacementRefusal::DatastoreUnreachable { datastore });
         }
-        let mut refusal = Refusal::NoSuchDatastore { disk: asked.name.to_owned() };
+        let mut refusal = PlacementRefusal::NoSuchDatastore { disk: asked.name.to_owned() };
         let mut candidates = Vec::new();
         for store in reached.keys().filter_map(|id| self.datastore(*id)) {
             if !suits(store, asked) {
@@ -137,7 +154,12 @@ impl Fleet {
     }
 
     /// All on one datastore, the tightest that has room.
-    fn on_one(&self, host: &Host, parts: &[Part], wish: &Wish<'_>) -> Option<Chosen> {
+    fn on_one(
+        &self,
+        host: &Host,
+        parts: &[NewDisk],
+        wish: &AdmissionRequest<'_>,
+    ) -> Option<DiskAssignment> {
         let needed: Bytes = parts.iter().map(|part| part.size).sum();
         let first = parts.first()?;
         let fits = |id: &DatastoreId| {
@@ -146,12 +168,14 @@ impl Fleet {
             (allowed && needed <= free).then_some((free, *id))
         };
         let (_, id) = first.candidates.iter().filter_map(fits).min()?;
-        Some(sort_out(parts, &vec![id; parts.len()], wish.demand.disks.len()))
+        Some(assign_disks(parts, &vec![id; parts.len()], wish.demand.disks.len()))
     }
 }
 
 /// The disks that are to be made; the delta first, without a position among the others.
-fn asked<'a>(wish: &Wish<'a>) -> impl Iterator<Item = (Option<usize>, Asked<'a>)> {
+fn constraints<'a>(
+    wish: &AdmissionRequest<'a>,
+) -> impl Iterator<Item = (Option<usize>, DatastoreConstraints<'a>)> {
     let (demand, disks) = (wish.demand, wish.disks);
     let delta = match wish.delta {
         Delta::Placed(_) => None,
@@ -159,7 +183,7 @@ fn asked<'a>(wish: &Wish<'a>) -> impl Iterator<Item = (Option<usize>, Asked<'a>)
         Delta::Anywhere => Some(None),
         Delta::New(id) => Some(Some(id)),
     };
-    let delta = delta.map(|fixed| Asked {
+    let delta = delta.map(|fixed| DatastoreConstraints {
         name: "delta",
         size: demand.disk,
         labels: &demand.datastore_labels,
@@ -171,13 +195,14 @@ fn asked<'a>(wish: &Wish<'a>) -> impl Iterator<Item = (Option<usize>, Asked<'a>)
             Disks::At(ids) => ids.get(position).copied(),
         };
         let fixed = chosen.or(disk.datastore);
-        let asked = Asked { name: &disk.name, size: disk.size, labels: &disk.labels, fixed };
+        let asked =
+            DatastoreConstraints { name: &disk.name, size: disk.size, labels: &disk.labels, fixed };
         (Some(position), asked)
     });
     delta.map(|asked| (None, asked)).into_iter().chain(others)
 }
 
-fn suits(store: &Datastore, asked: &Asked<'_>) -> bool {
+fn suits(store: &Datastore, asked: &DatastoreConstraints<'_>) -> bool {
     asked.fixed.is_none_or(|fixed| fixed == store.id)
         && asked.labels.iter().all(|(name, value)| {
             store.meta.labels.get(name) == Some(value)
@@ -185,7 +210,7 @@ fn suits(store: &Datastore, asked: &Asked<'_>) -> bool {
         })
 }
 
-fn sort_out(parts: &[Part], taken: &[DatastoreId], disks: usize) -> Chosen {
+fn assign_disks(parts: &[NewDisk], taken: &[DatastoreId], disks: usize) -> DiskAssignment {
     let mut others = vec![DatastoreId::from_bytes([0; 16]); disks];
     let mut delta = None;
     for (part, id) in parts.iter().zip(taken) {
@@ -198,16 +223,16 @@ fn sort_out(parts: &[Part], taken: &[DatastoreId], disks: usize) -> Chosen {
 }
 
 /// The state of the backtracking search.
-struct Search<'a> {
+struct DiskSearch<'a> {
     /// Largest first.
-    parts: &'a [Part],
+    parts: &'a [NewDisk],
     free: BTreeMap<DatastoreId, Bytes>,
     /// For each of the first parts, where it went.
     taken: Vec<DatastoreId>,
     steps: u32,
 }
 
-impl Search<'_> {
+impl DiskSearch<'_> {
     fn go(&mut self) -> bool {
         let Some(part) = self.parts.get(self.taken.len()) else { return true };
         let mut tried = Vec::new();
@@ -234,7 +259,7 @@ impl Search<'_> {
     }
 
     /// Datastores with room for the disk, the tightest first.
-    fn fitting(&self, part: &Part) -> Vec<(Bytes, DatastoreId)> {
+    fn fitting(&self, part: &NewDisk) -> Vec<(Bytes, DatastoreId)> {
         let mut fitting: Vec<(Bytes, DatastoreId)> = part
             .candidates
             .iter()
@@ -251,37 +276,42 @@ impl Search<'_> {
         parts.fold(0, |set, (n, part)| set | u32::from(part.candidates.contains(&id)) << n)
     }
 
-    fn refusal(&self) -> Refusal {
+    fn refusal(&self) -> PlacementRefusal {
         // What is short is told of the largest disk: on its own if that does not fit, else of all.
-        let most =
-            |part: &Part| part.candidates.iter().filter_map(|id| self.free.get(id)).max().copied();
+        let most = |part: &NewDisk| {
+            part.candidates.iter().filter_map(|id| self.free.get(id)).max().copied()
+        };
         for part in self.parts {
             let free = most(part).unwrap_or(Bytes::ZERO);
             if part.size > free {
-                return Refusal::DiskShort { needed: part.size, free };
+                return PlacementRefusal::DiskShort { needed: part.size, free };
             }
         }
-        Refusal::DiskShort {
+        PlacementRefusal::DiskShort {
             needed: self.parts.iter().map(|part| part.size).sum(),
             free: self.free.values().copied().sum(),
         }
     }
 }
 
-pub(super) fn datastores(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+pub(super) fn datastores(
+    fleet: &Fleet,
+    host: &Host,
+    wish: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
     let reached = &host.facts.datastores;
-    let mut asked_for = asked(wish);
+    let mut asked_for = constraints(wish);
     let first = asked_for.next();
     if reached.is_empty() && (first.is_some() || wish.image.is_some() || !wish.is_new()) {
-        return Err(Refusal::NoDatastore);
+        return Err(PlacementRefusal::NoDatastore);
     }
     if wish.image.is_some_and(|holding| !holding.iter().any(|id| reached.contains_key(id))) {
-        return Err(Refusal::ImageUnreachable);
+        return Err(PlacementRefusal::ImageUnreachable);
     }
     if let Delta::Placed(datastore) = wish.delta
         && !reached.contains_key(&datastore)
     {
-        return Err(Refusal::DatastoreUnreachable { datastore });
+        return Err(PlacementRefusal::DatastoreUnreachable { datastore });
     }
     match (first, asked_for.next()) {
         (None, _) => Ok(()),
@@ -292,21 +322,30 @@ pub(super) fn datastores(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<
 
 impl Fleet {
     /// The usual case: one disk, no list of candidates needed.
-    fn room_for_one(&self, host: &Host, wish: &Wish<'_>, asked: &Asked<'_>) -> Result<(), Refusal> {
+    fn room_for_one(
+        &self,
+        host: &Host,
+        wish: &AdmissionRequest<'_>,
+        asked: &DatastoreConstraints<'_>,
+    ) -> Result<(), PlacementRefusal> {
         let needed = asked.size;
         if let Some(datastore) = asked.fixed {
             let reached = host.facts.datastores.contains_key(&datastore);
             let Some(store) = self.datastore(datastore).filter(|_| reached) else {
-                return Err(Refusal::DatastoreUnreachable { datastore });
+                return Err(PlacementRefusal::DatastoreUnreachable { datastore });
             };
             if !suits(store, asked) {
-                return Err(Refusal::NoSuchDatastore { disk: asked.name.to_owned() });
+                return Err(PlacementRefusal::NoSuchDatastore { disk: asked.name.to_owned() });
             }
             if !wish.matched.required.is_empty() {
                 self.rule_against_datastore(store, wish)?;
             }
             let free = self.free_for_host(host, store);
-            return if needed > free { Err(Refusal::DiskShort { needed, free }) } else { Ok(()) };
+            return if needed > free {
+                Err(PlacementRefusal::DiskShort { needed, free })
+            } else {
+                Ok(())
+            };
         }
         let mut most = None;
         for id in self.candidates(host, wish, asked)? {
@@ -314,6 +353,6 @@ impl Fleet {
             most = most.max(free);
         }
         let free = most.unwrap_or(Bytes::ZERO);
-        if needed > free { Err(Refusal::DiskShort { needed, free }) } else { Ok(()) }
+        if needed > free { Err(PlacementRefusal::DiskShort { needed, free }) } else { Ok(()) }
     }
 }

@@ -17,12 +17,12 @@ mod numa;
 mod quota;
 
 pub(super) use demand::{check_shape, invalid};
-pub use disks::{Chosen, Disks};
+pub use disks::{DiskAssignment, Disks};
 pub use numa::numa_share;
 
 use super::Fleet;
-use super::rules::Matched;
-use berth_model::placement::explanation::Refusal;
+use super::rules::MatchedRules;
+use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{
     Admission, Bytes, Datastore, DatastoreId, Demand, EndpointId, FeatureLevel, Host, HostId,
     HostState, NumaNodes, Permille, RuleKind,
@@ -31,19 +31,19 @@ use std::collections::BTreeSet;
 
 /// The request that the filters check against a host.
 #[derive(Clone, Copy, Debug)]
-pub struct Wish<'a> {
+pub struct AdmissionRequest<'a> {
     /// Whose quota counts.
     pub endpoint: EndpointId,
     pub demand: &'a Demand,
     /// The rules that speak of it, see [`Fleet::matched`].
-    pub matched: &'a Matched,
+    pub matched: &'a MatchedRules,
     /// Datastores that hold the image's base disk; `None` asks regardless of images.
     pub image: Option<&'a BTreeSet<DatastoreId>>,
     pub delta: Delta,
     pub disks: Disks<'a>,
     /// The NUMA nodes that were chosen; `None` asks whether any would do.
     pub numa: Option<NumaNodes>,
-    pub load: Load,
+    pub load: LoadBasis,
     /// It was lost with a host: what its cluster keeps was kept for it.
     pub recovers: bool,
 }
@@ -61,7 +61,7 @@ pub enum Delta {
 
 /// Selects which of a host's CPU and memory counts as free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Load {
+pub enum LoadBasis {
     /// What nothing placed there holds.
     Now,
     /// All of it: a create asks only that a host could ever take the container VM.
@@ -69,10 +69,10 @@ pub enum Load {
 }
 
 /// One check that can refuse a host. A host is admitted if all filters return `Ok`.
-pub type Filter = fn(&Fleet, &Host, &Wish<'_>) -> Result<(), Refusal>;
+pub type HostFilter = fn(&Fleet, &Host, &AdmissionRequest<'_>) -> Result<(), PlacementRefusal>;
 
-/// In the order of `model::Filter::ALL`: a host is counted under the first that refuses it.
-pub const FILTERS: &[Filter] = &[
+/// In the order of `model::HostFilter::ALL`: a host is counted under the first that refuses it.
+pub const FILTERS: &[HostFilter] = &[
     availability,
     rules,
     capacity::capacity,
@@ -82,19 +82,19 @@ pub const FILTERS: &[Filter] = &[
     admission,
 ];
 
-impl<'a> Wish<'a> {
+impl<'a> AdmissionRequest<'a> {
     /// For a create: which datastore. Of no endpoint in particular and under no rules, see
     /// [`Self::by`].
     pub fn create(demand: &'a Demand, image: Option<&'a BTreeSet<DatastoreId>>) -> Self {
         Self {
             endpoint: EndpointId::SYSTEM,
             demand,
-            matched: Matched::NONE,
+            matched: MatchedRules::NONE,
             image,
             delta: demand.datastore.map_or(Delta::Anywhere, Delta::New),
             disks: Disks::Anywhere,
             numa: None,
-            load: Load::Ever,
+            load: LoadBasis::Ever,
             recovers: false,
         }
     }
@@ -106,16 +106,16 @@ impl<'a> Wish<'a> {
         datastore: DatastoreId,
     ) -> Self {
         let delta = Delta::Placed(datastore);
-        Self { delta, load: Load::Now, ..Self::create(demand, image) }
+        Self { delta, load: LoadBasis::Now, ..Self::create(demand, image) }
     }
 
     /// For both at once: which datastore and which host, were it created and started now.
     pub fn run(demand: &'a Demand, image: Option<&'a BTreeSet<DatastoreId>>) -> Self {
-        Self { load: Load::Now, ..Self::create(demand, image) }
+        Self { load: LoadBasis::Now, ..Self::create(demand, image) }
     }
 
     /// Asked by this endpoint, under these rules.
-    pub fn by(self, endpoint: EndpointId, matched: &'a Matched) -> Self {
+    pub fn by(self, endpoint: EndpointId, matched: &'a MatchedRules) -> Self {
         Self { endpoint, matched, ..self }
     }
 
@@ -158,19 +158,23 @@ impl<'a> Wish<'a> {
 
 impl Fleet {
     /// Asks every filter; the first refusal counts.
-    pub fn admit(&self, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+    pub fn admit(&self, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
         FILTERS.iter().try_for_each(|filter| filter(self, host, wish))
     }
 
     /// Whether a delta disk may be made on `datastore`: there is room, and a host for it.
-    pub fn admit_delta(&self, datastore: &Datastore, wish: &Wish<'_>) -> Result<(), Refusal> {
+    pub fn admit_delta(
+        &self,
+        datastore: &Datastore,
+        wish: &AdmissionRequest<'_>,
+    ) -> Result<(), PlacementRefusal> {
         let needed = wish.demand.disk;
         let free = self.free_on_datastore(datastore);
         if needed > free {
-            return Err(Refusal::DiskShort { needed, free });
+            return Err(PlacementRefusal::DiskShort { needed, free });
         }
-        let wish = Wish { delta: Delta::New(datastore.id), ..*wish };
-        let mut refusal = Refusal::NoDatastore;
+        let wish = AdmissionRequest { delta: Delta::New(datastore.id), ..*wish };
+        let mut refusal = PlacementRefusal::NoDatastore;
         for host in datastore.hosts.iter().filter_map(|id| self.host(*id)) {
             match self.admit(host, &wish) {
                 Ok(()) => return Ok(()),
@@ -245,67 +249,74 @@ fn is_silent(host: &Host) -> bool {
     }
 }
 
-fn availability(_: &Fleet, host: &Host, _: &Wish<'_>) -> Result<(), Refusal> {
+fn availability(_: &Fleet, host: &Host, _: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
     if is_silent(host) {
-        Err(Refusal::Silent)
+        Err(PlacementRefusal::Silent)
     } else if host.maintenance {
-        Err(Refusal::Maintenance)
+        Err(PlacementRefusal::Maintenance)
     } else {
         Ok(())
     }
 }
 
-fn rules(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+fn rules(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
     demanded(host, wish)?;
     if wish.matched.required.is_empty() {
         return Ok(());
     }
-    fleet.rule_against_host(host, wish, wish.load == Load::Now)
+    fleet.rule_against_host(host, wish, wish.load == LoadBasis::Now)
 }
 
-fn demanded(host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+fn demanded(host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
     let demand = wish.demand;
     if demand.cluster.is_some_and(|cluster| cluster != host.cluster) {
-        return Err(Refusal::OtherCluster);
+        return Err(PlacementRefusal::OtherCluster);
     }
     if demand.host.is_some_and(|wanted| wanted != host.id) {
-        return Err(Refusal::OtherHost);
+        return Err(PlacementRefusal::OtherHost);
     }
     for (name, value) in &demand.host_labels {
         if host.facts.labels.get(name) != Some(value) {
-            return Err(Refusal::LabelMissing { name: name.clone(), value: value.clone() });
+            return Err(PlacementRefusal::LabelMissing {
+                name: name.clone(),
+                value: value.clone(),
+            });
         }
     }
     Ok(())
 }
 
-fn networks(_: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+fn networks(_: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
     match unreached_network(host, wish) {
-        Some(network) => Err(Refusal::NetworkUnreachable { network: network.clone() }),
+        Some(network) => Err(PlacementRefusal::NetworkUnreachable { network: network.clone() }),
         None => Ok(()),
     }
 }
 
-fn unreached_network<'a>(host: &Host, wish: &Wish<'a>) -> Option<&'a String> {
+fn unreached_network<'a>(host: &Host, wish: &AdmissionRequest<'a>) -> Option<&'a String> {
     let reached = &host.facts.supply.networks;
     wish.demand.networks.iter().find(|network| !reached.contains(*network))
 }
 
 /// What of the cluster's admission policy can be told from sums.
-fn admission(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+fn admission(
+    fleet: &Fleet,
+    host: &Host,
+    wish: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
     let Some(cluster) = fleet.cluster(host.cluster) else { return Ok(()) };
     match &cluster.policy.admission {
         Admission::Off | Admission::HostFailures { .. } | Admission::Slots { .. } => Ok(()),
         Admission::FailoverHosts { hosts } => {
             if hosts.contains(&host.id) && fleet.is_kept(host) {
-                return Err(Refusal::FailoverHost);
+                return Err(PlacementRefusal::FailoverHost);
             }
             Ok(())
         }
         Admission::Percentage { cpu, memory } => match wish.load {
-            Load::Ever => Ok(()),
-            Load::Now if wish.recovers => Ok(()),
-            Load::Now => fleet.kept_share(host, wish, *cpu, *memory),
+            LoadBasis::Ever => Ok(()),
+            LoadBasis::Now if wish.recovers => Ok(()),
+            LoadBasis::Now => fleet.kept_share(host, wish, *cpu, *memory),
         },
     }
 }

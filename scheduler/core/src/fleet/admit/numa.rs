@@ -4,9 +4,9 @@
 //! overcommit; the choice is the tightest fit (least memory left, then least cpu, then the first),
 //! so it is the same wherever it is made.
 
-use super::{Load, Wish};
+use super::{AdmissionRequest, LoadBasis};
 use crate::fleet::Fleet;
-use berth_model::placement::explanation::Refusal;
+use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Demand, Host, MilliCpus, NumaNodes, Resources};
 
 /// What one of `width` nodes carries of a charge, rounded up.
@@ -23,7 +23,7 @@ impl Fleet {
     /// few have room.
     pub fn choose_numa(&self, host: &Host, demand: &Demand) -> Option<NumaNodes> {
         let Some(width) = demand.numa else { return Some(NumaNodes::NONE) };
-        let mut fitting = self.fitting(host, demand, Load::Now);
+        let mut fitting = self.fitting(host, demand, LoadBasis::Now);
         if fitting.len() < usize::from(width) {
             return None;
         }
@@ -34,7 +34,12 @@ impl Fleet {
     }
 
     /// Nodes with room for a share: memory left, cpu left, position.
-    fn fitting(&self, host: &Host, demand: &Demand, load: Load) -> Vec<(Bytes, MilliCpus, usize)> {
+    fn fitting(
+        &self,
+        host: &Host,
+        demand: &Demand,
+        load: LoadBasis,
+    ) -> Vec<(Bytes, MilliCpus, usize)> {
         let width = u32::from(demand.numa.unwrap_or(1));
         let share = numa_share(demand.charge(host.facts.vm_overhead), width);
         let nodes = host.facts.supply.numa.iter().take(NumaNodes::MAX).enumerate();
@@ -50,12 +55,12 @@ impl Fleet {
             .collect()
     }
 
-    fn free_on_node(&self, host: &Host, position: usize, load: Load) -> Resources {
+    fn free_on_node(&self, host: &Host, position: usize, load: LoadBasis) -> Resources {
         let Some(node) = host.facts.supply.numa.get(position) else { return Resources::default() };
         let limit = self.limit_within(host, node.capacity);
         let held = match load {
-            Load::Now => host.held.numa.get(position).copied().unwrap_or_default(),
-            Load::Ever => Resources::default(),
+            LoadBasis::Now => host.held.numa.get(position).copied().unwrap_or_default(),
+            LoadBasis::Ever => Resources::default(),
         };
         Resources {
             cpu: limit.cpu.saturating_sub(held.cpu),
@@ -64,7 +69,11 @@ impl Fleet {
     }
 }
 
-pub(super) fn check(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+pub(super) fn check(
+    fleet: &Fleet,
+    host: &Host,
+    wish: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
     let Some(width) = wish.demand.numa else { return Ok(()) };
     let fitting = fleet.fitting(host, wish.demand, wish.load);
     let fits = match wish.numa {
@@ -78,5 +87,5 @@ pub(super) fn check(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), R
         return Ok(());
     }
     let fitting = u8::try_from(fitting.len()).unwrap_or(u8::MAX);
-    Err(Refusal::NumaShort { needed: width, fitting })
+    Err(PlacementRefusal::NumaShort { needed: width, fitting })
 }

@@ -4,20 +4,20 @@
 //! from create to the end. So a create asks for the latter, a start for the former, and a
 //! placement that is to be held for all four.
 
-use super::{Load, Wish};
+use super::{AdmissionRequest, LoadBasis};
 use crate::fleet::Fleet;
-use berth_model::placement::explanation::Refusal;
+use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::rejection::QuotaKind;
 use berth_model::{Bytes, EndpointId, Host, Rejection, Usage};
 
 impl Fleet {
     /// What would not fit any more if the endpoint took `more`; `None` if all does.
-    pub fn quota_short(&self, endpoint: EndpointId, more: Usage) -> Option<Refusal> {
+    pub fn quota_short(&self, endpoint: EndpointId, more: Usage) -> Option<PlacementRefusal> {
         let quota = &self.endpoint(endpoint)?.quota;
         let used = self.usage(endpoint);
         let ask = |what, limit: Option<u64>, used: u64, needed: u64| match limit {
             Some(limit) if needed > 0 && used.saturating_add(needed) > limit => {
-                Some(Refusal::QuotaExceeded { what, limit, used, needed })
+                Some(PlacementRefusal::QuotaExceeded { what, limit, used, needed })
             }
             Some(_) | None => None,
         };
@@ -39,7 +39,7 @@ impl Fleet {
         more: Usage,
     ) -> Result<(), Rejection> {
         match self.quota_short(endpoint, more) {
-            Some(Refusal::QuotaExceeded { what, limit, used, needed }) => {
+            Some(PlacementRefusal::QuotaExceeded { what, limit, used, needed }) => {
                 Err(Rejection::QuotaExceeded { what, limit, used, needed })
             }
             Some(_) | None => Ok(()),
@@ -63,10 +63,14 @@ impl Fleet {
     }
 }
 
-pub(super) fn quota(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal> {
+pub(super) fn quota(
+    fleet: &Fleet,
+    host: &Host,
+    wish: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
     let charge = match wish.load {
-        Load::Ever => return Ok(()),
-        Load::Now => wish.demand.charge(host.facts.vm_overhead),
+        LoadBasis::Ever => return Ok(()),
+        LoadBasis::Now => wish.demand.charge(host.facts.vm_overhead),
     };
     let mut more = Usage { cpu: charge.cpu, memory: charge.memory, ..Usage::default() };
     if wish.is_new() {

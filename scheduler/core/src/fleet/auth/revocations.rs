@@ -8,8 +8,8 @@
 //!
 //! Does not: see certificates. Each listener checks the presented certificate against this list.
 
-use crate::fleet::{At, Fleet, hash};
-use berth_model::auth::certificate::{Certificate, Holder, Revocation, Revocations};
+use crate::fleet::{ApplyContext, Fleet, hash};
+use berth_model::auth::certificate::{Certificate, CertificateSubject, Revocation, Revocations};
 use berth_model::change::{Answer, Change};
 use berth_model::{FeatureLevel, Rejection, Timestamp};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(in crate::fleet) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 100
 /// The cell's revocations. They are read far more often than changed, so the list is shared as a
 /// whole.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(in crate::fleet) struct Revoked {
+pub(in crate::fleet) struct RevocationList {
     held: Arc<Revocations>,
     /// When the first is forgotten.
     next_end: Option<Timestamp>,
@@ -34,7 +34,7 @@ pub(in crate::fleet) struct Revoked {
     hash: u64,
 }
 
-impl Revoked {
+impl RevocationList {
     pub fn new(held: Revocations) -> Self {
         let next_end = held.values().map(|revocation| revocation.ends).min();
         let hash = if held.is_empty() { 0 } else { hash::kept(&held) };
@@ -70,8 +70,8 @@ impl Fleet {
     /// valid. What was revoked before stays so.
     pub(in crate::fleet) fn revoke_certificates(
         &mut self,
-        at: At,
-        holder: Holder,
+        at: ApplyContext,
+        holder: CertificateSubject,
         until: Option<Timestamp>,
         longest_ms: u64,
     ) -> Answer {
@@ -102,13 +102,13 @@ impl Fleet {
             );
             return Err(invalid(&holder, rule));
         }
-        self.revoked = Revoked::new(held);
+        self.revoked = RevocationList::new(held);
         Ok(Change::CertificatesRevoked { at: until })
     }
 
     /// Those of an endpoint that is gone, all that were issued until now.
-    pub(in crate::fleet) fn revoke_endpoint(&mut self, at: At, name: &str) {
-        let holder = Holder::new(ENDPOINT, name);
+    pub(in crate::fleet) fn revoke_endpoint(&mut self, at: ApplyContext, name: &str) {
+        let holder = CertificateSubject::new(ENDPOINT, name);
         // A certificate cannot name everything that an endpoint can be called.
         if self.feature_level < FeatureLevel::ENDPOINTS_REVOKED || !holder.is_well_formed() {
             return;
@@ -117,7 +117,7 @@ impl Fleet {
         let ends = Timestamp(at.time.0.saturating_add(ENDPOINT_CERTIFIED_MS));
         held.insert(holder, Revocation { at: at.time, ends });
         self.make_room(&mut held);
-        self.revoked = Revoked::new(held);
+        self.revoked = RevocationList::new(held);
     }
 
     /// Endpoints come and go, and few names come back: those that went first make way.
@@ -134,7 +134,7 @@ impl Fleet {
 
     /// What is derived from the entries is as it would be made again, and none should be gone.
     pub(in crate::fleet) fn check_revocations(&self) -> Result<(), String> {
-        if Revoked::new((*self.revoked.held).clone()) != self.revoked {
+        if RevocationList::new((*self.revoked.held).clone()) != self.revoked {
             return Err(format!("revocations contradict themselves: {:?}", self.revoked));
         }
         match self.revoked.next_end {
@@ -144,6 +144,6 @@ impl Fleet {
     }
 }
 
-fn invalid(holder: &Holder, rule: String) -> Rejection {
+fn invalid(holder: &CertificateSubject, rule: String) -> Rejection {
     Rejection::Invalid { what: "certificate".to_owned(), value: holder.to_string(), rule }
 }

@@ -5,9 +5,9 @@
 //!
 //! Does not: see a token's secret.
 
-use crate::fleet::hash::{self, Sum};
+use crate::fleet::hash::{self, HashSum};
 use crate::fleet::names::{check_name, taken};
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::command::{NewToken, Principal};
 use berth_model::rejection::NameKind;
@@ -23,7 +23,7 @@ pub(in crate::fleet) struct Tokens {
     held: OrdMap<TokenId, Arc<Token>>,
     /// Those that end by themselves, the next first.
     by_end: OrdSet<(Timestamp, TokenId)>,
-    hash: Sum,
+    hash: HashSum,
 }
 
 impl Tokens {
@@ -61,7 +61,7 @@ impl Tokens {
         }
     }
 
-    pub fn hash(&self) -> Sum {
+    pub fn hash(&self) -> HashSum {
         self.hash
     }
 }
@@ -101,7 +101,7 @@ impl Fleet {
         }
     }
 
-    pub(in crate::fleet) fn create_token(&mut self, at: At, new: NewToken) -> Answer {
+    pub(in crate::fleet) fn create_token(&mut self, at: ApplyContext, new: NewToken) -> Answer {
         let NewToken { id, name, endpoint, grant, digest, lifetime_ms } = new;
         check_name(NameKind::Token, &name)?;
         if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
@@ -133,7 +133,7 @@ impl Fleet {
         Ok(Change::TokenRevoked { token: id })
     }
 
-    pub(in crate::fleet) fn spend_token(&mut self, at: At, id: TokenId) -> Answer {
+    pub(in crate::fleet) fn spend_token(&mut self, at: ApplyContext, id: TokenId) -> Answer {
         let mut token = self.token(id).ok_or(Rejection::NoSuchToken(id))?.clone();
         let Grant::Join { left, .. } = &mut token.grant else {
             return Err(invalid(token.name, "it is not a join token".to_owned()));

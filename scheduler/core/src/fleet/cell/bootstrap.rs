@@ -1,7 +1,7 @@
 //! The first command of a cell, and what clusters and endpoints must look like.
 
 use crate::fleet::names::{check_name, taken};
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::cluster::ClusterPolicy;
 use berth_model::command::Bootstrap;
@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 impl Fleet {
     /// As `bootstrap`, in an incarnation that no cell of this id had. Where all replicas lost their disks
     /// and began anew, hosts still run what the cell knew: they tell it before they obey.
-    pub(in crate::fleet) fn found_cell(
+    pub(in crate::fleet) fn create_cell(
         &mut self,
-        at: At,
+        at: ApplyContext,
         bootstrap: Bootstrap,
         level: FeatureLevel,
     ) -> Answer {
@@ -30,7 +30,7 @@ impl Fleet {
     }
 
     /// Sets the cell up, once. Several replicas may try; all but the first change nothing.
-    pub(in crate::fleet) fn bootstrap(&mut self, at: At, bootstrap: Bootstrap) -> Answer {
+    pub(in crate::fleet) fn bootstrap(&mut self, at: ApplyContext, bootstrap: Bootstrap) -> Answer {
         if self.cell.is_some() {
             return Ok(Change::Nothing);
         }

@@ -8,7 +8,7 @@
 //! level.
 
 use crate::fleet::format::FormatError;
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::{FeatureLevel, Rejection};
 
@@ -43,7 +43,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn raise_level(
         &mut self,
-        at: At,
+        at: ApplyContext,
         to: FeatureLevel,
         replicas: &[u64],
     ) -> Answer {

@@ -2,5 +2,5 @@
 
 pub(super) mod bootstrap;
 pub(super) mod feature_level;
+pub(super) mod replica_info;
 pub(super) mod roll_call;
-pub(super) mod speakers;

@@ -20,10 +20,10 @@
 use crate::fleet::indexes::assigned_host;
 use crate::fleet::names::check_name;
 use crate::fleet::volume::mounts::without_volumes;
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::container::NetworkMode;
-use berth_model::event::What;
+use berth_model::event::FleetEventKind;
 use berth_model::rejection::NameKind;
 use berth_model::{
     CommandBody, ContainerId, ContainerSpec, ContainerVm, EndpointId, Epoch, FeatureLevel, FoundVm,
@@ -142,7 +142,7 @@ impl Fleet {
         }
     }
 
-    pub(in crate::fleet) fn give_up_host(&mut self, at: At, host: HostId) -> Answer {
+    pub(in crate::fleet) fn give_up_host(&mut self, at: ApplyContext, host: HostId) -> Answer {
         if !self.hosts.contains_key(&host) {
             return Err(Rejection::NoSuchHost);
         }
@@ -160,7 +160,7 @@ impl Fleet {
     }
 
     /// The host has said all, or nothing more is expected of it.
-    pub(in crate::fleet) fn roll_answered(&mut self, at: At, host: HostId) -> bool {
+    pub(in crate::fleet) fn roll_answered(&mut self, at: ApplyContext, host: HostId) -> bool {
         let Some(call) = &mut self.roll_call else { return false };
         if call.awaited.remove(&host).is_none() {
             return false;
@@ -177,7 +177,12 @@ impl Fleet {
     }
 
     /// Something runs on a host, whether or not the cell remembers it.
-    pub(in crate::fleet) fn vm_found(&mut self, at: At, host: HostId, found: FoundVm) -> bool {
+    pub(in crate::fleet) fn vm_found(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        found: FoundVm,
+    ) -> bool {
         let id = found.container;
         let Some(vm) = self.container(id) else {
             // What was removed since the restore is to end; what was forgotten is not.
@@ -209,7 +214,7 @@ impl Fleet {
             return false;
         }
         if let Some(held) = self.claimed(vm).map(|held| held.id) {
-            self.end_reservation(at, held, What::Removed);
+            self.end_reservation(at, held, FleetEventKind::Removed);
         }
         if has_moved {
             self.note_moved(at, id, host);
@@ -235,7 +240,7 @@ impl Fleet {
     }
 
     /// Makes the record again of a container VM that was made after the backup.
-    fn take_back(&mut self, at: At, host: HostId, found: FoundVm) {
+    fn take_back(&mut self, at: ApplyContext, host: HostId, found: FoundVm) {
         let state = self.state_of(host, &found);
         let numa = self.bound(host, &found);
         self.recall_volumes(at, &found.run.spec, found.started_at.is_some());

@@ -5,9 +5,9 @@
 //! to it only while no other host runs anything.
 
 use crate::fleet::admit::invalid;
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::cluster::cpu::{CPU_LEVEL_LABEL, CpuLevel, split_flags};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{Cluster, ClusterId, FeatureLevel, Host, HostFacts, HostId, Rejection};
 
 impl Fleet {
@@ -38,7 +38,7 @@ impl Fleet {
     }
 
     /// The host is new to its cluster, or has another level than before.
-    pub(in crate::fleet) fn host_cpu_changed(&mut self, at: At, id: HostId) {
+    pub(in crate::fleet) fn host_cpu_changed(&mut self, at: ApplyContext, id: HostId) {
         let Some(host) = self.host(id).filter(|host| host.facts.cpu_level().is_some()) else {
             return;
         };
@@ -54,7 +54,7 @@ impl Fleet {
     }
 
     /// Raises the level of a cluster with the model `auto` if all its hosts have a higher one.
-    pub(in crate::fleet) fn raise_cpu_level(&mut self, at: At, id: ClusterId) {
+    pub(in crate::fleet) fn raise_cpu_level(&mut self, at: ApplyContext, id: ClusterId) {
         let cluster = self.cluster_with_level(id).filter(|one| one.has_auto_cpu());
         let Some(level) = cluster.and_then(Cluster::cpu_level) else { return };
         if self.host_cpu_levels(id).all(|own| own > level) {
@@ -79,7 +79,7 @@ impl Fleet {
         Err(invalid("cpu model", &cluster.policy.cpu_model, &rule))
     }
 
-    fn follow_weakest_host(&mut self, at: At, id: ClusterId) {
+    fn follow_weakest_host(&mut self, at: ApplyContext, id: ClusterId) {
         let (Some(before), Some(level)) = (self.cluster(id), self.host_cpu_levels(id).min()) else {
             return;
         };
@@ -89,7 +89,7 @@ impl Fleet {
         self.put_cluster(cluster);
         let hosts: Vec<HostId> = self.hosts_of(id).map(|host| host.id).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
-        self.tell_all(at, Subject::Cluster(id), What::Changed);
+        self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Changed);
     }
 
     fn may_lower(&self, cluster: &Cluster, weak: HostId) -> bool {

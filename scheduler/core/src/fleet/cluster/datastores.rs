@@ -3,21 +3,21 @@
 //! Guarantees: `hosts` of a datastore and `facts.datastores` of hosts say the same. Does not: forget
 //! a datastore by itself when no host reaches it any more; disks may still be charged there.
 
-use crate::fleet::container::happenings::is_told_gone;
+use crate::fleet::container::docker_events::is_reported_destroyed;
 use crate::fleet::container::removal::is_connected;
 use crate::fleet::indexes::disks_of;
 use crate::fleet::names::{check_name, taken};
-use crate::fleet::volume::jobs::called;
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::volume::jobs::display_name;
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::availability::Locks;
 use berth_model::change::{Answer, Change};
 use berth_model::cluster::host::DatastoreFacts;
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::rejection::NameKind;
 use berth_model::volume::StorePlace;
 use berth_model::{
-    Bytes, ContainerVm, Datastore, DatastoreId, DatastoreTrouble, EndpointId, FeatureLevel, Host,
-    HostId, Refusal, Rejection, Reservation, Volume, VolumeId, VolumeState,
+    Bytes, ContainerVm, Datastore, DatastoreFault, DatastoreId, EndpointId, FeatureLevel, Host,
+    HostId, PlacementRefusal, Rejection, Reservation, Volume, VolumeId, VolumeState,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use std::sync::Arc;
 const NAMED_MAX: usize = 4;
 
 /// The problems that connected hosts report, by datastore name, with the names of the hosts.
-pub type DatastoreTroubles<'a> = BTreeMap<&'a str, BTreeMap<DatastoreTrouble, BTreeSet<&'a str>>>;
+pub type DatastoreProblems<'a> = BTreeMap<&'a str, BTreeMap<DatastoreFault, BTreeSet<&'a str>>>;
 
 impl Fleet {
     /// Looks at every host: to be asked once for all datastores. What a silent host found is left out.
-    pub fn datastore_troubles(&self) -> DatastoreTroubles<'_> {
-        let mut troubles: DatastoreTroubles<'_> = BTreeMap::new();
+    pub fn datastore_troubles(&self) -> DatastoreProblems<'_> {
+        let mut troubles: DatastoreProblems<'_> = BTreeMap::new();
         for host in self.hosts().filter(|host| is_connected(&host.state)) {
             for (datastore, trouble) in host.facts.datastore_troubles() {
                 let found = troubles.entry(datastore).or_default();
@@ -46,9 +46,9 @@ impl Fleet {
     pub fn datastore_alarm(
         &self,
         datastore: &Datastore,
-        troubles: &DatastoreTroubles<'_>,
+        troubles: &DatastoreProblems<'_>,
     ) -> Option<String> {
-        let found = troubles.get(datastore.name.as_str()).map(told);
+        let found = troubles.get(datastore.name.as_str()).map(describe_problems);
         if datastore.hosts.is_empty() {
             let found = found.map_or_else(String::new, |found| format!(": {found}"));
             return Some(format!("no host can reach it{found}"));
@@ -100,7 +100,7 @@ impl Fleet {
     /// What lies there stays, and is used as before.
     pub(in crate::fleet) fn set_datastore_maintenance(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: DatastoreId,
         maintenance: bool,
     ) -> Answer {
@@ -115,13 +115,13 @@ impl Fleet {
         self.hash.add(hash::datastore(datastore));
         let what = if maintenance {
             self.hash.add(hash::datastore_shut(id));
-            What::MaintenanceBegan
+            FleetEventKind::MaintenanceBegan
         } else {
             self.hash.take(hash::datastore_shut(id));
             self.note_opportunity(at.index);
-            What::MaintenanceEnded
+            FleetEventKind::MaintenanceEnded
         };
-        self.tell_all(at, Subject::Datastore(id), what);
+        self.emit_cell_event(at, Subject::Datastore(id), what);
         Ok(Change::DatastoreChanged { datastore: id })
     }
 
@@ -134,18 +134,25 @@ impl Fleet {
         if self.datastore(id).is_none_or(|datastore| self.takes_disks(datastore)) {
             return Ok(());
         }
-        Err(Rejection::DatastoreRefuses(Refusal::DiskShort { needed, free: Bytes::ZERO }))
+        Err(Rejection::DatastoreRefuses(PlacementRefusal::DiskShort { needed, free: Bytes::ZERO }))
     }
 
     /// One that is gone for good. What is being removed went with it; copies of images did, too.
-    pub(in crate::fleet) fn forget_datastore(&mut self, at: At, id: DatastoreId) -> Answer {
+    pub(in crate::fleet) fn forget_datastore(
+        &mut self,
+        at: ApplyContext,
+        id: DatastoreId,
+    ) -> Answer {
         let datastore = self.datastore(id).ok_or(Rejection::NoSuchDatastore(id))?;
         if let Some(by) = self.needs_datastore(datastore) {
             return Err(Rejection::InUse { what: format!("datastore {}", datastore.name), by });
         }
         self.give_up_removals(at, id);
-        let volumes: Vec<VolumeId> =
-            self.volumes().filter(|volume| went_with(volume, id)).map(|volume| volume.id).collect();
+        let volumes: Vec<VolumeId> = self
+            .volumes()
+            .filter(|volume| awaits_deletion_on(volume, id))
+            .map(|volume| volume.id)
+            .collect();
         volumes.into_iter().for_each(|volume| self.give_up_volume(at, volume, true));
         self.forget_copies(at, id);
         if let Some(datastore) = self.datastores.remove(&id) {
@@ -156,7 +163,7 @@ impl Fleet {
                 self.hash.take(hash::datastore_shut(id));
             }
         }
-        self.tell_all(at, Subject::Datastore(id), What::Removed);
+        self.emit_cell_event(at, Subject::Datastore(id), FleetEventKind::Removed);
         Ok(Change::DatastoreChanged { datastore: id })
     }
 
@@ -174,10 +181,12 @@ impl Fleet {
             return Some(held.id.to_string());
         }
         let is_on = |volume: &&Volume| volume.charges().any(|(at, _)| at == id);
-        if let Some(volume) = self.volumes().filter(is_on).find(|volume| !went_with(volume, id)) {
+        if let Some(volume) =
+            self.volumes().filter(is_on).find(|volume| !awaits_deletion_on(volume, id))
+        {
             let job = volume.work().filter(|_| volume.datastore() != Some(id));
             let job = job.map_or_else(String::new, |work| format!("the {} of ", work.name()));
-            return Some(format!("{job}volume {}", called(volume)));
+            return Some(format!("{job}volume {}", display_name(volume)));
         }
         let mut images = self.images.values().filter(|image| !image.removed);
         if let Some(image) = images.find(|image| image.datastores.iter().eq([&id])) {
@@ -212,7 +221,7 @@ impl Fleet {
     /// Takes over what one host says of the datastores that it reaches.
     pub(in crate::fleet) fn datastores_seen(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         before: &BTreeMap<DatastoreId, DatastoreFacts>,
         reached: &BTreeMap<DatastoreId, DatastoreFacts>,
@@ -224,18 +233,28 @@ impl Fleet {
             Arc::make_mut(&mut datastore.hosts).remove(&host);
             datastore.meta.modified = at.index;
             self.hash.add(hash::datastore(datastore));
-            self.tell_all(at, Subject::Datastore(*id), What::Changed);
+            self.emit_cell_event(at, Subject::Datastore(*id), FleetEventKind::Changed);
         }
         for (id, facts) in reached {
             self.datastore_seen(at, host, *id, facts);
         }
     }
 
-    fn datastore_seen(&mut self, at: At, host: HostId, id: DatastoreId, facts: &DatastoreFacts) {
-        if self.datastores.get(&id).is_some_and(|known| says_the_same(known, host, facts)) {
+    fn datastore_seen(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        id: DatastoreId,
+        facts: &DatastoreFacts,
+    ) {
+        if self.datastores.get(&id).is_some_and(|known| facts_unchanged(known, host, facts)) {
             return;
         }
-        let what = if self.datastores.contains_key(&id) { What::Changed } else { What::Created };
+        let what = if self.datastores.contains_key(&id) {
+            FleetEventKind::Changed
+        } else {
+            FleetEventKind::Created
+        };
         let datastore = self.datastores.entry(id).or_insert_with(|| {
             let datastore = Datastore {
                 id,
@@ -253,7 +272,7 @@ impl Fleet {
         });
         // Thousands of hosts may reach it: it is changed where it lies, not copied.
         let datastore = Arc::make_mut(datastore);
-        if what == What::Changed {
+        if what == FleetEventKind::Changed {
             self.hash.take(hash::datastore(datastore));
         }
         if datastore.name != facts.name {
@@ -270,11 +289,11 @@ impl Fleet {
         datastore.meta.labels.clone_from(&facts.labels);
         datastore.meta.modified = at.index;
         self.hash.add(hash::datastore(datastore));
-        self.tell_all(at, Subject::Datastore(id), what);
+        self.emit_cell_event(at, Subject::Datastore(id), what);
     }
 }
 
-fn says_the_same(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> bool {
+fn facts_unchanged(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> bool {
     known.hosts.contains(&host)
         && known.name == facts.name
         && known.capacity == facts.capacity
@@ -284,7 +303,7 @@ fn says_the_same(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> boo
 }
 
 /// `h1 finds it read-only; h2, h3 find it slow`; of many hosts the first ones.
-fn told(found: &BTreeMap<DatastoreTrouble, BTreeSet<&str>>) -> String {
+fn describe_problems(found: &BTreeMap<DatastoreFault, BTreeSet<&str>>) -> String {
     let told = found.iter().map(|(trouble, hosts)| {
         let named: Vec<&str> = hosts.iter().copied().take(NAMED_MAX).collect();
         let named = named.join(", ");
@@ -300,10 +319,10 @@ fn told(found: &BTreeMap<DatastoreTrouble, BTreeSet<&str>>) -> String {
 /// Whether the container VM has files there that somebody may want, or is to have them.
 fn needs(vm: &ContainerVm, datastore: DatastoreId) -> bool {
     let on_it = vm.datastore == Some(datastore) || vm.spec.demand.datastore == Some(datastore);
-    on_it && !is_told_gone(&vm.state)
+    on_it && !is_reported_destroyed(&vm.state)
 }
 
 /// Whether the volume lies there and waits for a node that deletes it.
-fn went_with(volume: &Volume, datastore: DatastoreId) -> bool {
+fn awaits_deletion_on(volume: &Volume, datastore: DatastoreId) -> bool {
     volume.state == VolumeState::Removing && volume.datastore() == Some(datastore)
 }

@@ -6,18 +6,23 @@
 
 use crate::fleet::admit::{invalid, kept_hosts};
 use crate::fleet::names::{check_name, taken};
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::Milestone;
 use berth_model::change::{Answer, Change};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::rejection::NameKind;
-use berth_model::{EndpointId, Held, Host, HostFacts, HostId, HostState, Rejection};
+use berth_model::{EndpointId, Host, HostAllocations, HostFacts, HostId, HostState, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Fleet {
     /// A node registered, or what it says of its host changed.
-    pub(in crate::fleet) fn host_seen(&mut self, at: At, id: HostId, facts: HostFacts) -> Answer {
+    pub(in crate::fleet) fn host_seen(
+        &mut self,
+        at: ApplyContext,
+        id: HostId,
+        facts: HostFacts,
+    ) -> Answer {
         check_name(NameKind::Host, &facts.name)?;
         if self.names.hosts.get(&facts.name).is_some_and(|holder| *holder != id) {
             return Err(taken(NameKind::Host, &facts.name));
@@ -51,9 +56,9 @@ impl Fleet {
         }
         self.names.hosts.insert(facts.name.clone(), id);
         let told = match (&before, &connected) {
-            (None, _) => What::Created,
-            (Some(_), None) => What::HostConnected,
-            (Some(_), Some(_)) => What::Changed,
+            (None, _) => FleetEventKind::Created,
+            (Some(_), None) => FleetEventKind::HostConnected,
+            (Some(_), Some(_)) => FleetEventKind::Changed,
         };
         let mut host = match before {
             Some(before) => Host::clone(&before),
@@ -63,7 +68,7 @@ impl Fleet {
                 state: HostState::Connected { since: at.time },
                 maintenance: false,
                 facts: Arc::new(facts.clone()),
-                held: Held::default(),
+                held: HostAllocations::default(),
                 row: 0,
                 // Its labels are those of its facts.
                 meta: at.meta(EndpointId::SYSTEM, BTreeMap::new()),
@@ -78,13 +83,13 @@ impl Fleet {
         if self.indexes.switches.get(&id).copied() != switch {
             self.announce_host(id);
         }
-        if told == What::Created {
+        if told == FleetEventKind::Created {
             self.await_new_host(id);
         }
         self.topology_changed();
         self.mark_host(id, at.index);
         self.note_opportunity(at.index);
-        self.tell_all(at, Subject::Host(id), told);
+        self.emit_cell_event(at, Subject::Host(id), told);
         if is_other_cpu {
             self.host_cpu_changed(at, id);
         }
@@ -94,13 +99,13 @@ impl Fleet {
         self.end_silence(at, id, Milestone::Returned);
         self.note_cut(at, id);
         self.evict_removals(at, id);
-        self.house_removals(at);
-        self.end_shutdown(at, id, told == What::HostConnected);
+        self.assign_removals(at);
+        self.end_shutdown(at, id, told == FleetEventKind::HostConnected);
         Ok(Change::HostChanged { host: id })
     }
 
     /// Nothing was heard of a host past the timer. What runs there is left alone until more is known.
-    pub(in crate::fleet) fn host_silent(&mut self, at: At, id: HostId) -> Answer {
+    pub(in crate::fleet) fn host_silent(&mut self, at: ApplyContext, id: HostId) -> Answer {
         let Some(before) = self.hosts.get(&id) else { return Err(Rejection::NoSuchHost) };
         match before.state {
             HostState::Silent { .. } => Ok(Change::Nothing),
@@ -111,7 +116,7 @@ impl Fleet {
                 self.put_host(host);
                 self.mark_host(id, at.index);
                 self.note_opportunity_of_failover(at, id);
-                self.tell_all(at, Subject::Host(id), What::HostSilent);
+                self.emit_cell_event(at, Subject::Host(id), FleetEventKind::HostSilent);
                 self.cancel_migrations_at(at, id);
                 self.open_incident(at, id);
                 self.evict_removals(at, id);
@@ -122,7 +127,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn set_maintenance(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: HostId,
         maintenance: bool,
     ) -> Answer {
@@ -141,13 +146,17 @@ impl Fleet {
             self.end_drain(id);
             self.note_opportunity(at.index);
         }
-        let what = if maintenance { What::MaintenanceBegan } else { What::MaintenanceEnded };
-        self.tell_all(at, Subject::Host(id), what);
+        let what = if maintenance {
+            FleetEventKind::MaintenanceBegan
+        } else {
+            FleetEventKind::MaintenanceEnded
+        };
+        self.emit_cell_event(at, Subject::Host(id), what);
         Ok(Change::HostChanged { host: id })
     }
 
     /// A host is given up. Its datastores stay: others may reach them, and disks may lie there.
-    pub(in crate::fleet) fn remove_host(&mut self, at: At, id: HostId) -> Answer {
+    pub(in crate::fleet) fn remove_host(&mut self, at: ApplyContext, id: HostId) -> Answer {
         let Some(host) = self.hosts.get(&id).cloned() else { return Err(Rejection::NoSuchHost) };
         let what = format!("host {}", host.facts.name);
         if let HostState::Connected { .. } = host.state {
@@ -172,7 +181,7 @@ impl Fleet {
         self.end_silence(at, id, Milestone::Removed);
         self.forget_leftovers(at, id);
         self.roll_answered(at, id);
-        self.tell_all(at, Subject::Host(id), What::Removed);
+        self.emit_cell_event(at, Subject::Host(id), FleetEventKind::Removed);
         Ok(Change::HostRemoved { host: id })
     }
 
@@ -187,7 +196,7 @@ impl Fleet {
     }
 
     /// With a host lost, those that were kept for it take what was refused.
-    fn note_opportunity_of_failover(&mut self, at: At, lost: HostId) {
+    fn note_opportunity_of_failover(&mut self, at: ApplyContext, lost: HostId) {
         let cluster = self.host(lost).and_then(|host| self.cluster(host.cluster));
         if cluster.is_some_and(|cluster| kept_hosts(&cluster.policy.admission).is_some()) {
             self.note_opportunity(at.index);

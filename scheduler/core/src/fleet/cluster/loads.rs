@@ -41,9 +41,9 @@ impl Fleet {
             }
         }
         self.restand(id);
-        self.restand_kept(cluster);
+        self.refresh_failover_hosts(cluster);
         if let Some(before) = before.filter(|before| before.cluster != cluster) {
-            self.restand_kept(before.cluster);
+            self.refresh_failover_hosts(before.cluster);
         }
     }
 
@@ -59,12 +59,12 @@ impl Fleet {
             self.indexes.host_changes.remove(&(record.changed, host.id));
             self.books.leave(record.row);
         }
-        self.restand_kept(host.cluster);
+        self.refresh_failover_hosts(host.cluster);
         self.topology_changed();
     }
 
     /// Whether failover hosts are kept depends on the others of their cluster.
-    fn restand_kept(&mut self, cluster: ClusterId) {
+    fn refresh_failover_hosts(&mut self, cluster: ClusterId) {
         let Some(cluster) = self.clusters.get(&cluster) else { return };
         let kept = crate::fleet::admit::kept_hosts(&cluster.policy.admission).cloned();
         for host in kept.unwrap_or_default() {

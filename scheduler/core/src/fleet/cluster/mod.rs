@@ -5,15 +5,15 @@ pub(super) mod cpu_levels;
 pub(super) mod datastores;
 pub(super) mod hosts;
 pub(super) mod loads;
-pub(super) mod promises;
+pub(super) mod placement_conflicts;
 
 use super::cell::bootstrap::{check_defaults, check_policy, id_taken};
 use super::names::{check_name, taken};
-use super::{At, Fleet, hash};
+use super::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::cluster::ClusterPolicy;
 use berth_model::endpoint::{EndpointDefaults, Quota};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::rejection::NameKind;
 use berth_model::{Cluster, ClusterId, Endpoint, EndpointId, HostId, Rejection};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 impl Fleet {
     pub(super) fn create_cluster(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ClusterId,
         name: String,
         policy: ClusterPolicy,
@@ -41,7 +41,7 @@ impl Fleet {
 
     pub(super) fn create_endpoint(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: EndpointId,
         name: String,
         defaults: EndpointDefaults,
@@ -65,7 +65,7 @@ impl Fleet {
     /// so to serve published ports.
     pub(super) fn set_policy(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ClusterId,
         policy: ClusterPolicy,
         ports_where_it_runs: Option<bool>,
@@ -98,11 +98,11 @@ impl Fleet {
         self.reload_cluster(id);
         self.topology_changed();
         self.note_opportunity(at.index);
-        self.tell_all(at, Subject::Cluster(id), What::Changed);
+        self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Changed);
         Ok(Change::PolicySet { cluster: id })
     }
 
-    pub(super) fn remove_cluster(&mut self, at: At, id: ClusterId) -> Answer {
+    pub(super) fn remove_cluster(&mut self, at: ApplyContext, id: ClusterId) -> Answer {
         let Some(cluster) = self.clusters.get(&id).cloned() else {
             return Err(Rejection::NoSuchCluster(id.to_string()));
         };
@@ -115,9 +115,9 @@ impl Fleet {
         self.clusters.remove(&id);
         self.indexes.loads.remove(&id);
         self.forget_availability(id);
-        self.put_promise(id, None);
+        self.put_last_placement(id, None);
         self.topology_changed();
-        self.tell_all(at, Subject::Cluster(id), What::Removed);
+        self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Removed);
         Ok(Change::ClusterRemoved { cluster: id })
     }
 
@@ -125,7 +125,7 @@ impl Fleet {
     /// container VMs that are made from now on; `None` leaves it.
     pub(super) fn set_up_endpoint(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: EndpointId,
         defaults: EndpointDefaults,
         quota: Quota,
@@ -140,7 +140,7 @@ impl Fleet {
 
     pub(super) fn change_endpoint(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: EndpointId,
         change: impl FnOnce(&mut Endpoint),
     ) -> Answer {
@@ -154,11 +154,11 @@ impl Fleet {
         endpoint.meta.modified = at.index;
         self.put_endpoint(endpoint);
         self.note_opportunity(at.index);
-        self.tell(at, id, Subject::Endpoint(id), What::Changed);
+        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Changed);
         Ok(Change::EndpointConfigured { endpoint: id })
     }
 
-    pub(super) fn remove_endpoint(&mut self, at: At, id: EndpointId) -> Answer {
+    pub(super) fn remove_endpoint(&mut self, at: ApplyContext, id: EndpointId) -> Answer {
         let Some(endpoint) = self.endpoints.get(&id).cloned() else {
             return Err(Rejection::NoSuchEndpoint);
         };
@@ -173,7 +173,7 @@ impl Fleet {
         self.forget_volume_stores(id);
         self.forget_volume_schedules(id);
         self.forget_networks(at, id);
-        self.tell(at, id, Subject::Endpoint(id), What::Removed);
+        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Removed);
         Ok(Change::EndpointRemoved { endpoint: id })
     }
 
@@ -219,7 +219,7 @@ impl Fleet {
 
     pub(super) fn add_cluster(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ClusterId,
         name: String,
         policy: ClusterPolicy,
@@ -228,12 +228,12 @@ impl Fleet {
         self.names.clusters.insert(name.clone(), id);
         self.put_cluster(Cluster { id, name, policy, meta });
         self.topology_changed();
-        self.tell_all(at, Subject::Cluster(id), What::Created);
+        self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Created);
     }
 
     pub(super) fn add_endpoint(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: EndpointId,
         name: String,
         defaults: EndpointDefaults,
@@ -242,7 +242,7 @@ impl Fleet {
         self.names.endpoints.insert(name.clone(), id);
         let quota = Quota::default();
         self.put_endpoint(Endpoint { id, name, image_store: None, defaults, quota, meta });
-        self.tell(at, id, Subject::Endpoint(id), What::Created);
+        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Created);
     }
 
     pub(super) fn put_cluster(&mut self, cluster: Cluster) {

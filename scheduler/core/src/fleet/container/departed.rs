@@ -3,7 +3,7 @@
 //! Guarantees: bounded; each is kept five minutes of leader time at most, and the oldest go first
 //! when there are more than [`DEPARTED_MAX`].
 
-use crate::fleet::hash::{self, Sum};
+use crate::fleet::hash::{self, HashSum};
 use berth_model::{ContainerId, Exit, Timestamp};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub(in crate::fleet) struct DepartedLog {
     by_id: OrdMap<ContainerId, Departed>,
     /// The same, oldest first.
     by_age: OrdSet<(Timestamp, ContainerId)>,
-    hash: Sum,
+    hash: HashSum,
 }
 
 impl DepartedLog {
@@ -63,7 +63,7 @@ impl DepartedLog {
         }
     }
 
-    pub fn hash(&self) -> Sum {
+    pub fn hash(&self) -> HashSum {
         self.hash
     }
 

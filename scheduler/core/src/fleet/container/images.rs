@@ -6,10 +6,10 @@
 //! bytes, nor check that they are there: the node that loaded them said so.
 
 use crate::fleet::names::check_reference;
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::{NewImage, RemovedImage};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
     ContainerVm, DatastoreId, EndpointId, Image, ImageId, Rejection, Timestamp, VmState,
 };
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl Fleet {
-    pub(in crate::fleet) fn record_image(&mut self, at: At, new: NewImage) -> Answer {
+    pub(in crate::fleet) fn record_image(&mut self, at: ApplyContext, new: NewImage) -> Answer {
         let endpoint = at.endpoint;
         if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
             return Err(Rejection::NoSuchEndpoint);
@@ -56,14 +56,19 @@ impl Fleet {
         }
         after.tagged_at = at.time;
         after.meta.modified = at.index;
-        let what = if seen { What::Changed } else { What::Created };
+        let what = if seen { FleetEventKind::Changed } else { FleetEventKind::Created };
         self.put_image(after);
-        self.tell(at, endpoint, Subject::Image(id), what);
+        self.emit(at, endpoint, Subject::Image(id), what);
         self.note_opportunity(at.index);
         Ok(Change::ImageRecorded { image: id })
     }
 
-    pub(in crate::fleet) fn tag_image(&mut self, at: At, id: ImageId, reference: String) -> Answer {
+    pub(in crate::fleet) fn tag_image(
+        &mut self,
+        at: ApplyContext,
+        id: ImageId,
+        reference: String,
+    ) -> Answer {
         check_reference(&reference)?;
         let mut after = self.removable(at.endpoint, id)?;
         if !after.references.insert(reference.clone()) {
@@ -73,11 +78,15 @@ impl Fleet {
         after.tagged_at = at.time;
         after.meta.modified = at.index;
         self.put_image(after);
-        self.tell(at, at.endpoint, Subject::Image(id), What::Changed);
+        self.emit(at, at.endpoint, Subject::Image(id), FleetEventKind::Changed);
         Ok(Change::ImageTagged { image: id })
     }
 
-    pub(in crate::fleet) fn remove_image(&mut self, at: At, removed: RemovedImage) -> Answer {
+    pub(in crate::fleet) fn remove_image(
+        &mut self,
+        at: ApplyContext,
+        removed: RemovedImage,
+    ) -> Answer {
         let (endpoint, id) = (at.endpoint, removed.id);
         let mut after = self.removable(endpoint, id)?;
         let taken: Vec<String> =
@@ -97,8 +106,8 @@ impl Fleet {
         after.meta.modified = at.index;
         after.removed = whole;
         self.put_image(after);
-        let what = if whole { What::Removed } else { What::Changed };
-        self.tell(at, endpoint, Subject::Image(id), what);
+        let what = if whole { FleetEventKind::Removed } else { FleetEventKind::Changed };
+        self.emit(at, endpoint, Subject::Image(id), what);
         if whole {
             self.forget_images(id);
         }
@@ -125,7 +134,7 @@ impl Fleet {
     /// A migration has brought it there.
     pub(in crate::fleet) fn image_came(
         &mut self,
-        at: At,
+        at: ApplyContext,
         owner: EndpointId,
         id: ImageId,
         to: DatastoreId,
@@ -135,12 +144,12 @@ impl Fleet {
         if image.datastores.insert(to) {
             image.meta.modified = at.index;
             self.put_image(image);
-            self.tell(at, owner, Subject::Image(id), What::Changed);
+            self.emit(at, owner, Subject::Image(id), FleetEventKind::Changed);
         }
     }
 
     /// What else lies on a datastore that is gone for good lies elsewhere, too.
-    pub(in crate::fleet) fn forget_copies(&mut self, at: At, datastore: DatastoreId) {
+    pub(in crate::fleet) fn forget_copies(&mut self, at: ApplyContext, datastore: DatastoreId) {
         let held = self.images.values().filter(|image| image.datastores.contains(&datastore));
         let held: Vec<Arc<Image>> = held.cloned().collect();
         for image in held {
@@ -149,7 +158,7 @@ impl Fleet {
             image.meta.modified = at.index;
             let (id, endpoint) = (image.id, image.meta.endpoint);
             self.put_image(image);
-            self.tell(at, endpoint, Subject::Image(id), What::Changed);
+            self.emit(at, endpoint, Subject::Image(id), FleetEventKind::Changed);
         }
     }
 
@@ -185,7 +194,7 @@ impl Fleet {
         })
     }
 
-    fn move_reference(&mut self, at: At, reference: String, to: &Image) {
+    fn move_reference(&mut self, at: ApplyContext, reference: String, to: &Image) {
         let endpoint = to.meta.endpoint;
         let holder = self.names.references.insert((endpoint, reference.clone()), to.id);
         let Some(holder) = holder.filter(|holder| *holder != to.id) else { return };
@@ -194,7 +203,7 @@ impl Fleet {
             image.references.remove(&reference);
             image.meta.modified = at.index;
             self.put_image(image);
-            self.tell(at, endpoint, Subject::Image(holder), What::Changed);
+            self.emit(at, endpoint, Subject::Image(holder), FleetEventKind::Changed);
         }
     }
 

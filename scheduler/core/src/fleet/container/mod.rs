@@ -4,7 +4,7 @@
 //! command of one endpoint never sees another endpoint's container VMs.
 
 pub(super) mod departed;
-pub(super) mod happenings;
+pub(super) mod docker_events;
 pub(super) mod images;
 pub(super) mod migrations;
 pub(super) mod observe;
@@ -15,11 +15,11 @@ pub(super) mod update;
 
 use super::cell::bootstrap::id_taken;
 use super::names::check_name;
-use super::{At, Fleet};
-use berth_model::availability::Care;
+use super::{ApplyContext, Fleet};
+use berth_model::availability::HaPolicy;
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewContainer;
-use berth_model::container::{BOOT_LABEL, COLD_BOOT, Ended, StopOrder};
+use berth_model::container::{BOOT_LABEL, COLD_BOOT, FinishedRun, StopOrder};
 use berth_model::rejection::NameKind;
 use berth_model::{
     Bytes, ContainerId, ContainerVm, Demand, Endpoint, EndpointId, Epoch, FeatureLevel, NumaNodes,
@@ -32,7 +32,7 @@ use std::sync::Arc;
 const STOP_GRACE_SECONDS: u32 = 10;
 
 impl Fleet {
-    pub(super) fn create_container(&mut self, at: At, new: NewContainer) -> Answer {
+    pub(super) fn create_container(&mut self, at: ApplyContext, new: NewContainer) -> Answer {
         let endpoint = at.endpoint;
         if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
             return Err(Rejection::NoSuchEndpoint);
@@ -50,7 +50,7 @@ impl Fleet {
         }
         self.check_container_demand(&new.spec.demand)?;
         if self.feature_level >= FeatureLevel::AVAILABILITY {
-            Care::read(&new.spec)?;
+            HaPolicy::read(&new.spec)?;
         }
         let mut spec = new.spec;
         self.ask_for_delay_units(&mut spec)?;
@@ -68,7 +68,7 @@ impl Fleet {
                 spec.demand.datastore = held.place.delta;
             }
         }
-        self.ask_for_volumes(endpoint, &mut spec)?;
+        self.add_volume_demand(endpoint, &mut spec)?;
         self.attach(new.id, endpoint, &mut spec)?;
         self.names.containers.insert((endpoint, new.name.clone()), new.id);
         let vm = ContainerVm {
@@ -115,7 +115,7 @@ impl Fleet {
         self.check_demand(demand)
     }
 
-    pub(super) fn start_container(&mut self, at: At, id: ContainerId) -> Answer {
+    pub(super) fn start_container(&mut self, at: ApplyContext, id: ContainerId) -> Answer {
         let vm = self.touchable(at, id)?;
         let ended = match &vm.state {
             VmState::Pending { .. } => return Err(Rejection::NotPlaced(id)),
@@ -125,7 +125,7 @@ impl Fleet {
             }
             VmState::Removing { .. } => return Err(Rejection::BeingRemoved(id)),
             VmState::Created => None,
-            VmState::Exited { exit, started_at, finished_at } => Some(Ended {
+            VmState::Exited { exit, started_at, finished_at } => Some(FinishedRun {
                 exit: exit.clone(),
                 started_at: *started_at,
                 finished_at: *finished_at,
@@ -143,7 +143,7 @@ impl Fleet {
 
     pub(super) fn stop_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         order: Option<StopOrder>,
     ) -> Answer {
@@ -164,7 +164,7 @@ impl Fleet {
             VmState::Waiting { ended, .. } => {
                 state = match ended.take() {
                     None => VmState::Created,
-                    Some(Ended { exit, started_at, finished_at }) => {
+                    Some(FinishedRun { exit, started_at, finished_at }) => {
                         VmState::Exited { exit, started_at, finished_at }
                     }
                 };
@@ -190,7 +190,7 @@ impl Fleet {
     /// What runs waits for a place again once it has ended, also if it would remove itself then.
     pub(super) fn restart_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         order: Option<StopOrder>,
     ) -> Answer {
@@ -216,7 +216,11 @@ impl Fleet {
     }
 
     /// The container VM, if the command may touch it. To other endpoints it does not exist.
-    pub(super) fn touchable(&self, at: At, id: ContainerId) -> Result<&ContainerVm, Rejection> {
+    pub(super) fn touchable(
+        &self,
+        at: ApplyContext,
+        id: ContainerId,
+    ) -> Result<&ContainerVm, Rejection> {
         self.container(id)
             .filter(|vm| at.may_touch(vm.endpoint()))
             .ok_or(Rejection::NoSuchContainer(id))

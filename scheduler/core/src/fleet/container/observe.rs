@@ -4,20 +4,25 @@
 //! container VM's changes nothing.
 
 use super::restarts::{self, PAUSE_UNASKED_MS};
-use crate::fleet::{At, Fleet};
-use berth_model::availability::{Care, Finding, Proof};
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::availability::{Finding, HaPolicy, Proof};
 use berth_model::change::{Answer, Change};
-use berth_model::container::{Ended, Exit};
+use berth_model::container::{Exit, FinishedRun};
 use berth_model::report::Fact;
 use berth_model::{
-    ContainerId, Deed, EndpointId, Epoch, FeatureLevel, Health, HostId, NumaNodes, Rejection,
-    Restarts, Timestamp, VmState,
+    ContainerId, DockerAction, EndpointId, Epoch, FeatureLevel, Health, HostId, NumaNodes,
+    Rejection, Restarts, Timestamp, VmState,
 };
 use berth_wire::planted::{self, Bug};
 use std::sync::Arc;
 
 impl Fleet {
-    pub(in crate::fleet) fn observe(&mut self, at: At, host: HostId, facts: Vec<Fact>) -> Answer {
+    pub(in crate::fleet) fn observe(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        facts: Vec<Fact>,
+    ) -> Answer {
         if !self.hosts.contains_key(&host) {
             return Err(Rejection::NoSuchHost);
         }
@@ -28,7 +33,7 @@ impl Fleet {
         Ok(if changed == 0 { Change::Nothing } else { Change::Observed { changed } })
     }
 
-    fn observe_one(&mut self, at: At, host: HostId, fact: Fact) -> bool {
+    fn observe_one(&mut self, at: ApplyContext, host: HostId, fact: Fact) -> bool {
         match fact {
             Fact::VmStarted { container, epoch, started_at } => {
                 self.vm_started(at, host, container, epoch, started_at)
@@ -63,7 +68,10 @@ impl Fleet {
             }
             Fact::ExecEnded { container, exec, code } => {
                 let vm = self.containers.get(&container).cloned();
-                vm.inspect(|vm| self.happened_to(at, vm, Deed::ExecEnded { exec, code })).is_some()
+                vm.inspect(|vm| {
+                    self.emit_container_event(at, vm, DockerAction::ExecEnded { exec, code })
+                })
+                .is_some()
             }
             Fact::NicLeased { container, epoch, network, address } => {
                 self.nic_leased(at, host, container, epoch, network, address)
@@ -73,7 +81,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn vm_started(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         id: ContainerId,
         epoch: Epoch,
@@ -105,7 +113,7 @@ impl Fleet {
 
     fn vm_checked(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         id: ContainerId,
         epoch: Epoch,
@@ -119,7 +127,7 @@ impl Fleet {
         let is_to_restart = health == Health::Unhealthy
             && self.feature_level >= FeatureLevel::AVAILABILITY
             && matches!(vm.state, VmState::Running { stop: None, .. })
-            && Care::of(&vm.spec).restarts_unhealthy;
+            && HaPolicy::of(&vm.spec).restarts_unhealthy;
         self.change_container(at, id, |vm| {
             vm.health = Some(health);
             if is_to_restart {
@@ -128,7 +136,11 @@ impl Fleet {
         });
         if is_to_restart {
             // It runs, and its own stop order is a sound one.
-            let _ = self.restart_container(At { endpoint: EndpointId::SYSTEM, ..at }, id, None);
+            let _ = self.restart_container(
+                ApplyContext { endpoint: EndpointId::SYSTEM, ..at },
+                id,
+                None,
+            );
         }
         true
     }
@@ -136,7 +148,7 @@ impl Fleet {
     /// The run is over, whether or not its process ever ran.
     fn vm_ended(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         id: ContainerId,
         epoch: Epoch,
@@ -182,7 +194,7 @@ impl Fleet {
             | VmState::Waiting { .. }
             | VmState::Exited { .. } => return false,
         };
-        let end = restarts::End {
+        let end = restarts::RunEnd {
             code: exit.code,
             lasted_ms: started_at.map(|started| finished_at.0.saturating_sub(started.0)),
             wanted: stop.is_some() || vm.restarts.held,
@@ -190,7 +202,7 @@ impl Fleet {
         let restarts = restarts::next(vm.spec.restart, vm.restarts, end, at.time);
         if vm.displaced || vm.comes_back {
             let restarts = if vm.comes_back { restarts::anew(vm.restarts) } else { vm.restarts };
-            let ended = Some(Ended { exit, started_at, finished_at });
+            let ended = Some(FinishedRun { exit, started_at, finished_at });
             self.leave_host(at, id, VmState::Waiting { refused: None, ended });
             self.change_container(at, id, |vm| vm.restarts = restarts);
         } else if vm.spec.auto_remove {
@@ -211,7 +223,12 @@ impl Fleet {
     }
 
     /// Into a state without cpu and memory: nothing is bound, nobody is displaced or restarted any more.
-    pub(in crate::fleet) fn leave_host(&mut self, at: At, id: ContainerId, state: VmState) {
+    pub(in crate::fleet) fn leave_host(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        state: VmState,
+    ) {
         self.change_container(at, id, |vm| {
             vm.state = state;
             vm.numa = NumaNodes::NONE;

@@ -6,20 +6,20 @@
 //! the rest when it is to run.
 
 use super::own_stop;
-use crate::fleet::admit::Wish;
-use crate::fleet::{At, Fleet};
+use crate::fleet::admit::AdmissionRequest;
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::command::{Decision, PlaceItem, Planned};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
     ContainerId, ContainerVm, DatastoreId, Epoch, Explanation, FeatureLevel, HostId, NumaNodes,
-    Refusal, Rejection, Victim, VmState,
+    PlacementRefusal, Rejection, Victim, VmState,
 };
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The host, epoch and NUMA nodes of a start.
-struct Run {
+struct RunPlacement {
     host: HostId,
     epoch: Epoch,
     numa: Option<NumaNodes>,
@@ -32,14 +32,14 @@ impl Fleet {
         index: u64,
         item: PlaceItem,
     ) -> Result<ContainerId, Rejection> {
-        let at = At { index, time: self.time, endpoint: berth_model::EndpointId::SYSTEM };
+        let at = ApplyContext { index, time: self.time, endpoint: berth_model::EndpointId::SYSTEM };
         let planned = Planned { at: index, by: 0 };
         self.place(at, planned, item)
     }
 
     pub(in crate::fleet) fn place(
         &mut self,
-        at: At,
+        at: ApplyContext,
         planned: Planned,
         item: PlaceItem,
     ) -> Result<ContainerId, Rejection> {
@@ -49,10 +49,15 @@ impl Fleet {
                 self.on_reservation(container, |fleet| fleet.place_delta(at, container, datastore))
             }
             Decision::Host { host, epoch } => self.on_reservation(container, |fleet| {
-                fleet.place_run(at, planned, container, Run { host, epoch, numa: None })
+                fleet.place_run(at, planned, container, RunPlacement { host, epoch, numa: None })
             }),
             Decision::Bound { host, epoch, numa } => self.on_reservation(container, |fleet| {
-                fleet.place_run(at, planned, container, Run { host, epoch, numa: Some(numa) })
+                fleet.place_run(
+                    at,
+                    planned,
+                    container,
+                    RunPlacement { host, epoch, numa: Some(numa) },
+                )
             }),
             Decision::Displace { host, victims } => self.displace(at, container, host, &victims),
             Decision::Nowhere(explanation) => self.refuse(at, container, explanation),
@@ -78,7 +83,7 @@ impl Fleet {
 
     fn place_delta(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         datastore: DatastoreId,
     ) -> Result<ContainerId, Rejection> {
@@ -90,7 +95,7 @@ impl Fleet {
             return Err(Rejection::NoSuchDatastore(datastore));
         }
         if vm.spec.demand.datastore.is_some_and(|wanted| wanted != datastore) {
-            let refusal = Refusal::DatastoreUnreachable { datastore };
+            let refusal = PlacementRefusal::DatastoreUnreachable { datastore };
             return Err(Rejection::DatastoreRefuses(refusal));
         }
         if let Some(held) = self.claimed(vm).map(|held| held.id) {
@@ -99,8 +104,8 @@ impl Fleet {
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let store = self.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
         let matched = self.matched(vm.endpoint(), vm.labels());
-        let wish =
-            Wish::create(&vm.spec.demand, self.image_datastores(vm)).by(vm.endpoint(), &matched);
+        let wish = AdmissionRequest::create(&vm.spec.demand, self.image_datastores(vm))
+            .by(vm.endpoint(), &matched);
         self.admit_delta(store, &wish).map_err(Rejection::DatastoreRefuses)?;
         self.change_container(at, id, |vm| {
             vm.datastore = Some(datastore);
@@ -111,12 +116,12 @@ impl Fleet {
 
     fn place_run(
         &mut self,
-        at: At,
+        at: ApplyContext,
         planned: Planned,
         id: ContainerId,
-        run: Run,
+        run: RunPlacement,
     ) -> Result<ContainerId, Rejection> {
-        let Run { host, epoch, numa } = run;
+        let RunPlacement { host, epoch, numa } = run;
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let (VmState::Waiting { ended, .. }, Some(datastore)) = (&vm.state, vm.datastore) else {
             return Err(Rejection::NotWaiting(id));
@@ -129,15 +134,18 @@ impl Fleet {
             return Err(Rejection::StaleEpoch { held: vm.epoch, offered: epoch });
         }
         if let Some(held) = self.claimed(vm).map(|held| held.id) {
-            self.end_reservation(at, held, What::Removed);
+            self.end_reservation(at, held, FleetEventKind::Removed);
         }
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let target = self.host(host).ok_or(Rejection::NoSuchHost)?;
         let matched = self.matched(vm.endpoint(), vm.labels());
         let demand = &vm.spec.demand;
-        let wish = Wish::start(demand, self.image_datastores(vm), datastore);
-        let wish =
-            Wish { numa, recovers: self.is_recovering(id), ..wish.by(vm.endpoint(), &matched) };
+        let wish = AdmissionRequest::start(demand, self.image_datastores(vm), datastore);
+        let wish = AdmissionRequest {
+            numa,
+            recovers: self.is_recovering(id),
+            ..wish.by(vm.endpoint(), &matched)
+        };
         let refuses = |refusal| Rejection::HostRefuses { host, refusal };
         if !planted::is(Bug::CapacityUnchecked) {
             self.admit(target, &wish).map_err(refuses)?;
@@ -147,12 +155,12 @@ impl Fleet {
         let width = demand.numa.unwrap_or(0);
         let numa = match demand.numa {
             None => NumaNodes::NONE,
-            Some(_) => numa
-                .or_else(|| self.choose_numa(target, demand))
-                .ok_or_else(|| refuses(Refusal::NumaShort { needed: width, fitting: 0 }))?,
+            Some(_) => numa.or_else(|| self.choose_numa(target, demand)).ok_or_else(|| {
+                refuses(PlacementRefusal::NumaShort { needed: width, fitting: 0 })
+            })?,
         };
         let spec = Arc::clone(&vm.spec);
-        self.promise(planned, host)?;
+        self.record_placement(planned, host)?;
         self.open_volumes(at, &spec);
         self.change_container(at, id, |vm| {
             vm.epoch = epoch;
@@ -168,7 +176,7 @@ impl Fleet {
     /// Orders what runs there to end, and ends reservations, for one that goes on waiting.
     fn displace(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         host: HostId,
         victims: &[Victim],
@@ -197,7 +205,7 @@ impl Fleet {
 
     fn displace_vm(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         priority: i16,
         id: ContainerId,
@@ -231,7 +239,7 @@ impl Fleet {
 
     fn refuse(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         explanation: Explanation,
     ) -> Result<ContainerId, Rejection> {
@@ -243,7 +251,7 @@ impl Fleet {
                 if refused.as_ref() != Some(&explanation) {
                     *refused = Some(explanation);
                     self.set_state(at, id, state);
-                    self.tell(at, owner, Subject::ContainerVm(id), What::Refused);
+                    self.emit(at, owner, Subject::ContainerVm(id), FleetEventKind::Refused);
                 }
                 Ok(id)
             }

@@ -11,7 +11,7 @@
 //! proved; what is merely stored goes to another host when its own falls silent, and waits when none
 //! reaches it.
 
-use crate::fleet::{At, Departed, Fleet};
+use crate::fleet::{ApplyContext, Departed, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::{
     ContainerId, ContainerVm, DatastoreId, Epoch, Exit, HostId, HostState, Rejection, VmState,
@@ -24,7 +24,7 @@ const KILLED: i32 = 128 + 9;
 impl Fleet {
     pub(in crate::fleet) fn remove_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         force: bool,
     ) -> Answer {
@@ -64,7 +64,7 @@ impl Fleet {
     /// made for it go too.
     pub(in crate::fleet) fn remove_exited(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         host: HostId,
         exit: Exit,
@@ -80,7 +80,12 @@ impl Fleet {
     }
 
     /// A node says that nothing of the container VM is left.
-    pub(in crate::fleet) fn discarded(&mut self, at: At, host: HostId, id: ContainerId) -> bool {
+    pub(in crate::fleet) fn discarded(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        id: ContainerId,
+    ) -> bool {
         let Some(vm) = self.container(id) else { return false };
         let VmState::Removing { host: chosen, charge, exit } = &vm.state else { return false };
         // While it may run on one host, no other host can say that it is gone.
@@ -94,15 +99,15 @@ impl Fleet {
     }
 
     /// Gives removals that wait for a host to one that is connected now.
-    pub(in crate::fleet) fn house_removals(&mut self, at: At) {
+    pub(in crate::fleet) fn assign_removals(&mut self, at: ApplyContext) {
         let homeless = self.indexes.homeless.clone();
         for id in homeless {
-            self.rehouse(at, id);
+            self.reassign_removal(at, id);
         }
     }
 
     /// Nothing can be discarded any more on a datastore that is gone for good.
-    pub(in crate::fleet) fn give_up_removals(&mut self, at: At, datastore: DatastoreId) {
+    pub(in crate::fleet) fn give_up_removals(&mut self, at: ApplyContext, datastore: DatastoreId) {
         let left = self.containers().filter_map(|vm| {
             let VmState::Removing { charge: None, exit, .. } = &vm.state else { return None };
             (vm.datastore == Some(datastore)).then(|| (vm.id, exit.clone()))
@@ -112,18 +117,18 @@ impl Fleet {
     }
 
     /// A host fell silent: what it was to discard, and does not run, another can discard.
-    pub(in crate::fleet) fn evict_removals(&mut self, at: At, host: HostId) {
+    pub(in crate::fleet) fn evict_removals(&mut self, at: ApplyContext, host: HostId) {
         let stored: Vec<ContainerId> = self
             .containers_on(host)
             .filter(|vm| matches!(vm.state, VmState::Removing { charge: None, .. }))
             .map(|vm| vm.id)
             .collect();
         for id in stored {
-            self.rehouse(at, id);
+            self.reassign_removal(at, id);
         }
     }
 
-    fn rehouse(&mut self, at: At, id: ContainerId) {
+    fn reassign_removal(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(vm) = self.container(id) else { return };
         let VmState::Removing { host: before, charge: None, exit } = &vm.state else { return };
         let host = vm.datastore.and_then(|datastore| self.discarding_host(vm, datastore));
@@ -133,7 +138,7 @@ impl Fleet {
         }
     }
 
-    fn remove_stored(&mut self, at: At, id: ContainerId, exit: Option<Exit>) {
+    fn remove_stored(&mut self, at: ApplyContext, id: ContainerId, exit: Option<Exit>) {
         let Some(vm) = self.container(id) else { return };
         let stored = vm.datastore.filter(|_| vm.epoch > Epoch(0) || vm.visited);
         let host = stored.and_then(|datastore| self.discarding_host(vm, datastore));
@@ -160,7 +165,7 @@ impl Fleet {
             .or_else(|| self.datastore(datastore)?.hosts.iter().copied().find(will_do))
     }
 
-    fn depart(&mut self, at: At, id: ContainerId, exit: Option<Exit>) {
+    fn depart(&mut self, at: ApplyContext, id: ContainerId, exit: Option<Exit>) {
         self.drop_container(at, id);
         self.departed.add(id, Departed { exit, at: at.time });
     }

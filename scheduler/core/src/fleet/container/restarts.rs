@@ -9,9 +9,9 @@
 //! Does not: choose a host. Nor start anything while a roll call goes on.
 
 use crate::fleet::stored_text::stored_text;
-use crate::fleet::{At, Fleet};
-use berth_model::availability::Care;
-use berth_model::container::Ended;
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::availability::HaPolicy;
+use berth_model::container::FinishedRun;
 use berth_model::{
     ContainerId, ContainerVm, EndpointId, Exit, FeatureLevel, HostId, Rejection, RestartPolicy,
     Restarts, Timestamp, VmState,
@@ -31,7 +31,7 @@ const FAILED_HOSTS_MAX: usize = 101;
 
 /// The facts about the end of a run that its restart policy needs.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::fleet) struct End {
+pub(in crate::fleet) struct RunEnd {
     pub code: i32,
     /// `None` if its process never ran.
     pub lasted_ms: Option<u64>,
@@ -43,7 +43,7 @@ pub(in crate::fleet) struct End {
 pub(in crate::fleet) fn next(
     policy: RestartPolicy,
     before: Restarts,
-    end: End,
+    end: RunEnd,
     now: Timestamp,
 ) -> Restarts {
     let again = match policy {
@@ -85,13 +85,13 @@ impl Fleet {
         &self,
         vm: &ContainerVm,
         host: HostId,
-        end: End,
+        end: RunEnd,
         restarts: &mut Restarts,
         exit: &mut Exit,
     ) -> Box<[(HostId, u32)]> {
         // Starts after the loss of a host have their own count: they fail for as long as its locks are kept.
         let counts = self.feature_level >= FeatureLevel::AVAILABILITY && !self.is_recovering(vm.id);
-        let care = restarts.due.filter(|_| counts).map(|_| Care::of(&vm.spec));
+        let care = restarts.due.filter(|_| counts).map(|_| HaPolicy::of(&vm.spec));
         let Some(care) = care.filter(|care| care.restarts.or(care.relocations).is_some()) else {
             return Box::default();
         };
@@ -123,7 +123,8 @@ impl Fleet {
             && let Some((due, id)) = self.indexes.restarts.get_min().copied()
             && due <= self.time
         {
-            let at = At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+            let at =
+                ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
             let exited = self.container(id).filter(|vm| matches!(vm.state, VmState::Exited { .. }));
             let checked = exited.map(|vm| self.check_volumes(vm));
             let taken = checked.map(|checked| checked.and_then(|()| self.take_ports(at, id)));
@@ -135,7 +136,7 @@ impl Fleet {
                 vm.restarts.due = None;
                 if let VmState::Exited { exit, started_at, finished_at } = &vm.state {
                     let (exit, started_at, finished_at) = (exit.clone(), *started_at, *finished_at);
-                    let ended = Some(Ended { exit, started_at, finished_at });
+                    let ended = Some(FinishedRun { exit, started_at, finished_at });
                     vm.state = VmState::Waiting { refused: None, ended };
                 }
             });
@@ -143,9 +144,9 @@ impl Fleet {
     }
 
     /// Counts as a start that failed, so that the policy tries again later.
-    fn fail_restart(&mut self, at: At, id: ContainerId, refused: &Rejection) {
+    fn fail_restart(&mut self, at: ApplyContext, id: ContainerId, refused: &Rejection) {
         self.change_container(at, id, |vm| {
-            let end = End { code: NOT_STARTED, lasted_ms: None, wanted: false };
+            let end = RunEnd { code: NOT_STARTED, lasted_ms: None, wanted: false };
             vm.restarts = next(vm.spec.restart, vm.restarts, end, at.time);
             // This takes the place of the last run's end, and was no run.
             if let VmState::Exited { started_at: Some(_), finished_at, .. } = &vm.state {
@@ -171,7 +172,7 @@ mod tests {
         let mut restarts = Restarts::default();
         let mut pauses = Vec::new();
         for (code, lasted) in ends {
-            let end = End { code: *code, lasted_ms: Some(*lasted), wanted: false };
+            let end = RunEnd { code: *code, lasted_ms: Some(*lasted), wanted: false };
             restarts = next(policy, restarts, end, NOW);
             pauses.push(restarts.due.map(|due| due.0 - NOW.0));
         }

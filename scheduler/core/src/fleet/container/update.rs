@@ -1,15 +1,15 @@
 //! Client commands that change an existing container VM: pause, rename, signal, inspect and update.
 
-use super::happenings::SIGKILL;
+use super::docker_events::SIGKILL;
 use crate::fleet::names::check_name;
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::ContainerUpdate;
 use berth_model::placement::demand::guest_overhead;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    Bytes, ContainerId, ContainerSpec, Deed, Demand, FeatureLevel, Refusal, Rejection, Resources,
-    RestartPolicy, Usage, VmState,
+    Bytes, ContainerId, ContainerSpec, Demand, DockerAction, FeatureLevel, PlacementRefusal,
+    Rejection, Resources, RestartPolicy, Usage, VmState,
 };
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ impl Fleet {
     /// Only of a run that goes on and is not being stopped; it ends with that run.
     pub(in crate::fleet) fn pause_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         paused: bool,
     ) -> Answer {
@@ -42,7 +42,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn rename_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         name: String,
     ) -> Answer {
@@ -74,7 +74,7 @@ impl Fleet {
     /// hears it once it goes on.
     pub(in crate::fleet) fn signal_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         signal: u8,
     ) -> Answer {
@@ -88,7 +88,7 @@ impl Fleet {
             && (stops || signal == SIGKILL)
             && self.feature_level >= FeatureLevel::SIGNALS_RESUME;
         let vm = vm.clone();
-        self.happened_to(at, &vm, Deed::Signalled { signal });
+        self.emit_container_event(at, &vm, DockerAction::Signalled { signal });
         if resumes || held != vm.restarts.held {
             self.change_container(at, id, |vm| {
                 vm.restarts.held = held;
@@ -98,7 +98,11 @@ impl Fleet {
         Ok(Change::ContainerChanged { container: id })
     }
 
-    pub(in crate::fleet) fn visit_container(&mut self, at: At, id: ContainerId) -> Answer {
+    pub(in crate::fleet) fn inspect_container(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+    ) -> Answer {
         let vm = self.touchable(at, id)?;
         match &vm.state {
             VmState::Created | VmState::Exited { .. } => {}
@@ -122,7 +126,7 @@ impl Fleet {
     /// have any that a new one could have. `docker_request: None` leaves that as it is.
     pub(in crate::fleet) fn update_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         update: &ContainerUpdate,
         docker_request: Option<String>,
@@ -149,7 +153,7 @@ impl Fleet {
                 if spec.demand.shares != vm.spec.demand.shares {
                     self.check_level(FeatureLevel::LIVE_SHARES)?;
                     if !host.facts.supply.shares {
-                        let refusal = Refusal::NoShares;
+                        let refusal = PlacementRefusal::NoShares;
                         return Err(Rejection::HostRefuses { host: host.id, refusal });
                     }
                 }
@@ -158,7 +162,7 @@ impl Fleet {
                 let more = needed.cpu.saturating_sub(charge.cpu);
                 let free = self.free_on_host(host).cpu;
                 if more > free {
-                    let refusal = Refusal::CpuShort { needed: more, free };
+                    let refusal = PlacementRefusal::CpuShort { needed: more, free };
                     return Err(Rejection::HostRefuses { host: host.id, refusal });
                 }
                 self.check_quota(vm.endpoint(), Usage { cpu: more, ..Usage::default() })?;
@@ -233,7 +237,9 @@ fn check_machine(machine: Bytes, held: &Demand, asked: &Demand) -> Result<(), Re
 mod tests {
     use crate::fleet::testing::*;
     use berth_model::command::{CommandBody, ContainerUpdate};
-    use berth_model::{Bytes, Change, Demand, Epoch, FeatureLevel, MilliCpus, Refusal, Rejection};
+    use berth_model::{
+        Bytes, Change, Demand, Epoch, FeatureLevel, MilliCpus, PlacementRefusal, Rejection,
+    };
 
     fn pause(n: u8, paused: bool) -> CommandBody {
         CommandBody::PauseContainer { id: vm_id(n), paused }
@@ -319,7 +325,7 @@ mod tests {
         assert!(matches!(refused, Rejection::LevelTooLow { .. }), "{refused}");
         cell.raise_level(FeatureLevel::LIVE_SHARES);
         let refused = update(&mut cell, shares.clone());
-        let refusal = Refusal::NoShares;
+        let refusal = PlacementRefusal::NoShares;
         assert_eq!(refused, Err(Rejection::HostRefuses { host: host_id(1), refusal }));
         let mut weighing = facts(1, "main", &[100]);
         weighing.supply.shares = true;

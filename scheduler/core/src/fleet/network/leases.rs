@@ -16,7 +16,7 @@
 //! Does not: notify switches. They learn only about running container VMs; see `neighbours`.
 
 use crate::fleet::Fleet;
-use crate::fleet::container::happenings::is_told_gone;
+use crate::fleet::container::docker_events::is_reported_destroyed;
 use crate::fleet::indexes::Indexes;
 use berth_model::network::{KeptAddresses, mac_of};
 use berth_model::{ContainerId, ContainerVm, Network, NetworkId, Nic, Rejection};
@@ -30,41 +30,41 @@ const LAST: ContainerId = ContainerId::from_bytes([u8::MAX; 32]);
 
 /// An IP address or a MAC address on a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::fleet) enum Lease {
+pub(in crate::fleet) enum AddressLease {
     Address(Ipv4Addr),
     Mac([u8; 6]),
 }
 
-impl Lease {
+impl AddressLease {
     /// What a NIC holds or wishes for. One that waits for a server's address has none.
-    fn all_of(nic: &Nic) -> impl Iterator<Item = Lease> {
+    fn all_of(nic: &Nic) -> impl Iterator<Item = AddressLease> {
         let address = Some(nic.address).filter(|address| !address.is_unspecified());
-        address.map(Lease::Address).into_iter().chain([Lease::Mac(nic.mac)])
+        address.map(AddressLease::Address).into_iter().chain([AddressLease::Mac(nic.mac)])
     }
 
     /// What it holds of that. `is_up`: its container VM runs or is to run.
-    fn held_by(nic: &Nic, is_up: bool) -> impl Iterator<Item = Lease> {
-        Lease::all_of(nic).filter(move |lease| match lease {
-            Lease::Address(_) => is_up || !nic.fixed,
-            Lease::Mac(_) => is_up,
+    fn held_by(nic: &Nic, is_up: bool) -> impl Iterator<Item = AddressLease> {
+        AddressLease::all_of(nic).filter(move |lease| match lease {
+            AddressLease::Address(_) => is_up || !nic.fixed,
+            AddressLease::Mac(_) => is_up,
         })
     }
 
     /// The address that is not drawn because of it.
-    fn barred(self) -> Option<u32> {
+    fn excluded_address(self) -> Option<u32> {
         match self {
-            Lease::Address(address) => Some(address.into()),
-            Lease::Mac([0x02, 0x42, a, b, c, d]) => Some(u32::from_be_bytes([a, b, c, d])),
-            Lease::Mac(_) => None,
+            AddressLease::Address(address) => Some(address.into()),
+            AddressLease::Mac([0x02, 0x42, a, b, c, d]) => Some(u32::from_be_bytes([a, b, c, d])),
+            AddressLease::Mac(_) => None,
         }
     }
 }
 
-impl fmt::Display for Lease {
+impl fmt::Display for AddressLease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Lease::Address(address) => fmt::Display::fmt(address, f),
-            Lease::Mac(mac) => f.write_str(&mac.map(|byte| format!("{byte:02x}")).join(":")),
+            AddressLease::Address(address) => fmt::Display::fmt(address, f),
+            AddressLease::Mac(mac) => f.write_str(&mac.map(|byte| format!("{byte:02x}")).join(":")),
         }
     }
 }
@@ -82,14 +82,19 @@ impl Indexes {
     pub fn take_leases(&mut self, vm: &ContainerVm) {
         for (network, lease) in claimed(vm) {
             self.leases.remove(&(network, lease, vm.id));
-            if let Some((free, barred)) = self.free.get_mut(&network).zip(lease.barred()) {
+            if let Some((free, barred)) = self.free.get_mut(&network).zip(lease.excluded_address())
+            {
                 *free = barred.min(*free);
             }
         }
     }
 
     /// Who holds it, and all who wish for it.
-    pub fn claimants(&self, network: NetworkId, lease: Lease) -> impl Iterator<Item = ContainerId> {
+    pub fn claimants(
+        &self,
+        network: NetworkId,
+        lease: AddressLease,
+    ) -> impl Iterator<Item = ContainerId> {
         let ends = (network, lease, FIRST)..=(network, lease, LAST);
         self.leases.range(ends).map(|(_, _, id)| *id)
     }
@@ -99,7 +104,7 @@ impl Indexes {
         let (first, last) = network.range.addresses().into_inner();
         let from = self.free.get(&network.id).map_or(first, |free| first.max(*free));
         let is_free = |address: &Ipv4Addr| {
-            let leases = [Lease::Address(*address), Lease::Mac(mac_of(*address))];
+            let leases = [AddressLease::Address(*address), AddressLease::Mac(mac_of(*address))];
             *address != network.gateway
                 && !network.reserved.values().any(|reserved| reserved == address)
                 && leases.iter().all(|lease| self.claimants(network.id, *lease).next().is_none())
@@ -113,14 +118,15 @@ impl Indexes {
 impl Fleet {
     /// All container VMs that have a NIC on it, also those that are down.
     pub fn network_users(&self, id: NetworkId) -> impl Iterator<Item = &ContainerVm> {
-        let ends = (id, Lease::Mac([0; 6]), FIRST)..=(id, Lease::Mac([u8::MAX; 6]), LAST);
+        let ends =
+            (id, AddressLease::Mac([0; 6]), FIRST)..=(id, AddressLease::Mac([u8::MAX; 6]), LAST);
         let leases = self.indexes.leases.range(ends);
         leases.filter_map(move |(_, _, user)| self.container(*user))
     }
 
     /// Whether another holds the address or the MAC of this NIC of `id`, or may with its next start.
     pub(in crate::fleet) fn is_contested(&self, id: ContainerId, nic: &Nic) -> bool {
-        Lease::all_of(nic)
+        AddressLease::all_of(nic)
             .any(|lease| self.indexes.claimants(nic.network, lease).any(|other| other != id))
     }
 
@@ -133,7 +139,7 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let kept = self.network(nic.network).map(Network::kept_addresses);
         let keeps_all = kept == Some(KeptAddresses::All);
-        for lease in Lease::held_by(nic, is_up || keeps_all) {
+        for lease in AddressLease::held_by(nic, is_up || keeps_all) {
             let others = self.indexes.claimants(nic.network, lease).filter(|other| *other != id);
             let mut others = others.filter_map(|other| self.container(other));
             let holds =
@@ -151,24 +157,26 @@ impl Fleet {
 }
 
 /// What no other may have now, whatever its networks keep.
-pub(in crate::fleet) fn held(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, Lease)> {
+pub(in crate::fleet) fn held(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, AddressLease)> {
     let is_up = vm.state.holds_volumes();
-    nics(vm).flat_map(move |nic| Lease::held_by(nic, is_up).map(move |lease| (nic.network, lease)))
+    nics(vm).flat_map(move |nic| {
+        AddressLease::held_by(nic, is_up).map(move |lease| (nic.network, lease))
+    })
 }
 
 /// Of one container VM, at two times: whether it stands in the index with the same.
 pub(in crate::fleet) fn has_same_leases(one: &ContainerVm, other: &ContainerVm) -> bool {
     let same_spec = Arc::ptr_eq(&one.spec, &other.spec) || one.spec.network == other.spec.network;
-    same_spec && is_told_gone(&one.state) == is_told_gone(&other.state)
+    same_spec && is_reported_destroyed(&one.state) == is_reported_destroyed(&other.state)
 }
 
 /// What it holds, and what it wishes for.
-fn claimed(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, Lease)> {
-    nics(vm).flat_map(|nic| Lease::all_of(nic).map(move |lease| (nic.network, lease)))
+fn claimed(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, AddressLease)> {
+    nics(vm).flat_map(|nic| AddressLease::all_of(nic).map(move |lease| (nic.network, lease)))
 }
 
 /// None of one of which only files are left.
 fn nics(vm: &ContainerVm) -> impl Iterator<Item = &Nic> {
-    let attachments = vm.spec.network.attachments().filter(|_| !is_told_gone(&vm.state));
+    let attachments = vm.spec.network.attachments().filter(|_| !is_reported_destroyed(&vm.state));
     attachments.into_iter().flat_map(|attachments| &attachments.nics)
 }

@@ -5,10 +5,10 @@
 //! number. Does not: say who is on them, see `nics`; nor what is special about those of the
 //! building, see `outer`.
 
+pub(super) mod external;
 pub(super) mod leases;
 pub(super) mod neighbours;
 pub(super) mod nics;
-pub(super) mod outer;
 pub(super) mod ports;
 pub(super) mod switches;
 
@@ -16,19 +16,19 @@ use super::admit::invalid;
 use super::cell::bootstrap::id_taken;
 use super::indexes::Indexes;
 use super::names::{check_name, taken};
-use super::network::outer::{check_outer, has_server};
-use super::network::ports::Published;
-use super::{At, Fleet, ORPHAN_OF, hash};
+use super::network::external::{check_external, has_server};
+use super::network::ports::PublishedPorts;
+use super::{ApplyContext, Fleet, ORPHAN_OF, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewNetwork;
 use berth_model::network::{
-    DEFAULT_NETWORK, HostAddresses, KeptAddresses, MTU, NETWORKS_LABEL, NUMBERS, Neighbour,
-    OUTER_MTU, POOLS,
+    DEFAULT_NETWORK, EXTERNAL_MTU, HostAddresses, KeptAddresses, MTU, NETWORKS_LABEL, NUMBERS,
+    Neighbour, POOLS,
 };
 use berth_model::rejection::NameKind;
 use berth_model::{
-    Cluster, ClusterId, ContainerVm, Deed, EndpointId, FeatureLevel, HostId, HostPort, Named,
-    Network, NetworkId, Rejection, Subnet, Subnet6, SwitchAddress, Told,
+    Cluster, ClusterId, ContainerVm, DockerAction, DockerEventBody, DockerEventSubject, EndpointId,
+    FeatureLevel, HostId, HostPort, Network, NetworkId, Rejection, Subnet, Subnet6, SwitchAddress,
 };
 use imbl::OrdMap;
 use std::net::Ipv4Addr;
@@ -48,10 +48,10 @@ const TEXT_MAX: usize = 16 << 10;
 /// The data from which directories are built. The maps share unchanged parts, so keeping and
 /// comparing them is cheap.
 #[derive(Clone, Debug, Default)]
-pub struct Whereabouts {
+pub struct NetworkLocations {
     pub networks: OrdMap<NetworkId, Arc<Network>>,
     pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
-    pub published: OrdMap<HostPort, Arc<Published>>,
+    pub published: OrdMap<HostPort, Arc<PublishedPorts>>,
     pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
     pub addresses: OrdMap<HostId, Arc<HostAddresses>>,
     /// They say who serves published ports.
@@ -106,8 +106,8 @@ impl Fleet {
                 || self.hosts().all(|host| host.facts.labels.contains_key(NETWORKS_LABEL)))
     }
 
-    pub(crate) fn whereabouts(&self) -> Whereabouts {
-        Whereabouts {
+    pub(crate) fn network_locations(&self) -> NetworkLocations {
+        NetworkLocations {
             networks: self.networks.clone(),
             neighbours: self.indexes.neighbours.clone(),
             published: self.indexes.published.clone(),
@@ -119,7 +119,7 @@ impl Fleet {
 }
 
 impl Fleet {
-    pub(super) fn create_network(&mut self, at: At, new: NewNetwork) -> Answer {
+    pub(super) fn create_network(&mut self, at: ApplyContext, new: NewNetwork) -> Answer {
         let endpoint = at.endpoint;
         if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
             return Err(Rejection::NoSuchEndpoint);
@@ -184,7 +184,7 @@ impl Fleet {
 
     /// Container VMs that are down keep their NICs there, and do not start with them. One of the
     /// building stays as long as anybody has a NIC there: it says which hosts would do.
-    pub(super) fn remove_network(&mut self, at: At, id: NetworkId) -> Answer {
+    pub(super) fn remove_network(&mut self, at: ApplyContext, id: NetworkId) -> Answer {
         let network = self.network(id).filter(|network| at.may_touch(network.meta.endpoint));
         let network = network.ok_or_else(|| Rejection::NoSuchNetwork(id.to_string()))?;
         let is_outer = network.outer.is_some();
@@ -198,14 +198,19 @@ impl Fleet {
     }
 
     /// Those of an endpoint that is no more.
-    pub(super) fn forget_networks(&mut self, at: At, endpoint: EndpointId) {
+    pub(super) fn forget_networks(&mut self, at: ApplyContext, endpoint: EndpointId) {
         let ids: Vec<NetworkId> = self.own_networks(endpoint).map(|network| network.id).collect();
         ids.into_iter().for_each(|id| self.drop_network(at, id));
     }
 
     /// Makes a network again that a restored cell forgot, for a run of `endpoint` that is on it,
     /// with another number if its own was given since. A host that tells nonsense is not believed.
-    pub(super) fn recall_network(&mut self, at: At, endpoint: EndpointId, found: &Network) {
+    pub(super) fn recall_network(
+        &mut self,
+        at: ApplyContext,
+        endpoint: EndpointId,
+        found: &Network,
+    ) {
         if self.networks.contains_key(&found.id) || check_network(found).is_err() {
             return;
         }
@@ -225,26 +230,26 @@ impl Fleet {
         self.add_network(at, Network { name, number, meta, ..found.clone() });
     }
 
-    fn add_network(&mut self, at: At, network: Network) {
+    fn add_network(&mut self, at: ApplyContext, network: Network) {
         self.names.networks.insert((network.meta.endpoint, network.name.clone()), network.id);
         self.indexes.add_network(&network);
         self.hash.add(hash::network(&network));
-        self.tell_of_network(at, &network, Deed::Created);
+        self.emit_network_event(at, &network, DockerAction::Created);
         self.networks.insert(network.id, Arc::new(network));
     }
 
-    fn drop_network(&mut self, at: At, id: NetworkId) {
+    fn drop_network(&mut self, at: ApplyContext, id: NetworkId) {
         let Some(network) = self.networks.remove(&id) else { return };
         self.names.networks.remove(&(network.meta.endpoint, network.name.clone()));
         self.indexes.take_network(&network);
         self.hash.take(hash::network(&network));
-        self.tell_of_network(at, &network, Deed::Removed);
+        self.emit_network_event(at, &network, DockerAction::Removed);
     }
 
-    fn tell_of_network(&mut self, at: At, network: &Network, deed: Deed) {
+    fn emit_network_event(&mut self, at: ApplyContext, network: &Network, deed: DockerAction) {
         let (name, outer) = (network.name.clone(), network.outer.is_some());
-        let subject = Named::Network { id: network.id, name, container: None, outer };
-        self.happened(at, network.meta.endpoint, Told { subject, deed });
+        let subject = DockerEventSubject::Network { id: network.id, name, container: None, outer };
+        self.emit_docker_event(at, network.meta.endpoint, DockerEventBody { subject, deed });
     }
 
     /// The first from `index` on that no network has: so it is seldom used again soon.
@@ -328,7 +333,7 @@ fn check_network(network: &Network) -> Result<(), Rejection> {
         let rule = format!("must be at most {TEXT_MAX} bytes in total");
         return Err(invalid(what, &text.to_string(), &rule));
     }
-    let most = if network.outer.is_some() { OUTER_MTU } else { MTU };
+    let most = if network.outer.is_some() { EXTERNAL_MTU } else { MTU };
     let (what, least) = match network.subnet6 {
         Some(_) => ("MTU of a network with IPv6", MTU_MIN_IPV6),
         None => ("MTU of a network", MTU_MIN),
@@ -353,7 +358,7 @@ fn check_network(network: &Network) -> Result<(), Rejection> {
         }
     }
     check_kept_addresses(network)?;
-    check_outer(network)
+    check_external(network)
 }
 
 fn check_kept_addresses(network: &Network) -> Result<(), Rejection> {

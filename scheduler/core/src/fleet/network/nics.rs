@@ -8,10 +8,10 @@
 //! of several with the same has it, see `leases`; nor where they are, see `neighbours`; nor what is special
 //! about networks of the building, see `outer`.
 
-use super::leases::Lease;
-use super::outer::{has_server, mac_of_id};
+use super::external::{has_server, mac_of_id};
+use super::leases::AddressLease;
 use crate::fleet::admit::invalid;
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::container::NetworkMode;
 use berth_model::network::{GATEWAY_MAC, NICS_MAX, mac_of};
@@ -41,7 +41,7 @@ impl Fleet {
         let NetworkMode::Attached(attachments) = &mut spec.network else { return Ok(()) };
         let mut nics = std::mem::take(&mut attachments.nics);
         // What is on the first NIC needs the least of its host.
-        nics.sort_by_key(|nic| !self.is_outer(nic.network));
+        nics.sort_by_key(|nic| !self.is_external(nic.network));
         for nic in nics {
             if attachments.nics.iter().any(|other| other.network == nic.network) {
                 let network = nic.network.to_string();
@@ -52,7 +52,7 @@ impl Fleet {
                 ));
             }
             let slot = free_slot(&attachments.nics)?;
-            let nic = self.draw_nic(id, endpoint, nic, false)?;
+            let nic = self.allocate_nic(id, endpoint, nic, false)?;
             attachments.nics.push(Nic { slot, ..nic });
         }
         if attachments.ports.len() > PORTS_MAX {
@@ -65,7 +65,7 @@ impl Fleet {
             port.taken = 0;
         }
         self.check_own_ports(attachments)?;
-        attachments.uplinks = self.ask_for_networks(attachments, &mut spec.demand);
+        attachments.uplinks = self.add_network_demand(attachments, &mut spec.demand);
         spec.network.attachments().map_or(Ok(()), |own| self.check_text(spec, own))
     }
 
@@ -82,7 +82,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn connect_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         nic: Nic,
     ) -> Answer {
@@ -99,13 +99,13 @@ impl Fleet {
         let (mut slot, endpoint) = (free_slot(&attachments.nics)?, vm.endpoint());
         let is_up = vm.state.holds_volumes();
         if vm.state.charged().is_none()
-            && self.is_outer(nic.network)
+            && self.is_external(nic.network)
             && let Some(first) = attachments.nics.iter_mut().find(|other| other.slot == 0)
-            && !self.is_outer(first.network)
+            && !self.is_external(first.network)
         {
             std::mem::swap(&mut first.slot, &mut slot);
         }
-        let nic = self.draw_nic(id, endpoint, nic, is_up)?;
+        let nic = self.allocate_nic(id, endpoint, nic, is_up)?;
         attachments.nics.push(Nic { slot, ..nic });
         self.move_ports(id, &before, &mut attachments)?;
         self.check_own_ports(&attachments)?;
@@ -119,7 +119,7 @@ impl Fleet {
     /// Also from a network that is gone, and from the last one.
     pub(in crate::fleet) fn disconnect_container(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         network: NetworkId,
     ) -> Answer {
@@ -142,7 +142,7 @@ impl Fleet {
     /// restored cell forgot are made again; what another has since is drawn anew.
     pub(in crate::fleet) fn recall_attachments(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         endpoint: EndpointId,
         told: &Attachments,
@@ -158,8 +158,8 @@ impl Fleet {
             }
             let address = Ipv4Addr::UNSPECIFIED;
             let anew = Nic { address, fixed: false, mac: [0; 6], ..nic.clone() };
-            let drawn = self.draw_nic(id, endpoint, nic.clone(), true);
-            kept.nics.extend(drawn.or_else(|_| self.draw_nic(id, endpoint, anew, true)));
+            let drawn = self.allocate_nic(id, endpoint, nic.clone(), true);
+            kept.nics.extend(drawn.or_else(|_| self.allocate_nic(id, endpoint, anew, true)));
         }
         for port in told.ports.iter().filter(|port| check_port(port).is_ok()) {
             let taken = self.recall_port(id, port, &kept);
@@ -169,7 +169,12 @@ impl Fleet {
     }
 
     /// The same for one that the cell remembers.
-    pub(in crate::fleet) fn recall_nics(&mut self, at: At, id: ContainerId, told: &ContainerSpec) {
+    pub(in crate::fleet) fn recall_nics(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        told: &ContainerSpec,
+    ) {
         let Some(vm) = self.container(id) else { return };
         let endpoint = vm.endpoint();
         let Some(own) = vm.spec.network.attachments().cloned() else { return };
@@ -184,7 +189,7 @@ impl Fleet {
     /// named itself.
     pub(in crate::fleet) fn rewire(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         mut attachments: Attachments,
     ) {
@@ -193,7 +198,7 @@ impl Fleet {
         let mut spec = ContainerSpec::clone(&vm.spec);
         let left = spec.network.attachments().map(|own| own.uplinks.clone()).unwrap_or_default();
         spec.demand.networks.retain(|network| !left.contains(network));
-        attachments.uplinks = self.ask_for_networks(&attachments, &mut spec.demand);
+        attachments.uplinks = self.add_network_demand(&attachments, &mut spec.demand);
         spec.network = NetworkMode::Attached(Box::new(attachments));
         self.change_container(at, id, |vm| vm.spec = Arc::new(spec));
         if let Some(vm) = self.containers.get(&id) {
@@ -222,7 +227,7 @@ impl Fleet {
 
     /// The NIC with the address and the MAC that it asks for, or with ones that are free. `is_up`: its
     /// container VM runs or is to run, and so holds at once what it asks for.
-    fn draw_nic(
+    fn allocate_nic(
         &mut self,
         id: ContainerId,
         endpoint: EndpointId,
@@ -263,10 +268,10 @@ impl Fleet {
         };
         if mac[0] & 1 == 1 || mac == GATEWAY_MAC {
             let rule = "must be a unicast address other than the gateway's";
-            return Err(invalid("MAC address", &Lease::Mac(mac).to_string(), rule));
+            return Err(invalid("MAC address", &AddressLease::Mac(mac).to_string(), rule));
         }
         if mac != mac_of(address) && mac != mac_of_id(id) {
-            self.check_outer_mac(&network, mac)?;
+            self.check_external_mac(&network, mac)?;
         }
         let nic = Nic { address, mac, found: None, ..nic };
         self.check_nic(id, &nic, is_up)?;

@@ -12,10 +12,10 @@
 //! else on a host has the port; its switch does, and tries again. Nor speak of ports of a container
 //! VM's own address, see `outer`.
 
-use super::outer::{own_port, own_ports};
+use super::external::{own_port, own_ports};
 use crate::fleet::admit::invalid;
 use crate::fleet::indexes::Indexes;
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::network::PortTarget;
 use berth_model::{
     Attachments, ClusterId, ContainerId, ContainerVm, HostPort, Protocol, PublishedPort, Rejection,
@@ -29,7 +29,7 @@ const ANY: (u16, u16) = (32_768, 60_999);
 
 /// The container VM that a published port forwards to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Published {
+pub struct PublishedPorts {
     pub container: ContainerId,
     /// Once it has a host, and unless all its networks are internal.
     pub at: Option<(ClusterId, PortTarget)>,
@@ -37,7 +37,7 @@ pub struct Published {
 
 /// The owner of a port that is not free.
 #[derive(Clone, Copy)]
-enum Holder {
+enum PortOwner {
     Container(ContainerId),
     /// They need it themselves.
     Hosts,
@@ -74,7 +74,7 @@ impl Fleet {
     /// for each that it publishes: it is about to hold them.
     pub(in crate::fleet) fn take_ports(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
     ) -> Result<(), Rejection> {
         let Some(own) = self.container(id).and_then(|vm| vm.spec.network.attachments()) else {
@@ -85,7 +85,7 @@ impl Fleet {
         }
         own.nics.iter().try_for_each(|nic| self.check_nic(id, nic, true))?;
         let own = own.clone();
-        let ports = self.draw_ports(id, &own)?;
+        let ports = self.allocate_ports(id, &own)?;
         if ports != own.ports {
             self.rewire(at, id, Attachments { ports, ..own });
         }
@@ -101,19 +101,19 @@ impl Fleet {
         after: &mut Attachments,
     ) -> Result<(), Rejection> {
         let holds = self.container(id).is_some_and(|vm| vm.state.holds_volumes());
-        if holds && self.outer_way(before).is_some() != self.outer_way(after).is_some() {
-            after.ports = self.draw_ports(id, after)?;
+        if holds && self.external_route(before).is_some() != self.external_route(after).is_some() {
+            after.ports = self.allocate_ports(id, after)?;
         }
         Ok(())
     }
 
     /// Free ones for a container VM that holds none of the hosts' ports.
-    fn draw_ports(
+    fn allocate_ports(
         &mut self,
         id: ContainerId,
         own: &Attachments,
     ) -> Result<Vec<PublishedPort>, Rejection> {
-        if let Some(network) = self.outer_way(own) {
+        if let Some(network) = self.external_route(own) {
             return own_ports(&network, &own.ports);
         }
         let mut ports = Vec::new();
@@ -133,7 +133,7 @@ impl Fleet {
         port: &PublishedPort,
         kept: &Attachments,
     ) -> u16 {
-        if let Some(network) = self.outer_way(kept) {
+        if let Some(network) = self.external_route(kept) {
             return own_port(&network, port, &kept.ports).unwrap_or(0);
         }
         let wanted = host_port(port);
@@ -188,11 +188,11 @@ impl Fleet {
         for taken in (from..=last).chain(first..from) {
             let wanted = HostPort { port: taken, ..host_port(port) };
             let holder = if own.iter().any(|other| exclude(&host_port(other), &wanted)) {
-                Some(Holder::Container(id))
+                Some(PortOwner::Container(id))
             } else if self.is_own_port(taken) {
-                Some(Holder::Hosts)
+                Some(PortOwner::Hosts)
             } else {
-                self.port_holder(id, &wanted).map(Holder::Container)
+                self.port_holder(id, &wanted).map(PortOwner::Container)
             };
             match holder {
                 None => return Ok(taken),
@@ -201,11 +201,11 @@ impl Fleet {
         }
         let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
         let holder = match against {
-            Some(Holder::Container(holder)) => {
+            Some(PortOwner::Container(holder)) => {
                 let name = self.container(holder).map_or("", |vm| &vm.name);
                 format!("container {name}")
             }
-            Some(Holder::Hosts) | None => "the hosts themselves".to_owned(),
+            Some(PortOwner::Hosts) | None => "the hosts themselves".to_owned(),
         };
         Err(Rejection::PortTaken { port: format!("{}:{ports}", port.address), holder })
     }
@@ -252,7 +252,7 @@ impl Fleet {
                 };
                 Some((cluster, target))
             });
-            let published = Published { container: vm.id, at };
+            let published = PublishedPorts { container: vm.id, at };
             self.indexes.published.insert(host_port(port), Arc::new(published));
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! Computed on demand, rule by rule, from all that is placed.
 
-use super::{Bucket, Group, Level, Spoken, Where, evaluate};
+use super::{Bucket, GroupCounts, PlacementBuckets, RuleMatch, ScopeBuckets, evaluate};
 use crate::fleet::Fleet;
 use crate::fleet::reservations::datastores_of;
 use crate::fleet::volume::mounts::datastores_of_vm;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// A container VM or reservation that is allocated on a host or datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Placed {
+pub enum PlacedSubject {
     ContainerVm(ContainerId),
     Reservation(ReservationId),
 }
@@ -30,13 +30,13 @@ pub struct Broken {
     /// nothing.
     pub bucket: Option<Bucket>,
     /// Who stands there against the rule, ascending.
-    pub who: Vec<Placed>,
+    pub who: Vec<PlacedSubject>,
 }
 
 /// A subject that a rule matches, with its position.
-struct Standing {
-    who: Placed,
-    spoken: Spoken,
+struct SubjectPosition {
+    who: PlacedSubject,
+    spoken: RuleMatch,
     host: Option<HostId>,
     buckets: Vec<Bucket>,
     datastores: Vec<DatastoreId>,
@@ -50,13 +50,13 @@ impl Fleet {
 
     /// The same of one rule.
     pub fn broken(&self, rule: &Arc<Rule>) -> Vec<Broken> {
-        let mut groups: BTreeMap<Arc<str>, Vec<Standing>> = BTreeMap::new();
-        for standing in self.standing(rule) {
+        let mut groups: BTreeMap<Arc<str>, Vec<SubjectPosition>> = BTreeMap::new();
+        for standing in self.subject_positions(rule) {
             groups.entry(Arc::clone(&standing.spoken.value)).or_default().push(standing);
         }
         let mut broken = Vec::new();
         for (value, standing) in groups {
-            let mut found: BTreeMap<Option<Bucket>, Vec<Placed>> = BTreeMap::new();
+            let mut found: BTreeMap<Option<Bucket>, Vec<PlacedSubject>> = BTreeMap::new();
             match rule.spec.kind.scope() {
                 None => {
                     let against = standing.iter().filter(|one| self.is_misplaced(one));
@@ -76,33 +76,38 @@ impl Fleet {
         broken
     }
 
-    fn standing(&self, rule: &Arc<Rule>) -> Vec<Standing> {
+    fn subject_positions(&self, rule: &Arc<Rule>) -> Vec<SubjectPosition> {
         let theirs =
             |owner| rule.meta.endpoint == EndpointId::SYSTEM || rule.meta.endpoint == owner;
         let mut all = Vec::new();
         for vm in self.containers().filter(|vm| theirs(vm.endpoint())) {
-            let Some(spoken) = Spoken::of(rule, vm.labels()) else { continue };
+            let Some(spoken) = RuleMatch::of(rule, vm.labels()) else { continue };
             let host = vm.state.charged().map(|(host, _)| host);
             let datastores = datastores_of_vm(vm);
-            let who = Placed::ContainerVm(vm.id);
-            all.extend(self.stands(who, spoken, host, datastores));
+            let who = PlacedSubject::ContainerVm(vm.id);
+            all.extend(self.subject_position(who, spoken, host, datastores));
         }
         for held in self.reservations_of(rule.meta.endpoint) {
-            let Some(spoken) = Spoken::of(rule, &held.wish.labels) else { continue };
+            let Some(spoken) = RuleMatch::of(rule, &held.wish.labels) else { continue };
             let (host, datastores) = (Some(held.place.host), datastores_of(&held.place));
-            all.extend(self.stands(Placed::Reservation(held.id), spoken, host, datastores));
+            all.extend(self.subject_position(
+                PlacedSubject::Reservation(held.id),
+                spoken,
+                host,
+                datastores,
+            ));
         }
         all
     }
 
     /// `None` for one that takes no place in the rule's scope.
-    fn stands(
+    fn subject_position(
         &self,
-        who: Placed,
-        spoken: Spoken,
+        who: PlacedSubject,
+        spoken: RuleMatch,
         host: Option<HostId>,
         datastores: Vec<DatastoreId>,
-    ) -> Option<Standing> {
+    ) -> Option<SubjectPosition> {
         let buckets = match spoken.scope() {
             None => Vec::new(),
             Some(Scope::Datastore) => datastores.iter().copied().map(Bucket::datastore).collect(),
@@ -111,10 +116,10 @@ impl Fleet {
             }
         };
         let stands = host.is_some() || !datastores.is_empty();
-        stands.then_some(Standing { who, spoken, host, buckets, datastores })
+        stands.then_some(SubjectPosition { who, spoken, host, buckets, datastores })
     }
 
-    fn is_misplaced(&self, one: &Standing) -> bool {
+    fn is_misplaced(&self, one: &SubjectPosition) -> bool {
         let on_host = one.host.and_then(|id| self.host(id)).is_some_and(|host| {
             let cluster = self.cluster(host.cluster).map_or("", |c| c.name.as_str());
             evaluate::host_breaks(&one.spoken, host, cluster) > 0
@@ -129,16 +134,16 @@ impl Fleet {
     fn against(
         &self,
         scope: &Scope,
-        standing: &[Standing],
-        found: &mut BTreeMap<Option<Bucket>, Vec<Placed>>,
+        standing: &[SubjectPosition],
+        found: &mut BTreeMap<Option<Bucket>, Vec<PlacedSubject>>,
     ) {
-        let mut group = Group::default();
+        let mut group = GroupCounts::default();
         for one in standing {
             group.enter(one.spoken.counted(), &one.buckets);
         }
         for one in standing {
             if one.buckets.is_empty() && *scope != Scope::Datastore {
-                if evaluate::breaks(&one.spoken, None, Where::Nowhere, 0) > 0 {
+                if evaluate::breaks(&one.spoken, None, PlacementBuckets::Nowhere, 0) > 0 {
                     found.entry(None).or_default().push(one.who);
                 }
                 continue;
@@ -151,20 +156,27 @@ impl Fleet {
         }
     }
 
-    fn is_broken(&self, group: &Group, one: &Standing, bucket: Bucket, scope: &Scope) -> bool {
+    fn is_broken(
+        &self,
+        group: &GroupCounts,
+        one: &SubjectPosition,
+        bucket: Bucket,
+        scope: &Scope,
+    ) -> bool {
         let subjects = group.subjects_in(bucket);
         match one.spoken.kind() {
             RuleKind::Together { .. } => one.spoken.subject && apart_from_most(group, bucket),
             RuleKind::Spread { max_skew, .. } => {
                 let level = self.level(scope);
-                let least = level.map_or(0, |level: &Level| evaluate::least(Some(group), level));
+                let least =
+                    level.map_or(0, |level: &ScopeBuckets| evaluate::least(Some(group), level));
                 one.spoken.subject && subjects > least.saturating_add(*max_skew)
             }
             RuleKind::AtMost { count, .. } => one.spoken.subject && subjects > *count,
             RuleKind::Apart { .. } | RuleKind::Near { .. } | RuleKind::Away { .. } => {
                 let mut without = group.clone();
                 without.leave(one.spoken.counted(), &one.buckets);
-                let place = Where::In(std::slice::from_ref(&bucket));
+                let place = PlacementBuckets::In(std::slice::from_ref(&bucket));
                 evaluate::breaks(&one.spoken, Some(&without), place, 0) > 0
             }
             RuleKind::Hosts { .. } | RuleKind::Datastores { .. } => false,
@@ -173,7 +185,7 @@ impl Fleet {
 }
 
 /// Whether most subjects stand in another bucket; of two as full, the first holds most.
-fn apart_from_most(group: &Group, bucket: Bucket) -> bool {
+fn apart_from_most(group: &GroupCounts, bucket: Bucket) -> bool {
     let fullest = group
         .buckets()
         .filter(|(_, tally)| tally.subjects > 0)

@@ -5,10 +5,10 @@
 
 use crate::fleet::cell::bootstrap::id_taken;
 use crate::fleet::names::{check_name, taken};
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewRule;
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::placement::rule::Term;
 use berth_model::rejection::NameKind;
 use berth_model::{
@@ -22,7 +22,7 @@ const TEXT_MAX: usize = 255;
 const VALUES_MAX: usize = 1024;
 
 impl Fleet {
-    pub(in super::super) fn create_rule(&mut self, at: At, new: NewRule) -> Answer {
+    pub(in super::super) fn create_rule(&mut self, at: ApplyContext, new: NewRule) -> Answer {
         let owner = at.endpoint;
         if owner != EndpointId::SYSTEM && !self.endpoints.contains_key(&owner) {
             return Err(Rejection::NoSuchEndpoint);
@@ -39,11 +39,16 @@ impl Fleet {
         let rule = Rule { id: new.id, name: new.name, spec: new.spec, meta };
         self.names.rules.insert((owner, rule.name.clone()), rule.id);
         self.put_rule(Arc::new(rule));
-        self.tell(at, owner, Subject::Rule(new.id), What::Created);
+        self.emit(at, owner, Subject::Rule(new.id), FleetEventKind::Created);
         Ok(Change::RuleCreated { rule: new.id })
     }
 
-    pub(in super::super) fn replace_rule(&mut self, at: At, id: RuleId, spec: RuleSpec) -> Answer {
+    pub(in super::super) fn replace_rule(
+        &mut self,
+        at: ApplyContext,
+        id: RuleId,
+        spec: RuleSpec,
+    ) -> Answer {
         let before = self.own_rule(at, id)?;
         if before.spec == spec {
             return Ok(Change::Nothing);
@@ -55,11 +60,11 @@ impl Fleet {
         let owner = rule.meta.endpoint;
         self.put_rule(Arc::new(rule));
         self.note_opportunity(at.index);
-        self.tell(at, owner, Subject::Rule(id), What::Changed);
+        self.emit(at, owner, Subject::Rule(id), FleetEventKind::Changed);
         Ok(Change::RuleReplaced { rule: id })
     }
 
-    pub(in super::super) fn remove_rule(&mut self, at: At, id: RuleId) -> Answer {
+    pub(in super::super) fn remove_rule(&mut self, at: ApplyContext, id: RuleId) -> Answer {
         let rule = self.own_rule(at, id)?;
         let (owner, name) = (rule.meta.endpoint, rule.name.clone());
         self.names.rules.remove(&(owner, name));
@@ -69,11 +74,11 @@ impl Fleet {
         self.forget_counts(id);
         self.topology_changed();
         self.note_opportunity(at.index);
-        self.tell(at, owner, Subject::Rule(id), What::Removed);
+        self.emit(at, owner, Subject::Rule(id), FleetEventKind::Removed);
         Ok(Change::RuleRemoved { rule: id })
     }
 
-    fn own_rule(&self, at: At, id: RuleId) -> Result<&Rule, Rejection> {
+    fn own_rule(&self, at: ApplyContext, id: RuleId) -> Result<&Rule, Rejection> {
         self.rule(id)
             .filter(|rule| at.may_touch(rule.meta.endpoint))
             .ok_or(Rejection::NoSuchRule(id))

@@ -1,12 +1,13 @@
 //! The fleet's upkeep of counts, and its answers about them.
 
-use super::levels::{Level, Stand};
-use super::{Bucket, Group, GroupKey, Matched, Spoken, Where, evaluate};
+use super::levels::{HostPosition, ScopeBuckets};
+use super::{Bucket, GroupCounts, GroupKey, MatchedRules, PlacementBuckets, RuleMatch, evaluate};
 use crate::fleet::Fleet;
-use crate::fleet::admit::Wish;
+use crate::fleet::admit::AdmissionRequest;
 use crate::fleet::volume::mounts::datastores_of_vm;
 use berth_model::{
-    ClusterId, Datastore, DatastoreId, EndpointId, Host, HostId, Refusal, Rule, RuleKind, Scope,
+    ClusterId, Datastore, DatastoreId, EndpointId, Host, HostId, PlacementRefusal, Rule, RuleKind,
+    Scope,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,17 +21,17 @@ pub(in super::super) enum Way {
 
 impl Fleet {
     /// The rules that speak of a container VM of `endpoint` with these labels.
-    pub fn matched(&self, endpoint: EndpointId, labels: &BTreeMap<String, String>) -> Matched {
+    pub fn matched(&self, endpoint: EndpointId, labels: &BTreeMap<String, String>) -> MatchedRules {
         self.rules.matched(endpoint, labels)
     }
 
     /// The counts of one rule and value of its `each`; `None` while nothing is counted.
-    pub fn group(&self, key: &GroupKey) -> Option<&Arc<Group>> {
+    pub fn group(&self, key: &GroupKey) -> Option<&Arc<GroupCounts>> {
         self.groups.get(key)
     }
 
     /// The counts that a rule looks at for one that it speaks of.
-    pub fn group_of(&self, spoken: &Spoken) -> Option<&Group> {
+    pub fn group_of(&self, spoken: &RuleMatch) -> Option<&GroupCounts> {
         if self.groups.is_empty() {
             None
         } else {
@@ -39,17 +40,17 @@ impl Fleet {
     }
 
     /// Where a host stands in the scopes of rules.
-    pub fn stand(&self, host: HostId) -> Option<&Arc<Stand>> {
+    pub fn stand(&self, host: HostId) -> Option<&Arc<HostPosition>> {
         self.levels.stands.get(&host)
     }
 
     /// The buckets of one scope; `None` for a fault domain level that no host names.
-    pub fn level(&self, scope: &Scope) -> Option<&Level> {
+    pub fn level(&self, scope: &Scope) -> Option<&ScopeBuckets> {
         self.levels.level(scope)
     }
 
     /// Every fault domain level that a host names, by name.
-    pub fn domain_levels(&self) -> impl Iterator<Item = (&String, &Level)> {
+    pub fn domain_levels(&self) -> impl Iterator<Item = (&String, &ScopeBuckets)> {
         self.levels.domains()
     }
 
@@ -73,9 +74,9 @@ impl Fleet {
     pub fn rule_against_host(
         &self,
         host: &Host,
-        wish: &Wish<'_>,
+        wish: &AdmissionRequest<'_>,
         counting: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PlacementRefusal> {
         for spoken in &wish.matched.required {
             let mut nowhere = None;
             let kept = match spoken.scope() {
@@ -88,9 +89,9 @@ impl Fleet {
                 Some(scope) => {
                     let bucket = self.bucket(host, scope);
                     nowhere = bucket.is_none().then_some(scope);
-                    let place = bucket
-                        .as_ref()
-                        .map_or(Where::Nowhere, |bucket| Where::In(std::slice::from_ref(bucket)));
+                    let place = bucket.as_ref().map_or(PlacementBuckets::Nowhere, |bucket| {
+                        PlacementBuckets::In(std::slice::from_ref(bucket))
+                    });
                     let group = self.group_of(spoken);
                     let least = || self.least(spoken, group, wish);
                     evaluate::allows(spoken, group, place, least_if_spread(spoken, least))
@@ -109,8 +110,8 @@ impl Fleet {
     pub fn rule_against_datastore(
         &self,
         datastore: &Datastore,
-        wish: &Wish<'_>,
-    ) -> Result<(), Refusal> {
+        wish: &AdmissionRequest<'_>,
+    ) -> Result<(), PlacementRefusal> {
         if !wish.is_new() {
             return Ok(());
         }
@@ -122,7 +123,7 @@ impl Fleet {
                     let group = self.group_of(spoken);
                     let least = || self.least(spoken, group, wish);
                     let least = least_if_spread(spoken, least);
-                    evaluate::allows(spoken, group, Where::In(&bucket), least)
+                    evaluate::allows(spoken, group, PlacementBuckets::In(&bucket), least)
                 }
                 Some(Scope::Host | Scope::Domain(_) | Scope::Cluster) => true,
             };
@@ -135,7 +136,7 @@ impl Fleet {
 
     /// The required rule that wants all disks of a placement on one datastore, whichever: one that
     /// keeps its subjects together on a datastore, and counts none yet.
-    pub fn disks_together<'a>(&self, wish: &Wish<'a>) -> Option<&'a Spoken> {
+    pub fn disks_together<'a>(&self, wish: &AdmissionRequest<'a>) -> Option<&'a RuleMatch> {
         wish.matched.required.iter().find(|spoken| {
             wish.is_new()
                 && spoken.subject
@@ -147,7 +148,12 @@ impl Fleet {
     /// For a `Spread`: the fewest subjects of any bucket that could take the wish. A bucket could
     /// if one of its hosts is open and is what the request demands: its cluster, host, labels and
     /// networks, and the required rules about hosts. How full it is does not count.
-    pub fn least(&self, spoken: &Spoken, group: Option<&Group>, wish: &Wish<'_>) -> u32 {
+    pub fn least(
+        &self,
+        spoken: &RuleMatch,
+        group: Option<&GroupCounts>,
+        wish: &AdmissionRequest<'_>,
+    ) -> u32 {
         let (Some(group), Some(scope)) = (group, spoken.scope()) else { return 0 };
         let Some(level) = self.level(scope) else { return 0 };
         if let Scope::Datastore = scope {
@@ -170,7 +176,7 @@ impl Fleet {
         least.unwrap_or(0)
     }
 
-    fn least_of_datastores(&self, group: &Group, wish: &Wish<'_>) -> u32 {
+    fn least_of_datastores(&self, group: &GroupCounts, wish: &AdmissionRequest<'_>) -> u32 {
         let fewest = |datastore: &Datastore| group.subjects_in(Bucket::datastore(datastore.id));
         let could = |datastore: &&Datastore| {
             self.suits_any_disk(datastore, wish)
@@ -184,14 +190,17 @@ impl Fleet {
     }
 
     /// Whether the host is open and is what the request demands, whatever it holds now.
-    pub fn could_take(&self, host: &Host, wish: &Wish<'_>) -> bool {
+    pub fn could_take(&self, host: &Host, wish: &AdmissionRequest<'_>) -> bool {
         self.stand(host.id).is_some_and(|stand| stand.open)
             && wish.is_demanded(host)
             && (!wish.has_host_rules() || self.rule_against_host(host, wish, false).is_ok())
     }
 
     /// The hosts among which a request picks, as narrow as is cheap to tell.
-    pub fn hosts_for<'a>(&'a self, wish: &Wish<'_>) -> Box<dyn Iterator<Item = &'a Host> + 'a> {
+    pub fn hosts_for<'a>(
+        &'a self,
+        wish: &AdmissionRequest<'_>,
+    ) -> Box<dyn Iterator<Item = &'a Host> + 'a> {
         match (wish.demand.host, wish.demand.cluster) {
             (Some(host), _) => Box::new(self.host(host).into_iter()),
             (None, Some(cluster)) => Box::new(self.hosts_of(cluster)),
@@ -200,7 +209,12 @@ impl Fleet {
     }
 
     /// Counts one on a host, or takes it out.
-    pub(in super::super) fn count_on_host(&mut self, matched: &Matched, host: HostId, way: Way) {
+    pub(in super::super) fn count_on_host(
+        &mut self,
+        matched: &MatchedRules,
+        host: HostId,
+        way: Way,
+    ) {
         if matched.is_empty() {
             return;
         }
@@ -219,7 +233,7 @@ impl Fleet {
     /// Counts one with disks on these datastores, each named once, or takes it out.
     pub(in super::super) fn count_on_datastores(
         &mut self,
-        matched: &Matched,
+        matched: &MatchedRules,
         datastores: &[DatastoreId],
         way: Way,
     ) {
@@ -237,7 +251,7 @@ impl Fleet {
         }
     }
 
-    fn count(&mut self, spoken: &Spoken, buckets: &[Bucket], way: Way) {
+    fn count(&mut self, spoken: &RuleMatch, buckets: &[Bucket], way: Way) {
         let key = spoken.key();
         match way {
             Way::In => {
@@ -262,8 +276,8 @@ impl Fleet {
             self.count_all(|_, labels, owner| {
                 let theirs =
                     rule.meta.endpoint == EndpointId::SYSTEM || rule.meta.endpoint == owner;
-                let spoken = if theirs { Spoken::of(rule, labels) } else { None };
-                Matched { required: spoken.into_iter().collect(), preferred: Vec::new() }
+                let spoken = if theirs { RuleMatch::of(rule, labels) } else { None };
+                MatchedRules { required: spoken.into_iter().collect(), preferred: Vec::new() }
             });
         }
     }
@@ -292,7 +306,7 @@ impl Fleet {
 
     fn count_all(
         &mut self,
-        matched: impl Fn(&Fleet, &BTreeMap<String, String>, EndpointId) -> Matched,
+        matched: impl Fn(&Fleet, &BTreeMap<String, String>, EndpointId) -> MatchedRules,
     ) {
         let containers = self.containers.clone();
         for vm in containers.values() {
@@ -315,7 +329,7 @@ impl Fleet {
     /// Takes over where a host stands now. Counts of what is placed there move with it.
     pub(in super::super) fn restand(&mut self, id: HostId) {
         let Some(host) = self.host(id) else { return };
-        let stand = Stand::of(host, self.is_kept(host));
+        let stand = HostPosition::of(host, self.is_kept(host));
         let before = self.levels.stands.get(&id).cloned();
         if before.as_deref() == Some(&stand) {
             return;
@@ -332,7 +346,7 @@ impl Fleet {
         self.topology_changed();
     }
 
-    fn matched_on(&self, host: HostId) -> Vec<Matched> {
+    fn matched_on(&self, host: HostId) -> Vec<MatchedRules> {
         if self.rules.rules.is_empty() {
             return Vec::new();
         }
@@ -345,16 +359,16 @@ impl Fleet {
 }
 
 /// `nowhere` is the level of fault domains that the host lacks, if that is why.
-fn refusal(rule: &Rule, nowhere: Option<&Scope>) -> Refusal {
+fn refusal(rule: &Rule, nowhere: Option<&Scope>) -> PlacementRefusal {
     let kind = rule.spec.kind.name();
     let kind = match nowhere {
         Some(Scope::Domain(level)) => format!("{kind}, and the host is in no {level}"),
         Some(Scope::Host | Scope::Cluster | Scope::Datastore) | None => kind.to_owned(),
     };
-    Refusal::RuleBroken { rule: rule.id, name: rule.name.clone(), kind }
+    PlacementRefusal::RuleBroken { rule: rule.id, name: rule.name.clone(), kind }
 }
 
-fn least_if_spread(spoken: &Spoken, least: impl FnOnce() -> u32) -> u32 {
+fn least_if_spread(spoken: &RuleMatch, least: impl FnOnce() -> u32) -> u32 {
     match spoken.kind() {
         RuleKind::Spread { .. } => least(),
         RuleKind::Together { .. }

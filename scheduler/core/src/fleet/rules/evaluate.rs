@@ -5,14 +5,14 @@
 //! pairs (`Together`, `Apart`, `Away`) and the excess where it is about a number (`AtMost`,
 //! `Spread`).
 
-use super::levels::Level;
-use super::{Bucket, Group, Spoken};
+use super::levels::ScopeBuckets;
+use super::{Bucket, GroupCounts, RuleMatch};
 use berth_model::placement::rule::{DatastoreSelector, HostSelector};
 use berth_model::{Datastore, Host, RuleKind, Strength};
 
 /// The buckets of one placement in the scope of one rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Where<'a> {
+pub enum PlacementBuckets<'a> {
     /// The host has no fault domain of the rule's level. That is a break of each rule that
     /// restricts it.
     Nowhere,
@@ -21,7 +21,12 @@ pub enum Where<'a> {
 }
 
 /// Whether a placement there keeps the rule; see [`breaks`].
-pub fn allows(spoken: &Spoken, group: Option<&Group>, place: Where<'_>, least: u32) -> bool {
+pub fn allows(
+    spoken: &RuleMatch,
+    group: Option<&GroupCounts>,
+    place: PlacementBuckets<'_>,
+    least: u32,
+) -> bool {
     breaks(spoken, group, place, least) == 0
 }
 
@@ -29,8 +34,13 @@ pub fn allows(spoken: &Spoken, group: Option<&Group>, place: Where<'_>, least: u
 /// fewest subjects of any bucket that could take it, see [`least`]; only `Spread` looks at it.
 /// `Hosts` and `Datastores` count nothing and are kept here; ask [`host_breaks`] and
 /// [`datastore_breaks`].
-pub fn breaks(spoken: &Spoken, group: Option<&Group>, place: Where<'_>, least: u32) -> u32 {
-    let Where::In(buckets) = place else { return u32::from(restricts(spoken)) };
+pub fn breaks(
+    spoken: &RuleMatch,
+    group: Option<&GroupCounts>,
+    place: PlacementBuckets<'_>,
+    least: u32,
+) -> u32 {
+    let PlacementBuckets::In(buckets) = place else { return u32::from(restricts(spoken)) };
     if buckets.is_empty() {
         return 0;
     }
@@ -68,7 +78,7 @@ pub fn breaks(spoken: &Spoken, group: Option<&Group>, place: Where<'_>, least: u
 }
 
 /// What so many breaks of the rule cost in the score.
-pub fn cost(spoken: &Spoken, breaks: u32) -> u32 {
+pub fn cost(spoken: &RuleMatch, breaks: u32) -> u32 {
     match spoken.rule.spec.strength {
         Strength::Required => 0,
         Strength::Preferred { weight } => breaks.saturating_mul(u32::from(weight)),
@@ -76,7 +86,7 @@ pub fn cost(spoken: &Spoken, breaks: u32) -> u32 {
 }
 
 /// Whether a placement of this one can break the rule at all: a peer of `Near` breaks nothing.
-fn restricts(spoken: &Spoken) -> bool {
+fn restricts(spoken: &RuleMatch) -> bool {
     match spoken.kind() {
         RuleKind::Away { .. } => true,
         RuleKind::Together { .. }
@@ -90,7 +100,7 @@ fn restricts(spoken: &Spoken) -> bool {
 
 /// Subjects elsewhere. Where they already stand in several buckets, each of those is as good as
 /// any: one more does not make the rule more broken.
-fn together(group: Option<&Group>, buckets: &[Bucket]) -> u32 {
+fn together(group: Option<&GroupCounts>, buckets: &[Bucket]) -> u32 {
     let Some(group) = group.filter(|group| group.occupied() > 0) else {
         return u32::try_from(buckets.len()).unwrap_or(u32::MAX) - 1;
     };
@@ -101,17 +111,17 @@ fn together(group: Option<&Group>, buckets: &[Bucket]) -> u32 {
 }
 
 /// Subjects in the bucket that do not share this one's value.
-fn others(group: Option<&Group>, bucket: Bucket, same: Option<&str>) -> u32 {
+fn others(group: Option<&GroupCounts>, bucket: Bucket, same: Option<&str>) -> u32 {
     let Some(tally) = group.and_then(|group| group.tally(bucket)) else { return 0 };
     let sharing = same.and_then(|value| tally.same.get(value)).copied().unwrap_or(0);
     tally.subjects - sharing
 }
 
-fn subjects(group: Option<&Group>, bucket: Bucket) -> u32 {
+fn subjects(group: Option<&GroupCounts>, bucket: Bucket) -> u32 {
     group.map_or(0, |group| group.subjects_in(bucket))
 }
 
-fn peers(group: Option<&Group>, bucket: Bucket) -> u32 {
+fn peers(group: Option<&GroupCounts>, bucket: Bucket) -> u32 {
     group.map_or(0, |group| group.peers_in(bucket))
 }
 
@@ -124,7 +134,7 @@ fn worst(buckets: &[Bucket], breaks: impl Fn(Bucket) -> u32) -> u32 {
 ///
 /// Costs as much as there are buckets without an open host, and where one of those holds a
 /// subject, as there are buckets that hold one.
-pub fn least(group: Option<&Group>, level: &Level) -> u32 {
+pub fn least(group: Option<&GroupCounts>, level: &ScopeBuckets) -> u32 {
     let Some(group) = group else { return 0 };
     let occupied_shut = level.shut().filter(|bucket| group.subjects_in(*bucket) > 0).count() as u64;
     let occupied_open = u64::from(group.occupied()).saturating_sub(occupied_shut);
@@ -139,7 +149,7 @@ pub fn least(group: Option<&Group>, level: &Level) -> u32 {
 }
 
 /// Breaks of a `Hosts` rule by a placement on `host`: 0 or 1.
-pub fn host_breaks(spoken: &Spoken, host: &Host, cluster: &str) -> u32 {
+pub fn host_breaks(spoken: &RuleMatch, host: &Host, cluster: &str) -> u32 {
     match spoken.kind() {
         RuleKind::Hosts { within, not } if spoken.subject => {
             u32::from(host_matches(within, host, cluster) == *not)
@@ -156,7 +166,7 @@ pub fn host_breaks(spoken: &Spoken, host: &Host, cluster: &str) -> u32 {
 }
 
 /// Breaks of a `Datastores` rule by a disk on `datastore`: 0 or 1.
-pub fn datastore_breaks(spoken: &Spoken, datastore: &Datastore) -> u32 {
+pub fn datastore_breaks(spoken: &RuleMatch, datastore: &Datastore) -> u32 {
     match spoken.kind() {
         RuleKind::Datastores { within, not } if spoken.subject => {
             u32::from(datastore_matches(within, datastore) == *not)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// The counts of one rule for one value of its `each`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
+pub struct GroupCounts {
     /// All that the selector matches, in a bucket or in none. One with disks on two datastores
     /// counts once here and in both buckets.
     subjects: u32,
@@ -18,21 +18,21 @@ pub struct Group {
     /// How many buckets hold a peer.
     peer_buckets: u32,
     /// Without those that are empty.
-    buckets: OrdMap<Bucket, Tally>,
+    buckets: OrdMap<Bucket, BucketCounts>,
     /// How many buckets hold how many subjects, ascending; none stands at zero.
     steps: BTreeMap<u32, u32>,
 }
 
 /// The counts of one bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct BucketCounts {
     pub subjects: u32,
     pub peers: u32,
     /// Subjects by their value of `unless_same`, where the rule has one.
     pub same: BTreeMap<Arc<str>, u32>,
 }
 
-impl Tally {
+impl BucketCounts {
     fn is_empty(&self) -> bool {
         self.subjects == 0 && self.peers == 0
     }
@@ -46,7 +46,7 @@ pub struct Counted<'a> {
     pub same: Option<&'a str>,
 }
 
-impl Group {
+impl GroupCounts {
     pub fn subjects(&self) -> u32 {
         self.subjects
     }
@@ -64,7 +64,7 @@ impl Group {
         self.peer_buckets > 0
     }
 
-    pub fn tally(&self, bucket: Bucket) -> Option<&Tally> {
+    pub fn tally(&self, bucket: Bucket) -> Option<&BucketCounts> {
         self.buckets.get(&bucket)
     }
 
@@ -77,7 +77,7 @@ impl Group {
     }
 
     /// Buckets that hold any, in the order of their bytes.
-    pub fn buckets(&self) -> impl Iterator<Item = (Bucket, &Tally)> {
+    pub fn buckets(&self) -> impl Iterator<Item = (Bucket, &BucketCounts)> {
         self.buckets.iter().map(|(bucket, tally)| (*bucket, tally))
     }
 
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn one_in_two_buckets_counts_once() {
-        let mut group = Group::default();
+        let mut group = GroupCounts::default();
         let counted = Counted { subject: true, peer: false, same: Some("a") };
         let buckets = [Bucket([1; 16]), Bucket([2; 16])];
         group.enter(counted, &buckets);
@@ -193,7 +193,7 @@ mod tests {
                 peer: *peer,
                 same: same.map(|same| if same { "a" } else { "b" }),
             };
-            let mut group = Group::default();
+            let mut group = GroupCounts::default();
             for one in &ones {
                 group.enter(counted(one), &[Bucket([one.3; 16])]);
             }
@@ -202,7 +202,7 @@ mod tests {
             for one in ones.iter().rev() {
                 group.leave(counted(one), &[Bucket([one.3; 16])]);
             }
-            prop_assert_eq!(group, Group::default());
+            prop_assert_eq!(group, GroupCounts::default());
         }
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// The buckets that one host is in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stand {
+pub struct HostPosition {
     pub cluster: ClusterId,
     /// Whether anything may be placed there now.
     pub open: bool,
@@ -22,14 +22,14 @@ pub struct Stand {
     pub datastores: Vec<DatastoreId>,
 }
 
-impl Stand {
-    pub(in super::super) fn of(host: &Host, kept: bool) -> Stand {
+impl HostPosition {
+    pub(in super::super) fn of(host: &Host, kept: bool) -> HostPosition {
         let path = &host.facts.supply.domain;
         let connected = match host.state {
             HostState::Connected { .. } => true,
             HostState::Silent { .. } => false,
         };
-        Stand {
+        HostPosition {
             cluster: host.cluster,
             open: connected && !host.maintenance && !kept,
             domains: (1..=path.len())
@@ -45,28 +45,28 @@ impl Stand {
     }
 
     /// Whether one placed there counts in the same buckets.
-    pub(super) fn same_buckets(&self, other: &Stand) -> bool {
+    pub(super) fn same_buckets(&self, other: &HostPosition) -> bool {
         self.cluster == other.cluster && self.domains == other.domains
     }
 }
 
 /// The buckets of one scope.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Level {
+pub struct ScopeBuckets {
     open: u32,
     shut: OrdSet<Bucket>,
     /// Empty for hosts: there each bucket is its own and only member.
-    members: OrdMap<Bucket, Members>,
+    members: OrdMap<Bucket, BucketHosts>,
 }
 
 /// The hosts that are in one bucket, or that can reach one datastore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members {
+pub struct BucketHosts {
     pub hosts: OrdSet<HostId>,
     pub open: u32,
 }
 
-impl Level {
+impl ScopeBuckets {
     /// How many buckets have an open host.
     pub fn open(&self) -> u32 {
         self.open
@@ -81,11 +81,11 @@ impl Level {
         self.shut.contains(&bucket)
     }
 
-    pub fn members(&self, bucket: Bucket) -> Option<&Members> {
+    pub fn members(&self, bucket: Bucket) -> Option<&BucketHosts> {
         self.members.get(&bucket)
     }
 
-    pub fn buckets(&self) -> impl Iterator<Item = (Bucket, &Members)> {
+    pub fn buckets(&self) -> impl Iterator<Item = (Bucket, &BucketHosts)> {
         self.members.iter().map(|(bucket, members)| (*bucket, members))
     }
 
@@ -124,18 +124,18 @@ impl Level {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in super::super) struct Levels {
-    pub stands: OrdMap<HostId, Arc<Stand>>,
-    hosts: Level,
-    clusters: Level,
-    datastores: Level,
-    domains: OrdMap<String, Level>,
+    pub stands: OrdMap<HostId, Arc<HostPosition>>,
+    hosts: ScopeBuckets,
+    clusters: ScopeBuckets,
+    datastores: ScopeBuckets,
+    domains: OrdMap<String, ScopeBuckets>,
     /// How many hosts of which clusters reach a datastore.
     clusters_at: OrdMap<DatastoreId, Arc<BTreeMap<ClusterId, u32>>>,
 }
 
 impl Levels {
     /// `None` for a fault domain level that no host names.
-    pub fn level(&self, scope: &Scope) -> Option<&Level> {
+    pub fn level(&self, scope: &Scope) -> Option<&ScopeBuckets> {
         match scope {
             Scope::Host => Some(&self.hosts),
             Scope::Domain(name) => self.domains.get(name),
@@ -144,7 +144,7 @@ impl Levels {
         }
     }
 
-    pub fn domains(&self) -> impl Iterator<Item = (&String, &Level)> {
+    pub fn domains(&self) -> impl Iterator<Item = (&String, &ScopeBuckets)> {
         self.domains.iter()
     }
 
@@ -175,7 +175,7 @@ impl Levels {
     }
 
     /// Puts a stand in place of the one that was known, which it gives back.
-    pub fn put(&mut self, id: HostId, stand: Stand) -> Option<Arc<Stand>> {
+    pub fn put(&mut self, id: HostId, stand: HostPosition) -> Option<Arc<HostPosition>> {
         let before = self.take(id);
         let open = stand.open;
         if open {
@@ -196,7 +196,7 @@ impl Levels {
         before
     }
 
-    pub fn take(&mut self, id: HostId) -> Option<Arc<Stand>> {
+    pub fn take(&mut self, id: HostId) -> Option<Arc<HostPosition>> {
         let stand = self.stands.remove(&id)?;
         let open = stand.open;
         if open {

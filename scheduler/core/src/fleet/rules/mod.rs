@@ -18,26 +18,26 @@
 //! Hosts, fault domains and clusters count everything that is allocated on a host. Datastores count
 //! everything that has a disk there, running or not.
 
-mod book;
 mod broken;
 mod change;
 mod counts;
 mod evaluate;
 mod group;
 mod levels;
+mod rule_index;
 
-pub(super) use book::RuleBook;
-pub use book::{Matched, Spoken};
-pub use broken::{Broken, Placed};
+pub use broken::{Broken, PlacedSubject};
 pub(super) use change::check_selector;
 pub(super) use counts::Way;
 pub use evaluate::{
-    Where, allows, breaks, cost, datastore_breaks, datastore_matches, host_breaks, host_matches,
-    least,
+    PlacementBuckets, allows, breaks, cost, datastore_breaks, datastore_matches, host_breaks,
+    host_matches, least,
 };
-pub use group::{Counted, Group, Tally};
+pub use group::{BucketCounts, Counted, GroupCounts};
 pub(super) use levels::Levels;
-pub use levels::{Level, Members, Stand};
+pub use levels::{BucketHosts, HostPosition, ScopeBuckets};
+pub(super) use rule_index::RuleIndex;
+pub use rule_index::{MatchedRules, RuleMatch};
 
 use berth_model::{ClusterId, DatastoreId, HostId, RuleId};
 use std::sync::Arc;

@@ -4,20 +4,20 @@
 use super::super::events::EventLog;
 use super::super::format::FormatError;
 use super::super::indexes::{HostRecord, ReservationRecord};
-use super::super::keys::{Kept, Keys};
-use super::super::rules::RuleBook;
-use super::super::{Fleet, HostLoad, RollCall, Speaker, hash};
-use crate::fleet::auth::revocations::Revoked;
+use super::super::keys::{IdempotencyKeys, KeyRecord};
+use super::super::rules::RuleIndex;
+use super::super::{Fleet, HostLoad, ReplicaInfo, RollCall, hash};
+use crate::fleet::auth::revocations::RevocationList;
 use crate::fleet::auth::tokens::Tokens;
-use crate::fleet::cluster::promises::Promise;
+use crate::fleet::cluster::placement_conflicts::LastPlacement;
 use crate::fleet::container::departed::{Departed, DepartedLog};
-use crate::fleet::container::happenings::HappeningLog;
+use crate::fleet::container::docker_events::DockerEventLog;
 use berth_model::auth::certificate::Revocations;
 use berth_model::{
-    Bytes, CellId, Cluster, ClusterId, ContainerId, ContainerVm, Datastore, Endpoint, Event,
-    FeatureLevel, GangId, Happening, Held, Host, HostFacts, HostId, HostState, IdempotencyKey,
-    Image, Incarnation, Meta, Place, PlacementWish, Reservation, ReservationId, Resources, Rule,
-    Timestamp, Token,
+    Bytes, CellId, Cluster, ClusterId, ContainerId, ContainerVm, Datastore, DockerEvent, Endpoint,
+    Event, FeatureLevel, GangId, Host, HostAllocations, HostFacts, HostId, HostState,
+    IdempotencyKey, Image, Incarnation, Meta, Placement, PlacementSpec, Reservation, ReservationId,
+    Resources, Rule, Timestamp, Token,
 };
 use berth_wire::codec;
 use imbl::OrdMap;
@@ -27,10 +27,10 @@ use std::sync::Arc;
 
 pub(super) const VERSION: u16 = 4;
 
-/// The borrowed form for encoding. The field order is the format; `Read` has the same fields,
+/// The borrowed form for encoding. The field order is the format; `SnapshotIn` has the same fields,
 /// owned.
 #[derive(Serialize)]
-struct Write<'a> {
+struct SnapshotOut<'a> {
     index: u64,
     time: Timestamp,
     cell: Option<CellId>,
@@ -41,26 +41,26 @@ struct Write<'a> {
     datastores: Vec<&'a Datastore>,
     images: Vec<&'a Image>,
     containers: Vec<&'a ContainerVm>,
-    wishes: Vec<&'a PlacementWish>,
-    reservations: Vec<Record>,
+    wishes: Vec<&'a PlacementSpec>,
+    reservations: Vec<StoredReservation>,
     rules: Vec<&'a Rule>,
     departed: Vec<(&'a ContainerId, &'a Departed)>,
-    keys: Vec<(&'a IdempotencyKey, &'a Kept)>,
+    keys: Vec<(&'a IdempotencyKey, &'a KeyRecord)>,
     events_dropped: u64,
     events: Vec<&'a Event>,
     happenings_dropped: u64,
-    happenings: Vec<&'a Happening>,
-    promises: Vec<(&'a ClusterId, &'a Promise)>,
+    happenings: Vec<&'a DockerEvent>,
+    promises: Vec<(&'a ClusterId, &'a LastPlacement)>,
     roll_call: Option<(Timestamp, Vec<HostId>)>,
     feature_level: FeatureLevel,
-    speakers: Vec<(u64, Speaker)>,
+    speakers: Vec<(u64, ReplicaInfo)>,
     tokens: Vec<&'a Token>,
     revoked: &'a Revocations,
 }
 
 /// The owned form for decoding.
 #[derive(Deserialize)]
-pub(super) struct Read {
+pub(super) struct SnapshotIn {
     index: u64,
     time: Timestamp,
     cell: Option<CellId>,
@@ -71,19 +71,19 @@ pub(super) struct Read {
     datastores: Vec<Datastore>,
     images: Vec<Image>,
     containers: Vec<ContainerVm>,
-    wishes: Vec<Arc<PlacementWish>>,
-    reservations: Vec<Record>,
+    wishes: Vec<Arc<PlacementSpec>>,
+    reservations: Vec<StoredReservation>,
     rules: Vec<Rule>,
     departed: Vec<(ContainerId, Departed)>,
-    keys: Vec<(IdempotencyKey, Kept)>,
+    keys: Vec<(IdempotencyKey, KeyRecord)>,
     events_dropped: u64,
     events: Vec<Event>,
     happenings_dropped: u64,
-    happenings: Vec<Happening>,
-    promises: Vec<(ClusterId, Promise)>,
+    happenings: Vec<DockerEvent>,
+    promises: Vec<(ClusterId, LastPlacement)>,
     roll_call: Option<(Timestamp, Vec<HostId>)>,
     feature_level: FeatureLevel,
-    speakers: Vec<(u64, Speaker)>,
+    speakers: Vec<(u64, ReplicaInfo)>,
     tokens: Vec<Token>,
     revoked: Revocations,
 }
@@ -150,25 +150,25 @@ impl<'a> HostOut<'a> {
 impl From<HostIn> for HostRecord {
     fn from(read: HostIn) -> Self {
         let HostIn { id, cluster, state, maintenance, facts, meta, .. } = read;
-        let held = Held::default();
+        let held = HostAllocations::default();
         HostRecord::new(Host { id, cluster, state, maintenance, facts, held, row: 0, meta })
     }
 }
 
 /// A reservation with the index of its spec, which many reservations share.
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct StoredReservation {
     id: ReservationId,
     wish: u32,
     gang: Option<GangId>,
-    place: Place,
+    place: Placement,
     charge: Resources,
     expires_at: Option<Timestamp>,
     meta: Meta,
 }
 
 /// Each wish once, in the order in which reservations name them first.
-fn shared_wishes(fleet: &Fleet) -> (Vec<&PlacementWish>, Vec<Record>) {
+fn shared_specs(fleet: &Fleet) -> (Vec<&PlacementSpec>, Vec<StoredReservation>) {
     let mut wishes = Vec::new();
     let mut positions = BTreeMap::new();
     let mut records = Vec::with_capacity(fleet.reservations.len());
@@ -178,7 +178,7 @@ fn shared_wishes(fleet: &Fleet) -> (Vec<&PlacementWish>, Vec<Record>) {
             wishes.push(held.wish.as_ref());
             u32::try_from(wishes.len() - 1).unwrap_or(u32::MAX)
         });
-        records.push(Record {
+        records.push(StoredReservation {
             id: held.id,
             wish,
             gang: held.gang,
@@ -191,8 +191,8 @@ fn shared_wishes(fleet: &Fleet) -> (Vec<&PlacementWish>, Vec<Record>) {
     (wishes, records)
 }
 
-impl Record {
-    fn into_record(self, wishes: &[(Arc<PlacementWish>, u64)]) -> Option<ReservationRecord> {
+impl StoredReservation {
+    fn into_record(self, wishes: &[(Arc<PlacementSpec>, u64)]) -> Option<ReservationRecord> {
         let (wish, hash) = wishes.get(usize::try_from(self.wish).ok()?)?;
         let held = Reservation {
             id: self.id,
@@ -208,8 +208,8 @@ impl Record {
 }
 
 pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
-    let (wishes, reservations) = shared_wishes(fleet);
-    codec::encode(&Write {
+    let (wishes, reservations) = shared_specs(fleet);
+    codec::encode(&SnapshotOut {
         index: fleet.index,
         time: fleet.time,
         cell: fleet.cell,
@@ -246,7 +246,7 @@ pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
     fleet_of(codec::decode(payload, payload.len())?)
 }
 
-pub(super) fn fleet_of(read: Read) -> Result<Fleet, FormatError> {
+pub(super) fn fleet_of(read: SnapshotIn) -> Result<Fleet, FormatError> {
     if read.feature_level > FeatureLevel::NEWEST {
         return Err(FormatError::FeatureLevel {
             found: read.feature_level,
@@ -257,11 +257,11 @@ pub(super) fn fleet_of(read: Read) -> Result<Fleet, FormatError> {
     for (id, record) in read.departed {
         departed.add(id, record);
     }
-    let mut keys = Keys::default();
+    let mut keys = IdempotencyKeys::default();
     for (key, kept) in read.keys {
         keys.put(key, kept);
     }
-    let mut rules = RuleBook::default();
+    let mut rules = RuleIndex::default();
     for rule in read.rules {
         rules.put(Arc::new(rule));
     }
@@ -270,7 +270,7 @@ pub(super) fn fleet_of(read: Read) -> Result<Fleet, FormatError> {
         tokens.put(token);
     }
     let wishes: Vec<_> =
-        read.wishes.into_iter().map(|wish| (wish.clone(), hash::wish(&wish))).collect();
+        read.wishes.into_iter().map(|wish| (wish.clone(), hash::placement_spec(&wish))).collect();
     let mut reservations = OrdMap::new();
     for record in read.reservations {
         let id = record.id;
@@ -295,7 +295,7 @@ pub(super) fn fleet_of(read: Read) -> Result<Fleet, FormatError> {
         departed,
         keys,
         events: EventLog::from_parts(read.events, read.events_dropped),
-        happenings: HappeningLog::from_parts(read.happenings, read.happenings_dropped),
+        happenings: DockerEventLog::from_parts(read.happenings, read.happenings_dropped),
         promises: read.promises.into_iter().collect(),
         roll_call: read
             .roll_call
@@ -303,7 +303,7 @@ pub(super) fn fleet_of(read: Read) -> Result<Fleet, FormatError> {
         feature_level: read.feature_level,
         speakers: read.speakers.into_iter().collect(),
         tokens,
-        revoked: Revoked::new(read.revoked),
+        revoked: RevocationList::new(read.revoked),
         ..Fleet::default()
     })
 }

@@ -4,7 +4,7 @@
 use super::super::Fleet;
 use super::super::format::FormatError;
 use super::v4;
-use crate::fleet::cluster::availability::{Availability, Kept};
+use crate::fleet::cluster::availability::{Availability, StoredAvailability};
 use crate::fleet::container::migrations::StoredMigrations;
 use berth_model::{
     ContainerId, DatastoreId, EndpointId, HostId, Network, Timestamp, Volume, VolumeSchedule,
@@ -19,7 +19,7 @@ pub(super) const VERSION: u16 = 5;
 /// The fields of container VMs that version 4 lacks. Only container VMs that use them are listed,
 /// in id order.
 #[derive(Serialize, Deserialize)]
-struct Besides {
+struct ContainerExtras {
     container: ContainerId,
     comes_back: bool,
     ended_before: Option<Timestamp>,
@@ -37,7 +37,7 @@ struct Storage {
     /// Under their names.
     schedules: Vec<(EndpointId, String, Arc<VolumeSchedule>)>,
     networks: Vec<Arc<Network>>,
-    availability: Kept,
+    availability: StoredAvailability,
     migrations: StoredMigrations,
 }
 
@@ -87,13 +87,13 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
     let vms = fleet
         .containers()
         .filter(|vm| vm.comes_back || vm.ended_before.is_some() || !vm.failed_on.is_empty());
-    let besides = vms.map(|vm| Besides {
+    let besides = vms.map(|vm| ContainerExtras {
         container: vm.id,
         comes_back: vm.comes_back,
         ended_before: vm.ended_before,
         failed_on: vm.failed_on.clone(),
     });
-    let besides: Vec<Besides> = besides.collect();
+    let besides: Vec<ContainerExtras> = besides.collect();
     let mut payload = v4::encode(fleet);
     payload.extend(codec::encode(&(besides, Storage::of(fleet))));
     payload
@@ -101,10 +101,10 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
 
 /// Without names and indexes.
 pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
-    let (read, besides, storage): (v4::Read, Vec<Besides>, Storage) =
+    let (read, besides, storage): (v4::SnapshotIn, Vec<ContainerExtras>, Storage) =
         codec::decode(payload, payload.len())?;
     let mut fleet = v4::fleet_of(read)?;
-    for Besides { container, comes_back, ended_before, failed_on } in besides {
+    for ContainerExtras { container, comes_back, ended_before, failed_on } in besides {
         let vm = fleet.containers.get_mut(&container).ok_or_else(|| {
             FormatError::Contradiction(format!(
                 "container VM {container} has run data but does not exist"

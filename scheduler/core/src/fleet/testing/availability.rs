@@ -1,8 +1,10 @@
 //! Cells for tests whose hosts are lost.
 
 use super::*;
-use berth_model::availability::witness::LeaseSeen;
-use berth_model::availability::{Evidence, FENCES_LABEL, FENCES_WEAK, Fate, Finding, Proof};
+use berth_model::availability::witness::LeaseStatus;
+use berth_model::availability::{
+    Evidence, FENCES_LABEL, FENCES_WEAK, Finding, Proof, RecoveryState,
+};
 
 impl Cell {
     /// As [`Self::with_volumes`], of nodes that know fences, and with room for many.
@@ -37,7 +39,7 @@ impl Cell {
     pub fn fence(&mut self, host: u8, finding: Finding) -> u64 {
         let incident = self.silence(host);
         let (witness, datastore) = (host_id(99), store_id(100));
-        let evidence = vec![Evidence { witness, datastore, lease: LeaseSeen::Ended }];
+        let evidence = vec![Evidence { witness, datastore, lease: LeaseStatus::Ended }];
         self.apply(CommandBody::JudgeHost { incident, finding, evidence }).unwrap();
         self.apply(CommandBody::FenceHost { incident }).unwrap();
         incident
@@ -55,7 +57,7 @@ impl Cell {
         incident
     }
 
-    pub fn fate(&self, n: u8) -> Option<Fate> {
+    pub fn fate(&self, n: u8) -> Option<RecoveryState> {
         self.fleet.last_loss_of(vm_id(n)).map(|(_, casualty)| casualty.fate)
     }
 }

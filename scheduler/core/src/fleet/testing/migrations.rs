@@ -3,7 +3,7 @@
 use super::*;
 use berth_model::availability::AvailabilityPolicy;
 use berth_model::migration::{MIGRATES_LABEL, MigrationCost};
-use berth_model::mobility::{Cause, Manner, Move, Reason};
+use berth_model::mobility::{Cause, Manner, MigrationReason, Move};
 
 pub fn migrating(mut facts: HostFacts) -> HostFacts {
     facts.labels.insert(MIGRATES_LABEL.to_owned(), "1".to_owned());
@@ -13,7 +13,10 @@ pub fn migrating(mut facts: HostFacts) -> HostFacts {
 /// As an operator asks for it: which container VM to which host.
 pub fn migrate(moves: &[(u8, u8)], manner: Manner) -> CommandBody {
     let moves = moves.iter().map(|(n, to)| Move { container: vm_id(*n), to: host_id(*to), manner });
-    CommandBody::Migrate { moves: moves.collect(), reason: Reason::new(Cause::Operator, "asked") }
+    CommandBody::Migrate {
+        moves: moves.collect(),
+        reason: MigrationReason::new(Cause::Operator, "asked"),
+    }
 }
 
 impl Cell {

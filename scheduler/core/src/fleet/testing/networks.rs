@@ -2,7 +2,9 @@
 
 use super::*;
 use berth_model::command::NewNetwork;
-use berth_model::network::{ADDRESSES_LABEL, MTU, NETWORKS_LABEL, OUTER_MTU, Outer, SWITCH_LABEL};
+use berth_model::network::{
+    ADDRESSES_LABEL, EXTERNAL_MTU, ExternalNetwork, MTU, NETWORKS_LABEL, SWITCH_LABEL,
+};
 use berth_model::volume::KNOWN;
 use berth_model::{
     Attachments, NetworkId, Nic, Protocol, PublishedPort, Rates, Subnet, SwitchAddress, Trust,
@@ -33,9 +35,9 @@ pub fn new_network(n: u8) -> NewNetwork {
 }
 
 /// `net-n` of the building at uplink `lan`, with room for five container VMs.
-pub fn outer_network(n: u8, dhcp: bool) -> NewNetwork {
-    let outer = Outer { uplink: "lan".to_owned(), dhcp, dns: Vec::new() };
-    NewNetwork { mtu: OUTER_MTU, outer: Some(outer), ..new_network(n) }
+pub fn external_network(n: u8, dhcp: bool) -> NewNetwork {
+    let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp, dns: Vec::new() };
+    NewNetwork { mtu: EXTERNAL_MTU, outer: Some(outer), ..new_network(n) }
 }
 
 /// With any address that is free.

@@ -2,19 +2,19 @@
 //! gone for good is forgotten.
 
 use super::super::testing::*;
-use berth_model::DatastoreTrouble::{self, Gone, ReadOnly, Slow};
+use berth_model::DatastoreFault::{self, Gone, ReadOnly, Slow};
 use berth_model::change::Change;
 use berth_model::command::{CommandBody, Decision};
 use berth_model::volume::StorePlace;
 use berth_model::{
-    Bytes, HostFacts, JobReport, JobState, Refusal, Rejection, VolumeState, VolumeWork,
+    Bytes, HostFacts, JobReport, JobState, PlacementRefusal, Rejection, VolumeState, VolumeWork,
 };
 use std::collections::BTreeSet;
 
 /// Of a host that finds this wrong with datastores.
-fn troubled(n: u8, reached: &[u8], troubles: &[(u8, DatastoreTrouble)]) -> HostFacts {
+fn troubled(n: u8, reached: &[u8], troubles: &[(u8, DatastoreFault)]) -> HostFacts {
     let mut facts = storing(n, reached);
-    facts.labels.extend(troubles.iter().map(|(store, found)| trouble(*store, *found)));
+    facts.labels.extend(troubles.iter().map(|(store, found)| problem_label(*store, *found)));
     facts
 }
 
@@ -73,7 +73,7 @@ fn what_lies_on_a_slow_datastore_starts_and_what_is_new_goes_elsewhere() {
     cell.host(1, troubled(1, &[100, 101], &[(100, Slow)]));
     cell.run(1, 1);
 
-    let short = Refusal::DiskShort { needed: Bytes::gib(10), free: Bytes::ZERO };
+    let short = PlacementRefusal::DiskShort { needed: Bytes::gib(10), free: Bytes::ZERO };
     let refused = Rejection::DatastoreRefuses(short);
     cell.apply(new_container(2, spec(demand()))).unwrap();
     assert_eq!(cell.place(2, Decision::Datastore(store_id(100))), Err(refused.clone()));

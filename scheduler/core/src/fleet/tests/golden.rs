@@ -6,7 +6,7 @@ use super::super::testing::*;
 use super::super::{Fleet, format::FormatError, hash};
 use super::revocations::revoke;
 use super::tokens::{create, new_token, token_id};
-use berth_model::auth::certificate::{Certificate, Holder};
+use berth_model::auth::certificate::{Certificate, CertificateSubject};
 use berth_model::auth::token::Joiner;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::command::{
@@ -20,8 +20,8 @@ use berth_model::report::Fact;
 use berth_model::volume::{NfsExport, StorePlace};
 use berth_model::{
     Access, Bytes, CellId, Datastore, EndpointId, Epoch, FeatureLevel, Grant, IdempotencyKey,
-    JobReport, JobState, LayerId, Meta, Place, PlacementWish, Quota, RequestId, RuleKind, Scope,
-    Timestamp, VolumeSchedule, VolumeStore, VolumeWork,
+    JobReport, JobState, LayerId, Meta, Placement, PlacementSpec, Quota, RequestId, RuleKind,
+    Scope, Timestamp, VolumeSchedule, VolumeStore, VolumeWork,
 };
 use expect_test::expect;
 use std::net::Ipv4Addr;
@@ -35,7 +35,7 @@ fn hex(bytes: &[u8]) -> String {
 fn command_version_4() {
     let command = Command {
         principal: Principal::Certificate(Certificate {
-            holder: Holder::new("client", "ci"),
+            holder: CertificateSubject::new("client", "ci"),
             issued_at: Timestamp(1),
         }),
         endpoint: ENDPOINT,
@@ -92,9 +92,9 @@ fn place_and_observe_version_4() {
 
 #[test]
 fn rules_and_reservations_version_4() {
-    let place = Place { delta: Some(store_id(7)), ..on(6) };
+    let place = Placement { delta: Some(store_id(7)), ..on(6) };
     let item = ReserveItem { hold_ms: Some(60_000), ..reserve_item(5, place) };
-    let wish = PlacementWish { demand: demand(), labels: labels("app=web") };
+    let wish = PlacementSpec { demand: demand(), labels: labels("app=web") };
     let reserve = CommandBody::Reserve(Box::new(Reserve {
         planned: Planned { at: 300, by: 7 },
         wishes: vec![Arc::new(wish)],
@@ -441,8 +441,8 @@ fn snapshot_version_4() {
     cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
     cell.discarded(1, 1);
     cell.apply(rule(1, "app=web", RuleKind::AtMost { scope: Scope::Host, count: 2 })).unwrap();
-    cell.reserve(1, wish("app=web"), on(1)).unwrap();
-    cell.reserve(2, wish("app=web"), on(2)).unwrap();
+    cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
+    cell.reserve(2, placement_spec("app=web"), on(2)).unwrap();
     cell.apply(create(new_token(1, Grant::Api(Access::Viewer)))).unwrap();
     cell.apply(revoke("client", "alice")).unwrap();
     let bytes = cell.fleet.encode();

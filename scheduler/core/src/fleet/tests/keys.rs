@@ -42,7 +42,7 @@ fn a_rejected_command_may_be_tried_again_under_its_key() {
 fn a_key_is_forgotten_ten_minutes_later_by_leader_time() {
     let mut cell = Cell::shared(1);
     cell.apply_with_key(7, new_container(1, spec(demand()))).unwrap();
-    cell.time += keys::KEPT_MS - 2;
+    cell.time += keys::RETENTION_MS - 2;
     assert!(cell.apply_with_key(7, new_container(1, spec(demand()))).is_ok());
     cell.time += 10;
     let late = cell.apply_with_key(7, new_container(1, spec(demand())));
@@ -55,7 +55,7 @@ fn numbered(n: u32) -> IdempotencyKey {
     IdempotencyKey::from_bytes(bytes)
 }
 
-fn kept(keys: &keys::Keys, key: &IdempotencyKey) -> bool {
+fn kept(keys: &keys::IdempotencyKeys, key: &IdempotencyKey) -> bool {
     keys.answer(FeatureLevel::FIRST, key, &[0; 32]) == Some(Ok(Change::Nothing))
 }
 
@@ -64,7 +64,7 @@ fn keys_are_bounded_and_the_oldest_go_first() {
     // A cell has room for so many until all of its replicas know of more.
     let once = 65_536;
     for (level, first_kept) in [(FeatureLevel::FIRST, 1), (FeatureLevel::NEWEST, 0)] {
-        let mut keys = keys::Keys::default();
+        let mut keys = keys::IdempotencyKeys::default();
         for n in 0..=once {
             keys.keep(level, numbered(n), ([0; 32], Change::Nothing), Timestamp(u64::from(n)));
         }
@@ -78,9 +78,10 @@ fn keys_are_bounded_and_the_oldest_go_first() {
 fn a_key_that_no_client_knows_is_kept_while_its_command_may_be_tried() {
     let fleeting = IdempotencyKey::from_bytes([0xff; 16]);
     assert!(fleeting.is_fleeting() && !numbered(7).is_fleeting());
-    let soon = keys::FLEETING.as_millis() as u64;
-    for (level, until) in [(FeatureLevel::FIRST, keys::KEPT_MS), (FeatureLevel::NEWEST, soon)] {
-        let mut keys = keys::Keys::default();
+    let soon = keys::TRANSIENT.as_millis() as u64;
+    for (level, until) in [(FeatureLevel::FIRST, keys::RETENTION_MS), (FeatureLevel::NEWEST, soon)]
+    {
+        let mut keys = keys::IdempotencyKeys::default();
         let now = 1_000_000_000;
         keys.keep(level, fleeting, ([0; 32], Change::Nothing), Timestamp(now));
         keys.expire(Timestamp(now + until - 1));

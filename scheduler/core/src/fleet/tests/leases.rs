@@ -22,7 +22,12 @@ fn held_by(n: u8, address: &str) -> Answer {
 
 /// Whom switches are told of.
 fn neighbours(cell: &Cell) -> Vec<ContainerId> {
-    cell.fleet.whereabouts().neighbours.values().map(|neighbour| neighbour.container).collect()
+    cell.fleet
+        .network_locations()
+        .neighbours
+        .values()
+        .map(|neighbour| neighbour.container)
+        .collect()
 }
 
 #[test]
@@ -193,10 +198,10 @@ fn a_policy_that_cannot_be_is_refused() {
     let mut cell = Cell::with_networks(1);
     for (new, rule) in [
         (keeping("some", new_network(3)), "drawn or all"),
-        (keeping("all", outer_network(3, true)), "not allowed on a network that uses DHCP"),
+        (keeping("all", external_network(3, true)), "not allowed on a network that uses DHCP"),
     ] {
         let refused = cell.create_network(new).unwrap_err().to_string();
         assert!(refused.ends_with(rule), "{refused}");
     }
-    cell.create_network(keeping("all", outer_network(3, false))).unwrap();
+    cell.create_network(keeping("all", external_network(3, false))).unwrap();
 }

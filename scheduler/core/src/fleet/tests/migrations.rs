@@ -7,14 +7,14 @@ use crate::directory::directory_for;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::migration::MigrationCost;
 use berth_model::mobility::Manner::{Cold, Live};
-use berth_model::mobility::{Cause, Obstacle, Outcome};
+use berth_model::mobility::{Cause, MigrationBlocker, MigrationOutcome};
 use berth_model::volume::DEFAULT_STORE;
 use berth_model::{
-    Bytes, Change, CommandBody, Epoch, Fact, FeatureLevel, FoundVm, Incarnation, MilliCpus, Quota,
-    Refusal, Rejection, RuleKind, Scope, Timestamp, VolumeWork, Want,
+    Bytes, Change, CommandBody, Epoch, Fact, FeatureLevel, FoundVm, Incarnation, MilliCpus,
+    PlacementRefusal, Quota, Rejection, RuleKind, Scope, Timestamp, VolumeWork, Want,
 };
 
-fn obstacle(cell: &mut Cell, body: CommandBody) -> Obstacle {
+fn obstacle(cell: &mut Cell, body: CommandBody) -> MigrationBlocker {
     let before = cell.fleet.migrations().len();
     let Err(Rejection::Immovable { why, .. }) = cell.apply(body) else { panic!("not refused so") };
     assert_eq!(cell.fleet.migrations().len(), before);
@@ -34,7 +34,7 @@ fn want(cell: &Cell, host: u8) -> &'static str {
     }
 }
 
-fn outcome(cell: &Cell) -> &Outcome {
+fn outcome(cell: &Cell) -> &MigrationOutcome {
     cell.fleet.ended_migrations().next_back().unwrap().outcome().unwrap()
 }
 
@@ -70,7 +70,7 @@ fn either_host_settles_a_live_migration_and_no_other_does() {
         assert_eq!(cell.observe(3 - teller, late), Change::Nothing);
         cell.stayed(1, teller);
         assert_eq!((cell.host_of(1), placed(&cell, 1)), (Some(2), 0));
-        assert_eq!(outcome(&cell), &Outcome::Failed { why: "the link broke".to_owned() });
+        assert_eq!(outcome(&cell), &MigrationOutcome::Failed { why: "the link broke".to_owned() });
     }
 }
 
@@ -85,8 +85,11 @@ fn the_room_on_the_target_is_held_beyond_the_reach_of_clients_and_quotas() {
     let usage = cell.fleet.usage(ENDPOINT);
     cell.apply(migrate(&[(1, 2)], Live)).unwrap();
     assert_eq!(cell.fleet.usage(ENDPOINT), usage);
-    let refused = cell.reserve(1, wish(""), on(2)).unwrap_err();
-    assert!(matches!(refused, Rejection::HostRefuses { refusal: Refusal::CpuShort { .. }, .. }));
+    let refused = cell.reserve(1, placement_spec(""), on(2)).unwrap_err();
+    assert!(matches!(
+        refused,
+        Rejection::HostRefuses { refusal: PlacementRefusal::CpuShort { .. }, .. }
+    ));
     let id = cell.fleet.reservations().next().unwrap().id;
     assert_eq!(cell.apply_as_system(CommandBody::Release { ids: vec![id] }), Ok(Change::Nothing));
     let expires_at = Some(Timestamp(cell.time + 10));
@@ -102,16 +105,19 @@ fn what_cannot_move_is_told_why() {
     cell.host(5, migrating(facts(5, "side", &[100])));
     cell.create(1, 100, demand());
     let to = |cell: &mut Cell, host| obstacle(cell, migrate(&[(1, host)], Live));
-    assert_eq!(to(&mut cell, 2), Obstacle::NotRunning);
+    assert_eq!(to(&mut cell, 2), MigrationBlocker::NotRunning);
     let epoch = cell.start(1, 1);
-    assert_eq!(to(&mut cell, 2), Obstacle::Starting);
+    assert_eq!(to(&mut cell, 2), MigrationBlocker::Starting);
     cell.started(1, 1, epoch);
-    assert!(matches!(to(&mut cell, 1), Obstacle::AlreadyThere { .. }));
+    assert!(matches!(to(&mut cell, 1), MigrationBlocker::AlreadyThere { .. }));
     assert!(to(&mut cell, 3).to_string().contains("use a cold migration"));
     assert!(to(&mut cell, 4).to_string().starts_with("host-4 cannot reach store-100"));
-    assert!(matches!(to(&mut cell, 5), Obstacle::Refused { refusal: Refusal::OtherCluster, .. }));
+    assert!(matches!(
+        to(&mut cell, 5),
+        MigrationBlocker::Refused { refusal: PlacementRefusal::OtherCluster, .. }
+    ));
     cell.apply(CommandBody::PauseContainer { id: vm_id(1), paused: true }).unwrap();
-    assert_eq!(to(&mut cell, 2), Obstacle::Paused);
+    assert_eq!(to(&mut cell, 2), MigrationBlocker::Paused);
     cell.apply(CommandBody::PauseContainer { id: vm_id(1), paused: false }).unwrap();
     let foreign = cell.apply_command(command(OTHER_ENDPOINT, migrate(&[(1, 2)], Live)));
     assert_eq!(foreign, Err(Rejection::NoSuchContainer(vm_id(1))));
@@ -119,7 +125,7 @@ fn what_cannot_move_is_told_why() {
         assert!(matches!(cell.apply(migrate(moves, Live)), Err(Rejection::Invalid { .. })));
     }
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
-    assert_eq!(to(&mut cell, 2), Obstacle::SourceSilent);
+    assert_eq!(to(&mut cell, 2), MigrationBlocker::SourceSilent);
     let mut old = Cell::shared(2);
     let refused = old.apply(migrate(&[(1, 2)], Cold));
     assert!(matches!(
@@ -155,7 +161,7 @@ fn those_that_a_rule_keeps_together_move_as_one_and_only_they_exceed_a_limit() {
     (1..=3).for_each(|n| _ = cell.run_under(n, 1, "app=a"));
     (4..=6).for_each(|n| _ = cell.run(n, 3));
     assert!(obstacle(&mut cell, migrate(&[(1, 2), (2, 2)], Live)).to_string().contains("rule-1"));
-    let limit = |what: &str| Obstacle::Limit { what: what.to_owned(), most: 2 };
+    let limit = |what: &str| MigrationBlocker::Limit { what: what.to_owned(), most: 2 };
     assert_eq!(obstacle(&mut cell, migrate(&[(4, 2), (5, 4), (6, 4)], Live)), limit("host host-3"));
     cell.apply(migrate(&[(4, 2)], Live)).unwrap();
     let all = || migrate(&[(1, 2), (2, 2), (3, 2)], Live);
@@ -174,7 +180,10 @@ fn one_that_others_are_to_be_near_does_not_leave_them_behind() {
     cell.run_under(1, 1, "app=db");
     cell.run_under(2, 1, "app=web");
     let rule = "rule-1".to_owned();
-    assert_eq!(obstacle(&mut cell, migrate(&[(1, 2)], Live)), Obstacle::LeavesBehind { rule });
+    assert_eq!(
+        obstacle(&mut cell, migrate(&[(1, 2)], Live)),
+        MigrationBlocker::LeavesBehind { rule }
+    );
     cell.apply(migrate(&[(2, 2), (1, 2)], Live)).unwrap();
 }
 
@@ -232,7 +241,10 @@ fn what_would_change_the_machine_waits_for_the_migration_and_the_other_way_round
     }
     cell.moved(1, 2);
     cell.apply(snapshot).unwrap();
-    assert!(matches!(obstacle(&mut cell, migrate(&[(1, 1)], Live)), Obstacle::VolumeBusy { .. }));
+    assert!(matches!(
+        obstacle(&mut cell, migrate(&[(1, 1)], Live)),
+        MigrationBlocker::VolumeBusy { .. }
+    ));
 }
 
 #[test]

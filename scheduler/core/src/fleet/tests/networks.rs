@@ -8,8 +8,8 @@ use berth_model::command::{CommandBody, Decision, NewContainer, NewNetwork};
 use berth_model::network::DEFAULT_NETWORK;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    ContainerId, ContainerSpec, Deed, Epoch, FeatureLevel, HostPort, Named, NetworkId, Nic,
-    PublishedPort, Rejection, RestartPolicy, Subnet, Timestamp, Want,
+    ContainerId, ContainerSpec, DockerAction, DockerEventSubject, Epoch, FeatureLevel, HostPort,
+    NetworkId, Nic, PublishedPort, Rejection, RestartPolicy, Subnet, Timestamp, Want,
 };
 use std::net::Ipv4Addr;
 
@@ -50,11 +50,13 @@ fn drawn(n: u8, name: &str) -> NewNetwork {
 }
 
 /// Networks that came, went, were joined or left, as their owner was told.
-fn told(cell: &Cell, after: u64) -> Vec<(String, Deed)> {
+fn told(cell: &Cell, after: u64) -> Vec<(String, DockerAction)> {
     let all = cell.fleet.happenings_after(after).unwrap().map(|happening| &happening.told);
     let networks = all.filter_map(|told| match &told.subject {
-        Named::Network { name, .. } => Some((name.clone(), told.deed.clone())),
-        Named::Container { .. } | Named::Image { .. } | Named::Volume { .. } => None,
+        DockerEventSubject::Network { name, .. } => Some((name.clone(), told.deed.clone())),
+        DockerEventSubject::Container { .. }
+        | DockerEventSubject::Image { .. }
+        | DockerEventSubject::Volume { .. } => None,
     });
     networks.collect()
 }
@@ -214,12 +216,12 @@ fn what_runs_comes_to_networks_and_leaves_them() {
     cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
     let since = cell.index;
     let epoch = cell.run(1, 1);
-    let deed = |name: &str, deed: Deed| (name.to_owned(), deed);
-    assert_eq!(told(&cell, since), [deed("net-1", Deed::Connected)]);
+    let deed = |name: &str, deed: DockerAction| (name.to_owned(), deed);
+    assert_eq!(told(&cell, since), [deed("net-1", DockerAction::Connected)]);
     let since = cell.index;
     cell.apply(connect(1, nic(2))).unwrap();
     assert_eq!(cell.fleet.hosts_changed_since(since).count(), 1, "its node is told");
-    assert_eq!(told(&cell, since), [deed("net-2", Deed::Connected)]);
+    assert_eq!(told(&cell, since), [deed("net-2", DockerAction::Connected)]);
     let Want::Run(run) = &assignment_for(&cell.fleet, host_id(1)).vms[&vm_id(1)].want else {
         panic!("it runs");
     };
@@ -240,7 +242,7 @@ fn what_runs_comes_to_networks_and_leaves_them() {
     assert_eq!(cell.attachments(1).nics[1].slot, 0, "the least that is free");
     let since = cell.index;
     cell.exited(1, 1, epoch, 0);
-    let left = ["net-1", "net-2"].map(|name| deed(name, Deed::Disconnected));
+    let left = ["net-1", "net-2"].map(|name| deed(name, DockerAction::Disconnected));
     assert_eq!(told(&cell, since), left);
 
     // Whoever is down does not keep a network.
@@ -327,7 +329,7 @@ fn others_find_it_by_its_names_where_it_runs() {
     cell.create_spec(1, 100, attached(vec![Nic { aliases, ..nic(1) }], vec![port(80, 80)]));
     cell.run(1, 2);
     let neighbour = |cell: &Cell| {
-        let all = cell.fleet.whereabouts().neighbours;
+        let all = cell.fleet.network_locations().neighbours;
         let one = all.values().next().expect("one that runs");
         (one.names.join(" "), one.at)
     };
@@ -338,7 +340,7 @@ fn others_find_it_by_its_names_where_it_runs() {
     // Its host's switch was made anew, with another key.
     cell.host(2, switched(7, facts(2, "main", &[100])));
     assert_eq!(neighbour(&cell).1, switch(7));
-    let published = cell.fleet.whereabouts().published;
+    let published = cell.fleet.network_locations().published;
     let key =
         HostPort { protocol: port(80, 80).protocol, port: 80, address: Ipv4Addr::UNSPECIFIED };
     let (cluster, target) = published.get(&key).unwrap().at.clone().unwrap();

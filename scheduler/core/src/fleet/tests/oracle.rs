@@ -2,8 +2,8 @@
 //! newly placed one stands against a required rule, what differs is what `diff` says.
 
 use super::super::Fleet;
-use super::super::admit::Wish;
-use super::super::rules::{Bucket, Spoken, datastore_matches, host_matches};
+use super::super::admit::AdmissionRequest;
+use super::super::rules::{Bucket, RuleMatch, datastore_matches, host_matches};
 use berth_model::{
     Bytes, DatastoreId, Demand, EndpointId, Host, HostId, MilliCpus, RuleKind, RuleSpec, Scope,
     Selector, Strength,
@@ -117,8 +117,8 @@ fn matching(fleet: &Fleet) -> Outcome {
         let found = fleet.matched(vm.endpoint(), vm.labels());
         let theirs = |owner: EndpointId| owner == EndpointId::SYSTEM || owner == vm.endpoint();
         let all = fleet.rules().filter(|rule| theirs(rule.meta.endpoint));
-        let (required, preferred): (Vec<Spoken>, Vec<Spoken>) = all
-            .filter_map(|rule| Spoken::of(rule, vm.labels()))
+        let (required, preferred): (Vec<RuleMatch>, Vec<RuleMatch>) = all
+            .filter_map(|rule| RuleMatch::of(rule, vm.labels()))
             .partition(|spoken| spoken.rule.spec.strength == Strength::Required);
         prop_assert_eq!(&found.required, &required);
         prop_assert_eq!(&found.preferred, &preferred);
@@ -240,7 +240,7 @@ fn keeps(fleet: &Fleet, spec: &RuleSpec, one: &One<'_>, others: &[&One<'_>], alo
                 subjects.iter().filter(held).count()
             };
             let matched = fleet.matched(one.owner, one.labels);
-            let wish = Wish::run(one.demand, None).by(one.owner, &matched);
+            let wish = AdmissionRequest::run(one.demand, None).by(one.owner, &matched);
             let open: Vec<&Host> =
                 fleet.hosts().filter(|host| fleet.could_take(host, &wish)).collect();
             let least = if *scope == Scope::Datastore {

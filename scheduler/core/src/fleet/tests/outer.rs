@@ -6,7 +6,7 @@ use super::networks::{addresses, connect, disconnect, remove_network, start, tak
 use berth_model::change::{Answer, Change};
 use berth_model::command::{CommandBody, Decision, NewNetwork};
 use berth_model::report::Fact;
-use berth_model::{Epoch, NetworkId, Nic, PublishedPort, Refusal, Rejection, Subnet};
+use berth_model::{Epoch, NetworkId, Nic, PlacementRefusal, PublishedPort, Rejection, Subnet};
 use std::net::Ipv4Addr;
 
 /// Two hosts, of which the first reaches `lan`, and network 3 there.
@@ -15,7 +15,7 @@ fn cell(dhcp: bool) -> Cell {
     let mut facts = switched(1, facts(1, "main", &[100]));
     facts.supply.networks.insert("lan".to_owned());
     cell.host(1, facts);
-    cell.create_network(outer_network(3, dhcp)).unwrap();
+    cell.create_network(external_network(3, dhcp)).unwrap();
     cell
 }
 
@@ -24,7 +24,7 @@ fn slots(cell: &Cell, n: u8) -> Vec<(NetworkId, u8)> {
 }
 
 fn published(cell: &Cell) -> usize {
-    cell.fleet.whereabouts().published.len()
+    cell.fleet.network_locations().published.len()
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn who_is_on_one_has_it_first_and_runs_where_it_is_reached() {
     assert_eq!(slots(&cell, 1), [(network_id(3), 0), (network_id(1), 1)]);
     cell.apply(start(1)).unwrap();
     let place = |n| Decision::Host { host: host_id(n), epoch: Epoch(1) };
-    let refusal = Refusal::NetworkUnreachable { network: "lan".to_owned() };
+    let refusal = PlacementRefusal::NetworkUnreachable { network: "lan".to_owned() };
     let refused = Err(Rejection::HostRefuses { host: host_id(2), refusal });
     assert_eq!(cell.place(1, place(2)), refused);
     cell.place(1, place(1)).unwrap();
@@ -113,7 +113,7 @@ fn what_a_client_asks_of_a_host_outlasts_its_networks() {
 #[test]
 fn nobody_has_the_mac_of_another_in_the_building() {
     let mut cell = cell(false);
-    let other = NewNetwork { name: "other".to_owned(), ..outer_network(4, false) };
+    let other = NewNetwork { name: "other".to_owned(), ..external_network(4, false) };
     let body = CommandBody::CreateNetwork(Box::new(other));
     cell.apply_command(command(OTHER_ENDPOINT, body)).unwrap();
     cell.apply_command(command(OTHER_ENDPOINT, new_image(&[], 100))).unwrap();
@@ -173,11 +173,11 @@ fn no_address_of_the_building_is_given_twice() {
         let body = CommandBody::CreateNetwork(Box::new(new));
         cell.apply_command(command(OTHER_ENDPOINT, body))
     };
-    let same = |dhcp| NewNetwork { id: network_id(4), ..outer_network(3, dhcp) };
+    let same = |dhcp| NewNetwork { id: network_id(4), ..external_network(3, dhcp) };
     let (subnet, network) = ("10.3.0.0/29".to_owned(), "net-3".to_owned());
     assert_eq!(create(same(false)), Err(Rejection::SubnetTaken { subnet, network }));
     create(same(true)).unwrap();
-    let mut elsewhere = NewNetwork { id: network_id(5), ..outer_network(3, false) };
+    let mut elsewhere = NewNetwork { id: network_id(5), ..external_network(3, false) };
     elsewhere.name = "elsewhere".to_owned();
     elsewhere.outer.as_mut().unwrap().uplink = "dmz".to_owned();
     let refused = create(elsewhere.clone()).unwrap_err();
@@ -188,7 +188,7 @@ fn no_address_of_the_building_is_given_twice() {
 
     // Beside its range others have theirs.
     let range = Some(Subnet { address: Ipv4Addr::new(10, 6, 0, 4), prefix: 30 });
-    cell.create_network(NewNetwork { range, ..outer_network(6, false) }).unwrap();
+    cell.create_network(NewNetwork { range, ..external_network(6, false) }).unwrap();
     let mut create = |n, last| {
         let nic = Nic { address: Ipv4Addr::new(10, 6, 0, last), fixed: true, ..nic(6) };
         cell.apply(new_container(n, attached(vec![nic], Vec::new())))
@@ -209,7 +209,7 @@ fn what_a_network_of_the_building_cannot_be_is_said() {
         |new| new.outer.as_mut().unwrap().dns = vec![Ipv4Addr::LOCALHOST.into(); 4],
     ];
     for (n, change) in wrong.into_iter().enumerate() {
-        let mut new = outer_network(4, false);
+        let mut new = external_network(4, false);
         change(&mut new);
         let refused = cell.create_network(new);
         assert!(matches!(refused, Err(Rejection::Invalid { .. })), "{n}: {refused:?}");

@@ -3,7 +3,7 @@
 use super::super::testing::*;
 use berth_model::change::Change;
 use berth_model::command::{CommandBody, Decision, PlaceItem, Planned};
-use berth_model::placement::explanation::Refusal;
+use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Demand, Epoch, Explanation, MilliCpus, Rejection, VmState};
 
 fn wait(cell: &mut Cell, n: u8, demand: Demand) {
@@ -15,7 +15,7 @@ fn on(host: u8, epoch: u64) -> Decision {
     Decision::Host { host: host_id(host), epoch: Epoch(epoch) }
 }
 
-fn refusal(rejected: Result<berth_model::ContainerId, Rejection>) -> Refusal {
+fn refusal(rejected: Result<berth_model::ContainerId, Rejection>) -> PlacementRefusal {
     match rejected {
         Err(Rejection::HostRefuses { refusal, .. } | Rejection::DatastoreRefuses(refusal)) => {
             refusal
@@ -39,7 +39,7 @@ fn a_host_that_filled_up_after_planning_is_refused() {
         items[4],
         Err(Rejection::HostRefuses {
             host: host_id(1),
-            refusal: Refusal::CpuShort { needed: MilliCpus::whole(1), free: MilliCpus(0) }
+            refusal: PlacementRefusal::CpuShort { needed: MilliCpus::whole(1), free: MilliCpus(0) }
         })
     );
     assert_eq!(cell.state_name(5), "waiting");
@@ -53,18 +53,18 @@ fn a_host_that_does_not_qualify_any_more_is_refused() {
     cell.host(5, facts(5, "main", &[]));
     let pinned = Demand { cluster: Some(CLUSTER), host: Some(host_id(1)), ..demand() };
     wait(&mut cell, 1, pinned);
-    assert_eq!(refusal(cell.place(1, on(3, 1))), Refusal::OtherCluster);
-    assert_eq!(refusal(cell.place(1, on(2, 1))), Refusal::OtherHost);
+    assert_eq!(refusal(cell.place(1, on(3, 1))), PlacementRefusal::OtherCluster);
+    assert_eq!(refusal(cell.place(1, on(2, 1))), PlacementRefusal::OtherHost);
     wait(&mut cell, 2, demand());
-    assert_eq!(refusal(cell.place(2, on(4, 1))), Refusal::ImageUnreachable);
-    assert_eq!(refusal(cell.place(2, on(5, 1))), Refusal::NoDatastore);
+    assert_eq!(refusal(cell.place(2, on(4, 1))), PlacementRefusal::ImageUnreachable);
+    assert_eq!(refusal(cell.place(2, on(5, 1))), PlacementRefusal::NoDatastore);
     cell.apply(new_image(&[], 104)).unwrap();
-    let unreachable = Refusal::DatastoreUnreachable { datastore: store_id(100) };
+    let unreachable = PlacementRefusal::DatastoreUnreachable { datastore: store_id(100) };
     assert_eq!(refusal(cell.place(2, on(4, 1))), unreachable);
     cell.apply(CommandBody::SetMaintenance { host: host_id(1), maintenance: true }).unwrap();
-    assert_eq!(refusal(cell.place(1, on(1, 1))), Refusal::Maintenance);
+    assert_eq!(refusal(cell.place(1, on(1, 1))), PlacementRefusal::Maintenance);
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
-    assert_eq!(refusal(cell.place(1, on(1, 1))), Refusal::Silent);
+    assert_eq!(refusal(cell.place(1, on(1, 1))), PlacementRefusal::Silent);
     assert_eq!(cell.place(1, on(9, 1)), Err(Rejection::NoSuchHost));
 }
 
@@ -111,12 +111,12 @@ fn a_datastore_takes_what_fits_and_what_it_was_asked_for() {
     }
     assert_eq!(
         refusal(place(&mut cell, 11, demand())),
-        Refusal::DiskShort { needed: Bytes::gib(10), free: Bytes::ZERO }
+        PlacementRefusal::DiskShort { needed: Bytes::gib(10), free: Bytes::ZERO }
     );
     let elsewhere = Demand { datastore: Some(store_id(102)), ..demand() };
     assert!(matches!(
         refusal(place(&mut cell, 12, elsewhere)),
-        Refusal::DatastoreUnreachable { .. }
+        PlacementRefusal::DatastoreUnreachable { .. }
     ));
     let unknown = Decision::Datastore(store_id(9));
     assert_eq!(cell.place(12, unknown), Err(Rejection::NoSuchDatastore(store_id(9))));

@@ -1,18 +1,18 @@
 //! Policies, quotas and endpoints: what they allow, and what they keep.
 
-use super::super::admit::Wish;
+use super::super::admit::AdmissionRequest;
 use super::super::testing::*;
 use berth_model::change::Change;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::command::{Command, CommandBody, Condition, Decision};
 use berth_model::container::{BOOT_LABEL, COLD_BOOT};
 use berth_model::endpoint::{EndpointDefaults, Quota};
-use berth_model::event::{Subject, What};
-use berth_model::placement::explanation::Refusal;
+use berth_model::event::{FleetEventKind, Subject};
+use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::rejection::QuotaKind;
 use berth_model::{
     Admission, Bytes, Demand, DiskDemand, Epoch, FeatureLevel, MilliCpus, NumaNodes, Permille,
-    Place, PlacementWish, Rejection, Resources,
+    Placement, PlacementSpec, Rejection, Resources,
 };
 use proptest::prelude::*;
 
@@ -77,9 +77,9 @@ fn a_percentage_of_the_cluster_is_kept() {
     let keeping = ClusterPolicy { admission, ..policy(&cell) };
     set(&mut cell, keeping).unwrap();
     for n in 1..=4 {
-        cell.reserve(n, wish(""), on(1 + n % 2)).unwrap();
+        cell.reserve(n, placement_spec(""), on(1 + n % 2)).unwrap();
     }
-    let refused = cell.reserve(5, wish(""), on(1)).unwrap_err();
+    let refused = cell.reserve(5, placement_spec(""), on(1)).unwrap_err();
     let Rejection::HostRefuses { refusal, .. } = refused else { panic!("{refused:?}") };
     assert_eq!(refusal.to_string(), "50.0 % of the cluster's cpu is kept for the loss of a host");
     // A host in maintenance counts for nothing.
@@ -101,12 +101,15 @@ fn a_quota_is_asked_at_create_at_start_and_at_reserve() {
     let start = Decision::Host { host: host_id(2), epoch: Epoch(1) };
     let short = |what, limit, used, needed| Rejection::HostRefuses {
         host: host_id(2),
-        refusal: Refusal::QuotaExceeded { what, limit, used, needed },
+        refusal: PlacementRefusal::QuotaExceeded { what, limit, used, needed },
     };
     assert_eq!(cell.place(2, start.clone()), Err(short(QuotaKind::Cpu, 1500, 1000, 1000)));
     quota(&mut cell, Quota { containers: Some(2), ..Quota::default() });
     cell.place(2, start).unwrap();
-    assert_eq!(cell.reserve(1, wish(""), on(2)), Err(short(QuotaKind::Containers, 2, 2, 1)));
+    assert_eq!(
+        cell.reserve(1, placement_spec(""), on(2)),
+        Err(short(QuotaKind::Containers, 2, 2, 1))
+    );
     let usage = cell.fleet.usage(ENDPOINT);
     assert_eq!((usage.containers, usage.cpu), (2, MilliCpus::whole(2)));
     assert_eq!((usage.memory, usage.disk), (Bytes::gib(2), Bytes::gib(20)));
@@ -194,7 +197,10 @@ fn what_is_in_use_is_not_removed() {
     cell.apply(CommandBody::RemoveEndpoint { id: OTHER_ENDPOINT }).unwrap();
     assert!(cell.fleet.datastore(store_id(100)).unwrap().hosts.is_empty());
     let last = cell.fleet.events_after(0).unwrap().last().unwrap();
-    assert_eq!((last.subject, last.what), (Subject::Endpoint(OTHER_ENDPOINT), What::Removed));
+    assert_eq!(
+        (last.subject, last.what),
+        (Subject::Endpoint(OTHER_ENDPOINT), FleetEventKind::Removed)
+    );
 }
 
 #[test]
@@ -228,16 +234,16 @@ fn disks_of_many_sizes_go_where_they_fit() {
     let disks = disks.map(|(name, size)| gib(name, size)).to_vec();
     let demand = Demand { disk: Bytes::ZERO, disks, ..demand() };
     let matched = cell.fleet.matched(ENDPOINT, &Default::default());
-    let wish = Wish::run(&demand, None).by(ENDPOINT, &matched);
+    let wish = AdmissionRequest::run(&demand, None).by(ENDPOINT, &matched);
     let host = cell.fleet.host(host_id(1)).unwrap();
     let (delta, stores) = cell.fleet.choose_disks(host, &wish).unwrap();
     assert_eq!(delta, None);
     for pair in [(0, 1), (2, 3), (4, 5)] {
         assert_eq!(stores[pair.0], stores[pair.1]);
     }
-    let place = Place { disks: stores, ..on(1) };
+    let place = Placement { disks: stores, ..on(1) };
     let labels = Default::default();
-    cell.reserve(1, PlacementWish { demand, labels }, place).unwrap();
+    cell.reserve(1, PlacementSpec { demand, labels }, place).unwrap();
 }
 
 #[test]
@@ -250,8 +256,11 @@ fn numa_nodes_are_taken_where_they_fit_tightest() {
     };
     facts.supply.numa = vec![node(0, 3), node(1, 1), node(2, 2)];
     cell.host(1, facts);
-    let demand =
-        |width, cpus| Demand { numa: Some(width), cpu: MilliCpus::whole(cpus), ..wish("").demand };
+    let demand = |width, cpus| Demand {
+        numa: Some(width),
+        cpu: MilliCpus::whole(cpus),
+        ..placement_spec("").demand
+    };
     let choose = |cell: &Cell, width, cpus| {
         let host = cell.fleet.host(host_id(1)).unwrap();
         cell.fleet.choose_numa(host, &demand(width, cpus))
@@ -261,11 +270,14 @@ fn numa_nodes_are_taken_where_they_fit_tightest() {
     assert_eq!(choose(&cell, 2, 4), Some(NumaNodes::of(&[0, 2])));
     assert_eq!(choose(&cell, 2, 5), None);
     let labels = Default::default();
-    let wish = PlacementWish { demand: demand(1, 1), labels };
-    cell.reserve(1, wish.clone(), Place { numa: NumaNodes::of(&[1]), ..on(1) }).unwrap();
+    let wish = PlacementSpec { demand: demand(1, 1), labels };
+    cell.reserve(1, wish.clone(), Placement { numa: NumaNodes::of(&[1]), ..on(1) }).unwrap();
     assert_eq!(choose(&cell, 1, 1), Some(NumaNodes::of(&[2])));
-    let full = cell.reserve(2, wish, Place { numa: NumaNodes::of(&[1]), ..on(1) }).unwrap_err();
-    assert!(matches!(full, Rejection::HostRefuses { refusal: Refusal::NumaShort { .. }, .. }));
+    let full = cell.reserve(2, wish, Placement { numa: NumaNodes::of(&[1]), ..on(1) }).unwrap_err();
+    assert!(matches!(
+        full,
+        Rejection::HostRefuses { refusal: PlacementRefusal::NumaShort { .. }, .. }
+    ));
 }
 
 /// Whether some way to lay the disks out fits: every way is tried.
@@ -298,7 +310,7 @@ proptest! {
         cell.host(1, facts);
         let disks = sizes.iter().map(|size| gib(&format!("disk-{size}"), *size)).collect();
         let demand = Demand { disk: Bytes::gib(delta), disks, ..demand() };
-        let wish = Wish::run(&demand, None);
+        let wish = AdmissionRequest::run(&demand, None);
         let host = cell.fleet.host(host_id(1)).unwrap();
         let chosen = cell.fleet.choose_disks(host, &wish);
         let all: Vec<u64> = sizes.iter().copied().chain([delta]).collect();

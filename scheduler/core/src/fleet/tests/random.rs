@@ -4,11 +4,11 @@
 pub mod drawing;
 
 use super::super::testing::*;
-use super::super::{At, Fleet, admit::Wish};
+use super::super::{ApplyContext, Fleet, admit::AdmissionRequest};
 use super::oracle;
 use berth_model::change::Change;
 use berth_model::command::{CommandBody, Decision, PlaceItem, Planned};
-use berth_model::event::What;
+use berth_model::event::FleetEventKind;
 use berth_model::{ContainerId, EndpointId, FeatureLevel, Timestamp};
 use drawing::{aimed, numbered, step};
 use proptest::prelude::*;
@@ -111,20 +111,21 @@ fn first_fit(fleet: &Fleet, id: ContainerId) -> Option<Decision> {
     let mut without = fleet.clone();
     if let Some(held) = vm.reservation {
         without.end_reservation(
-            At { index: fleet.index(), time: fleet.time(), endpoint: EndpointId::SYSTEM },
+            ApplyContext { index: fleet.index(), time: fleet.time(), endpoint: EndpointId::SYSTEM },
             held,
-            What::Removed,
+            FleetEventKind::Removed,
         );
     }
     let Some(datastore) = vm.datastore else {
-        let wish = Wish::create(&vm.spec.demand, image).by(vm.endpoint(), &matched);
+        let wish = AdmissionRequest::create(&vm.spec.demand, image).by(vm.endpoint(), &matched);
         let wanted = vm.spec.demand.datastore;
         let mut stores =
             without.datastores().filter(|store| wanted.is_none_or(|wanted| wanted == store.id));
         let fits = stores.find(|store| without.admit_delta(store, &wish).is_ok())?;
         return Some(Decision::Datastore(fits.id));
     };
-    let wish = Wish::start(&vm.spec.demand, image, datastore).by(vm.endpoint(), &matched);
+    let wish =
+        AdmissionRequest::start(&vm.spec.demand, image, datastore).by(vm.endpoint(), &matched);
     let host = without.hosts().find(|host| without.admit(host, &wish).is_ok())?;
     Some(Decision::Host { host: host.id, epoch: vm.epoch.next() })
 }

@@ -6,18 +6,19 @@ use berth_model::change::Change;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::cluster::host::NumaNode;
 use berth_model::command::{CommandBody, Decision, NewContainer, ReserveItem};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
     Bytes, Demand, DiskDemand, EndpointId, Epoch, FeatureLevel, GangId, MilliCpus, NumaNodes,
-    Place, PlacementWish, Refusal, Rejection, ReservationId, Resources, Timestamp, Victim, VmState,
+    Placement, PlacementRefusal, PlacementSpec, Rejection, ReservationId, Resources, Timestamp,
+    Victim, VmState,
 };
 
 fn placed(cell: &Cell, host: u8) -> u32 {
     cell.fleet.load_of_host(cell.fleet.host(host_id(host)).unwrap()).placed
 }
 
-fn sized(cpus: u64) -> PlacementWish {
-    let mut wish = wish("");
+fn sized(cpus: u64) -> PlacementSpec {
+    let mut wish = placement_spec("");
     wish.demand.cpu = MilliCpus::whole(cpus);
     wish
 }
@@ -31,7 +32,7 @@ fn preempting(hosts: u8) -> Cell {
     cell
 }
 
-fn told(cell: &Cell, subject: Subject) -> Vec<What> {
+fn told(cell: &Cell, subject: Subject) -> Vec<FleetEventKind> {
     let events = cell.fleet.events_after(0).unwrap();
     events.filter(|event| event.subject == subject).map(|event| event.what).collect()
 }
@@ -42,7 +43,10 @@ fn a_reservation_takes_room_until_it_is_released() {
     cell.reserve(1, sized(3), on(1)).unwrap();
     assert_eq!(cell.fleet.usage(ENDPOINT).cpu, MilliCpus::whole(3));
     let refused = cell.reserve(2, sized(2), on(1)).unwrap_err();
-    assert!(matches!(refused, Rejection::HostRefuses { refusal: Refusal::CpuShort { .. }, .. }));
+    assert!(matches!(
+        refused,
+        Rejection::HostRefuses { refusal: PlacementRefusal::CpuShort { .. }, .. }
+    ));
     let release = || CommandBody::Release { ids: vec![reservation_id(1), reservation_id(9)] };
     assert_eq!(cell.apply_command(command(OTHER_ENDPOINT, release())), Ok(Change::Nothing));
     assert_eq!(cell.apply(release()), Ok(Change::Released { count: 1 }));
@@ -50,7 +54,7 @@ fn a_reservation_takes_room_until_it_is_released() {
     assert_eq!(cell.fleet.usage(ENDPOINT), Default::default());
     cell.reserve(2, sized(2), on(1)).unwrap();
     let subject = Subject::Reservation(reservation_id(1));
-    assert_eq!(told(&cell, subject), [What::Created, What::Removed]);
+    assert_eq!(told(&cell, subject), [FleetEventKind::Created, FleetEventKind::Removed]);
 }
 
 #[test]
@@ -80,7 +84,7 @@ fn a_repeated_request_does_not_hold_again_what_was_let_go_of() {
     let mut reserve = |id| cell.reserve_all(vec![sized(1)], vec![item(id)], None).remove(0);
     let gone = Err(Rejection::NoSuchReservation(reservation_id(1)));
     assert_eq!([reservation_id(1), once].map(&mut reserve), [gone, Ok(once)]);
-    cell.time += keys::KEPT_MS + 1;
+    cell.time += keys::RETENTION_MS + 1;
     assert_eq!(cell.reserve(1, sized(1), on(1)), Ok(reservation_id(1)), "it is forgotten by then");
 }
 
@@ -126,7 +130,7 @@ fn a_reservation_ends_by_leader_time_unless_it_is_extended() {
     assert!(cell.fleet.reservation(reservation_id(1)).is_none());
     assert_eq!(placed(&cell, 1), 1);
     let subject = Subject::Reservation(reservation_id(1));
-    assert_eq!(told(&cell, subject), [What::Created, What::Expired]);
+    assert_eq!(told(&cell, subject), [FleetEventKind::Created, FleetEventKind::Expired]);
     cell.apply(extend(None)).unwrap();
     cell.time += 1_000_000;
     assert_eq!(cell.apply(extend(None)), Ok(Change::Nothing));
@@ -170,8 +174,8 @@ fn everything_on_a_host_that_can_be_held_is_held() {
         }],
         ..demand()
     };
-    let wish = PlacementWish { demand, labels: Default::default() };
-    let place = |numa: usize, disk: u8| Place {
+    let wish = PlacementSpec { demand, labels: Default::default() };
+    let place = |numa: usize, disk: u8| Placement {
         numa: NumaNodes::of(&[numa]),
         delta: Some(store_id(100)),
         disks: vec![store_id(disk)],
@@ -186,10 +190,16 @@ fn everything_on_a_host_that_can_be_held_is_held() {
     assert_eq!(host.held.numa.len(), 1);
     assert_eq!(cell.fleet.datastore(store_id(100)).unwrap().charged, Bytes::gib(70));
     let full = cell.reserve(2, wish.clone(), place(0, 100)).unwrap_err();
-    assert!(matches!(full, Rejection::HostRefuses { refusal: Refusal::DiskShort { .. }, .. }));
+    assert!(matches!(
+        full,
+        Rejection::HostRefuses { refusal: PlacementRefusal::DiskShort { .. }, .. }
+    ));
     cell.reserve(2, wish.clone(), place(0, 101)).unwrap();
     let third = cell.reserve(3, wish, place(1, 101)).unwrap_err();
-    assert!(matches!(third, Rejection::HostRefuses { refusal: Refusal::ResourceShort { .. }, .. }));
+    assert!(matches!(
+        third,
+        Rejection::HostRefuses { refusal: PlacementRefusal::ResourceShort { .. }, .. }
+    ));
 }
 
 #[test]
@@ -219,9 +229,9 @@ fn create_on(cell: &mut Cell, n: u8, reservation: u8, demand: Demand) -> Result<
     cell.apply(CommandBody::CreateContainer(Box::new(NewContainer { reservation, ..*new })))
 }
 
-fn reserved_whole() -> (PlacementWish, Place) {
-    let wish = PlacementWish { demand: demand(), labels: Default::default() };
-    (wish, Place { delta: Some(store_id(100)), ..on(2) })
+fn reserved_whole() -> (PlacementSpec, Placement) {
+    let wish = PlacementSpec { demand: demand(), labels: Default::default() };
+    (wish, Placement { delta: Some(store_id(100)), ..on(2) })
 }
 
 #[test]
@@ -259,7 +269,10 @@ fn a_refused_step_leaves_the_reservation_as_it_was() {
     cell.place(1, Decision::Datastore(store_id(100))).unwrap();
     cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
     let refused = cell.place(1, Decision::Host { host: host_id(1), epoch: Epoch(1) });
-    assert!(matches!(refused, Err(Rejection::HostRefuses { refusal: Refusal::OtherHost, .. })));
+    assert!(matches!(
+        refused,
+        Err(Rejection::HostRefuses { refusal: PlacementRefusal::OtherHost, .. })
+    ));
     assert!(cell.fleet.reservation(reservation_id(1)).is_some());
     // Removed before it ran, it gives back the whole.
     cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
@@ -283,7 +296,7 @@ fn a_displaced_container_vm_waits_again_after_its_end() {
     cell.exited(1, 1, epoch, 143);
     assert!(matches!(cell.state(1), VmState::Waiting { ended: Some(_), .. }));
     let what = told(&cell, Subject::ContainerVm(vm_id(1)));
-    assert_eq!(what.last(), Some(&What::Displaced));
+    assert_eq!(what.last(), Some(&FleetEventKind::Displaced));
     cell.place(2, Decision::Host { host: host_id(1), epoch: Epoch(1) }).unwrap();
     let waiting: Vec<EndpointId> =
         cell.fleet.unplaced_by_endpoint().map(|(endpoint, _)| endpoint).collect();
@@ -313,7 +326,10 @@ fn the_policy_of_failover_hosts_keeps_them_until_another_is_lost() {
     };
     cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
     let refused = cell.reserve(1, sized(1), on(3)).unwrap_err();
-    assert!(matches!(refused, Rejection::HostRefuses { refusal: Refusal::FailoverHost, .. }));
+    assert!(matches!(
+        refused,
+        Rejection::HostRefuses { refusal: PlacementRefusal::FailoverHost, .. }
+    ));
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
     cell.reserve(1, sized(1), on(3)).unwrap();
 }

@@ -1,9 +1,9 @@
 //! Revoked certificates: whose commands count, whom it may not hit, and when it is forgotten.
 
 use super::super::testing::*;
-use super::super::{Fleet, Speaker};
+use super::super::{Fleet, ReplicaInfo};
 use crate::fleet::auth::revocations::{ENDPOINT_CERTIFIED_MS, REVOCATIONS_MAX};
-use berth_model::auth::certificate::{Certificate, Holder};
+use berth_model::auth::certificate::{Certificate, CertificateSubject};
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Principal};
 use berth_model::{EndpointId, FeatureLevel, Rejection, Timestamp};
@@ -11,17 +11,20 @@ use berth_model::{EndpointId, FeatureLevel, Rejection, Timestamp};
 const LONGEST_MS: u64 = 1000;
 
 pub(super) fn revoke(role: &str, id: &str) -> CommandBody {
-    let holder = Holder::new(role, id);
+    let holder = CertificateSubject::new(role, id);
     CommandBody::RevokeCertificates { holder, until: None, longest_ms: LONGEST_MS }
 }
 
 fn revoke_until(role: &str, id: &str, until: u64) -> CommandBody {
-    let (holder, until) = (Holder::new(role, id), Some(Timestamp(until)));
+    let (holder, until) = (CertificateSubject::new(role, id), Some(Timestamp(until)));
     CommandBody::RevokeCertificates { holder, until, longest_ms: LONGEST_MS }
 }
 
 fn alice(issued_at: u64) -> Certificate {
-    Certificate { holder: Holder::new("client", "alice"), issued_at: Timestamp(issued_at) }
+    Certificate {
+        holder: CertificateSubject::new("client", "alice"),
+        issued_at: Timestamp(issued_at),
+    }
 }
 
 #[test]
@@ -41,7 +44,7 @@ fn what_a_holder_had_counts_no_longer_and_what_they_get_afterwards_does() {
     assert_eq!(cell.apply_command(drain(at)), Err(Rejection::CertificateRevoked));
     cell.apply_command(drain(at + 1)).unwrap();
     assert!(cell.fleet.revokes(&alice(at)) && !cell.fleet.revokes(&alice(at + 1)));
-    let bob = Certificate { holder: Holder::new("client", "bob"), ..alice(at) };
+    let bob = Certificate { holder: CertificateSubject::new("client", "bob"), ..alice(at) };
     assert!(!cell.fleet.revokes(&bob));
     let read = Fleet::decode(&cell.fleet.encode()).unwrap();
     assert!(read.revokes(&alice(at)));
@@ -69,12 +72,13 @@ fn no_replica_is_cut_off_by_a_slip() {
     assert_eq!(refused, Err(Rejection::ReplicaShows { replica: 2 }));
     assert!(cell.fleet.revocations().is_empty());
     // Once it shows another, that one alone is kept. Who is not in the group needs none.
-    let Speaker { newest, nodes, certified_at: old } = cell.fleet.spoken_by(2).unwrap();
+    let ReplicaInfo { newest, nodes, certified_at: old } = cell.fleet.spoken_by(2).unwrap();
     let certified_at = Timestamp(cell.time);
     cell.apply(CommandBody::ReplicaSpeaks { replica: 2, newest, nodes, certified_at }).unwrap();
     assert_eq!(cell.apply(revoke("scheduler", "2")), Err(Rejection::ReplicaShows { replica: 2 }));
     cell.apply(revoke_until("scheduler", "2", certified_at.0 - 1)).unwrap();
-    let shown = |issued_at| Certificate { holder: Holder::new("scheduler", "2"), issued_at };
+    let shown =
+        |issued_at| Certificate { holder: CertificateSubject::new("scheduler", "2"), issued_at };
     assert!(cell.fleet.revokes(&shown(old)) && !cell.fleet.revokes(&shown(certified_at)));
     cell.apply(revoke("scheduler", "3")).unwrap();
 }
@@ -100,8 +104,10 @@ fn there_are_so_many_and_each_names_a_holder() {
     let mut held = (**cell.fleet.revocations()).clone();
     let one =
         berth_model::auth::certificate::Revocation { at: Timestamp(0), ends: Timestamp(u64::MAX) };
-    held.extend((0..REVOCATIONS_MAX).map(|n| (Holder::new("client", format!("c{n}")), one)));
-    cell.fleet.revoked = crate::fleet::auth::revocations::Revoked::new(held);
+    held.extend(
+        (0..REVOCATIONS_MAX).map(|n| (CertificateSubject::new("client", format!("c{n}")), one)),
+    );
+    cell.fleet.revoked = crate::fleet::auth::revocations::RevocationList::new(held);
     assert!(matches!(cell.apply(revoke("client", "one-more")), Err(Rejection::Invalid { .. })));
     cell.apply(revoke("client", "c0")).unwrap();
 }
@@ -109,7 +115,7 @@ fn there_are_so_many_and_each_names_a_holder() {
 #[test]
 fn certificates_of_an_endpoint_end_with_it_and_are_nothing_to_the_next_of_its_name() {
     let shown = |issued_at| Certificate {
-        holder: Holder::new("endpoint", "other"),
+        holder: CertificateSubject::new("endpoint", "other"),
         issued_at: Timestamp(issued_at),
     };
     for level in [FeatureLevel::FIRST, FeatureLevel::ENDPOINTS_REVOKED] {
@@ -133,7 +139,7 @@ fn endpoints_that_went_first_make_way_for_other_revocations() {
     let mut cell = Cell::new();
     cell.raise_level(FeatureLevel::ENDPOINTS_REVOKED);
     let revoke = |id: &str| {
-        let holder = Holder::new("client", id);
+        let holder = CertificateSubject::new("client", id);
         CommandBody::RevokeCertificates { holder, until: None, longest_ms: 1 << 40 }
     };
     cell.apply(revoke("alice")).unwrap();
@@ -145,7 +151,7 @@ fn endpoints_that_went_first_make_way_for_other_revocations() {
     }
     cell.apply(revoke("bob")).unwrap();
     let held = cell.fleet.revocations();
-    let has = |role: &str, id: &str| held.contains_key(&Holder::new(role, id));
+    let has = |role: &str, id: &str| held.contains_key(&CertificateSubject::new(role, id));
     assert_eq!(held.len(), REVOCATIONS_MAX);
     assert!(has("client", "alice") && has("client", "bob"));
     assert!(!has("endpoint", "e0") && !has("endpoint", "e1") && has("endpoint", "e2"));

@@ -2,12 +2,12 @@
 
 use super::super::testing::*;
 use berth_model::command::{CommandBody, Decision};
-use berth_model::placement::explanation::Refusal;
+use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::placement::rule::{DatastoreSelector, HostSelector};
 use berth_model::rejection::NameKind;
 use berth_model::{
-    ContainerSpec, Demand, HostFacts, Place, PlacementWish, Rejection, RuleId, RuleKind, RuleSpec,
-    Scope, Strength,
+    ContainerSpec, Demand, HostFacts, Placement, PlacementSpec, Rejection, RuleId, RuleKind,
+    RuleSpec, Scope, Strength,
 };
 use std::collections::BTreeSet;
 
@@ -34,11 +34,11 @@ fn rack() -> Scope {
 
 /// Which of the four hosts take one more with these labels.
 fn taken_by(cell: &Cell, labels: &str) -> Vec<u8> {
-    let wish = wish(labels);
+    let wish = placement_spec(labels);
     (1..=4).filter(|n| trial(cell, &wish, on(*n)).is_ok()).collect()
 }
 
-fn trial(cell: &Cell, wish: &PlacementWish, place: Place) -> Result<(), Rejection> {
+fn trial(cell: &Cell, wish: &PlacementSpec, place: Placement) -> Result<(), Rejection> {
     let (index, time) = (cell.index, cell.time);
     let mut copy = Cell { fleet: cell.fleet.clone(), index, time, log: Vec::new() };
     copy.reserve(200, wish.clone(), place).map(drop)
@@ -53,11 +53,12 @@ fn the_first_of_those_together_chooses_and_the_others_follow() {
     let mut cell = racks();
     cell.apply(rule(1, "app=web", RuleKind::Together { scope: rack() })).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3, 4]);
-    cell.reserve(1, wish("app=web"), on(3)).unwrap();
+    cell.reserve(1, placement_spec("app=web"), on(3)).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
     assert_eq!(taken_by(&cell, "app=db"), [1, 2, 3, 4]);
-    let refused = cell.reserve(2, wish("app=web"), on(1)).unwrap_err();
-    let Rejection::HostRefuses { refusal: Refusal::RuleBroken { name, kind, .. }, .. } = refused
+    let refused = cell.reserve(2, placement_spec("app=web"), on(1)).unwrap_err();
+    let Rejection::HostRefuses { refusal: PlacementRefusal::RuleBroken { name, kind, .. }, .. } =
+        refused
     else {
         panic!("{refused:?}")
     };
@@ -72,7 +73,7 @@ fn no_two_of_those_apart_share_a_host_unless_they_share_a_label() {
         unless_same: unless_same.map(str::to_owned),
     };
     cell.apply(rule(1, "app=web", apart(None))).unwrap();
-    cell.reserve(1, wish("app=web,team=x"), on(1)).unwrap();
+    cell.reserve(1, placement_spec("app=web,team=x"), on(1)).unwrap();
     assert_eq!(taken_by(&cell, "app=web,team=x"), [2, 3, 4]);
     let id = RuleId::from_bytes([1; 16]);
     let spec = RuleSpec { kind: apart(Some("team")), ..cell.fleet.rule(id).unwrap().spec.clone() };
@@ -92,7 +93,7 @@ fn at_most_so_many_are_counted_for_each_value() {
     };
     new.spec.each = Some("app".to_owned());
     cell.apply(CommandBody::CreateRule(new)).unwrap();
-    cell.reserve(1, wish("app=web"), on(1)).unwrap();
+    cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
     assert_eq!(taken_by(&cell, "app=db"), [1, 2, 3, 4]);
     assert_eq!(taken_by(&cell, ""), [1, 2, 3, 4]);
@@ -102,11 +103,11 @@ fn at_most_so_many_are_counted_for_each_value() {
 fn a_spread_levels_the_buckets_that_could_take_one() {
     let mut cell = racks();
     cell.apply(rule(1, "app=web", RuleKind::Spread { scope: rack(), max_skew: 1 })).unwrap();
-    cell.reserve(1, wish("app=web"), on(1)).unwrap();
+    cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
-    cell.reserve(2, wish("app=web"), on(3)).unwrap();
+    cell.reserve(2, placement_spec("app=web"), on(3)).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3, 4]);
-    cell.reserve(3, wish("app=web"), on(1)).unwrap();
+    cell.reserve(3, placement_spec("app=web"), on(1)).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
     // A rack without an open host could take none.
     for n in [3, 4] {
@@ -117,8 +118,8 @@ fn a_spread_levels_the_buckets_that_could_take_one() {
     cell.apply(CommandBody::SetMaintenance { host: host_id(4), maintenance: false }).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [4]);
     // Nor one that the request does not want.
-    let pinned = Demand { host: Some(host_id(1)), ..wish("").demand };
-    let pinned = PlacementWish { demand: pinned, labels: labels("app=web") };
+    let pinned = Demand { host: Some(host_id(1)), ..placement_spec("").demand };
+    let pinned = PlacementSpec { demand: pinned, labels: labels("app=web") };
     assert_eq!(trial(&cell, &pinned, on(1)), Ok(()));
 }
 
@@ -129,9 +130,9 @@ fn one_near_another_waits_for_it_and_one_that_is_its_own_company_does_not() {
     cell.apply(rule(1, "app=web", near("app=db"))).unwrap();
     cell.apply(rule(2, "app=peer", near("app=peer"))).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [0_u8; 0]);
-    cell.reserve(1, wish("app=db"), on(3)).unwrap();
+    cell.reserve(1, placement_spec("app=db"), on(3)).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
-    cell.reserve(2, wish("app=peer"), on(1)).unwrap();
+    cell.reserve(2, placement_spec("app=peer"), on(1)).unwrap();
     assert_eq!(taken_by(&cell, "app=peer"), [1, 2]);
 }
 
@@ -140,8 +141,8 @@ fn away_holds_both_ways() {
     let mut cell = racks();
     let away = RuleKind::Away { scope: Scope::Host, from: selector("app=noisy") };
     cell.apply(rule(1, "app=web", away)).unwrap();
-    cell.reserve(1, wish("app=web"), on(1)).unwrap();
-    cell.reserve(2, wish("app=noisy"), on(2)).unwrap();
+    cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
+    cell.reserve(2, placement_spec("app=noisy"), on(2)).unwrap();
     assert_eq!(taken_by(&cell, "app=noisy"), [2, 3, 4]);
     assert_eq!(taken_by(&cell, "app=web"), [1, 3, 4]);
 }
@@ -162,7 +163,7 @@ fn hosts_are_asked_for_by_name_cluster_and_label() {
     assert_eq!(taken_by(&cell, "app=web"), [1, 2]);
     assert_eq!(taken_by(&cell, "app=db"), [2, 3, 4]);
     assert_eq!(taken_by(&cell, "app=far"), [0_u8; 0]);
-    assert!(trial(&cell, &wish("app=far"), on(5)).is_ok());
+    assert!(trial(&cell, &placement_spec("app=far"), on(5)).is_ok());
 }
 
 #[test]
@@ -171,13 +172,13 @@ fn a_host_without_the_level_is_refused_by_a_required_rule_over_it() {
     cell.host(4, facts(4, "main", &[100]));
     cell.apply(rule(1, "app=web", RuleKind::AtMost { scope: rack(), count: 9 })).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3]);
-    let refused = cell.reserve(1, wish("app=web"), on(4)).unwrap_err().to_string();
+    let refused = cell.reserve(1, placement_spec("app=web"), on(4)).unwrap_err().to_string();
     assert!(refused.contains("rule-1 (at-most, and the host is in no rack)"), "{refused}");
 }
 
-fn disk(store: u8) -> (PlacementWish, Place) {
-    let wish = PlacementWish { demand: demand(), labels: labels("app=web") };
-    (wish, Place { delta: Some(store_id(store)), ..on(1) })
+fn disk(store: u8) -> (PlacementSpec, Placement) {
+    let wish = PlacementSpec { demand: demand(), labels: labels("app=web") };
+    (wish, Placement { delta: Some(store_id(store)), ..on(1) })
 }
 
 #[test]
@@ -204,9 +205,9 @@ fn disks_are_kept_apart_and_on_the_datastores_that_a_rule_names() {
 #[test]
 fn a_rule_that_comes_later_counts_what_is_there_and_reports_it() {
     let mut cell = racks();
-    cell.reserve(1, wish("app=web"), on(1)).unwrap();
-    cell.reserve(2, wish("app=web"), on(1)).unwrap();
-    cell.reserve(3, wish("app=web"), on(2)).unwrap();
+    cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
+    cell.reserve(2, placement_spec("app=web"), on(1)).unwrap();
+    cell.reserve(3, placement_spec("app=web"), on(2)).unwrap();
     cell.apply(rule(1, "app=web", RuleKind::AtMost { scope: rack(), count: 2 })).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
     assert_eq!(broken(&cell), [3]);
@@ -224,7 +225,7 @@ fn a_rule_of_an_endpoint_does_not_speak_of_anothers_but_the_systems_does() {
     let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
     let body = rule(1, "app=web", apart);
     cell.apply_command(command(OTHER_ENDPOINT, body.clone())).unwrap();
-    cell.reserve(1, wish("app=web"), on(1)).unwrap();
+    cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3, 4]);
     let id = RuleId::from_bytes([1; 16]);
     assert_eq!(cell.apply(CommandBody::RemoveRule { id }), Err(Rejection::NoSuchRule(id)));
@@ -278,7 +279,8 @@ fn volumes_count_on_their_datastores_and_never_against_their_own_container() {
     cell.place(1, Decision::Datastore(store_id(103))).unwrap();
     cell.run(1, 3);
     let refused = cell.place(2, Decision::Datastore(store_id(100))).unwrap_err();
-    let by_rule = matches!(&refused, Rejection::DatastoreRefuses(Refusal::RuleBroken { .. }));
+    let by_rule =
+        matches!(&refused, Rejection::DatastoreRefuses(PlacementRefusal::RuleBroken { .. }));
     assert!(by_rule, "the first has its volume there: {refused}");
     cell.place(3, Decision::Datastore(store_id(100))).unwrap();
     cell.run(3, 2);

@@ -8,8 +8,8 @@ use super::random::drawing::{labels, rule_spec};
 use berth_model::change::Change;
 use berth_model::command::{CommandBody, NewRule, Planned, Reserve, ReserveItem};
 use berth_model::{
-    Bytes, Demand, EndpointId, MilliCpus, NumaNodes, Place, PlacementWish, Refusal, Rejection,
-    ReservationId, Resources, RuleId, RuleSpec, Strength,
+    Bytes, Demand, EndpointId, MilliCpus, NumaNodes, Placement, PlacementRefusal, PlacementSpec,
+    Rejection, ReservationId, Resources, RuleId, RuleSpec, Strength,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -70,7 +70,7 @@ fn put(
     };
     let mut id = [9; 16];
     id[..8].copy_from_slice(&n.to_be_bytes());
-    let place = Place {
+    let place = Placement {
         host: host_id(host),
         numa: NumaNodes::NONE,
         delta: store.map(store_id),
@@ -79,7 +79,7 @@ fn put(
     let item = ReserveItem { id: ReservationId::from_bytes(id), ..reserve_item(0, place) };
     CommandBody::Reserve(Box::new(Reserve {
         planned: Planned::default(),
-        wishes: vec![Arc::new(PlacementWish { demand, labels })],
+        wishes: vec![Arc::new(PlacementSpec { demand, labels })],
         items: vec![item],
         gang: None,
     }))
@@ -104,13 +104,13 @@ fn check_put(cell: &mut Cell, body: CommandBody) -> Result<(), TestCaseError> {
         Ok(_) => {
             prop_assert_eq!(oracle::rule_against(&before, &cell.fleet, &before, true), None);
         }
-        Err(Rejection::HostRefuses { refusal: Refusal::RuleBroken { .. }, .. }) => {
+        Err(Rejection::HostRefuses { refusal: PlacementRefusal::RuleBroken { .. }, .. }) => {
             let mut free = without_rules(&before);
             let from = free.fleet.clone();
             free.apply(body).unwrap();
             prop_assert!(oracle::rule_against(&from, &free.fleet, &before, true).is_some());
         }
-        Err(Rejection::HostRefuses { refusal: Refusal::Maintenance, .. }) => {}
+        Err(Rejection::HostRefuses { refusal: PlacementRefusal::Maintenance, .. }) => {}
         Err(other) => return Err(TestCaseError::fail(format!("{other:?}"))),
     }
     Ok(())

@@ -8,8 +8,8 @@ use berth_model::command::{CommandBody, Decision, NewVolume};
 use berth_model::rejection::QuotaKind;
 use berth_model::volume::{DEFAULT_STORE, NfsExport, SNAPSHOTS_MAX, StorePlace};
 use berth_model::{
-    Bytes, Incarnation, JobReport, JobState, Quota, Refusal, Rejection, RuleKind, Scope, Timestamp,
-    Volume, VolumePlace, VolumeSnapshot, VolumeState, VolumeStore, VolumeWork,
+    Bytes, Incarnation, JobReport, JobState, PlacementRefusal, Quota, Rejection, RuleKind, Scope,
+    Timestamp, Volume, VolumePlace, VolumeSnapshot, VolumeState, VolumeStore, VolumeWork,
 };
 use std::net::Ipv4Addr;
 
@@ -186,7 +186,7 @@ fn a_snapshot_needs_room_and_no_end_to_maintenance() {
     cell.apply(CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults, quota }).unwrap();
 
     cell.create_volume(NewVolume { size: Bytes::gib(75), ..new_volume(2, 100) }).unwrap();
-    let short = Refusal::DiskShort { needed: TEN, free: Bytes::gib(5) };
+    let short = PlacementRefusal::DiskShort { needed: TEN, free: Bytes::gib(5) };
     assert_eq!(cell.apply(start(1, snapshot("b"))), Err(Rejection::DatastoreRefuses(short)));
 }
 

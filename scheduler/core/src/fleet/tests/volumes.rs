@@ -8,8 +8,9 @@ use berth_model::command::{Command, CommandBody, Condition, ContainerUpdate, Dec
 use berth_model::rejection::{NameKind, QuotaKind};
 use berth_model::volume::{DEFAULT_STORE, Mount, NfsExport, StorePlace};
 use berth_model::{
-    Bytes, ContainerSpec, DiskDemand, EndpointId, Epoch, FeatureLevel, MilliCpus, Quota, Refusal,
-    Rejection, RestartPolicy, Subject, Timestamp, VmState, Volume, VolumePlace, VolumeState, Want,
+    Bytes, ContainerSpec, DiskDemand, EndpointId, Epoch, FeatureLevel, MilliCpus, PlacementRefusal,
+    Quota, Rejection, RestartPolicy, Subject, Timestamp, VmState, Volume, VolumePlace, VolumeState,
+    Want,
 };
 use std::net::Ipv4Addr;
 
@@ -132,7 +133,7 @@ fn create_says_what_is_wrong() {
         assert!(matches!(refused, Rejection::Invalid { .. }), "{refused}");
     }
     let (needed, free) = (Bytes::gib(91), Bytes::gib(90));
-    let short = Rejection::DatastoreRefuses(Refusal::DiskShort { needed, free });
+    let short = Rejection::DatastoreRefuses(PlacementRefusal::DiskShort { needed, free });
     assert_eq!(create(|new| new.size = Bytes::gib(91)), short);
 
     let unknown = EndpointId::from_bytes([9; 16]);
@@ -413,7 +414,7 @@ fn a_datastore_in_maintenance_or_without_space_takes_nothing_new() {
     cell.apply_as_system(shut(100, true)).unwrap();
     assert_eq!(cell.apply_as_system(shut(100, true)), Ok(Change::Nothing));
     assert_eq!(cell.apply_as_system(shut(9, true)), Err(Rejection::NoSuchDatastore(store_id(9))));
-    let short = Refusal::DiskShort { needed: TEN, free: Bytes::ZERO };
+    let short = PlacementRefusal::DiskShort { needed: TEN, free: Bytes::ZERO };
     let refused = Err(Rejection::DatastoreRefuses(short));
     assert_eq!(cell.create_volume(new_volume(2, 100)), refused);
     cell.run(1, 1);

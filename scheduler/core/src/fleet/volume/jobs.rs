@@ -13,7 +13,7 @@
 use super::check_free;
 use crate::fleet::admit::invalid;
 use crate::fleet::names::{check_name, taken};
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::rejection::NameKind;
 use berth_model::volume::{SNAPSHOTS_MAX, series};
@@ -35,7 +35,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn start_volume_job(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: VolumeId,
         work: VolumeWork,
     ) -> Answer {
@@ -54,9 +54,9 @@ impl Fleet {
     }
 
     /// What is told late, of a job that has ended or of another, changes nothing.
-    pub(in crate::fleet) fn tell_volume_job(
+    pub(in crate::fleet) fn report_volume_job(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: VolumeId,
         since: Timestamp,
         report: JobReport,
@@ -67,7 +67,7 @@ impl Fleet {
         let (Some(job), Some(place)) = (current.cloned(), volume.datastore()) else {
             return Ok(Change::Nothing);
         };
-        let snapshots = report.snapshots.map_or_else(|| volume.snapshots.clone(), sound);
+        let snapshots = report.snapshots.map_or_else(|| volume.snapshots.clone(), valid_snapshots);
         let told = match (&job.work, report.state) {
             // An endpoint that ends a move does not mean what is left of it, which would stay uncharged.
             (VolumeWork::Clear { .. }, JobState::Cancelled)
@@ -102,7 +102,7 @@ impl Fleet {
 
     /// What writes over disks fails in a cell that was restored: they may have newer content since.
     pub(in crate::fleet) fn give_up_overwriting(&mut self) {
-        let at = At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+        let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
         let volumes = self.volumes_at_work().filter(|volume| is_overwritten(volume));
         let volumes: Vec<VolumeId> = volumes.map(|volume| volume.id).collect();
         for id in volumes {
@@ -115,7 +115,7 @@ impl Fleet {
     }
 
     /// It lies elsewhere: its users ask for hosts that reach it there, and their nodes are told.
-    pub(in crate::fleet) fn follow_volume(&mut self, at: At, id: VolumeId) {
+    pub(in crate::fleet) fn follow_volume(&mut self, at: ApplyContext, id: VolumeId) {
         let users: Vec<ContainerId> = self.volume_users(id).map(|vm| vm.id).collect();
         for user in users {
             let Some(vm) = self.container(user) else { continue };
@@ -274,11 +274,11 @@ pub(in crate::fleet) fn check_content(volume: &Volume) -> Result<(), Rejection> 
 }
 
 fn busy(volume: &Volume, work: &VolumeWork) -> Rejection {
-    Rejection::VolumeBusy { volume: called(volume), work: work.name().to_owned() }
+    Rejection::VolumeBusy { volume: display_name(volume), work: work.name().to_owned() }
 }
 
 /// How people can ask for it: the name of one that is being removed may be another's by now.
-pub(in crate::fleet) fn called(volume: &Volume) -> String {
+pub(in crate::fleet) fn display_name(volume: &Volume) -> String {
     let is_named = volume.state != VolumeState::Removing;
     if is_named { volume.name.clone() } else { volume.id.to_string() }
 }
@@ -292,7 +292,7 @@ pub(in crate::fleet) fn cancel(job: &mut VolumeJob) {
 }
 
 /// Without what cannot be: whoever broke out of a guest may have written any into the disk.
-pub(in crate::fleet) fn sound(mut snapshots: Vec<VolumeSnapshot>) -> Vec<VolumeSnapshot> {
+pub(in crate::fleet) fn valid_snapshots(mut snapshots: Vec<VolumeSnapshot>) -> Vec<VolumeSnapshot> {
     snapshots.retain(|snapshot| check_name(NameKind::Snapshot, &snapshot.name).is_ok());
     snapshots.truncate(SNAPSHOTS_MAX);
     snapshots

@@ -16,18 +16,19 @@ pub(super) mod stores;
 
 use super::admit::invalid;
 use super::cell::bootstrap::id_taken;
-use super::container::happenings::is_told_gone;
+use super::container::docker_events::is_reported_destroyed;
 use super::names::{check_name, taken};
 use super::rules::Way;
-use super::volume::jobs::{cancel, check_idle, sound};
-use super::{At, Fleet, hash};
+use super::volume::jobs::{cancel, check_idle, valid_snapshots};
+use super::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewVolume;
 use berth_model::rejection::NameKind;
 use berth_model::volume::{SIZE_MAX, SIZE_MIN};
 use berth_model::{
-    Bytes, ContainerVm, DatastoreId, Deed, EndpointId, Epoch, HostId, JobState, Named, Refusal,
-    Rejection, Told, Usage, Volume, VolumeId, VolumePlace, VolumeState,
+    Bytes, ContainerVm, DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, EndpointId,
+    Epoch, HostId, JobState, PlacementRefusal, Rejection, Usage, Volume, VolumeId, VolumePlace,
+    VolumeState,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,13 +64,13 @@ impl Fleet {
     pub fn volume_users(&self, id: VolumeId) -> impl Iterator<Item = &ContainerVm> {
         let users = self.indexes.volume_users.get(&id);
         let users = users.into_iter().flatten().filter_map(|id| self.container(*id));
-        users.filter(|vm| !is_told_gone(&vm.state))
+        users.filter(|vm| !is_reported_destroyed(&vm.state))
     }
 }
 
 impl Fleet {
-    pub(super) fn create_volume(&mut self, at: At, new: NewVolume) -> Answer {
-        let new = NewVolume { snapshots: sound(new.snapshots), ..new };
+    pub(super) fn create_volume(&mut self, at: ApplyContext, new: NewVolume) -> Answer {
+        let new = NewVolume { snapshots: valid_snapshots(new.snapshots), ..new };
         let endpoint = at.endpoint;
         if !self.endpoints.contains_key(&endpoint) {
             return Err(Rejection::NoSuchEndpoint);
@@ -111,7 +112,7 @@ impl Fleet {
     }
 
     /// `keep` leaves the disk to whoever adopts it, also one that was to be deleted.
-    pub(super) fn remove_volume(&mut self, at: At, id: VolumeId, keep: bool) -> Answer {
+    pub(super) fn remove_volume(&mut self, at: ApplyContext, id: VolumeId, keep: bool) -> Answer {
         let volume = self.touchable_volume(at, id)?;
         if volume.state == VolumeState::Removing && !keep {
             return Ok(Change::Nothing);
@@ -129,7 +130,7 @@ impl Fleet {
     }
 
     /// A node deleted the disk. What a job may still write is deleted after it.
-    pub(super) fn volume_gone(&mut self, at: At, id: VolumeId) -> Answer {
+    pub(super) fn volume_gone(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
         let is_gone =
             |volume: &Volume| volume.state == VolumeState::Removing && volume.work().is_none();
         if !self.volume(id).is_some_and(is_gone) {
@@ -139,7 +140,7 @@ impl Fleet {
         Ok(Change::VolumeChanged { volume: id })
     }
 
-    pub(super) fn resize_volume(&mut self, at: At, id: VolumeId, size: Bytes) -> Answer {
+    pub(super) fn resize_volume(&mut self, at: ApplyContext, id: VolumeId, size: Bytes) -> Answer {
         let volume = self.touchable_volume(at, id)?;
         if volume.state == VolumeState::Removing {
             return Err(Rejection::NoSuchVolume(id));
@@ -170,7 +171,7 @@ impl Fleet {
     /// Nodes do nothing by labels, so none is told.
     pub(super) fn label_volume(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: VolumeId,
         labels: BTreeMap<String, String>,
     ) -> Answer {
@@ -187,14 +188,19 @@ impl Fleet {
 }
 
 impl Fleet {
-    pub(super) fn add_volume(&mut self, at: At, volume: Volume) {
+    pub(super) fn add_volume(&mut self, at: ApplyContext, volume: Volume) {
         self.names.volumes.insert((volume.endpoint(), volume.name.clone()), volume.id);
-        self.tell_of_volume(at, &volume, Deed::Created);
+        self.emit_volume_event(at, &volume, DockerAction::Created);
         self.put_volume(volume);
     }
 
     /// Nothing happens if it is unknown.
-    pub(super) fn change_volume(&mut self, at: At, id: VolumeId, change: impl FnOnce(&mut Volume)) {
+    pub(super) fn change_volume(
+        &mut self,
+        at: ApplyContext,
+        id: VolumeId,
+        change: impl FnOnce(&mut Volume),
+    ) {
         let Some(before) = self.take_volume(id) else { return };
         let mut volume = Arc::unwrap_or_clone(before);
         change(&mut volume);
@@ -203,11 +209,11 @@ impl Fleet {
     }
 
     /// Its name is free from now on; the record stays as long as there is a disk to delete.
-    pub(super) fn give_up_volume(&mut self, at: At, id: VolumeId, keep: bool) {
+    pub(super) fn give_up_volume(&mut self, at: ApplyContext, id: VolumeId, keep: bool) {
         let Some(volume) = self.volumes.get(&id).cloned() else { return };
         if volume.state != VolumeState::Removing {
             self.names.volumes.remove(&(volume.endpoint(), volume.name.clone()));
-            self.tell_of_volume(at, &volume, Deed::Removed);
+            self.emit_volume_event(at, &volume, DockerAction::Removed);
         }
         // Starts that a restored cell forgot had epochs too, and what they wrote is to go as well.
         let forgotten = self.incarnation.first_epoch();
@@ -228,7 +234,7 @@ impl Fleet {
         });
     }
 
-    fn drop_volume(&mut self, at: At, id: VolumeId) {
+    fn drop_volume(&mut self, at: ApplyContext, id: VolumeId) {
         self.take_volume(id);
         self.note_opportunity(at.index);
     }
@@ -250,18 +256,22 @@ impl Fleet {
 
     fn charge_volume(&mut self, volume: &Volume, way: Way) {
         volume.charges().for_each(|(datastore, size)| self.hold_disk(datastore, size, way));
-        self.use_up(volume.endpoint(), disk(volume.charge()), way);
+        self.account_usage(volume.endpoint(), disk(volume.charge()), way);
     }
 
-    fn tell_of_volume(&mut self, at: At, volume: &Volume, deed: Deed) {
-        let subject = Named::Volume { name: volume.name.clone() };
-        self.happened(at, volume.endpoint(), Told { subject, deed });
+    fn emit_volume_event(&mut self, at: ApplyContext, volume: &Volume, deed: DockerAction) {
+        let subject = DockerEventSubject::Volume { name: volume.name.clone() };
+        self.emit_docker_event(at, volume.endpoint(), DockerEventBody { subject, deed });
     }
 }
 
 impl Fleet {
     /// Also one that is being removed. To other endpoints it does not exist.
-    pub(super) fn touchable_volume(&self, at: At, id: VolumeId) -> Result<&Volume, Rejection> {
+    pub(super) fn touchable_volume(
+        &self,
+        at: ApplyContext,
+        id: VolumeId,
+    ) -> Result<&Volume, Rejection> {
         let volume = self.volume(id).filter(|volume| at.may_touch(volume.endpoint()));
         volume.ok_or(Rejection::NoSuchVolume(id))
     }
@@ -342,7 +352,7 @@ pub(super) fn check_free(needed: Bytes, free: Bytes) -> Result<(), Rejection> {
     if needed <= free {
         return Ok(());
     }
-    Err(Rejection::DatastoreRefuses(Refusal::DiskShort { needed, free }))
+    Err(Rejection::DatastoreRefuses(PlacementRefusal::DiskShort { needed, free }))
 }
 
 pub(super) fn check_size(size: Bytes) -> Result<(), Rejection> {

@@ -13,7 +13,7 @@
 use super::jobs::check_content;
 use crate::fleet::admit::invalid;
 use crate::fleet::names::check_name;
-use crate::fleet::{At, Fleet, ORPHAN_OF};
+use crate::fleet::{ApplyContext, Fleet, ORPHAN_OF};
 use berth_model::container::NetworkMode;
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::migration::Copies;
@@ -52,7 +52,9 @@ impl Fleet {
 
     /// What a node is told of the container: its spec, with its volumes and networks as they are now.
     pub(crate) fn spec_for_node(&self, vm: &ContainerVm) -> Arc<ContainerSpec> {
-        let spec = with_volumes(&vm.spec, |id| self.mountable(vm.endpoint(), id).ok().map(told));
+        let spec = with_volumes(&vm.spec, |id| {
+            self.mountable(vm.endpoint(), id).ok().map(without_volatile_fields)
+        });
         let Some(attachments) = spec.network.attachments() else { return spec };
         let mut own = self.with_networks(attachments);
         // A visit to one that is down is on its networks too, and must not pass for another there.
@@ -64,7 +66,7 @@ impl Fleet {
     /// The same for the target of a migration, which has these copies of its volumes.
     pub(crate) fn spec_for_target(&self, vm: &ContainerVm, copies: &Copies) -> Arc<ContainerSpec> {
         with_volumes(&self.spec_for_node(vm), |id| {
-            let mut volume = told(self.mountable(vm.endpoint(), id).ok()?);
+            let mut volume = without_volatile_fields(self.mountable(vm.endpoint(), id).ok()?);
             if let VolumePlace::Disk { datastore, folder: _ } = &mut volume.place {
                 *datastore = copies.of_volume(id).unwrap_or(*datastore);
             }
@@ -74,7 +76,7 @@ impl Fleet {
 
     /// Puts what its volumes ask of a place into the demand of a new container VM: hosts that reach them all,
     /// and whose nodes know volumes.
-    pub(in crate::fleet) fn ask_for_volumes(
+    pub(in crate::fleet) fn add_volume_demand(
         &self,
         endpoint: EndpointId,
         spec: &mut ContainerSpec,
@@ -133,7 +135,11 @@ impl Fleet {
 impl Fleet {
     /// A machine is about to open these disks. Each that it writes, or that is still to be made, gets the next
     /// epoch; says whether there was any.
-    pub(in crate::fleet) fn open_volumes(&mut self, at: At, spec: &ContainerSpec) -> bool {
+    pub(in crate::fleet) fn open_volumes(
+        &mut self,
+        at: ApplyContext,
+        spec: &ContainerSpec,
+    ) -> bool {
         let incarnation = self.incarnation;
         let mut any = false;
         for (id, writes) in spec.mounted() {
@@ -151,7 +157,7 @@ impl Fleet {
     }
 
     /// A process runs that has these volumes: their disks are there.
-    pub(in crate::fleet) fn volumes_made(&mut self, at: At, spec: &ContainerSpec) {
+    pub(in crate::fleet) fn volumes_made(&mut self, at: ApplyContext, spec: &ContainerSpec) {
         for id in spec.mounted().into_keys() {
             if self.volume(id).is_some_and(|volume| volume.state == VolumeState::Planned) {
                 self.change_volume(at, id, |volume| volume.state = VolumeState::Ready);
@@ -160,7 +166,7 @@ impl Fleet {
     }
 
     /// Those that were made for a container go with it.
-    pub(in crate::fleet) fn remove_anonymous(&mut self, at: At, spec: &ContainerSpec) {
+    pub(in crate::fleet) fn remove_anonymous(&mut self, at: ApplyContext, spec: &ContainerSpec) {
         let keeps_named = self.feature_level >= FeatureLevel::NAMED_MOUNTS;
         let goes = |it: &Volume| if keeps_named { spec.removes(it) } else { it.anonymous };
         for id in spec.mounted().into_keys() {
@@ -172,7 +178,12 @@ impl Fleet {
 
     /// Takes back what a restored cell forgot of the volumes of a run that a node has. `runs`: its process
     /// does, so that their disks are there.
-    pub(in crate::fleet) fn recall_volumes(&mut self, at: At, spec: &ContainerSpec, runs: bool) {
+    pub(in crate::fleet) fn recall_volumes(
+        &mut self,
+        at: ApplyContext,
+        spec: &ContainerSpec,
+        runs: bool,
+    ) {
         for mount in spec.mounts() {
             if let Mount::Volume(VolumeMount { found: Some(found), .. }) = mount {
                 self.recall_volume(at, *found);
@@ -183,7 +194,7 @@ impl Fleet {
         }
     }
 
-    fn recall_volume(&mut self, at: At, found: Volume) {
+    fn recall_volume(&mut self, at: ApplyContext, found: Volume) {
         if !self.is_sound(&found) {
             return;
         }
@@ -231,7 +242,7 @@ pub(in crate::fleet) fn datastores_of_vm(vm: &ContainerVm) -> Vec<DatastoreId> {
 }
 
 /// The volume without what changes while it is mounted and is nothing to whoever does that.
-fn told(volume: &Volume) -> Volume {
+fn without_volatile_fields(volume: &Volume) -> Volume {
     let mut told = volume.clone();
     told.snapshots = Vec::new();
     told.backups = BTreeMap::new();

@@ -6,9 +6,9 @@
 use super::check_part;
 use crate::fleet::admit::invalid;
 use crate::fleet::rules::check_selector;
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::volume::{MANUAL, SNAPSHOTS_MAX};
 use berth_model::{EndpointId, Rejection, VolumeSchedule};
 use std::ops::RangeInclusive;
@@ -31,7 +31,7 @@ impl Fleet {
     /// Operators say what is made; `None` ends it, and what it made stays.
     pub(in crate::fleet) fn set_volume_schedule(
         &mut self,
-        at: At,
+        at: ApplyContext,
         endpoint: EndpointId,
         name: String,
         schedule: Option<VolumeSchedule>,
@@ -52,7 +52,7 @@ impl Fleet {
             check_schedule(schedule)?;
         }
         self.put_volume_schedule((endpoint, name), schedule);
-        self.tell(at, endpoint, Subject::Endpoint(endpoint), What::Changed);
+        self.emit(at, endpoint, Subject::Endpoint(endpoint), FleetEventKind::Changed);
         Ok(Change::EndpointConfigured { endpoint })
     }
 

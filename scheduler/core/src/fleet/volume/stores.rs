@@ -2,9 +2,9 @@
 
 use super::{check_part, check_size};
 use crate::fleet::admit::invalid;
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::volume::StorePlace;
 use berth_model::{Bytes, EndpointId, Rejection, VolumeStore};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ impl Fleet {
     /// Operators say where the volumes of an endpoint go. Those that are there stay where they are.
     pub(in crate::fleet) fn set_volume_store(
         &mut self,
-        at: At,
+        at: ApplyContext,
         endpoint: EndpointId,
         label: String,
         store: Option<VolumeStore>,
@@ -51,7 +51,7 @@ impl Fleet {
             self.check_store(store)?;
         }
         self.put_volume_store((endpoint, label), store);
-        self.tell(at, endpoint, Subject::Endpoint(endpoint), What::Changed);
+        self.emit(at, endpoint, Subject::Endpoint(endpoint), FleetEventKind::Changed);
         Ok(Change::EndpointConfigured { endpoint })
     }
 

@@ -3,15 +3,17 @@
 
 mod drawing;
 
-use super::super::keeping::Keeping;
-use super::super::{Ask, Delta, Guides, Load, Mirror, Ticket, datastore, scan};
+use super::super::failover_capacity::FailoverCapacity;
+use super::super::{
+    Delta, Guides, LoadBasis, PlacementIndex, PlacementQuery, Ticket, datastore, scan,
+};
 use crate::fleet::Fleet;
 use crate::fleet::testing::*;
 use berth_model::change::Change;
 use berth_model::cluster::{ClusterPolicy, Strategy as Plan};
 use berth_model::command::{Command, CommandBody, NewRule, Planned, Reserve, ReserveItem};
 use berth_model::endpoint::Quota;
-use berth_model::placement::reservation::{Place, PlacementWish};
+use berth_model::placement::reservation::{Placement, PlacementSpec};
 use berth_model::placement::rule::RuleSpec;
 use berth_model::{
     ClusterId, DatastoreId, EndpointId, HostFacts, ReservationId, RuleId, Timestamp,
@@ -35,14 +37,14 @@ enum Step {
     Policy(u8, ClusterPolicy),
     Quota(Quota),
     /// Decided, and on its way.
-    Take(PlacementWish),
-    TakeDatastore(PlacementWish),
+    Take(PlacementSpec),
+    TakeDatastore(PlacementSpec),
     /// All that is on its way is committed.
     Commit,
     /// All that is on its way is dropped.
     Drop,
     Release(u8),
-    Ask(PlacementWish),
+    Ask(PlacementSpec),
 }
 
 /// The fleet, the mirror of it, and the fleet as it will be when all that is on its way has come.
@@ -50,7 +52,7 @@ struct World {
     fleet: Fleet,
     ahead: Fleet,
     index: u64,
-    mirror: Mirror,
+    mirror: PlacementIndex,
     tickets: Vec<Ticket>,
     /// Those that are on their way, for when they are committed.
     coming: Vec<CommandBody>,
@@ -73,7 +75,7 @@ impl World {
         apply(&mut fleet, 2, third).unwrap();
         World {
             ahead: fleet.clone(),
-            mirror: Mirror::new(Arc::new(fleet.clone())),
+            mirror: PlacementIndex::new(Arc::new(fleet.clone())),
             fleet,
             index: 2,
             tickets: Vec::new(),
@@ -126,9 +128,9 @@ impl World {
         self.ahead = self.fleet.clone();
     }
 
-    fn take(&mut self, wish: PlacementWish) -> Result<(), TestCaseError> {
+    fn take(&mut self, wish: PlacementSpec) -> Result<(), TestCaseError> {
         let id = ReservationId::from_bytes([self.reservations + 1; 16]);
-        let ask = Ask::hold(ENDPOINT, &wish).with_id(id.as_bytes());
+        let ask = PlacementQuery::hold(ENDPOINT, &wish).with_id(id.as_bytes());
         let Some(place) = self.check(&ask)? else { return Ok(()) };
         if wish.demand.datastore.is_some_and(|id| self.fleet.datastore(id).is_none()) {
             return Ok(());
@@ -144,9 +146,9 @@ impl World {
     }
 
     /// Only the mirror knows of it; it is given back at once.
-    fn take_datastore(&mut self, wish: &PlacementWish) -> Result<(), TestCaseError> {
+    fn take_datastore(&mut self, wish: &PlacementSpec) -> Result<(), TestCaseError> {
         let image = BTreeSet::from([store_id(100), store_id(101)]);
-        let ask = Ask::create(ENDPOINT, &wish.demand, &wish.labels, Some(&image));
+        let ask = PlacementQuery::create(ENDPOINT, &wish.demand, &wish.labels, Some(&image));
         let Some(datastore) = self.mirror.decide_datastore(&ask) else { return Ok(()) };
         let ticket = self.mirror.take_datastore(&ask, datastore);
         self.mirror.settle(ticket);
@@ -155,14 +157,17 @@ impl World {
     }
 
     /// Mirror and scan give one answer, which the filters admit.
-    fn check(&mut self, ask: &Ask<'_>) -> Result<Option<Place>, TestCaseError> {
+    fn check(&mut self, ask: &PlacementQuery<'_>) -> Result<Option<Placement>, TestCaseError> {
         let found = self.mirror.decide(ask);
         let expected = scan::decide(&self.ahead, self.mirror.guides(), ask);
         prop_assert_eq!(&found, &expected, "{:?}", ask);
         let matched = ask.matched(&self.ahead);
         let wish = ask.wish(&matched);
-        let mut keeping =
-            if ask.is_under_admission() { Keeping::of(&self.ahead) } else { Keeping::default() };
+        let mut keeping = if ask.is_under_admission() {
+            FailoverCapacity::of(&self.ahead)
+        } else {
+            FailoverCapacity::default()
+        };
         let any = self.ahead.hosts().any(|host| {
             let Some(chosen) = datastore::choose(&self.ahead, host, ask, &matched) else {
                 return false;
@@ -176,26 +181,26 @@ impl World {
         Ok(found)
     }
 
-    fn ask_all_ways(&mut self, wish: &PlacementWish) -> Result<(), TestCaseError> {
+    fn ask_all_ways(&mut self, wish: &PlacementSpec) -> Result<(), TestCaseError> {
         let image = BTreeSet::from([store_id(100), store_id(102)]);
-        self.check(&Ask::hold(ENDPOINT, wish))?;
-        self.check(&Ask::hold(OTHER_ENDPOINT, wish))?;
-        let PlacementWish { demand, labels } = wish;
-        let start = Ask::start(ENDPOINT, demand, labels, Some(&image), store_id(100));
+        self.check(&PlacementQuery::hold(ENDPOINT, wish))?;
+        self.check(&PlacementQuery::hold(OTHER_ENDPOINT, wish))?;
+        let PlacementSpec { demand, labels } = wish;
+        let start = PlacementQuery::start(ENDPOINT, demand, labels, Some(&image), store_id(100));
         self.check(&start)?;
-        self.check(&Ask { recovers: true, ..start })?;
-        self.check(&Ask::start(ENDPOINT, demand, labels, None, store_id(101)))?;
-        self.check(&Ask::run(ENDPOINT, demand, labels, Some(&image)))?;
-        let create = Ask::create(ENDPOINT, demand, labels, Some(&image));
+        self.check(&PlacementQuery { recovers: true, ..start })?;
+        self.check(&PlacementQuery::start(ENDPOINT, demand, labels, None, store_id(101)))?;
+        self.check(&PlacementQuery::run(ENDPOINT, demand, labels, Some(&image)))?;
+        let create = PlacementQuery::create(ENDPOINT, demand, labels, Some(&image));
         self.check(&create)?;
         self.check_datastore(&create)?;
-        self.check_datastore(&Ask { image: None, delta: Delta::Anywhere, ..create })
+        self.check_datastore(&PlacementQuery { image: None, delta: Delta::Anywhere, ..create })
     }
 
-    fn check_datastore(&mut self, ask: &Ask<'_>) -> Result<(), TestCaseError> {
+    fn check_datastore(&mut self, ask: &PlacementQuery<'_>) -> Result<(), TestCaseError> {
         let found: Option<DatastoreId> = self.mirror.decide_datastore(ask);
         prop_assert_eq!(found, scan::decide_datastore(&self.ahead, ask), "{:?}", ask);
-        prop_assert_eq!(ask.load, Load::Ever);
+        prop_assert_eq!(ask.load, LoadBasis::Ever);
         Ok(())
     }
 }
@@ -207,7 +212,7 @@ fn is_taken(answer: &Result<Change, String>) -> bool {
     }
 }
 
-pub(super) fn reserve(n: u8, wish: &PlacementWish, place: Place) -> CommandBody {
+pub(super) fn reserve(n: u8, wish: &PlacementSpec, place: Placement) -> CommandBody {
     CommandBody::Reserve(Box::new(Reserve {
         planned: Planned::default(),
         wishes: vec![Arc::new(wish.clone())],
@@ -291,9 +296,9 @@ proptest! {
 #[test]
 fn room_for_more_is_what_then_fits() {
     let mut cell = Cell::shared(5);
-    let wish = PlacementWish { demand: demand(), labels: BTreeMap::new() };
-    let ask = Ask::hold(ENDPOINT, &wish);
-    let mut mirror = Mirror::new(Arc::new(cell.fleet.clone()));
+    let wish = PlacementSpec { demand: demand(), labels: BTreeMap::new() };
+    let ask = PlacementQuery::hold(ENDPOINT, &wish);
+    let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
     let room = mirror.room_for(&ask, 1000);
     let guides = Guides::learn(&cell.fleet);
     let mut placed = 0;

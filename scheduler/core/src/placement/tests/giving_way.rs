@@ -1,11 +1,11 @@
 //! Who gives way, and that it is the fewest, then the least important, then the smallest.
 
-use super::super::{Ask, Mirror};
+use super::super::{PlacementIndex, PlacementQuery};
 use super::sized;
 use crate::fleet::testing::*;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::command::{CommandBody, Planned, Reserve, ReserveItem};
-use berth_model::placement::reservation::{Place, PlacementWish, Victim};
+use berth_model::placement::reservation::{Placement, PlacementSpec, Victim};
 use berth_model::{ContainerId, Demand, HostId, NumaNodes, Permille, ReservationId};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -31,9 +31,9 @@ fn run(cell: &mut Cell, n: u8, host: u8, priority: i16, cpus: u64) {
 
 fn hold(cell: &mut Cell, n: u8, host: u8, priority: i16, cpus: u64) {
     let demand = Demand { priority, disk: berth_model::Bytes::ZERO, ..sized(cpus, 1) };
-    let wish = PlacementWish { demand, labels: BTreeMap::new() };
+    let wish = PlacementSpec { demand, labels: BTreeMap::new() };
     let place =
-        Place { host: host_id(host), numa: NumaNodes::NONE, delta: None, disks: Vec::new() };
+        Placement { host: host_id(host), numa: NumaNodes::NONE, delta: None, disks: Vec::new() };
     let item = ReserveItem {
         id: reservation_id(n),
         wish: 0,
@@ -54,8 +54,8 @@ fn hold(cell: &mut Cell, n: u8, host: u8, priority: i16, cpus: u64) {
 
 fn displace(cell: &Cell, demand: &Demand) -> Option<(HostId, Vec<Victim>)> {
     let labels = BTreeMap::new();
-    let ask = Ask::start(ENDPOINT, demand, &labels, None, store_id(100));
-    let mut mirror = Mirror::new(Arc::new(cell.fleet.clone()));
+    let ask = PlacementQuery::start(ENDPOINT, demand, &labels, None, store_id(100));
+    let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
     assert_eq!(mirror.decide(&ask), None);
     mirror.displace(&ask).map(|(place, victims)| (place.host, victims))
 }
@@ -107,12 +107,12 @@ fn for_a_reservation_only_reservations_give_way() {
     run(&mut cell, 1, 1, 0, 4);
     hold(&mut cell, 2, 2, 0, 2);
     hold(&mut cell, 3, 2, 0, 2);
-    let wish = PlacementWish {
+    let wish = PlacementSpec {
         demand: Demand { disk: berth_model::Bytes::ZERO, ..urgent(3) },
         labels: BTreeMap::new(),
     };
-    let mut mirror = Mirror::new(Arc::new(cell.fleet.clone()));
-    let (place, victims) = mirror.displace(&Ask::hold(ENDPOINT, &wish)).unwrap();
+    let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
+    let (place, victims) = mirror.displace(&PlacementQuery::hold(ENDPOINT, &wish)).unwrap();
     assert_eq!(place.host, host_id(2));
     let both = [2, 3].map(|n| Victim::Reservation(ReservationId::from_bytes([n; 16])));
     assert_eq!(victims, both);
@@ -142,8 +142,8 @@ proptest! {
         }
         let demand = Demand { priority: 100, ..sized(cpus, gib) };
         let labels = BTreeMap::new();
-        let ask = Ask::start(ENDPOINT, &demand, &labels, None, store_id(100));
-        let mut mirror = Mirror::new(Arc::new(cell.fleet.clone()));
+        let ask = PlacementQuery::start(ENDPOINT, &demand, &labels, None, store_id(100));
+        let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
         if mirror.decide(&ask).is_some() {
             return Ok(());
         }

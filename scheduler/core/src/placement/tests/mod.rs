@@ -4,16 +4,16 @@ mod agree;
 mod giving_way;
 mod relaxing;
 
-use super::{Ask, Guides, Mirror, explain, scan};
+use super::{Guides, PlacementIndex, PlacementQuery, explain, scan};
 use crate::fleet::Fleet;
 use crate::fleet::testing::*;
 use berth_model::cluster::{ClusterPolicy, Strategy};
 use berth_model::command::CommandBody;
 use berth_model::placement::explanation::{Filter, Relaxation};
-use berth_model::placement::reservation::{Place, PlacementWish};
+use berth_model::placement::reservation::{Placement, PlacementSpec};
 use berth_model::{
-    Bytes, ClusterId, DatastoreId, Demand, Explanation, HostId, MilliCpus, Permille, Refusal,
-    Resources,
+    Bytes, ClusterId, DatastoreId, Demand, Explanation, HostId, MilliCpus, Permille,
+    PlacementRefusal, Resources,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,10 +23,10 @@ fn image() -> BTreeSet<DatastoreId> {
 }
 
 /// What scan and mirror say alike, or why not.
-fn decide(fleet: &Fleet, ask: &Ask<'_>) -> Result<Place, Explanation> {
+fn decide(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Result<Placement, Explanation> {
     let guides = Guides::learn(fleet);
     let found = scan::decide(fleet, &guides, ask);
-    let mut mirror = Mirror::new(Arc::new(fleet.clone()));
+    let mut mirror = PlacementIndex::new(Arc::new(fleet.clone()));
     assert_eq!(mirror.decide(ask), found);
     found.ok_or_else(|| explain(fleet, ask, Explanation::HOSTS_MAX))
 }
@@ -34,15 +34,15 @@ fn decide(fleet: &Fleet, ask: &Ask<'_>) -> Result<Place, Explanation> {
 /// The host for a start from the shared datastore.
 fn start(cell: &Cell, demand: &Demand) -> Result<HostId, Explanation> {
     let (labels, image) = (BTreeMap::new(), image());
-    let ask = Ask::start(ENDPOINT, demand, &labels, Some(&image), store_id(100));
+    let ask = PlacementQuery::start(ENDPOINT, demand, &labels, Some(&image), store_id(100));
     decide(&cell.fleet, &ask).map(|place| place.host)
 }
 
 fn create(cell: &Cell, demand: &Demand) -> Result<DatastoreId, Explanation> {
     let (labels, image) = (BTreeMap::new(), image());
-    let ask = Ask::create(ENDPOINT, demand, &labels, Some(&image));
+    let ask = PlacementQuery::create(ENDPOINT, demand, &labels, Some(&image));
     let found = scan::decide_datastore(&cell.fleet, &ask);
-    let mut mirror = Mirror::new(Arc::new(cell.fleet.clone()));
+    let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
     assert_eq!(mirror.decide_datastore(&ask), found);
     found.ok_or_else(|| explain(&cell.fleet, &ask, Explanation::HOSTS_MAX))
 }
@@ -50,7 +50,7 @@ fn create(cell: &Cell, demand: &Demand) -> Result<DatastoreId, Explanation> {
 /// Both at once.
 fn run(cell: &Cell, demand: &Demand) -> Result<(DatastoreId, HostId), Explanation> {
     let (labels, image) = (BTreeMap::new(), image());
-    let ask = Ask::run(ENDPOINT, demand, &labels, Some(&image));
+    let ask = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
     decide(&cell.fleet, &ask).map(|place| (place.delta.unwrap(), place.host))
 }
 
@@ -129,7 +129,8 @@ fn a_create_fits_a_full_host_but_not_one_too_small() {
     assert_eq!(create(&cell, &demand()), Ok(store_id(100)));
     assert!(start(&cell, &demand()).is_err());
     let too_much = create(&cell, &sized(5, 1)).unwrap_err();
-    let short = Refusal::CpuShort { needed: MilliCpus::whole(5), free: MilliCpus::whole(4) };
+    let short =
+        PlacementRefusal::CpuShort { needed: MilliCpus::whole(5), free: MilliCpus::whole(4) };
     assert_eq!(too_much.hosts, [(host_id(1), short)]);
 }
 
@@ -228,18 +229,18 @@ fn giving_up_a_wish_counts_as_a_tenth() {
 #[test]
 fn one_that_takes_over_a_reservation_gets_its_place_on_a_host_that_is_full() {
     let mut cell = Cell::shared(2);
-    let wish = PlacementWish { demand: sized(4, 4), labels: BTreeMap::new() };
-    let hold = Ask::hold(ENDPOINT, &wish);
+    let wish = PlacementSpec { demand: sized(4, 4), labels: BTreeMap::new() };
+    let hold = PlacementQuery::hold(ENDPOINT, &wish);
     for n in [1, 2] {
         let place = decide(&cell.fleet, &hold).unwrap();
         cell.apply(agree::reserve(n, &wish, place)).unwrap();
     }
     let (labels, image) = (BTreeMap::new(), image());
-    let start = Ask::start(ENDPOINT, &wish.demand, &labels, Some(&image), store_id(100));
+    let start = PlacementQuery::start(ENDPOINT, &wish.demand, &labels, Some(&image), store_id(100));
     assert!(decide(&cell.fleet, &start).is_err());
-    let second = Ask { instead_of: Some(reservation_id(2)), ..start };
+    let second = PlacementQuery { instead_of: Some(reservation_id(2)), ..start };
     assert_eq!(decide(&cell.fleet, &second).map(|place| place.host), Ok(host_id(2)));
-    let gone = Ask { instead_of: Some(reservation_id(3)), ..start };
+    let gone = PlacementQuery { instead_of: Some(reservation_id(3)), ..start };
     assert!(decide(&cell.fleet, &gone).is_err());
 }
 
@@ -247,9 +248,9 @@ fn one_that_takes_over_a_reservation_gets_its_place_on_a_host_that_is_full() {
 fn a_decision_on_its_way_counts_until_it_is_settled_and_the_next_fleet_shows() {
     let cell = Cell::shared(1);
     let fleet = Arc::new(cell.fleet.clone());
-    let wish = PlacementWish { demand: sized(4, 1), labels: BTreeMap::new() };
-    let ask = Ask::hold(ENDPOINT, &wish);
-    let mut mirror = Mirror::new(Arc::clone(&fleet));
+    let wish = PlacementSpec { demand: sized(4, 1), labels: BTreeMap::new() };
+    let ask = PlacementQuery::hold(ENDPOINT, &wish);
+    let mut mirror = PlacementIndex::new(Arc::clone(&fleet));
     let place = mirror.decide(&ask).unwrap();
     let ticket = mirror.take(&ask, &place);
     assert_eq!(mirror.decide(&ask), None);
@@ -265,12 +266,12 @@ fn a_decision_on_its_way_counts_until_it_is_settled_and_the_next_fleet_shows() {
 fn more_shapes_than_are_remembered_are_decided_all_the_same() {
     let cell = Cell::shared(3);
     let fleet = Arc::new(cell.fleet.clone());
-    let mut mirror = Mirror::new(Arc::clone(&fleet));
+    let mut mirror = PlacementIndex::new(Arc::clone(&fleet));
     for round in 0..2 {
         for cpu in 1..400 {
             let demand = Demand { cpu: MilliCpus(cpu * 11), ..sized(1, 1) };
-            let wish = PlacementWish { demand, labels: BTreeMap::new() };
-            let ask = Ask::hold(ENDPOINT, &wish);
+            let wish = PlacementSpec { demand, labels: BTreeMap::new() };
+            let ask = PlacementQuery::hold(ENDPOINT, &wish);
             let expected = scan::decide(&fleet, &Guides::default(), &ask);
             assert_eq!(mirror.decide(&ask), expected, "round {round}, {cpu}");
         }

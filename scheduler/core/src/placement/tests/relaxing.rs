@@ -1,6 +1,6 @@
 //! That a suggested change really lets the request in, whatever refused it.
 
-use super::super::{Ask, Guides, explain, scan};
+use super::super::{Guides, PlacementQuery, explain, scan};
 use super::{image, sized};
 use crate::fleet::Fleet;
 use crate::fleet::testing::*;
@@ -54,7 +54,7 @@ fn quota(cell: &mut Cell, quota: Quota) {
 
 fn relaxation(cell: &Cell, demand: &Demand) -> Option<Relaxation> {
     let (labels, image) = (Labels::new(), image());
-    let ask = Ask::run(ENDPOINT, demand, &labels, Some(&image));
+    let ask = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
     assert_eq!(scan::decide(&cell.fleet, &Guides::default(), &ask), None);
     explain(&cell.fleet, &ask, 10).relaxation
 }
@@ -97,7 +97,7 @@ fn a_domain_that_is_short_of_hosts_is_named() {
     let web = Selector { terms: vec![Term::Exists("app".to_owned())] };
     rule_for(&mut cell, 1, web, RuleKind::Together { scope: rack });
     let (demand, image) = (sized(1, 1), image());
-    let ask = Ask::run(ENDPOINT, &demand, &labels, Some(&image));
+    let ask = PlacementQuery::run(ENDPOINT, &demand, &labels, Some(&image));
     let one_more = Relaxation::OneMoreHost { domain: "rack r1".to_owned() };
     assert_eq!(explain(&cell.fleet, &ask, 10).relaxation, Some(one_more));
 }
@@ -199,7 +199,7 @@ fn helps(cell: &Cell, demand: &Demand, relaxation: &Relaxation) -> bool {
             }
         }
     }
-    let ask = Ask::run(endpoint, &demand, &labels, Some(&image));
+    let ask = PlacementQuery::run(endpoint, &demand, &labels, Some(&image));
     scan::decide(&fleet, &Guides::default(), &ask).is_some()
 }
 
@@ -221,7 +221,7 @@ fn with_one_more(fleet: &Fleet, demand: &Demand, domain: &str) -> bool {
         .collect();
     hosts.into_iter().any(|like| {
         let (larger, _) = fleet.with_one_like(like).unwrap();
-        let ask = Ask::run(ENDPOINT, demand, &labels, Some(&image));
+        let ask = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
         scan::decide(&larger, &Guides::default(), &ask).is_some()
     })
 }
@@ -299,7 +299,7 @@ proptest! {
         for n in 1..=runs {
             let (labels, image) = (Labels::new(), image());
             let small = sized(1, 1);
-            let ask = Ask::run(ENDPOINT, &small, &labels, Some(&image));
+            let ask = PlacementQuery::run(ENDPOINT, &small, &labels, Some(&image));
             if let Some(place) = scan::decide(&cell.fleet, &Guides::default(), &ask) {
                 cell.create(n, place.delta.unwrap().as_bytes()[0], small);
                 cell.start(n, place.host.as_bytes()[0]);
@@ -313,7 +313,7 @@ proptest! {
         let containers = limit.map(|limit| limit as u32);
         quota(&mut cell, Quota { cpu: limit.map(MilliCpus::whole), containers, ..Quota::default() });
         let (labels, image) = (Labels::new(), image());
-        let ask = Ask::run(ENDPOINT, &demand, &labels, Some(&image));
+        let ask = PlacementQuery::run(ENDPOINT, &demand, &labels, Some(&image));
         if let Ok(place) = super::decide(&cell.fleet, &ask) {
             prop_assert!(demand.host.is_none_or(|wanted| wanted == place.host));
             let chosen = place.delta.unwrap();

@@ -1,15 +1,15 @@
 //! Decisions become `Reserve` commands, and their answers find the way back.
 
-use super::desk::{Desk, Now};
-use super::job::{Attempt, Job, Shape, Unit, may_differ};
-use super::request::{PlaceMode, PlaceTrouble, PlaceWish, Placed};
-use super::slab::{Key, Slab};
+use super::job::{JobUnit, OrderedSpec, PlacementAttempt, PlacementJob, may_differ};
+use super::request::{PlaceFailure, PlaceItemRequest, PlaceMode, PlacedItem};
+use super::slab::{Slab, SlabKey};
+use super::worker::{Now, PlacementWorker};
 use crate::fleet::{Fleet, format};
 use crate::placement::Ticket;
 use berth_model::change::Answer;
 use berth_model::command::{Command, CommandBody, Planned, Principal, Reserve, ReserveItem};
 use berth_model::{
-    Change, EndpointId, GangId, Place, PlacementWish, Rejection, RequestId, ReservationId,
+    Change, EndpointId, GangId, Placement, PlacementSpec, Rejection, RequestId, ReservationId,
     Timestamp, Victim,
 };
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// A `Reserve` command that is ready to be proposed.
 #[derive(Debug)]
-pub struct Proposal {
+pub struct ReserveProposal {
     /// Names it when its outcome is told.
     pub number: u64,
     pub bytes: Vec<u8>,
@@ -27,15 +27,15 @@ pub struct Proposal {
 
 /// A `Reserve` command in flight.
 #[derive(Debug)]
-pub(super) struct Batch {
+pub(super) struct ReserveBatch {
     reserve: Box<Reserve>,
-    held: Vec<Taken>,
+    held: Vec<BatchItem>,
     gang: bool,
     /// The mirror's fleet has it: what it took is counted there.
     shown: bool,
 }
 
-impl Batch {
+impl ReserveBatch {
     pub(super) fn len(&self) -> usize {
         self.held.len()
     }
@@ -43,8 +43,8 @@ impl Batch {
 
 /// One item of a batch: its job, and its allocation until the batch is settled.
 #[derive(Debug)]
-struct Taken {
-    key: Key,
+struct BatchItem {
+    key: SlabKey,
     item: u32,
     tries: u8,
     /// `None` once the fleet shows it.
@@ -53,22 +53,22 @@ struct Taken {
 
 /// A batch under construction.
 #[derive(Default)]
-pub(super) struct Builder {
-    wishes: Vec<Arc<PlacementWish>>,
-    positions: BTreeMap<Shape, u32>,
+pub(super) struct BatchBuilder {
+    wishes: Vec<Arc<PlacementSpec>>,
+    positions: BTreeMap<OrderedSpec, u32>,
     /// The wish of the item before: most have the same.
-    last: Option<(Arc<PlacementWish>, u32)>,
+    last: Option<(Arc<PlacementSpec>, u32)>,
     items: Vec<ReserveItem>,
-    held: Vec<Taken>,
+    held: Vec<BatchItem>,
     bytes: usize,
     deadline: u64,
 }
 
 /// A decision that is to be held.
 pub(super) struct Decided {
-    pub attempt: Attempt,
+    pub attempt: PlacementAttempt,
     pub item: u32,
-    pub place: Place,
+    pub place: Placement,
     pub victims: Vec<Victim>,
     pub ticket: Ticket,
 }
@@ -77,7 +77,7 @@ pub(super) struct Decided {
 const ITEM_BYTES: usize = 112;
 const ID_BYTES: usize = 36;
 
-impl Builder {
+impl BatchBuilder {
     pub fn len(&self) -> usize {
         self.items.len()
     }
@@ -86,7 +86,7 @@ impl Builder {
         self.bytes
     }
 
-    pub fn push<R>(&mut self, jobs: &mut Slab<Job<R>>, decided: Decided) {
+    pub fn push<R>(&mut self, jobs: &mut Slab<PlacementJob<R>>, decided: Decided) {
         let Decided { attempt, item, place, victims, ticket } = decided;
         let Some(job) = jobs.get_mut(attempt.key) else { return };
         let wanted = job.wanted.items[item as usize];
@@ -100,7 +100,7 @@ impl Builder {
         self.bytes += ITEM_BYTES + ID_BYTES * (place.disks.len() + victims.len());
         let (id, endpoint) = (wanted.id, wanted.endpoint);
         self.items.push(ReserveItem { id, wish, endpoint, place, hold_ms, victims });
-        self.held.push(Taken {
+        self.held.push(BatchItem {
             key: attempt.key,
             item,
             tries: attempt.tries,
@@ -108,14 +108,14 @@ impl Builder {
         });
     }
 
-    fn position(&mut self, wish: &Arc<PlacementWish>) -> u32 {
+    fn position(&mut self, wish: &Arc<PlacementSpec>) -> u32 {
         if let Some((last, position)) = &self.last
             && Arc::ptr_eq(last, wish)
         {
             return *position;
         }
         let next = u32::try_from(self.wishes.len()).expect("a batch is small");
-        let position = *self.positions.entry(Shape(Arc::clone(wish))).or_insert(next);
+        let position = *self.positions.entry(OrderedSpec(Arc::clone(wish))).or_insert(next);
         if position == next {
             self.bytes += berth_wire::codec::encode(wish).len();
             self.wishes.push(Arc::clone(wish));
@@ -127,11 +127,11 @@ impl Builder {
 
 /// The outcome of a `Reserve` command.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum ReserveOutcome {
     /// It was applied, at this index.
     Answered { index: u64, answer: Answer },
     /// It certainly was not and will not be applied.
-    Refused(PlaceTrouble),
+    Refused(PlaceFailure),
     /// Nobody knows.
     Unknown,
 }
@@ -141,9 +141,9 @@ const TRIES_MAX: u8 = 32;
 /// Pause after a command that found no leader or no room, in milliseconds.
 const PAUSE_MS: u64 = 50;
 
-impl<R> Desk<R> {
+impl<R> PlacementWorker<R> {
     /// Makes a command of what was decided and remembers it until its outcome is told.
-    pub(super) fn dispatch(&mut self, builder: Builder, gang: Option<GangId>, now: Now) {
+    pub(super) fn dispatch(&mut self, builder: BatchBuilder, gang: Option<GangId>, now: Now) {
         let Some(first) = builder.held.first().map(|taken| taken.key) else { return };
         let same = builder.held.iter().all(|taken| taken.key == first);
         let Some(job) = self.jobs.get(first) else { return };
@@ -180,20 +180,21 @@ impl<R> Desk<R> {
         let number = self.next_batch;
         self.next_batch += 1;
         let gang = gang.is_some();
-        self.batches.insert(number, Batch { reserve, held: builder.held, gang, shown: false });
-        self.proposals.push(Proposal { number, bytes, left });
+        self.batches
+            .insert(number, ReserveBatch { reserve, held: builder.held, gang, shown: false });
+        self.proposals.push(ReserveProposal { number, bytes, left });
     }
 
     /// Tells what became of a command. `fleet` shows it, if it was applied.
-    pub fn settle(&mut self, number: u64, outcome: Outcome, fleet: &Arc<Fleet>, now: Now) {
+    pub fn settle(&mut self, number: u64, outcome: ReserveOutcome, fleet: &Arc<Fleet>, now: Now) {
         let Some(batch) = self.batches.remove(&number) else { return };
-        let Batch { reserve, mut held, gang, .. } = batch;
+        let ReserveBatch { reserve, mut held, gang, .. } = batch;
         for ticket in held.iter_mut().filter_map(|taken| taken.ticket.take()) {
             self.drop_ticket(ticket);
         }
         self.follow(fleet);
         match outcome {
-            Outcome::Answered { index, answer: Ok(Change::Reserved { items }) }
+            ReserveOutcome::Answered { index, answer: Ok(Change::Reserved { items }) }
                 if items.len() == held.len() =>
             {
                 if gang && items.iter().any(Result::is_err) {
@@ -203,16 +204,18 @@ impl<R> Desk<R> {
                     self.answered(held, *reserve, items, index);
                 }
             }
-            Outcome::Answered { answer: Err(rejection), .. } => self.rejected(held, &rejection),
-            Outcome::Answered { .. } | Outcome::Unknown => {
+            ReserveOutcome::Answered { answer: Err(rejection), .. } => {
+                self.rejected(held, &rejection)
+            }
+            ReserveOutcome::Answered { .. } | ReserveOutcome::Unknown => {
                 self.again(held, |job| {
                     job.doubt = true;
-                    job.trouble = PlaceTrouble::Unknown;
+                    job.trouble = PlaceFailure::Unknown;
                 });
             }
             // Nobody waits for an operator to make room.
-            Outcome::Refused(
-                trouble @ (PlaceTrouble::LowSpace | PlaceTrouble::TooLarge | PlaceTrouble::Stopped),
+            ReserveOutcome::Refused(
+                trouble @ (PlaceFailure::LowSpace | PlaceFailure::TooLarge | PlaceFailure::Stopped),
             ) => {
                 for key in self.give_back(held) {
                     if let Some(job) = self.jobs.get_mut(key) {
@@ -221,7 +224,7 @@ impl<R> Desk<R> {
                     self.give_up(key);
                 }
             }
-            Outcome::Refused(trouble) => {
+            ReserveOutcome::Refused(trouble) => {
                 self.paused_until = now.ms + PAUSE_MS;
                 self.again(held, |job| job.trouble = trouble.clone());
             }
@@ -230,7 +233,7 @@ impl<R> Desk<R> {
 
     fn answered(
         &mut self,
-        held: Vec<Taken>,
+        held: Vec<BatchItem>,
         reserve: Reserve,
         items: Vec<Result<ReservationId, Rejection>>,
         index: u64,
@@ -238,7 +241,7 @@ impl<R> Desk<R> {
         let mut conflicts = false;
         held.iter().for_each(|taken| self.sent_back(taken.key));
         for ((taken, item), answer) in held.into_iter().zip(reserve.items).zip(items) {
-            let Taken { key, item: position, tries, ticket: _ } = taken;
+            let BatchItem { key, item: position, tries, ticket: _ } = taken;
             match answer {
                 Ok(id) => {
                     self.counts.held += 1;
@@ -249,7 +252,10 @@ impl<R> Desk<R> {
                     conflicts = true;
                     self.counts.conflicts += 1;
                     let tries = tries + 1;
-                    self.queue(Attempt { tries, ..Attempt::new(key, Unit::Item(position)) });
+                    self.queue(PlacementAttempt {
+                        tries,
+                        ..PlacementAttempt::new(key, JobUnit::Item(position))
+                    });
                 }
                 Err(rejection) => self.reject(key, rejection),
             }
@@ -261,20 +267,20 @@ impl<R> Desk<R> {
 
     /// The request cannot stand, whatever room there is. That is no plain no where something is held for it
     /// all the same; what is held under ids of another request is that one's.
-    fn reject(&mut self, key: Key, rejection: Rejection) {
+    fn reject(&mut self, key: SlabKey, rejection: Rejection) {
         let is_others = matches!(rejection, Rejection::OtherReservation(_));
         let trouble = if !is_others && self.holds(key) {
-            PlaceTrouble::Unknown
+            PlaceFailure::Unknown
         } else {
-            PlaceTrouble::Rejected(rejection)
+            PlaceFailure::Rejected(rejection)
         };
         self.fail(key, trouble);
     }
 
     /// Whether something is held for a job, or may yet be, whichever of its commands brought it.
-    fn holds(&self, key: Key) -> bool {
+    fn holds(&self, key: SlabKey) -> bool {
         let (Some(job), Some(mirror)) = (self.jobs.get(key), &self.mirror) else { return false };
-        let is_held = |item: &PlaceWish| {
+        let is_held = |item: &PlaceItemRequest| {
             let held = mirror.fleet().reservation(item.id);
             held.is_some_and(|held| held.meta.endpoint == item.endpoint)
         };
@@ -282,18 +288,23 @@ impl<R> Desk<R> {
     }
 
     /// Where the reservation really is: the first of two requests with its id has decided that.
-    pub(super) fn as_held(&self, id: ReservationId, place: Place, victims: Vec<Victim>) -> Placed {
+    pub(super) fn as_held(
+        &self,
+        id: ReservationId,
+        place: Placement,
+        victims: Vec<Victim>,
+    ) -> PlacedItem {
         let found = self.mirror.as_ref().and_then(|mirror| mirror.fleet().reservation(id));
         match found {
             Some(held) if held.place != place => {
-                Placed { place: held.place.clone(), reservation: Some(id), victims: Vec::new() }
+                PlacedItem { place: held.place.clone(), reservation: Some(id), victims: Vec::new() }
             }
-            Some(_) | None => Placed { place, reservation: Some(id), victims },
+            Some(_) | None => PlacedItem { place, reservation: Some(id), victims },
         }
     }
 
     /// Takes back what was decided and never sent.
-    pub(super) fn withdraw(&mut self, mut builder: Builder) {
+    pub(super) fn withdraw(&mut self, mut builder: BatchBuilder) {
         for ticket in builder.held.iter_mut().filter_map(|taken| taken.ticket.take()) {
             self.drop_ticket(ticket);
         }
@@ -319,7 +330,7 @@ impl<R> Desk<R> {
         }
     }
 
-    fn gang_rejected(&mut self, held: Vec<Taken>, why: Option<Rejection>) {
+    fn gang_rejected(&mut self, held: Vec<BatchItem>, why: Option<Rejection>) {
         self.counts.conflicts += held.len() as u64;
         let differs = why.as_ref().is_none_or(may_differ);
         let tries = held.iter().map(|taken| taken.tries).max().unwrap_or_default();
@@ -332,16 +343,19 @@ impl<R> Desk<R> {
                 }
                 Some(_) | None => {
                     let tries = tries + 1;
-                    self.queue(Attempt { tries, ..Attempt::new(key, Unit::Whole) });
+                    self.queue(PlacementAttempt {
+                        tries,
+                        ..PlacementAttempt::new(key, JobUnit::Whole)
+                    });
                 }
             }
         }
     }
 
     /// The whole command was rejected: for its time, or for what it says.
-    fn rejected(&mut self, held: Vec<Taken>, rejection: &Rejection) {
+    fn rejected(&mut self, held: Vec<BatchItem>, rejection: &Rejection) {
         if may_differ(rejection) {
-            self.again(held, |job| job.trouble = PlaceTrouble::Full);
+            self.again(held, |job| job.trouble = PlaceFailure::Full);
             return;
         }
         for key in self.give_back(held) {
@@ -350,7 +364,7 @@ impl<R> Desk<R> {
     }
 
     /// Back into the queue with everything, after `note` of its jobs.
-    fn again(&mut self, held: Vec<Taken>, note: impl Fn(&mut Job<R>)) {
+    fn again(&mut self, held: Vec<BatchItem>, note: impl Fn(&mut PlacementJob<R>)) {
         let attempts: Vec<_> =
             held.iter().map(|taken| (taken.key, taken.item, taken.tries)).collect();
         for key in self.give_back(held) {
@@ -361,17 +375,17 @@ impl<R> Desk<R> {
         let mut last_whole = None;
         for (key, item, tries) in attempts {
             let Some(job) = self.jobs.get(key) else { continue };
-            let unit = if job.is_whole() { Unit::Whole } else { Unit::Item(item) };
-            if unit == Unit::Whole && last_whole.replace(key) == Some(key) {
+            let unit = if job.is_whole() { JobUnit::Whole } else { JobUnit::Item(item) };
+            if unit == JobUnit::Whole && last_whole.replace(key) == Some(key) {
                 continue;
             }
-            self.queue(Attempt { tries, ..Attempt::new(key, unit) });
+            self.queue(PlacementAttempt { tries, ..PlacementAttempt::new(key, unit) });
         }
         self.hopes.note_dropped();
     }
 
     /// The jobs, each once.
-    fn give_back(&mut self, held: Vec<Taken>) -> Vec<Key> {
+    fn give_back(&mut self, held: Vec<BatchItem>) -> Vec<SlabKey> {
         let mut keys = Vec::new();
         for taken in held {
             self.sent_back(taken.key);
@@ -382,7 +396,7 @@ impl<R> Desk<R> {
         keys
     }
 
-    fn sent_back(&mut self, key: Key) {
+    fn sent_back(&mut self, key: SlabKey) {
         if let Some(job) = self.jobs.get_mut(key) {
             job.sent -= 1;
         }

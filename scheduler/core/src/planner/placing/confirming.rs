@@ -5,9 +5,9 @@
 //! until the caller has confirmed that the replica is current, and are then decided again. One
 //! confirmation covers all earlier requests.
 
-use super::desk::Desk;
-use super::job::Attempt;
-use super::request::PlaceTrouble;
+use super::job::PlacementAttempt;
+use super::request::PlaceFailure;
+use super::worker::PlacementWorker;
 
 #[derive(Debug, Default)]
 pub(super) struct Confirming {
@@ -15,17 +15,17 @@ pub(super) struct Confirming {
     confirmed: u64,
     /// The caller finds out for jobs up to this arrival.
     asked: Option<u64>,
-    waiting: Vec<Attempt>,
+    waiting: Vec<PlacementAttempt>,
 }
 
-impl<R> Desk<R> {
+impl<R> PlacementWorker<R> {
     /// Whether what the mirror says counts for this job. If not yet, the attempt comes again once it does.
-    pub(super) fn is_confirmed(&mut self, attempt: Attempt) -> bool {
+    pub(super) fn is_confirmed(&mut self, attempt: PlacementAttempt) -> bool {
         let Some(job) = self.jobs.get_mut(attempt.key) else { return false };
         if !self.limits.confirms || job.arrival <= self.confirming.confirmed {
             return true;
         }
-        job.trouble = PlaceTrouble::NoLeader;
+        job.trouble = PlaceFailure::NoLeader;
         self.confirming.waiting.push(attempt);
         false
     }
@@ -41,7 +41,7 @@ impl<R> Desk<R> {
     }
 
     /// The fleets from now on are as new as the cell was when it was asked for that, or why nobody knows.
-    pub fn confirm(&mut self, outcome: &Result<(), PlaceTrouble>) {
+    pub fn confirm(&mut self, outcome: &Result<(), PlaceFailure>) {
         let Some(asked) = self.confirming.asked.take() else { return };
         if outcome.is_ok() {
             self.confirming.confirmed = asked;
@@ -54,7 +54,7 @@ impl<R> Desk<R> {
             }
             match outcome {
                 Ok(()) => {
-                    job.trouble = PlaceTrouble::Full;
+                    job.trouble = PlaceFailure::Full;
                     self.queue(attempt);
                 }
                 Err(trouble) => {

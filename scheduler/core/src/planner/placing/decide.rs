@@ -1,66 +1,68 @@
 //! One decision, or all of one job together, on the mirror; and what follows where there is no
 //! place.
 
-use super::commands::{Builder, Decided};
-use super::desk::{Desk, Now};
-use super::explaining::{Before, Question, Target};
-use super::job::{Attempt, Class, Job, Shape, Unit};
-use super::request::{PlaceMode, PlaceTrouble, PlaceWish, Placed};
-use super::slab::Key;
-use crate::placement::{Ask, Mirror, Ticket};
-use crate::planner::hopes::Kinds;
-use crate::planner::parked::Refused;
-use berth_model::{EndpointId, Place, PlacementWish, Victim};
+use super::commands::{BatchBuilder, Decided};
+use super::explaining::{AssumedPlacement, ExplainRequest, ExplainTarget};
+use super::job::{AttemptClass, JobUnit, OrderedSpec, PlacementAttempt, PlacementJob};
+use super::request::{PlaceFailure, PlaceItemRequest, PlaceMode, PlacedItem};
+use super::slab::SlabKey;
+use super::worker::{Now, PlacementWorker};
+use crate::placement::{PlacementIndex, PlacementQuery, Ticket};
+use crate::planner::parked::ParkedRefusal;
+use crate::planner::requeue::ChangeKinds;
+use berth_model::{EndpointId, Placement, PlacementSpec, Victim};
 use std::sync::Arc;
 
 /// How often one is decided again because others were under way when it was refused.
 const REFUSALS_MAX: u8 = 2;
 
 /// A placement that was found and is counted in the placement index.
-struct Found {
+struct FoundPlacement {
     item: u32,
-    place: Place,
+    place: Placement,
     victims: Vec<Victim>,
     ticket: Ticket,
 }
 
 /// An item that could not be placed, given the placements found before it.
-struct Nowhere {
+struct UnplacedItem {
     item: u32,
     found_before: usize,
 }
 
-pub(super) fn class_of<R>(job: &Job<R>, item: &PlaceWish) -> Class {
-    Class::Shape(item.endpoint, Shape(Arc::clone(job.wish(item.wish))))
+pub(super) fn class_of<R>(job: &PlacementJob<R>, item: &PlaceItemRequest) -> AttemptClass {
+    AttemptClass::Shape(item.endpoint, OrderedSpec(Arc::clone(job.wish(item.wish))))
 }
 
 /// Looks for a place and counts it; `item` is only noted. Nobody gives way on a host in `busy`:
 /// whose room that would be is not known any more.
 fn find(
-    mirror: &mut Mirror,
-    wanted: &PlaceWish,
-    wish: &PlacementWish,
+    mirror: &mut PlacementIndex,
+    wanted: &PlaceItemRequest,
+    wish: &PlacementSpec,
     item: u32,
-    busy: &[Found],
-) -> Option<Found> {
-    let ask = Ask::hold(wanted.endpoint, wish).with_id(wanted.id.as_bytes());
+    busy: &[FoundPlacement],
+) -> Option<FoundPlacement> {
+    let ask = PlacementQuery::hold(wanted.endpoint, wish).with_id(wanted.id.as_bytes());
     let (place, victims) = match mirror.decide(&ask) {
         Some(place) => (place, Vec::new()),
         None => mirror.displace(&ask).filter(|(place, _)| {
-            let same = |found: &Found| found.place.host == place.host && !found.victims.is_empty();
+            let same = |found: &FoundPlacement| {
+                found.place.host == place.host && !found.victims.is_empty()
+            };
             !busy.iter().any(same)
         })?,
     };
     let ticket = mirror.take(&ask, &place);
-    Some(Found { item, place, victims, ticket })
+    Some(FoundPlacement { item, place, victims, ticket })
 }
 
-impl<R> Desk<R> {
+impl<R> PlacementWorker<R> {
     pub(super) fn decide_item(
         &mut self,
-        attempt: Attempt,
+        attempt: PlacementAttempt,
         item: u32,
-        builder: &mut Builder,
+        builder: &mut BatchBuilder,
         now: Now,
     ) {
         let Some(job) = self.jobs.get(attempt.key).filter(|job| job.is_open(item)) else { return };
@@ -73,10 +75,10 @@ impl<R> Desk<R> {
         let Some(mirror) = &mut self.mirror else { return };
         self.counts.decided += 1;
         match find(mirror, &wanted, &wish, item, &[]) {
-            Some(Found { place, victims, ticket, .. }) => {
+            Some(FoundPlacement { place, victims, ticket, .. }) => {
                 builder.push(&mut self.jobs, Decided { attempt, item, place, victims, ticket });
                 if attempt.first_of_class {
-                    self.ask_next(&Class::Shape(wanted.endpoint, Shape(wish)));
+                    self.ask_next(&AttemptClass::Shape(wanted.endpoint, OrderedSpec(wish)));
                 }
             }
             None if self.already_held(attempt, item, &wanted) => {}
@@ -86,7 +88,12 @@ impl<R> Desk<R> {
     }
 
     /// A request that is repeated finds what the first one got, once it is sure that it still stands.
-    fn already_held(&mut self, attempt: Attempt, item: u32, wanted: &PlaceWish) -> bool {
+    fn already_held(
+        &mut self,
+        attempt: PlacementAttempt,
+        item: u32,
+        wanted: &PlaceItemRequest,
+    ) -> bool {
         let Some(fleet) = self.mirror.as_ref().map(|mirror| mirror.fleet()) else { return false };
         let Some(held) = fleet.reservation(wanted.id) else { return false };
         if held.meta.endpoint != wanted.endpoint {
@@ -94,14 +101,14 @@ impl<R> Desk<R> {
         }
         let revision = fleet.index();
         let (place, reservation) = (held.place.clone(), Some(wanted.id));
-        let placed = Placed { place, reservation, victims: Vec::new() };
+        let placed = PlacedItem { place, reservation, victims: Vec::new() };
         if self.is_confirmed(attempt) {
             self.answer_item(attempt.key, item, Ok(placed), revision);
         }
         true
     }
 
-    pub(super) fn decide_whole(&mut self, attempt: Attempt, builder_open: bool, now: Now) {
+    pub(super) fn decide_whole(&mut self, attempt: PlacementAttempt, builder_open: bool, now: Now) {
         let key = attempt.key;
         let Some(job) = self.jobs.get(key) else { return };
         let (mode, gang) = (job.wanted.mode, job.wanted.gang);
@@ -113,11 +120,13 @@ impl<R> Desk<R> {
         }
         let (found, nowhere) = self.find_all(key);
         match (mode, gang) {
-            (PlaceMode::Decide, None) => self.tell(key, found, &nowhere),
-            (PlaceMode::Decide, Some(_)) if nowhere.is_empty() => self.tell(key, found, &nowhere),
+            (PlaceMode::Decide, None) => self.answer_dry_run(key, found, &nowhere),
+            (PlaceMode::Decide, Some(_)) if nowhere.is_empty() => {
+                self.answer_dry_run(key, found, &nowhere)
+            }
             (PlaceMode::Hold { .. }, _) if nowhere.is_empty() => {
-                let mut builder = Builder::default();
-                for Found { item, place, victims, ticket } in found {
+                let mut builder = BatchBuilder::default();
+                for FoundPlacement { item, place, victims, ticket } in found {
                     let decided = Decided { attempt, item, place, victims, ticket };
                     builder.push(&mut self.jobs, decided);
                 }
@@ -126,7 +135,7 @@ impl<R> Desk<R> {
                     self.dispatch(builder, gang, now);
                 } else {
                     self.withdraw(builder);
-                    self.fail(key, PlaceTrouble::TooLarge);
+                    self.fail(key, PlaceFailure::TooLarge);
                 }
             }
             (PlaceMode::Decide, Some(_)) => self.refuse_gang(key, found, &nowhere),
@@ -147,7 +156,7 @@ impl<R> Desk<R> {
 
     /// Looks for places for all open items of a job, one after the other; a gang stops at the
     /// first without one.
-    fn find_all(&mut self, key: Key) -> (Vec<Found>, Vec<Nowhere>) {
+    fn find_all(&mut self, key: SlabKey) -> (Vec<FoundPlacement>, Vec<UnplacedItem>) {
         self.refresh();
         let (mut found, mut nowhere) = (Vec::new(), Vec::new());
         let (Some(job), Some(mirror)) = (self.jobs.get(key), &mut self.mirror) else {
@@ -158,7 +167,7 @@ impl<R> Desk<R> {
             match find(mirror, wanted, job.wish(wanted.wish), item, &found) {
                 Some(place) => found.push(place),
                 None => {
-                    nowhere.push(Nowhere { item, found_before: found.len() });
+                    nowhere.push(UnplacedItem { item, found_before: found.len() });
                     if job.wanted.gang.is_some() {
                         break;
                     }
@@ -169,7 +178,7 @@ impl<R> Desk<R> {
     }
 
     /// Whether a reservation stands for every item: an earlier command of the gang was applied.
-    fn all_held(&mut self, attempt: Attempt) -> bool {
+    fn all_held(&mut self, attempt: PlacementAttempt) -> bool {
         let (Some(job), Some(mirror)) = (self.jobs.get(attempt.key), &self.mirror) else {
             return false;
         };
@@ -187,19 +196,25 @@ impl<R> Desk<R> {
     }
 
     /// Answers a dry run; what was counted for it is given back.
-    fn tell(&mut self, key: Key, found: Vec<Found>, nowhere: &[Nowhere]) {
+    fn answer_dry_run(
+        &mut self,
+        key: SlabKey,
+        found: Vec<FoundPlacement>,
+        nowhere: &[UnplacedItem],
+    ) {
         let revision = self.mirror.as_ref().map_or(0, |mirror| mirror.fleet().index());
         // One explanation a shape: the first of it says why for the rest.
-        let mut explained: Vec<(Class, u64)> = Vec::new();
-        for Nowhere { item, found_before } in nowhere {
+        let mut explained: Vec<(AttemptClass, u64)> = Vec::new();
+        for UnplacedItem { item, found_before } in nowhere {
             self.counts.refused += 1;
             let Some(job) = self.jobs.get(key) else { break };
             let class = class_of(job, &job.wanted.items[*item as usize]);
-            let target = Target::Item(key, *item);
+            let target = ExplainTarget::Item(key, *item);
             match explained.iter().find(|(known, _)| *known == class) {
                 Some((_, number)) => self.explaining.join(*number, target),
                 None => {
-                    let number = self.ask_why(key, *item, &found[..*found_before], target);
+                    let number =
+                        self.request_explanation(key, *item, &found[..*found_before], target);
                     explained.push((class, number));
                 }
             }
@@ -207,28 +222,39 @@ impl<R> Desk<R> {
         if let Some(job) = self.jobs.get_mut(key) {
             job.true_at(revision);
         }
-        for Found { item, place, victims, ticket } in found {
+        for FoundPlacement { item, place, victims, ticket } in found {
             self.counts.told += 1;
             self.drop_ticket(ticket);
-            let placed = Placed { place, reservation: None, victims };
+            let placed = PlacedItem { place, reservation: None, victims };
             self.answer_item(key, item, Ok(placed), revision);
         }
     }
 
-    fn refuse_gang(&mut self, key: Key, found: Vec<Found>, nowhere: &[Nowhere]) {
-        if let Some(Nowhere { item, found_before }) = nowhere.first() {
+    fn refuse_gang(&mut self, key: SlabKey, found: Vec<FoundPlacement>, nowhere: &[UnplacedItem]) {
+        if let Some(UnplacedItem { item, found_before }) = nowhere.first() {
             self.counts.refused += 1;
-            self.ask_why(key, *item, &found[..*found_before], Target::Whole(key, *item));
+            self.request_explanation(
+                key,
+                *item,
+                &found[..*found_before],
+                ExplainTarget::Whole(key, *item),
+            );
         }
         self.drop_found(found);
     }
 
     /// Asks for an explanation of one item, as if `found` were held.
-    fn ask_why(&mut self, key: Key, item: u32, found: &[Found], target: Target) -> u64 {
+    fn request_explanation(
+        &mut self,
+        key: SlabKey,
+        item: u32,
+        found: &[FoundPlacement],
+        target: ExplainTarget,
+    ) -> u64 {
         let (Some(job), Some(mirror)) = (self.jobs.get(key), &self.mirror) else { return 0 };
         let before = found.iter().map(|found| {
             let wanted = job.wanted.items[found.item as usize];
-            Before {
+            AssumedPlacement {
                 id: wanted.id,
                 endpoint: wanted.endpoint,
                 wish: Arc::clone(job.wish(wanted.wish)),
@@ -237,7 +263,7 @@ impl<R> Desk<R> {
             }
         });
         let wanted = job.wanted.items[item as usize];
-        let question = Question {
+        let question = ExplainRequest {
             fleet: Arc::clone(mirror.fleet()),
             before: before.collect(),
             endpoint: wanted.endpoint,
@@ -249,12 +275,12 @@ impl<R> Desk<R> {
 
     /// Whether a refusal counts: nothing was under way that may have come to nothing since, or that
     /// was so often enough for a desk that is never idle.
-    fn is_final(&self, attempt: Attempt, builder_open: bool) -> bool {
+    fn is_final(&self, attempt: PlacementAttempt, builder_open: bool) -> bool {
         attempt.refusals >= REFUSALS_MAX || (self.batches.is_empty() && !builder_open)
     }
 
     /// Nowhere, for now or for good.
-    fn no_place(&mut self, attempt: Attempt, builder_open: bool, now: Now) {
+    fn no_place(&mut self, attempt: PlacementAttempt, builder_open: bool, now: Now) {
         if !self.is_final(attempt, builder_open) {
             self.doubtful.push((self.next_batch + u64::from(builder_open), attempt));
             return;
@@ -265,28 +291,33 @@ impl<R> Desk<R> {
             return;
         }
         let (class, endpoint, position) = match attempt.unit {
-            Unit::Item(item) => {
+            JobUnit::Item(item) => {
                 let wanted = &job.wanted.items[item as usize];
                 (class_of(job, wanted), wanted.endpoint, item)
             }
-            Unit::Whole => {
+            JobUnit::Whole => {
                 let first = job.wanted.items.first();
                 let endpoint = first.map_or(EndpointId::SYSTEM, |item| item.endpoint);
-                (Class::Whole(attempt.key), endpoint, 0)
+                (AttemptClass::Whole(attempt.key), endpoint, 0)
             }
         };
-        let refused = Refused { endpoint, kinds: Kinds::ALL, at: self.hopes.now() };
+        let refused = ParkedRefusal { endpoint, kinds: ChangeKinds::ALL, at: self.hopes.now() };
         self.parked.park(class, refused, (job.arrival, position), attempt);
     }
 
     /// Nowhere, for good: says why.
-    pub(super) fn refuse(&mut self, attempt: Attempt) {
+    pub(super) fn refuse(&mut self, attempt: PlacementAttempt) {
         match attempt.unit {
-            Unit::Item(item) => {
+            JobUnit::Item(item) => {
                 self.counts.refused += 1;
-                self.ask_why(attempt.key, item, &[], Target::Item(attempt.key, item));
+                self.request_explanation(
+                    attempt.key,
+                    item,
+                    &[],
+                    ExplainTarget::Item(attempt.key, item),
+                );
             }
-            Unit::Whole => {
+            JobUnit::Whole => {
                 let (found, nowhere) = self.find_all(attempt.key);
                 if nowhere.is_empty() {
                     // Room at the last moment: it is decided once more, and held.
@@ -299,13 +330,13 @@ impl<R> Desk<R> {
         }
     }
 
-    fn ask_next(&mut self, class: &Class) {
+    fn ask_next(&mut self, class: &AttemptClass) {
         if let Some((_, next)) = self.parked.next(class) {
-            self.queue(Attempt { first_of_class: true, refusals: 0, ..next });
+            self.queue(PlacementAttempt { first_of_class: true, refusals: 0, ..next });
         }
     }
 
-    fn drop_found(&mut self, found: Vec<Found>) {
+    fn drop_found(&mut self, found: Vec<FoundPlacement>) {
         for found in found {
             self.drop_ticket(found.ticket);
         }

@@ -1,70 +1,70 @@
 //! Explanations that are to be made. They look at every host, so they are made beside the desk,
 //! one after the other; requests of one shape that are refused meanwhile share one.
 
-use super::desk::Desk;
-use super::job::{Class, Shape};
-use super::slab::Key;
+use super::job::{AttemptClass, OrderedSpec};
+use super::slab::SlabKey;
+use super::worker::PlacementWorker;
 use crate::fleet::Fleet;
-use crate::placement::{Ask, explain};
+use crate::placement::{PlacementQuery, explain};
 use berth_model::command::{Command, CommandBody, Planned, Principal, Reserve, ReserveItem};
 use berth_model::{
-    EndpointId, Explanation, Place, PlacementWish, RequestId, ReservationId, Victim,
+    EndpointId, Explanation, Placement, PlacementSpec, RequestId, ReservationId, Victim,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// A request to explain why one item could not be placed.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(super) struct ExplainRequest {
     pub fleet: Arc<Fleet>,
     /// Decided before it in the same request.
-    pub before: Vec<Before>,
+    pub before: Vec<AssumedPlacement>,
     pub endpoint: EndpointId,
-    pub wish: Arc<PlacementWish>,
+    pub wish: Arc<PlacementSpec>,
     pub hosts: usize,
 }
 
 /// A placement that counts as reserved while the explanation is computed.
 #[derive(Debug)]
-pub(super) struct Before {
+pub(super) struct AssumedPlacement {
     pub id: ReservationId,
     pub endpoint: EndpointId,
-    pub wish: Arc<PlacementWish>,
-    pub place: Place,
+    pub wish: Arc<PlacementSpec>,
+    pub place: Placement,
     pub victims: Vec<Victim>,
 }
 
 /// The recipient of an explanation.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Target {
-    Item(Key, u32),
+pub(super) enum ExplainTarget {
+    Item(SlabKey, u32),
     /// A whole gang, by the item that stops it.
-    Whole(Key, u32),
+    Whole(SlabKey, u32),
 }
 
-impl Target {
-    fn key(self) -> Key {
+impl ExplainTarget {
+    fn key(self) -> SlabKey {
         match self {
-            Target::Item(key, _) | Target::Whole(key, _) => key,
+            ExplainTarget::Item(key, _) | ExplainTarget::Whole(key, _) => key,
         }
     }
 }
 
 /// The explanations that are pending.
 #[derive(Debug, Default)]
-pub(super) struct Explaining {
+pub(super) struct ExplainQueue {
     last: u64,
     /// Not begun yet.
-    queue: VecDeque<(u64, Question)>,
+    queue: VecDeque<(u64, ExplainRequest)>,
     /// Those in the queue that others of the shape may join.
-    open: BTreeMap<(Class, usize), u64>,
-    targets: BTreeMap<u64, Vec<Target>>,
+    open: BTreeMap<(AttemptClass, usize), u64>,
+    targets: BTreeMap<u64, Vec<ExplainTarget>>,
 }
 
-impl Explaining {
+impl ExplainQueue {
     /// Answers the number under which others may join.
-    pub fn ask(&mut self, question: Question, target: Target) -> u64 {
-        let class = Class::Shape(question.endpoint, Shape(Arc::clone(&question.wish)));
+    pub fn ask(&mut self, question: ExplainRequest, target: ExplainTarget) -> u64 {
+        let class = AttemptClass::Shape(question.endpoint, OrderedSpec(Arc::clone(&question.wish)));
         let known = (class, question.hosts);
         let alone = !question.before.is_empty();
         if !alone && let Some(number) = self.open.get(&known) {
@@ -81,7 +81,7 @@ impl Explaining {
         self.last
     }
 
-    pub fn join(&mut self, number: u64, target: Target) {
+    pub fn join(&mut self, number: u64, target: ExplainTarget) {
         self.targets.entry(number).or_default().push(target);
     }
 }
@@ -90,7 +90,7 @@ impl Explaining {
 #[derive(Debug)]
 pub struct ExplainTask {
     number: u64,
-    question: Question,
+    question: ExplainRequest,
 }
 
 /// An explanation that was made.
@@ -104,9 +104,9 @@ pub struct Explained {
 impl ExplainTask {
     /// Looks at every host.
     pub fn run(self) -> Explained {
-        let Question { fleet, before, endpoint, wish, hosts } = self.question;
+        let ExplainRequest { fleet, before, endpoint, wish, hosts } = self.question;
         let index = fleet.index();
-        let ask = Ask::hold(endpoint, &wish);
+        let ask = PlacementQuery::hold(endpoint, &wish);
         let explanation = if before.is_empty() {
             explain(&fleet, &ask, hosts)
         } else {
@@ -117,7 +117,7 @@ impl ExplainTask {
 }
 
 /// The fleet as it would be with these held.
-fn with_held(fleet: &Fleet, before: Vec<Before>) -> Fleet {
+fn with_held(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
     let mut fleet = fleet.clone();
     let reservation = |victim: &Victim| match victim {
         Victim::Reservation(_) => true,
@@ -130,7 +130,7 @@ fn with_held(fleet: &Fleet, before: Vec<Before>) -> Fleet {
         gang: None,
     };
     for (wish, held) in (0..).zip(before) {
-        let Before { id, endpoint, wish: shape, place, mut victims } = held;
+        let AssumedPlacement { id, endpoint, wish: shape, place, mut victims } = held;
         victims.retain(reservation);
         reserve.wishes.push(shape);
         reserve.items.push(ReserveItem { id, wish, endpoint, place, hold_ms: None, victims });
@@ -150,18 +150,19 @@ fn with_held(fleet: &Fleet, before: Vec<Before>) -> Fleet {
     fleet
 }
 
-impl<R> Desk<R> {
+impl<R> PlacementWorker<R> {
     /// An explanation to be made, if somebody still waits for one. As many may be under way as the
     /// caller likes.
     pub fn next_explanation(&mut self) -> Option<ExplainTask> {
         loop {
             let (number, question) = self.explaining.queue.pop_front()?;
-            let class = Class::Shape(question.endpoint, Shape(Arc::clone(&question.wish)));
+            let class =
+                AttemptClass::Shape(question.endpoint, OrderedSpec(Arc::clone(&question.wish)));
             let known = (class, question.hosts);
             if self.explaining.open.get(&known) == Some(&number) {
                 self.explaining.open.remove(&known);
             }
-            let waits = |target: &Target| self.jobs.get(target.key()).is_some();
+            let waits = |target: &ExplainTarget| self.jobs.get(target.key()).is_some();
             if self.explaining.targets.get(&number).is_some_and(|all| all.iter().any(waits)) {
                 return Some(ExplainTask { number, question });
             }
@@ -174,10 +175,10 @@ impl<R> Desk<R> {
         let Explained { number, index, explanation } = explained;
         for target in self.explaining.targets.remove(number).unwrap_or_default() {
             match target {
-                Target::Item(key, item) => {
+                ExplainTarget::Item(key, item) => {
                     self.answer_item(key, item, Err(Box::new(explanation.clone())), *index);
                 }
-                Target::Whole(key, blocker) => {
+                ExplainTarget::Whole(key, blocker) => {
                     let Some(job) = self.jobs.get_mut(key) else { continue };
                     job.true_at(*index);
                     job.refuse_all(blocker, explanation);

@@ -1,15 +1,15 @@
 //! One request while it is under way: what of it is answered, and what is known of the rest.
 
-use super::request::{PlaceAnswer, PlaceMode, PlaceTrouble, Placed, Wanted};
-use super::slab::Key;
-use berth_model::{EndpointId, Explanation, PlacementWish, Rejection};
+use super::request::{PlaceAnswer, PlaceBatch, PlaceFailure, PlaceMode, PlacedItem};
+use super::slab::SlabKey;
+use berth_model::{EndpointId, Explanation, PlacementSpec, Rejection};
 use std::cmp::Ordering;
 use std::sync::Arc;
 
 /// A request in progress. `R` is its response channel.
 #[derive(Debug)]
-pub(super) struct Job<R> {
-    pub wanted: Wanted,
+pub(super) struct PlacementJob<R> {
+    pub wanted: PlaceBatch,
     pub reply: R,
     /// Milliseconds of the caller's clock.
     pub deadline: u64,
@@ -17,7 +17,7 @@ pub(super) struct Job<R> {
     pub wait_until: u64,
     /// Order of arrival.
     pub arrival: u64,
-    answers: Vec<Option<Result<Placed, Box<Explanation>>>>,
+    answers: Vec<Option<Result<PlacedItem, Box<Explanation>>>>,
     left: usize,
     revision: u64,
     blocker: Option<u32>,
@@ -26,12 +26,12 @@ pub(super) struct Job<R> {
     /// Items in commands that were sent and not answered.
     pub sent: u32,
     /// The last reason why it is not done yet.
-    pub trouble: PlaceTrouble,
+    pub trouble: PlaceFailure,
 }
 
 /// The part of a job that is decided in one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unit {
+pub(super) enum JobUnit {
     Item(u32),
     /// All of it: a gang, or a dry run.
     Whole,
@@ -39,9 +39,9 @@ pub(super) enum Unit {
 
 /// One attempt to decide a unit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Attempt {
-    pub key: Key,
-    pub unit: Unit,
+pub(super) struct PlacementAttempt {
+    pub key: SlabKey,
+    pub unit: JobUnit,
     /// How often apply said no.
     pub tries: u8,
     /// How often it was refused while decisions were under way that might come to nothing.
@@ -51,52 +51,52 @@ pub(super) struct Attempt {
 }
 
 /// Orders the attempts of one endpoint by arrival, then by position in their request.
-pub(super) type Order = (u64, u32);
+pub(super) type AttemptOrder = (u64, u32);
 
-impl Attempt {
-    pub fn new(key: Key, unit: Unit) -> Self {
+impl PlacementAttempt {
+    pub fn new(key: SlabKey, unit: JobUnit) -> Self {
         Self { key, unit, tries: 0, refusals: 0, first_of_class: false }
     }
 }
 
 /// Requests that get the same result.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Class {
-    Shape(EndpointId, Shape),
+pub(super) enum AttemptClass {
+    Shape(EndpointId, OrderedSpec),
     /// A gang is like no other.
-    Whole(Key),
+    Whole(SlabKey),
 }
 
 /// A placement spec with an arbitrary total order. Specs with equal fields compare as equal.
 #[derive(Clone, Debug)]
-pub(super) struct Shape(pub Arc<PlacementWish>);
+pub(super) struct OrderedSpec(pub Arc<PlacementSpec>);
 
-impl Ord for Shape {
+impl Ord for OrderedSpec {
     fn cmp(&self, other: &Self) -> Ordering {
         if Arc::ptr_eq(&self.0, &other.0) {
             return Ordering::Equal;
         }
-        let PlacementWish { demand, labels } = &*self.0;
+        let PlacementSpec { demand, labels } = &*self.0;
         demand.cmp(&other.0.demand).then_with(|| labels.cmp(&other.0.labels))
     }
 }
 
-impl PartialOrd for Shape {
+impl PartialOrd for OrderedSpec {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Shape {
+impl PartialEq for OrderedSpec {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Shape {}
+impl Eq for OrderedSpec {}
 
-impl<R> Job<R> {
-    pub fn new(wanted: Wanted, reply: R, deadline: u64, wait_until: u64, arrival: u64) -> Self {
+impl<R> PlacementJob<R> {
+    pub fn new(wanted: PlaceBatch, reply: R, deadline: u64, wait_until: u64, arrival: u64) -> Self {
         let left = wanted.items.len();
         Self {
             wanted,
@@ -110,7 +110,7 @@ impl<R> Job<R> {
             blocker: None,
             doubt: false,
             sent: 0,
-            trouble: PlaceTrouble::Full,
+            trouble: PlaceFailure::Full,
         }
     }
 
@@ -126,7 +126,7 @@ impl<R> Job<R> {
     }
 
     /// A wish by its position, which was checked when the job came in.
-    pub fn wish(&self, position: u32) -> &Arc<PlacementWish> {
+    pub fn wish(&self, position: u32) -> &Arc<PlacementSpec> {
         &self.wanted.wishes[position as usize]
     }
 
@@ -140,7 +140,7 @@ impl<R> Job<R> {
     }
 
     /// Answers one item; whether that was the last.
-    pub fn answer(&mut self, item: u32, answer: Result<Placed, Box<Explanation>>) -> bool {
+    pub fn answer(&mut self, item: u32, answer: Result<PlacedItem, Box<Explanation>>) -> bool {
         if let Some(open @ None) = self.answers.get_mut(item as usize) {
             *open = Some(answer);
             self.left -= 1;
@@ -163,9 +163,9 @@ impl<R> Job<R> {
 
     /// The whole answer, once nothing is open. What was refused may yet be held by a command of unknown
     /// fate, should room appear before that comes through.
-    pub fn finish(self) -> (R, Result<PlaceAnswer, PlaceTrouble>) {
+    pub fn finish(self) -> (R, Result<PlaceAnswer, PlaceFailure>) {
         if self.doubt && self.answers.iter().flatten().any(Result::is_err) {
-            return (self.reply, Err(PlaceTrouble::Unknown));
+            return (self.reply, Err(PlaceFailure::Unknown));
         }
         let answer = PlaceAnswer {
             revision_index: self.revision,
@@ -176,11 +176,11 @@ impl<R> Job<R> {
     }
 
     /// What to say when its time is up.
-    pub fn given_up(self) -> (R, Result<PlaceAnswer, PlaceTrouble>) {
-        let held = |answer: &Option<Result<Placed, _>>| matches!(answer, Some(Ok(_)));
+    pub fn given_up(self) -> (R, Result<PlaceAnswer, PlaceFailure>) {
+        let held = |answer: &Option<Result<PlacedItem, _>>| matches!(answer, Some(Ok(_)));
         let holds = self.wanted.mode != PlaceMode::Decide && self.answers.iter().any(held);
         let unsure = self.doubt || self.sent > 0 || holds;
-        (self.reply, Err(if unsure { PlaceTrouble::Unknown } else { self.trouble }))
+        (self.reply, Err(if unsure { PlaceFailure::Unknown } else { self.trouble }))
     }
 }
 

@@ -2,7 +2,7 @@
 
 /// The limits of a placement worker.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct WorkerLimits {
     /// Speaks for commands of several clients.
     pub replica: u64,
     /// Names this desk among all planners of the cell.
@@ -24,7 +24,7 @@ pub struct Limits {
     pub confirms: bool,
 }
 
-impl Limits {
+impl WorkerLimits {
     /// For a log whose commands hold `command_bytes` at most.
     pub fn new(replica: u64, command_bytes: usize, max_hold_ms: Option<u64>) -> Self {
         // What an entry of the log holds beside other commands.

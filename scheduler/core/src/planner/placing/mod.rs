@@ -23,7 +23,6 @@
 mod commands;
 mod confirming;
 mod decide;
-mod desk;
 mod explaining;
 mod job;
 mod limits;
@@ -32,9 +31,10 @@ mod slab;
 #[cfg(test)]
 mod tests;
 mod waiting;
+mod worker;
 
-pub use commands::{Outcome, Proposal};
-pub use desk::{Counts, Desk, Done, Now};
+pub use commands::{ReserveOutcome, ReserveProposal};
 pub use explaining::{ExplainTask, Explained};
-pub use limits::Limits;
-pub use request::{PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Placed, Wanted};
+pub use limits::WorkerLimits;
+pub use request::{PlaceAnswer, PlaceBatch, PlaceFailure, PlaceItemRequest, PlaceMode, PlacedItem};
+pub use worker::{FinishedJob, Now, PlacementWorker, WorkerCounts};

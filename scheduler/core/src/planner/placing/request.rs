@@ -2,21 +2,21 @@
 
 use berth_model::command::Principal;
 use berth_model::{
-    EndpointId, Explanation, GangId, Place, PlacementWish, Rejection, RequestId, ReservationId,
+    EndpointId, Explanation, GangId, Placement, PlacementSpec, Rejection, RequestId, ReservationId,
     Victim,
 };
 use std::sync::Arc;
 
 /// A request for one or more placements, decided together or independently.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct PlaceBatch {
     pub principal: Principal,
     pub request_id: RequestId,
     /// W3C trace context, if the client sent one.
     pub traceparent: Option<String>,
     /// Each shape once.
-    pub wishes: Vec<Arc<PlacementWish>>,
-    pub items: Vec<PlaceWish>,
+    pub wishes: Vec<Arc<PlacementSpec>>,
+    pub items: Vec<PlaceItemRequest>,
     /// Set: all have a place, or none is held.
     pub gang: Option<GangId>,
     pub mode: PlaceMode,
@@ -26,7 +26,7 @@ pub struct Wanted {
 
 /// One item of a placement request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlaceWish {
+pub struct PlaceItemRequest {
     /// Position in `wishes`.
     pub wish: u32,
     pub endpoint: EndpointId,
@@ -45,8 +45,8 @@ pub enum PlaceMode {
 
 /// The placement of one item, proposed or reserved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed {
-    pub place: Place,
+pub struct PlacedItem {
+    pub place: Placement,
     /// What holds it.
     pub reservation: Option<ReservationId>,
     /// What has to give way, or had to.
@@ -58,7 +58,7 @@ pub struct PlaceAnswer {
     /// Of the fleet that this is true of: the decision's, or the last commit's.
     pub revision_index: u64,
     /// In the order of the request.
-    pub items: Vec<Result<Placed, Box<Explanation>>>,
+    pub items: Vec<Result<PlacedItem, Box<Explanation>>>,
     /// Of a gang without a place: the first that has none, beside those before it. Every item then
     /// carries this one's explanation.
     pub blocker: Option<u32>,
@@ -66,7 +66,7 @@ pub struct PlaceAnswer {
 
 /// The reason why a placement request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PlaceTrouble {
+pub enum PlaceFailure {
     /// The request cannot stand, whatever room there is.
     Rejected(Rejection),
     /// It was not decided in time.

@@ -2,7 +2,7 @@
 
 /// Identifies one entry permanently. A later entry in the same slot has another generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
+pub(super) struct SlabKey {
     slot: u32,
     generation: u32,
 }
@@ -24,28 +24,28 @@ impl<T> Slab<T> {
         self.slots.len() - self.free.len()
     }
 
-    pub fn insert(&mut self, value: T) -> Key {
+    pub fn insert(&mut self, value: T) -> SlabKey {
         if let Some(slot) = self.free.pop() {
             let (generation, entry) = &mut self.slots[slot as usize];
             *entry = Some(value);
-            return Key { slot, generation: *generation };
+            return SlabKey { slot, generation: *generation };
         }
         let slot = u32::try_from(self.slots.len()).expect("memory ends before 2^32 jobs");
         self.slots.push((0, Some(value)));
-        Key { slot, generation: 0 }
+        SlabKey { slot, generation: 0 }
     }
 
-    pub fn get(&self, key: Key) -> Option<&T> {
+    pub fn get(&self, key: SlabKey) -> Option<&T> {
         let (generation, entry) = self.slots.get(key.slot as usize)?;
         entry.as_ref().filter(|_| *generation == key.generation)
     }
 
-    pub fn get_mut(&mut self, key: Key) -> Option<&mut T> {
+    pub fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
         let (generation, entry) = self.slots.get_mut(key.slot as usize)?;
         entry.as_mut().filter(|_| *generation == key.generation)
     }
 
-    pub fn remove(&mut self, key: Key) -> Option<T> {
+    pub fn remove(&mut self, key: SlabKey) -> Option<T> {
         let (generation, entry) = self.slots.get_mut(key.slot as usize)?;
         if *generation != key.generation {
             return None;
@@ -56,9 +56,9 @@ impl<T> Slab<T> {
         Some(value)
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = Key> {
+    pub fn keys(&self) -> impl Iterator<Item = SlabKey> {
         (0..).zip(&self.slots).filter_map(|(slot, (generation, entry))| {
-            entry.as_ref().map(|_| Key { slot, generation: *generation })
+            entry.as_ref().map(|_| SlabKey { slot, generation: *generation })
         })
     }
 }

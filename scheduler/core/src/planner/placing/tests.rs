@@ -12,18 +12,18 @@ use berth_model::cluster::ClusterPolicy;
 use berth_model::command::{CommandBody, Principal};
 use berth_model::{
     Admission, Bytes, Demand, EndpointId, FeatureLevel, Filter, GangId, MilliCpus, Permille,
-    PlacementWish, Rejection, RequestId, ReservationId, Timestamp,
+    PlacementSpec, Rejection, RequestId, ReservationId, Timestamp,
 };
 use std::sync::Arc;
 
-type TestDesk = Desk<&'static str>;
+type TestDesk = PlacementWorker<&'static str>;
 
 struct World {
     cell: Cell,
     desks: Vec<TestDesk>,
     /// Desk and command, in the order in which they were proposed.
-    log: Vec<(usize, Proposal)>,
-    answers: Vec<Done<&'static str>>,
+    log: Vec<(usize, ReserveProposal)>,
+    answers: Vec<FinishedJob<&'static str>>,
     ms: u64,
     last_id: u8,
 }
@@ -31,10 +31,11 @@ struct World {
 impl World {
     /// `hosts` hosts of 4 cpus and 4 GiB, and this many desks.
     fn new(hosts: u8, desks: u64) -> World {
-        let limits = |replica| Limits { confirms: true, ..Limits::new(replica, 1 << 20, None) };
+        let limits =
+            |replica| WorkerLimits { confirms: true, ..WorkerLimits::new(replica, 1 << 20, None) };
         World {
             cell: Cell::shared(hosts),
-            desks: (1..=desks).map(|replica| Desk::new(limits(replica))).collect(),
+            desks: (1..=desks).map(|replica| PlacementWorker::new(limits(replica))).collect(),
             log: Vec::new(),
             answers: Vec::new(),
             ms: 1000,
@@ -46,31 +47,31 @@ impl World {
         Now { ms: self.ms, leader: Timestamp(self.cell.time) }
     }
 
-    fn wanted(&mut self, items: usize, demand: Demand) -> Wanted {
+    fn wanted(&mut self, items: usize, demand: Demand) -> PlaceBatch {
         let labels = Default::default();
         let items = (0..items).map(|_| {
             self.last_id += 1;
             let id = ReservationId::from_bytes([self.last_id; 16]);
-            PlaceWish { wish: 0, endpoint: ENDPOINT, id }
+            PlaceItemRequest { wish: 0, endpoint: ENDPOINT, id }
         });
-        Wanted {
+        PlaceBatch {
             principal: Principal::Local,
             request_id: RequestId::from_bytes([1; 16]),
             traceparent: None,
             items: items.collect(),
-            wishes: vec![Arc::new(PlacementWish { demand, labels })],
+            wishes: vec![Arc::new(PlacementSpec { demand, labels })],
             gang: None,
             mode: PlaceMode::Hold { hold_ms: None },
             explain_hosts: 4,
         }
     }
 
-    fn submit(&mut self, desk: usize, name: &'static str, wanted: Wanted) {
+    fn submit(&mut self, desk: usize, name: &'static str, wanted: PlaceBatch) {
         let deadline = self.ms + 10_000;
         self.desks[desk].submit(wanted, name, deadline, 0);
     }
 
-    fn wait(&mut self, desk: usize, name: &'static str, wanted: Wanted, ms: u64) {
+    fn wait(&mut self, desk: usize, name: &'static str, wanted: PlaceBatch, ms: u64) {
         let (deadline, until) = (self.ms + 100_000, self.ms + ms);
         self.desks[desk].submit(wanted, name, deadline, until);
     }
@@ -97,7 +98,7 @@ impl World {
         let command = format::decode_command(&proposal.bytes).unwrap();
         let answer = self.cell.apply_command(command);
         let (fleet, now) = (Arc::new(self.cell.fleet.clone()), self.now());
-        let outcome = Outcome::Answered { index: self.cell.index, answer };
+        let outcome = ReserveOutcome::Answered { index: self.cell.index, answer };
         self.desks[desk].settle(proposal.number, outcome, &fleet, now);
     }
 
@@ -115,7 +116,7 @@ impl World {
         panic!("it does not end: {:?}", self.desks);
     }
 
-    fn answer(&mut self, name: &str) -> Result<PlaceAnswer, PlaceTrouble> {
+    fn answer(&mut self, name: &str) -> Result<PlaceAnswer, PlaceFailure> {
         let position = self.answers.iter().position(|(reply, _)| *reply == name);
         let position = position.unwrap_or_else(|| panic!("no answer to {name}"));
         self.answers.remove(position).1
@@ -127,7 +128,7 @@ impl World {
 
     fn hosts_of(&mut self, name: &str) -> Vec<u8> {
         let answer = self.answer(name).unwrap();
-        let host = |item: &Result<Placed, _>| item.as_ref().unwrap().place.host.as_bytes()[0];
+        let host = |item: &Result<PlacedItem, _>| item.as_ref().unwrap().place.host.as_bytes()[0];
         answer.items.iter().map(host).collect()
     }
 
@@ -139,14 +140,17 @@ impl World {
         self.cell.fleet.reservations().count()
     }
 
-    fn counts(&mut self) -> Counts {
-        self.desks.iter_mut().map(Desk::take_counts).fold(Counts::default(), |sum, one| Counts {
-            decided: sum.decided + one.decided,
-            held: sum.held + one.held,
-            told: sum.told + one.told,
-            refused: sum.refused + one.refused,
-            conflicts: sum.conflicts + one.conflicts,
-        })
+    fn counts(&mut self) -> WorkerCounts {
+        self.desks.iter_mut().map(PlacementWorker::take_counts).fold(
+            WorkerCounts::default(),
+            |sum, one| WorkerCounts {
+                decided: sum.decided + one.decided,
+                held: sum.held + one.held,
+                told: sum.told + one.told,
+                refused: sum.refused + one.refused,
+                conflicts: sum.conflicts + one.conflicts,
+            },
+        )
     }
 }
 
@@ -238,9 +242,9 @@ fn two_desks_that_take_the_same_room_conflict_and_never_oversell() {
 fn a_gang_is_held_whole_or_not_at_all() {
     let mut world = World::new(2, 1);
     let gang = |number: u8| Some(GangId::from_bytes([number; 16]));
-    let fits = Wanted { gang: gang(1), ..world.wanted(6, small()) };
+    let fits = PlaceBatch { gang: gang(1), ..world.wanted(6, small()) };
     world.submit(0, "fits", fits);
-    let torn = Wanted { gang: gang(2), ..world.wanted(3, small()) };
+    let torn = PlaceBatch { gang: gang(2), ..world.wanted(3, small()) };
     world.submit(0, "torn", torn);
     let rest = world.wanted(2, small());
     world.submit(0, "rest", rest);
@@ -257,7 +261,7 @@ fn a_gang_is_held_whole_or_not_at_all() {
 fn a_gang_that_lost_its_room_to_another_desk_holds_nothing() {
     let mut world = World::new(2, 2);
     let gang = Some(GangId::from_bytes([1; 16]));
-    let team = Wanted { gang, ..world.wanted(5, small()) };
+    let team = PlaceBatch { gang, ..world.wanted(5, small()) };
     world.submit(0, "team", team);
     world.turn(0);
     let other = world.wanted(4, small());
@@ -278,7 +282,7 @@ fn a_gang_that_lost_its_room_to_another_desk_holds_nothing() {
 #[test]
 fn a_dry_run_tells_and_leaves_nothing() {
     let mut world = World::new(1, 1);
-    let dry = Wanted { mode: PlaceMode::Decide, ..world.wanted(5, small()) };
+    let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.wanted(5, small()) };
     world.submit(0, "dry", dry);
     world.turn(0);
     assert!(world.log.is_empty());
@@ -320,13 +324,13 @@ fn a_request_that_cannot_stand_is_rejected() {
     world.submit(0, "nobody", nobody);
     world.run();
     let shape = world.answer("shape");
-    assert!(matches!(shape, Err(PlaceTrouble::Rejected(Rejection::Invalid { .. }))), "{shape:?}");
-    assert_eq!(world.answer("nobody"), Err(PlaceTrouble::Rejected(Rejection::NoSuchEndpoint)));
-    let mut desk: TestDesk = Desk::new(Limits::new(1, 1 << 20, Some(1000)));
+    assert!(matches!(shape, Err(PlaceFailure::Rejected(Rejection::Invalid { .. }))), "{shape:?}");
+    assert_eq!(world.answer("nobody"), Err(PlaceFailure::Rejected(Rejection::NoSuchEndpoint)));
+    let mut desk: TestDesk = PlacementWorker::new(WorkerLimits::new(1, 1 << 20, Some(1000)));
     for (name, hold_ms, stands) in
         [("forever", None, false), ("long", Some(1001), false), ("short", Some(1000), true)]
     {
-        let wanted = Wanted { mode: PlaceMode::Hold { hold_ms }, ..world.wanted(1, small()) };
+        let wanted = PlaceBatch { mode: PlaceMode::Hold { hold_ms }, ..world.wanted(1, small()) };
         desk.submit(wanted, name, 10_000, 0);
         assert_eq!(desk.take_done().is_empty(), stands, "{name}");
     }
@@ -353,20 +357,26 @@ fn a_request_for_nothing_is_answered_and_one_whose_client_has_gone_is_forgotten(
 #[test]
 fn a_command_stays_within_its_bounds() {
     let mut world = World::new(1, 1);
-    world.desks[0] = Desk::new(Limits { batch_items: 2, ..Limits::new(1, 1 << 20, None) });
+    world.desks[0] = PlacementWorker::new(WorkerLimits {
+        batch_items: 2,
+        ..WorkerLimits::new(1, 1 << 20, None)
+    });
     let wanted = world.wanted(4, small());
     world.submit(0, "four", wanted);
     world.turn(0);
     assert_eq!(world.log.len(), 2);
     world.run();
     assert_eq!(world.hosts_of("four"), [1; 4]);
-    world.desks[0] = Desk::new(Limits { command_bytes: 200, ..Limits::new(1, 1 << 20, None) });
+    world.desks[0] = PlacementWorker::new(WorkerLimits {
+        command_bytes: 200,
+        ..WorkerLimits::new(1, 1 << 20, None)
+    });
     let gang = Some(GangId::from_bytes([1; 16]));
-    let large = Wanted { gang, ..world.wanted(3, Demand { cpu: MilliCpus(1), ..small() }) };
+    let large = PlaceBatch { gang, ..world.wanted(3, Demand { cpu: MilliCpus(1), ..small() }) };
     world.cell.host(2, facts(2, "main", &[100]));
     world.submit(0, "large", large);
     world.run();
-    assert_eq!(world.answer("large"), Err(PlaceTrouble::TooLarge));
+    assert_eq!(world.answer("large"), Err(PlaceFailure::TooLarge));
 }
 
 #[test]
@@ -376,7 +386,7 @@ fn a_reservation_of_a_lower_priority_gives_way_where_the_policy_allows() {
     world.submit(0, "low", low.clone());
     world.run();
     let high = Demand { priority: 5, ..whole() };
-    let dry = Wanted { mode: PlaceMode::Decide, ..world.wanted(1, high.clone()) };
+    let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.wanted(1, high.clone()) };
     world.submit(0, "before", dry.clone());
     world.run();
     assert!(world.answer("before").unwrap().items[0].is_err());

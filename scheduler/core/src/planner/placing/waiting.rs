@@ -1,11 +1,11 @@
 //! Attempts that wait outside the queue, parked or behind pending decisions, and the events that
 //! requeue or end them.
 
-use super::desk::{Desk, Now};
-use super::job::{Attempt, Class};
-use super::slab::Key;
+use super::job::{AttemptClass, PlacementAttempt};
+use super::slab::SlabKey;
+use super::worker::{Now, PlacementWorker};
 
-impl<R> Desk<R> {
+impl<R> PlacementWorker<R> {
     /// Waits that are over become refusals, and jobs whose time is up are given up.
     pub(super) fn end_waits(&mut self, now: Now) {
         while let Some((end, key)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now.ms)
@@ -24,33 +24,37 @@ impl<R> Desk<R> {
     }
 
     /// What was refused while others were under way is decided again once these are settled.
-    pub(super) fn settle_doubts(&mut self) {
+    pub(super) fn requeue_tentative(&mut self) {
         let oldest = self.batches.keys().next().copied().unwrap_or(u64::MAX);
-        let ready: Vec<Attempt> = self
+        let ready: Vec<PlacementAttempt> = self
             .doubtful
             .extract_if(.., |(before, _)| *before <= oldest)
             .map(|(_, attempt)| attempt)
             .collect();
         for attempt in ready {
-            self.queue(Attempt { refusals: attempt.refusals + 1, ..attempt });
+            self.queue(PlacementAttempt { refusals: attempt.refusals + 1, ..attempt });
         }
     }
 
-    pub(super) fn hope(&mut self) {
+    pub(super) fn requeue_parked(&mut self) {
         if self.parked.is_empty() {
             return;
         }
         for (_, attempt) in self.parked.hopeful(&self.hopes) {
-            self.queue(Attempt { first_of_class: true, refusals: 0, ..attempt });
+            self.queue(PlacementAttempt { first_of_class: true, refusals: 0, ..attempt });
         }
     }
 
     /// Takes what is parked of one job out.
-    pub(super) fn unpark(&mut self, key: Key) -> Vec<Attempt> {
+    pub(super) fn unpark(&mut self, key: SlabKey) -> Vec<PlacementAttempt> {
         let Some(job) = self.jobs.get(key) else { return Vec::new() };
         let arrival = job.arrival;
         if job.is_whole() {
-            return self.parked.remove(&Class::Whole(key), &(arrival, 0)).into_iter().collect();
+            return self
+                .parked
+                .remove(&AttemptClass::Whole(key), &(arrival, 0))
+                .into_iter()
+                .collect();
         }
         let mut found = Vec::new();
         for (position, item) in (0..).zip(&job.wanted.items) {

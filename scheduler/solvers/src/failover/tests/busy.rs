@@ -56,7 +56,7 @@ fn busy(seed: u64, packed: bool, tolerance: Tolerance) {
         };
         let grouped = next_random(&mut state, 8) == 0;
         let groups = grouped.then(|| next_random(&mut state, 6) as u32).into_iter().collect();
-        let demand = Room::new(0, memory);
+        let demand = CpuMemory::new(0, memory);
         let hash = next_random(&mut state, u64::MAX);
         let vm = Vm { demand, priority: 0, hash, class: ANY_HOST, groups };
         let handle = vacant.pop().expect("fewer VMs than handles");

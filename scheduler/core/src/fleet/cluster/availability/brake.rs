@@ -6,10 +6,10 @@
 //! unresponsive hosts is back within the threshold, or on an operator's command.
 
 use super::put;
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::{Finding, Incident};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{ClusterId, Rejection, Timestamp};
 use std::collections::BTreeMap;
 
@@ -29,7 +29,11 @@ impl Fleet {
         self.availability.kept.brakes.len()
     }
 
-    pub(in crate::fleet) fn release_brake(&mut self, at: At, cluster: ClusterId) -> Answer {
+    pub(in crate::fleet) fn release_brake(
+        &mut self,
+        at: ApplyContext,
+        cluster: ClusterId,
+    ) -> Answer {
         if self.cluster(cluster).is_none() {
             return Err(Rejection::NoSuchCluster(cluster.to_string()));
         }
@@ -38,7 +42,7 @@ impl Fleet {
     }
 
     /// A host of this cluster has just fallen silent.
-    pub(super) fn consider_braking(&mut self, at: At, cluster: ClusterId) {
+    pub(super) fn consider_braking(&mut self, at: ApplyContext, cluster: ClusterId) {
         if self.brakes() == self.clusters.len() {
             return;
         }
@@ -57,7 +61,7 @@ impl Fleet {
     }
 
     /// A host is silent no more.
-    pub(super) fn consider_releasing(&mut self, at: At) {
+    pub(super) fn consider_releasing(&mut self, at: ApplyContext) {
         if self.brakes() == 0 {
             return;
         }
@@ -97,7 +101,7 @@ impl Fleet {
     }
 
     /// Whether it was otherwise.
-    fn set_brake(&mut self, at: At, cluster: ClusterId, on: bool) -> bool {
+    fn set_brake(&mut self, at: ApplyContext, cluster: ClusterId, on: bool) -> bool {
         if self.is_braked(cluster) == on {
             return false;
         }
@@ -105,8 +109,8 @@ impl Fleet {
         let since = on.then_some(at.time);
         put(&mut availability.kept.brakes, &mut availability.derived.hash, cluster, since);
         availability.changed = at.index;
-        let what = if on { What::BrakeEngaged } else { What::BrakeReleased };
-        self.tell_all(at, Subject::Cluster(cluster), what);
+        let what = if on { FleetEventKind::BrakeEngaged } else { FleetEventKind::BrakeReleased };
+        self.emit_cell_event(at, Subject::Cluster(cluster), what);
         true
     }
 }

@@ -1,7 +1,7 @@
 //! Delays in `berth.ha.after` that are not plain seconds, which older replicas and nodes cannot read.
 
 use crate::fleet::Fleet;
-use berth_model::availability::Care;
+use berth_model::availability::HaPolicy;
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::volume::KNOWN;
 use berth_model::{ContainerSpec, FeatureLevel, Rejection};
@@ -12,7 +12,8 @@ impl Fleet {
         &self,
         spec: &mut ContainerSpec,
     ) -> Result<(), Rejection> {
-        if self.feature_level < FeatureLevel::AVAILABILITY || !Care::has_delay_in_other_units(spec)
+        if self.feature_level < FeatureLevel::AVAILABILITY
+            || !HaPolicy::has_delay_in_other_units(spec)
         {
             return Ok(());
         }

@@ -4,25 +4,25 @@
 //! ended once there is a proof. A delta disk that was replaced or copied is tracked as orphaned
 //! until a host has deleted it.
 
+use super::eligibility::wants_to_run;
 use super::incidents::note;
 use super::put;
-use super::recovery::PATIENCE_MS;
-use super::rescue::wants_to_run;
+use super::recovery::RESTART_WAIT_MS;
 use crate::fleet::admit::invalid;
 use crate::fleet::indexes::assigned_host;
 use crate::fleet::volume::mounts::datastores_of_vm;
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::witness::{Fence, FencedRun};
 use berth_model::availability::{
-    Care, Casualty, Fate, FenceNumber, Finding, Incident, Milestone, Promise, Proof,
+    AffectedVm, FenceNumber, Finding, HaPolicy, Incident, Milestone, Promise, Proof, RecoveryState,
 };
 use berth_model::change::{Answer, Change};
 use berth_model::container::StopOrder;
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{ContainerId, ContainerVm, DatastoreId, Epoch, Exit, HostId, Timestamp, VmState};
 
 /// The code of a run whose machine ended without telling.
-const UNTOLD: i32 = 255;
+const UNKNOWN_EXIT_CODE: i32 = 255;
 const SIGKILL: u8 = 9;
 
 impl Fleet {
@@ -42,7 +42,8 @@ impl Fleet {
 
     /// What witnesses are to write, while any run is left that may go on.
     pub fn fence_of(&self, incident: &Incident) -> Option<Fence> {
-        let fenced = incident.casualties.iter().filter(|(_, one)| one.fate == Fate::Fenced);
+        let fenced =
+            incident.casualties.iter().filter(|(_, one)| one.fate == RecoveryState::Fenced);
         let runs = fenced.map(|(container, one)| FencedRun {
             container: *container,
             epoch: one.epoch,
@@ -58,7 +59,8 @@ impl Fleet {
         incident: &'a Incident,
         proof: Proof,
     ) -> impl Iterator<Item = &'a ContainerVm> {
-        let fenced = incident.casualties.iter().filter(|(_, one)| one.fate == Fate::Fenced);
+        let fenced =
+            incident.casualties.iter().filter(|(_, one)| one.fate == RecoveryState::Fenced);
         let runs = fenced.filter_map(|(id, one)| {
             self.container(*id).filter(|vm| vm.epoch == one.epoch && vm.state.charged().is_some())
         });
@@ -66,7 +68,7 @@ impl Fleet {
             Proof::Obeyed | Proof::Command | Proof::Operator => true,
             Proof::LeaseEnded(datastore) if datastores_of_vm(vm).contains(&datastore) => true,
             Proof::LeaseEnded(_) | Proof::Timer => {
-                Care::of(&vm.spec).promise == Promise::AtLeastOne
+                HaPolicy::of(&vm.spec).promise == Promise::AtLeastOne
             }
             // Only its node says that, of each run by itself.
             Proof::Reported => false,
@@ -88,17 +90,17 @@ impl Fleet {
             .map(|((_, id), datastore)| (*id, *datastore))
     }
 
-    pub(in crate::fleet) fn fence_host(&mut self, at: At, number: u64) -> Answer {
-        let incident = self.silence(number)?;
+    pub(in crate::fleet) fn fence_host(&mut self, at: ApplyContext, number: u64) -> Answer {
+        let incident = self.active_incident(number)?;
         let (host, off) = (incident.host, incident.off);
         let more = self.to_fence(incident).map(|(vm, grace)| (vm.id, fenced(vm, grace, at.time)));
-        let more: Vec<(ContainerId, Casualty)> = more.collect();
+        let more: Vec<(ContainerId, AffectedVm)> = more.collect();
         if more.is_empty() {
             return Ok(Change::Nothing);
         }
         for (id, _) in &more {
             // It was lost before, and has not come to rest since: this incident takes it over.
-            self.set_fate(at, *id, Fate::Ended);
+            self.set_fate(at, *id, RecoveryState::Ended);
             self.cancel_migration_of(at, *id);
         }
         self.availability.kept.fences_ordered += 1;
@@ -110,7 +112,7 @@ impl Fleet {
             incident.casualties.extend(more);
         });
         self.mark_host(host, at.index);
-        self.tell_all(at, Subject::Host(host), What::HostFenced);
+        self.emit_cell_event(at, Subject::Host(host), FleetEventKind::HostFenced);
         if let Some(proof) = off {
             self.prove(at, number, proof);
         }
@@ -119,20 +121,25 @@ impl Fleet {
 
     pub(in crate::fleet) fn confirm_fence(
         &mut self,
-        at: At,
+        at: ApplyContext,
         number: u64,
         fence: FenceNumber,
         proof: Proof,
     ) -> Answer {
-        let incident = self.silence(number)?;
+        let incident = self.active_incident(number)?;
         let host = incident.host;
         // A newer fence names runs of which this proof knows nothing.
         let proved = incident.fence == Some(fence) && self.prove(at, number, proof);
         Ok(if proved { Change::HostChanged { host } } else { Change::Nothing })
     }
 
-    pub(in crate::fleet) fn declare_dead(&mut self, at: At, number: u64, proof: Proof) -> Answer {
-        let incident = self.silence(number)?;
+    pub(in crate::fleet) fn declare_dead(
+        &mut self,
+        at: ApplyContext,
+        number: u64,
+        proof: Proof,
+    ) -> Answer {
+        let incident = self.active_incident(number)?;
         if !matches!(proof, Proof::Command | Proof::Operator) {
             return Err(invalid(
                 "proof that a host is off",
@@ -148,14 +155,14 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         self.change_incident(at, number, |incident| incident.off = Some(proof));
-        self.find(at, number, Finding::Dead);
+        self.set_diagnosis(at, number, Finding::Dead);
         self.prove(at, number, proof);
         self.fence_host(at, number)?;
         Ok(Change::HostChanged { host })
     }
 
     /// Whether it was enough for any.
-    fn prove(&mut self, at: At, number: u64, proof: Proof) -> bool {
+    fn prove(&mut self, at: ApplyContext, number: u64, proof: Proof) -> bool {
         let Some(incident) = self.incident(number) else { return false };
         let (host, name) = (incident.host, incident.host_name.clone());
         let is_cut = incident.finding == Finding::DatastoreLost;
@@ -176,7 +183,7 @@ impl Fleet {
     /// A fenced run has ended. Its container VM waits for its turn, if it is to run at all.
     pub(in crate::fleet) fn lose(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         id: ContainerId,
         proof: Proof,
@@ -185,7 +192,7 @@ impl Fleet {
         self.abandon_migration_of(at, id);
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         let again = wants_to_run(&vm);
-        self.tell(at, vm.endpoint(), Subject::ContainerVm(id), What::Lost);
+        self.emit(at, vm.endpoint(), Subject::ContainerVm(id), FleetEventKind::Lost);
         let started_at = if let VmState::Running { started_at, .. } = vm.state {
             Some(started_at)
         } else {
@@ -200,14 +207,14 @@ impl Fleet {
             self.leave_host(at, id, VmState::Exited { exit, started_at, finished_at: at.time });
         }
         // A host that tells of the end itself is back, and can have it again unless it lacks a datastore.
-        let is_back = proof == Proof::Reported && self.lacks(host, &vm).is_empty();
+        let is_back = proof == Proof::Reported && self.lost_datastores_of(host, &vm).is_empty();
         let fresh_delta = again && !is_back && self.replace_delta(at, host, &vm);
         if again {
-            let due = Timestamp(at.time.0.saturating_add(PATIENCE_MS));
+            let due = Timestamp(at.time.0.saturating_add(RESTART_WAIT_MS));
             self.change_container(at, id, |vm| vm.restarts.due = Some(due));
         }
-        self.change_casualty(at, id, |casualty| {
-            casualty.fate = if again { Fate::Queued } else { Fate::Ended };
+        self.change_affected_vm(at, id, |casualty| {
+            casualty.fate = if again { RecoveryState::Queued } else { RecoveryState::Ended };
             casualty.since = at.time;
             casualty.proof = Some((proof, at.time));
             casualty.fresh_delta = fresh_delta;
@@ -215,15 +222,15 @@ impl Fleet {
     }
 
     /// Whether its delta was out of reach, and it has another now.
-    fn replace_delta(&mut self, at: At, host: HostId, vm: &ContainerVm) -> bool {
-        let next = self.next_datastore(vm, &Care::of(&vm.spec), host).ok();
+    fn replace_delta(&mut self, at: ApplyContext, host: HostId, vm: &ContainerVm) -> bool {
+        let next = self.next_datastore(vm, &HaPolicy::of(&vm.spec), host).ok();
         let (Some(lost), Some(next)) = (vm.datastore, next) else { return false };
         if lost == next {
             return false;
         }
         self.change_container(at, vm.id, |vm| vm.datastore = Some(next));
         self.put_leftover(at, host, vm.id, Some(lost));
-        self.tell(at, vm.endpoint(), Subject::ContainerVm(vm.id), What::DeltaReplaced);
+        self.emit(at, vm.endpoint(), Subject::ContainerVm(vm.id), FleetEventKind::DeltaReplaced);
         true
     }
 
@@ -240,7 +247,7 @@ impl Fleet {
     /// A host has discarded what it had of a container VM; whether that was a leftover.
     pub(in crate::fleet) fn leftover_discarded(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         id: ContainerId,
     ) -> bool {
@@ -254,14 +261,14 @@ impl Fleet {
     }
 
     /// The host is gone for good.
-    pub(in crate::fleet) fn forget_leftovers(&mut self, at: At, host: HostId) {
+    pub(in crate::fleet) fn forget_leftovers(&mut self, at: ApplyContext, host: HostId) {
         let left: Vec<ContainerId> = self.leftovers_on(host).map(|(id, _)| id).collect();
         left.into_iter().for_each(|id| self.put_leftover(at, host, id, None));
     }
 
     pub(in crate::fleet) fn put_leftover(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         id: ContainerId,
         on: Option<DatastoreId>,
@@ -275,7 +282,7 @@ impl Fleet {
     /// while it went on.
     pub(in crate::fleet) fn note_overlap(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         (id, epoch): (ContainerId, Epoch),
         exit: &Exit,
@@ -295,11 +302,15 @@ impl Fleet {
             })
         };
         // An exactly-one that was still there had been frozen, or kept its successor from its disks.
-        if self.container(id).is_some_and(|vm| Care::of(&vm.spec).promise == Promise::ExactlyOne) {
+        if self
+            .container(id)
+            .is_some_and(|vm| HaPolicy::of(&vm.spec).promise == Promise::ExactlyOne)
+        {
             return false;
         }
         // Of a machine that was gone when its node came back, nobody knows since when.
-        let found = self.incidents().rev().find(overlaps).filter(|_| exit.code != UNTOLD);
+        let found =
+            self.incidents().rev().find(overlaps).filter(|_| exit.code != UNKNOWN_EXIT_CODE);
         let Some(number) = found.map(|incident| incident.number) else { return false };
         self.change_incident(at, number, |incident| {
             if let Some(casualty) = incident.casualties.get_mut(&id) {
@@ -311,12 +322,12 @@ impl Fleet {
 }
 
 /// The record of a run that is to end.
-pub(super) fn fenced(vm: &ContainerVm, grace_seconds: u32, time: Timestamp) -> Casualty {
-    Casualty {
+pub(super) fn fenced(vm: &ContainerVm, grace_seconds: u32, time: Timestamp) -> AffectedVm {
+    AffectedVm {
         name: vm.name.clone(),
         epoch: vm.epoch,
         grace_seconds,
-        fate: Fate::Fenced,
+        fate: RecoveryState::Fenced,
         since: time,
         proof: None,
         fresh_delta: false,
@@ -328,7 +339,7 @@ pub(super) fn fenced(vm: &ContainerVm, grace_seconds: u32, time: Timestamp) -> C
 
 pub(super) fn lost_exit(host: &str, fate: &str, incident: u64) -> Exit {
     let error = format!("its host {host} {fate}; see `berth incident show {incident}`");
-    Exit { code: UNTOLD, oom_killed: false, error }
+    Exit { code: UNKNOWN_EXIT_CODE, oom_killed: false, error }
 }
 
 fn count_of(runs: usize) -> u32 {

@@ -2,10 +2,12 @@
 
 use crate::fleet::admit::invalid;
 use crate::fleet::container::removal::is_connected;
-use crate::fleet::{At, Fleet};
-use berth_model::availability::{Casualty, Evidence, Fate, Finding, Incident, Milestone};
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::availability::{
+    AffectedVm, Evidence, Finding, Incident, Milestone, RecoveryState,
+};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, FeatureLevel, HostId, Rejection, Timestamp,
 };
@@ -16,14 +18,14 @@ const EVIDENCE_MAX: usize = 64;
 
 impl Fleet {
     /// The latest time that it was lost with a host, as long as that is remembered.
-    pub fn last_loss_of(&self, id: ContainerId) -> Option<(&Incident, &Casualty)> {
+    pub fn last_loss_of(&self, id: ContainerId) -> Option<(&Incident, &AffectedVm)> {
         self.incidents().rev().find_map(|incident| Some((incident, incident.casualties.get(&id)?)))
     }
 
     /// Whether its present run is to end, for its host was taken for lost.
     pub fn is_fenced(&self, vm: &ContainerVm) -> bool {
         self.casualty(vm.id)
-            .is_some_and(|(_, one)| one.fate == Fate::Fenced && one.epoch == vm.epoch)
+            .is_some_and(|(_, one)| one.fate == RecoveryState::Fenced && one.epoch == vm.epoch)
     }
 
     /// Whether it was lost with a host, and has yet to run again.
@@ -37,13 +39,13 @@ impl Fleet {
     }
 
     /// The one of which more is to come.
-    pub fn casualty(&self, id: ContainerId) -> Option<(&Incident, &Casualty)> {
+    pub fn casualty(&self, id: ContainerId) -> Option<(&Incident, &AffectedVm)> {
         let incident = self.incident(*self.availability.derived.open.get(&id)?)?;
         Some((incident, incident.casualties.get(&id)?))
     }
 
-    pub(in crate::fleet) fn open_incident(&mut self, at: At, host: HostId) {
-        self.end_cut(at, host, Milestone::FellSilent);
+    pub(in crate::fleet) fn open_incident(&mut self, at: ApplyContext, host: HostId) {
+        self.end_datastore_loss(at, host, Milestone::FellSilent);
         let timeline = vec![(at.time, Milestone::Found(Finding::Suspect))];
         if let Some(cluster) = self.begin_incident(at, host, Finding::Suspect, timeline) {
             self.consider_braking(at, cluster);
@@ -53,7 +55,7 @@ impl Fleet {
     /// Answers the host's cluster; `None` where the cell knows no incidents yet.
     pub(super) fn begin_incident(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         finding: Finding,
         timeline: Vec<(Timestamp, Milestone)>,
@@ -67,7 +69,7 @@ impl Fleet {
     /// Takes the next number. The caller stores the incident.
     pub(super) fn new_incident(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         finding: Finding,
         timeline: Vec<(Timestamp, Milestone)>,
@@ -93,14 +95,14 @@ impl Fleet {
     }
 
     /// Of hosts that fell silent before the cell knew incidents.
-    pub(in crate::fleet) fn open_missing_incidents(&mut self, at: At) {
+    pub(in crate::fleet) fn open_missing_incidents(&mut self, at: ApplyContext) {
         let silent = self.hosts().filter(|host| !is_connected(&host.state)).map(|host| host.id);
         let missing: Vec<HostId> = silent.filter(|id| self.incident_of(*id).is_none()).collect();
         missing.into_iter().for_each(|host| self.open_incident(at, host));
     }
 
     /// The host is silent no more, or is gone. What was fenced there ends all the same.
-    pub(in crate::fleet) fn end_silence(&mut self, at: At, host: HostId, how: Milestone) {
+    pub(in crate::fleet) fn end_silence(&mut self, at: ApplyContext, host: HostId, how: Milestone) {
         let Some(number) = self.incident_of(host).map(|incident| incident.number) else { return };
         self.change_incident(at, number, |incident| {
             incident.ended = Some(at.time);
@@ -117,12 +119,12 @@ impl Fleet {
 
     pub(in crate::fleet) fn judge_host(
         &mut self,
-        at: At,
+        at: ApplyContext,
         number: u64,
         finding: Finding,
         mut evidence: Vec<Evidence>,
     ) -> Answer {
-        let incident = self.silence(number)?;
+        let incident = self.active_incident(number)?;
         let (host, is_news) = (incident.host, incident.finding != finding);
         if is_news && [finding, incident.finding].contains(&Finding::DatastoreLost) {
             let rule = "must be datastore-lost for a connected host, and any other value for an \
@@ -134,22 +136,22 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         self.change_incident(at, number, |incident| incident.evidence = evidence);
-        self.find(at, number, finding);
+        self.set_diagnosis(at, number, finding);
         Ok(Change::HostChanged { host })
     }
 
-    pub(super) fn find(&mut self, at: At, number: u64, finding: Finding) {
+    pub(super) fn set_diagnosis(&mut self, at: ApplyContext, number: u64, finding: Finding) {
         let incident = self.incident(number).filter(|incident| incident.finding != finding);
         let Some(host) = incident.map(|incident| incident.host) else { return };
         self.change_incident(at, number, |incident| {
             (incident.finding, incident.found_at) = (finding, at.time);
             note(incident, at.time, Milestone::Found(finding));
         });
-        self.tell_all(at, Subject::Host(host), What::HostFound(finding));
+        self.emit_cell_event(at, Subject::Host(host), FleetEventKind::HostFound(finding));
     }
 
     /// The incident, if its host is still silent, or still lacks a datastore.
-    pub(super) fn silence(&self, number: u64) -> Result<&Incident, Rejection> {
+    pub(super) fn active_incident(&self, number: u64) -> Result<&Incident, Rejection> {
         let incident = self.incident(number).filter(|incident| incident.ended.is_none());
         incident.ok_or_else(|| {
             invalid(
@@ -162,7 +164,7 @@ impl Fleet {
 
     pub(super) fn change_incident(
         &mut self,
-        at: At,
+        at: ApplyContext,
         number: u64,
         change: impl FnOnce(&mut Incident),
     ) {
@@ -172,11 +174,11 @@ impl Fleet {
     }
 
     /// Changes the casualty of which more is to come.
-    pub(super) fn change_casualty(
+    pub(super) fn change_affected_vm(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
-        change: impl FnOnce(&mut Casualty),
+        change: impl FnOnce(&mut AffectedVm),
     ) {
         let Some(number) = self.availability.derived.open.get(&id).copied() else { return };
         self.change_incident(at, number, |incident| {
@@ -189,8 +191,10 @@ impl Fleet {
         });
     }
 
-    pub(super) fn set_fate(&mut self, at: At, id: ContainerId, fate: Fate) {
-        self.change_casualty(at, id, |casualty| (casualty.fate, casualty.since) = (fate, at.time));
+    pub(super) fn set_fate(&mut self, at: ApplyContext, id: ContainerId, fate: RecoveryState) {
+        self.change_affected_vm(at, id, |casualty| {
+            (casualty.fate, casualty.since) = (fate, at.time)
+        });
     }
 }
 

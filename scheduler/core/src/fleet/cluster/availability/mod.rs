@@ -10,9 +10,9 @@
 //! | file | contents |
 //! |---|---|
 //! | `incidents` | one incident for each unresponsive period, with its diagnosis |
-//! | `cuts` | incidents of connected hosts that lost a datastore; same fences and recovery |
+//! | `datastore_loss` | incidents of connected hosts that lost a datastore; same fences and recovery |
 //! | `brake` | the circuit breaker for many simultaneous failures |
-//! | `rescue` | whether a run could restart elsewhere |
+//! | `eligibility` | whether a run could restart elsewhere |
 //! | `fences` | orders to end runs, and the proofs that they ended |
 //! | `reboots` | runs that a host reports as lost before they were fenced |
 //! | `recovery` | the restart order |
@@ -24,20 +24,20 @@
 //! Does not: run timers or read leases; `detection` does that on the leader.
 
 mod brake;
-mod cuts;
+mod datastore_loss;
 mod delays;
+mod eligibility;
 mod fences;
 mod incidents;
 mod reboots;
 mod recovery;
-mod rescue;
 #[cfg(test)]
 mod tests;
 
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::availability::{AvailabilityPolicy, Finding, Incident};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{ClusterId, ContainerId, DatastoreId, HostId, Rejection, Timestamp};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -50,15 +50,15 @@ static DEFAULT_POLICY: AvailabilityPolicy = AvailabilityPolicy::DEFAULT;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::fleet) struct Availability {
-    kept: Kept,
-    derived: Derived,
+    kept: StoredAvailability,
+    derived: AvailabilityIndexes,
     /// Index of the last change.
     changed: u64,
 }
 
 /// The part of the availability state that snapshots store.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(in crate::fleet) struct Kept {
+pub(in crate::fleet) struct StoredAvailability {
     policies: OrdMap<ClusterId, Arc<AvailabilityPolicy>>,
     incidents: OrdMap<u64, Arc<Incident>>,
     /// Since when each cluster is braked.
@@ -71,7 +71,7 @@ pub(in crate::fleet) struct Kept {
 
 /// Indexes that are derived from the stored state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Derived {
+struct AvailabilityIndexes {
     /// Hosts that are silent, and their incidents.
     silent: OrdMap<HostId, u64>,
     silent_in: OrdMap<ClusterId, u32>,
@@ -81,12 +81,12 @@ struct Derived {
     open: OrdMap<ContainerId, u64>,
     closed: OrdSet<u64>,
     /// Of all that is kept but the counts.
-    hash: hash::Sum,
+    hash: hash::HashSum,
 }
 
 impl Availability {
-    pub fn from_snapshot(kept: Kept) -> Availability {
-        let mut derived = Derived::default();
+    pub fn from_snapshot(kept: StoredAvailability) -> Availability {
+        let mut derived = AvailabilityIndexes::default();
         kept.incidents.values().for_each(|incident| derived.add(incident));
         kept.policies.iter().for_each(|entry| derived.hash.add(hash::kept(&entry)));
         kept.brakes.iter().for_each(|entry| derived.hash.add(hash::kept(&entry)));
@@ -94,7 +94,7 @@ impl Availability {
         Availability { kept, derived, changed: 0 }
     }
 
-    pub fn for_snapshot(&self) -> Kept {
+    pub fn for_snapshot(&self) -> StoredAvailability {
         self.kept.clone()
     }
 
@@ -132,7 +132,7 @@ impl Availability {
     }
 }
 
-impl Derived {
+impl AvailabilityIndexes {
     fn add(&mut self, incident: &Incident) {
         self.hash.add(hash::kept(incident));
         if incident.ended.is_none() && incident.finding == Finding::DatastoreLost {
@@ -170,7 +170,7 @@ impl Derived {
 /// Puts an entry into a map or takes it out, and keeps the sum over the entries.
 fn put<K: Ord + Clone + Serialize, V: Clone + Serialize>(
     map: &mut OrdMap<K, V>,
-    sum: &mut hash::Sum,
+    sum: &mut hash::HashSum,
     key: K,
     value: Option<V>,
 ) {
@@ -227,7 +227,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn set_availability(
         &mut self,
-        at: At,
+        at: ApplyContext,
         cluster: ClusterId,
         policy: AvailabilityPolicy,
     ) -> Answer {
@@ -250,7 +250,7 @@ impl Fleet {
         // They are told of leases and isolation addresses.
         let hosts: Vec<HostId> = self.hosts_of(cluster).map(|host| host.id).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
-        self.tell_all(at, Subject::Cluster(cluster), What::Changed);
+        self.emit_cell_event(at, Subject::Cluster(cluster), FleetEventKind::Changed);
         Ok(Change::PolicySet { cluster })
     }
 

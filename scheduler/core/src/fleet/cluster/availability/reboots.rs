@@ -6,8 +6,8 @@
 
 use super::fences::{fenced, lost_exit};
 use super::incidents::note;
-use crate::fleet::{At, Fleet};
-use berth_model::availability::{Care, Fate, Finding, Incident, Milestone, Proof};
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::availability::{Finding, HaPolicy, Incident, Milestone, Proof, RecoveryState};
 use berth_model::{ContainerId, Epoch, FeatureLevel, HostId, VmState};
 
 /// Losses that a host reports within this time after the end of an incident belong to that incident.
@@ -27,7 +27,7 @@ impl Fleet {
     /// false if it is to end as any other: it is stale or fenced, or has `berth.ha=off`.
     pub(in crate::fleet) fn lose_as_reported(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         id: ContainerId,
         epoch: Epoch,
@@ -39,12 +39,12 @@ impl Fleet {
             return false;
         }
         let Some(number) = self.incident_of_report(at, host, id, finding) else { return false };
-        self.find(at, number, finding);
-        if !Care::of(&vm.spec).fails_over {
+        self.set_diagnosis(at, number, finding);
+        if !HaPolicy::of(&vm.spec).fails_over {
             return false;
         }
         // It may still be recovering from an earlier incident.
-        self.set_fate(at, id, Fate::Ended);
+        self.set_fate(at, id, RecoveryState::Ended);
         self.change_incident(at, number, |incident| {
             incident.casualties.insert(id, fenced(&vm, 0, at.time));
             let runs = take_reported(incident) + 1;
@@ -60,7 +60,7 @@ impl Fleet {
     /// The incident that has just ended with the host's return, or a new one if nobody noticed the outage.
     fn incident_of_report(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         id: ContainerId,
         finding: Finding,
@@ -197,7 +197,7 @@ mod tests {
         cell.run_labelled(1, 1, 100, "berth.ha.after=vm-2");
         cell.run(2, 1);
         report_lost(&mut cell, 1, &[1, 2]);
-        assert_eq!((cell.fate(1), cell.state_name(2)), (Some(Fate::Queued), "waiting"));
+        assert_eq!((cell.fate(1), cell.state_name(2)), (Some(RecoveryState::Queued), "waiting"));
         restart(&mut cell, 2, 1);
         assert_eq!(cell.state_name(1), "waiting");
     }

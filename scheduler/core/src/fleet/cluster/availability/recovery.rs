@@ -10,8 +10,8 @@
 
 use crate::fleet::container::removal::is_connected;
 use crate::fleet::volume::mounts::datastores_of_vm;
-use crate::fleet::{At, Fleet};
-use berth_model::availability::{Care, DISK_IS_LOCKED, Dependency, Fate, Readiness};
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::availability::{DISK_IS_LOCKED, Dependency, HaPolicy, Readiness, RecoveryState};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Exit, Health, Timestamp, VmState,
 };
@@ -19,7 +19,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// After so long one starts whatever it waits for: containers may name each other.
-pub(super) const PATIENCE_MS: u64 = 600_000;
+pub(super) const RESTART_WAIT_MS: u64 = 600_000;
 /// Starts that may fail for another reason than a lock.
 const FAILURES_MAX: u32 = 120;
 const RETRY_MS: u64 = 1000;
@@ -30,13 +30,13 @@ const RETRY_LOCKED_MS: u64 = 250;
 
 /// Counts the restarts in progress.
 #[derive(Default)]
-struct Starts {
+struct RestartsInFlight {
     /// How many, and the highest priority among them.
     in_clusters: BTreeMap<ClusterId, (u32, i16)>,
     on_datastores: BTreeMap<DatastoreId, u32>,
 }
 
-impl Starts {
+impl RestartsInFlight {
     fn count(&mut self, cluster: ClusterId, vm: &ContainerVm) {
         let (count, highest) = self.in_clusters.entry(cluster).or_insert((0, i16::MIN));
         (*count, *highest) = (*count + 1, vm.spec.demand.priority.max(*highest));
@@ -48,8 +48,8 @@ impl Starts {
 
 impl Fleet {
     /// After each command: takes note of what became of casualties, and starts those whose turn it is.
-    pub(in crate::fleet) fn recover(&mut self, at: At) {
-        self.clear_cuts(at);
+    pub(in crate::fleet) fn recover(&mut self, at: ApplyContext) {
+        self.clear_datastore_losses(at);
         if self.availability.derived.open.is_empty() || self.roll_call.is_some() {
             return;
         }
@@ -60,7 +60,7 @@ impl Fleet {
         }
         for (id, due) in self.turns() {
             self.change_container(at, id, |vm| vm.restarts.due = Some(due));
-            self.set_fate(at, id, Fate::Restarting { failures: 0 });
+            self.set_fate(at, id, RecoveryState::Restarting { failures: 0 });
         }
         self.restart_due();
     }
@@ -68,18 +68,19 @@ impl Fleet {
     /// A start of it has failed. When it is tried again, if that was a restart after the loss of its host.
     pub(in crate::fleet) fn retry_recovery(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         exit: &Exit,
     ) -> Option<Timestamp> {
-        let Fate::Restarting { failures } = self.casualty(id)?.1.fate else { return None };
+        let RecoveryState::Restarting { failures } = self.casualty(id)?.1.fate else { return None };
         let (failures, is_locked) =
             (failures.saturating_add(1), exit.error.contains(DISK_IS_LOCKED));
         if failures > FAILURES_MAX && !is_locked {
             return None;
         }
-        self.change_casualty(at, id, |casualty| {
-            (casualty.fate, casualty.is_locked_out) = (Fate::Restarting { failures }, is_locked);
+        self.change_affected_vm(at, id, |casualty| {
+            (casualty.fate, casualty.is_locked_out) =
+                (RecoveryState::Restarting { failures }, is_locked);
         });
         let usual = (RETRY_MS * u64::from(failures)).min(RETRY_MS_MAX);
         let pause = if is_locked { RETRY_LOCKED_MS } else { usual };
@@ -87,19 +88,22 @@ impl Fleet {
     }
 
     /// `None` where it stays as it is.
-    fn next_fate(&self, id: ContainerId) -> Option<Fate> {
+    fn next_fate(&self, id: ContainerId) -> Option<RecoveryState> {
         let (_, casualty) = self.casualty(id)?;
-        let Some(vm) = self.container(id) else { return Some(Fate::Ended) };
+        let Some(vm) = self.container(id) else { return Some(RecoveryState::Ended) };
         if self.is_fenced(vm) && vm.state.charged().is_some() {
             return None;
         }
         match (&vm.state, casualty.fate) {
-            (VmState::Running { host, .. }, _) => Some(Fate::Restarted { host: *host }),
-            (VmState::Waiting { .. } | VmState::Starting { .. }, Fate::Restarting { .. }) => None,
+            (VmState::Running { host, .. }, _) => Some(RecoveryState::Restarted { host: *host }),
+            (
+                VmState::Waiting { .. } | VmState::Starting { .. },
+                RecoveryState::Restarting { .. },
+            ) => None,
             (VmState::Waiting { .. } | VmState::Starting { .. }, _) => {
-                Some(Fate::Restarting { failures: 0 })
+                Some(RecoveryState::Restarting { failures: 0 })
             }
-            (VmState::Exited { .. }, Fate::Queued | Fate::Restarting { .. })
+            (VmState::Exited { .. }, RecoveryState::Queued | RecoveryState::Restarting { .. })
                 if vm.restarts.due.is_some() =>
             {
                 None
@@ -110,24 +114,29 @@ impl Fleet {
                 | VmState::Created
                 | VmState::Removing { .. },
                 _,
-            ) => Some(Fate::Ended),
+            ) => Some(RecoveryState::Ended),
         }
     }
 
     /// Those whose turn it is, and when each is to start.
     fn turns(&self) -> Vec<(ContainerId, Timestamp)> {
-        let (mut starts, mut queued) = (Starts::default(), Vec::new());
+        let (mut starts, mut queued) = (RestartsInFlight::default(), Vec::new());
         for id in self.availability.derived.open.keys() {
             let Some(((incident, casualty), vm)) = self.casualty(*id).zip(self.container(*id))
             else {
                 continue;
             };
             match casualty.fate {
-                Fate::Queued => queued.push((incident.cluster, vm)),
-                Fate::Restarting { .. } if self.is_starting(vm) && !casualty.is_locked_out => {
+                RecoveryState::Queued => queued.push((incident.cluster, vm)),
+                RecoveryState::Restarting { .. }
+                    if self.is_starting(vm) && !casualty.is_locked_out =>
+                {
                     starts.count(incident.cluster, vm)
                 }
-                Fate::Restarting { .. } | Fate::Fenced | Fate::Restarted { .. } | Fate::Ended => {}
+                RecoveryState::Restarting { .. }
+                | RecoveryState::Fenced
+                | RecoveryState::Restarted { .. }
+                | RecoveryState::Ended => {}
             }
         }
         queued.sort_by_key(|(_, vm)| (Reverse(vm.spec.demand.priority), vm.meta.created, vm.id));
@@ -152,7 +161,7 @@ impl Fleet {
         matches!(vm.state, VmState::Waiting { refused: None, .. })
     }
 
-    fn has_room(&self, starts: &Starts, cluster: ClusterId, vm: &ContainerVm) -> bool {
+    fn has_room(&self, starts: &RestartsInFlight, cluster: ClusterId, vm: &ContainerVm) -> bool {
         let Some((count, highest)) = starts.in_clusters.get(&cluster) else { return true };
         let policy = self.availability_policy(cluster);
         let most = policy.restarts_per_host.saturating_mul(self.load_of_cluster(cluster).hosts);
@@ -169,7 +178,7 @@ impl Fleet {
 
     /// When all that it names are ready; `None` while that is not known.
     fn ready_at(&self, vm: &ContainerVm) -> Option<Timestamp> {
-        let after = Care::of(&vm.spec).after;
+        let after = HaPolicy::of(&vm.spec).after;
         after.iter().try_fold(self.time, |latest, one| Some(latest.max(self.ready(vm, one)?)))
     }
 

@@ -3,18 +3,20 @@
 use crate::assignment::assignment_for;
 use crate::fleet::Fleet;
 use crate::fleet::testing::*;
-use berth_model::availability::{AvailabilityPolicy, Fate, Finding, Hindrance, Milestone, Proof};
+use berth_model::availability::{
+    AvailabilityPolicy, FailoverBlocker, Finding, Milestone, Proof, RecoveryState,
+};
 use berth_model::command::{CommandBody, Decision};
 use berth_model::{ContainerSpec, Demand, Epoch, Fact, Health, HealthCheck, Timestamp, Want};
 
-const RESTARTING: Option<Fate> = Some(Fate::Restarting { failures: 0 });
+const RESTARTING: Option<RecoveryState> = Some(RecoveryState::Restarting { failures: 0 });
 
 fn set_policy(cell: &mut Cell, policy: AvailabilityPolicy) {
     cell.apply(CommandBody::SetAvailability { cluster: CLUSTER, policy: Box::new(policy) })
         .unwrap();
 }
 
-fn hindrance(cell: &Cell, incident: u64, n: u8) -> Option<Hindrance> {
+fn hindrance(cell: &Cell, incident: u64, n: u8) -> Option<FailoverBlocker> {
     let fleet = &cell.fleet;
     fleet.rescue(fleet.incident(incident).unwrap(), fleet.container(vm_id(n)).unwrap()).err()
 }
@@ -46,7 +48,7 @@ fn what_a_dead_host_ran_is_started_elsewhere_and_the_incident_says_when() {
     let mut cell = Cell::guarded(3);
     cell.run(1, 1);
     let incident = cell.fence(1, Finding::Dead);
-    assert_eq!((cell.state_name(1), cell.fate(1)), ("running", Some(Fate::Fenced)));
+    assert_eq!((cell.state_name(1), cell.fate(1)), ("running", Some(RecoveryState::Fenced)));
     let proof = Proof::LeaseEnded(store_id(100));
     cell.confirm(incident, proof);
     assert_eq!((cell.state_name(1), cell.fate(1)), ("waiting", RESTARTING));
@@ -57,7 +59,7 @@ fn what_a_dead_host_ran_is_started_elsewhere_and_the_incident_says_when() {
         (cell.fleet.state_hash(), true)
     );
     restart(&mut cell, 1, 2);
-    assert_eq!(cell.fate(1), Some(Fate::Restarted { host: host_id(2) }));
+    assert_eq!(cell.fate(1), Some(RecoveryState::Restarted { host: host_id(2) }));
     cell.returns(1);
     let incident = cell.fleet.incident(incident).unwrap();
     let timeline: Vec<Milestone> = incident.timeline.iter().map(|(_, what)| *what).collect();
@@ -101,15 +103,15 @@ fn what_may_run_or_has_nowhere_to_go_is_left_and_says_why() {
         cell.apply(CommandBody::JudgeHost { incident, finding, evidence: Vec::new() }).unwrap();
         hindrance(cell, incident, n)
     };
-    assert_eq!(check(&mut cell, Finding::AgentDown, 4), Some(Hindrance::HostLives));
-    assert_eq!(check(&mut cell, Finding::Partitioned, 4), Some(Hindrance::HostLives));
-    assert_eq!(check(&mut cell, Finding::Dead, 1), Some(Hindrance::Off));
-    assert_eq!(check(&mut cell, Finding::Dead, 2), Some(Hindrance::DeltaLost));
-    assert_eq!(check(&mut cell, Finding::Unheard, 3), Some(Hindrance::NoProof));
-    assert_eq!(check(&mut cell, Finding::Unheard, 5), Some(Hindrance::VolumeLost));
+    assert_eq!(check(&mut cell, Finding::AgentDown, 4), Some(FailoverBlocker::HostLives));
+    assert_eq!(check(&mut cell, Finding::Partitioned, 4), Some(FailoverBlocker::HostLives));
+    assert_eq!(check(&mut cell, Finding::Dead, 1), Some(FailoverBlocker::Off));
+    assert_eq!(check(&mut cell, Finding::Dead, 2), Some(FailoverBlocker::DeltaLost));
+    assert_eq!(check(&mut cell, Finding::Unheard, 3), Some(FailoverBlocker::NoProof));
+    assert_eq!(check(&mut cell, Finding::Unheard, 5), Some(FailoverBlocker::VolumeLost));
     assert_eq!(check(&mut cell, Finding::Isolated, 3), None);
-    assert_eq!(check(&mut cell, Finding::Isolated, 4), Some(Hindrance::Leave));
-    assert_eq!(check(&mut cell, Finding::Isolated, 5), Some(Hindrance::VolumeLost));
+    assert_eq!(check(&mut cell, Finding::Isolated, 4), Some(FailoverBlocker::Leave));
+    assert_eq!(check(&mut cell, Finding::Isolated, 5), Some(FailoverBlocker::VolumeLost));
 }
 
 #[test]
@@ -134,7 +136,7 @@ fn what_was_to_end_has_ended_with_its_host() {
     cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
     cell.apply(CommandBody::RemoveContainer { id: vm_id(2), force: true }).unwrap();
     cell.lose(1);
-    assert_eq!([1, 2, 3].map(|n| cell.fate(n)), [Some(Fate::Ended); 3]);
+    assert_eq!([1, 2, 3].map(|n| cell.fate(n)), [Some(RecoveryState::Ended); 3]);
     assert_eq!(cell.state_name(1), "exited");
     assert_eq!([2, 3].map(|n| want(&cell, 2, n)), [Some(Want::Discard), Some(Want::Discard)]);
 }
@@ -174,7 +176,7 @@ fn higher_priorities_start_first_and_only_so_many_at_once() {
     assert_eq!(waiting(&cell), [1, 2]);
     cell.apply(CommandBody::StopContainer { id: vm_id(3), order: None }).unwrap();
     restart(&mut cell, 1, 2);
-    assert_eq!((waiting(&cell), cell.fate(3)), (vec![2], Some(Fate::Ended)));
+    assert_eq!((waiting(&cell), cell.fate(3)), (vec![2], Some(RecoveryState::Ended)));
 }
 
 #[test]
@@ -217,7 +219,7 @@ fn a_restart_that_finds_its_disk_locked_is_tried_again() {
         let (container, epoch) = (vm_id(1), place(&mut cell, 1, 2));
         let finished_at = Timestamp(cell.time);
         cell.observe(2, Fact::VmStartFailed { container, epoch, exit: exit(128), finished_at });
-        assert_eq!(cell.fate(1), Some(Fate::Restarting { failures }));
+        assert_eq!(cell.fate(1), Some(RecoveryState::Restarting { failures }));
         let_pass(&mut cell, 5000);
     }
     restart(&mut cell, 1, 2);
@@ -234,7 +236,7 @@ fn two_of_three_hosts_at_once_move_nothing_until_an_operator_says_so() {
     assert_eq!((cell.fleet.is_braked(CLUSTER), cell.fate(1)), (true, None));
     cell.apply(CommandBody::ReleaseBrake { cluster: CLUSTER }).unwrap();
     cell.apply(CommandBody::FenceHost { incident }).unwrap();
-    assert_eq!(cell.fate(1), Some(Fate::Fenced));
+    assert_eq!(cell.fate(1), Some(RecoveryState::Fenced));
 }
 
 #[test]

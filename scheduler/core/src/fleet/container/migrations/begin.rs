@@ -4,29 +4,29 @@
 //! arrived. Limits hold; only those that rules keep together may be more, and then go alone.
 
 use super::super::restarts::PAUSE_UNASKED_MS;
-use super::copies::Stowage;
-use super::travellers::{Traveller, immovable};
-use crate::fleet::admit::{Load, invalid};
+use super::candidates::{MigrationCandidate, immovable};
+use super::copies::DiskTargets;
+use crate::fleet::admit::{LoadBasis, invalid};
 use crate::fleet::container::own_stop;
-use crate::fleet::rules::{Spoken, least};
+use crate::fleet::rules::{RuleMatch, least};
 use crate::fleet::volume::mounts::datastores_of_vm;
-use crate::fleet::{At, Fleet, hash};
+use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::Planned;
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::migration::{Copies, MigrationNumber};
-use berth_model::mobility::{Cause, Manner, Migration, Move, Obstacle, Reason};
+use berth_model::mobility::{Cause, Manner, Migration, MigrationBlocker, MigrationReason, Move};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, Filter, Host, HostId, NumaNodes,
-    Place, PlacementWish, Refusal, Rejection, Reservation, ReservationId, RuleKind, VmState,
-    VolumeId,
+    Placement, PlacementRefusal, PlacementSpec, Rejection, Reservation, ReservationId, RuleKind,
+    VmState, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// An admitted move and the capacity that it needs.
-pub(super) struct Passage {
-    pub traveller: Traveller,
+pub(super) struct AdmittedMove {
+    pub traveller: MigrationCandidate,
     pub manner: Manner,
     pub room: Reservation,
     pub copies: Copies,
@@ -34,21 +34,26 @@ pub(super) struct Passage {
 
 /// A resource that only a limited number of migrations may use at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Gate {
+enum MigrationLimit {
     Host(HostId),
     Datastore(DatastoreId),
     Cluster(ClusterId),
 }
 
 impl Fleet {
-    pub(in crate::fleet) fn migrate(&mut self, at: At, moves: &[Move], reason: Reason) -> Answer {
-        let passages = self.passages(at, moves)?;
-        for Passage { traveller, .. } in &passages {
+    pub(in crate::fleet) fn migrate(
+        &mut self,
+        at: ApplyContext,
+        moves: &[Move],
+        reason: MigrationReason,
+    ) -> Answer {
+        let passages = self.admit_moves(at, moves)?;
+        for AdmittedMove { traveller, .. } in &passages {
             match reason.cause {
                 Cause::Operator | Cause::Drain => {}
                 Cause::Balance | Cause::Rule | Cause::MoveBack => {
                     if !self.moves_unasked(traveller.cluster) {
-                        return Err(immovable(&traveller.vm, Obstacle::Disarmed));
+                        return Err(immovable(&traveller.vm, MigrationBlocker::Disarmed));
                     }
                 }
                 Cause::Found => {
@@ -61,8 +66,8 @@ impl Fleet {
             }
         }
         self.check_limits(&passages)?;
-        let text = reason.text.chars().take(Reason::TEXT_MAX).collect();
-        let reason = Reason { text, ..reason };
+        let text = reason.text.chars().take(MigrationReason::TEXT_MAX).collect();
+        let reason = MigrationReason { text, ..reason };
         let numbers = passages.into_iter().map(|one| self.open_migration(at, one, reason.clone()));
         Ok(Change::MigrationsBegun { numbers: numbers.collect() })
     }
@@ -91,7 +96,11 @@ impl Fleet {
     }
 
     /// Checks all but limits.
-    pub(super) fn passages(&self, at: At, moves: &[Move]) -> Result<Vec<Passage>, Rejection> {
+    pub(super) fn admit_moves(
+        &self,
+        at: ApplyContext,
+        moves: &[Move],
+    ) -> Result<Vec<AdmittedMove>, Rejection> {
         let named: BTreeSet<ContainerId> = moves.iter().map(|one| one.container).collect();
         if named.len() != moves.len() || !(1..=Migration::AT_ONCE_MAX).contains(&moves.len()) {
             let rule = format!(
@@ -106,7 +115,7 @@ impl Fleet {
         let mut passages = Vec::new();
         while let Some((first, target, manner)) = waiting.first() {
             // One that is to be near another is admitted only after that one.
-            let is_taken = |(one, target, manner): &(Traveller, HostId, Manner)| {
+            let is_taken = |(one, target, manner): &(MigrationCandidate, HostId, Manner)| {
                 after.room_for(at, one, (*target, *manner), passages.len()).is_ok()
             };
             let Some(position) = waiting.iter().position(is_taken) else {
@@ -117,28 +126,33 @@ impl Fleet {
             let (room, copies) =
                 after.room_for(at, &traveller, (target, manner), passages.len())?;
             after.hold(room.clone(), &traveller.matched, 0);
-            passages.push(Passage { traveller, manner, room, copies });
+            passages.push(AdmittedMove { traveller, manner, room, copies });
         }
-        for Passage { traveller, .. } in &passages {
+        for AdmittedMove { traveller, .. } in &passages {
             let mut rules = traveller.matched.required.iter();
             if let Some(spoken) = rules.find(|one| self.leaves_behind(&after, one, traveller.from))
             {
                 let rule = spoken.rule.name.clone();
-                return Err(immovable(&traveller.vm, Obstacle::LeavesBehind { rule }));
+                return Err(immovable(&traveller.vm, MigrationBlocker::LeavesBehind { rule }));
             }
         }
         Ok(passages)
     }
 
     /// What is asked of one move alone.
-    fn leaving(&self, at: At, one: Move) -> Result<(Traveller, HostId, Manner), Rejection> {
+    fn leaving(
+        &self,
+        at: ApplyContext,
+        one: Move,
+    ) -> Result<(MigrationCandidate, HostId, Manner), Rejection> {
         let vm = self.touchable(at, one.container)?;
         let target = self.host(one.to).ok_or(Rejection::NoSuchHost)?;
         let refuse = |why| immovable(vm, why);
         self.may_leave(vm).map_err(refuse)?;
-        let traveller = self.traveller(vm.id).ok_or_else(|| refuse(Obstacle::NotRunning))?;
+        let traveller =
+            self.migration_candidate(vm.id).ok_or_else(|| refuse(MigrationBlocker::NotRunning))?;
         if traveller.from == one.to {
-            return Err(refuse(Obstacle::AlreadyThere { host: target.facts.name.clone() }));
+            return Err(refuse(MigrationBlocker::AlreadyThere { host: target.facts.name.clone() }));
         }
         if one.manner == Manner::Live {
             self.is_undisturbed(vm).map_err(refuse)?;
@@ -150,14 +164,15 @@ impl Fleet {
     /// What would hold the room of one that is lifted, after so many others of its command.
     pub(super) fn room_for(
         &self,
-        at: At,
-        one: &Traveller,
+        at: ApplyContext,
+        one: &MigrationCandidate,
         (target, manner): (HostId, Manner),
         others: usize,
     ) -> Result<(Reservation, Copies), Rejection> {
         let host = self.host(target).ok_or(Rejection::NoSuchHost)?;
-        let stowage = self.stowage(host, one, manner).map_err(|why| immovable(&one.vm, why))?;
-        let Stowage { copies, disk, disks } = stowage;
+        let stowage =
+            self.disk_targets(host, one, manner).map_err(|why| immovable(&one.vm, why))?;
+        let DiskTargets { copies, disk, disks } = stowage;
         let id = ReservationId::of_migration(self.migrations.begun + 1 + others as u64);
         if self.reservation(id).is_some() {
             return Err(Rejection::OtherReservation(id));
@@ -178,9 +193,9 @@ impl Fleet {
         let room = Reservation {
             id,
             charge: demand.charge(host.facts.vm_overhead),
-            wish: Arc::new(PlacementWish { demand, labels: one.vm.labels().clone() }),
+            wish: Arc::new(PlacementSpec { demand, labels: one.vm.labels().clone() }),
             gang: None,
-            place: Place { host: target, numa, delta: copies.delta, disks },
+            place: Placement { host: target, numa, delta: copies.delta, disks },
             expires_at: None,
             meta: at.meta(one.vm.endpoint(), mark),
         };
@@ -188,18 +203,29 @@ impl Fleet {
     }
 
     /// Whether the host takes one that is lifted, and what it gets of its disks.
-    fn stowage(&self, host: &Host, one: &Traveller, manner: Manner) -> Result<Stowage, Obstacle> {
-        let luggage = if manner == Manner::Live { self.luggage(host, one)? } else { None };
+    fn disk_targets(
+        &self,
+        host: &Host,
+        one: &MigrationCandidate,
+        manner: Manner,
+    ) -> Result<DiskTargets, MigrationBlocker> {
+        let luggage = if manner == Manner::Live { self.disk_transfer(host, one)? } else { None };
         let Some(luggage) = luggage else {
-            let taken = self.takes(host, one, Load::Now).map(|()| Stowage::default());
+            let taken = self.takes(host, one, LoadBasis::Now).map(|()| DiskTargets::default());
             return taken.map_err(|refusal| self.refused_by(host, &one.vm, refusal));
         };
-        let taken = self.takes_with(host, one, &luggage, Load::Now);
-        let stowed = taken.and_then(|()| self.stow(host, one, &luggage));
-        stowed.map_err(|refusal| Obstacle::Refused { host: host.facts.name.clone(), refusal })
+        let taken = self.admits_with_copies(host, one, &luggage, LoadBasis::Now);
+        let stowed = taken.and_then(|()| self.place_copies(host, one, &luggage));
+        stowed
+            .map_err(|refusal| MigrationBlocker::Refused { host: host.facts.name.clone(), refusal })
     }
 
-    fn refused_by(&self, host: &Host, vm: &ContainerVm, refusal: Refusal) -> Obstacle {
+    fn refused_by(
+        &self,
+        host: &Host,
+        vm: &ContainerVm,
+        refusal: PlacementRefusal,
+    ) -> MigrationBlocker {
         let beyond =
             datastores_of_vm(vm).into_iter().find(|id| !host.facts.datastores.contains_key(id));
         if let Some(datastore) = beyond.filter(|_| refusal.filter() == Filter::Datastores) {
@@ -207,11 +233,11 @@ impl Fleet {
                  berth.mirrors; choose a host that can reach the datastore, or stop the container";
             return self.disk_stays(host, datastore, why.to_owned());
         }
-        Obstacle::Refused { host: host.facts.name.clone(), refusal }
+        MigrationBlocker::Refused { host: host.facts.name.clone(), refusal }
     }
 
     /// Whether the rule is broken for others because one left `from`; filters ask only where it arrives.
-    fn leaves_behind(&self, after: &Fleet, spoken: &Spoken, from: HostId) -> bool {
+    fn leaves_behind(&self, after: &Fleet, spoken: &RuleMatch, from: HostId) -> bool {
         let (Some(before), Some(now)) = (self.group_of(spoken), after.group_of(spoken)) else {
             return false;
         };
@@ -244,8 +270,8 @@ impl Fleet {
         near.count() < limits.per_cluster as usize && own.count() < limits.per_host as usize
     }
 
-    fn check_limits(&self, passages: &[Passage]) -> Result<(), Rejection> {
-        let mut passing: BTreeMap<Gate, u32> = BTreeMap::new();
+    fn check_limits(&self, passages: &[AdmittedMove]) -> Result<(), Rejection> {
+        let mut passing: BTreeMap<MigrationLimit, u32> = BTreeMap::new();
         for open in self.migrations() {
             let Some(vm) = self.container(open.container) else { continue };
             for gate in gates(vm, open.cluster, [open.from, open.to]) {
@@ -253,66 +279,82 @@ impl Fleet {
             }
         }
         let are_one = passages.len() > 1 && {
-            let companions = self.convoy(passages[0].traveller.vm.id);
+            let companions = self.rack_move_members(passages[0].traveller.vm.id);
             passages.iter().all(|one| companions.contains(&one.traveller.vm.id))
         };
-        let busy: BTreeSet<Gate> = passing.keys().copied().collect();
-        for Passage { traveller, room, .. } in passages {
-            let Traveller { vm, cluster, from, .. } = traveller;
+        let busy: BTreeSet<MigrationLimit> = passing.keys().copied().collect();
+        for AdmittedMove { traveller, room, .. } in passages {
+            let MigrationCandidate { vm, cluster, from, .. } = traveller;
             let limits = self.availability_policy(*cluster).migration;
             for gate in gates(vm, *cluster, [*from, room.place.host]) {
                 let count = passing.entry(gate).or_default();
                 *count += 1;
                 let most = match gate {
-                    Gate::Host(_) => limits.per_host,
-                    Gate::Datastore(_) => limits.per_datastore,
-                    Gate::Cluster(_) => limits.per_cluster,
+                    MigrationLimit::Host(_) => limits.per_host,
+                    MigrationLimit::Datastore(_) => limits.per_datastore,
+                    MigrationLimit::Cluster(_) => limits.per_cluster,
                 };
                 if *count > most && (busy.contains(&gate) || !are_one) {
-                    return Err(immovable(vm, Obstacle::Limit { what: self.name_of(gate), most }));
+                    return Err(immovable(
+                        vm,
+                        MigrationBlocker::Limit { what: self.name_of(gate), most },
+                    ));
                 }
             }
         }
         Ok(())
     }
 
-    fn name_of(&self, gate: Gate) -> String {
+    fn name_of(&self, gate: MigrationLimit) -> String {
         let (kind, name) = match gate {
-            Gate::Host(id) => ("host", self.host(id).map(|host| &host.facts.name)),
-            Gate::Datastore(id) => ("datastore", self.datastore(id).map(|store| &store.name)),
-            Gate::Cluster(id) => ("cluster", self.cluster(id).map(|cluster| &cluster.name)),
+            MigrationLimit::Host(id) => ("host", self.host(id).map(|host| &host.facts.name)),
+            MigrationLimit::Datastore(id) => {
+                ("datastore", self.datastore(id).map(|store| &store.name))
+            }
+            MigrationLimit::Cluster(id) => {
+                ("cluster", self.cluster(id).map(|cluster| &cluster.name))
+            }
         };
         format!("{kind} {}", name.map_or("", String::as_str))
     }
 
-    fn open_migration(&mut self, at: At, passage: Passage, reason: Reason) -> MigrationNumber {
-        let Passage { traveller: Traveller { vm, from, matched, .. }, manner, room, copies } =
-            passage;
+    fn open_migration(
+        &mut self,
+        at: ApplyContext,
+        passage: AdmittedMove,
+        reason: MigrationReason,
+    ) -> MigrationNumber {
+        let AdmittedMove {
+            traveller: MigrationCandidate { vm, from, matched, .. },
+            manner,
+            room,
+            copies,
+        } = passage;
         let to = room.place.host;
         let migration =
             Migration { copies, ..self.new_record(at, &vm, [from, to], manner, reason) };
-        let (number, wish) = (migration.number, hash::wish(&room.wish));
+        let (number, wish) = (migration.number, hash::placement_spec(&room.wish));
         self.hold(room, &matched, wish);
         // Nobody can have been quicker than this index; planners that do not know of it are overtaken.
-        let _ = self.promise(Planned { at: at.index, by: 0 }, to);
+        let _ = self.record_placement(Planned { at: at.index, by: 0 }, to);
         if manner == Manner::Cold {
             self.order_stop(at, vm.id, true);
         }
         self.migrations.put_open(vm.id, Some(Arc::new(migration)));
         self.mark_host(from, at.index);
         self.mark_host(to, at.index);
-        self.tell(at, vm.endpoint(), Subject::ContainerVm(vm.id), What::MigrationBegan);
+        self.emit(at, vm.endpoint(), Subject::ContainerVm(vm.id), FleetEventKind::MigrationBegan);
         number
     }
 
     /// Takes the next number.
     pub(super) fn new_record(
         &mut self,
-        at: At,
+        at: ApplyContext,
         vm: &ContainerVm,
         [from, to]: [HostId; 2],
         manner: Manner,
-        reason: Reason,
+        reason: MigrationReason,
     ) -> Migration {
         self.migrations.begun += 1;
         let target = self.host(to).expect("the target admitted it, or told of it");
@@ -340,7 +382,7 @@ impl Fleet {
     }
 
     /// Has a run stopped as its own spec says.
-    pub(super) fn order_stop(&mut self, at: At, id: ContainerId, comes_back: bool) {
+    pub(super) fn order_stop(&mut self, at: ApplyContext, id: ContainerId, comes_back: bool) {
         self.change_container(at, id, |vm| {
             let order = own_stop(vm);
             if let VmState::Starting { stop, .. } | VmState::Running { stop, .. } = &mut vm.state {
@@ -354,7 +396,14 @@ impl Fleet {
     }
 }
 
-fn gates(vm: &ContainerVm, cluster: ClusterId, ends: [HostId; 2]) -> impl Iterator<Item = Gate> {
-    let datastores = datastores_of_vm(vm).into_iter().map(Gate::Datastore);
-    ends.map(Gate::Host).into_iter().chain(datastores).chain([Gate::Cluster(cluster)])
+fn gates(
+    vm: &ContainerVm,
+    cluster: ClusterId,
+    ends: [HostId; 2],
+) -> impl Iterator<Item = MigrationLimit> {
+    let datastores = datastores_of_vm(vm).into_iter().map(MigrationLimit::Datastore);
+    ends.map(MigrationLimit::Host)
+        .into_iter()
+        .chain(datastores)
+        .chain([MigrationLimit::Cluster(cluster)])
 }

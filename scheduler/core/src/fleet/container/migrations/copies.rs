@@ -4,22 +4,22 @@
 //! afterwards is deleted, and only on the word of a node of that migration: where nobody knows how it ended, both
 //! stay. No delta goes to where an earlier one of its container VM still waits to be deleted.
 
-use super::travellers::Traveller;
-use crate::fleet::admit::{Delta, Load, Wish};
+use super::candidates::MigrationCandidate;
+use crate::fleet::admit::{AdmissionRequest, Delta, LoadBasis};
 use crate::fleet::volume::mounts::datastores_of_vm;
-use crate::fleet::{At, Fleet};
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::migration::{Copies, MIRRORS_LABEL};
-use berth_model::mobility::{Migration, Obstacle};
-use berth_model::stream::BringOrder;
+use berth_model::mobility::{Migration, MigrationBlocker};
+use berth_model::stream::ImageTransferOrder;
 use berth_model::{
-    Bytes, ContainerId, DatastoreId, Demand, DiskDemand, EndpointId, Host, JobState, Refusal,
-    Timestamp, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
+    Bytes, ContainerId, DatastoreId, Demand, DiskDemand, EndpointId, Host, JobState,
+    PlacementRefusal, Timestamp, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
 };
 use std::collections::BTreeMap;
 
 /// The disks of one container VM that must be copied for one target host.
 #[derive(Clone, Debug)]
-pub(crate) struct Luggage {
+pub(crate) struct DiskTransfer {
     /// With the sizes of those that are copied, and no datastore for them.
     demand: Demand,
     delta: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Luggage {
 
 /// The destinations of those copies, and the space that they need there.
 #[derive(Debug, Default)]
-pub(super) struct Stowage {
+pub(super) struct DiskTargets {
     pub copies: Copies,
     /// Of the delta, if that is copied.
     pub disk: Bytes,
@@ -39,11 +39,11 @@ pub(super) struct Stowage {
 
 impl Fleet {
     /// `None` if the host reaches all of its disks, or if one of the two copies none.
-    pub(crate) fn luggage(
+    pub(crate) fn disk_transfer(
         &self,
         host: &Host,
-        one: &Traveller,
-    ) -> Result<Option<Luggage>, Obstacle> {
+        one: &MigrationCandidate,
+    ) -> Result<Option<DiskTransfer>, MigrationBlocker> {
         let mirrors = |host: &Host| host.facts.labels.contains_key(MIRRORS_LABEL);
         let is_beyond = |id: &DatastoreId| !host.facts.datastores.contains_key(id);
         let is_possible = mirrors(host) && self.host(one.from).is_some_and(mirrors);
@@ -58,7 +58,7 @@ impl Fleet {
             return Err(stays(one.delta, why.to_owned()));
         }
         if delta && self.awaits_clearing(host, one.vm.id) {
-            return Err(Obstacle::Clearing { host: host.facts.name.clone() });
+            return Err(MigrationBlocker::Clearing { host: host.facts.name.clone() });
         }
         // In the order of the demand's disks.
         let mounted = one.vm.spec.mounted().into_iter().filter_map(|(id, writes)| {
@@ -72,7 +72,7 @@ impl Fleet {
             if !is_beyond(&home) {
                 continue;
             }
-            if let Some(why) = self.holds_back(volume, writes) {
+            if let Some(why) = self.copy_obstacle(volume, writes) {
                 return Err(stays(home, why));
             }
             let class = self.datastore(home).map(|home| home.class.clone());
@@ -82,40 +82,40 @@ impl Fleet {
             *disk = DiskDemand { size: volume.size, labels, datastore: None, ..disk.clone() };
             volumes.push((position, volume.id));
         }
-        Ok(Some(Luggage { demand, delta, volumes }))
+        Ok(Some(DiskTransfer { demand, delta, volumes }))
     }
 
-    pub(super) fn disk_stays(&self, host: &Host, id: DatastoreId, why: String) -> Obstacle {
+    pub(super) fn disk_stays(&self, host: &Host, id: DatastoreId, why: String) -> MigrationBlocker {
         let datastore = self.datastore(id).map_or_else(|| id.to_string(), |it| it.name.clone());
-        Obstacle::DiskStays { host: host.facts.name.clone(), datastore, why }
+        MigrationBlocker::DiskStays { host: host.facts.name.clone(), datastore, why }
     }
 
     /// As [`Self::takes`], with room for the copies.
-    pub(crate) fn takes_with(
+    pub(crate) fn admits_with_copies(
         &self,
         host: &Host,
-        one: &Traveller,
-        luggage: &Luggage,
-        load: Load,
-    ) -> Result<(), Refusal> {
+        one: &MigrationCandidate,
+        luggage: &DiskTransfer,
+        load: LoadBasis,
+    ) -> Result<(), PlacementRefusal> {
         if host.cluster != one.cluster {
-            return Err(Refusal::OtherCluster);
+            return Err(PlacementRefusal::OtherCluster);
         }
-        self.admit(host, &Wish { load, ..self.wish_with(one, luggage) })
+        self.admit(host, &AdmissionRequest { load, ..self.request_with_copies(one, luggage) })
     }
 
     /// For a host that takes it.
-    pub(super) fn stow(
+    pub(super) fn place_copies(
         &self,
         host: &Host,
-        one: &Traveller,
-        luggage: &Luggage,
-    ) -> Result<Stowage, Refusal> {
-        let (delta, places) = self.choose_disks(host, &self.wish_with(one, luggage))?;
+        one: &MigrationCandidate,
+        luggage: &DiskTransfer,
+    ) -> Result<DiskTargets, PlacementRefusal> {
+        let (delta, places) = self.choose_disks(host, &self.request_with_copies(one, luggage))?;
         let volumes = luggage.volumes.iter().map(|(position, id)| (*id, places[*position]));
         let disks = luggage.volumes.iter().map(|(at, _)| luggage.demand.disks[*at].clone());
         let image = self.image_for(host, one, delta.unwrap_or(one.delta));
-        Ok(Stowage {
+        Ok(DiskTargets {
             copies: Copies { delta, volumes: volumes.collect(), image },
             disk: delta.map_or(Bytes::ZERO, |_| luggage.demand.disk),
             disks: disks.collect(),
@@ -123,7 +123,7 @@ impl Fleet {
     }
 
     /// The copies are its disks from now on, and the old ones go.
-    pub(super) fn take_copies(&mut self, at: At, id: ContainerId, copies: &Copies) {
+    pub(super) fn take_copies(&mut self, at: ApplyContext, id: ContainerId, copies: &Copies) {
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         if let (Some(new), Some(old), Some((source, _))) =
             (copies.delta, vm.datastore, vm.state.charged())
@@ -147,7 +147,7 @@ impl Fleet {
     }
 
     /// The run has stayed, and what its target has of its disks goes.
-    pub(super) fn drop_copies(&mut self, at: At, migration: &Migration) {
+    pub(super) fn drop_copies(&mut self, at: ApplyContext, migration: &Migration) {
         let Migration { container, to, copies, .. } = migration;
         if copies.delta.is_some() {
             self.put_leftover(at, *to, *container, copies.delta);
@@ -161,14 +161,18 @@ impl Fleet {
     }
 
     /// The image is brought, so it is not asked for.
-    fn wish_with<'a>(&self, one: &'a Traveller, luggage: &'a Luggage) -> Wish<'a> {
-        let wish = Wish::start(&luggage.demand, None, one.delta);
+    fn request_with_copies<'a>(
+        &self,
+        one: &'a MigrationCandidate,
+        luggage: &'a DiskTransfer,
+    ) -> AdmissionRequest<'a> {
+        let wish = AdmissionRequest::start(&luggage.demand, None, one.delta);
         let delta = if luggage.delta { Delta::Anywhere } else { wish.delta };
-        Wish { delta, ..wish.by(EndpointId::SYSTEM, &one.matched) }
+        AdmissionRequest { delta, ..wish.by(EndpointId::SYSTEM, &one.matched) }
     }
 
     /// Why a volume cannot go along, and what to do instead.
-    fn holds_back(&self, volume: &Volume, writes: bool) -> Option<String> {
+    fn copy_obstacle(&self, volume: &Volume, writes: bool) -> Option<String> {
         let why = if !volume.snapshots.is_empty() {
             "has snapshots, which a migration does not copy; remove them"
         } else if self.volume_users(volume.id).nth(1).is_some() {
@@ -191,13 +195,18 @@ impl Fleet {
     }
 
     /// How its image gets to `to`, if the host reaches none that has it.
-    fn image_for(&self, host: &Host, one: &Traveller, to: DatastoreId) -> Option<BringOrder> {
+    fn image_for(
+        &self,
+        host: &Host,
+        one: &MigrationCandidate,
+        to: DatastoreId,
+    ) -> Option<ImageTransferOrder> {
         let image = self.image(one.vm.endpoint(), one.vm.spec.image)?;
         let held = |host: &Host| {
             image.datastores.iter().find(|id| host.facts.datastores.contains_key(*id)).copied()
         };
         let source = self.host(one.from).filter(|_| held(host).is_none())?;
-        Some(BringOrder {
+        Some(ImageTransferOrder {
             image: image.id,
             endpoint: image.meta.endpoint,
             from: held(source)?,
@@ -209,7 +218,7 @@ impl Fleet {
 }
 
 /// Has what lies of it on `datastore` deleted, as after a move of its own that came to this `end`.
-fn clear(at: At, volume: &mut Volume, datastore: DatastoreId, end: JobState) {
+fn clear(at: ApplyContext, volume: &mut Volume, datastore: DatastoreId, end: JobState) {
     let last = volume.job.as_ref().map_or(0, |job| job.since.0);
     let since = Timestamp(at.time.0.max(last.saturating_add(1)));
     let (work, state) = (VolumeWork::Clear { datastore, end }, JobState::Going { permille: 0 });

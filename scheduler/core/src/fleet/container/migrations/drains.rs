@@ -11,22 +11,22 @@
 use super::super::removal::is_connected;
 use super::super::restarts::PAUSE_UNASKED_MS;
 use crate::fleet::admit::invalid;
-use crate::fleet::{At, Fleet};
-use berth_model::availability::{Care, ShutdownPolicy};
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::availability::{HaPolicy, ShutdownPolicy};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::mobility::{Cause, Drain, Migration, Shutdown};
 use berth_model::{ContainerId, HostId, Rejection, VmState};
 
 impl Fleet {
     /// In place of a shutdown, it has what was frozen started elsewhere.
-    pub(in crate::fleet) fn drain_host(&mut self, at: At, host: HostId) -> Answer {
+    pub(in crate::fleet) fn drain_host(&mut self, at: ApplyContext, host: HostId) -> Answer {
         self.begin_drain(at, host, None)
     }
 
     pub(in crate::fleet) fn shut_down_host(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: HostId,
         reboot: bool,
         policy: Option<ShutdownPolicy>,
@@ -47,13 +47,18 @@ impl Fleet {
         self.begin_drain(at, id, Some(Shutdown { policy, boot_id, keeps_maintenance }))
     }
 
-    fn begin_drain(&mut self, at: At, host: HostId, shutdown: Option<Shutdown>) -> Answer {
+    fn begin_drain(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        shutdown: Option<Shutdown>,
+    ) -> Answer {
         if self.drain_of(host).is_some_and(|drain| drain.shutdown == shutdown) {
             return Ok(Change::Nothing);
         }
         self.set_maintenance(at, host, true)?;
         self.migrations.put_drain(host, Some(Drain { since: at.time, shutdown }));
-        self.tell_all(at, Subject::Host(host), What::DrainBegan);
+        self.emit_cell_event(at, Subject::Host(host), FleetEventKind::DrainBegan);
         let coming: Vec<ContainerId> = self.migrations_to(host).map(|one| one.container).collect();
         for id in coming {
             self.give_up(at, id, "its target is being emptied");
@@ -69,7 +74,7 @@ impl Fleet {
     }
 
     /// Stops a run, if the shutdown of its host says so.
-    pub(super) fn meet_shutdown(&mut self, at: At, id: ContainerId) {
+    pub(super) fn meet_shutdown(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(vm) = self.container(id) else { return };
         let (VmState::Starting { host, stop: None, .. }
         | VmState::Running { host, stop: None, .. }) = vm.state
@@ -79,7 +84,7 @@ impl Fleet {
         let fails_over = match self.shutdown_of(host).map(|shutdown| shutdown.policy) {
             None | Some(ShutdownPolicy::Migrate) => return,
             Some(ShutdownPolicy::Freeze | ShutdownPolicy::Conditional) => false,
-            Some(ShutdownPolicy::Failover) => Care::of(&vm.spec).fails_over,
+            Some(ShutdownPolicy::Failover) => HaPolicy::of(&vm.spec).fails_over,
         };
         let epoch = vm.epoch;
         self.order_stop(at, id, fails_over);
@@ -89,7 +94,12 @@ impl Fleet {
     }
 
     /// A node registered, or told other facts.
-    pub(in crate::fleet) fn end_shutdown(&mut self, at: At, id: HostId, was_silent: bool) {
+    pub(in crate::fleet) fn end_shutdown(
+        &mut self,
+        at: ApplyContext,
+        id: HostId,
+        was_silent: bool,
+    ) {
         let (Some(host), Some(shutdown)) = (self.host(id), self.shutdown_of(id)) else { return };
         if !was_silent && host.facts.boot_id == shutdown.boot_id {
             return;
@@ -127,7 +137,7 @@ impl Fleet {
     }
 
     /// Starts one that was frozen, once it has ended and the shutdown is over.
-    pub(super) fn thaw(&mut self, at: At, id: ContainerId) {
+    pub(super) fn thaw(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(&(host, _)) = self.migrations.frozen.get(&id) else { return };
         let has_ended = self.container(id).is_some_and(|vm| vm.state.charged().is_none());
         if !has_ended || self.shutdown_of(host).is_some() || self.roll_call.is_some() {

@@ -14,17 +14,17 @@
 //!
 //! Does not: choose container VMs or targets; `mobility` does.
 
-mod ahead;
 mod begin;
+mod candidates;
 mod copies;
 mod drains;
+mod lookahead;
 mod settle;
-mod travellers;
 
-pub(crate) use travellers::{Traveller, immovable};
+pub(crate) use candidates::{MigrationCandidate, immovable};
 
 use crate::fleet::Fleet;
-use crate::fleet::hash::{self, Sum};
+use crate::fleet::hash::{self, HashSum};
 use berth_model::migration::MigrationNumber;
 use berth_model::mobility::{Drain, Migration};
 use berth_model::{ContainerId, Epoch, HostId, Reservation, ReservationId};
@@ -50,7 +50,7 @@ pub(in crate::fleet) struct Migrations {
     /// Those that may be started once the present command is done; empty between commands.
     due: OrdSet<ContainerId>,
     /// Of the entries; zero without any.
-    hash: Sum,
+    hash: HashSum,
 }
 
 /// What a snapshot holds of them, each list in its order.
@@ -222,7 +222,7 @@ impl From<StoredMigrations> for Migrations {
 /// Puts another entry in place of one, or none, and keeps the sum of their hashes. Gives what was there.
 fn put<K: Ord + Copy + Serialize, V: Clone + Serialize>(
     map: &mut OrdMap<K, V>,
-    sum: &mut Sum,
+    sum: &mut HashSum,
     key: K,
     new: Option<V>,
 ) -> Option<V> {

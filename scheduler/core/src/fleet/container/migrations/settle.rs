@@ -2,14 +2,14 @@
 //!
 //! Guarantees: a fact is harmless twice, late, and from any third host. Whatever ends a migration frees its room.
 
-use crate::fleet::stored_text::stored_text;
 use crate::fleet::admit::invalid;
-use crate::fleet::{At, Fleet};
+use crate::fleet::stored_text::stored_text;
+use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::command::{Decision, PlaceItem};
-use berth_model::event::{Subject, What};
+use berth_model::event::{FleetEventKind, Subject};
 use berth_model::migration::{MigrationCost, MigrationNumber, Progress};
-use berth_model::mobility::{Cause, Manner, Migration, Outcome, Reason};
+use berth_model::mobility::{Cause, Manner, Migration, MigrationOutcome, MigrationReason};
 use berth_model::{
     ContainerId, ContainerVm, EndpointId, FeatureLevel, FoundVm, HostId, Rejection, Reservation,
     ReservationId, VmState,
@@ -18,7 +18,11 @@ use std::sync::Arc;
 
 impl Fleet {
     /// The container VM of a cold one is stopped all the same, and then placed as at any start.
-    pub(in crate::fleet) fn cancel_migration(&mut self, at: At, id: ContainerId) -> Answer {
+    pub(in crate::fleet) fn cancel_migration(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+    ) -> Answer {
         let vm = self.touchable(at, id)?;
         if self.migration_of(id).is_none() {
             return Err(invalid("container VM", &vm.name, "one that is being moved"));
@@ -28,19 +32,23 @@ impl Fleet {
     }
 
     /// Its run is to end.
-    pub(in crate::fleet) fn cancel_migration_of(&mut self, at: At, id: ContainerId) {
+    pub(in crate::fleet) fn cancel_migration_of(&mut self, at: ApplyContext, id: ContainerId) {
         self.give_up(at, id, "its run is fenced");
     }
 
     /// Its run is taken for ended, on whichever host.
-    pub(in crate::fleet) fn abandon_migration_of(&mut self, at: At, id: ContainerId) {
+    pub(in crate::fleet) fn abandon_migration_of(&mut self, at: ApplyContext, id: ContainerId) {
         if let Some((migration, _)) = self.take_open(at, id) {
-            self.file(at, migration, Outcome::Failed { why: "its run was lost".to_owned() });
+            self.record_outcome(
+                at,
+                migration,
+                MigrationOutcome::Failed { why: "its run was lost".to_owned() },
+            );
         }
     }
 
     /// The host is silent: those from and to it are to be given up.
-    pub(in crate::fleet) fn cancel_migrations_at(&mut self, at: At, host: HostId) {
+    pub(in crate::fleet) fn cancel_migrations_at(&mut self, at: ApplyContext, host: HostId) {
         let open = self.migrations().filter(|one| one.from == host || one.to == host);
         let open: Vec<_> = open.map(|one| (one.container, one.from == host)).collect();
         for (id, leaves) in open {
@@ -53,7 +61,7 @@ impl Fleet {
     }
 
     /// Says whether that is news.
-    pub(super) fn give_up(&mut self, at: At, id: ContainerId, why: &str) -> bool {
+    pub(super) fn give_up(&mut self, at: ApplyContext, id: ContainerId, why: &str) -> bool {
         let open = self.migration_of(id).filter(|one| one.cancelled.is_none());
         let Some(open) = open else { return false };
         let cancelled = Migration { cancelled: Some(why.to_owned()), ..open.clone() };
@@ -63,7 +71,7 @@ impl Fleet {
             Manner::Live => {
                 self.mark_host(from, at.index);
                 self.mark_host(to, at.index);
-                self.tell(at, endpoint, Subject::ContainerVm(id), What::Changed);
+                self.emit(at, endpoint, Subject::ContainerVm(id), FleetEventKind::Changed);
             }
             Manner::Cold => self.stay(at, id, why),
         }
@@ -72,7 +80,7 @@ impl Fleet {
 
     pub(in crate::fleet) fn vm_moved(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         (id, number): (ContainerId, MigrationNumber),
         cost: MigrationCost,
@@ -83,14 +91,14 @@ impl Fleet {
         let Some((migration, Some(room))) = self.take_open(at, id) else { return false };
         self.take_copies(at, id, &migration.copies);
         self.put_on(at, id, &room);
-        self.file(at, migration, Outcome::Moved(cost));
+        self.record_outcome(at, migration, MigrationOutcome::Moved(cost));
         self.meet_shutdown(at, id);
         true
     }
 
     pub(in crate::fleet) fn vm_stayed(
         &mut self,
-        at: At,
+        at: ApplyContext,
         host: HostId,
         (id, number): (ContainerId, MigrationNumber),
         why: &str,
@@ -124,7 +132,7 @@ impl Fleet {
     }
 
     /// The run is where the room was, as it is: whatever it was told meanwhile is for that host now.
-    pub(super) fn put_on(&mut self, at: At, id: ContainerId, room: &Reservation) {
+    pub(super) fn put_on(&mut self, at: ApplyContext, id: ContainerId, room: &Reservation) {
         let to = room.place.host;
         self.change_container(at, id, |vm| {
             match &mut vm.state {
@@ -145,7 +153,7 @@ impl Fleet {
     }
 
     /// After each change of a container VM, and after its end.
-    pub(in crate::fleet) fn follow_container(&mut self, at: At, id: ContainerId) {
+    pub(in crate::fleet) fn follow_container(&mut self, at: ApplyContext, id: ContainerId) {
         self.follow_returning(id);
         let Some(&Migration { from, to, epoch, manner, .. }) = self.migration_of(id) else {
             return;
@@ -170,8 +178,8 @@ impl Fleet {
     }
 
     /// After each command: starts what was stopped only to go on somewhere.
-    pub(in crate::fleet) fn start_due(&mut self, at: At) {
-        let at = At { endpoint: EndpointId::SYSTEM, ..at };
+    pub(in crate::fleet) fn start_due(&mut self, at: ApplyContext) {
+        let at = ApplyContext { endpoint: EndpointId::SYSTEM, ..at };
         while let Some(id) = self.migrations.due.get_min().copied() {
             self.arrive_cold(at, id);
             self.thaw(at, id);
@@ -180,23 +188,25 @@ impl Fleet {
     }
 
     /// If the target will not do any more, it is placed as at any start.
-    fn arrive_cold(&mut self, at: At, id: ContainerId) {
+    fn arrive_cold(&mut self, at: ApplyContext, id: ContainerId) {
         if !self.container(id).is_some_and(|vm| matches!(vm.state, VmState::Waiting { .. })) {
             return;
         }
         let Some((migration, _)) = self.take_open(at, id) else { return };
         let total_ms = at.time.0.saturating_sub(migration.since.0);
         let outcome = match self.start_on(at, id, migration.to) {
-            Ok(()) => Outcome::Moved(MigrationCost { total_ms, ..MigrationCost::default() }),
-            Err(refused) => Outcome::Failed { why: stored_text(&refused) },
+            Ok(()) => {
+                MigrationOutcome::Moved(MigrationCost { total_ms, ..MigrationCost::default() })
+            }
+            Err(refused) => MigrationOutcome::Failed { why: stored_text(&refused) },
         };
-        self.file(at, migration, outcome);
+        self.record_outcome(at, migration, outcome);
     }
 
     /// Places one that waits on the host that was chosen for it earlier.
     pub(super) fn start_on(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
         host: HostId,
     ) -> Result<(), Rejection> {
@@ -206,33 +216,35 @@ impl Fleet {
     }
 
     /// It is known never to have gone on at the target.
-    fn stay_alone(&mut self, at: At, id: ContainerId, why: &str) {
+    fn stay_alone(&mut self, at: ApplyContext, id: ContainerId, why: &str) {
         if let Some(open) = self.migrations.open.get(&id).cloned() {
             self.stay(at, id, why);
             self.drop_copies(at, &open);
         }
     }
 
-    fn stay(&mut self, at: At, id: ContainerId, why: &str) {
+    fn stay(&mut self, at: ApplyContext, id: ContainerId, why: &str) {
         let Some((migration, _)) = self.take_open(at, id) else { return };
         let outcome = match migration.cancelled.clone() {
-            Some(why) => Outcome::Cancelled { why },
-            None => Outcome::Failed { why: why.chars().take(Reason::TEXT_MAX).collect() },
+            Some(why) => MigrationOutcome::Cancelled { why },
+            None => MigrationOutcome::Failed {
+                why: why.chars().take(MigrationReason::TEXT_MAX).collect(),
+            },
         };
-        self.file(at, migration, outcome);
+        self.record_outcome(at, migration, outcome);
     }
 
     /// It is open no longer, and its room is free; the caller files it.
     pub(super) fn take_open(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ContainerId,
     ) -> Option<(Migration, Option<Reservation>)> {
         let migration = Arc::unwrap_or_clone(self.migrations.put_open(id, None)?);
         let room = ReservationId::of_migration(migration.number.count);
         let room = self.reservations.get(&room).cloned();
         if let Some(room) = &room {
-            self.let_go(room);
+            self.remove_reservation(room);
         }
         self.note_opportunity(at.index);
         self.mark_host(migration.from, at.index);
@@ -240,22 +252,29 @@ impl Fleet {
         Some((migration, room.map(|room| Reservation::clone(&room))))
     }
 
-    fn file(&mut self, at: At, migration: Migration, outcome: Outcome) {
+    fn record_outcome(
+        &mut self,
+        at: ApplyContext,
+        migration: Migration,
+        outcome: MigrationOutcome,
+    ) {
         let what = match outcome {
-            Outcome::Moved(_) => {
+            MigrationOutcome::Moved(_) => {
                 self.note_home(&migration);
-                What::Migrated
+                FleetEventKind::Migrated
             }
-            Outcome::Failed { .. } | Outcome::Cancelled { .. } => What::MigrationFailed,
+            MigrationOutcome::Failed { .. } | MigrationOutcome::Cancelled { .. } => {
+                FleetEventKind::MigrationFailed
+            }
         };
-        self.tell(at, migration.endpoint, Subject::ContainerVm(migration.container), what);
+        self.emit(at, migration.endpoint, Subject::ContainerVm(migration.container), what);
         let ended = Some((at.time, outcome));
         self.migrations.remember(Arc::new(Migration { ended, ..migration }));
     }
 
     /// What a backup remembers as open was settled long ago; the roll call tells how.
     pub(in crate::fleet) fn forget_migrations(&mut self) {
-        let at = At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+        let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
         let open: Vec<ContainerId> = self.migrations.open.keys().copied().collect();
         open.into_iter().for_each(|id| self.stay(at, id, "the cell was restored"));
     }
@@ -271,7 +290,7 @@ impl Fleet {
         let has_left = |one: &Migration| {
             (one.container, one.epoch, one.from) == (vm.id, vm.epoch, host)
                 && one.number.incarnation == self.incarnation
-                && matches!(one.outcome(), Some(Outcome::Moved(_)))
+                && matches!(one.outcome(), Some(MigrationOutcome::Moved(_)))
         };
         self.feature_level >= FeatureLevel::AVAILABILITY
             && found.epoch == vm.epoch
@@ -283,11 +302,12 @@ impl Fleet {
     }
 
     /// Makes the record of such a migration, before the run is taken over.
-    pub(in crate::fleet) fn note_moved(&mut self, at: At, id: ContainerId, to: HostId) {
+    pub(in crate::fleet) fn note_moved(&mut self, at: ApplyContext, id: ContainerId, to: HostId) {
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         let Some(from) = vm.last_host else { return };
-        let reason = Reason::new(Cause::Found, "it moved after the backup that was restored");
+        let reason =
+            MigrationReason::new(Cause::Found, "it moved after the backup that was restored");
         let migration = self.new_record(at, &vm, [from, to], Manner::Live, reason);
-        self.file(at, migration, Outcome::Moved(MigrationCost::default()));
+        self.record_outcome(at, migration, MigrationOutcome::Moved(MigrationCost::default()));
     }
 }

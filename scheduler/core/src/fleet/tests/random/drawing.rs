@@ -23,8 +23,8 @@ use berth_model::placement::rule::{HostSelector, Term};
 use berth_model::report::Fact;
 use berth_model::{
     Access, Admission, Bytes, ContainerSpec, Demand, DiskDemand, EndpointId, Epoch, Explanation,
-    FeatureLevel, GangId, Grant, Health, IdempotencyKey, MilliCpus, NumaNodes, Permille, Place,
-    PlacementWish, Resources, RestartPolicy, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength,
+    FeatureLevel, GangId, Grant, Health, IdempotencyKey, MilliCpus, NumaNodes, Permille, Placement,
+    PlacementSpec, Resources, RestartPolicy, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength,
     Timestamp, Victim,
 };
 use proptest::prelude::*;
@@ -216,7 +216,7 @@ fn about_reservations() -> impl Strategy<Value = CommandBody> {
                 size: Bytes::gib(size),
                 ..DiskDemand::default()
             });
-            Arc::new(PlacementWish { demand: Demand { disks: disks.collect(), ..demand }, labels })
+            Arc::new(PlacementSpec { demand: Demand { disks: disks.collect(), ..demand }, labels })
         },
     );
     let item = (0..4_u8, 0..2_u32, any::<bool>(), host(), store(), 0..4_u16, victims());
@@ -229,7 +229,7 @@ fn about_reservations() -> impl Strategy<Value = CommandBody> {
                 let (id, wish, own, host, store, numa, victims) = item;
                 let demand = wishes.get(wish as usize).map(|wish| wish.demand.clone());
                 let demand = demand.unwrap_or_default();
-                let place = Place {
+                let place = Placement {
                     host: host_id(host),
                     numa: if demand.numa.is_some() { NumaNodes(numa) } else { NumaNodes::NONE },
                     delta: (demand.disk > Bytes::ZERO).then(|| store_id(store)),

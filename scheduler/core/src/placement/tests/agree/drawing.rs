@@ -6,12 +6,12 @@ use berth_model::cluster::host::{NumaNode, Supply};
 use berth_model::cluster::{Admission, ClusterPolicy, Strategy as Plan};
 use berth_model::endpoint::Quota;
 use berth_model::placement::demand::{DiskDemand, Shares};
-use berth_model::placement::reservation::PlacementWish;
+use berth_model::placement::reservation::PlacementSpec;
 use berth_model::placement::rule::{
     DatastoreSelector, HostSelector, RuleKind, RuleSpec, Scope, Selector, Strength, Term,
 };
 use berth_model::{
-    Bytes, ClusterId, DatastoreTrouble, Demand, HostFacts, MilliCpus, Permille, Resources,
+    Bytes, ClusterId, DatastoreFault, Demand, HostFacts, MilliCpus, Permille, Resources,
 };
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ pub(super) fn host() -> impl Strategy<Value = (u8, Box<HostFacts>)> {
                 }
             }
             if let Some(store) = slow {
-                facts.labels.extend([trouble(store, DatastoreTrouble::Slow)]);
+                facts.labels.extend([problem_label(store, DatastoreFault::Slow)]);
             }
             facts.vm_overhead = if heavy { Bytes::mib(64) } else { Bytes::ZERO };
             if ssd {
@@ -155,7 +155,7 @@ pub(super) fn rule() -> impl Strategy<Value = RuleSpec> {
 }
 
 /// Few shapes, so that classes are shared, and now and then a rare wish.
-fn wish() -> impl Strategy<Value = PlacementWish> {
+fn wish() -> impl Strategy<Value = PlacementSpec> {
     let size = (1..4_u64, prop_oneof![Just(64_u64), Just(128), Just(512), Just(1024)]);
     let pin = prop::option::weighted(0.2, 100..104_u8);
     let disks = prop_oneof![
@@ -222,7 +222,7 @@ fn wish() -> impl Strategy<Value = PlacementWish> {
             }
             let app = app.map(|app| ("app".to_owned(), app.to_owned()));
             let set = set.map(|set| ("set".to_owned(), set.to_string()));
-            PlacementWish { demand, labels: app.into_iter().chain(set).collect() }
+            PlacementSpec { demand, labels: app.into_iter().chain(set).collect() }
         },
     )
 }

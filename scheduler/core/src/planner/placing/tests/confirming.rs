@@ -3,7 +3,7 @@
 use super::*;
 
 /// A host that is full in the old fleet, and free since.
-fn freed() -> (World, Arc<Fleet>, Wanted) {
+fn freed() -> (World, Arc<Fleet>, PlaceBatch) {
     let mut world = World::new(1, 1);
     let first = world.wanted(1, whole());
     world.submit(0, "first", first.clone());
@@ -17,7 +17,7 @@ fn freed() -> (World, Arc<Fleet>, Wanted) {
 fn a_refusal_by_an_old_fleet_does_not_count() {
     let (mut world, old, _) = freed();
     let (one, two) = (world.wanted(1, whole()), world.wanted(1, whole()));
-    let dry = Wanted { mode: PlaceMode::Decide, ..world.wanted(1, whole()) };
+    let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.wanted(1, whole()) };
     for (name, wanted) in [("dry", dry), ("one", one), ("two", two)] {
         world.submit(0, name, wanted);
     }
@@ -38,7 +38,7 @@ fn a_refusal_by_an_old_fleet_does_not_count() {
 fn one_that_came_after_the_question_waits_for_the_next() {
     let (mut world, old, _) = freed();
     let now = world.now();
-    let first = Wanted { mode: PlaceMode::Decide, ..world.wanted(1, whole()) };
+    let first = PlaceBatch { mode: PlaceMode::Decide, ..world.wanted(1, whole()) };
     world.submit(0, "first", first.clone());
     world.desks[0].turn(&old, now);
     assert!(world.desks[0].wants_confirmation());
@@ -63,7 +63,7 @@ fn what_was_let_go_of_is_not_told_as_held() {
 #[test]
 fn where_nobody_knows_how_far_the_cell_is_there_is_no_answer() {
     let (mut world, old, _) = freed();
-    let dry = Wanted { mode: PlaceMode::Decide, ..world.wanted(1, small()) };
+    let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.wanted(1, small()) };
     world.submit(0, "dry", dry);
     let real = world.wanted(1, whole());
     world.submit(0, "real", real);
@@ -71,9 +71,9 @@ fn where_nobody_knows_how_far_the_cell_is_there_is_no_answer() {
     let desk = &mut world.desks[0];
     desk.turn(&old, now);
     assert!(desk.wants_confirmation());
-    desk.confirm(&Err(PlaceTrouble::NoLeader));
+    desk.confirm(&Err(PlaceFailure::NoLeader));
     world.run();
     for name in ["dry", "real"] {
-        assert_eq!(world.answer(name), Err(PlaceTrouble::NoLeader), "{name}");
+        assert_eq!(world.answer(name), Err(PlaceFailure::NoLeader), "{name}");
     }
 }

@@ -73,7 +73,7 @@ proptest! {
                 Step::Lose(position) if position < world.log.len() => {
                     let (desk, proposal) = world.log.remove(position);
                     let (fleet, now) = (Arc::new(world.cell.fleet.clone()), world.now());
-                    world.desks[desk].settle(proposal.number, Outcome::Unknown, &fleet, now);
+                    world.desks[desk].settle(proposal.number, ReserveOutcome::Unknown, &fleet, now);
                     lost = true;
                 }
                 Step::Release(position) => {
@@ -93,7 +93,7 @@ proptest! {
         check_capacity(&world.cell.fleet);
         prop_assert_eq!(world.answers.len(), asked.len());
         for wanted in asked.iter().filter(|wanted| wanted.gang.is_some()) {
-            let held = |item: &&PlaceWish| world.cell.fleet.reservation(item.id).is_some();
+            let held = |item: &&PlaceItemRequest| world.cell.fleet.reservation(item.id).is_some();
             let held = wanted.items.iter().filter(held).count();
             let dry = wanted.mode == PlaceMode::Decide;
             prop_assert!(held == 0 || released || (!dry && held == wanted.items.len()));
@@ -101,7 +101,7 @@ proptest! {
         for (_, answer) in &world.answers {
             let answer = match answer {
                 Ok(answer) => answer,
-                Err(PlaceTrouble::Unknown) if lost => continue,
+                Err(PlaceFailure::Unknown) if lost => continue,
                 Err(trouble) => return Err(TestCaseError::fail(format!("{trouble:?}"))),
             };
             let placed = answer.items.iter().filter(|item| item.is_ok()).count();

@@ -10,7 +10,7 @@ fn a_command_of_unknown_fate_is_decided_again_and_held_once() {
     world.turn(0);
     let (_, lost) = world.log.remove(0);
     let (fleet, now) = (Arc::new(world.cell.fleet.clone()), world.now());
-    world.desks[0].settle(lost.number, Outcome::Unknown, &fleet, now);
+    world.desks[0].settle(lost.number, ReserveOutcome::Unknown, &fleet, now);
     world.turn(0);
     // The first comes through after all, behind the second.
     world.log.push((0, lost));
@@ -30,9 +30,9 @@ fn a_refusal_is_no_plain_no_while_a_command_of_unknown_fate_may_come_through() {
     world.submit(1, "quicker", quicker.clone());
     world.run();
     let (fleet, now) = (Arc::new(world.cell.fleet.clone()), world.now());
-    world.desks[0].settle(lost.number, Outcome::Unknown, &fleet, now);
+    world.desks[0].settle(lost.number, ReserveOutcome::Unknown, &fleet, now);
     world.run();
-    assert_eq!(world.answer("one"), Err(PlaceTrouble::Unknown));
+    assert_eq!(world.answer("one"), Err(PlaceFailure::Unknown));
     world.release(quicker.items[0].id);
     world.log.push((0, lost));
     world.run();
@@ -50,11 +50,11 @@ fn a_job_whose_time_is_up_says_whether_it_may_be_held() {
     world.turn(0);
     world.ms += 10_000;
     world.turn(0);
-    assert_eq!(world.answer("sent"), Err(PlaceTrouble::Unknown));
+    assert_eq!(world.answer("sent"), Err(PlaceFailure::Unknown));
     let unsent = world.wanted(1, small());
     world.desks[0].submit(unsent, "unsent", world.ms, 0);
     world.turn(0);
-    assert_eq!(world.answer("unsent"), Err(PlaceTrouble::Full));
+    assert_eq!(world.answer("unsent"), Err(PlaceFailure::Full));
     // The late answer finds nobody, and what it held counts.
     world.run();
     assert_eq!(world.held(), 1);
@@ -68,7 +68,7 @@ fn without_a_leader_it_is_tried_again_after_a_pause() {
     world.turn(0);
     let (_, proposal) = world.log.remove(0);
     let (fleet, now) = (Arc::new(world.cell.fleet.clone()), world.now());
-    let outcome = Outcome::Refused(PlaceTrouble::NoLeader);
+    let outcome = ReserveOutcome::Refused(PlaceFailure::NoLeader);
     world.desks[0].settle(proposal.number, outcome, &fleet, now);
     world.turn(0);
     assert!(world.log.is_empty());
@@ -84,15 +84,15 @@ fn a_request_that_cannot_stand_is_no_plain_no_where_part_of_it_is_held() {
     torn.items[0].endpoint = EndpointId::from_bytes([77; 16]);
     world.submit(0, "torn", torn.clone());
     world.run();
-    assert_eq!(world.answer("torn"), Err(PlaceTrouble::Unknown));
+    assert_eq!(world.answer("torn"), Err(PlaceFailure::Unknown));
     assert_eq!(world.held(), 2);
     // A gang is held whole or not at all.
     let gang = Some(GangId::from_bytes([1; 16]));
-    let mut team = Wanted { gang, ..world.wanted(2, small()) };
+    let mut team = PlaceBatch { gang, ..world.wanted(2, small()) };
     team.items[1].endpoint = torn.items[0].endpoint;
     world.submit(0, "team", team);
     world.run();
-    assert_eq!(world.answer("team"), Err(PlaceTrouble::Rejected(Rejection::NoSuchEndpoint)));
+    assert_eq!(world.answer("team"), Err(PlaceFailure::Rejected(Rejection::NoSuchEndpoint)));
     assert_eq!((world.held(), world.counts().conflicts), (2, 2), "it is asked for once");
 }
 
@@ -110,7 +110,7 @@ fn a_repeated_request_of_which_part_was_let_go_of_is_no_plain_no_either() {
     world.release(pair.items[0].id);
     world.submit(0, "again", pair);
     world.run();
-    assert_eq!(world.answer("again"), Err(PlaceTrouble::Unknown));
+    assert_eq!(world.answer("again"), Err(PlaceFailure::Unknown));
     assert_eq!(world.held(), 1);
 }
 
@@ -122,8 +122,8 @@ fn while_disk_space_is_low_nobody_waits_for_it() {
     world.turn(0);
     let (_, proposal) = world.log.remove(0);
     let (fleet, now) = (Arc::new(world.cell.fleet.clone()), world.now());
-    let outcome = Outcome::Refused(PlaceTrouble::LowSpace);
+    let outcome = ReserveOutcome::Refused(PlaceFailure::LowSpace);
     world.desks[0].settle(proposal.number, outcome, &fleet, now);
     world.turn(0);
-    assert_eq!(world.answer("one"), Err(PlaceTrouble::LowSpace));
+    assert_eq!(world.answer("one"), Err(PlaceFailure::LowSpace));
 }

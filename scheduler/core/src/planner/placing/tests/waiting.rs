@@ -49,7 +49,7 @@ fn a_waiting_gang_is_held_when_all_of_it_has_room() {
     world.submit(0, "first", first.clone());
     world.run();
     let gang = Some(GangId::from_bytes([1; 16]));
-    let team = Wanted { gang, ..world.wanted(2, whole()) };
+    let team = PlaceBatch { gang, ..world.wanted(2, whole()) };
     world.wait(0, "team", team, 5000);
     world.run();
     assert_eq!(world.held(), 1);

@@ -17,7 +17,7 @@ pub fn about_networks() -> impl Strategy<Value = CommandBody> {
     prop_oneof![
         3 => (number(), any::<bool>(), any::<bool>()).prop_map(|(n, internal, planned)| {
             if n == BUILDING {
-                return CommandBody::CreateNetwork(Box::new(outer_network(n, planned)));
+                return CommandBody::CreateNetwork(Box::new(external_network(n, planned)));
             }
             let new = new_network(n);
             let subnet = new.subnet.filter(|_| planned);

@@ -1,0 +1,96 @@
+//! Compressed archives from clients. gzip is decompressed while streaming, and other formats are
+//! refused.
+
+use crate::docker::error::DockerError;
+use flate2::write::MultiGzDecoder;
+use std::io::Write as _;
+
+/// Packed bytes that are taken at once: what comes out of them is a thousand times as much at most.
+const PIECE: usize = 4 << 10;
+const GZIP: &[u8] = b"\x1f\x8b\x08";
+/// bzip2, xz and zstd. A tar archive begins with a name, which none of these is.
+const OTHERS: [&[u8]; 3] = [b"BZh9", b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd"];
+
+/// The compression of an archive, detected from its first bytes.
+#[derive(Default)]
+pub enum ArchiveCompression {
+    #[default]
+    Unknown,
+    Plain,
+    Gzip(Box<MultiGzDecoder<Vec<u8>>>),
+}
+
+impl ArchiveCompression {
+    /// The next bytes of the archive itself, piece by piece. Later pieces may begin with anything, also
+    /// with a packed file that the archive holds.
+    pub fn unpack(&mut self, data: &[u8]) -> Result<Vec<Vec<u8>>, DockerError> {
+        if data.is_empty() {
+            return Ok(Vec::new());
+        }
+        if matches!(self, ArchiveCompression::Unknown) {
+            *self = if data.starts_with(GZIP) {
+                ArchiveCompression::Gzip(Box::new(MultiGzDecoder::new(Vec::new())))
+            } else if OTHERS.iter().any(|magic| data.starts_with(magic)) {
+                return Err(DockerError::bad(
+                    "archives compressed with bzip2, xz or zstd are not supported; send a plain or \
+                     gzip-compressed tar archive",
+                ));
+            } else {
+                ArchiveCompression::Plain
+            };
+        }
+        let ArchiveCompression::Gzip(decoder) = self else { return Ok(vec![data.to_vec()]) };
+        let mut pieces = Vec::new();
+        for part in data.chunks(PIECE) {
+            decoder.write_all(part).map_err(|error| broken(&error))?;
+            pieces.push(std::mem::take(decoder.get_mut()));
+        }
+        pieces.retain(|piece| !piece.is_empty());
+        Ok(pieces)
+    }
+
+    /// What is left at the end; an archive that was cut short is an error.
+    pub fn finish(self) -> Result<Vec<u8>, DockerError> {
+        match self {
+            ArchiveCompression::Gzip(decoder) => decoder.finish().map_err(|error| broken(&error)),
+            ArchiveCompression::Unknown | ArchiveCompression::Plain => Ok(Vec::new()),
+        }
+    }
+}
+
+fn broken(error: &std::io::Error) -> DockerError {
+    DockerError::bad(format!("the compressed archive is corrupt: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(pieces: &[&[u8]]) -> Result<Vec<u8>, String> {
+        let mut packing = ArchiveCompression::default();
+        let mut out = Vec::new();
+        for piece in pieces {
+            out.extend(packing.unpack(piece).map_err(|error| error.message)?.concat());
+        }
+        out.extend(packing.finish().map_err(|error| error.message)?);
+        Ok(out)
+    }
+
+    #[test]
+    fn gzip_is_unpacked_wherever_its_pieces_end() {
+        let text: Vec<u8> = (0..100_000).map(|n| (n % 251) as u8).collect();
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(&text).unwrap();
+        let packed = encoder.finish().unwrap();
+        let pieces: Vec<&[u8]> = packed.chunks(777).collect();
+        assert!(check(&pieces).unwrap() == text);
+        assert!(check(&pieces[..pieces.len() / 2]).unwrap_err().contains("corrupt"));
+    }
+
+    #[test]
+    fn what_is_plain_stays_and_what_is_unknown_is_refused() {
+        assert_eq!(check(&[b"name", b"\x1f\x8b\x08"]).unwrap(), b"name\x1f\x8b\x08");
+        assert!(check(&[b"BZh9..."]).unwrap_err().contains("gzip"));
+        assert_eq!(check(&[]).unwrap(), b"");
+    }
+}

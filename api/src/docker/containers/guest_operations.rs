@@ -1,0 +1,285 @@
+//! Guest operations: `docker top`, `diff` and `cp`. The guest agent performs them itself, so the
+//! image needs no programs for them.
+
+use super::compression::ArchiveCompression;
+use super::guest_replies::{self, Changes, Processes};
+use super::signal::running_on;
+use super::{download, logs};
+use crate::clock;
+use crate::docker::answer::{self, Answer};
+use crate::docker::call::{Call, View};
+use crate::docker::error::DockerError;
+use crate::docker::upload::unreadable;
+use crate::docker::volumes::place;
+use crate::streams::{NodeStream, StreamChunk, StreamError};
+use crate::translate::container::{archive, top};
+use berth_model::command::CommandBody;
+use berth_model::container::guest_operation::{ChangeKind, GuestOperation, PathInfo};
+use berth_model::guest::{STDIN_DATA_MAX, StartFailure};
+use berth_model::stream::{StreamRefusal, StreamRequest};
+use berth_model::{ContainerVm, DockerAction, Host, VmState};
+use berth_scheduler_core::assignment::run_order;
+use http_body_util::BodyExt as _;
+use hyper::StatusCode;
+use hyper::header::HeaderValue;
+use serde_json::{Value, json};
+
+/// So much of an archive is sent at once: whole pieces for the guest, however its client cuts it.
+const UPLOAD_BATCH: usize = 4 * STDIN_DATA_MAX;
+/// Code of a path that is not there.
+const MISSING: u8 = 127;
+const PATH_STAT: &str = "x-docker-container-path-stat";
+
+pub async fn top(call: &Call) -> Result<Answer, DockerError> {
+    let view = call.view().await?;
+    let vm = view.container(&call.name)?;
+    running_on(&view, vm, &call.name)?;
+    let processes: Processes = request_reply(call, &view, vm, GuestOperation::Processes).await?;
+    let around = top::ColumnContext { now: clock::now(), memory: vm.spec.demand.memory };
+    // Where `ps` refuses its arguments, the engine calls that trouble of its own.
+    let shown = top::show(call.query.text("ps_args"), &processes.0, around)
+        .map_err(|refused| DockerError::internal(refused.to_string()))?;
+    call.tell(vm, DockerAction::ProcessesListed).await;
+    Ok(answer::json(StatusCode::OK, &shown))
+}
+
+pub async fn changes(call: &Call) -> Result<Answer, DockerError> {
+    let view = call.view().await?;
+    let vm = view.container(&call.name)?;
+    let changes: Changes = request_reply(call, &view, vm, GuestOperation::Changes).await?;
+    let shown = changes.0.iter().map(|change| {
+        let kind = match change.kind {
+            ChangeKind::Modified => 0,
+            ChangeKind::Added => 1,
+            ChangeKind::Deleted => 2,
+        };
+        json!({"Path": change.path, "Kind": kind})
+    });
+    let shown: Vec<Value> = shown.collect();
+    // As the engine says nothing.
+    let shown = if shown.is_empty() { Value::Null } else { Value::Array(shown) };
+    Ok(answer::json(StatusCode::OK, &shown))
+}
+
+/// `HEAD` tells of the path alone; `GET` sends it as an archive too.
+pub async fn read_archive(call: Call) -> Result<Answer, DockerError> {
+    let path = path(&call)?;
+    let view = call.view().await?;
+    let vm = view.container(&call.name)?;
+    let look = GuestOperation::Look { path: path.clone() };
+    let info: PathInfo = request_reply(&call, &view, vm, look).await?;
+    let stat = HeaderValue::try_from(archive::path_stat(&info))
+        .map_err(|error| DockerError::internal(error.to_string()))?;
+    let mut answer = if call.is_head() {
+        answer::empty(StatusCode::OK)
+    } else {
+        let errand = GuestOperation::Pack { path: path.clone() };
+        let stream = open(&call, &view, vm, errand.clone()).await?;
+        call.tell(vm, DockerAction::PathRead { path }).await;
+        download::send_following(call, vm, errand, stream)
+    };
+    answer.headers_mut().insert(PATH_STAT, stat);
+    Ok(answer)
+}
+
+pub async fn export(call: Call) -> Result<Answer, DockerError> {
+    let view = call.view().await?;
+    let vm = view.container(&call.name)?;
+    let stream = open(&call, &view, vm, GuestOperation::Export).await?;
+    call.tell(vm, DockerAction::Exported).await;
+    Ok(download::send_following(call, vm, GuestOperation::Export, stream))
+}
+
+pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
+    let path = path(&call)?;
+    let view = call.view().await?;
+    let vm = view.container(&call.name)?;
+    let errand = GuestOperation::Unpack {
+        path: path.clone(),
+        keep_kinds: call.query.truth("noOverwriteDirNonDir"),
+        owner: call.query.truth("copyUIDGID").then(|| vm.spec.user.clone()),
+    };
+    let (mut sender, mut receiver) = open(&call, &view, vm, errand).await?.split();
+    let name = call.name.clone();
+    let body = call.request.body_mut();
+    let sending = async {
+        let mut packing = ArchiveCompression::default();
+        let mut gathered = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(unreadable)?;
+            let Some(data) = frame.data_ref() else { continue };
+            for piece in packing.unpack(data)? {
+                gathered.extend_from_slice(&piece);
+                let whole = gathered.len() - gathered.len() % UPLOAD_BATCH;
+                // If it is not taken, the other half hears why.
+                let _ = sender.data(&gathered[..whole]).await;
+                gathered.drain(..whole);
+            }
+        }
+        gathered.extend(packing.finish()?);
+        // As above.
+        let _ = sender.data(&gathered).await;
+        let _ = sender.eof().await;
+        std::future::pending::<Result<(), DockerError>>().await
+    };
+    let hearing = async {
+        loop {
+            match receiver.next().await {
+                Ok(None) => return Ok(()),
+                Ok(Some(StreamChunk::NotStarted(failure))) => {
+                    return Err(failed(&failure, &path, &name));
+                }
+                Ok(Some(_)) => {}
+                Err(StreamError::Failed(text)) => return Err(DockerError::bad(text)),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    };
+    tokio::select! {
+        heard = hearing => heard?,
+        sent = sending => sent?,
+    }
+    call.tell(vm, DockerAction::PathWritten { path }).await;
+    Ok(answer::empty(StatusCode::OK))
+}
+
+fn path(call: &Call) -> Result<String, DockerError> {
+    match call.query.text("path") {
+        "" => Err(DockerError::bad("bad parameter: path cannot be empty")),
+        path => Ok(path.to_owned()),
+    }
+}
+
+pub async fn open(
+    call: &Call,
+    view: &View,
+    vm: &ContainerVm,
+    errand: GuestOperation,
+) -> Result<NodeStream, DockerError> {
+    let host = match &vm.state {
+        VmState::Created | VmState::Exited { .. } if !vm.is_restarting() => {
+            return inspect_offline(call, view, vm, errand).await;
+        }
+        VmState::Created
+        | VmState::Exited { .. }
+        | VmState::Pending { .. }
+        | VmState::Waiting { .. }
+        | VmState::Starting { .. }
+        | VmState::Running { .. }
+        | VmState::Removing { .. } => running_on(view, vm, &call.name)?,
+    };
+    let request = StreamRequest::Errand { container: vm.id, epoch: vm.epoch, errand };
+    open_on_host(call, host, request).await
+}
+
+/// With the processes of a running container halted until it is done.
+pub async fn open_halted(
+    call: &Call,
+    view: &View,
+    vm: &ContainerVm,
+    errand: GuestOperation,
+) -> Result<NodeStream, DockerError> {
+    let host = running_on(view, vm, &call.name)?;
+    let request = StreamRequest::HaltedErrand { container: vm.id, epoch: vm.epoch, errand };
+    open_on_host(call, host, request).await
+}
+
+async fn open_on_host(
+    call: &Call,
+    host: &Host,
+    request: StreamRequest,
+) -> Result<NodeStream, DockerError> {
+    match call.docker.streams.open(host, request).await {
+        Ok(stream) => Ok(stream),
+        // It ended between our look and the node's.
+        Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
+            Err(DockerError::not_running(&call.name))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// A host that reaches its disks boots them for the errand. Its volumes are opened anew each time: nobody else
+/// may have them meanwhile, and the order has the epochs that came with it.
+async fn inspect_offline(
+    call: &Call,
+    view: &View,
+    vm: &ContainerVm,
+    errand: GuestOperation,
+) -> Result<NodeStream, DockerError> {
+    let has_volumes = !vm.spec.mounted().is_empty();
+    if has_volumes || vm.epoch.0 == 0 && !vm.visited {
+        call.submit(view.endpoint, CommandBody::VisitContainer { id: vm.id }).await?;
+    }
+    let fleet = if has_volumes { call.newest() } else { view.fleet.clone() };
+    let vm = fleet.container(vm.id).ok_or_else(|| DockerError::no_such_container(&call.name))?;
+    let reaches = |host: &Host| place::reaches(&fleet, host, &vm.spec);
+    let (host, datastore) = logs::source_matching(&fleet, vm, reaches).map_err(|error| {
+        DockerError::new(error.status, format!("{error}{}", place::location_hint(&fleet, &vm.spec)))
+    })?;
+    let order = run_order(&fleet, host.id, vm)
+        .ok_or_else(|| DockerError::internal("the container's cluster is unknown"))?;
+    let request =
+        StreamRequest::Visit { container: vm.id, datastore, order: Box::new(order), errand };
+    Ok(call.docker.streams.open(host, request).await?)
+}
+
+/// The whole answer of an errand.
+async fn request_reply<T: guest_replies::GuestReply>(
+    call: &Call,
+    view: &View,
+    vm: &ContainerVm,
+    errand: GuestOperation,
+) -> Result<T, DockerError> {
+    let path = match &errand {
+        GuestOperation::Look { path }
+        | GuestOperation::Pack { path }
+        | GuestOperation::Unpack { path, .. } => path.clone(),
+        GuestOperation::Processes
+        | GuestOperation::Changes
+        | GuestOperation::Export
+        | GuestOperation::PackChanges => String::new(),
+    };
+    let (_kept, mut receiver) = open(call, view, vm, errand).await?.split();
+    let mut bytes = Vec::new();
+    while let Some(piece) = receiver.next().await? {
+        match piece {
+            StreamChunk::Output { data, .. } if bytes.len() + data.len() <= T::LONGEST => {
+                bytes.extend_from_slice(&data);
+            }
+            StreamChunk::Output { .. } => {
+                return Err(DockerError::internal(
+                    "the response from the container VM is too \
+                     large",
+                ));
+            }
+            StreamChunk::NotStarted(failure) => return Err(failed(&failure, &path, &call.name)),
+            StreamChunk::Progress { .. }
+            | StreamChunk::Loaded(_)
+            | StreamChunk::Stats(_)
+            | StreamChunk::Exec(_)
+            | StreamChunk::Health(_)
+            | StreamChunk::DiskUse(_)
+            | StreamChunk::Layer { .. }
+            | StreamChunk::Pulling { .. }
+            | StreamChunk::Pushed { .. }
+            | StreamChunk::Distribution(_)
+            | StreamChunk::Collected { .. }
+            | StreamChunk::Found(_) => {}
+        }
+    }
+    T::read(&bytes).map_err(|error| {
+        DockerError::internal(format!(
+            "invalid response from the container VM: \
+             {error}"
+        ))
+    })
+}
+
+fn failed(failure: &StartFailure, path: &str, name: &str) -> DockerError {
+    if failure.code == MISSING {
+        let text = format!("Could not find the file {path} in container {name}");
+        return DockerError::not_found(text);
+    }
+    DockerError::bad(failure.text.clone())
+}

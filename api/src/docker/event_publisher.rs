@@ -1,0 +1,123 @@
+//! Publishes Docker events for client actions that change no state, such as attach, exec and copy.
+//!
+//! ```text
+//!  calls ── Teller ──► queue ──► one command per batch ──► the log ──► `docker events`
+//! ```
+//!
+//! Guarantees: events keep their order. A caller that changed something can wait until its event is
+//! recorded. Other callers do not wait.
+//!
+//! Does not: publish the events that the fleet derives itself; see `berth_model::DockerAction`.
+
+use super::call;
+use crate::access::Caller;
+use berth_model::command::CommandBody;
+use berth_model::container::NetworkMode;
+use berth_model::{
+    Bytes, ContainerId, ContainerVm, DockerAction, DockerEventBody, DockerEventSubject, EndpointId,
+};
+use berth_scheduler::Scheduler;
+use std::collections::BTreeMap;
+use tokio::sync::{mpsc, oneshot};
+
+/// Words that may wait; who has more to tell waits with them.
+const QUEUE_MAX: usize = 4096;
+/// Words of one command, and bytes in them: it must fit into the log.
+const BATCH_MAX: usize = 256;
+const BATCH_BYTES_MAX: usize = 64 << 10;
+
+/// An event that waits to be committed.
+struct QueuedEvent {
+    caller: Caller,
+    endpoint: EndpointId,
+    told: DockerEventBody,
+    /// Sent, or dropped, once that is known to all, or is lost.
+    heard: Option<oneshot::Sender<()>>,
+}
+
+/// A handle for queueing events.
+#[derive(Clone)]
+pub(super) struct EventPublisher(mpsc::Sender<QueuedEvent>);
+
+impl EventPublisher {
+    /// Starts the task that tells; it ends with the last teller.
+    pub fn start(scheduler: Scheduler) -> EventPublisher {
+        let (sender, waiting) = mpsc::channel(QUEUE_MAX);
+        tokio::spawn(publish_batches(scheduler, waiting));
+        EventPublisher(sender)
+    }
+
+    pub async fn tell(&self, caller: &Caller, endpoint: EndpointId, told: DockerEventBody) {
+        self.queue(QueuedEvent { caller: caller.clone(), endpoint, told, heard: None }).await;
+    }
+
+    /// Resolves once whoever asks for events finds it.
+    pub async fn tell_all(&self, caller: &Caller, endpoint: EndpointId, told: DockerEventBody) {
+        let (heard, hearing) = oneshot::channel();
+        self.queue(QueuedEvent { caller: caller.clone(), endpoint, told, heard: Some(heard) })
+            .await;
+        // An error is the end of the wait, too.
+        let _ = hearing.await;
+    }
+
+    async fn queue(&self, word: QueuedEvent) {
+        if self.0.send(word).await.is_err() {
+            tracing::debug!("the event publisher has stopped");
+        }
+    }
+}
+
+/// A container as its owner calls it.
+pub(super) fn of_container(vm: &ContainerVm, deed: DockerAction) -> DockerEventBody {
+    let subject = DockerEventSubject::Container {
+        id: vm.id,
+        name: vm.name.clone(),
+        image: vm.spec.image_reference.clone(),
+        network: vm.spec.network.kind(),
+        labels: vm.spec.labels.clone(),
+    };
+    DockerEventBody { subject, deed }
+}
+
+/// A prune of containers: it is about no single one.
+pub(super) fn of_prune(reclaimed: Bytes) -> DockerEventBody {
+    let subject = DockerEventSubject::Container {
+        id: ContainerId::from_bytes([0; 32]),
+        name: String::new(),
+        image: String::new(),
+        network: NetworkMode::None,
+        labels: BTreeMap::new(),
+    };
+    DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed } }
+}
+
+async fn publish_batches(scheduler: Scheduler, mut waiting: mpsc::Receiver<QueuedEvent>) {
+    let mut words = Vec::new();
+    while waiting.recv_many(&mut words, BATCH_MAX).await > 0 {
+        let mut rest = std::mem::take(&mut words).into_iter().peekable();
+        while let Some(first) = rest.next() {
+            let QueuedEvent { caller, endpoint, told, heard } = first;
+            let mut text = told.text_bytes();
+            let (mut together, mut listeners) = (vec![told], vec![heard]);
+            let fits = |word: &QueuedEvent, text: usize| {
+                word.endpoint == endpoint
+                    && word.caller.principal == caller.principal
+                    && text + word.told.text_bytes() <= BATCH_BYTES_MAX
+            };
+            while let Some(next) = rest.next_if(|word| fits(word, text)) {
+                text += next.told.text_bytes();
+                together.push(next.told);
+                listeners.push(next.heard);
+            }
+            let body = CommandBody::Tell { told: together };
+            let told = call::submit_to(&scheduler, &caller, None, endpoint, body).await;
+            if let Err(error) = told {
+                tracing::warn!(%error, "cannot record Docker events of client actions");
+            }
+            for heard in listeners.into_iter().flatten() {
+                // Its client may have left.
+                let _ = heard.send(());
+            }
+        }
+    }
+}

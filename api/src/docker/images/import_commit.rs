@@ -1,0 +1,197 @@
+//! `docker import` and `docker commit`: create an image by adding one layer. A node that has the
+//! lower layers receives the new layer from the client, or from the guest of a container VM.
+
+use super::{Committer, commit_response, datastore_of, format_id, host_on, image_store};
+use crate::clock;
+use crate::controllers::image_gc;
+use crate::docker::answer::{self, Answer};
+use crate::docker::call::Call;
+use crate::docker::containers::guest_operations;
+use crate::docker::error::DockerError;
+use crate::docker::fields;
+use crate::docker::upload::unreadable;
+use crate::streams::{StreamChunk, StreamError, StreamReceiver, StreamSender};
+use crate::translate::container;
+use crate::translate::container::request::CreateRequest;
+use crate::translate::image::image_config::{self, ImageMetadata};
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::image::{platform, transfer};
+use berth_model::container::guest_operation::GuestOperation;
+use berth_model::stream::{ImageRecipe, LoadedImage, StreamRequest};
+use berth_model::{DockerAction, Host, VmState};
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use http_body_util::BodyExt as _;
+use hyper::StatusCode;
+use serde_json::Value;
+
+/// Longest body of a commit.
+const BODY_MAX: usize = 384 << 10;
+
+pub async fn import(mut call: Call) -> Result<Answer, DockerError> {
+    let source = call.query.text("fromSrc");
+    if source != "-" {
+        return Err(DockerError::not_yet(format!(
+            "importing from the URL {source:?} is not supported; download it and pipe it in: curl \
+             URL | docker import - NAME"
+        )));
+    }
+    platform::check_incoming(call.query.all("platform"))?;
+    let references = name(call.query.text("repo"), call.query.text("tag"))?;
+    let comment = match call.query.text("message") {
+        "" => "Imported from -",
+        text => text,
+    };
+    let changes = call.query.all("changes").to_vec();
+    let words = ImageMetadata { changes: &changes, author: "", comment, now: clock::now() };
+    let document = image_config::imported(&words)?;
+    let view = call.view().await?;
+    let datastore = image_store(&view)?;
+    let host = host_on(&view.fleet, &[datastore], &document)?.clone();
+    let recipe = ImageRecipe { datastore, endpoint: view.endpoint, document, references };
+    let committer = Committer::new(&call, view.endpoint);
+    let layer = call.request.body_mut().into_data_stream().map_err(unreadable);
+    let loaded = build_image(&committer, &host, recipe, layer.boxed()).await?;
+    let id = format_id(loaded.id);
+    committer.record(datastore, loaded).await?;
+    committer.publish_event(id.clone(), id.clone(), DockerAction::Imported).await;
+    let status = transfer::status(id);
+    Ok(answer::json(StatusCode::OK, &status))
+}
+
+pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
+    let body = call.body(BODY_MAX).await?;
+    let given: Value = match body.iter().all(u8::is_ascii_whitespace) {
+        true => Value::Null,
+        false => serde_json::from_slice(&body)
+            .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))?,
+    };
+    let given = if given.is_null() { given } else { fields::check_commit(given)? };
+    if !given.is_null() {
+        // Of other types, it would make an image that no node can read.
+        CreateRequest::read(given.clone())?;
+    }
+    let references = name(call.query.text("repo"), call.query.text("tag"))?;
+    // As if the path named it: what is asked of its guest speaks of it by this name.
+    call.name = call.query.text("container").to_owned();
+    let view = call.view().await?;
+    let vm = view.container(&call.name)?;
+    let image = view.fleet.image(view.endpoint, vm.spec.image).ok_or_else(|| {
+        DockerError::not_found(format!("No such image: sha256:{}", vm.spec.image))
+    })?;
+    let changes = call.query.all("changes").to_vec();
+    let words = ImageMetadata {
+        changes: &changes,
+        author: call.query.text("author"),
+        comment: call.query.text("comment"),
+        now: clock::now(),
+    };
+    let config = &container::inspect(vm, &view.around(vm))["Config"];
+    let document = image_config::committed(image, (vm.id, config), &given, &words)?;
+    let datastore = datastore_of(&view.fleet, image)?;
+    let host = host_on(&view.fleet, &[datastore], &call.name)?.clone();
+    let recipe = ImageRecipe { datastore, endpoint: view.endpoint, document, references };
+    // Halted unless the client says otherwise, so that no file is half written.
+    let halt = !matches!(call.query.text("pause"), "0" | "false" | "False");
+    let halt = halt && matches!(vm.state, VmState::Running { .. }) && !vm.is_paused();
+    let committer = Committer::new(&call, view.endpoint);
+    let changes = if halt {
+        guest_operations::open_halted(&call, &view, vm, GuestOperation::PackChanges).await?
+    } else {
+        guest_operations::open(&call, &view, vm, GuestOperation::PackChanges).await?
+    };
+    if halt {
+        call.tell(vm, DockerAction::Paused).await;
+    }
+    let layer = stream::try_unfold(changes.split(), next_piece);
+    let loaded = build_image(&committer, &host, recipe, layer.boxed()).await;
+    if halt {
+        call.tell(vm, DockerAction::Unpaused).await;
+    }
+    let loaded = loaded?;
+    let id = loaded.id;
+    committer.record(datastore, loaded).await?;
+    call.tell(vm, DockerAction::Committed { comment: call.query.text("comment").to_owned() }).await;
+    Ok(answer::json(StatusCode::CREATED, &commit_response(id)))
+}
+
+/// Of what a guest packs. Its stream is open as long as the sender is held.
+async fn next_piece(
+    (open, mut receiver): (StreamSender, StreamReceiver),
+) -> Result<Option<(Bytes, (StreamSender, StreamReceiver))>, DockerError> {
+    loop {
+        match receiver.next().await? {
+            Some(StreamChunk::Output { data, .. }) => return Ok(Some((data, (open, receiver)))),
+            Some(StreamChunk::NotStarted(failure)) => {
+                return Err(DockerError::internal(failure.text));
+            }
+            Some(_) => {}
+            None => return Ok(None),
+        }
+    }
+}
+
+/// What the new image is to be called; it need not have a name.
+fn name(repo: &str, tag: &str) -> Result<Vec<String>, DockerError> {
+    if repo.is_empty() {
+        return Ok(Vec::new());
+    }
+    let whole = if tag.is_empty() { repo.to_owned() } else { format!("{repo}:{tag}") };
+    match reference::parse(&whole)? {
+        Reference::Tag(reference) => Ok(vec![reference]),
+        Reference::Digest(_) | Reference::Id(_) => Err(DockerError::bad(format!(
+            "invalid reference format: {whole:?} is a digest or an \
+                 id; use NAME[:TAG]"
+        ))),
+    }
+}
+
+/// Sends the layer, piece by piece, and waits for the image.
+async fn build_image(
+    committer: &Committer,
+    host: &Host,
+    recipe: ImageRecipe,
+    mut layer: BoxStream<'_, Result<Bytes, DockerError>>,
+) -> Result<LoadedImage, DockerError> {
+    let request = StreamRequest::MakeImage(Box::new(recipe));
+    let (mut sender, mut receiver): (StreamSender, StreamReceiver) =
+        committer.docker.streams.open(host, request).await?.split();
+    let sending = async {
+        while let Some(piece) = layer.try_next().await? {
+            if sender.data(&piece).await.is_err() {
+                // The other half hears why.
+                break;
+            }
+        }
+        // As above.
+        let _ = sender.eof().await;
+        std::future::pending::<Result<LoadedImage, DockerError>>().await
+    };
+    let hearing = async {
+        let mut made = None;
+        loop {
+            match receiver.next().await {
+                Ok(Some(StreamChunk::Loaded(loaded))) => made = Some(*loaded),
+                Ok(Some(_)) => {}
+                Ok(None) => {
+                    return made.ok_or_else(|| {
+                        DockerError::internal(
+                            "the node did not create an \
+                         image",
+                        )
+                    });
+                }
+                Err(StreamError::Failed(text)) => {
+                    image_gc::collect_if_full(&committer.docker.controllers, &text);
+                    return Err(DockerError::bad(text));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    };
+    tokio::select! {
+        made = hearing => made,
+        sent = sending => sent,
+    }
+}

@@ -1,0 +1,61 @@
+//! Streams the progress of a long operation to its client, line by line.
+//!
+//! Guarantees: an error before the first line becomes the HTTP status, and a later error becomes a
+//! line. The operation is cancelled when the client disconnects.
+
+use crate::docker::answer::{self, Answer, BodySender};
+use crate::docker::error::DockerError;
+use crate::translate::image::transfer;
+use bytes::Bytes;
+use serde_json::Value;
+
+/// Progress lines to send, and whether more will follow.
+pub struct ProgressLines {
+    pub lines: Vec<Value>,
+    pub more: bool,
+}
+
+impl ProgressLines {
+    pub fn more(lines: Vec<Value>) -> ProgressLines {
+        ProgressLines { lines, more: true }
+    }
+
+    pub fn last(lines: Vec<Value>) -> ProgressLines {
+        ProgressLines { lines, more: false }
+    }
+}
+
+/// A long operation that produces progress lines.
+pub trait ProgressSource: Send + 'static {
+    /// The next lines for the client.
+    fn next(&mut self) -> impl Future<Output = Result<ProgressLines, DockerError>> + Send;
+}
+
+/// Answers once there is something to tell.
+pub async fn stream_progress(mut story: impl ProgressSource) -> Result<Answer, DockerError> {
+    let first = story.next().await?;
+    let (answer, sender) = answer::stream("application/json");
+    tokio::spawn(async move {
+        let mut next = first;
+        while send(&sender, &next).await && next.more {
+            let told = tokio::select! {
+                told = story.next() => told,
+                () = sender.closed() => return,
+            };
+            next = told.unwrap_or_else(|error| {
+                ProgressLines::last(vec![transfer::error_line(&error.message)])
+            });
+        }
+    });
+    Ok(answer)
+}
+
+/// False if the client is gone.
+async fn send(sender: &BodySender, lines: &ProgressLines) -> bool {
+    for line in &lines.lines {
+        if sender.send(Ok(Bytes::from(format!("{line}\r\n")))).await.is_err() {
+            return false;
+        }
+    }
+    true
+}

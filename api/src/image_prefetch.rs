@@ -1,0 +1,178 @@
+//! Image prefetch. Before a container VM is created or started on a datastore, its image is copied
+//! there if the hosts of that datastore cannot read it.
+//!
+//! ```text
+//!  create ─► where would it go, regardless of images? ─┐
+//!  start ──► where its delta is ───────────────────────┴► can all hosts there read the image?
+//!                                             no: a node copies it ─► recorded ─► normal planning
+//! ```
+//!
+//! Guarantees: placement is not limited to the hosts that first received an image. A failed copy is
+//! only logged. The container VM is then placed where the image is, or its placement is refused.
+//!
+//! Does not: copy anything when every host can access the image, which is the usual case.
+
+use crate::streams::Streams;
+use berth_model::command::{CommandBody, Condition, NewImage, Principal};
+use berth_model::event::Subject;
+use berth_model::stream::{ImageTransferOrder, StreamRequest};
+use berth_model::{DatastoreId, EndpointId, Host, HostState, Image, Rejection, RequestId};
+use berth_scheduler::{Consistency, Fleet, Request, Scheduler, SubmitError};
+use berth_scheduler_core::placement::{PlacementQuery, scan};
+use std::time::Duration;
+
+const SUBMIT_DEADLINE: Duration = Duration::from_secs(10);
+/// How often a record is written anew that others changed meanwhile.
+const TRIES: usize = 5;
+
+/// Copies images to the datastores that need them.
+pub struct ImagePrefetcher<'a> {
+    pub scheduler: &'a Scheduler,
+    pub streams: &'a Streams,
+    pub principal: &'a Principal,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum PrefetchError {
+    #[error("no connected host can access datastore {0}")]
+    Unreached(DatastoreId),
+    #[error("no connected host can access a datastore that has the image")]
+    Unavailable,
+    #[error(transparent)]
+    Stream(#[from] crate::streams::StreamError),
+    #[error(transparent)]
+    Read(#[from] berth_scheduler::ReadError),
+    #[error(transparent)]
+    Submit(#[from] SubmitError),
+}
+
+impl ImagePrefetcher<'_> {
+    /// Before a container VM is made: `ask` is that for its datastore.
+    pub async fn before_create(&self, fleet: &Fleet, image: &Image, ask: &PlacementQuery<'_>) {
+        if !is_everywhere(fleet, image)
+            && let Some(datastore) =
+                scan::decide_datastore(fleet, &PlacementQuery { image: None, ..*ask })
+        {
+            self.prefetch(fleet, image, datastore).await;
+        }
+    }
+
+    /// Before one is started whose delta lies on `datastore`.
+    pub async fn before_start(&self, fleet: &Fleet, image: &Image, datastore: DatastoreId) {
+        if !is_everywhere(fleet, image) {
+            self.prefetch(fleet, image, datastore).await;
+        }
+    }
+
+    async fn prefetch(&self, fleet: &Fleet, image: &Image, to: DatastoreId) {
+        if !is_missing(fleet, image, to) {
+            return;
+        }
+        if let Err(error) = self.copy(fleet, image, to).await {
+            let image = image.id.short();
+            tracing::warn!(%error, image, datastore = %to, "cannot prefetch the image to the \
+                 datastore");
+        }
+    }
+
+    async fn copy(
+        &self,
+        fleet: &Fleet,
+        image: &Image,
+        to: DatastoreId,
+    ) -> Result<(), PrefetchError> {
+        let sources =
+            || connected(fleet).filter_map(|host| Some((host, datastore_with_image(host, image)?)));
+        let reaches = |host: &&Host| host.facts.datastores.contains_key(&to);
+        let source = sources().find(|(host, _)| reaches(host)).or_else(|| sources().next());
+        let (source, from) = source.ok_or(PrefetchError::Unavailable)?;
+        // Whoever wants the same image there asks the same host, which does the work once.
+        let target = if reaches(&source) { Some(source) } else { connected(fleet).find(reaches) };
+        let order = ImageTransferOrder {
+            image: image.id,
+            endpoint: image.meta.endpoint,
+            from,
+            to,
+            host: source.id,
+            address: source.facts.stream_address.clone(),
+        };
+        let request = StreamRequest::BringImage(Box::new(order));
+        let target = target.ok_or(PrefetchError::Unreached(to))?;
+        let (_open, mut receiver) = self.streams.open(target, request).await?.split();
+        while receiver.next().await?.is_some() {}
+        self.record(image, to).await
+    }
+
+    /// Unless it was removed meanwhile, which a record would undo.
+    async fn record(&self, image: &Image, to: DatastoreId) -> Result<(), PrefetchError> {
+        let (id, owner) = (image.id, image.meta.endpoint);
+        for _ in 0..TRIES {
+            let fleet = self.scheduler.read(Consistency::Linearizable).await?.fleet;
+            let Some(found) = fleet.image(owner, id).filter(|found| !found.removed) else {
+                return Ok(());
+            };
+            if found.datastores.contains(&to) {
+                return Ok(());
+            }
+            let same = fleet.images_of(EndpointId::SYSTEM).filter(|image| image.id == id);
+            let modified = same.map(|image| image.meta.modified).max().unwrap_or(0);
+            match self.submit(found, to, modified).await {
+                Err(SubmitError::Rejected(Rejection::ConditionFailed { .. })) => {}
+                submitted => return Ok(submitted?),
+            }
+        }
+        Ok(())
+    }
+
+    async fn submit(
+        &self,
+        image: &Image,
+        to: DatastoreId,
+        modified: u64,
+    ) -> Result<(), SubmitError> {
+        let new = NewImage {
+            id: image.id,
+            references: Vec::new(),
+            config: image.config.clone(),
+            document: image.document.clone(),
+            size: image.size,
+            layers: image.layers.clone(),
+            datastore: to,
+        };
+        let request = Request {
+            principal: self.principal.clone(),
+            endpoint: image.meta.endpoint,
+            key: None,
+            request_id: RequestId::random(&mut rand::rng()),
+            traceparent: None,
+            deadline: SUBMIT_DEADLINE,
+            condition: Some(Condition { subject: Subject::Image(image.id), modified }),
+            body: CommandBody::RecordImage(Box::new(new)),
+        };
+        self.scheduler.submit(request).await.map(drop)
+    }
+}
+
+/// Whether every host reaches one datastore that has it: the usual case, told without a look at hosts.
+fn is_everywhere(fleet: &Fleet, image: &Image) -> bool {
+    let hosts = fleet.hosts().len();
+    let mut stores = image.datastores.iter().filter_map(|id| fleet.datastore(*id));
+    stores.any(|store| store.hosts.len() == hosts)
+}
+
+/// Whether a host that reaches `datastore` could not read the image.
+fn is_missing(fleet: &Fleet, image: &Image, datastore: DatastoreId) -> bool {
+    let Some(store) = fleet.datastore(datastore) else { return false };
+    let mut hosts = store.hosts.iter().filter_map(|id| fleet.host(*id));
+    !image.datastores.contains(&datastore)
+        && hosts.any(|host| datastore_with_image(host, image).is_none())
+}
+
+/// A datastore that the host reaches and that has the image.
+fn datastore_with_image(host: &Host, image: &Image) -> Option<DatastoreId> {
+    image.datastores.iter().find(|id| host.facts.datastores.contains_key(*id)).copied()
+}
+
+fn connected(fleet: &Fleet) -> impl Iterator<Item = &Host> {
+    fleet.hosts().filter(|host| matches!(host.state, HostState::Connected { .. }))
+}

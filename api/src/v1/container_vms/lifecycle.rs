@@ -1,0 +1,249 @@
+//! Starts container VMs and waits for lifecycle changes to complete, fail or time out. A refused
+//! request is rolled back.
+
+use crate::image_prefetch::ImagePrefetcher;
+use crate::outcome::{self, CreateOutcome, StartOutcome};
+use crate::v1::Api;
+use crate::v1::errors::{Problem, ProblemKind};
+use crate::v1::request::{WriteRequest, newest};
+use actix_web::http::StatusCode;
+use berth_model::command::{CommandBody, Condition};
+use berth_model::{ContainerId, EndpointId, Explanation, Filter};
+use berth_scheduler::Fleet;
+use std::time::Duration;
+
+/// How long the planner may take to choose a datastore.
+const PLACE_DEADLINE: Duration = Duration::from_secs(30);
+/// Steps of a request that undo what others of its steps did.
+const TAKE_BACK: &str = "take back";
+const REMOVE: &str = "remove";
+
+/// Whether the requested state was reached before the wait ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitOutcome {
+    Yes,
+    NotYet,
+}
+
+impl WaitOutcome {
+    pub fn status(self) -> StatusCode {
+        match self {
+            WaitOutcome::Yes => StatusCode::OK,
+            WaitOutcome::NotYet => StatusCode::ACCEPTED,
+        }
+    }
+}
+
+/// A refusal by quota is told as one.
+pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
+    let mut problem = Problem::no_room(fleet, explanation);
+    let by_quota = explanation.refused.get(&Filter::Quota).copied().unwrap_or(0);
+    if by_quota > 0 && by_quota == explanation.considered {
+        problem.kind = ProblemKind::QuotaExceeded;
+    }
+    problem
+}
+
+/// What a client hears of a refusal once what it left was to be undone. As long as that may be there, the
+/// planner goes on trying, and what was refused may come true later.
+fn refusal_after_rollback(refusal: Problem, undone: Result<(), Problem>) -> Problem {
+    match undone {
+        Ok(()) => refusal,
+        // There is nothing left to undo.
+        Err(failed) if matches!(failed.kind, ProblemKind::NotFound | ProblemKind::Conflict) => {
+            refusal
+        }
+        Err(failed) => {
+            tracing::warn!(%refusal, %failed, "cannot roll back a refused request");
+            let detail = format!(
+                "the request was refused ({refusal}), but the rollback is unconfirmed, so the \
+                 request may still take effect; retry with the same idempotency key"
+            );
+            Problem { kind: ProblemKind::Unconfirmed, detail, ..refusal }
+        }
+    }
+}
+
+/// Waits until a datastore is chosen. What has no place is removed again, and told why.
+pub async fn placed(
+    api: &Api,
+    wish: &WriteRequest,
+    owner: EndpointId,
+    id: ContainerId,
+    index: u64,
+) -> Result<(), Problem> {
+    let mut fleets = api.scheduler.watch();
+    let question = |fleet: &Fleet| outcome::created(fleet, id);
+    let settled = outcome::settled(&mut fleets, index, question);
+    let problem = match tokio::time::timeout(PLACE_DEADLINE, settled).await {
+        Ok(Ok(CreateOutcome::Placed)) => return Ok(()),
+        Ok(Ok(CreateOutcome::Removed)) => {
+            let detail = match wish.has_done(&newest(api), REMOVE) {
+                true => {
+                    "the container VM was refused and removed; retry with a new idempotency \
+                         key to get the reason"
+                }
+                false => "the container VM was removed while it was being created",
+            };
+            return Err(Problem::new(ProblemKind::Conflict, detail));
+        }
+        Ok(Ok(CreateOutcome::Refused(explanation))) => refused(&newest(api), &explanation),
+        Ok(Err(ending)) => ending.into(),
+        Err(_) => Problem::new(ProblemKind::TimedOut, "no datastore was chosen in time; try again"),
+    };
+    Err(refusal_after_rollback(problem, remove_created(api, wish, owner, id).await))
+}
+
+/// Starts what was just made. What is refused or fails is removed again: a client that heard no
+/// has nothing to clean up, and its name is free.
+pub async fn run_new(
+    api: &Api,
+    wish: &WriteRequest,
+    owner: EndpointId,
+    id: ContainerId,
+    wait: Option<Duration>,
+) -> Result<WaitOutcome, Problem> {
+    let refused = [ProblemKind::NoRoom, ProblemKind::QuotaExceeded, ProblemKind::StartFailed];
+    match run(api, wish, owner, id, None, wait).await {
+        Err(problem) if refused.contains(&problem.kind) => {
+            Err(refusal_after_rollback(problem, remove_created(api, wish, owner, id).await))
+        }
+        ran => ran,
+    }
+}
+
+async fn remove_created(
+    api: &Api,
+    wish: &WriteRequest,
+    owner: EndpointId,
+    id: ContainerId,
+) -> Result<(), Problem> {
+    let remove = CommandBody::RemoveContainer { id, force: true };
+    wish.submit(api, owner, REMOVE, remove).await.map(drop)
+}
+
+/// Starts it; with `wait`, until it runs or cannot.
+pub async fn run(
+    api: &Api,
+    wish: &WriteRequest,
+    owner: EndpointId,
+    id: ContainerId,
+    condition: Option<Condition>,
+    wait: Option<Duration>,
+) -> Result<WaitOutcome, Problem> {
+    let fleet = newest(api);
+    let vm = fleet.container(id);
+    if let Some((vm, delta)) = vm.and_then(|vm| Some((vm, vm.datastore?)))
+        && let Some(image) = fleet.image(vm.endpoint(), vm.spec.image)
+    {
+        let streams = api.nodes();
+        let (scheduler, principal) = (&api.scheduler, &wish.principal);
+        let bringing = ImagePrefetcher { scheduler, streams: &streams, principal };
+        bringing.before_start(&fleet, image, delta).await;
+    }
+    // Of a start that this very request has asked for before, the run may be over.
+    let before = vm.filter(|_| !wish.has_done(&fleet, "start")).map(|vm| vm.epoch);
+    let start = CommandBody::StartContainer { id };
+    let index = wish.submit_if(api, owner, "start", condition, start).await?.revision.index;
+    let Some(wait) = wait else { return Ok(WaitOutcome::NotYet) };
+    let mut fleets = api.scheduler.watch();
+    // What this very request has taken back before shows no trace of it.
+    let question = |fleet: &Fleet| match wish.has_done(fleet, TAKE_BACK) {
+        true => Some(StartOutcome::TakenBack),
+        false => outcome::started(fleet, id, index, before),
+    };
+    let settled = outcome::settled(&mut fleets, index, question);
+    match tokio::time::timeout(wait, settled).await {
+        Ok(Ok(StartOutcome::Ran)) => Ok(WaitOutcome::Yes),
+        Ok(Ok(StartOutcome::Refused(explanation))) => {
+            let problem = refused(&newest(api), &explanation);
+            // Its client hears no; it must not start by itself later.
+            let stop = CommandBody::StopContainer { id, order: None };
+            let stopped = wish.submit(api, owner, TAKE_BACK, stop).await;
+            Err(refusal_after_rollback(problem, stopped.map(drop)))
+        }
+        Ok(Ok(StartOutcome::TakenBack)) if wish.has_done(&newest(api), TAKE_BACK) => {
+            Err(Problem::new(
+                ProblemKind::NoRoom,
+                "no host had enough free capacity when this request was first sent; retry with a new \
+             idempotency key",
+            ))
+        }
+        Ok(Ok(StartOutcome::Failed(exit))) => Err(Problem::new(
+            ProblemKind::StartFailed,
+            format!("the container VM failed to start (exit code {}): {}", exit.code, exit.error),
+        )),
+        Ok(Ok(StartOutcome::TakenBack)) => Err(Problem::new(
+            ProblemKind::Conflict,
+            "the container VM was stopped before it started",
+        )),
+        Ok(Ok(StartOutcome::Removed)) => Err(Problem::new(
+            ProblemKind::Conflict,
+            "the container VM was removed before it started",
+        )),
+        Ok(Err(ending)) => Err(ending.into()),
+        Err(_) => Ok(WaitOutcome::NotYet),
+    }
+}
+
+pub async fn await_stop(
+    api: &Api,
+    id: ContainerId,
+    index: u64,
+    wait: Option<Duration>,
+) -> Result<WaitOutcome, Problem> {
+    let Some(wait) = wait else { return Ok(WaitOutcome::NotYet) };
+    until(api, index, wait, |fleet| outcome::stopped(fleet, id)).await
+}
+
+pub async fn await_removal(
+    api: &Api,
+    id: ContainerId,
+    index: u64,
+    wait: Duration,
+) -> Result<WaitOutcome, Problem> {
+    until(api, index, wait, |fleet| fleet.container(id).is_none().then_some(())).await
+}
+
+async fn until(
+    api: &Api,
+    index: u64,
+    wait: Duration,
+    question: impl FnMut(&Fleet) -> Option<()>,
+) -> Result<WaitOutcome, Problem> {
+    let mut fleets = api.scheduler.watch();
+    match tokio::time::timeout(wait, outcome::settled(&mut fleets, index, question)).await {
+        Ok(Ok(())) => Ok(WaitOutcome::Yes),
+        Ok(Err(ending)) => Err(ending.into()),
+        Err(_) => Ok(WaitOutcome::NotYet),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::Rejection;
+    use berth_scheduler::SubmitError;
+
+    #[test]
+    fn a_refusal_that_may_yet_come_true_is_none() {
+        let refusal = || Problem::new(ProblemKind::NoRoom, "no host has room");
+        assert_eq!(refusal_after_rollback(refusal(), Ok(())), refusal());
+        let id = ContainerId::from_bytes([1; 32]);
+        for rejection in [Rejection::NoSuchContainer(id), Rejection::BeingRemoved(id)] {
+            assert_eq!(refusal_after_rollback(refusal(), Err(rejection.into())), refusal());
+        }
+        for error in [
+            SubmitError::NoLeader,
+            SubmitError::Unknown,
+            SubmitError::Full,
+            SubmitError::Stopped,
+            SubmitError::Rejected(Rejection::DeadlinePassed),
+            SubmitError::Rejected(Rejection::TokenEnded),
+        ] {
+            let problem = refusal_after_rollback(refusal(), Err(error.into()));
+            assert_eq!(problem.kind, ProblemKind::Unconfirmed);
+            assert!(problem.detail.contains("no host has room"), "{problem}");
+        }
+    }
+}

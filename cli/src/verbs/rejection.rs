@@ -1,0 +1,22 @@
+//! Adds each host's rejection reason to the error of a rejected write.
+
+use anyhow::{Result, anyhow};
+use berth_client::ClientError;
+
+/// A refusal with each host's own reason under it, if placement refused.
+pub fn with_host_reasons<T>(answer: Result<T, ClientError>) -> Result<T> {
+    answer.map_err(|error| {
+        let explanation = error.problem().and_then(|problem| problem.explanation.clone());
+        match explanation {
+            None => anyhow::Error::from(error),
+            Some(explanation) => {
+                let hosts: String = explanation
+                    .hosts
+                    .iter()
+                    .map(|host| format!("\n  {}: {} ({})", host.host, host.reason, host.filter))
+                    .collect();
+                anyhow!("{error}{hosts}")
+            }
+        }
+    })
+}

@@ -1,0 +1,256 @@
+//! The container's lifecycle, from setup to exit.
+
+use super::health::Checks;
+use super::{Agent, ContainerExit, Phase, log_failure};
+use crate::container::{Process, StartResult};
+use crate::error::{AgentError, ErrorContext as _};
+use crate::host_files::HostFiles;
+use crate::modules;
+use crate::output::Output;
+use crate::power::say;
+use crate::root::Root;
+use crate::source::{End, MAIN, Source, Token};
+use crate::stall::StallWatch;
+use crate::volumes::Volumes;
+use crate::{cgroup, clock, devices, modprobe, network};
+use berth_model::guest::{
+    ExitCause, ExitStatus, GuestSpec, GuestStatus, GuestToHost, LOG_PORT, StartFailure,
+};
+use berth_wire::codec;
+use rustix::io::Errno;
+use rustix::process::{WaitOptions, wait};
+
+impl Agent {
+    pub(super) fn set_up(&mut self, spec: &GuestSpec) -> Result<(), AgentError> {
+        match self.phase {
+            Phase::Idle => {}
+            Phase::Starting { .. }
+            | Phase::Running { .. }
+            | Phase::Ending { .. }
+            | Phase::Closed { .. } => {
+                say("ignoring a second setup: this guest already has a container");
+                return Ok(());
+            }
+        }
+        self.output = Output::new(spec.log_credit);
+        let log = if self.rehearsing { Ok(()) } else { self.open_log() };
+        let mut root = match log.and_then(|()| Root::mount(spec, &mut self.uevents)) {
+            Ok(root) => root,
+            Err(trouble) => return self.setup_failed(&trouble, None),
+        };
+        match self.prepare_sandbox(spec, &mut root.volumes) {
+            Ok(container) => {
+                self.checks = Checks::new(spec);
+                self.phase = Phase::Starting { container: Box::new(container), root };
+                Ok(())
+            }
+            Err(trouble) => self.setup_failed(&trouble, Some(root)),
+        }
+    }
+
+    fn open_log(&mut self) -> Result<(), AgentError> {
+        let port = devices::open_port(LOG_PORT, &mut self.uevents)?;
+        self.log = Some(Source::register_quiet(&self.poller, Token::Log, port)?);
+        Ok(())
+    }
+
+    /// Everything between the mounted root and the running child.
+    fn prepare_sandbox(
+        &mut self,
+        spec: &GuestSpec,
+        volumes: &mut Volumes,
+    ) -> Result<Process, AgentError> {
+        volumes.mount(spec, &mut self.uevents)?;
+        // A warm-up run keeps the NFS modules: the real container may need them.
+        if !self.rehearsing {
+            modules::discard(modules::NFS)?;
+        }
+        let told = self.nics.take();
+        let are_told = told.is_some();
+        let nics = told.map(|nics| *nics).or_else(|| spec.network.as_ref().map(network::only));
+        self.host_files = Some(HostFiles::write(spec, nics.as_ref())?);
+        cgroup::make(spec)?;
+        let group = cgroup::events()?;
+        self.poller.add_notice(Token::Group, &group)?;
+        self.group = Some(group);
+        if spec.limits.memory.is_some() {
+            match StallWatch::set(&self.poller) {
+                Ok(stalls) => self.stalls = Some(stalls),
+                // The kernel's own killer is still there.
+                Err(trouble) => say(&trouble.text()),
+            }
+        }
+        if let Some(nics) = &nics {
+            self.interfaces.follow(&nics.nics, &mut self.uevents)?;
+        }
+        if are_told {
+            self.send_to_node(GuestToHost::NicsSet { slots: self.interfaces.slots() });
+        }
+        if self.rehearsing {
+            super::warm_up::provide_program()?;
+        } else {
+            modprobe::install()?;
+        }
+        Process::start(spec, &self.poller)
+    }
+
+    fn setup_failed(&mut self, trouble: &AgentError, root: Option<Root>) -> Result<(), AgentError> {
+        let text = trouble.text();
+        say(&format!("setup failed: {text}"));
+        root.map_or(Ok(()), Root::unmount).unwrap_or_else(|trouble| say(&trouble.text()));
+        self.close(GuestStatus::SetupFailed { text: text.clone() });
+        self.send_to_node(GuestToHost::SetupFailed { text });
+        Ok(())
+    }
+
+    pub(super) fn poll_container(&mut self) -> Result<bool, AgentError> {
+        let Phase::Starting { container, .. } = &mut self.phase else { return Ok(false) };
+        let Some(news) = container.news(&self.poller)? else { return Ok(false) };
+        match news {
+            StartResult::Ready => self.started(),
+            StartResult::Failed(failure) => self.start_failed(failure),
+        }
+        Ok(true)
+    }
+
+    fn started(&mut self) {
+        match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::Starting { container, root } => {
+                let (pid, time_ns) = (container.pid, clock::wall_ns());
+                self.phase = Phase::Running { container, root };
+                self.unheard.program_began(clock::uptime_ns());
+                self.send_to_node(GuestToHost::Started { pid, time_ns });
+            }
+            other @ (Phase::Idle
+            | Phase::Running { .. }
+            | Phase::Ending { .. }
+            | Phase::Closed { .. }) => self.phase = other,
+        }
+    }
+
+    fn start_failed(&mut self, failure: StartFailure) {
+        match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::Starting { root, .. } => {
+                log_failure(self.leave(root));
+                self.close(GuestStatus::StartFailed(failure.clone()));
+                self.send_to_node(GuestToHost::StartFailed(failure));
+            }
+            other @ (Phase::Idle
+            | Phase::Running { .. }
+            | Phase::Ending { .. }
+            | Phase::Closed { .. }) => self.phase = other,
+        }
+    }
+
+    /// Unmounts everything, frozen or not.
+    fn leave(&mut self, root: Root) -> Result<(), AgentError> {
+        self.frozen.thaw_all();
+        root.unmount()
+    }
+
+    fn close(&mut self, standing: GuestStatus) {
+        self.phase = Phase::Closed { standing, since: clock::uptime_ns() };
+    }
+
+    /// Takes note of children that ended.
+    pub(super) fn reap(&mut self) -> Result<bool, AgentError> {
+        match self.signals.read(&mut self.buffer) {
+            Ok(None) => return Ok(false),
+            Ok(Some(_)) => {}
+            Err(error) => return Err(error).during(|| "read signals"),
+        }
+        loop {
+            match wait(WaitOptions::NOHANG) {
+                Ok(None) | Err(Errno::CHILD) => return Ok(true),
+                Ok(Some((pid, status))) => {
+                    let pid = pid.as_raw_nonzero().get();
+                    let cause = match (status.exit_status(), status.terminating_signal()) {
+                        (Some(code), _) => ExitCause::Code((code & 0xff) as u8),
+                        (None, Some(signal)) => ExitCause::Signal((signal & 0x7f) as u8),
+                        (None, None) => continue,
+                    };
+                    self.child_ended(pid, cause)?;
+                }
+                Err(error) => return Err(error).during(|| "reap children"),
+            }
+        }
+    }
+
+    fn child_ended(&mut self, pid: i32, cause: ExitCause) -> Result<(), AgentError> {
+        let ours =
+            self.container().is_some_and(|container| i64::from(container.pid) == i64::from(pid));
+        if !ours {
+            self.freezer_ended(pid, cause);
+            self.exec_exited(pid, cause);
+            return Ok(());
+        }
+        // Its last words come first: a process may have started and ended at once.
+        self.woken(Token::Process(MAIN, End::Status));
+        while self.poll_container()? {}
+        let starved = self.stalls.take().is_some_and(|stalls| stalls.killed);
+        let oom_killed = starved || cgroup::oom_killed();
+        let exit = ContainerExit { cause, oom_killed, time_ns: clock::wall_ns() };
+        match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::Running { mut container, root } => {
+                container.stdin = None;
+                self.stdin.discard();
+                for end in [End::Stdout, End::Stderr] {
+                    container.woken(end);
+                }
+                self.phase = Phase::Ending { container, root, exit, recorded: None };
+            }
+            // A failed start has been dealt with.
+            other @ (Phase::Idle
+            | Phase::Starting { .. }
+            | Phase::Ending { .. }
+            | Phase::Closed { .. }) => self.phase = other,
+        }
+        Ok(())
+    }
+
+    /// Once the output is in the log: the exit record, the exit on disk, unmount, and the news.
+    pub(super) fn close_when_over(&mut self) -> Result<bool, AgentError> {
+        let give_up = self.overdue();
+        // They ended with the main process, and are told of before it.
+        if !self.beside.is_empty() && !give_up && matches!(self.phase, Phase::Ending { .. }) {
+            return Ok(false);
+        }
+        let Phase::Ending { container, exit, recorded, .. } = &mut self.phase else {
+            return Ok(false);
+        };
+        let Some(status) = *recorded else {
+            if !container.output_ended() && !give_up {
+                return Ok(false);
+            }
+            let status = ExitStatus {
+                cause: exit.cause,
+                oom_killed: exit.oom_killed,
+                time_ns: exit.time_ns,
+                log_bytes: self.output.accepted(),
+            };
+            self.output.accept_exit(status.time_ns, &codec::encode(&status));
+            *recorded = Some(status);
+            return Ok(true);
+        };
+        if !self.output.waiting().is_empty() && !give_up {
+            return Ok(false);
+        }
+        match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::Ending { root, .. } => {
+                log_failure(root.record_exit(&status));
+                log_failure(self.leave(root));
+                if self.rehearsing {
+                    self.finish_warm_up();
+                    return Ok(true);
+                }
+                self.close(GuestStatus::Exited(status));
+                self.send_to_node(GuestToHost::Exited(status));
+            }
+            other @ (Phase::Idle
+            | Phase::Starting { .. }
+            | Phase::Running { .. }
+            | Phase::Closed { .. }) => self.phase = other,
+        }
+        Ok(true)
+    }
+}

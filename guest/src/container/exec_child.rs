@@ -1,0 +1,49 @@
+//! The child of an exec, from fork to exec.
+//!
+//! The container's processes can see the child as soon as it exists. It therefore first closes
+//! everything that it inherited from the agent, and cannot be inspected until it has dropped to
+//! their privileges.
+
+use super::{ChildFds, init};
+use crate::error::ErrorContext as _;
+use crate::{account, cgroup, syscalls};
+use berth_model::guest::{ProcessSpec, StartFailure};
+use rustix::fd::{AsRawFd as _, OwnedFd};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior, umask};
+
+/// Becomes the program in the namespaces of `main`, or says why not and ends.
+pub fn run(process: &ProcessSpec, main: &OwnedFd, given: ChildFds) -> ! {
+    init::launch(prepare(process, main, &given), given, false)
+}
+
+fn prepare(
+    process: &ProcessSpec,
+    main: &OwnedFd,
+    given: &ChildFds,
+) -> Result<init::Program, StartFailure> {
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)
+        .during(|| "make the process non-dumpable")?;
+    let mut kept = vec![main.as_raw_fd(), given.verdicts.as_raw_fd()];
+    kept.extend(given.stdio.iter().flatten().map(|end| end.as_raw_fd()));
+    syscalls::close_all_but(&kept).during(|| "close the agent's descriptors")?;
+    cgroup::join()?;
+    syscalls::enter_namespaces(main).during(|| "enter the container's namespaces")?;
+    umask(rustix::fs::Mode::from_raw_mode(0o022));
+    rustix::process::setsid().during(|| "start a session")?;
+    let account = account::look_up(&process.user, &process.groups)
+        .map_err(|text| StartFailure { code: 126, text })?;
+    init::connect_stdio(process, given, &account, false)?;
+    let directory = match process.working_directory.as_str() {
+        "" => "/",
+        directory => directory,
+    };
+    std::env::set_current_dir(directory).map_err(|error| StartFailure {
+        code: if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 },
+        text: format!(
+            "chdir to cwd ({directory:?}) set in config.json failed: {}",
+            crate::error::plain(&error)
+        ),
+    })?;
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    init::become_program(process, &account, &hostname)
+}

@@ -1,0 +1,224 @@
+//! Atomically populates an empty volume with the image's files at its mount path.
+//!
+//! ```text
+//!  .berth-fill ── copied and synced ──► .berth-filled ── entries moved up, owner and mode given ──► gone
+//!   └─ found by a later start: deleted      └─ found by a later start: the rest is done
+//! ```
+//!
+//! The caller must ensure that no other process populates the volume concurrently.
+
+use crate::error::{AgentError, ErrorContext as _};
+use crate::operation::Properties;
+use rustix::fs::{CWD, FileType, Mode, mknodat, syncfs};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{Error, ErrorKind};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+const COPYING: &str = ".berth-fill";
+const COPIED: &str = ".berth-filled";
+const LOST: &str = "lost+found";
+
+/// Fills `volume` if it is empty, and brings an earlier filling to its end, even without an `image`.
+pub fn fill(image: Option<&Path>, volume: &Path) -> Result<(), AgentError> {
+    let (begun, whole) = (volume.join(COPYING), volume.join(COPIED));
+    if is_directory(&whole) {
+        return move_up(&whole, volume);
+    }
+    if is_directory(&begun) {
+        fs::remove_dir_all(&begun).during(|| format!("remove {}", begun.display()))?;
+    }
+    let Some(image) = image.filter(|_| is_empty(volume)) else { return Ok(()) };
+    if is_empty(image) {
+        return copy_metadata(image, volume);
+    }
+    copy(image, &begun, &mut BTreeMap::new())?;
+    File::open(volume)
+        .and_then(|volume| syncfs(&volume).map_err(Error::from))
+        .and_then(|()| fs::rename(&begun, &whole))
+        .during(|| format!("write {}", whole.display()))?;
+    move_up(&whole, volume)
+}
+
+fn move_up(whole: &Path, volume: &Path) -> Result<(), AgentError> {
+    let moving = || format!("empty {}", whole.display());
+    let entries: Result<Vec<_>, _> = fs::read_dir(whole).during(moving)?.collect();
+    for entry in entries.during(moving)? {
+        fs::rename(entry.path(), volume.join(entry.file_name())).during(moving)?;
+    }
+    copy_metadata(whole, volume)?;
+    fs::remove_dir(whole).during(moving)
+}
+
+/// Gives the volume's own directory what another has beside its entries.
+fn copy_metadata(from: &Path, volume: &Path) -> Result<(), AgentError> {
+    let found = fs::symlink_metadata(from).during(|| format!("lstat {}", from.display()))?;
+    match Properties::of_file(from, &found).set(volume) {
+        // An NFS server has the last word on what is its own.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        outcome => outcome.during(|| format!("set owner and mode of {}", volume.display())),
+    }
+}
+
+/// A file as it is, and a directory with all that is in it. `names` are those of files that have several.
+fn copy(
+    from: &Path,
+    to: &Path,
+    names: &mut BTreeMap<(u64, u64), PathBuf>,
+) -> Result<(), AgentError> {
+    let writing = || format!("write {}", to.display());
+    let found = fs::symlink_metadata(from).during(|| format!("lstat {}", from.display()))?;
+    let kind = found.file_type();
+    if kind.is_socket() {
+        return Ok(());
+    }
+    if !kind.is_dir() && found.nlink() > 1 {
+        if let Some(first) = names.get(&(found.dev(), found.ino())) {
+            return fs::hard_link(first, to).during(writing);
+        }
+        names.insert((found.dev(), found.ino()), to.to_path_buf());
+    }
+    if kind.is_dir() {
+        fs::create_dir(to).during(writing)?;
+        for entry in fs::read_dir(from).during(|| format!("read {}", from.display()))? {
+            let name = entry.during(|| format!("read {}", from.display()))?.file_name();
+            copy(&from.join(&name), &to.join(&name), names)?;
+        }
+    } else if kind.is_symlink() {
+        fs::read_link(from).and_then(|target| symlink(target, to)).during(writing)?;
+    } else if kind.is_file() {
+        fs::copy(from, to).during(writing)?;
+    } else {
+        let (kind, mode) = (FileType::from_raw_mode(found.mode()), Mode::RUSR | Mode::WUSR);
+        mknodat(CWD, to, kind, mode, found.rdev()).during(writing)?;
+    }
+    Properties::of_file(from, &found).set(to).during(writing)
+}
+
+/// But for the `lost+found` of volumes that earlier releases formatted. One that cannot be read is not known to be.
+fn is_empty(directory: &Path) -> bool {
+    fs::read_dir(directory).is_ok_and(|mut entries| {
+        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST))
+    })
+}
+
+/// Links lead who knows where.
+fn is_directory(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    /// An image's directory, and an empty volume beside it.
+    fn places(name: &str) -> (PathBuf, PathBuf, PathBuf) {
+        let top = std::env::temp_dir().join(format!("berth-fill-{name}-{}", std::process::id()));
+        let (image, volume) = (top.join("image"), top.join("volume"));
+        fs::create_dir_all(image.join("sub")).unwrap();
+        fs::create_dir(&volume).unwrap();
+        fs::write(image.join("file"), "text").unwrap();
+        fs::hard_link(image.join("file"), image.join("sub/same")).unwrap();
+        symlink("../file", image.join("sub/link")).unwrap();
+        fs::set_permissions(image.join("sub"), fs::Permissions::from_mode(0o750)).unwrap();
+        fs::set_permissions(&image, fs::Permissions::from_mode(0o1770)).unwrap();
+        (top, image, volume)
+    }
+
+    /// Paths with modes, links and texts.
+    fn tree(top: &Path) -> Vec<String> {
+        let mut lines = Vec::new();
+        let mut waiting = vec![top.to_path_buf()];
+        while let Some(path) = waiting.pop() {
+            let found = fs::symlink_metadata(&path).unwrap();
+            let held = if found.is_dir() {
+                waiting.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+                String::new()
+            } else if found.is_symlink() {
+                fs::read_link(&path).unwrap().display().to_string()
+            } else {
+                format!("{} {}", fs::read_to_string(&path).unwrap(), found.nlink())
+            };
+            let below = path.strip_prefix(top).unwrap().display();
+            lines.push(format!("{below} {:o} {held}", found.mode()));
+        }
+        lines.sort();
+        lines
+    }
+
+    #[test]
+    fn a_filling_that_was_cut_off_anywhere_ends_as_one_that_was_not() {
+        let steps: [fn(&Path, &Path); 6] = [
+            |_, _| {},
+            // Half of it is copied.
+            |_, volume| {
+                fs::create_dir(volume.join(COPYING)).unwrap();
+                fs::write(volume.join(COPYING).join("file"), "te").unwrap();
+            },
+            // All of it.
+            |image, volume| copy(image, &volume.join(COPYING), &mut BTreeMap::new()).unwrap(),
+            // It counts.
+            |image, volume| copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap(),
+            // A part is where it belongs.
+            |image, volume| {
+                copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap();
+                fs::rename(volume.join(COPIED).join("file"), volume.join("file")).unwrap();
+            },
+            // Nothing but the directory is left.
+            |image, volume| {
+                copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap();
+                for name in ["file", "sub"] {
+                    fs::rename(volume.join(COPIED).join(name), volume.join(name)).unwrap();
+                }
+            },
+        ];
+        for (step, cut_off) in steps.into_iter().enumerate() {
+            let (top, image, volume) = places(&step.to_string());
+            cut_off(&image, &volume);
+            let filled = fill(Some(&image), &volume);
+            let (found, expected) = (tree(&volume), tree(&image));
+            fs::remove_dir_all(&top).unwrap();
+            filled.unwrap();
+            assert_eq!(found, expected, "step {step}");
+        }
+    }
+
+    #[test]
+    fn what_a_volume_has_stays_as_it_is() {
+        let (top, image, volume) = places("kept");
+        fs::write(volume.join("own"), "").unwrap();
+        let before = tree(&volume);
+        let filled = fill(Some(&image), &volume);
+        let after = tree(&volume);
+        fs::remove_dir_all(&top).unwrap();
+        filled.unwrap();
+        assert_eq!(after, before);
+    }
+
+    #[test]
+    fn a_volume_that_has_only_what_its_file_system_brings_is_empty() {
+        let (top, image, volume) = places("lost");
+        fs::create_dir(volume.join(LOST)).unwrap();
+        let filled = fill(Some(&image), &volume);
+        let found = ["file", "sub", LOST].map(|name| volume.join(name).exists());
+        fs::remove_dir_all(&top).unwrap();
+        filled.unwrap();
+        assert_eq!(found, [true; 3]);
+    }
+
+    #[test]
+    fn of_an_empty_directory_a_volume_takes_the_mode() {
+        let (top, image, volume) = places("mode");
+        let filled = fill(Some(&image.join("sub/none")), &volume);
+        fs::create_dir(image.join("empty")).unwrap();
+        fs::set_permissions(image.join("empty"), fs::Permissions::from_mode(0o700)).unwrap();
+        let given = fill(Some(&image.join("empty")), &volume);
+        let mode = fs::metadata(&volume).unwrap().mode() & 0o7777;
+        fs::remove_dir_all(&top).unwrap();
+        assert!(filled.is_err(), "there is nothing of that name");
+        given.unwrap();
+        assert_eq!(mode, 0o700);
+    }
+}

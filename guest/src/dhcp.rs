@@ -1,0 +1,351 @@
+//! Renews the DHCP lease of one of the container's NICs.
+//!
+//! ```text
+//!  half of the lease is over ─► ask its server ────────┬─► Ack: the lease is renewed
+//!  an eighth of it is left ───► ask any server ────────┴─► Nak, or no reply until expiry: it is lost
+//! ```
+//!
+//! Guarantees: renewal needs no node, and never blocks.
+//!
+//! Does not: acquire the lease. The node does that before the guest uses the address.
+
+use crate::error::{AgentError, ErrorContext as _};
+use crate::syscalls::interfaces::bind_to_interface;
+use berth_model::guest::{GuestLease, GuestNic};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
+use smoltcp::wire::{
+    DHCP_CLIENT_PORT, DHCP_SERVER_PORT, DhcpMessageType, DhcpPacket, DhcpRepr, EthernetAddress,
+};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+
+const SECOND: u64 = 1_000_000_000;
+/// How long an address is tried of which nobody knows any more for how long it was lent.
+const UNKNOWN: u64 = 60 * SECOND;
+/// Between questions at least.
+const PAUSE: u64 = 4 * SECOND;
+/// Some servers, and who stands before them, drop what is shorter.
+const MESSAGE_MIN: usize = 300;
+/// A server that is there has answered by then.
+const REPLY_TIMEOUT: u64 = SECOND;
+
+/// All times are nanoseconds since the kernel started.
+pub struct Renewal {
+    interface: String,
+    mac: [u8; 6],
+    address: Ipv4Addr,
+    /// As the node said it.
+    lease: GuestLease,
+    /// Whoever lent it last.
+    server: Ipv4Addr,
+    /// From when on whoever is there is asked, not only the server.
+    anybody: u64,
+    ask: u64,
+    /// When to look for an answer.
+    look: Option<u64>,
+    /// `None` once the address is gone.
+    end: Option<u64>,
+    /// Since it was asked.
+    exchange: Option<Exchange>,
+    ports: Ports,
+}
+
+struct Exchange {
+    socket: UdpSocket,
+    /// Tells its answers from those to others.
+    number: u32,
+}
+
+#[derive(Clone, Copy)]
+struct Ports {
+    client: u16,
+    server: u16,
+}
+
+/// A DHCP server's reply about the address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DhcpReply {
+    /// It is lent again.
+    Lent(GuestLease),
+    Refused,
+}
+
+/// The outcome of a renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RenewalOutcome {
+    Held,
+    /// It may be another's from now on.
+    Over,
+}
+
+impl Renewal {
+    /// `None` if the address is not lent, or for ever.
+    pub fn new(nic: &GuestNic, interface: &str, now: u64) -> Option<Renewal> {
+        let lease = nic.lease.filter(|lease| lease.seconds != u32::MAX)?;
+        let mut renewal = Renewal {
+            interface: interface.to_owned(),
+            mac: nic.mac,
+            address: nic.address,
+            lease,
+            server: lease.server,
+            anybody: now,
+            ask: now,
+            look: None,
+            end: Some(now + UNKNOWN),
+            exchange: None,
+            ports: Ports { client: DHCP_CLIENT_PORT, server: DHCP_SERVER_PORT },
+        };
+        if lease.seconds != 0 {
+            renewal.begin(lease, now);
+        }
+        Some(renewal)
+    }
+
+    /// Whether what the node says of the NIC is what it goes by already.
+    pub fn is_of(&self, nic: &GuestNic) -> bool {
+        let is_known = |lease: GuestLease| lease.seconds == 0 || lease == self.lease;
+        (nic.mac, nic.address) == (self.mac, self.address) && nic.lease.is_some_and(is_known)
+    }
+
+    /// When there is something to do; `None` once the address is gone.
+    pub fn due(&self) -> Option<u64> {
+        let next = self.ask.min(self.end?);
+        Some(self.look.map_or(next, |look| look.min(next)))
+    }
+
+    /// Does what is due.
+    pub fn go_on(&mut self, now: u64) -> Result<RenewalOutcome, AgentError> {
+        let Some(end) = self.end else { return Ok(RenewalOutcome::Over) };
+        self.look = None;
+        match self.answer() {
+            Some(DhcpReply::Lent(lease)) => self.begin(lease, now),
+            None if now < end => {}
+            Some(DhcpReply::Refused) | None => {
+                (self.end, self.exchange) = (None, None);
+                return Ok(RenewalOutcome::Over);
+            }
+        }
+        if now >= self.ask {
+            // Also where it fails it is tried again only then.
+            self.ask = now + (end.saturating_sub(now) / 4).max(PAUSE);
+            self.look = Some(now + REPLY_TIMEOUT);
+            self.send_request(now)?;
+        }
+        Ok(RenewalOutcome::Held)
+    }
+
+    /// The time runs from now on.
+    fn begin(&mut self, lease: GuestLease, now: u64) {
+        let time = u64::from(lease.seconds) * SECOND;
+        self.server = lease.server;
+        (self.ask, self.anybody) = (now + time / 2, now + time / 8 * 7);
+        (self.end, self.exchange) = (Some(now + time), None);
+    }
+
+    fn send_request(&mut self, now: u64) -> Result<(), AgentError> {
+        let [a, b, c, d, ..] = now.to_le_bytes();
+        let number = u32::from_le_bytes([a, b, c, d]);
+        let doing = || format!("renew address {}", self.address);
+        let socket = match self.exchange.take() {
+            Some(exchange) => exchange.socket,
+            None => self.open().during(doing)?,
+        };
+        let question = self.build_request(number);
+        let anybody = (now >= self.anybody).then_some(Ipv4Addr::BROADCAST);
+        // Also then: the host may let nobody in but who was spoken to.
+        let server = Some(self.server).filter(|server| !server.is_unspecified());
+        let mut asked = anybody.into_iter().chain(server);
+        let asked =
+            asked.try_for_each(|to| socket.send_to(&question, (to, self.ports.server)).map(drop));
+        self.exchange = Some(Exchange { socket, number });
+        asked.during(doing)
+    }
+
+    /// Hears what comes to any address, for some servers answer to everybody. By its interface it
+    /// stands beside those of other NICs.
+    fn open(&self) -> std::io::Result<UdpSocket> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
+        bind_to_interface(&socket, &self.interface)?;
+        sockopt::set_socket_broadcast(&socket, true)?;
+        bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, self.ports.client))?;
+        Ok(socket.into())
+    }
+
+    fn build_request(&self, number: u32) -> Vec<u8> {
+        let asked = DhcpRepr {
+            message_type: DhcpMessageType::Request,
+            transaction_id: number,
+            secs: 0,
+            client_hardware_address: EthernetAddress(self.mac),
+            client_ip: self.address,
+            your_ip: Ipv4Addr::UNSPECIFIED,
+            server_ip: Ipv4Addr::UNSPECIFIED,
+            router: None,
+            subnet_mask: None,
+            relay_agent_ip: Ipv4Addr::UNSPECIFIED,
+            broadcast: false,
+            requested_ip: None,
+            // As when the address was asked for: servers know their clients by it.
+            client_identifier: Some(EthernetAddress(self.mac)),
+            server_identifier: None,
+            parameter_request_list: None,
+            dns_servers: None,
+            max_size: None,
+            lease_duration: None,
+            renew_duration: None,
+            rebind_duration: None,
+            additional_options: &[],
+        };
+        let mut message = vec![0; asked.buffer_len().max(MESSAGE_MIN)];
+        let _always_fits = asked.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice()));
+        message
+    }
+
+    fn answer(&self) -> Option<DhcpReply> {
+        let exchange = self.exchange.as_ref()?;
+        let mut room = [0; 1500];
+        loop {
+            // An error says that there is nothing more.
+            let length = exchange.socket.recv(&mut room).ok()?;
+            if let Some(answer) = self.read(exchange.number, &room[..length]) {
+                return Some(answer);
+            }
+        }
+    }
+
+    /// `None`: it is for somebody else, or of something else.
+    fn read(&self, number: u32, message: &[u8]) -> Option<DhcpReply> {
+        let packet = DhcpPacket::new_checked(message).ok()?;
+        let said = DhcpRepr::parse(&packet).ok()?;
+        if said.transaction_id != number || said.client_hardware_address.0 != self.mac {
+            return None;
+        }
+        if said.message_type == DhcpMessageType::Nak {
+            return Some(DhcpReply::Refused);
+        }
+        let is_given = said.message_type == DhcpMessageType::Ack && said.your_ip == self.address;
+        let seconds = said.lease_duration.filter(|_| is_given)?;
+        let server = said.server_identifier.unwrap_or(self.server);
+        Some(DhcpReply::Lent(GuestLease { server, seconds }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_fuzz::Fuzz;
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 9);
+    const MINUTE: u32 = 60;
+
+    /// At a machine's start; its server is one of this process.
+    fn renewal(seconds: u32, server: &UdpSocket) -> Renewal {
+        let lease = GuestLease { server: Ipv4Addr::LOCALHOST, seconds };
+        let mut renewal = Renewal::new(&nic(lease), "lo", 0).expect("it is lent for a time");
+        renewal.ports = Ports { client: 0, server: server.local_addr().unwrap().port() };
+        renewal
+    }
+
+    fn nic(lease: GuestLease) -> GuestNic {
+        GuestNic {
+            slot: 0,
+            mac: [2, 0x42, 10, 7, 0, 9],
+            address: ADDRESS,
+            prefix: 24,
+            mtu: 1500,
+            gateway: None,
+            address6: None,
+            gateway6: None,
+            lease: Some(lease),
+        }
+    }
+
+    fn server() -> UdpSocket {
+        UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()
+    }
+
+    fn answer(question: &[u8], kind: DhcpMessageType, seconds: u32) -> Vec<u8> {
+        let asked = DhcpPacket::new_checked(question).unwrap();
+        let asked = DhcpRepr::parse(&asked).unwrap();
+        assert_eq!((asked.message_type, asked.client_ip), (DhcpMessageType::Request, ADDRESS));
+        let lease_duration = Some(seconds);
+        let said = DhcpRepr { message_type: kind, your_ip: ADDRESS, lease_duration, ..asked };
+        let mut message = vec![0; said.buffer_len()];
+        said.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice())).unwrap();
+        message
+    }
+
+    /// Goes on as soon as the server's answer to the next question is there.
+    fn answered(
+        renewal: &mut Renewal,
+        server: &UdpSocket,
+        kind: DhcpMessageType,
+    ) -> RenewalOutcome {
+        let due = renewal.due().unwrap();
+        assert_eq!(renewal.go_on(due).unwrap(), RenewalOutcome::Held);
+        let mut question = [0; 1500];
+        let (length, client) = server.recv_from(&mut question).unwrap();
+        server.send_to(&answer(&question[..length], kind, 2 * MINUTE), client).unwrap();
+        let socket = &renewal.exchange.as_ref().unwrap().socket;
+        let limit = Timespec { tv_sec: 10, tv_nsec: 0 };
+        assert_eq!(poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&limit)), Ok(1));
+        renewal.go_on(renewal.due().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn an_address_is_renewed_at_half_its_time_and_for_as_long_as_the_server_says() {
+        let server = server();
+        let mut renewal = renewal(MINUTE, &server);
+        assert_eq!(renewal.due(), Some(30 * SECOND));
+        assert_eq!(answered(&mut renewal, &server, DhcpMessageType::Ack), RenewalOutcome::Held);
+        // It looked for the answer a second after it had asked.
+        assert_eq!(renewal.due(), Some((31 + 60) * SECOND));
+        assert_eq!(answered(&mut renewal, &server, DhcpMessageType::Nak), RenewalOutcome::Over);
+        assert_eq!(renewal.due(), None);
+    }
+
+    #[test]
+    fn silence_is_borne_to_the_end_of_the_time() {
+        let server = server();
+        let mut renewal = renewal(MINUTE, &server);
+        // Whoever else is there is not asked on the interface of this test.
+        renewal.anybody = u64::MAX;
+        let mut now = 0;
+        while let Some(due) = renewal.due() {
+            assert!(due > now, "it does not turn in circles");
+            now = due;
+            let fate = renewal.go_on(now).unwrap();
+            assert_eq!(fate == RenewalOutcome::Over, now >= 60 * SECOND, "{now}");
+        }
+        assert_eq!(now, 60 * SECOND);
+    }
+
+    #[test]
+    fn what_a_node_repeats_or_has_forgotten_changes_nothing() {
+        let (server, of) = (Ipv4Addr::LOCALHOST, |seconds, server| GuestLease { server, seconds });
+        let renewal = Renewal::new(&nic(of(MINUTE, server)), "lo", 0).unwrap();
+        let none = Ipv4Addr::UNSPECIFIED;
+        for (lease, is_same) in
+            [(of(MINUTE, server), true), (of(0, none), true), (of(2 * MINUTE, server), false)]
+        {
+            assert_eq!(renewal.is_of(&nic(lease)), is_same, "{lease:?}");
+        }
+        let other = GuestNic { address: Ipv4Addr::new(10, 7, 0, 10), ..nic(of(0, none)) };
+        assert!(!renewal.is_of(&other));
+        let unknown = Renewal::new(&other, "lo", 5).unwrap();
+        assert_eq!((unknown.due(), unknown.anybody), (Some(5), 5), "it asks at once, and anybody");
+        assert!(Renewal::new(&nic(of(u32::MAX, server)), "lo", 0).is_none());
+    }
+
+    mod parsers {
+        use super::*;
+
+        #[test]
+        fn answers_of_dhcp_servers() {
+            let renewal = renewal(MINUTE, &server());
+            let said = answer(&renewal.build_request(7), DhcpMessageType::Ack, MINUTE);
+            Fuzz::new([said]).run(|input| renewal.read(7, input).ok_or("not for it"));
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The agent's errors: the operation that failed, and the kernel's error.
+//!
+//! Users read them without access to the VM, so each error names the object that it concerns.
+
+use std::fmt::Display;
+
+/// A failed operation, with the kernel's error if there is one.
+#[derive(Debug, thiserror::Error)]
+#[error("{doing}")]
+pub struct AgentError {
+    doing: String,
+    #[source]
+    cause: Option<std::io::Error>,
+}
+
+impl AgentError {
+    pub fn new(what: impl Into<String>) -> AgentError {
+        AgentError { doing: what.into(), cause: None }
+    }
+
+    /// The whole story in one line.
+    pub fn text(&self) -> String {
+        match &self.cause {
+            Some(cause) => format!("{}: {}", self.doing, plain(cause)),
+            None => self.doing.clone(),
+        }
+    }
+}
+
+/// Adds the attempted operation to the error of a failed call.
+pub trait ErrorContext<T> {
+    fn during<D: Display>(self, doing: impl FnOnce() -> D) -> Result<T, AgentError>;
+}
+
+impl<T, E: Into<std::io::Error>> ErrorContext<T> for Result<T, E> {
+    fn during<D: Display>(self, doing: impl FnOnce() -> D) -> Result<T, AgentError> {
+        self.map_err(|cause| AgentError { doing: doing().to_string(), cause: Some(cause.into()) })
+    }
+}
+
+/// The kernel's word as Go programs print it: lower case, without the number.
+pub fn plain(error: &std::io::Error) -> String {
+    let text = error.to_string();
+    let bare = text.split(" (os error").next().unwrap_or(&text);
+    // ETXTBSY, EIO and their like begin with an acronym only in other languages than ours.
+    bare.to_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trouble_reads_as_one_line() {
+        let missing: Result<(), _> = Err(std::io::Error::from_raw_os_error(libc::ENOENT));
+        let trouble = missing.during(|| "mount base disk").unwrap_err();
+        assert_eq!(trouble.text(), "mount base disk: no such file or directory");
+    }
+}

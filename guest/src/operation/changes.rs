@@ -1,0 +1,94 @@
+//! Lists the files that differ from the image, by comparing the overlay's upper layer with the base
+//! disk.
+
+use crate::error::{AgentError, ErrorContext as _};
+use crate::root::{BASE, UPPER};
+use berth_model::container::guest_operation::{ChangeKind, FileChange};
+use std::fs;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+/// Made for every container, whatever its image; Docker does not count them either.
+pub(super) const RUNTIME_PATHS: [&str; 11] = [
+    ".dockerenv",
+    "etc/mtab",
+    "dev",
+    "proc",
+    "sys",
+    "etc/hostname",
+    "etc/hosts",
+    "etc/resolv.conf",
+    "dev/console",
+    "dev/pts",
+    "dev/shm",
+];
+
+pub fn list() -> Result<Vec<FileChange>, AgentError> {
+    compare(Path::new(UPPER), Path::new(BASE))
+}
+
+fn compare(upper: &Path, base: &Path) -> Result<Vec<FileChange>, AgentError> {
+    let mut changes = Vec::new();
+    let mut waiting = vec![PathBuf::new()];
+    while let Some(directory) = waiting.pop() {
+        let path = upper.join(&directory);
+        let entries = fs::read_dir(&path).during(|| format!("read {}", path.display()))?;
+        for entry in entries.flatten() {
+            let below = directory.join(entry.file_name());
+            if RUNTIME_PATHS.iter().any(|known| below == Path::new(known)) {
+                continue;
+            }
+            let found = entry.metadata().during(|| format!("lstat {}", entry.path().display()))?;
+            // A file of the image that was removed.
+            let whiteout = found.file_type().is_char_device() && found.rdev() == 0;
+            let known = fs::symlink_metadata(base.join(&below)).is_ok();
+            let kind = match (whiteout, known) {
+                (true, _) => ChangeKind::Deleted,
+                (false, true) => ChangeKind::Modified,
+                (false, false) => ChangeKind::Added,
+            };
+            changes.push(FileChange { path: format!("/{}", below.display()), kind });
+            if found.is_dir() {
+                waiting.push(below);
+            }
+        }
+    }
+    // A directory that holds nothing but our own files has not changed.
+    let empty = |change: &FileChange, all: &[FileChange]| {
+        change.path == "/etc"
+            && change.kind != ChangeKind::Deleted
+            && !all.iter().any(|other| other.path.starts_with("/etc/"))
+    };
+    if let Some(at) = changes.iter().position(|change| empty(change, &changes)) {
+        changes.remove(at);
+    }
+    changes.sort_by(|one, other| one.path.cmp(&other.path));
+    Ok(changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_told_apart_and_our_own_files_are_none() {
+        let top = std::env::temp_dir().join(format!("berth-changes-{}", std::process::id()));
+        let (upper, base) = (top.join("upper"), top.join("base"));
+        for directory in
+            [upper.join("etc"), upper.join("var/new"), base.join("var"), base.join("etc")]
+        {
+            fs::create_dir_all(directory).unwrap();
+        }
+        for file in [upper.join("etc/hosts"), upper.join("var/old"), base.join("var/old")] {
+            fs::write(file, "").unwrap();
+        }
+        let changes = compare(&upper, &base);
+        fs::remove_dir_all(&top).unwrap();
+        let shown: Vec<String> = changes
+            .unwrap()
+            .iter()
+            .map(|change| format!("{:?} {}", change.kind, change.path))
+            .collect();
+        assert_eq!(shown, ["Modified /var", "Added /var/new", "Modified /var/old"]);
+    }
+}

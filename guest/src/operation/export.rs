@@ -1,0 +1,110 @@
+//! Writes a tar archive of all of a container's files (`docker export`), or of its changes to the
+//! image (`docker commit`).
+//!
+//! The files are read from outside the container, where no mounts cover them. An archive of changes
+//! uses the image layer format: a removed file is a whiteout, and a recreated directory is opaque.
+
+use super::changes::RUNTIME_PATHS;
+use super::pack::Packer;
+use crate::error::{AgentError, ErrorContext as _};
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+/// Which files an archive contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExportScope {
+    All,
+    Changes,
+}
+
+pub fn pack(root: &Path, what: ExportScope, out: impl Write) -> Result<(), AgentError> {
+    let mut packer = Packer::new(out).with_attributes();
+    let mut waiting = Vec::new();
+    inside(root, b"", &mut waiting)?;
+    while let Some((path, name)) = waiting.pop() {
+        if what == ExportScope::Changes
+            && RUNTIME_PATHS.iter().any(|known| known.as_bytes() == name)
+        {
+            continue;
+        }
+        let found = match fs::symlink_metadata(&path) {
+            Ok(found) => found,
+            // It went while we were on the way.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(error).during(|| format!("lstat {}", path.display())),
+        };
+        let doing = || format!("read {}", path.display());
+        if what == ExportScope::Changes && found.file_type().is_char_device() && found.rdev() == 0 {
+            let (above, last) = match name.iter().rposition(|byte| *byte == b'/') {
+                Some(at) => name.split_at(at + 1),
+                None => (&b""[..], name.as_slice()),
+            };
+            packer.mark(&[above, b".wh.", last].concat()).during(doing)?;
+            continue;
+        }
+        packer.add(&path, &name, &found).during(doing)?;
+        if found.is_dir() {
+            if what == ExportScope::Changes && is_opaque(&path) {
+                packer.mark(&[name.as_slice(), b"/.wh..wh..opq"].concat()).during(doing)?;
+            }
+            inside(&path, &name, &mut waiting)?;
+        }
+    }
+    packer.finish()
+}
+
+/// In the order of names, once taken from the end.
+fn inside(
+    directory: &Path,
+    name: &[u8],
+    waiting: &mut Vec<(PathBuf, Vec<u8>)>,
+) -> Result<(), AgentError> {
+    let entries = fs::read_dir(directory).during(|| format!("read {}", directory.display()))?;
+    let mut names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+    names.sort_unstable_by(|one, other| other.cmp(one));
+    for child in names {
+        let mut under = name.to_vec();
+        if !under.is_empty() {
+            under.push(b'/');
+        }
+        under.extend_from_slice(child.as_bytes());
+        waiting.push((directory.join(&child), under));
+    }
+    Ok(())
+}
+
+/// Nothing of the image's directory of that name is in it.
+fn is_opaque(directory: &Path) -> bool {
+    let mut value = [0; 4];
+    let length = rustix::fs::lgetxattr(directory, "trusted.overlay.opaque", &mut value[..]);
+    matches!(length, Ok(1)) && value[0] == b'y'
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn everything_is_packed_by_its_path_from_the_root() {
+        let top = std::env::temp_dir().join(format!("berth-whole-{}", std::process::id()));
+        fs::create_dir_all(top.join("etc")).unwrap();
+        fs::write(top.join("etc/hosts"), "ours").unwrap();
+        fs::write(top.join("etc/passwd"), "root").unwrap();
+        let names = |what| {
+            let mut bytes = Vec::new();
+            pack(&top, what, &mut bytes).unwrap();
+            let mut archive = tar::Archive::new(bytes.as_slice());
+            let entries = archive.entries().unwrap();
+            entries
+                .map(|entry| entry.unwrap().path().unwrap().display().to_string())
+                .collect::<Vec<_>>()
+        };
+        let (all, changes) = (names(ExportScope::All), names(ExportScope::Changes));
+        fs::remove_dir_all(&top).unwrap();
+        assert_eq!(all, ["etc/", "etc/hosts", "etc/passwd"]);
+        assert_eq!(changes, ["etc/", "etc/passwd"]);
+    }
+}

@@ -1,0 +1,188 @@
+//! Guest operations: work that the agent performs on the container's files, in a separate process.
+//!
+//! The process joins the container's pid namespace, so it ends with the container. It does not join
+//! the container's cgroup, so a container that is frozen or at its limits can still be inspected.
+//! Data passes through stdin and stdout.
+//!
+//! Guarantees: no path resolves outside the container. A failure is either reported before any
+//! output, or ends the process with a message on stderr and a non-zero exit code.
+
+mod changes;
+mod export;
+mod pack;
+mod processes;
+mod unpack;
+
+use crate::error::{AgentError, ErrorContext as _, plain};
+use crate::{container::ChildFds, container::child_report, syscalls};
+use berth_model::container::guest_operation::{GuestOperation, PathInfo};
+use berth_model::guest::StartFailure;
+use berth_wire::codec;
+use rustix::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
+use std::fs::File;
+use std::io::{Error, ErrorKind, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+pub use unpack::Properties;
+
+/// Code of a [`StartFailure`] whose path is not there.
+const MISSING: u8 = 127;
+const FAILED: u8 = 126;
+
+/// Does it and ends.
+pub fn run(errand: GuestOperation, main: &OwnedFd, given: ChildFds) -> ! {
+    let prepared = connect(main, &given).map_err(StartFailure::from).and_then(|()| {
+        syscalls::reset_signals();
+        prepare(errand, main)
+    });
+    let work = match prepared {
+        Ok(work) => work,
+        Err(failure) => {
+            child_report::send_failed(&given.verdicts, &failure);
+            syscalls::exit_now(1);
+        }
+    };
+    if child_report::send_ready(&given.verdicts).is_err() {
+        syscalls::exit_now(1);
+    }
+    // No program follows: this is it.
+    drop(given.verdicts);
+    let code = match work() {
+        Ok(()) => 0,
+        Err(trouble) => {
+            // Nobody may listen.
+            let _ = std::io::stderr().write_all(trouble.text().as_bytes());
+            1
+        }
+    };
+    syscalls::exit_now(code)
+}
+
+type Work = Box<dyn FnOnce() -> Result<(), AgentError>>;
+
+fn connect(main: &OwnedFd, given: &ChildFds) -> Result<(), AgentError> {
+    let ends = given.stdio.as_ref().ok_or_else(|| {
+        AgentError::new(
+            "a guest operation cannot have a \
+         terminal",
+        )
+    })?;
+    rustix::stdio::dup2_stdin(&ends[0]).during(|| "connect stdin")?;
+    rustix::stdio::dup2_stdout(&ends[1]).during(|| "connect stdout")?;
+    rustix::stdio::dup2_stderr(&ends[2]).during(|| "connect stderr")?;
+    let kept = [main.as_raw_fd(), given.verdicts.as_raw_fd()];
+    syscalls::close_all_but(&kept).during(|| "close the agent's descriptors")
+}
+
+/// All that can fail before there is an answer.
+fn prepare(errand: GuestOperation, main: &OwnedFd) -> Result<Work, StartFailure> {
+    let enter = || syscalls::enter_namespaces(main).during(|| "enter the container's namespaces");
+    match errand {
+        // These two look from outside.
+        GuestOperation::Processes => {
+            let found = processes::list(main)?;
+            Ok(Box::new(move || write(&codec::encode(&found))))
+        }
+        GuestOperation::Changes => {
+            let found = changes::list()?;
+            Ok(Box::new(move || write(&codec::encode(&found))))
+        }
+        GuestOperation::Look { path } => {
+            enter()?;
+            let found = stat_path(&absolute(&path))?;
+            Ok(Box::new(move || write(&codec::encode(&found))))
+        }
+        GuestOperation::Pack { path } => {
+            enter()?;
+            let path = absolute(&path);
+            stat_path(&path)?;
+            let name = last_part(&path).into_bytes();
+            Ok(Box::new(move || pack::pack(&path, name, whole(rustix::stdio::stdout())?)))
+        }
+        // These look from outside too.
+        GuestOperation::Export => pack_whole(crate::root::ROOT, export::ExportScope::All),
+        GuestOperation::PackChanges => pack_whole(crate::root::UPPER, export::ExportScope::Changes),
+        GuestOperation::Unpack { path, keep_kinds, owner } => {
+            enter()?;
+            let path = absolute(&path);
+            if !std::fs::metadata(&path).map_err(|error| refused(&path, &error))?.is_dir() {
+                let text = "extraction point is not a directory".to_string();
+                return Err(StartFailure { code: FAILED, text });
+            }
+            let owner = owner.map(|user| crate::account::look_up(&user, &[])).transpose();
+            let owner = owner.map_err(|text| StartFailure { code: FAILED, text })?;
+            let owner = owner.map(|account| (account.uid, account.gid));
+            let rules = unpack::UnpackOptions { keep_kinds, owner };
+            Ok(Box::new(move || unpack::unpack(whole(rustix::stdio::stdin())?, &path, &rules)))
+        }
+    }
+}
+
+fn pack_whole(root: &'static str, what: export::ExportScope) -> Result<Work, StartFailure> {
+    Ok(Box::new(move || export::pack(Path::new(root), what, whole(rustix::stdio::stdout())?)))
+}
+
+/// Without the buffer by lines that the standard library puts before it.
+fn whole(end: BorrowedFd<'_>) -> Result<File, AgentError> {
+    end.try_clone_to_owned().map(File::from).during(|| "duplicate stdio")
+}
+
+fn write(bytes: &[u8]) -> Result<(), AgentError> {
+    let mut out = std::io::stdout().lock();
+    out.write_all(bytes).and_then(|()| out.flush()).during(|| "write the response")
+}
+
+/// From the container's root. A slash or dot at the end stays: it makes a link be followed.
+fn absolute(path: &str) -> PathBuf {
+    PathBuf::from(format!("/{}", path.trim_start_matches('/')))
+}
+
+fn refused(path: &Path, error: &Error) -> StartFailure {
+    let missing = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
+    let code = if missing { MISSING } else { FAILED };
+    StartFailure { code, text: format!("lstat {}: {}", path.display(), plain(error)) }
+}
+
+fn stat_path(path: &Path) -> Result<PathInfo, StartFailure> {
+    let found = std::fs::symlink_metadata(path).map_err(|error| refused(path, &error))?;
+    let link_target = if found.is_symlink() { follow(path) } else { String::new() };
+    Ok(PathInfo {
+        name: last_part(path),
+        size: found.size(),
+        mode: found.mode(),
+        modified: (found.mtime(), u32::try_from(found.mtime_nsec()).unwrap_or(0)),
+        link_target,
+    })
+}
+
+/// Where a link leads to; if nothing is there, where that would be.
+fn follow(link: &Path) -> String {
+    let end = std::fs::canonicalize(link).or_else(|_| {
+        let next = std::fs::read_link(link)?;
+        Ok::<_, Error>(link.parent().unwrap_or(Path::new("/")).join(next))
+    });
+    end.map(|end| end.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// As Docker names what an archive begins with: `/` for the root, `.` for a path that ends in one.
+fn last_part(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    match text.trim_end_matches('/').rsplit('/').next() {
+        None | Some("") => "/".to_string(),
+        Some(part) => part.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_begins_with_the_last_part_of_its_path() {
+        for (path, expected) in
+            [("/", "/"), ("a/b/", "b"), ("/a/.", "."), ("//etc/passwd", "passwd")]
+        {
+            assert_eq!(last_part(&absolute(path)), expected, "{path}");
+        }
+    }
+}

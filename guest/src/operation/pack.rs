@@ -1,0 +1,226 @@
+//! Writes a file or directory as a tar archive, as Docker does: with numeric owners, with symbolic
+//! and hard links preserved, and without sockets.
+
+use crate::error::{AgentError, ErrorContext as _};
+use rustix::fs::{NFS_SUPER_MAGIC, statfs};
+use std::collections::BTreeMap;
+use std::fs::{self, Metadata, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use tar::{Builder, EntryType, Header, HeaderMode};
+
+/// What a name or link target may be long in a header; longer ones go before it.
+const SHORT: usize = 99;
+
+/// `name` is what `path` is called in the archive; nameless, only what is in it is there. What is mounted
+/// below `path` is an empty directory unless it is a volume: it is not the container's, or has no end.
+pub fn pack(path: &Path, name: Vec<u8>, out: impl Write) -> Result<(), AgentError> {
+    let mut packer = Packer::new(out);
+    // Depth first, each directory before what is in it, in the order of names.
+    let mut waiting = vec![(path.to_path_buf(), name)];
+    let mut device = None;
+    while let Some((path, name)) = waiting.pop() {
+        let found = match fs::symlink_metadata(&path) {
+            Ok(found) => found,
+            // It went while we were on the way.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(error).during(|| format!("lstat {}", path.display())),
+        };
+        // One that a link at its top leads to, as a slash at the end asks for.
+        let is_here = found.is_dir()
+            && (found.dev() == *device.get_or_insert(found.dev()) || is_volume(&path));
+        let inside = is_here.then(|| fs::read_dir(&path));
+        if !name.is_empty() {
+            packer.add(&path, &name, &found).during(|| format!("read {}", path.display()))?;
+        }
+        if let Some(inside) = inside {
+            let inside = inside.during(|| format!("read {}", path.display()))?;
+            let mut names: Vec<_> = inside.flatten().map(|entry| entry.file_name()).collect();
+            names.sort_unstable_by(|one, other| other.cmp(one));
+            for child in names {
+                let mut under = name.clone();
+                if !under.is_empty() && !under.ends_with(b"/") {
+                    under.push(b'/');
+                }
+                under.extend_from_slice(child.as_bytes());
+                waiting.push((path.join(&child), under));
+            }
+        }
+    }
+    packer.finish()
+}
+
+/// Whether a directory is on a disk of its own or an NFS server's; the container's root is on neither.
+fn is_volume(directory: &Path) -> bool {
+    // The first is ext4's.
+    let kinds = [0xef53, NFS_SUPER_MAGIC];
+    statfs(directory).is_ok_and(|found| kinds.contains(&found.f_type))
+}
+
+pub(super) struct Packer<W: Write> {
+    builder: Builder<io::BufWriter<W>>,
+    /// First names of files that have several.
+    seen: BTreeMap<(u64, u64), Vec<u8>>,
+    attributes: bool,
+}
+
+impl<W: Write> Packer<W> {
+    pub fn new(out: W) -> Self {
+        let builder = Builder::new(io::BufWriter::with_capacity(64 << 10, out));
+        Packer { builder, seen: BTreeMap::new(), attributes: false }
+    }
+
+    /// Keeps extended attributes too, capabilities among them.
+    pub fn with_attributes(self) -> Self {
+        Packer { attributes: true, ..self }
+    }
+
+    pub fn finish(self) -> Result<(), AgentError> {
+        let finished = self.builder.into_inner().and_then(|mut out| out.flush());
+        finished.during(|| "finish the archive")
+    }
+
+    /// An empty file of this name.
+    pub fn mark(&mut self, name: &[u8]) -> io::Result<()> {
+        let mut header = Header::new_gnu();
+        header.set_mode(0o600);
+        header.set_size(0);
+        self.append(header, name, &[], io::empty())
+    }
+
+    pub fn add(&mut self, path: &Path, name: &[u8], found: &Metadata) -> io::Result<()> {
+        let kind = found.file_type();
+        if kind.is_socket() {
+            return Ok(());
+        }
+        if self.attributes {
+            let held = attributes(path);
+            let records = held.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
+            self.builder.append_pax_extensions(records)?;
+        }
+        let mut header = Header::new_gnu();
+        header.set_metadata_in_mode(found, HeaderMode::Complete);
+        header.set_size(0);
+        if kind.is_dir() {
+            let mut name = name.to_vec();
+            if !name.ends_with(b"/") {
+                name.push(b'/');
+            }
+            return self.append(header, &name, &[], io::empty());
+        }
+        if kind.is_symlink() {
+            let target = fs::read_link(path)?;
+            return self.append(header, name, target.as_os_str().as_bytes(), io::empty());
+        }
+        if kind.is_char_device() || kind.is_block_device() {
+            header.set_device_major(rustix::fs::major(found.rdev()))?;
+            header.set_device_minor(rustix::fs::minor(found.rdev()))?;
+        }
+        if !kind.is_file() {
+            return self.append(header, name, &[], io::empty());
+        }
+        if found.nlink() > 1 {
+            let file = (found.dev(), found.ino());
+            if let Some(first) = self.seen.get(&file).cloned() {
+                header.set_entry_type(EntryType::Link);
+                return self.append(header, name, &first, io::empty());
+            }
+            self.seen.insert(file, name.to_vec());
+        }
+        // Something else may have taken its place meanwhile.
+        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+        let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+        // It may grow or shrink while it is read; the header has been given.
+        let size = file.metadata()?.len();
+        header.set_size(size);
+        self.append(header, name, &[], file.chain(io::repeat(0)).take(size))
+    }
+
+    /// Docker's names may begin with a slash, which the crate's own functions refuse.
+    fn append(
+        &mut self,
+        mut header: Header,
+        name: &[u8],
+        target: &[u8],
+        data: impl Read,
+    ) -> io::Result<()> {
+        for (text, kind) in [(target, EntryType::GNULongLink), (name, EntryType::GNULongName)] {
+            if text.len() > SHORT {
+                let mut before = Header::new_gnu();
+                before.set_entry_type(kind);
+                before.set_size(text.len() as u64 + 1);
+                before.as_old_mut().name[..13].copy_from_slice(b"././@LongLink");
+                before.set_cksum();
+                self.builder.append(&before, text.chain(&[0][..]))?;
+            }
+        }
+        let old = header.as_old_mut();
+        for (text, field) in [(name, &mut old.name), (target, &mut old.linkname)] {
+            let length = text.len().min(SHORT);
+            field.fill(0);
+            field[..length].copy_from_slice(&text[..length]);
+        }
+        header.set_cksum();
+        self.builder.append(&header, data)
+    }
+}
+
+/// As archives name them; the overlay's own are left out.
+pub(super) fn attributes(path: &Path) -> Vec<(String, Vec<u8>)> {
+    let mut names = vec![0; 16 << 10];
+    let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
+    let names = String::from_utf8_lossy(&names[..length]).into_owned();
+    let kept = names.split('\0').filter(|name| {
+        name.starts_with("user.") && !name.starts_with("user.overlay.")
+            || *name == "security.capability"
+    });
+    let read = |name: &str| {
+        let mut value = vec![0; 64 << 10];
+        let length = rustix::fs::lgetxattr(path, name, &mut value[..]).ok()?;
+        value.truncate(length);
+        Some((format!("SCHILY.xattr.{name}"), value))
+    };
+    kept.filter_map(read).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::PathBuf;
+
+    #[test]
+    fn an_archive_holds_links_long_names_and_what_is_asked_for() {
+        let directory = std::env::temp_dir().join(format!("berth-pack-{}", std::process::id()));
+        let top = directory.join("top");
+        let long = "n".repeat(150);
+        fs::create_dir_all(top.join("inner")).unwrap();
+        fs::write(top.join(&long), "text").unwrap();
+        fs::hard_link(top.join(&long), top.join("z")).unwrap();
+        std::os::unix::fs::symlink("/nowhere", top.join("inner/link")).unwrap();
+        let mut bytes = Vec::new();
+        let packed = pack(&top, b"top".to_vec(), &mut bytes);
+        fs::remove_dir_all(&directory).unwrap();
+        packed.unwrap();
+        let mut archive = tar::Archive::new(bytes.as_slice());
+        let mut seen = Vec::new();
+        for entry in archive.entries().unwrap() {
+            let mut entry = entry.unwrap();
+            let target = entry.link_name().unwrap().map(|target| target.into_owned());
+            let name: PathBuf = entry.path().unwrap().into_owned();
+            let mut text = String::new();
+            entry.read_to_string(&mut text).unwrap();
+            seen.push((name, target, text));
+        }
+        let long = Path::new("top").join(long);
+        let expected = [
+            (PathBuf::from("top/"), None, ""),
+            ("top/inner/".into(), None, ""),
+            ("top/inner/link".into(), Some("/nowhere".into()), ""),
+            (long.clone(), None, "text"),
+            ("top/z".into(), Some(long), ""),
+        ];
+        assert_eq!(seen, expected.map(|(name, target, text)| (name, target, text.to_string())));
+    }
+}

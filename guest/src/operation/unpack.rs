@@ -1,0 +1,365 @@
+//! Extracts a tar archive into a directory of the container.
+//!
+//! Guarantees: nothing is written outside that directory, whatever names and links the archive or
+//! the directory contains. File type, owner, mode, times and extended attributes are preserved.
+
+mod properties;
+
+use crate::error::{AgentError, ErrorContext as _};
+use berth_tar::{TarEntry, TarKind, TarStream};
+pub use properties::Properties;
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+use std::ffi::OsStr;
+use std::fs::{self, OpenOptions};
+use std::io::{self, BufReader, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::symlink;
+use std::path::{Component, Path, PathBuf};
+
+/// Most of a file that is written at once.
+const PIECE: usize = 256 << 10;
+
+/// Options for extracting an archive.
+pub struct UnpackOptions {
+    /// A directory is never replaced by anything else, nor anything else by one.
+    pub keep_kinds: bool,
+    pub owner: Option<(u32, u32)>,
+}
+
+pub fn unpack(input: impl Read, into: &Path, rules: &UnpackOptions) -> Result<(), AgentError> {
+    let mut archive = TarStream::new(BufReader::with_capacity(64 << 10, input));
+    let top = into.canonicalize().during(|| format!("find {}", into.display()))?;
+    let locate = |name: &[u8]| {
+        let name = Path::new(OsStr::from_bytes(name));
+        // A link on the way may lead elsewhere, and what is there must not make way either.
+        let stays =
+            |path: &PathBuf| path == into || leads_into(&top, path.parent().unwrap_or(into));
+        below(into, name).filter(stays).ok_or_else(|| {
+            AgentError::new(format!("{} is outside of {}", name.display(), into.display()))
+        })
+    };
+    let unreadable = |error| AgentError::new(format!("read the archive: {error}"));
+    let mut directories = Vec::new();
+    while let Some(entry) = archive.next_entry().map_err(unreadable)? {
+        let target = locate(&entry.path)?;
+        let linked =
+            if let TarKind::Link(first) = &entry.kind { Some(locate(first)?) } else { None };
+        if target == into || linked.as_ref() == Some(&target) {
+            continue;
+        }
+        let is_directory = entry.kind == TarKind::Directory;
+        if let Ok(there) = fs::symlink_metadata(&target) {
+            if there.is_dir() != is_directory {
+                remove_existing(&target, there.is_dir(), rules)?;
+            } else if !is_directory {
+                fs::remove_file(&target).during(|| format!("replace {}", target.display()))?;
+            }
+        }
+        let writing = || format!("write {}", target.display());
+        fs::create_dir_all(target.parent().unwrap_or(into)).during(writing)?;
+        if let Some(linked) = linked {
+            // It has the properties of the file's first name.
+            fs::hard_link(linked, &target).during(writing)?;
+            continue;
+        }
+        create(&target, &entry, &mut archive).during(writing)?;
+        let properties = Properties::of(entry, rules);
+        properties.set(&target).during(writing)?;
+        if is_directory {
+            directories.push((target, properties));
+        }
+    }
+    set_times(&directories, &top)?;
+    // What is left behind the end would break the pipe for whoever still writes.
+    archive.drain().map(drop).map_err(unreadable)
+}
+
+/// Whether a device can be used is not for its node to say: see [`crate::device_rules`].
+fn create(target: &Path, entry: &TarEntry, data: impl Read) -> io::Result<()> {
+    let node = |kind, major, minor| {
+        mknodat(CWD, target, kind, Mode::RUSR | Mode::WUSR, makedev(major, minor))
+            .map_err(io::Error::from)
+    };
+    match &entry.kind {
+        TarKind::File => {
+            let mut file = OpenOptions::new().write(true).create_new(true).open(target)?;
+            // `copy` writes whole buffers of such a reader, and each write costs more than its bytes.
+            let piece = usize::try_from(entry.size).unwrap_or(PIECE).min(PIECE);
+            io::copy(&mut BufReader::with_capacity(piece, data), &mut file).map(drop)
+        }
+        TarKind::Directory => fs::create_dir_all(target),
+        TarKind::Symlink(text) => symlink(OsStr::from_bytes(text), target),
+        TarKind::Character { major, minor } => node(FileType::CharacterDevice, *major, *minor),
+        TarKind::Block { major, minor } => node(FileType::BlockDevice, *major, *minor),
+        TarKind::Fifo => node(FileType::Fifo, 0, 0),
+        // The caller makes these.
+        TarKind::Link(_) => Err(ErrorKind::InvalidInput.into()),
+    }
+}
+
+/// Of directories: whatever was made in them has changed it.
+fn set_times(directories: &[(PathBuf, Properties)], top: &Path) -> Result<(), AgentError> {
+    for (directory, properties) in directories {
+        // It may have made way to something else since.
+        let there = fs::symlink_metadata(directory).is_ok_and(|found| found.is_dir());
+        if there && leads_into(top, directory) {
+            properties
+                .set_time(directory)
+                .during(|| format!("set the time of {}", directory.display()))?;
+        }
+    }
+    Ok(())
+}
+
+fn remove_existing(
+    target: &Path,
+    is_directory: bool,
+    rules: &UnpackOptions,
+) -> Result<(), AgentError> {
+    let shown = target.display();
+    match (rules.keep_kinds, is_directory) {
+        (true, true) => Err(AgentError::new(format!(
+            "cannot overwrite directory \"{shown}\" with non-directory"
+        ))),
+        (true, false) => Err(AgentError::new(format!(
+            "cannot overwrite non-directory \"{shown}\" with directory"
+        ))),
+        (false, true) => fs::remove_dir_all(target).during(|| format!("replace {shown}")),
+        (false, false) => fs::remove_file(target).during(|| format!("replace {shown}")),
+    }
+}
+
+/// Whether what there is of the path is in `top`; then the rest of it will be too.
+fn leads_into(top: &Path, path: &Path) -> bool {
+    let there = path.ancestors().find(|part| fs::symlink_metadata(part).is_ok());
+    there.and_then(|part| part.canonicalize().ok()).is_some_and(|part| part.starts_with(top))
+}
+
+/// `None` for a name that climbs out.
+fn below(into: &Path, name: &Path) -> Option<PathBuf> {
+    let mut target = into.to_path_buf();
+    for part in name.components() {
+        match part {
+            Component::Normal(part) => target.push(part),
+            Component::RootDir | Component::CurDir => {}
+            Component::ParentDir if target != into => drop(target.pop()),
+            Component::ParentDir | Component::Prefix(_) => return None,
+        }
+    }
+    Some(target)
+}
+
+#[cfg(test)]
+mod parsers;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+
+    fn directory(name: &str) -> PathBuf {
+        let path = std::env::temp_dir().join(format!("berth-{name}-{}", std::process::id()));
+        fs::create_dir_all(path.join("in")).unwrap();
+        path
+    }
+
+    fn archive(name: &[u8], kind: tar::EntryType, target: &str) -> Vec<u8> {
+        let mut builder = tar::Builder::new(Vec::new());
+        for (name, kind, target, text) in
+            [(name, kind, target, ""), (b"link/file", tar::EntryType::Regular, "", "text")]
+        {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(text.len() as u64);
+            header.set_mode(0o755);
+            header.as_old_mut().name[..name.len()].copy_from_slice(name);
+            header.as_old_mut().linkname[..target.len()].copy_from_slice(target.as_bytes());
+            header.set_cksum();
+            builder.append(&header, text.as_bytes()).unwrap();
+        }
+        builder.into_inner().unwrap()
+    }
+
+    fn check(name: &[u8], kind: tar::EntryType, target: &str) -> Result<bool, String> {
+        let top = directory(&format!("unpack-{}", hex(name)));
+        let rules =
+            UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
+        let bytes = archive(name, kind, target);
+        let done = unpack(bytes.as_slice(), &top.join("in"), &rules);
+        let escaped = top.join("file").exists() || top.join("up").exists();
+        fs::remove_dir_all(&top).unwrap();
+        done.map(|()| escaped).map_err(|trouble| {
+            assert!(!escaped);
+            trouble.text()
+        })
+    }
+
+    fn own(found: fs::Metadata) -> (u32, u32) {
+        (found.uid(), found.gid())
+    }
+
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    #[test]
+    fn nothing_behind_a_link_makes_way() {
+        let top = directory("unpack-way");
+        fs::create_dir(top.join("up")).unwrap();
+        std::os::unix::fs::symlink("..", top.join("in/link")).unwrap();
+        let bytes = archive(b"link/up", tar::EntryType::Regular, "");
+        let rules = UnpackOptions { keep_kinds: false, owner: None };
+        let done = unpack(bytes.as_slice(), &top.join("in"), &rules);
+        let stands = top.join("up").is_dir();
+        fs::remove_dir_all(&top).unwrap();
+        assert!(stands && done.unwrap_err().text().contains("outside of"));
+    }
+
+    /// An archive of one file that claims so many bytes.
+    fn file(name: &str, size: usize, bytes: &[u8]) -> Vec<u8> {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(size as u64);
+        header.set_mode(0o600);
+        header.set_path(name).unwrap();
+        header.set_cksum();
+        [header.as_bytes(), bytes].concat()
+    }
+
+    #[test]
+    fn a_long_file_takes_the_place_of_a_link_and_is_whole_or_an_error() {
+        let top = directory("unpack-long");
+        fs::write(top.join("kept"), "kept").unwrap();
+        std::os::unix::fs::symlink("../kept", top.join("in/long")).unwrap();
+        let rules =
+            UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
+        let text: Vec<u8> = (0..2 * PIECE + 512).map(|number| (number / 7) as u8).collect();
+        let bytes = file("long", text.len(), &text);
+        let done = unpack(bytes.as_slice(), &top.join("in"), &rules);
+        let found = [fs::read(top.join("in/long")).unwrap(), fs::read(top.join("kept")).unwrap()];
+        let cut = file("new/cut", text.len(), &text[..PIECE]);
+        let refused = unpack(cut.as_slice(), &top.join("in"), &rules);
+        fs::remove_dir_all(&top).unwrap();
+        assert!(done.is_ok() && found == [text, b"kept".to_vec()]);
+        assert!(refused.is_err());
+    }
+
+    #[test]
+    fn a_second_name_takes_the_place_of_what_is_there() {
+        let top = directory("unpack-name");
+        fs::write(top.join("in/one"), "kept").unwrap();
+        fs::write(top.join("in/link"), "old").unwrap();
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::Link);
+        header.set_size(0);
+        let mut builder = tar::Builder::new(Vec::new());
+        builder.append_link(&mut header, "link", "one").unwrap();
+        let bytes = builder.into_inner().unwrap();
+        let rules =
+            UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
+        let done = unpack(bytes.as_slice(), &top.join("in"), &rules);
+        let text = fs::read_to_string(top.join("in/link"));
+        fs::remove_dir_all(&top).unwrap();
+        assert_eq!((done.is_ok(), text.unwrap().as_str()), (true, "kept"));
+    }
+
+    /// Entries without bytes: name, kind, where a link leads, and the second in which it was written.
+    fn entries(listed: &[(&str, tar::EntryType, &str, u64)]) -> tar::Builder<Vec<u8>> {
+        let mut builder = tar::Builder::new(Vec::new());
+        for (name, kind, target, modified) in listed {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(*kind);
+            header.set_size(0);
+            header.set_mode(0o751);
+            header.set_mtime(*modified);
+            header.as_old_mut().linkname[..target.len()].copy_from_slice(target.as_bytes());
+            builder.append_data(&mut header, name, std::io::empty()).unwrap();
+        }
+        builder
+    }
+
+    #[test]
+    fn files_come_with_their_kind_times_and_attributes() {
+        let top = directory("unpack-kinds");
+        let rules =
+            UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
+        let mut builder = entries(&[
+            ("dir/", tar::EntryType::Directory, "", 1_000),
+            ("dir/pipe", tar::EntryType::Fifo, "", 2_000),
+            ("new/pipe", tar::EntryType::Fifo, "", 2_000),
+        ]);
+        builder.append_pax_extensions([("SCHILY.xattr.user.note", &b"kept"[..])]).unwrap();
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        header.set_mode(0o4750);
+        builder.append_data(&mut header, "dir/file", std::io::empty()).unwrap();
+        let bytes = builder.into_inner().unwrap();
+        // The second time there is something in the way of each.
+        for _ in 0..2 {
+            unpack(bytes.as_slice(), &top.join("in"), &rules).unwrap();
+        }
+        let of = |name: &str| {
+            let found = fs::symlink_metadata(top.join("in").join(name)).unwrap();
+            (found.file_type().is_fifo(), found.mode() & 0o7777, found.mtime())
+        };
+        let found = ["dir", "dir/pipe", "new/pipe", "dir/file"].map(of);
+        // Not every file system keeps attributes.
+        let note = |name: &str| {
+            let mut value = [0u8; 10];
+            let length = rustix::fs::lgetxattr(top.join(name), "user.note", &mut value[..]);
+            length.map(|length| value[..length].to_vec())
+        };
+        fs::write(top.join("other"), "").unwrap();
+        let flags = rustix::fs::XattrFlags::empty();
+        let _where_they_are_kept =
+            rustix::fs::lsetxattr(top.join("other"), "user.note", b"kept", flags);
+        let notes = [note("in/dir/file"), note("other")];
+        fs::remove_dir_all(&top).unwrap();
+        let pipe = (true, 0o751, 2_000);
+        assert_eq!(found, [(false, 0o751, 1_000), pipe, pipe, (false, 0o4750, 0)]);
+        assert_eq!(notes[0], notes[1]);
+    }
+
+    #[test]
+    fn no_time_is_set_behind_a_link() {
+        let top = directory("unpack-times");
+        fs::create_dir(top.join("inner")).unwrap();
+        let before = fs::metadata(top.join("inner")).unwrap().modified().unwrap();
+        let rules =
+            UnpackOptions { keep_kinds: false, owner: Some(fs::metadata(&top).map(own).unwrap()) };
+        let builder = entries(&[
+            ("dir/", tar::EntryType::Directory, "", 1_000),
+            ("dir/inner/", tar::EntryType::Directory, "", 1_000),
+            ("dir", tar::EntryType::Symlink, "..", 1_000),
+        ]);
+        let done = unpack(builder.into_inner().unwrap().as_slice(), &top.join("in"), &rules);
+        let after = fs::metadata(top.join("in/dir/inner")).unwrap().modified().unwrap();
+        fs::remove_dir_all(&top).unwrap();
+        assert_eq!((done.is_ok(), after), (true, before));
+    }
+
+    #[test]
+    fn nothing_escapes_by_names_or_links() {
+        assert_eq!(check(b"link", tar::EntryType::Directory, ""), Ok(false));
+        assert!(check(b"../up", tar::EntryType::Regular, "").unwrap_err().contains("outside of"));
+        assert!(check(b"link", tar::EntryType::Symlink, "..").is_err());
+    }
+
+    #[test]
+    fn headers_and_names_that_docker_accepts_are_read() {
+        let top = directory("unpack-variants");
+        let rules =
+            UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
+        // Without padding and end marks; then a link to itself, which leaves the file alone.
+        let mut header = tar::Header::new_old();
+        header.as_old_mut().name[..9].copy_from_slice(b"a/../file");
+        header.set_size(4);
+        header.set_mode(0o644);
+        header.set_cksum();
+        let own_name = entries(&[("file", tar::EntryType::Link, "file", 0)]).into_inner().unwrap();
+        let archives = [[header.as_bytes(), &b"text"[..]].concat(), own_name];
+        let done = archives.map(|bytes| unpack(bytes.as_slice(), &top.join("in"), &rules).is_ok());
+        let text = fs::read_to_string(top.join("in/file"));
+        fs::remove_dir_all(&top).unwrap();
+        assert_eq!((done, text.unwrap().as_str()), ([true; 2], "text"));
+    }
+}

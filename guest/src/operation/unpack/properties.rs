@@ -1,0 +1,106 @@
+//! Sets a file's metadata: owner, extended attributes, mode and time.
+//!
+//! Guarantees: for a symbolic link, the link's own metadata is set and never its target's. As with
+//! Docker, attributes that the file system does not support are skipped. The owner is left
+//! unchanged on an NFS server that does not let root change it.
+
+use super::UnpackOptions;
+use crate::operation::pack;
+use berth_tar::{TarEntry, TarKind};
+use rustix::fd::AsRawFd as _;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timestamps, XattrFlags};
+use rustix::io::Errno;
+use rustix::time::Timespec;
+use std::fs::Metadata;
+use std::io::{Error, ErrorKind, Result};
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::Path;
+
+/// Before the name of an attribute, in what an archive says of a file before it comes.
+const ATTRIBUTE: &[u8] = b"SCHILY.xattr.";
+
+pub struct Properties {
+    owner: (u32, u32),
+    attributes: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Links have none.
+    mode: Option<u32>,
+    /// Seconds since 1970 UTC.
+    modified: Option<i64>,
+}
+
+impl Properties {
+    pub fn of(entry: TarEntry, rules: &UnpackOptions) -> Properties {
+        // The reader cuts ids to 32 bits.
+        let id = |id: u64| u32::try_from(id).unwrap_or(0);
+        Properties {
+            owner: rules.owner.unwrap_or((id(entry.uid), id(entry.gid))),
+            attributes: entry.xattrs,
+            mode: (!matches!(entry.kind, TarKind::Symlink(_))).then_some(entry.mode),
+            modified: i64::try_from(entry.mtime).ok(),
+        }
+    }
+
+    /// Those of a file that is there.
+    pub fn of_file(path: &Path, found: &Metadata) -> Properties {
+        let attributes = pack::attributes(path).into_iter().filter_map(|(name, value)| {
+            Some((name.as_bytes().strip_prefix(ATTRIBUTE)?.to_vec(), value))
+        });
+        Properties {
+            owner: (found.uid(), found.gid()),
+            attributes: attributes.collect(),
+            mode: (!found.is_symlink()).then_some(found.mode()),
+            modified: Some(found.mtime()),
+        }
+    }
+
+    /// In this order, for a new owner takes away rights that the others give.
+    pub fn set(&self, target: &Path) -> Result<()> {
+        let (user, group) = self.owner;
+        match lchown(target, Some(user), Some(group)) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+            outcome => outcome?,
+        }
+        for (name, value) in &self.attributes {
+            match rustix::fs::lsetxattr(target, name, value, XattrFlags::empty()) {
+                Ok(()) | Err(Errno::NOTSUP | Errno::PERM) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if let Some(mode) = self.mode {
+            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let file = rustix::fs::open(target, flags, Mode::empty())?;
+            // By its name it might be another one by now.
+            let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+            rustix::fs::chmod(path, Mode::from_raw_mode(mode & 0o7777))?;
+        }
+        self.set_time(target)
+    }
+
+    pub fn set_time(&self, target: &Path) -> Result<()> {
+        let Some(seconds) = self.modified else { return Ok(()) };
+        let time = Timespec { tv_sec: seconds, tv_nsec: 0 };
+        let times = Timestamps { last_access: time, last_modification: time };
+        let flags = AtFlags::SYMLINK_NOFOLLOW;
+        rustix::fs::utimensat(CWD, target, &times, flags).map_err(Error::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_tar::TarStream;
+    use tar::Header;
+
+    #[test]
+    fn an_owner_that_is_left_empty_is_root() {
+        let mut header = Header::new_gnu();
+        header.set_path("file").unwrap();
+        header.set_size(0);
+        header.set_cksum();
+        let entry = TarStream::new(&header.as_bytes()[..]).next_entry().unwrap().unwrap();
+        assert_eq!(
+            Properties::of(entry, &UnpackOptions { keep_kinds: false, owner: None }).owner,
+            (0, 0)
+        );
+    }
+}

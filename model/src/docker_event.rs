@@ -1,0 +1,191 @@
+//! Docker events: the events of an endpoint's containers, images, volumes and networks, as shown by
+//! `docker events`.
+//!
+//! Each event stores its subject's name at the time, so it can be reported after the subject is
+//! removed. The fleet events of `/v1` are separate, see [`crate::event`].
+
+use crate::container::NetworkMode;
+use crate::container::health::Health;
+use crate::ids::{ContainerId, EndpointId, Epoch, ExecId, NetworkId};
+use crate::units::{Bytes, Timestamp};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// One Docker event, with its log index, time and endpoint.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerEvent {
+    pub index: u64,
+    pub at: Timestamp,
+    pub endpoint: EndpointId,
+    pub told: DockerEventBody,
+}
+
+/// The subject and action of a Docker event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerEventBody {
+    pub subject: DockerEventSubject,
+    pub deed: DockerAction,
+}
+
+/// The subject of a Docker event, with its name at the time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DockerEventSubject {
+    Container {
+        id: ContainerId,
+        name: String,
+        /// As its client had named it.
+        image: String,
+        /// Only its kind: what is on networks has events of its own for them.
+        network: NetworkMode,
+        labels: BTreeMap<String, String>,
+    },
+    Image {
+        /// `sha256:…`, or the reference where that is what it is about.
+        id: String,
+        name: String,
+        labels: BTreeMap<String, String>,
+    },
+    Volume {
+        name: String,
+    },
+    Network {
+        id: NetworkId,
+        name: String,
+        /// Who was connected or disconnected.
+        container: Option<ContainerId>,
+        /// Whether it is one of the building.
+        outer: bool,
+    },
+}
+
+/// The action of a Docker event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DockerAction {
+    // Of containers, the first and `Removed` of volumes and networks too; the fleet finds these itself.
+    Created,
+    Started,
+    Died {
+        epoch: Epoch,
+        code: i32,
+        lasted_ms: u64,
+    },
+    OutOfMemory,
+    Removed,
+    Renamed {
+        before: String,
+    },
+    Paused,
+    Unpaused,
+    Updated,
+    Checked(Health),
+    Signalled {
+        signal: u8,
+    },
+    Stopped,
+    ExecEnded {
+        exec: ExecId,
+        code: i32,
+    },
+    // Of containers; whoever did it tells of it.
+    Restarted,
+    Attached,
+    Detached,
+    Resized {
+        rows: u16,
+        columns: u16,
+    },
+    ProcessesListed,
+    Exported,
+    PathRead {
+        path: String,
+    },
+    PathWritten {
+        path: String,
+    },
+    ExecCreated {
+        exec: ExecId,
+        command: String,
+    },
+    ExecStarted {
+        exec: ExecId,
+        command: String,
+    },
+    ExecDetached {
+        exec: ExecId,
+    },
+    // Of images.
+    Committed {
+        comment: String,
+    },
+    Deleted,
+    Imported,
+    Loaded,
+    Pulled,
+    Pushed,
+    Saved,
+    Tagged,
+    Untagged,
+    /// Of all that a prune took, containers or images.
+    Pruned {
+        reclaimed: Bytes,
+    },
+    // Of networks; the fleet finds these itself.
+    Connected,
+    Disconnected,
+}
+
+impl DockerEventBody {
+    /// How much text there is in it: all that makes one larger than another.
+    pub fn text_bytes(&self) -> usize {
+        let (names, labels) = match &self.subject {
+            DockerEventSubject::Container { name, image, labels, .. } => {
+                (name.len() + image.len(), Some(labels))
+            }
+            DockerEventSubject::Image { id, name, labels } => (id.len() + name.len(), Some(labels)),
+            DockerEventSubject::Volume { name } | DockerEventSubject::Network { name, .. } => {
+                (name.len(), None)
+            }
+        };
+        let deed = match &self.deed {
+            DockerAction::Renamed { before: text }
+            | DockerAction::PathRead { path: text }
+            | DockerAction::PathWritten { path: text }
+            | DockerAction::ExecCreated { command: text, .. }
+            | DockerAction::ExecStarted { command: text, .. }
+            | DockerAction::Committed { comment: text } => text.len(),
+            DockerAction::Created
+            | DockerAction::Started
+            | DockerAction::Died { .. }
+            | DockerAction::OutOfMemory
+            | DockerAction::Removed
+            | DockerAction::Paused
+            | DockerAction::Unpaused
+            | DockerAction::Updated
+            | DockerAction::Checked(_)
+            | DockerAction::Signalled { .. }
+            | DockerAction::Stopped
+            | DockerAction::ExecEnded { .. }
+            | DockerAction::Restarted
+            | DockerAction::Attached
+            | DockerAction::Detached
+            | DockerAction::Resized { .. }
+            | DockerAction::ProcessesListed
+            | DockerAction::Exported
+            | DockerAction::ExecDetached { .. }
+            | DockerAction::Deleted
+            | DockerAction::Imported
+            | DockerAction::Loaded
+            | DockerAction::Pulled
+            | DockerAction::Pushed
+            | DockerAction::Saved
+            | DockerAction::Tagged
+            | DockerAction::Untagged
+            | DockerAction::Pruned { .. }
+            | DockerAction::Connected
+            | DockerAction::Disconnected => 0,
+        };
+        // Each label costs a place in a map as well.
+        let pair = |(name, value): (&String, &String)| name.len() + value.len() + 64;
+        names + deed + labels.into_iter().flatten().map(pair).sum::<usize>()
+    }
+}

@@ -1,0 +1,74 @@
+//! Small state files that a session saves for the node's next start. One holds the highest applied
+//! generation, which protects against a stale leader. Another holds the cell's scheduler addresses.
+//!
+//! Files are replaced atomically. They are written in the background shortly after a change. That
+//! is safe, because after a power loss no VM is running that an old assignment could duplicate.
+
+use berth_wire::codec;
+use berth_wire::envelope::{self, Format};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fs;
+use std::io::{self, Write as _};
+use std::marker::PhantomData;
+use std::path::{Path, PathBuf};
+use tokio::sync::watch;
+
+const VERSION: u16 = 1;
+
+/// One state file of the session.
+pub struct StateFile<T> {
+    name: &'static str,
+    format: Format,
+    content: PhantomData<fn() -> T>,
+}
+
+impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> StateFile<T> {
+    pub const fn new(name: &'static str, format: Format) -> Self {
+        Self { name, format, content: PhantomData }
+    }
+
+    /// What was kept last; `None` if nothing was yet.
+    pub fn load(&self, state_directory: &Path) -> io::Result<Option<T>> {
+        let bytes = match fs::read(state_directory.join(self.name)) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let invalid = |error: &dyn std::fmt::Display| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", self.name))
+        };
+        let (_, payload) = envelope::open(self.format, VERSION..=VERSION, &bytes)
+            .map_err(|error| invalid(&error))?;
+        codec::decode(payload, bytes.len()).map(Some).map_err(|error| invalid(&error))
+    }
+
+    pub fn store(&self, state_directory: &Path, content: &T) -> io::Result<()> {
+        let sealed = envelope::seal(self.format, VERSION, &codec::encode(content));
+        let draft = state_directory.join(format!("{}.new", self.name));
+        let mut file = fs::File::create(&draft)?;
+        file.write_all(&sealed)?;
+        // Else the new name may come to the disk before what it names.
+        file.sync_data()?;
+        fs::rename(&draft, state_directory.join(self.name))
+    }
+
+    /// Keeps whatever is published until the publisher is gone.
+    pub fn keep(self, state_directory: PathBuf) -> watch::Sender<Option<T>> {
+        let (publisher, mut contents) = watch::channel(None);
+        actix_rt::spawn(async move {
+            while contents.changed().await.is_ok() {
+                let Some(content) = contents.borrow_and_update().clone() else {
+                    continue;
+                };
+                let (directory, file) = (state_directory.clone(), Self { ..self });
+                let storing = move || file.store(&directory, &content);
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(storing).await {
+                    tracing::error!(%error, directory = %state_directory.display(),
+                        file = self.name, "cannot save session state");
+                }
+            }
+        });
+        publisher
+    }
+}

@@ -1,0 +1,120 @@
+//! Evaluates per-second samples of another host's lease and lock. Pure.
+//!
+//! Guarantees:
+//! - Locks are declared broken only if the lock is repeatedly free between renewals of one keeper.
+//! - Retention is measured only for a host that was seen alive with its lock, stayed away for a
+//!   full lease period, and was being sampled when its lock was released.
+
+use crate::lease::FRESH;
+use berth_node_base::clock::Millis;
+
+/// Renewals in a row without a lock.
+const UNLOCKED_MAX: u32 = 3;
+/// Counters that are further apart are of two keepers.
+const RENEWALS_MAX: u64 = 1000;
+
+/// One observation: the lease was read, then the lock was tested.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LockSample {
+    pub began: Millis,
+    pub ended: Millis,
+    pub counter: u64,
+    pub lease_ms: Millis,
+    pub is_locked: bool,
+}
+
+/// The conclusion drawn from the samples.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LockVerdict {
+    Hold,
+    Broken,
+    /// From its last renewal until the lock was free.
+    Retained {
+        seconds: u32,
+    },
+}
+
+/// The sampling state for one other host.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LockCheck {
+    last: Option<LockSample>,
+    /// When its lease was last seen to change.
+    renewed: Option<Millis>,
+    unlocked: u32,
+    /// When the lock went, if it did since that renewal.
+    freed: Option<Millis>,
+}
+
+impl LockCheck {
+    pub fn take(&mut self, sample: LockSample) -> Option<LockVerdict> {
+        // Nobody knows what happened while this host did not look.
+        let last =
+            self.last.filter(|last| sample.ended.saturating_sub(last.began) <= last.lease_ms);
+        let renewals = last.map(|last| sample.counter.wrapping_sub(last.counter));
+        let Some(last) = last.filter(|_| renewals <= Some(RENEWALS_MAX)) else {
+            *self = LockCheck { last: Some(sample), ..LockCheck::default() };
+            return None;
+        };
+        self.last = Some(sample);
+        if renewals != Some(0) {
+            (self.renewed, self.freed) = (Some(sample.began), None);
+        }
+        if last.is_locked && !sample.is_locked {
+            self.freed = Some(sample.ended);
+        }
+        if renewals != Some(0) {
+            // The test before lies between two renewals; this one may come after the host's end.
+            self.unlocked = if last.is_locked { 0 } else { self.unlocked.saturating_add(1) };
+            let broken = (self.unlocked >= UNLOCKED_MAX).then_some(LockVerdict::Broken);
+            return broken.or(last.is_locked.then_some(LockVerdict::Hold));
+        }
+        let lost =
+            self.renewed.filter(|then| sample.began.saturating_sub(*then) >= sample.lease_ms)?;
+        let seconds = self.freed.take()?.saturating_sub(lost).saturating_add(500) / 1000;
+        Some(LockVerdict::Retained { seconds: u32::try_from(seconds).unwrap_or(u32::MAX) })
+    }
+
+    /// Whether it has renewed of late.
+    pub fn lives(&self) -> bool {
+        let both = self.last.zip(self.renewed);
+        both.is_some_and(|(last, renewed)| last.began.saturating_sub(renewed) <= FRESH)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A sign a second, with leases of four: `R` and `r` renewed, `S` and `s` the same, `n` of a new keeper, `.` not
+    /// looked at; capitals are locked. Answers the verdicts but `Hold`.
+    fn check(seen: &str) -> Vec<LockVerdict> {
+        let (mut trial, mut counter, mut verdicts) = (LockCheck::default(), 0, Vec::new());
+        for (second, sign) in (0..).zip(seen.chars()).filter(|(_, sign)| *sign != '.') {
+            counter += u64::from("Rr".contains(sign)) + u64::from(sign == 'n') * 1_000_000;
+            let (began, is_locked) = (second * 1000, sign.is_uppercase());
+            let sample = LockSample { began, ended: began, counter, lease_ms: 4000, is_locked };
+            verdicts.extend(trial.take(sample).filter(|verdict| *verdict != LockVerdict::Hold));
+        }
+        verdicts
+    }
+
+    #[test]
+    fn a_retention_is_from_the_last_renewal_until_the_lock_is_free() {
+        for (seen, seconds) in [("RRrsssss", 0), ("RRRssssss", 1), ("RRRSSSSSSSSsss", 9)] {
+            assert_eq!(check(seen), [LockVerdict::Retained { seconds }], "{seen}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_measured_of_a_host_that_returns_or_was_not_seen_to_go() {
+        for seen in ["RRRssRRR", "RRRSSSSSSRR", "SSSSSSssssss", "RRRS.....sssssss", "RRRnnnnn"] {
+            assert_eq!(check(seen), [], "{seen}");
+        }
+    }
+
+    #[test]
+    fn locks_are_broken_where_one_that_renews_again_and_again_has_none() {
+        assert_eq!(check("RrrRrrR"), []);
+        assert_eq!(check("rrsrr"), [LockVerdict::Broken]);
+    }
+}

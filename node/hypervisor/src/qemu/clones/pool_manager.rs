@@ -1,0 +1,193 @@
+//! Manages the warm pool in the background: creates templates and spares one at a time, and stops
+//! spares that no longer justify their memory.
+
+use super::kind::TemplateKind;
+use super::pool_sizing::{self, KindUsage, PoolStep};
+use super::spare::{RestorePurpose, Spare};
+use super::template::Template;
+use super::{Clones, PoolLimits};
+use berth_model::Bytes;
+use std::collections::VecDeque;
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Between looks where nothing happens.
+const TICK: Duration = Duration::from_secs(5);
+/// What failed is tried again after this.
+const RETRY: Duration = Duration::from_secs(30);
+/// Kinds of which templates are kept in memory, each some 80 MiB: the one that nobody used for longest makes way.
+pub const KINDS_MAX: usize = 8;
+
+/// The template and spares of one kind.
+#[derive(Debug)]
+pub struct KindPool {
+    template: Option<Template>,
+    /// A machine of it rehearsed, the last time that one was tried.
+    proven: bool,
+    pub spares: Vec<Spare>,
+    /// When machines of the kind were started, the last [`pool_sizing::WINDOW`] of them.
+    taken: VecDeque<Instant>,
+    used: Instant,
+    failed: Option<Instant>,
+}
+
+impl KindPool {
+    /// Of a kind that is asked for, or surely will be.
+    pub fn new() -> KindPool {
+        let (taken, used) = (VecDeque::new(), Instant::now());
+        KindPool { template: None, proven: false, spares: Vec::new(), taken, used, failed: None }
+    }
+
+    /// A template only if it has shown that it is of use: nobody is to wait for a machine that never speaks.
+    pub fn take(&mut self, spare: bool) -> (Option<Template>, Option<Spare>) {
+        self.used = Instant::now();
+        self.taken.push_back(self.used);
+        // The one that was made last: what it touched is still in the processor's caches.
+        let last = if spare { self.spares.iter().rposition(Spare::lives) } else { None };
+        let spare = last.map(|at| self.spares.remove(at));
+        (self.template.clone().filter(|_| self.proven), spare)
+    }
+
+    fn usage(&mut self) -> KindUsage {
+        while self.taken.front().is_some_and(|taken| taken.elapsed() >= pool_sizing::WINDOW) {
+            self.taken.pop_front();
+        }
+        let (ready, recent) = (self.spares.len(), self.taken.len());
+        KindUsage { ready, recent, since: Some(self.used.elapsed()) }
+    }
+
+    /// Takes out those that ended by themselves.
+    fn dead(&mut self) -> Vec<Spare> {
+        self.spares.extract_if(.., |spare| !spare.lives()).collect()
+    }
+
+    fn is_backing_off(&self) -> bool {
+        self.failed.is_some_and(|failed| failed.elapsed() < RETRY)
+    }
+}
+
+/// The pool manager's next task.
+enum PoolTask {
+    Template(TemplateKind),
+    Spare(TemplateKind, Template, RestorePurpose),
+    End(Vec<Spare>),
+    Wait,
+}
+
+/// Goes on for as long as the node has its clones.
+pub async fn manage_pools(clones: Weak<Clones>) {
+    loop {
+        let Some(held) = clones.upgrade() else { return };
+        let Some(limits) = held.limits else { return };
+        match held.next_task(limits) {
+            Some(chore) => held.run_task(chore).await,
+            None => {
+                held.settled.send_replace(true);
+                // Whoever lets go of the clones is noticed at the next beat.
+                let _ = tokio::time::timeout(TICK, held.changed.notified()).await;
+            }
+        }
+    }
+}
+
+impl Clones {
+    fn next_task(&self, limits: PoolLimits) -> Option<PoolTask> {
+        let mut shelves = self.lock_pools();
+        let dead: Vec<Spare> = shelves.values_mut().flat_map(KindPool::dead).collect();
+        if !dead.is_empty() {
+            return Some(PoolTask::End(dead));
+        }
+        if shelves.len() > KINDS_MAX
+            && let Some((kind, _)) = shelves.iter().min_by_key(|(_, shelf)| shelf.used)
+        {
+            let kind = kind.clone();
+            return shelves.remove(&kind).map(|shelf| PoolTask::End(shelf.spares));
+        }
+        let without =
+            shelves.iter().find(|(_, shelf)| shelf.template.is_none() && !shelf.is_backing_off());
+        if let Some((kind, _)) = without {
+            return Some(PoolTask::Template(kind.clone()));
+        }
+        // Also where the spares of other kinds take all places: else its machines would boot for good.
+        for (kind, shelf) in
+            shelves.iter().filter(|(_, shelf)| !shelf.proven && !shelf.is_backing_off())
+        {
+            if let Some(template) = &shelf.template {
+                return Some(PoolTask::Spare(
+                    kind.clone(),
+                    template.clone(),
+                    RestorePurpose::Proof,
+                ));
+            }
+        }
+        let mut known: Vec<(&TemplateKind, &mut KindPool)> =
+            shelves.iter_mut().filter(|(_, shelf)| !shelf.is_backing_off()).collect();
+        let uses: Vec<KindUsage> = known.iter_mut().map(|(_, shelf)| shelf.usage()).collect();
+        self.metrics.ready(uses.iter().map(|one| one.ready).sum());
+        match pool_sizing::step(&uses, limits, free_memory()) {
+            PoolStep::Make(at) => {
+                let (kind, shelf) = known.get(at)?;
+                Some(PoolTask::Spare(
+                    (*kind).clone(),
+                    shelf.template.clone()?,
+                    RestorePurpose::Stock,
+                ))
+            }
+            PoolStep::End(at) => {
+                known.get_mut(at)?.1.spares.pop().map(|spare| PoolTask::End(vec![spare]))
+            }
+            PoolStep::Wait => Some(PoolTask::Wait),
+            PoolStep::Nothing => None,
+        }
+    }
+
+    async fn run_task(&self, chore: PoolTask) {
+        let begun = Instant::now();
+        let (kind, made) = match chore {
+            PoolTask::End(spares) => {
+                for spare in spares {
+                    spare.end().await;
+                }
+                return;
+            }
+            PoolTask::Wait => return tokio::time::sleep(pool_sizing::CALM / 4).await,
+            PoolTask::Template(kind) => {
+                let made = self.workshop.template(&kind).await;
+                (kind, made.map(|template| ("template", Some(template), None)))
+            }
+            PoolTask::Spare(kind, template, purpose) => {
+                let made = self.workshop.spare(&kind, &template, None, purpose).await;
+                (kind, made.map(|spare| ("spare", None, Some(spare))))
+            }
+        };
+        let took = begun.elapsed();
+        let mut shelves = self.lock_pools();
+        // The node ends, or others were used since: what was made is dropped, and ends with it.
+        let Some(shelf) = shelves.get_mut(&kind) else { return };
+        match made {
+            Ok((what, template, spare)) => {
+                tracing::info!(what, ?kind, ?took, "added to the warm pool");
+                self.metrics.made(what, took.as_secs_f64());
+                shelf.failed = None;
+                shelf.proven |= spare.is_some();
+                shelf.template = template.or(shelf.template.take());
+                shelf.spares.extend(spare);
+            }
+            Err(error) => {
+                let error = berth_node_base::error_chain::with_causes(&error);
+                tracing::warn!(error, ?kind, "cannot fill the warm pool; VMs will boot cold");
+                shelf.failed = Some(Instant::now());
+                shelf.proven = false;
+            }
+        }
+    }
+}
+
+/// Of the host, without what it could only get by taking it from others.
+fn free_memory() -> Bytes {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
+    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    Bytes(kib.unwrap_or(0) << 10)
+}

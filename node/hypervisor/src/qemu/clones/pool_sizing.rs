@@ -1,0 +1,170 @@
+//! Decides how many spares of each kind to keep. Pure.
+//!
+//! The target is the number taken within the last [`WINDOW`], on the assumption that demand
+//! repeats. A kind in use has at least [`PoolLimits::idle`]. Existing spares are kept until another
+//! kind needs the capacity, or until their kind has not been requested for [`USAGE_RETENTION`],
+//! because bursts tend to recur. All spares together use at most a fixed fraction of the memory
+//! that would be free without them.
+
+use berth_model::Bytes;
+use std::time::Duration;
+
+pub const WINDOW: Duration = Duration::from_secs(60);
+pub const USAGE_RETENTION: Duration = Duration::from_secs(600);
+/// Just after a start none is begun, unless none stands ready: a hypervisor makes way for others only once it
+/// answers.
+pub const CALM: Duration = Duration::from_millis(250);
+/// What a spare costs until it is somebody's.
+const COST: Bytes = Bytes::mib(64);
+/// Spares take at most this part of what would be free without them.
+const PART: u64 = 4;
+/// They are ended where they take more than this, so that none is made and ended by turns.
+const PART_HELD: u64 = 3;
+
+/// The operator's limits on the warm pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PoolLimits {
+    /// Of a kind that was used lately; 0 to [`Self::most`].
+    pub idle: usize,
+    /// Of all kinds together; 0 keeps none.
+    pub most: usize,
+}
+
+/// The demand for one kind and its current spares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KindUsage {
+    /// Spares that stand ready.
+    pub ready: usize,
+    /// Machines of the kind that were started within [`WINDOW`].
+    pub recent: usize,
+    /// Since the last one was; `None` if there never was one.
+    pub since: Option<Duration>,
+}
+
+impl KindUsage {
+    fn is_remembered(&self) -> bool {
+        self.since.is_some_and(|since| since < USAGE_RETENTION)
+    }
+
+    fn wanted(&self, limits: PoolLimits) -> usize {
+        if self.is_remembered() { self.recent.max(limits.idle) } else { 0 }
+    }
+}
+
+/// The next change to the warm pool. The number is the index of the kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolStep {
+    Make(usize),
+    End(usize),
+    /// There will be something to make when it is calm again.
+    Wait,
+    Nothing,
+}
+
+/// `free` is the host's memory that nobody uses, not even spares that stand ready.
+pub fn step(uses: &[KindUsage], limits: PoolLimits, free: Bytes) -> PoolStep {
+    let ready: usize = uses.iter().map(|one| one.ready).sum();
+    let without_them = free.0.saturating_add(COST.0.saturating_mul(ready as u64));
+    let in_part = |part| usize::try_from(without_them / part / COST.0).unwrap_or(usize::MAX);
+    if let Some(at) = uses.iter().position(|one| one.ready > 0 && !one.is_remembered()) {
+        return PoolStep::End(at);
+    }
+    if ready > limits.most.min(in_part(PART_HELD)) {
+        let largest = (0..uses.len()).max_by_key(|at| uses[*at].ready);
+        return largest.map_or(PoolStep::Nothing, PoolStep::End);
+    }
+    let lack = |at: &usize| uses[*at].wanted(limits).saturating_sub(uses[*at].ready);
+    let neediest = (0..uses.len()).filter(|at| lack(at) > 0).max_by_key(lack);
+    let calm = !uses.iter().any(|one| one.since.is_some_and(|since| since < CALM));
+    match neediest {
+        None => PoolStep::Nothing,
+        Some(_) if ready >= limits.most.min(in_part(PART)) => {
+            let surplus = uses.iter().position(|one| one.ready > one.wanted(limits));
+            surplus.map_or(PoolStep::Nothing, PoolStep::End)
+        }
+        Some(at) if calm || uses[at].ready == 0 => PoolStep::Make(at),
+        Some(_) => PoolStep::Wait,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: PoolLimits = PoolLimits { idle: 2, most: 6 };
+
+    fn used(ready: usize, recent: usize) -> KindUsage {
+        KindUsage { ready, recent, since: Some(CALM) }
+    }
+
+    fn check(uses: &[KindUsage]) -> PoolStep {
+        step(uses, LIMITS, Bytes::gib(8))
+    }
+
+    #[test]
+    fn the_stock_follows_what_was_taken() {
+        assert_eq!(check(&[used(0, 0)]), PoolStep::Make(0));
+        assert_eq!(check(&[used(2, 0)]), PoolStep::Nothing);
+        assert_eq!(check(&[used(2, 5)]), PoolStep::Make(0));
+        assert_eq!(check(&[used(2, 3), used(0, 3)]), PoolStep::Make(1), "the neediest first");
+    }
+
+    #[test]
+    fn what_many_starts_left_is_kept_for_the_next_until_another_kind_needs_its_place() {
+        assert_eq!(check(&[used(6, 0)]), PoolStep::Nothing);
+        assert_eq!(check(&[used(6, 0), used(2, 0)]), PoolStep::End(0), "beyond the limit");
+        assert_eq!(check(&[used(6, 0), used(0, 1)]), PoolStep::End(0));
+        assert_eq!(check(&[used(5, 0), used(0, 1)]), PoolStep::Make(1));
+        assert_eq!(check(&[used(2, 4), used(4, 4)]), PoolStep::Nothing, "each needs its own");
+    }
+
+    #[test]
+    fn a_kind_that_nobody_uses_any_more_costs_nothing() {
+        let forgotten = KindUsage { ready: 1, recent: 0, since: Some(USAGE_RETENTION) };
+        assert_eq!(check(&[forgotten]), PoolStep::End(0));
+        assert_eq!(check(&[KindUsage { ready: 0, recent: 0, since: None }]), PoolStep::Nothing);
+    }
+
+    #[test]
+    fn neither_the_limit_nor_free_memory_is_exceeded() {
+        assert_eq!(check(&[used(6, 50)]), PoolStep::Nothing);
+        assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(100)), PoolStep::End(0));
+        // Three take 192 MiB themselves.
+        assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(383)), PoolStep::End(0));
+        assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(384)), PoolStep::Nothing);
+        assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(831)), PoolStep::Nothing);
+        assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(832)), PoolStep::Make(0));
+        assert_eq!(step(&[used(0, 50)], LIMITS, Bytes::mib(100)), PoolStep::Nothing);
+        assert_eq!(
+            step(&[used(0, 50)], PoolLimits { idle: 0, most: 0 }, Bytes::gib(8)),
+            PoolStep::Nothing
+        );
+    }
+
+    #[test]
+    fn just_after_a_start_none_is_begun_unless_none_is_left() {
+        let just = |ready| KindUsage { since: Some(Duration::ZERO), ..used(ready, 5) };
+        assert_eq!(check(&[just(1)]), PoolStep::Wait);
+        assert_eq!(check(&[just(0)]), PoolStep::Make(0));
+        assert_eq!(check(&[just(5)]), PoolStep::Nothing);
+    }
+
+    /// From any stock the steps come to an end, within the limit.
+    #[test]
+    fn steps_end() {
+        for (ready, recent) in [(0, 0), (9, 0), (0, 9), (9, 9), (3, 4)] {
+            let mut uses = [used(ready, recent), used(recent, ready)];
+            let mut steps = 0;
+            loop {
+                match check(&uses) {
+                    PoolStep::Make(at) => uses[at].ready += 1,
+                    PoolStep::End(at) => uses[at].ready -= 1,
+                    PoolStep::Wait | PoolStep::Nothing => break,
+                }
+                steps += 1;
+                assert!(steps < 100, "{uses:?}");
+            }
+            assert!(uses[0].ready + uses[1].ready <= LIMITS.most, "{uses:?}");
+        }
+    }
+}

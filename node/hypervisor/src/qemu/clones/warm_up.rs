@@ -1,0 +1,209 @@
+//! Warms up an idle VM by running an empty container in it, so that the real container starts
+//! faster.
+//!
+//! The warm-up uses scratch disks: an empty image, and a delta disk that is deleted afterwards.
+
+use super::super::command_line::NetworkBackend;
+use super::super::delta::{self, DiskTools};
+use super::super::qmp::{Monitor, QmpCommand};
+use super::super::sockets;
+use super::disks::DiskContents;
+use crate::LaunchError;
+use berth_model::guest::{
+    BASE_SERIAL, Capabilities, DELTA_SERIAL, GuestNetwork, GuestSpec, GuestStatus, GuestToHost,
+    HostToGuest, PROTOCOL_MAX, PROTOCOL_MIN, ProcessSpec, Stdio, UNASSIGNED_MAC, WARM_UP_ARGUMENT,
+};
+use berth_model::{Bytes, Confinement, ContainerId, Limits};
+use berth_node_squashfs as squashfs;
+use berth_wire::channel::{Endpoint, TO_HOST_MESSAGE_MAX};
+use berth_wire::codec;
+use rand::RngCore as _;
+use serde_json::json;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+/// From the machine's start, on a host that has better to do. A longer boot deadline makes it longer.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+/// Numbers of its open files in the machine.
+const FILES: u32 = 100;
+const DELTA_SIZE: Bytes = Bytes::mib(64);
+
+/// The location of the scratch disks for warm-ups.
+#[derive(Clone, Debug)]
+pub struct WarmUpDisks {
+    /// Laid out as a datastore is.
+    pub directory: PathBuf,
+    pub makers: DiskTools,
+    pub timeout: Duration,
+}
+
+impl WarmUpDisks {
+    /// Lets the machine run until it has rehearsed, and leaves it halted and empty.
+    pub async fn rehearse(
+        &self,
+        run_directory: &Path,
+        monitor: &Monitor,
+        network: NetworkBackend,
+    ) -> Result<(), LaunchError> {
+        let base = self.base().await?;
+        let own = self.directory.join("containers").join(berth_node_base::randomness::word());
+        std::fs::create_dir_all(&own).map_err(LaunchError::io("make", &own))?;
+        let delta = own.join("delta.qcow2");
+        let made = delta::make(&self.makers, &self.directory, &delta, DELTA_SIZE).await;
+        let contents = DiskContents {
+            base: &base,
+            delta: &delta,
+            blank: &delta::blank(&self.directory, DELTA_SIZE),
+            kept: false,
+            nodes: ["scratch-base", "scratch-delta"],
+            first: FILES,
+        };
+        let plug = made.and_then(|()| contents.plug());
+        // It is open, and nobody else needs it.
+        std::fs::remove_dir_all(&own).map_err(LaunchError::io("remove", &own))?;
+        let plug = plug?;
+        monitor.execute("cont", json!(null)).await.map_err(LaunchError::Monitor)?;
+        let conversation = run_requests(run_directory, monitor, plug, network);
+        let rehearsed = tokio::time::timeout(self.timeout, conversation).await;
+        let failed = |last_words: String| LaunchError::NotStarted { last_words };
+        match rehearsed {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => return Err(failed(format!("warm-up failed: {error}"))),
+            Err(_) => return Err(failed("warm-up timed out".to_owned())),
+        }
+        let mut commands = vec![QmpCommand::new("stop", json!(null))];
+        commands.extend(contents.unplug());
+        monitor.execute_all(commands).await.map_err(LaunchError::Monitor)
+    }
+
+    /// An image with nothing in it.
+    async fn base(&self) -> Result<PathBuf, LaunchError> {
+        let path = self.directory.join("nothing.squashfs");
+        if path.exists() {
+            return Ok(path);
+        }
+        let making =
+            self.directory.join(format!(".nothing.{}", berth_node_base::randomness::word()));
+        let target = making.clone();
+        let made =
+            tokio::task::spawn_blocking(move || squashfs::write_bare(&target, &["etc", "tmp"]));
+        let made = made.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        made.map_err(LaunchError::io("make", &making))?;
+        std::fs::rename(&making, &path).map_err(LaunchError::io("name", &path))?;
+        Ok(path)
+    }
+}
+
+/// Speaks to the agent until it says that it has rehearsed.
+///
+/// Its disks are plugged once it is there: a guest learns of a disk's size while it boots, and has to take
+/// each for as large as one may ever be.
+async fn run_requests(
+    run_directory: &Path,
+    monitor: &Monitor,
+    mut plug: Vec<QmpCommand>,
+    network: NetworkBackend,
+) -> io::Result<()> {
+    let mut stream = sockets::connect(run_directory, sockets::AGENT).await?;
+    let mut endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
+    endpoint.reconnected(rand::random());
+    let mut buffer = vec![0; 16 << 10];
+    let mut over = false;
+    loop {
+        // What was heard is acknowledged before this ends.
+        while !endpoint.outgoing().is_empty() {
+            let count = stream.write(endpoint.outgoing()).await?;
+            endpoint.written(count);
+        }
+        if over {
+            return Ok(());
+        }
+        let count = stream.read(&mut buffer).await?;
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if endpoint.receive(&buffer[..count]).is_err() {
+            endpoint.reconnected(rand::random());
+        }
+        while let Some(message) = endpoint.pop() {
+            let message = codec::decode(&message, TO_HOST_MESSAGE_MAX).map_err(io::Error::other)?;
+            match message {
+                GuestToHost::Ready { standing: GuestStatus::Idle, .. } => {
+                    let plugged = monitor.execute_all(std::mem::take(&mut plug)).await;
+                    plugged.map_err(io::Error::other)?;
+                    for message in warm_up_requests(network) {
+                        endpoint.send(&codec::encode(&message)).map_err(io::Error::other)?;
+                    }
+                }
+                GuestToHost::Rehearsed => over = true,
+                GuestToHost::StartFailed(failure) => return Err(io::Error::other(failure.text)),
+                GuestToHost::SetupFailed { text } => return Err(io::Error::other(text)),
+                GuestToHost::Ready { .. }
+                | GuestToHost::Started { .. }
+                | GuestToHost::StdinCredit { .. }
+                | GuestToHost::Stats(_)
+                | GuestToHost::Exited(_)
+                | GuestToHost::Health(_)
+                | GuestToHost::Frozen { .. }
+                | GuestToHost::VolumeFrozen { .. }
+                | GuestToHost::NicsSet { .. }
+                | GuestToHost::ReadModule(_)
+                | GuestToHost::Exec { .. } => {}
+            }
+        }
+    }
+}
+
+/// What a container VM is told, in the same order.
+fn warm_up_requests(network: NetworkBackend) -> [HostToGuest; 3] {
+    let mut bytes = vec![0; 64];
+    rand::rng().fill_bytes(&mut bytes);
+    let unix_ns = berth_node_base::clock::now().0.saturating_mul(1_000_000);
+    [
+        HostToGuest::Clock { unix_ns },
+        HostToGuest::Entropy { bytes },
+        HostToGuest::Rehearse(Box::new(spec(network))),
+    ]
+}
+
+fn spec(network: NetworkBackend) -> GuestSpec {
+    GuestSpec {
+        container: ContainerId::from_bytes([0; 32]),
+        visit: false,
+        hostname: "rehearsal".to_owned(),
+        domain_name: String::new(),
+        base_serial: BASE_SERIAL.to_owned(),
+        delta_serial: DELTA_SERIAL.to_owned(),
+        process: ProcessSpec {
+            arguments: vec!["/init".to_owned(), WARM_UP_ARGUMENT.to_owned()],
+            environment: vec![],
+            working_directory: String::new(),
+            user: String::new(),
+            capabilities: Capabilities::DOCKER_DEFAULT,
+            stdio: Stdio::Pipes { stdin: false },
+            groups: vec![],
+            no_new_privileges: false,
+            ulimits: vec![],
+            oom_score_adjustment: 0,
+        },
+        network: (network != NetworkBackend::None).then(|| GuestNetwork {
+            mac: UNASSIGNED_MAC,
+            address: [10, 0, 2, 15].into(),
+            prefix: 24,
+            gateway: Some([10, 0, 2, 2].into()),
+            mtu: 0,
+            dns: vec![],
+            dns_search: vec![],
+            dns_options: vec![],
+        }),
+        extra_hosts: vec![],
+        limits: Limits { memory: Some(Bytes::mib(64)), cpu: None, pids: None, cpus: String::new() },
+        volumes: vec![],
+        shm_size: Bytes::mib(64),
+        confinement: Confinement::default(),
+        health: None,
+        log_credit: 1 << 20,
+    }
+}

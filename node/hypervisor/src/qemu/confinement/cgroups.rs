@@ -1,0 +1,398 @@
+//! Control groups for hypervisors: one per process, under one parent group per host. Blocks briefly
+//! on the kernel.
+//!
+//! ```text
+//! <parent>/berth-<host name>-<id>/                        cgroup_parent of the configuration
+//!     berth-<container>-<epoch>/                          one hypervisor process
+//! ```
+//!
+//! Memory entitlements are recomputed whenever a group is added or removed, and changed values are
+//! written. Limits are written once.
+//!
+//! Guarantees:
+//! - [`Cgroups::open`] verifies the setup by creating a group, adding a process and removing the
+//!   group.
+//! - A group is removed when its process has exited.
+//! - Empty groups left by a killed node are removed at the next start.
+//! - A limit that the kernel does not support, or that the node may not set, is logged and skipped.
+
+use super::entitlement::{MemoryClaim, entitlements};
+use super::hierarchy::{CgroupLimits, CgroupSetting, Hierarchy};
+use berth_model::{Bytes, HostId, Shares};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Names of groups that are ours begin so.
+const OURS: [&str; 2] = ["berth-", "probe-"];
+const CONTROLLERS: [&str; 2] = ["cpu", "memory"];
+/// Bounds processes, where it can be had.
+const COUNTER: &str = "pids";
+/// Version 1 deals memory by it. New kernels take what is written there, and forget it.
+const SOFT_LIMIT: &str = "memory.soft_limit_in_bytes";
+
+/// The reason control groups are unavailable for container VMs.
+#[derive(Debug, thiserror::Error)]
+pub enum CgroupsError {
+    #[error("no control group hierarchy with the cpu and memory controllers is mounted")]
+    NoHierarchy,
+    #[error("cannot {what} {}", path.display())]
+    Io {
+        what: &'static str,
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("a test process did not appear in control group {}", .0.display())]
+    NotJoined(PathBuf),
+}
+
+/// The location of the groups and the resources to divide among them.
+#[derive(Clone, Debug)]
+pub struct CgroupsOptions {
+    /// Absolute, within the trees of control groups.
+    pub parent: PathBuf,
+    pub host_name: String,
+    pub host: HostId,
+    /// What container VMs may use of the host.
+    pub memory: Bytes,
+}
+
+/// The control groups of this host's hypervisors.
+#[derive(Debug)]
+pub struct Cgroups {
+    hierarchy: Hierarchy,
+    /// The host's own group.
+    base: PathBuf,
+    memory: Bytes,
+    /// Names of files that bound something, but not here.
+    unbounded: Vec<String>,
+    members: Mutex<CgroupMembers>,
+}
+
+/// The claims of the current groups, and the values written for them.
+#[derive(Debug, Default)]
+struct CgroupMembers {
+    claims: BTreeMap<String, MemoryClaim>,
+    /// What stands in files, as far as we wrote it.
+    written: BTreeMap<PathBuf, String>,
+}
+
+/// The control group of one hypervisor process.
+#[derive(Debug)]
+pub struct Cgroup {
+    name: String,
+    pub directories: Vec<PathBuf>,
+    /// `None` if it was made where this node makes none any more.
+    within: Option<Arc<Cgroups>>,
+}
+
+impl Cgroups {
+    /// Finds out whether groups can be made here, and removes those that are left over.
+    pub fn open(options: &CgroupsOptions) -> Result<Cgroups, CgroupsError> {
+        let mountinfo = Path::new("/proc/self/mountinfo");
+        let mounts = fs::read_to_string(mountinfo).map_err(failed("read", mountinfo))?;
+        let mut hierarchy = Hierarchy::find(&mounts).ok_or(CgroupsError::NoHierarchy)?;
+        // Two cells on one machine may have hosts of one name.
+        let id: String = options.host.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+        let name = format!("berth-{}-{id}", options.host_name);
+        let base = options.parent.join(name);
+        if let Hierarchy::Separate { pids, .. } = &mut hierarchy {
+            // Who may weigh processes need not be allowed to have them counted.
+            let own = base.strip_prefix("/").unwrap_or(&base);
+            *pids = pids.take().filter(|root| fs::create_dir_all(root.join(own)).is_ok());
+        }
+        let (unbounded, members) = (Vec::new(), Mutex::default());
+        let mut groups = Cgroups { hierarchy, base, memory: options.memory, unbounded, members };
+        match groups.make_base().and_then(|()| groups.probe()) {
+            Ok(unbounded) => groups.unbounded = unbounded,
+            Err(error) => {
+                groups.close();
+                return Err(error);
+            }
+        }
+        if !groups.unbounded.is_empty() {
+            let unbounded = groups.unbounded.join(", ");
+            tracing::warn!(unbounded, "some hypervisor limits cannot be set on this host");
+        }
+        let removed = groups.sweep();
+        tracing::info!(group = %groups.base.display(), removed,
+            "using control groups for container VMs");
+        Ok(groups)
+    }
+
+    /// Whether the kernel heeds what each is entitled to when memory is short.
+    pub fn deals_memory(&self) -> bool {
+        !self.unbounded.iter().any(|name| name == SOFT_LIMIT)
+    }
+
+    /// Makes the group of the hypervisor called `name`, ready for its process.
+    pub fn make(
+        self: &Arc<Self>,
+        name: &str,
+        claim: MemoryClaim,
+        bounds: &CgroupLimits,
+    ) -> Result<Cgroup, CgroupsError> {
+        let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let group = self.base.join(name);
+        // Someone may have tidied up behind our back.
+        self.make_base()?;
+        let directories = self.make_directories(&group)?;
+        let made = Cgroup { name: name.to_owned(), directories, within: Some(self.clone()) };
+        self.bound(&group, bounds);
+        let written =
+            (self.hierarchy.member(&group, &claim, claim.size).iter()).try_for_each(write);
+        if let Err(error) = written {
+            remove_all(&made.directories);
+            return Err(error);
+        }
+        members.claims.insert(name.to_owned(), claim);
+        self.distribute_memory(&mut members);
+        Ok(made)
+    }
+
+    /// Takes over the group that an earlier node made.
+    pub fn resume(
+        self: &Arc<Self>,
+        name: &str,
+        claim: MemoryClaim,
+        directories: Vec<PathBuf>,
+    ) -> Cgroup {
+        // An earlier release may have used fewer trees.
+        let own = self.directories(name);
+        let ours = directories.iter().all(|directory| own.contains(directory));
+        if ours {
+            let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+            members.claims.insert(name.to_owned(), claim);
+            self.distribute_memory(&mut members);
+        }
+        Cgroup { name: name.to_owned(), directories, within: ours.then(|| self.clone()) }
+    }
+
+    /// Answers with the new claim of the hypervisor called `name` if it weighed otherwise before.
+    pub fn weigh(&self, name: &str, shares: Shares) -> Option<MemoryClaim> {
+        let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let claim = members.claims.get_mut(name)?;
+        let weighed = MemoryClaim::new(claim.size, claim.reservation, shares);
+        if std::mem::replace(claim, weighed) == weighed {
+            return None;
+        }
+        self.distribute_memory(&mut members);
+        Some(weighed)
+    }
+
+    /// Of the group of the hypervisor called `name`, whether it is there or not.
+    pub fn directories(&self, name: &str) -> Vec<PathBuf> {
+        self.hierarchy.directories(&self.base.join(name))
+    }
+
+    /// Removes the host's own group if nothing runs in it; for a node that ends.
+    pub fn close(&self) {
+        for directory in self.hierarchy.directories(&self.base) {
+            // The kernel refuses while one of ours is inside, and then the next node goes on with it.
+            let _ = fs::remove_dir(directory);
+        }
+    }
+
+    fn make_base(&self) -> Result<(), CgroupsError> {
+        for directory in self.hierarchy.directories(&self.base) {
+            fs::create_dir_all(&directory).map_err(failed("make", &directory))?;
+        }
+        for file in self.hierarchy.switches(&self.base) {
+            let on = fs::read_to_string(&file).map_err(failed("read", &file))?;
+            let is_off = |name: &str| !on.split_whitespace().any(|word| word == name);
+            let missing: Vec<String> = CONTROLLERS
+                .iter()
+                .filter(|name| is_off(name))
+                .map(|name| format!("+{name}"))
+                .collect();
+            if !missing.is_empty() {
+                write(&(file.clone(), missing.join(" ")))?;
+            }
+            if is_off(COUNTER) {
+                // Without it there is no such bound, which the probe finds out.
+                let _ = write(&(file, format!("+{COUNTER}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn make_directories(&self, group: &Path) -> Result<Vec<PathBuf>, CgroupsError> {
+        let directories = self.hierarchy.directories(group);
+        for directory in &directories {
+            let made = match fs::create_dir(directory) {
+                // Left by a start that a killed node did not finish.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+                made => made,
+            };
+            if let Err(source) = made {
+                remove_all(&directories);
+                return Err(failed("make", directory)(source));
+            }
+        }
+        Ok(directories)
+    }
+
+    /// It can do without: a group around ours may allow less, and then that counts.
+    fn bound(&self, group: &Path, bounds: &CgroupLimits) {
+        let mut values = self.hierarchy.bounds(group, bounds);
+        values.retain(|(file, _)| !self.unbounded.iter().any(|name| file.ends_with(name)));
+        for error in values.iter().filter_map(|value| write(value).err()) {
+            let error = berth_node_base::error_chain::with_causes(&error);
+            tracing::debug!(
+                error,
+                "cannot set a hypervisor limit; the parent group's limit applies"
+            );
+        }
+    }
+
+    /// Makes a group, puts a process into it, and removes both; answers which bounds there are not.
+    fn probe(&self) -> Result<Vec<String>, CgroupsError> {
+        let name = format!("probe-{}", berth_node_base::randomness::word());
+        let group = self.base.join(&name);
+        let directories = self.make_directories(&group)?;
+        let tried = self.self_test(&group, &name, &directories);
+        let bounds = CgroupLimits { memory: Bytes::gib(1), processors: 1, threads: 100 };
+        let mut unbounded = self.hierarchy.bounds(&group, &bounds);
+        unbounded.retain(|value| write(value).is_err());
+        let soft_limits = directories
+            .iter()
+            .map(|directory| (directory.join(SOFT_LIMIT), bounds.memory.0.to_string()));
+        unbounded.extend(soft_limits.filter(|value| value.0.exists() && !is_kept(value)));
+        remove_all(&directories);
+        tried?;
+        let names = unbounded.iter().filter_map(|(file, _)| file.file_name());
+        let mut names: Vec<_> = names.map(|name| name.to_string_lossy().into_owned()).collect();
+        if let Hierarchy::Separate { pids: None, .. } = &self.hierarchy {
+            names.push("pids.max".to_owned());
+        }
+        Ok(names)
+    }
+
+    fn self_test(&self, group: &Path, name: &str, made: &[PathBuf]) -> Result<(), CgroupsError> {
+        let size = Bytes::mib(64);
+        let claim = MemoryClaim { size, reservation: size, cpu_weight: 200, memory_weight: 200 };
+        self.hierarchy.member(group, &claim, size).iter().try_for_each(write)?;
+        // It lives until its input ends, which is ours to end.
+        let mut child = Command::new("cat")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .map_err(failed("run", Path::new("cat")))?;
+        let joined = made.iter().try_for_each(|directory| {
+            write(&(directory.join("cgroup.procs"), child.id().to_string()))
+        });
+        let shown = PathBuf::from(format!("/proc/{}/cgroup", child.id()));
+        let seen = fs::read_to_string(&shown).map_err(failed("read", &shown));
+        drop(child.stdin.take());
+        child.wait().map_err(failed("wait for", Path::new("cat")))?;
+        joined?;
+        if seen?.matches(name).count() < made.len() {
+            return Err(CgroupsError::NotJoined(group.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Removes groups whose process is gone; one that is in use cannot be removed.
+    fn sweep(&self) -> usize {
+        let mut removed = 0;
+        for directory in self.hierarchy.directories(&self.base) {
+            for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
+                let name = entry.file_name();
+                let ours = OURS.iter().any(|start| name.to_string_lossy().starts_with(start));
+                if ours && fs::remove_dir(entry.path()).is_ok() {
+                    removed += 1;
+                }
+            }
+        }
+        removed
+    }
+
+    /// Writes down what each is entitled to, where that changed.
+    fn distribute_memory(&self, members: &mut CgroupMembers) {
+        let claims: Vec<MemoryClaim> = members.claims.values().copied().collect();
+        let shares = entitlements(self.memory, &claims);
+        let mut values = self.hierarchy.around(&self.base, &claims, &shares);
+        for (name, (claim, share)) in members.claims.keys().zip(claims.iter().zip(&shares)) {
+            values.extend(self.hierarchy.member(&self.base.join(name), claim, *share));
+        }
+        let mut written = BTreeMap::new();
+        for value in values {
+            if members.written.get(&value.0) != Some(&value.1)
+                && let Err(error) = write(&value)
+            {
+                let error = berth_node_base::error_chain::with_causes(&error);
+                tracing::warn!(
+                    error,
+                    "cannot update a container VM's memory entitlement; the \
+                    previous value applies"
+                );
+                continue;
+            }
+            written.insert(value.0, value.1);
+        }
+        members.written = written;
+    }
+}
+
+impl Cgroup {
+    /// One that this node would not make now.
+    pub fn of_another_node(name: &str, directories: Vec<PathBuf>) -> Cgroup {
+        Cgroup { name: name.to_owned(), directories, within: None }
+    }
+
+    /// What a process writes `0` to, to be in the group.
+    pub fn doors(&self) -> Result<Vec<File>, CgroupsError> {
+        let open = |directory: &PathBuf| {
+            let path = directory.join("cgroup.procs");
+            File::options().write(true).open(&path).map_err(failed("open", &path))
+        };
+        self.directories.iter().map(open).collect()
+    }
+
+    /// Removes it once its process is gone.
+    pub fn remove(self) {
+        match &self.within {
+            None => remove_all(&self.directories),
+            Some(groups) => {
+                let mut members = groups.members.lock().unwrap_or_else(PoisonError::into_inner);
+                remove_all(&self.directories);
+                members.claims.remove(&self.name);
+                groups.distribute_memory(&mut members);
+            }
+        }
+    }
+}
+
+/// Removes what an earlier node made for a process that is gone.
+pub fn remove_all(directories: &[PathBuf]) {
+    for directory in directories {
+        match fs::remove_dir(directory) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                // The next node of this host tries again.
+                tracing::warn!(group = %directory.display(), %error, "cannot remove control group");
+            }
+            Ok(()) | Err(_) => {}
+        }
+    }
+}
+
+/// Writes it, and reads it back.
+fn is_kept(value: &CgroupSetting) -> bool {
+    write(value).is_ok() && fs::read_to_string(&value.0).is_ok_and(|read| read.trim() == value.1)
+}
+
+fn write((path, text): &CgroupSetting) -> Result<(), CgroupsError> {
+    // Never created: a file that the kernel does not show is one that it does not know.
+    let opened = File::options().write(true).open(path);
+    opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(failed("write", path))
+}
+
+fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CgroupsError + use<> {
+    let path = path.to_owned();
+    move |source| CgroupsError::Io { what, path, source }
+}

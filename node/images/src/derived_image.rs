@@ -1,0 +1,102 @@
+//! Creates an image by adding one layer to an existing image or to nothing. This implements
+//! `docker commit` and `docker import`.
+
+use super::base_disk::BaseDiskBuilder;
+use super::intake::{BlockingTask, Intake};
+use super::layers::{self, LayerLabel, ReadLayer, StoredLayer};
+use super::{
+    CancelOnDrop, Inner, LoadError, LoadObserver, Loader, TenantImageView, assemble, blocking,
+    config, loaded,
+};
+use berth_model::stream::{ImageRecipe, LoadedImage};
+use serde_json::Value;
+use std::sync::Arc;
+
+/// An image whose new layer is being received. Dropping it discards the data.
+pub struct DerivedImage {
+    inner: Arc<Inner>,
+    shelf: TenantImageView,
+    recipe: ImageRecipe,
+    disk: Arc<BaseDiskBuilder>,
+    /// The layers below, which go to the disk meanwhile.
+    below: BlockingTask<Vec<Arc<ReadLayer>>>,
+    layer: Intake<ReadLayer>,
+    received: u64,
+}
+
+impl Loader {
+    pub async fn make(
+        &self,
+        shelf: TenantImageView,
+        recipe: ImageRecipe,
+    ) -> Result<DerivedImage, LoadError> {
+        let (on, host, limit) = (shelf.datastore.clone(), self.inner.host, self.inner.limit);
+        let ids = config::describe(recipe.document.clone().into_bytes())?.layers;
+        let disk = Arc::new(blocking(move || BaseDiskBuilder::create(on, host)).await?);
+        let (below, above) = (disk.clone(), disk.clone());
+        let below = BlockingTask::begin(move |watcher| {
+            let read = |id: &berth_model::LayerId| {
+                let stored = StoredLayer::find(&below.datastore, *id);
+                let stored = stored.ok_or_else(|| LoadError::LayerGone(id.short()))?;
+                let label = LayerLabel { name: id.to_string(), short: id.short() };
+                layers::reread(stored, label, limit, &below, watcher).map(Arc::new)
+            };
+            layers::each_once(&ids, read)
+        })?;
+        let layer = Intake::begin(move |feed, watcher| {
+            let label = LayerLabel { name: "the new layer".into(), short: "new layer".into() };
+            layers::take(feed, None, label, limit, &above, watcher)
+        })?;
+        Ok(DerivedImage {
+            inner: self.inner.clone(),
+            shelf,
+            recipe,
+            disk,
+            below,
+            layer,
+            received: 0,
+        })
+    }
+}
+
+impl DerivedImage {
+    pub async fn push(mut self, piece: Vec<u8>) -> Result<DerivedImage, LoadError> {
+        self.received += piece.len() as u64;
+        if self.received > self.inner.limit {
+            return Err(LoadError::TooLarge { limit: self.inner.limit });
+        }
+        self.layer = self.layer.push(piece).await?;
+        Ok(self)
+    }
+
+    /// All of it came. Dropping the future cancels the work.
+    pub async fn finish(self) -> Result<LoadedImage, LoadError> {
+        let DerivedImage { inner, shelf, recipe, disk, below, layer, .. } = self;
+        let layer = layer.finish().await?;
+        let mut layers = below.finish().await?;
+        let _slot = inner.slots.acquire().await.map_err(|_| LoadError::Cancelled)?;
+        let cancelled = CancelOnDrop::default();
+        let (flag, in_work) = (cancelled.flag.clone(), inner.in_work.clone());
+        blocking(move || {
+            let watcher = LoadObserver::unheard(flag);
+            let document = with_layer(&recipe.document, &layer.layer)?;
+            let described = config::describe(document)?;
+            let _turn = in_work.turn((shelf.datastore.id, described.id, None), &watcher)?;
+            layers.push(Arc::new(layer));
+            let layers = assemble(&shelf, &described, layers, &disk, &watcher)?;
+            Ok(loaded(described, recipe.references, layers))
+        })
+        .await
+    }
+}
+
+/// The config document with one more layer.
+fn with_layer(document: &str, layer: &StoredLayer) -> Result<Vec<u8>, LoadError> {
+    let refuse = |reason: String| LoadError::Document { what: "the new config".into(), reason };
+    let mut document: Value =
+        serde_json::from_str(document).map_err(|error| refuse(error.to_string()))?;
+    let layers = document.pointer_mut("/rootfs/diff_ids").and_then(Value::as_array_mut);
+    let layers = layers.ok_or_else(|| refuse("has no list of layers".to_owned()))?;
+    layers.push(format!("sha256:{}", layer.record.id).into());
+    Ok(document.to_string().into_bytes())
+}

@@ -1,0 +1,394 @@
+//! Offline inspection: boots a stopped container VM with its disks but without its process, so that
+//! the guest agent can serve `docker cp`, `diff` and `export`.
+//!
+//! ```text
+//!  request ─► VM boots ─► guest operations ─► idle timeout ─► powered off
+//!                                          └─ the container starts or is removed
+//!                                               ─► powered off once the operations finish
+//! ```
+//!
+//! A container VM never starts on this host during an inspection, and no inspection starts while it
+//! runs. Across hosts, the disk's image lock enforces this. The other host writes a claim beside
+//! the disk, and the inspection ends as it would for a local start. An unused VM stops after
+//! [`IDLE`].
+//!
+//! Inspections are not reported to the cell.
+
+use super::Agent;
+use crate::assignment_diff::LocalVm;
+use crate::mailbox::Posted;
+use crate::vm::{self, InspectionMarker, VmHandle, VmPhase};
+use crate::vm_settings::VmSettings;
+use crate::volumes;
+use actix::{ActorFutureExt as _, AsyncContext as _, Context, Handler, Message, WrapFuture as _};
+use berth_model::container::StopOrder;
+use berth_model::endpoint::EndpointDefaults;
+use berth_model::placement::demand::memory_class;
+use berth_model::{Bytes, ContainerId, ContainerSpec, DatastoreId, Demand, Epoch, RunOrder};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// How long an empty machine waits for the next errand.
+const IDLE: Duration = Duration::from_secs(1);
+/// At once on a host: nobody has planned for their memory.
+const INSPECTIONS_MAX: usize = 8;
+/// What errands may take of their machine's memory.
+const MEMORY: Bytes = Bytes::mib(64);
+const SIGKILL: u8 = 9;
+
+/// Requests access to the files of a stopped container VM.
+#[derive(Clone, Message)]
+#[rtype(result = "Result<InspectionGuard, InspectionError>")]
+pub struct InspectVm {
+    pub container: ContainerId,
+    pub datastore: DatastoreId,
+    pub order: RunOrder,
+}
+
+/// One user of an inspection. The VM keeps running while any guard exists.
+#[derive(Clone)]
+pub struct InspectionGuard {
+    pub machine: VmHandle,
+    _inside: Arc<InspectionState>,
+}
+
+/// The reason an inspection was refused.
+pub enum InspectionError {
+    /// Another can be booted once this machine is switched off.
+    Closing(Box<VmHandle>),
+    Refused(String),
+}
+
+impl From<String> for InspectionError {
+    fn from(reason: String) -> Self {
+        InspectionError::Refused(reason)
+    }
+}
+
+/// The shared count of an inspection's users.
+struct InspectionState(Arc<watch::Sender<Option<usize>>>);
+
+impl Drop for InspectionState {
+    fn drop(&mut self) {
+        self.0.send_modify(|inside| {
+            if let Some(count) = inside {
+                *count -= 1;
+            }
+        });
+    }
+}
+
+/// An inspection VM that serves guest operations.
+#[derive(Clone)]
+pub(super) struct InspectionVm {
+    machine: VmHandle,
+    /// `None` once nobody may enter any more.
+    inside: Arc<watch::Sender<Option<usize>>>,
+}
+
+impl InspectionVm {
+    fn new(machine: VmHandle) -> InspectionVm {
+        InspectionVm { machine, inside: Arc::new(watch::Sender::new(Some(0))) }
+    }
+
+    fn enter(&self) -> Option<InspectionGuard> {
+        let entered = self.inside.send_if_modified(|inside| match inside {
+            Some(count) => {
+                *count += 1;
+                true
+            }
+            None => false,
+        });
+        entered.then(|| {
+            let inside = Arc::new(InspectionState(self.inside.clone()));
+            InspectionGuard { machine: self.machine.clone(), _inside: inside }
+        })
+    }
+
+    fn closing(&self) -> InspectionError {
+        InspectionError::Closing(Box::new(self.machine.clone()))
+    }
+
+    /// Lets nobody in any more, if nobody is in; answers whether it is shut.
+    fn shut(&self) -> bool {
+        self.inside.send_if_modified(|inside| {
+            let empty = *inside == Some(0);
+            if empty {
+                *inside = None;
+            }
+            empty
+        });
+        self.inside.borrow().is_none()
+    }
+
+    fn is_over(&self) -> bool {
+        *self.machine.phase().borrow() == VmPhase::Ended
+    }
+
+    /// Waits for those who are in, and for the power to be off.
+    pub async fn close(self) {
+        let mut inside = self.inside.subscribe();
+        while !self.shut() {
+            // Its own sender is alive, so there is always an answer.
+            let _ = inside.wait_for(|inside| !matches!(inside, Some(1..))).await;
+        }
+        self.end().await;
+    }
+
+    async fn end(self) {
+        self.machine.stop(StopOrder { signal: SIGKILL, grace_seconds: Some(0) });
+        // An error means that its actor has stopped already.
+        let _ = self.machine.phase().wait_for(|phase| *phase == VmPhase::Ended).await;
+    }
+
+    /// Until nobody has been in for a while, and nobody can enter any more.
+    async fn idle(&self) {
+        let mut inside = self.inside.subscribe();
+        loop {
+            let _ = inside.wait_for(|inside| !matches!(inside, Some(1..))).await;
+            let came = inside.wait_for(|inside| matches!(inside, Some(1..)));
+            let nobody = tokio::time::timeout(IDLE, came).await.is_err();
+            if nobody && self.shut() {
+                return;
+            }
+        }
+    }
+}
+
+impl Agent {
+    /// Ends what an earlier node had opened: those who were in left with that node.
+    pub(super) fn end_orphaned_inspection(&self, settings: VmSettings) {
+        let (facts, mut unheard) = tokio::sync::mpsc::channel(16);
+        let (hypervisor, networks) = (self.around.hypervisor.clone(), self.around.networks.clone());
+        let metrics = self.around.vm_metrics.clone();
+        let open = InspectionVm::new(vm::adopt(settings, hypervisor, networks, facts, metrics));
+        actix_rt::spawn(async move {
+            let hear = async { while unheard.recv().await.is_some() {} };
+            tokio::select! {
+                () = open.end() => {}
+                () = hear => {}
+            }
+        });
+    }
+
+    fn visit(
+        &mut self,
+        visit: InspectVm,
+        context: &mut Context<Self>,
+    ) -> Result<InspectionGuard, InspectionError> {
+        let InspectVm { container, datastore, order } = visit;
+        if let Some(open) = self.visits.get(&container).filter(|open| !open.is_over()) {
+            return open.enter().ok_or_else(|| open.closing());
+        }
+        // Also one that is still to be started, once the last visit is over.
+        if matches!(self.local.get(&container), Some(LocalVm::Run { .. } | LocalVm::Discarding)) {
+            return Err("the container is running or being removed; try again".to_owned().into());
+        }
+        let open = || self.visits.values().filter(|open| !open.is_over());
+        // The one with the fewest in it is over first.
+        let next = open().min_by_key(|open| *open.inside.borrow());
+        if let Some(next) = next.filter(|_| open().count() >= INSPECTIONS_MAX) {
+            return Err(next.closing());
+        }
+        let reached = self.around.datastores.borrow().clone();
+        let reach = |id| {
+            let found = reached.get(&id);
+            found.ok_or_else(|| format!("this host cannot reach datastore {id}"))
+        };
+        let (own, image) = (reach(datastore)?, reach(order.image_datastore)?);
+        let run_directory = self.around.run_directory.join(format!("{container}/0"));
+        let settings = VmSettings {
+            container,
+            epoch: Epoch(0),
+            directory: run_directory.join("visit"),
+            visits: Some(own.container(container)),
+            base: image.base(order.spec.image),
+            run_directory,
+            volumes: volumes::disks(&reached, &order.spec)?,
+            order: bare(order),
+        };
+        let (facts, mut unheard) = tokio::sync::mpsc::channel(16);
+        let (hypervisor, networks) = (self.around.hypervisor.clone(), self.around.networks.clone());
+        let metrics = self.around.vm_metrics.clone();
+        let machine = vm::start(settings, hypervisor, networks, facts, metrics);
+        let open = InspectionVm::new(machine);
+        let visitor = open.enter().ok_or_else(|| open.closing())?;
+        let opened = open.inside.clone();
+        self.visits.insert(container, open.clone());
+        let home = own.container(container);
+        let over = async move {
+            let hear = async { while unheard.recv().await.is_some() {} };
+            let mut phase = open.machine.phase();
+            let wanted = Notify::new();
+            let close = async {
+                tokio::select! {
+                    () = open.idle() => open.clone().end().await,
+                    // By another host.
+                    () = wanted.notified() => open.clone().close().await,
+                    // It ended by itself, or by order.
+                    _ = phase.wait_for(|phase| *phase == VmPhase::Ended) => {}
+                }
+            };
+            tokio::select! {
+                () = close => {}
+                () = hear => {}
+                () = refresh_presence(&home, &wanted) => {}
+            }
+        };
+        context.spawn(over.into_actor(self).map(move |(), actor, _| {
+            // Another may have been opened since.
+            let known = actor.visits.get(&container);
+            if known.is_some_and(|known| Arc::ptr_eq(&known.inside, &opened)) {
+                actor.visits.remove(&container);
+            }
+        }));
+        Ok(visitor)
+    }
+}
+
+/// Tells other hosts that somebody is in, and `wanted` once one of them is to run the container.
+async fn refresh_presence(home: &Path, wanted: &Notify) {
+    let begun = home.to_owned();
+    let mut presence = tokio::task::spawn_blocking(move || InspectionMarker::begin(&begun)).await;
+    while let Ok(mut present) = presence {
+        let beaten = tokio::task::spawn_blocking(move || (present.beat(), present)).await;
+        presence = beaten.map(|(is_wanted, present)| {
+            if is_wanted {
+                wanted.notify_one();
+            }
+            present
+        });
+        tokio::time::sleep(vm::REFRESH_INTERVAL).await;
+    }
+    // Such work does not panic; if it did, the machine would still end by itself.
+    std::future::pending().await
+}
+
+/// The disks of a container VM in a machine of the usual size, so that a spare one serves; another would have
+/// to boot. The network stays as it is: what lies on the disks gets no further than when the container runs.
+fn bare(order: RunOrder) -> RunOrder {
+    let usual = EndpointDefaults::default();
+    let spec = ContainerSpec {
+        demand: Demand {
+            cpu: usual.cpu,
+            memory: MEMORY,
+            machine_memory: Some(memory_class(usual.memory)),
+            disk: order.spec.demand.disk,
+            ..Demand::default()
+        },
+        tty: false,
+        open_stdin: false,
+        confinement: None,
+        health: None,
+        log: berth_model::LogDriver::None,
+        ..ContainerSpec::clone(&order.spec)
+    };
+    RunOrder { spec: Arc::new(spec), numa: Vec::new(), ..order }
+}
+
+impl Handler<Posted<InspectVm>> for Agent {
+    type Result = Result<InspectionGuard, InspectionError>;
+
+    fn handle(&mut self, posted: Posted<InspectVm>, context: &mut Self::Context) -> Self::Result {
+        self.visit(posted.take(), context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stage::{Machine, Stage, container};
+    use berth_model::container::NetworkMode;
+    use berth_model::{Fact, MilliCpus};
+    use berth_node_hypervisor::qemu::clones::{NetworkBackend, TemplateKind};
+
+    async fn visit(node: &Stage) -> Result<InspectionGuard, InspectionError> {
+        let order = node.order("sleep 1000");
+        let visit = InspectVm { container: container(1), datastore: order.image_datastore, order };
+        node.visits().ask(visit).await.unwrap()
+    }
+
+    /// Somebody in a machine that is up.
+    async fn enter(node: &Stage) -> InspectionGuard {
+        let Ok(visitor) = visit(node).await else { panic!("nobody may enter") };
+        let is_up = |phase: &VmPhase| matches!(phase, VmPhase::Running { .. });
+        drop(visitor.machine.phase().wait_for(is_up).await.unwrap());
+        visitor
+    }
+
+    #[actix_rt::test]
+    async fn a_start_waits_for_those_who_are_in_and_lets_nobody_in_after_it() {
+        let machine = Machine::new();
+        let mut node = machine.node().await;
+        let visitor = enter(&node).await;
+        let run = node.run("sleep 1000");
+        node.obey(true, &[(container(1), 1, run)]).await;
+        assert!(node.no_fact());
+        drop(visitor);
+        assert!(matches!(node.fact().await, Fact::VmStarted { epoch: Epoch(1), .. }));
+        assert!(matches!(visit(&node).await, Err(InspectionError::Refused(_))));
+    }
+
+    /// As above, where the visit is on one host and the start on another.
+    #[actix_rt::test]
+    async fn a_start_on_another_host_has_the_visit_end_once_nobody_is_in() {
+        let (here, there) = Machine::two();
+        let (visited, mut node) = (here.node().await, there.node().await);
+        let visitor = enter(&visited).await;
+        let run = node.run("sleep 1000");
+        node.obey(true, &[(container(1), 1, run)]).await;
+        let wanted = here.datastore.container(container(1)).join("wanted");
+        let asked = async {
+            while !wanted.exists() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(berth_node_base::testing::DEADLINE, asked).await.unwrap();
+        assert!(node.no_fact());
+        drop(visitor);
+        assert!(matches!(node.fact().await, Fact::VmStarted { epoch: Epoch(1), .. }));
+        assert!(!wanted.exists());
+    }
+
+    #[actix_rt::test]
+    async fn a_visit_takes_little_of_a_usual_machine_and_no_other_network() {
+        let machine = Machine::new();
+        let order = machine.node().await.order("true");
+        let network = order.spec.network.clone();
+        let spec = bare(order).spec;
+        assert_eq!(spec.demand.memory_class(), memory_class(EndpointDefaults::default().memory));
+        assert_eq!(spec.limits().memory, Some(MEMORY));
+        assert_eq!(spec.network, network);
+    }
+
+    /// Of which a node has spares.
+    #[actix_rt::test]
+    async fn whatever_a_container_has_a_visit_takes_a_machine_of_the_usual_kind() {
+        let machine = Machine::new();
+        let node = machine.node().await;
+        let mut order = node.order("true");
+        let spec = Arc::make_mut(&mut order.spec);
+        (spec.demand.cpu, spec.demand.memory) = (MilliCpus(4000), Bytes::gib(8));
+        spec.network = NetworkMode::Egress;
+        order.numa = vec![0, 1];
+        let cpu_model = order.cpu_model.clone();
+        let visit = InspectVm { container: container(1), datastore: order.image_datastore, order };
+        let Ok(visitor) = node.visits().ask(visit).await.unwrap() else { panic!("it is shut") };
+        let memory = memory_class(EndpointDefaults::default().memory);
+        let usual = TemplateKind { vcpus: 1, memory, cpu_model, network: NetworkBackend::User };
+        assert_eq!(TemplateKind::of(&visitor.machine.settings().plan()), Ok(usual));
+    }
+
+    #[actix_rt::test]
+    async fn what_an_ended_node_had_open_is_no_run() {
+        let machine = Machine::new();
+        let node = machine.node().await;
+        let visitor = enter(&node).await;
+        drop((visitor, node));
+        let mut node = machine.node().await;
+        node.call_roll().await;
+        assert!(matches!(node.fact().await, Fact::RollAnswered));
+    }
+}

@@ -1,0 +1,101 @@
+//! Tracks the fences that a keeper has seen, from discovery until they are no longer needed.
+//!
+//! Guarantees:
+//! - Only a survey that started after a fence was known can mark it as applied. A run that passed
+//!   the node's fence check is therefore in that survey.
+//! - A fence is never forgotten before it is applied.
+
+use super::{Activity, RunId, RunSurvey};
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::Fence;
+use berth_node_base::clock::Millis;
+use std::collections::BTreeMap;
+
+/// For so long an obeyed fence stays, for witnesses to hear of that and for orders that are still on their way.
+const KEPT: Millis = 600_000;
+
+/// The fences known to the keeper.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FenceTracker {
+    fences: BTreeMap<FenceNumber, TrackedFence>,
+}
+
+/// One tracked fence.
+#[derive(Clone, Debug)]
+struct TrackedFence {
+    since: Millis,
+    /// When the grace of each is over.
+    runs: BTreeMap<RunId, Millis>,
+    stage: FenceStage,
+}
+
+/// The progress of applying a fence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FenceStage {
+    Open,
+    Obeyed { since: Millis },
+    Spent,
+}
+
+impl FenceTracker {
+    /// There is no grace where the lease had `lapsed`.
+    pub fn learn(&mut self, fence: &Fence, lapsed: bool, now: Millis) {
+        let new = || TrackedFence { since: now, runs: BTreeMap::new(), stage: FenceStage::Open };
+        let known = self.fences.entry(fence.number).or_insert_with(new);
+        for run in &fence.runs {
+            let grace = if lapsed { 0 } else { Millis::from(run.grace_seconds) * 1000 };
+            let (id, over) = (RunId::of(run), now.saturating_add(grace));
+            if !known.runs.contains_key(&id) {
+                (known.since, known.stage) = (now, FenceStage::Open);
+            }
+            known.runs.entry(id).and_modify(|at| *at = over.min(*at)).or_insert(over);
+        }
+    }
+
+    /// Forgets those that are obeyed and on no datastore.
+    pub fn retain(&mut self, is_there: impl Fn(FenceNumber) -> bool) {
+        self.fences.retain(|number, known| known.stage == FenceStage::Open || is_there(*number));
+    }
+
+    /// Answers which are obeyed from now on.
+    pub fn confirm(&mut self, survey: &RunSurvey, now: Millis) -> Vec<FenceNumber> {
+        let mut obeyed = Vec::new();
+        for (number, known) in &mut self.fences {
+            let mut named = survey.runs.iter().filter(|run| known.runs.contains_key(&run.id));
+            match known.stage {
+                FenceStage::Open => {
+                    let are_gone = named.all(|run| run.activity == Activity::Absent);
+                    if are_gone && survey.began > known.since {
+                        known.stage = FenceStage::Obeyed { since: now };
+                        obeyed.push(*number);
+                    }
+                }
+                // While a run has its directory, a node may still want to launch it.
+                FenceStage::Obeyed { since } if now >= since + KEPT && named.next().is_none() => {
+                    known.stage = FenceStage::Spent;
+                }
+                FenceStage::Obeyed { .. } | FenceStage::Spent => {}
+            }
+        }
+        obeyed
+    }
+
+    /// `None` if no fence names it.
+    pub fn kill_at(&self, run: RunId) -> Option<Millis> {
+        self.fences.values().filter_map(|known| known.runs.get(&run).copied()).min()
+    }
+
+    /// Newest first.
+    pub fn obeyed(&self) -> Vec<FenceNumber> {
+        self.numbers(|stage| stage != FenceStage::Open)
+    }
+
+    pub fn spent(&self) -> Vec<FenceNumber> {
+        self.numbers(|stage| stage == FenceStage::Spent)
+    }
+
+    fn numbers(&self, wanted: impl Fn(FenceStage) -> bool) -> Vec<FenceNumber> {
+        let fences = self.fences.iter().rev().filter(|(_, known)| wanted(known.stage));
+        fences.map(|(number, _)| *number).collect()
+    }
+}

@@ -1,0 +1,66 @@
+//! The health of the leases and the node, as logged and as reported to the node.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseState {
+    /// Never renewed yet, and not for long.
+    Starting,
+    Kept,
+    /// Renewals are late; the lease still stands.
+    Slow,
+    /// It has ended, or is about to.
+    Gone,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeState {
+    Alive,
+    Silent,
+}
+
+/// The current health of the leases and the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeeperHealth {
+    pub leases: BTreeMap<String, LeaseState>,
+    pub node: Option<NodeState>,
+}
+
+/// A health change to log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HealthChange {
+    Lease { datastore: String, state: LeaseState },
+    Node(NodeState),
+}
+
+/// What `after` says that `before` did not.
+pub fn health_changes(before: &KeeperHealth, after: &KeeperHealth) -> Vec<HealthChange> {
+    let leases = after
+        .leases
+        .iter()
+        .filter(|(name, state)| before.leases.get(*name) != Some(state))
+        .map(|(name, state)| HealthChange::Lease { datastore: name.clone(), state: *state });
+    let node = after.node.filter(|state| before.node != Some(*state)).map(HealthChange::Node);
+    leases.chain(node).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn people_hear_of_a_turn_once() {
+        let judge = |lease, node| KeeperHealth {
+            leases: BTreeMap::from([("local".to_owned(), lease)]),
+            node: Some(node),
+        };
+        let kept = judge(LeaseState::Kept, NodeState::Alive);
+        let slow = judge(LeaseState::Slow, NodeState::Alive);
+        let alone = judge(LeaseState::Slow, NodeState::Silent);
+        let turn = HealthChange::Lease { datastore: "local".into(), state: LeaseState::Slow };
+        assert_eq!(health_changes(&kept, &slow), [turn]);
+        assert_eq!(health_changes(&slow, &slow), []);
+        assert_eq!(health_changes(&slow, &alone), [HealthChange::Node(NodeState::Silent)]);
+    }
+}

@@ -1,0 +1,129 @@
+//! The state of the keeper's lease on one datastore.
+//!
+//! Guarantees:
+//! - A renewal is valid from its start time, but only after the write has succeeded and the fences
+//!   have been read.
+//! - A write that may have happened counts against the keeper at once, because a witness may read a
+//!   shorter lease whose write never returns.
+
+use super::{KeeperPolicy, LeaseState, Renewal};
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::Fence;
+use berth_node_base::clock::Millis;
+
+/// Between renewals; a fifth of a lease if that is less.
+const PERIOD: Millis = 1_000;
+/// After one that failed.
+const RETRY: Millis = 250;
+/// So long before its lease ends a run is frozen; two fifths of a lease if that is less.
+const MARGIN: Millis = 2_000;
+
+/// The keeper's view of its own lease on one datastore.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OwnLeaseState {
+    /// An exactly-one run has a disk there.
+    pub is_needed: bool,
+    last: Option<RenewalAttempt>,
+    /// When the last renewal that counted began.
+    renewed: Option<Millis>,
+    /// From then on nothing is vouched for.
+    lapses: Millis,
+    /// No witness sees it end before.
+    ends: Millis,
+    /// As of the last look.
+    fences: Vec<FenceNumber>,
+}
+
+/// A renewal in progress.
+#[derive(Clone, Debug)]
+struct RenewalAttempt {
+    renewal: Renewal,
+    began: Millis,
+    outcome: LeaseWriteOutcome,
+}
+
+/// The result of a renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeaseWriteOutcome {
+    Open,
+    Counted,
+    Failed,
+}
+
+impl OwnLeaseState {
+    /// Whether it is due; then it has begun.
+    pub fn begin(&mut self, renewal: &Renewal, now: Millis) -> bool {
+        let is_due = self.last.as_ref().is_none_or(|last| {
+            let waited = now.saturating_sub(last.began);
+            match (last.outcome, last.renewal.lease_ms) {
+                (LeaseWriteOutcome::Open, _) | (LeaseWriteOutcome::Counted, None) => false,
+                (LeaseWriteOutcome::Failed, _) => waited >= RETRY,
+                (LeaseWriteOutcome::Counted, Some(lease_ms)) => {
+                    last.renewal != *renewal || waited >= PERIOD.min(lease_ms / 5)
+                }
+            }
+        });
+        if is_due {
+            let (lapses, ends) = term(renewal, now);
+            (self.lapses, self.ends) = (self.lapses.min(lapses), self.ends.min(ends));
+            let renewal = renewal.clone();
+            self.last =
+                Some(RenewalAttempt { renewal, began: now, outcome: LeaseWriteOutcome::Open });
+        }
+        is_due
+    }
+
+    pub fn end(&mut self, fences: Option<&[Fence]>) {
+        let Some(last) = self.last.as_mut().filter(|last| last.outcome == LeaseWriteOutcome::Open)
+        else {
+            return;
+        };
+        let Some(fences) = fences else {
+            last.outcome = LeaseWriteOutcome::Failed;
+            return;
+        };
+        last.outcome = LeaseWriteOutcome::Counted;
+        (self.lapses, self.ends) = term(&last.renewal, last.began);
+        self.renewed = Some(last.began);
+        self.fences = fences.iter().map(|fence| fence.number).collect();
+    }
+
+    pub fn vouches(&self, now: Millis) -> bool {
+        now < self.lapses
+    }
+
+    pub fn ends(&self) -> Millis {
+        self.ends
+    }
+
+    pub fn was_renewed(&self) -> bool {
+        self.renewed.is_some()
+    }
+
+    pub fn has(&self, fence: FenceNumber) -> bool {
+        self.fences.contains(&fence)
+    }
+
+    /// `began` is the keeper's start.
+    pub fn state(&self, policy: &KeeperPolicy, began: Millis, now: Millis) -> LeaseState {
+        let age = now.saturating_sub(self.renewed.unwrap_or(began));
+        let is_gone = if self.was_renewed() { !self.vouches(now) } else { age >= policy.lease_ms };
+        if is_gone {
+            LeaseState::Gone
+        } else if !self.was_renewed() {
+            LeaseState::Starting
+        } else if age >= policy.slow_after_ms {
+            LeaseState::Slow
+        } else {
+            LeaseState::Kept
+        }
+    }
+}
+
+/// When a lease lapses, and when it ends. One that is withdrawn does neither.
+fn term(renewal: &Renewal, began: Millis) -> (Millis, Millis) {
+    renewal.lease_ms.map_or((Millis::MAX, Millis::MAX), |lease_ms| {
+        let ends = began.saturating_add(lease_ms);
+        (ends - MARGIN.min(lease_ms / 5 * 2), ends)
+    })
+}

@@ -1,0 +1,218 @@
+//! The generation check: only the newest assignment from the cell's leader is applied. Pure. The
+//! caller saves the [`GenerationFloor`] on disk.
+//!
+//! Guarantees:
+//! - An update that does not match the current assignment changes nothing.
+//! - Within one incarnation of a cell, a generation below one already applied is rejected, even
+//!   after a node restart.
+//! - A later incarnation, or another cell, does not know this host's runs. Its assignments are
+//!   applied only after the roll call answer is in its log.
+//! - Assignments from an earlier incarnation are rejected.
+
+use berth_model::assignment::{Assignment, AssignmentUpdate, UpdateError};
+use berth_model::{CellId, Generation, Incarnation};
+use berth_wire::codec;
+use berth_wire::planted::{self, Bug};
+use serde::{Deserialize, Serialize};
+
+/// The highest applied generation, and the cell it came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GenerationFloor {
+    pub cell: CellId,
+    pub incarnation: Incarnation,
+    pub generation: Generation,
+}
+
+/// The state of the generation check.
+#[derive(Debug, Default)]
+pub struct GenerationCheck {
+    floor: Option<GenerationFloor>,
+    held: Option<Assignment>,
+    /// What runs here is yet to be told.
+    untold: bool,
+}
+
+/// The result of checking a leader's welcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WelcomeOutcome {
+    /// By the cell as it was.
+    Known,
+    /// By one that has to be told first what runs here.
+    Anew,
+    /// By a past life of the cell: whatever it says must not be done.
+    Past,
+}
+
+/// The result of checking an assignment.
+#[derive(Debug, PartialEq, Eq)]
+pub enum AssignmentVerdict {
+    /// This is the assignment now.
+    Obey(Assignment),
+    /// Said by a leader that is none any more.
+    Older { floor: Generation },
+    /// Ask for the whole.
+    WholeWanted { reason: String },
+    /// The leader does not know yet what runs here.
+    Untold,
+}
+
+impl GenerationCheck {
+    pub fn new(floor: Option<GenerationFloor>) -> GenerationCheck {
+        GenerationCheck { floor, held: None, untold: false }
+    }
+
+    pub fn held(&self) -> Option<Generation> {
+        self.held.as_ref().map(|assignment| assignment.generation)
+    }
+
+    /// What is to be kept on disk; nothing new until what runs here was told.
+    pub fn floor(&self) -> Option<GenerationFloor> {
+        self.floor.filter(|_| !self.untold)
+    }
+
+    /// A leader welcomed us. Another cell or incarnation counts its generations anew.
+    pub fn welcomed(&mut self, cell: CellId, incarnation: Incarnation) -> WelcomeOutcome {
+        match self.floor {
+            Some(floor) if floor.cell == cell && floor.incarnation > incarnation => {
+                return WelcomeOutcome::Past;
+            }
+            Some(floor) if floor.cell == cell && floor.incarnation == incarnation => {}
+            // Cells of the first release began like this: a new host has nothing to tell them.
+            None if incarnation == Incarnation(0) => self.begin(cell, incarnation, false),
+            Some(_) | None => self.begin(cell, incarnation, true),
+        }
+        if self.untold { WelcomeOutcome::Anew } else { WelcomeOutcome::Known }
+    }
+
+    fn begin(&mut self, cell: CellId, incarnation: Incarnation, untold: bool) {
+        self.floor = Some(GenerationFloor { cell, incarnation, generation: Generation(0) });
+        self.held = None;
+        self.untold = untold;
+    }
+
+    /// What runs here is in the cell's log.
+    pub fn told(&mut self) {
+        self.untold = false;
+    }
+
+    pub fn update(&mut self, update: &AssignmentUpdate) -> AssignmentVerdict {
+        if self.untold {
+            return AssignmentVerdict::Untold;
+        }
+        let floor = self.floor.map_or(Generation(0), |floor| floor.generation);
+        if update.generation < floor {
+            if !planted::is(Bug::OlderObeyed) {
+                return AssignmentVerdict::Older { floor };
+            }
+            self.held = None;
+        }
+        let nothing = Assignment::default();
+        let held = self.held.as_ref().unwrap_or(&nothing);
+        let encode = |id: &_, order: &_| codec::encode(&(id, order));
+        match held.updated(update, encode) {
+            Ok(next) => {
+                if let Some(floor) = &mut self.floor {
+                    floor.generation = next.generation;
+                }
+                self.held = Some(next.clone());
+                AssignmentVerdict::Obey(next)
+            }
+            Err(UpdateError::Older { held, .. }) => AssignmentVerdict::Older { floor: held },
+            Err(error @ (UpdateError::OtherBase { .. } | UpdateError::Digest(_))) => {
+                AssignmentVerdict::WholeWanted { reason: error.to_string() }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::assignment::{VmOrder, Want};
+    use berth_model::{ContainerId, DatastoreId, Epoch};
+
+    const CELL: CellId = CellId::from_bytes([1; 16]);
+
+    fn assignment(generation: u64, containers: &[u8]) -> Assignment {
+        let order = |number: &u8| {
+            let datastore = DatastoreId::from_bytes([2; 16]);
+            let order = VmOrder { epoch: Epoch(1), datastore, want: Want::Discard };
+            (ContainerId::from_bytes([*number; 32]), order)
+        };
+        let vms = containers.iter().map(order).collect();
+        Assignment { generation: Generation(generation), vms }
+    }
+
+    fn update(from: Option<&Assignment>, to: &Assignment) -> AssignmentUpdate {
+        to.update_from(from, |id, order| codec::encode(&(id, order)))
+    }
+
+    fn welcomed() -> GenerationCheck {
+        let mut obedience = GenerationCheck::default();
+        obedience.welcomed(CELL, Incarnation(0));
+        obedience
+    }
+
+    #[test]
+    fn steps_from_what_is_held_are_followed() {
+        let (first, second) = (assignment(5, &[1, 2]), assignment(9, &[2, 3]));
+        let mut obedience = welcomed();
+        assert_eq!(obedience.update(&update(None, &first)), AssignmentVerdict::Obey(first.clone()));
+        let step = update(Some(&first), &second);
+        assert_eq!(step.set.len(), 1);
+        assert_eq!(obedience.update(&step), AssignmentVerdict::Obey(second));
+        assert_eq!(obedience.floor().unwrap().generation, Generation(9));
+    }
+
+    #[test]
+    fn a_step_that_does_not_fit_changes_nothing_and_asks_for_the_whole() {
+        let (first, second) = (assignment(5, &[1]), assignment(9, &[1, 2]));
+        let mut obedience = welcomed();
+        let step = update(Some(&first), &second);
+        assert!(matches!(obedience.update(&step), AssignmentVerdict::WholeWanted { .. }));
+        obedience.update(&update(None, &first));
+        let mut damaged = update(Some(&first), &second);
+        damaged.set.clear();
+        assert!(matches!(obedience.update(&damaged), AssignmentVerdict::WholeWanted { .. }));
+        assert_eq!(obedience.held(), Some(Generation(5)));
+        assert!(matches!(obedience.update(&step), AssignmentVerdict::Obey(_)));
+    }
+
+    #[test]
+    fn an_older_generation_is_refused_also_after_a_restart() {
+        let mut obedience = welcomed();
+        obedience.update(&update(None, &assignment(9, &[1])));
+        let older = update(None, &assignment(8, &[1, 2]));
+        assert_eq!(obedience.update(&older), AssignmentVerdict::Older { floor: Generation(9) });
+        let mut restarted = GenerationCheck::new(obedience.floor());
+        restarted.welcomed(CELL, Incarnation(0));
+        assert_eq!(restarted.update(&older), AssignmentVerdict::Older { floor: Generation(9) });
+        let again = update(None, &assignment(9, &[1]));
+        assert!(matches!(restarted.update(&again), AssignmentVerdict::Obey(_)));
+    }
+
+    #[test]
+    fn another_incarnation_counts_anew_and_is_obeyed_once_it_knows_what_runs_here() {
+        let mut obedience = welcomed();
+        obedience.update(&update(None, &assignment(9, &[1])));
+        let before = obedience.floor();
+        assert_eq!(obedience.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Anew);
+        assert_eq!((obedience.held(), obedience.floor()), (None, None));
+        let first = update(None, &assignment(2, &[]));
+        assert_eq!(obedience.update(&first), AssignmentVerdict::Untold);
+        // A node that restarts now begins from what it had kept.
+        let mut restarted = GenerationCheck::new(before);
+        assert_eq!(restarted.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Anew);
+        obedience.told();
+        assert!(matches!(obedience.update(&first), AssignmentVerdict::Obey(_)));
+        assert_eq!(obedience.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Known);
+    }
+
+    #[test]
+    fn a_past_life_of_the_cell_is_not_obeyed() {
+        let mut obedience = GenerationCheck::default();
+        assert_eq!(obedience.welcomed(CELL, Incarnation(5)), WelcomeOutcome::Anew);
+        assert_eq!(obedience.welcomed(CELL, Incarnation(4)), WelcomeOutcome::Past);
+        assert_eq!(obedience.welcomed(CELL, Incarnation(5)), WelcomeOutcome::Anew);
+    }
+}

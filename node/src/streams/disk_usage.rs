@@ -1,0 +1,48 @@
+//! Reports the space that disks occupy on a datastore, not their maximum size. A disk that was
+//! never used does not exist yet.
+
+use super::{StreamContext, StreamEnd, close, reach, refuse, send_link};
+use berth_model::stream::{FromNode, StreamRefusal};
+use berth_model::{Bytes, ContainerId, DatastoreId};
+use berth_wire::link::Link;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+/// `stat` counts in these, whatever the file system does.
+const BLOCK: u64 = 512;
+
+pub async fn serve(
+    link: Link,
+    around: &StreamContext,
+    datastore: DatastoreId,
+    containers: Vec<ContainerId>,
+) -> Result<(), StreamRefusal> {
+    let datastore = match reach(around, datastore) {
+        Ok(datastore) => datastore,
+        Err(refusal) => return refuse(link, refusal).await,
+    };
+    let delta = |id| datastore.container(id).join("delta.qcow2");
+    measure_usage(link, containers.into_iter().map(delta).collect()).await;
+    Ok(())
+}
+
+/// In the order of the files.
+pub(super) async fn measure_usage(mut link: Link, disks: Vec<PathBuf>) {
+    let sizes = tokio::task::spawn_blocking(move || {
+        let size = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.blocks() * BLOCK);
+        disks.iter().map(|path| Bytes(size(path))).collect::<Vec<Bytes>>()
+    });
+    let mut said = send_link(&mut link, &FromNode::Accepted).await;
+    let end = match sizes.await {
+        Ok(sizes) => {
+            if said.is_ok() {
+                said = send_link(&mut link, &FromNode::DiskUse(sizes)).await;
+            }
+            StreamEnd::End
+        }
+        Err(error) => StreamEnd::Failed(error.to_string()),
+    };
+    if said.is_ok() {
+        close(link.split().0, end).await;
+    }
+}

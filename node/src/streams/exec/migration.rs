@@ -1,0 +1,146 @@
+//! Migrates execs with their run.
+//!
+//! ```text
+//!  source:  received output ─► client, then Moved { to, leg } and undelivered stdin
+//!     │ the guest channel, and the client-visible state of each exec
+//!  target:  output is buffered within its credit ─► Follow { leg } ─► client
+//! ```
+//!
+//! Guarantees:
+//! - Requests about a container VM's execs wait while the execs are in transit.
+//! - An exec whose client does not follow it is detached.
+//!
+//! Of the execs that are not running, only the most recent are migrated.
+
+use super::table::ExecSession;
+use super::{ExecLeg, Execs, StartedExec, leave};
+use crate::streams::{SEND_TIMEOUT, StreamContext, locate};
+use crate::vm::{Exec, VmHandle};
+use berth_model::handover::MovedExec;
+use berth_model::migration::MigrationNumber;
+use berth_model::{ContainerId, ExecId, ExecStatus};
+use tokio::sync::watch;
+
+/// Of those that are only created or have ended; the guest is halted while they are sent.
+const IDLE_MAX: usize = 64;
+/// More than an agent runs at once, and those.
+const MOVED_MAX: usize = 2048;
+
+/// The execs that the source of a migration has announced.
+pub struct IncomingExecs {
+    execs: Execs,
+    container: ContainerId,
+    moved: Vec<MovedExec>,
+    /// From the first on.
+    awaited: Option<watch::Sender<()>>,
+}
+
+impl Execs {
+    /// Those of a run whose link was handed over, the oldest first.
+    pub async fn moving(&self, container: ContainerId) -> Vec<MovedExec> {
+        self.have_arrived(container).await;
+        let all = self.0.borrow();
+        let known = all.oldest_first.iter().filter_map(|exec| all.sessions.get_key_value(exec));
+        let own: Vec<_> = known.filter(|(_, session)| session.container == container).collect();
+        let epoch = own.iter().map(|(_, session)| session.epoch).max();
+        let (mut moved, mut idle) = (Vec::new(), 0);
+        for (exec, session) in own.into_iter().rev().filter(|(_, one)| Some(one.epoch) == epoch) {
+            idle += usize::from(session.is_idle());
+            if !session.is_idle() || idle <= IDLE_MAX {
+                let ExecSession { epoch, leg, has_client, .. } = *session;
+                let (state, leg) = (session.state(), leg.saturating_add(1));
+                moved.push(MovedExec { exec: *exec, epoch, state, leg, has_client });
+            }
+        }
+        moved.reverse();
+        moved
+    }
+
+    pub fn coming(&self, container: ContainerId) -> IncomingExecs {
+        IncomingExecs { execs: self.clone(), container, moved: Vec::new(), awaited: None }
+    }
+
+    pub(super) async fn have_arrived(&self, container: ContainerId) {
+        let coming = self.0.borrow().coming.clone();
+        for (_, mut coming) in coming.into_iter().filter(|(of, _)| *of == container) {
+            // Nothing is ever sent.
+            let _ = coming.changed().await;
+        }
+    }
+
+    pub(super) fn follow(&self, exec: ExecId, leg: u64) -> Option<StartedExec> {
+        self.0.borrow_mut().unfollowed.remove(&(exec, leg))
+    }
+
+    /// `exec` if the agent still has it.
+    fn take_up(&self, vm: &VmHandle, moved: MovedExec, exec: Option<Exec>) {
+        let MovedExec { epoch, mut state, has_client, .. } = moved;
+        let container = vm.settings().container;
+        let leg = ExecLeg { container, exec: moved.exec, number: moved.leg };
+        state.standing = match (state.standing, &exec) {
+            (_, Some(_)) => ExecStatus::Starting,
+            // Its start came too late for the source, and is repeated here.
+            (ExecStatus::Created | ExecStatus::Starting, None) => ExecStatus::Created,
+            (ended @ ExecStatus::Ended { .. }, None) => ended,
+            (ExecStatus::Running { .. }, None) => return,
+        };
+        let wanted = (state.spec.stdout, state.spec.stderr);
+        let handle = exec.as_ref().map(|exec| exec.handle.clone());
+        let mut all = self.0.borrow_mut();
+        // Without room too: it runs.
+        all.make_room();
+        all.insert(
+            leg.exec,
+            ExecSession { container, epoch, state, leg: leg.number, has_client, handle },
+        );
+        let Some(exec) = exec else { return };
+        all.unfollowed
+            .insert((leg.exec, leg.number), StartedExec { leg, exec, vm: vm.clone(), wanted });
+        let execs = self.clone();
+        actix_rt::spawn(async move {
+            if has_client {
+                // It may be as slow as ever with what the source has for it.
+                tokio::time::sleep(SEND_TIMEOUT).await;
+            }
+            if let Some(StartedExec { exec, vm, .. }) = execs.follow(leg.exec, leg.number) {
+                leave(exec.handle, exec.heard, &execs, leg, vm).await;
+            }
+        });
+    }
+}
+
+impl IncomingExecs {
+    pub fn note(&mut self, moved: MovedExec) {
+        if self.awaited.is_none() {
+            let (awaited, coming) = watch::channel(());
+            let mut all = self.execs.0.borrow_mut();
+            all.coming.retain(|(_, coming)| coming.has_changed().is_ok());
+            all.coming.push((self.container, coming));
+            self.awaited = Some(awaited);
+        }
+        if self.moved.len() < MOVED_MAX {
+            self.moved.push(moved);
+        }
+    }
+
+    /// Once the source has said all. They are this node's if the run has come by this migration.
+    pub async fn take_up(self, around: &StreamContext, number: MigrationNumber) {
+        let IncomingExecs { execs, container, moved, awaited: _until_the_end } = self;
+        let Some(epoch) = moved.first().map(|first| first.epoch) else { return };
+        let located = locate(around, container, epoch).await;
+        let Some(vm) = located.ok().and_then(|located| located.run) else { return };
+        let Some(mut arrivals) = vm.arrivals(number).await else { return };
+        tracing::info!(%container, %number, running = arrivals.len(),
+            "execs migrated with the run");
+        {
+            // Of an earlier stay here.
+            let all = &mut *execs.0.borrow_mut();
+            all.sessions.retain(|_, session| session.container != container);
+            all.oldest_first.retain(|exec| all.sessions.contains_key(exec));
+        }
+        for moved in moved {
+            let exec = arrivals.remove(&moved.exec);
+            execs.take_up(&vm, moved, exec);
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The in-memory table of this node's execs.
+//!
+//! Guarantees:
+//! - A running exec is never evicted.
+//! - An update from a finished leg does not affect a later leg, even if the run has returned to
+//!   this host.
+
+use super::{ExecLeg, StartedExec};
+use crate::vm::ExecHandle;
+use berth_model::guest::Stdio;
+use berth_model::stream::StreamRefusal;
+use berth_model::{ContainerId, Epoch, ExecId, ExecSpec, ExecState, ExecStatus};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use tokio::sync::watch;
+
+/// How many are remembered; beyond that the oldest that does not run is forgotten.
+const REMEMBERED_MAX: usize = 4096;
+
+/// All that this node was asked for. Clones share it; streams are tasks of one thread.
+#[derive(Clone, Default)]
+pub struct Execs(pub(super) Rc<RefCell<ExecTable>>);
+
+/// The contents of the exec table.
+#[derive(Default)]
+pub(super) struct ExecTable {
+    pub sessions: BTreeMap<ExecId, ExecSession>,
+    /// By when each was created, or has ended.
+    pub oldest_first: VecDeque<ExecId>,
+    /// Container VMs whose execs are coming from another host, each until its sender is dropped.
+    pub coming: Vec<(ContainerId, watch::Receiver<()>)>,
+    /// Those that came and wait for their client, by leg.
+    pub unfollowed: BTreeMap<(ExecId, u64), StartedExec>,
+}
+
+/// The state of one exec.
+pub(super) struct ExecSession {
+    pub container: ContainerId,
+    pub epoch: Epoch,
+    pub state: ExecState,
+    /// How often it has moved.
+    pub leg: u64,
+    pub has_client: bool,
+    /// From its start until its end was told; meanwhile that knows best where it stands.
+    pub handle: Option<ExecHandle>,
+}
+
+impl ExecSession {
+    pub fn state(&self) -> ExecState {
+        let standing = self.handle.as_ref().map_or(self.state.standing, ExecHandle::standing);
+        ExecState { spec: self.state.spec.clone(), standing }
+    }
+
+    pub fn is_idle(&self) -> bool {
+        matches!(self.state.standing, ExecStatus::Created | ExecStatus::Ended { .. })
+    }
+
+    fn resize(&mut self, size: (u16, u16)) {
+        if let Stdio::Terminal { rows, columns, .. } = &mut self.state.spec.process.stdio {
+            (*rows, *columns) = size;
+        }
+    }
+}
+
+impl ExecTable {
+    /// Answers whether there is room for one more.
+    pub fn make_room(&mut self) -> bool {
+        if self.sessions.len() < REMEMBERED_MAX {
+            return true;
+        }
+        let is_idle = |exec: &&ExecId| self.sessions.get(*exec).is_some_and(ExecSession::is_idle);
+        let idle = self.oldest_first.iter().find(is_idle).copied();
+        idle.and_then(|exec| self.remove(exec)).is_some()
+    }
+
+    pub fn insert(&mut self, exec: ExecId, session: ExecSession) {
+        self.remove(exec);
+        self.sessions.insert(exec, session);
+        self.oldest_first.push_back(exec);
+    }
+
+    fn remove(&mut self, exec: ExecId) -> Option<ExecSession> {
+        let session = self.sessions.remove(&exec)?;
+        let position = self.oldest_first.iter().rposition(|known| *known == exec)?;
+        self.oldest_first.remove(position);
+        Some(session)
+    }
+
+    fn take(&mut self, leg: ExecLeg) -> Option<ExecSession> {
+        self.sessions.get(&leg.exec).filter(|session| session.leg == leg.number)?;
+        self.remove(leg.exec)
+    }
+}
+
+impl Execs {
+    pub(super) fn remember(
+        &self,
+        (container, epoch): (ContainerId, Epoch),
+        exec: ExecId,
+        spec: ExecSpec,
+    ) -> Result<(), StreamRefusal> {
+        let mut all = self.0.borrow_mut();
+        if !all.make_room() {
+            return Err(StreamRefusal::TooMany);
+        }
+        let state = ExecState { spec, standing: ExecStatus::Created };
+        all.insert(
+            exec,
+            ExecSession { container, epoch, state, leg: 0, has_client: false, handle: None },
+        );
+        Ok(())
+    }
+
+    /// It is another host's.
+    pub(super) fn forget(&self, leg: ExecLeg) {
+        self.0.borrow_mut().take(leg);
+    }
+
+    pub(super) fn state(&self, exec: ExecId) -> Option<ExecState> {
+        self.0.borrow().sessions.get(&exec).map(ExecSession::state)
+    }
+
+    /// Each starts once.
+    pub(super) fn begin(
+        &self,
+        exec: ExecId,
+        size: Option<(u16, u16)>,
+    ) -> Result<(ExecLeg, Epoch, ExecSpec), StreamRefusal> {
+        let mut all = self.0.borrow_mut();
+        let session = all.sessions.get_mut(&exec).ok_or(StreamRefusal::NoSuchExec(exec))?;
+        if session.state.standing != ExecStatus::Created {
+            return Err(StreamRefusal::ExecStarted(exec));
+        }
+        (session.state.standing, session.has_client) = (ExecStatus::Starting, true);
+        if let Some(size) = size {
+            session.resize(size);
+        }
+        let leg = ExecLeg { container: session.container, exec, number: session.leg };
+        Ok((leg, session.epoch, session.state.spec.clone()))
+    }
+
+    /// Whom to tell of a new size, if the process is there; else it will find it.
+    pub(super) fn resize(
+        &self,
+        exec: ExecId,
+        rows: u16,
+        columns: u16,
+    ) -> Option<Option<ExecHandle>> {
+        let mut all = self.0.borrow_mut();
+        let session = all.sessions.get_mut(&exec)?;
+        session.resize((rows, columns));
+        Some(session.handle.clone())
+    }
+
+    pub(super) fn change(&self, leg: ExecLeg, change: impl FnOnce(&mut ExecSession)) {
+        let mut all = self.0.borrow_mut();
+        let session = all.sessions.get_mut(&leg.exec);
+        if let Some(session) = session.filter(|session| session.leg == leg.number) {
+            change(session);
+        }
+    }
+
+    pub(super) fn ended(&self, leg: ExecLeg, code: i32) {
+        let mut all = self.0.borrow_mut();
+        let Some(mut session) = all.take(leg) else { return };
+        let pid = match session.handle.take().map(|handle| handle.standing()) {
+            Some(ExecStatus::Running { pid }) => Some(pid),
+            Some(ExecStatus::Ended { pid, .. }) => pid,
+            Some(ExecStatus::Created | ExecStatus::Starting) | None => None,
+        };
+        session.state.standing = ExecStatus::Ended { code, pid };
+        all.insert(leg.exec, session);
+    }
+}

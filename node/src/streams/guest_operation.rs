@@ -1,0 +1,216 @@
+//! Guest operations, which the guest agent performs for a client: listing processes and files, and
+//! copying archives in and out.
+//!
+//! An operation does not survive a migration. A client that reads an archive is told where to
+//! retry, and other clients get an error.
+
+use super::exec::pump_input;
+use super::{
+    PROPAGATION_TIMEOUT, SEND_TIMEOUT, StreamContext, StreamEnd, close, locate, refuse, send,
+};
+use crate::agent::{InspectVm, InspectionError};
+use crate::vm::{Exec, ExecEvents, VmHandle, VmPhase};
+use berth_model::container::exec::{FromExec, ToExec};
+use berth_model::container::guest_operation::GuestOperation;
+use berth_model::guest::ExitCause;
+use berth_model::stream::{FromNode, OutputStream, StreamRefusal};
+use berth_model::{ContainerId, Epoch};
+use berth_node_base::error_chain::with_causes;
+use berth_wire::link::{Link, LinkReceiver, LinkSender};
+use std::time::Duration;
+
+/// Of what an errand says of its trouble.
+const MESSAGE_MAX: usize = 4096;
+/// For so long a container stays halted for a client that takes nothing.
+const HALTED_TIMEOUT: Duration = Duration::from_secs(20);
+const MOVED: &str =
+    "the container has moved to another host during the operation, which is incomplete; try again";
+
+pub async fn serve(
+    link: Link,
+    around: &StreamContext,
+    container: ContainerId,
+    epoch: Epoch,
+    errand: GuestOperation,
+) -> Result<(), StreamRefusal> {
+    let is_asked_again = matches!(errand, GuestOperation::Pack { .. } | GuestOperation::Export);
+    let begun = async {
+        let located = locate(around, container, epoch).await?;
+        let run = located.run.ok_or(StreamRefusal::NotHere(container))?;
+        // One that has just come is taken up in a moment; if not, the exec says so.
+        let _ = tokio::time::timeout(
+            PROPAGATION_TIMEOUT,
+            run.phase().wait_for(|phase| *phase != VmPhase::Adopting),
+        )
+        .await;
+        let begun = run.exec(ToExec::Errand(errand)).await;
+        begun.map(|begun| (begun, run)).map_err(|error| StreamRefusal::Other(with_causes(&error)))
+    };
+    let (begun, run) = match begun.await {
+        Ok(begun) => begun,
+        Err(refusal) => return refuse(link, refusal).await,
+    };
+    let (mut sender, mut receiver) = link.split();
+    let end = match send(&mut sender, &FromNode::Accepted).await {
+        Err(end) => end,
+        Ok(()) => run_operation(&mut sender, &mut receiver, (begun, &run), SEND_TIMEOUT).await,
+    };
+    close(sender, if is_asked_again { end } else { failed_if_moved(end) }).await;
+    Ok(())
+}
+
+/// With the container's processes halted until it is done.
+pub async fn serve_halted(
+    link: Link,
+    around: &StreamContext,
+    container: ContainerId,
+    epoch: Epoch,
+    errand: GuestOperation,
+) -> Result<(), StreamRefusal> {
+    let located = locate(around, container, epoch).await;
+    let run = match located.and_then(|found| found.run.ok_or(StreamRefusal::NotHere(container))) {
+        Ok(run) => run,
+        Err(refusal) => return refuse(link, refusal).await,
+    };
+    let (mut sender, mut receiver) = link.split();
+    let end = match send(&mut sender, &FromNode::Accepted).await {
+        Err(end) => end,
+        Ok(()) => {
+            let work = async {
+                match run.exec(ToExec::Errand(errand)).await {
+                    Ok(begun) => {
+                        let end = run_operation(
+                            &mut sender,
+                            &mut receiver,
+                            (begun, &run),
+                            HALTED_TIMEOUT,
+                        );
+                        failed_if_moved(end.await)
+                    }
+                    Err(error) => StreamEnd::Failed(with_causes(&error)),
+                }
+            };
+            run.halted(work).await.unwrap_or_else(|error| {
+                let reason = with_causes(&error);
+                StreamEnd::Failed(format!("cannot freeze the container's processes: {reason}"))
+            })
+        }
+    };
+    close(sender, end).await;
+    Ok(())
+}
+
+/// In a machine that is booted for it, if there is none yet.
+pub async fn serve_offline(
+    link: Link,
+    around: &StreamContext,
+    visit: InspectVm,
+    errand: GuestOperation,
+) -> Result<(), StreamRefusal> {
+    let visitor = loop {
+        let refused = match around.visits.ask(visit.clone()).await {
+            Some(Ok(visitor)) => break visitor,
+            Some(Err(InspectionError::Closing(machine))) => {
+                // An error means that its actor has stopped, which is an end, too.
+                let _ = machine.phase().wait_for(|phase| *phase == VmPhase::Ended).await;
+                continue;
+            }
+            Some(Err(InspectionError::Refused(reason))) => reason,
+            None => "the node is shutting down".to_owned(),
+        };
+        return refuse(link, StreamRefusal::Other(refused)).await;
+    };
+    let (mut sender, mut receiver) = link.split();
+    let end = match send(&mut sender, &FromNode::Accepted).await {
+        Err(end) => end,
+        Ok(()) => {
+            let begun = async {
+                let is_up = |phase: &VmPhase| {
+                    matches!(phase, VmPhase::Running { .. } | VmPhase::Ending | VmPhase::Ended)
+                };
+                // An error means that its actor has stopped; the exec then says so.
+                let _ = visitor.machine.phase().wait_for(is_up).await;
+                visitor.machine.exec(ToExec::Errand(errand)).await
+            };
+            match begun.await {
+                Ok(begun) => {
+                    run_operation(
+                        &mut sender,
+                        &mut receiver,
+                        (begun, &visitor.machine),
+                        SEND_TIMEOUT,
+                    )
+                    .await
+                }
+                Err(_) => StreamEnd::Failed("the container's disks could not be opened".to_owned()),
+            }
+        }
+    };
+    close(sender, end).await;
+    Ok(())
+}
+
+/// Until it is done, or the client takes nothing for so long.
+async fn run_operation(
+    sender: &mut LinkSender,
+    receiver: &mut LinkReceiver,
+    (begun, run): (Exec, &VmHandle),
+    patience: Duration,
+) -> StreamEnd {
+    let Exec { handle, stdin, mut heard } = begun;
+    let end = tokio::select! {
+        end = pump_output(sender, &mut heard, patience) => end,
+        Err(end) = pump_input(receiver, stdin, run) => end,
+    };
+    if heard.is_cut()
+        && let Some(to) = run.went_to().await
+    {
+        return StreamEnd::Moved(to, 0);
+    }
+    // One that has ended needs not be left.
+    let _ = handle.say(ToExec::Leave).await;
+    end
+}
+
+fn failed_if_moved(end: StreamEnd) -> StreamEnd {
+    if matches!(end, StreamEnd::Moved(..)) { StreamEnd::Failed(MOVED.to_owned()) } else { end }
+}
+
+async fn pump_output(
+    sender: &mut LinkSender,
+    heard: &mut ExecEvents,
+    patience: Duration,
+) -> StreamEnd {
+    let mut words = Vec::new();
+    loop {
+        let message = match heard.next().await {
+            Some(FromExec::Output { stream: OutputStream::Stderr, bytes }) => {
+                let room = MESSAGE_MAX - words.len();
+                words.extend_from_slice(&bytes[..bytes.len().min(room)]);
+                continue;
+            }
+            Some(FromExec::Output { stream, bytes }) => {
+                FromNode::Output { stream, time_ns: 0, data: bytes }
+            }
+            Some(FromExec::StartFailed(failure)) => {
+                return match send(sender, &FromNode::NotStarted(failure)).await {
+                    Ok(()) => StreamEnd::End,
+                    Err(end) => end,
+                };
+            }
+            Some(FromExec::Exited(ExitCause::Code(0))) => return StreamEnd::End,
+            Some(FromExec::Exited(_)) if !words.is_empty() => {
+                return StreamEnd::Failed(String::from_utf8_lossy(&words).into_owned());
+            }
+            Some(FromExec::Exited(_)) | None => {
+                return StreamEnd::Failed("the container stopped during the operation".to_owned());
+            }
+            Some(FromExec::Started { .. } | FromExec::StdinCredit { .. }) => continue,
+        };
+        match tokio::time::timeout(patience, send(sender, &message)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(end)) => return end,
+            Err(_) => return StreamEnd::Gone,
+        }
+    }
+}

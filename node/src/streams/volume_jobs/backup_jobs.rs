@@ -1,0 +1,190 @@
+//! Volume jobs that need a backup store.
+//!
+//! A backup leaves a dirty bitmap named `store/backup` in the disk. The next backup to that store
+//! is incremental if the bitmap is valid and the earlier backup still exists. Otherwise it is a
+//! full backup, and its note gives the reason.
+
+use super::{
+    CANCELLED, JobNote, TOO_LATE, VolumeJobError, VolumeJobRunner, blocking, failed, reverting,
+};
+use crate::volumes::backups::BackupStore;
+use crate::volumes::{begin, remove_files};
+use berth_model::volume::{MANUAL, series};
+use berth_model::{Bytes, Timestamp};
+use berth_node_base::error_chain::with_causes;
+use berth_node_base::files::sync_directory;
+use berth_node_hypervisor::qemu::from_raw;
+use berth_node_hypervisor::{OpenDisk, PIECE};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+impl VolumeJobRunner<'_> {
+    pub(super) async fn back_up(
+        &self,
+        disk: &dyn OpenDisk,
+        store: &str,
+        name: &str,
+        keep: u16,
+    ) -> JobNote {
+        let mark = bitmap_of(store, name);
+        let backups = match self.around.backups.get(store) {
+            // Whoever reaches the disk may be asked to end it.
+            Err(_) if self.cancelled => return give_up(disk, mark).await,
+            backups => backups?,
+        };
+        let marks = disk.marks().await.map_err(failed)?;
+        let of_store = |other: &&String| other.starts_with(&bitmap_of(store, ""));
+        let older = marks.keys().filter(of_store).filter(|other| **other != mark).cloned();
+        let older: Vec<String> = older.collect();
+        if backups.has(self.volume, name).await? {
+            // Whole, whatever became of who made it; but the next one can follow it only by its mark.
+            if marks.get(&mark) == Some(&true) {
+                disk.hide(&older).await.map_err(failed)?;
+            }
+            return Ok(String::new());
+        }
+        if self.cancelled {
+            return give_up(disk, mark).await;
+        }
+        if series(name) == Some(MANUAL) {
+            backups.check_room(self.volume.endpoint()).await?;
+        }
+        let (base, why) = self.base(&backups, store, &marks).await?;
+        let base_mark = base.as_ref().map(|base| bitmap_of(store, base));
+        let mut shown = self.frozen(disk.show(&mark, base_mark.as_deref())).await?;
+        let save = async {
+            let note = match &base {
+                None => why,
+                Some(base) => {
+                    let changed = shown.changed().await.map_err(|error| with_causes(&error))?;
+                    let pieces: u64 =
+                        changed.iter().map(|range| range.end.saturating_sub(range.start)).sum();
+                    let bytes = Bytes(pieces.saturating_mul(PIECE)).min(shown.size());
+                    format!("{bytes} changed since {base}")
+                }
+            };
+            let (base, shown) = (base.as_deref(), shown.as_mut());
+            let mut notes = backups
+                .save_with_warnings(self.volume, name, base, shown, keep, self.client)
+                .await?;
+            notes.insert(0, note);
+            Ok::<String, String>(notes.join("; "))
+        };
+        let saved = self.client.while_there(save).await;
+        drop(shown);
+        let useless = if saved.is_ok() { older } else { vec![mark] };
+        disk.hide(&useless).await.map_err(failed)?;
+        saved.map_err(VolumeJobError::Failed)
+    }
+
+    /// The backup that the next one can follow, or why it is a full one.
+    async fn base(
+        &self,
+        backups: &BackupStore,
+        store: &str,
+        marks: &BTreeMap<String, bool>,
+    ) -> Result<(Option<String>, String), VolumeJobError> {
+        let prefix = bitmap_of(store, "");
+        for (mark, _) in marks.iter().rev().filter(|(_, good)| **good) {
+            let Some(base) = mark.strip_prefix(&prefix) else { continue };
+            match backups.has(self.volume, base).await {
+                Ok(true) => return Ok((Some(base.to_owned()), String::new())),
+                Ok(false) => {}
+                Err(error) => return Ok((None, unreadable(base, &error))),
+            }
+        }
+        let own = format!("{}/", self.volume.name);
+        for backup in backups.list(self.volume.endpoint()).await?.iter().rev() {
+            let Some(name) = backup.strip_prefix(&own) else { continue };
+            let is_own = match backups.has(self.volume, name).await {
+                Ok(is_own) => is_own,
+                Err(error) => return Ok((None, unreadable(name, &error))),
+            };
+            if is_own {
+                let why = "a full backup, because the previous backup was deleted, or the disk has \
+                    since been reverted, restored or closed uncleanly";
+                return Ok((None, why.to_owned()));
+            }
+        }
+        Ok((None, format!("a full backup, because {store} has no backup to base it on")))
+    }
+
+    pub(super) async fn restore(&self, store: &str, backup: &str) -> JobNote {
+        let disk = self.disk(true)?;
+        let [raw, made] = [".restore.raw", ".restore.qcow2"].map(|name| disk.directory.join(name));
+        let (directory, home) = (disk.directory.clone(), disk.directory.clone());
+        let forget = move || remove_drafts(&directory);
+        blocking(forget.clone()).await.map_err(failed)?;
+        if self.cancelled {
+            return Err(VolumeJobError::Failed(TOO_LATE.to_owned()));
+        }
+        let (backups, path) = (self.around.backups.get(store)?, disk.path());
+        blocking(move || begin(&disk)).await.map_err(failed)?;
+        let load = async {
+            backups.load(self.volume, backup, &raw, self.client).await?;
+            let converted = from_raw(&self.around.image_tool, &raw, &made).await;
+            converted.map_err(|error| with_causes(&error))
+        };
+        let loaded = self.client.while_there(load).await;
+        let placed = match loaded {
+            Ok(()) => {
+                let place = move || {
+                    File::open(&made)?.sync_all()?;
+                    fs::rename(&made, &path)?;
+                    sync_directory(&home)?;
+                    // Whatever was half way back to a snapshot is gone.
+                    reverting::end(&home)
+                };
+                blocking(place).await.map_err(failed)
+            }
+            Err(why) => Err(why.into()),
+        };
+        // What stays goes with the next attempt.
+        let _ = blocking(forget).await;
+        placed.map(|()| String::new())
+    }
+
+    pub(super) async fn verify(&self, store: &str, backup: &str) -> JobNote {
+        if self.cancelled {
+            return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
+        }
+        let (backups, endpoint) = (self.around.backups.get(store)?, self.volume.endpoint());
+        backups.verify(endpoint, backup, self.client).await?;
+        Ok(String::new())
+    }
+
+    pub(super) async fn drop_backup(&self, store: &str, backup: &str) -> JobNote {
+        if self.cancelled {
+            let why = "the job was cancelled, but the backup may already have been deleted";
+            return Err(VolumeJobError::Failed(why.to_owned()));
+        }
+        let (backups, endpoint) = (self.around.backups.get(store)?, self.volume.endpoint());
+        let since = self.volume.job.as_ref().map_or(Timestamp(0), |job| job.since);
+        self.client.while_there(backups.remove(endpoint, backup, since)).await?;
+        Ok(String::new())
+    }
+}
+
+/// Of a backup that was cancelled nothing stays in the disk.
+async fn give_up(disk: &dyn OpenDisk, mark: String) -> JobNote {
+    disk.hide(&[mark]).await.map_err(failed)?;
+    Err(VolumeJobError::Failed(CANCELLED.to_owned()))
+}
+
+/// An archived or corrupt list must not keep new backups from being made.
+fn unreadable(backup: &str, error: &str) -> String {
+    format!("a full backup, because {backup} cannot be read: {error}")
+}
+
+fn bitmap_of(store: &str, backup: &str) -> String {
+    format!("{store}/{backup}")
+}
+
+/// What a restore that was cut off was making, as large as the disk perhaps. Programs make theirs beside it, under
+/// its name behind another dot.
+fn remove_drafts(directory: &Path) -> io::Result<()> {
+    let drafts = [".restore.", "..restore."];
+    remove_files(directory, |name| drafts.iter().any(|draft| name.starts_with(draft)))
+}

@@ -1,0 +1,154 @@
+//! Records and reports a run's start and end, each once and in order.
+
+use super::VmActor;
+use crate::vm::lifecycle::{self, LifecycleEvent, LifecycleState, RunOutcome, TaskEvent};
+use crate::vm::records::{self, RecordedExit, off_thread};
+use actix::prelude::*;
+use berth_model::{Fact, HealthReport, Timestamp};
+use std::io;
+use std::time::Duration;
+
+/// The end of a run is told though its datastore hangs: it waits so long for each answer from there.
+const DATASTORE_TIMEOUT: Duration = Duration::from_secs(30);
+
+async fn with_datastore_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(DATASTORE_TIMEOUT, work).await?
+}
+
+impl VmActor {
+    pub(super) fn seek_end(&mut self, context: &mut Context<Self>) {
+        let log = self.plan.log.clone();
+        self.then(context, async move {
+            let sought = with_datastore_timeout(off_thread(move || Ok(records::end_in_log(&log))));
+            LifecycleEvent::Sought(sought.await.ok().flatten())
+        });
+    }
+
+    pub(super) fn record(&mut self, verdict: RunOutcome, context: &mut Context<Self>) {
+        let exit = RecordedExit {
+            container: self.settings.container,
+            epoch: self.settings.epoch,
+            started_at: self.started_at,
+            verdict,
+        };
+        let directory = self.settings.directory.clone();
+        // Of one that is removed when it ends nobody asks after a loss of power.
+        let durable = !self.settings.order.spec.auto_remove;
+        self.then(context, async move {
+            let container = exit.container;
+            let record = move || records::record_exit(&directory, &exit, durable);
+            if let Err(error) = with_datastore_timeout(off_thread(record)).await {
+                // It is told all the same; a later node finds it in the log, if it was the process's own.
+                tracing::error!(%container, %error, "cannot record a run's exit status");
+            }
+            LifecycleEvent::Chore(TaskEvent::Recorded)
+        });
+    }
+
+    pub(super) fn report_started(&mut self, at: Timestamp, context: &mut Context<Self>) {
+        if !self.adopted {
+            self.took("setup");
+            if let Some(begun) = self.marks.begun {
+                self.metrics.phase_took("total", begun.elapsed().as_secs_f64());
+            }
+            self.metrics.began("started");
+            self.await_late_readers(context);
+        }
+        self.forward_output();
+        self.grow_volumes(context);
+        self.follow_networks(context);
+        if self.started_at.is_none() {
+            self.started_at = Some(at);
+            if let Err(error) = records::save_started(&self.settings.run_directory, at) {
+                let container = self.settings.container;
+                tracing::warn!(%container, %error, "cannot record the process start time");
+            }
+        }
+        let (container, epoch) = (self.settings.container, self.settings.epoch);
+        self.queue_report(Fact::VmStarted { container, epoch, started_at: at }, context);
+    }
+
+    /// Only a change is a fact; what each check said stays here.
+    pub(super) fn checked(&mut self, report: HealthReport, context: &mut Context<Self>) {
+        let health = report.health;
+        self.health.send_replace(report);
+        if self.told_health == Some(health) || !matches!(self.state, LifecycleState::Running { .. })
+        {
+            return;
+        }
+        self.told_health = Some(health);
+        let (container, epoch) = (self.settings.container, self.settings.epoch);
+        tracing::info!(%container, health = health.name(), "health status changed");
+        self.queue_report(Fact::VmChecked { container, epoch, health }, context);
+    }
+
+    pub(super) fn report_ended(&mut self, verdict: &RunOutcome, context: &mut Context<Self>) {
+        match verdict.kind {
+            lifecycle::RunOutcomeKind::Exited => self.metrics.exited(verdict.exit.code == 0),
+            lifecycle::RunOutcomeKind::StartFailed => self.metrics.began("failed"),
+        }
+        let exit = RecordedExit {
+            container: self.settings.container,
+            epoch: self.settings.epoch,
+            started_at: self.started_at,
+            verdict: verdict.clone(),
+        };
+        self.ended_part("record");
+        // Before anybody hears that another may have its addresses.
+        self.networks.unplug(&self.settings.run_directory);
+        // Also of an end that could not be written down.
+        self.readers.end();
+        // It may have come while no node was there.
+        self.forward_output();
+        tracing::info!(container = %exit.container, epoch = exit.epoch.0, ?verdict, "run ended");
+        self.queue_report(exit.fact(), context);
+    }
+
+    /// One at a time, in order.
+    pub(super) fn queue_report(&mut self, fact: Fact, context: &mut Context<Self>) {
+        self.outbox.push_back(fact);
+        if !self.telling {
+            self.send_next_report(context);
+        }
+    }
+
+    fn send_next_report(&mut self, context: &mut Context<Self>) {
+        let Some(fact) = self.outbox.pop_front() else {
+            self.telling = false;
+            if matches!(self.state, LifecycleState::Telling { .. } | LifecycleState::Leaving) {
+                self.event(LifecycleEvent::Chore(TaskEvent::Told), context);
+            }
+            return;
+        };
+        self.telling = true;
+        let facts = self.facts.clone();
+        // Nobody listens only when the node ends; the next one tells it from the record.
+        let send = async move { drop(facts.send(fact).await) };
+        context
+            .spawn(send.into_actor(self).map(|(), actor, context| actor.send_next_report(context)));
+    }
+
+    pub(super) fn clean(&mut self, context: &mut Context<Self>) {
+        self.ended_part("tell");
+        let run_directory = self.settings.run_directory.clone();
+        let clean = async move {
+            let shown = run_directory.display().to_string();
+            if let Err(error) = off_thread(move || records::clean(&run_directory)).await {
+                tracing::warn!(directory = %shown, %error, "cannot remove a run directory");
+            }
+        };
+        let forwarding = self.forwarding.take().filter(|task| !task.is_finished());
+        self.then(context, async move {
+            match forwarding {
+                None => clean.await,
+                // Where a run directory is left, the next node sends the rest.
+                Some(forwarding) => drop(tokio::spawn(async move {
+                    // It panics nowhere, and nobody ends it before its time.
+                    let _ = forwarding.await;
+                    clean.await;
+                })),
+            }
+            LifecycleEvent::Chore(TaskEvent::Cleaned)
+        });
+    }
+}

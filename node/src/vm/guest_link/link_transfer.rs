@@ -1,0 +1,109 @@
+//! Transfers the guest link during a migration. The source saves its end of the channel, and the
+//! target resumes from that state.
+//!
+//! Guarantees:
+//! - Messages that either side has accepted are not resent, and all others are.
+//! - A sender must repeat a message exactly if it has not been acknowledged.
+
+use super::{ExactlyOnce, GuestEvent, GuestLinkRequest, GuestLinkTask, Stdin};
+use crate::vm::exec::{ExecReceivers, ExecSink};
+use berth_model::container::exec::ToExec;
+use berth_model::guest::{HostToGuest, PROTOCOL_MAX, PROTOCOL_MIN};
+use berth_model::handover::AgentLink;
+use berth_model::migration::MigrationNumber;
+use berth_wire::channel::Endpoint;
+use tokio::sync::oneshot;
+
+impl GuestLinkTask {
+    pub(super) fn take_exactly_once(&mut self, sure: ExactlyOnce, taken: oneshot::Sender<()>) {
+        if let Some(held) = &mut self.held {
+            return held.push((sure, taken));
+        }
+        match sure {
+            ExactlyOnce::Start(listener, say) => {
+                let exec = self.listeners.add(listener);
+                self.take(GuestLinkRequest::Say(HostToGuest::Exec { exec, say }));
+            }
+            ExactlyOnce::Say(exec, say) => {
+                self.take(GuestLinkRequest::Say(HostToGuest::Exec { exec, say }))
+            }
+            ExactlyOnce::Nothing => {}
+        }
+        // Who asked may have left.
+        let _ = taken.send(());
+    }
+
+    /// With the stdin that waits for credit, which counts as taken from now on.
+    pub(super) fn hand_over(&mut self, answer: oneshot::Sender<AgentLink>) {
+        let Some(channel) = self.endpoint.save() else { return };
+        self.held.get_or_insert_default();
+        let mut stdin_rest = Vec::new();
+        if let Some(Stdin::Data { bytes, taken }) = &mut self.stdin {
+            stdin_rest = bytes.to_vec();
+            // Who wrote it may have left.
+            let _ = std::mem::replace(taken, oneshot::channel().0).send(());
+        }
+        // An older target could not decode these, and the guest asks again.
+        self.waiting.retain(|message| !matches!(message, HostToGuest::Module(_)));
+        // Who asked may have given up.
+        let _ = answer.send(AgentLink {
+            channel,
+            waiting: self.waiting.iter().cloned().collect(),
+            running: self.running,
+            exited: self.exited,
+            health: self.health.clone(),
+            stdin_sent: self.stdin_sent,
+            stdin_upto: self.stdin_upto,
+            stdin_rest,
+            stdin_ends: matches!(self.stdin, Some(Stdin::Eof)),
+            beside: self.listeners.conversations(),
+        });
+    }
+
+    pub(super) fn stay(&mut self) {
+        for (sure, taken) in self.held.take().into_iter().flatten() {
+            self.take_exactly_once(sure, taken);
+        }
+    }
+
+    /// Of a new link. Answers what the host before had heard.
+    pub(super) fn inherit(&mut self, number: MigrationNumber, saved: AgentLink) -> Vec<GuestEvent> {
+        let Some(endpoint) = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX).restore(&saved.channel)
+        else {
+            let text = "the channel state from the source host is invalid";
+            return vec![GuestEvent::Broken(text.to_owned())];
+        };
+        (self.endpoint, self.waiting, self.running) =
+            (endpoint, saved.waiting.into(), saved.running);
+        (self.stdin_sent, self.stdin_upto) = (saved.stdin_sent, saved.stdin_upto);
+        let rest = Stdin::Data { bytes: saved.stdin_rest.into(), taken: oneshot::channel().0 };
+        self.stdin = Some(if saved.stdin_ends { Stdin::Eof } else { rest });
+        let mut arrivals = Vec::new();
+        for conversation in saved.beside {
+            if conversation.exec.is_none() {
+                // Its client is told that it failed.
+                let (exec, say) = (conversation.number, ToExec::Leave);
+                self.waiting.push_back(HostToGuest::Exec { exec, say });
+                continue;
+            }
+            let (listener, ends) = ExecSink::of(conversation);
+            self.listeners.add(listener);
+            arrivals.push(ends);
+        }
+        self.arrivals = Some((number, arrivals));
+        (self.exited, self.health) = (saved.exited, saved.health.clone());
+        let health = saved.health.map(|report| GuestEvent::Health(Box::new(report)));
+        health.into_iter().chain(saved.exited.map(GuestEvent::Exited)).collect()
+    }
+
+    pub(super) fn give_arrivals(
+        &mut self,
+        number: MigrationNumber,
+        answer: oneshot::Sender<Vec<ExecReceivers>>,
+    ) {
+        if let Some((_, arrivals)) = self.arrivals.take_if(|(came_by, _)| *came_by == number) {
+            // Who asked may have left.
+            let _ = answer.send(arrivals);
+        }
+    }
+}

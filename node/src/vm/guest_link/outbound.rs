@@ -1,0 +1,126 @@
+//! Outbound messages to the guest agent: requests in order, and stdin within its credit.
+
+use super::{GuestLinkRequest, GuestLinkTask, Stdin, time};
+use berth_model::guest::{
+    HALTS_SINCE, HostToGuest, NICS_SINCE, STDIN_DATA_MAX, Stdio, VOLUMES_SINCE,
+};
+use berth_wire::codec;
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+impl GuestLinkTask {
+    pub(super) fn take(&mut self, request: GuestLinkRequest) {
+        match request {
+            GuestLinkRequest::Say(HostToGuest::Setup(mut spec)) => {
+                if let (Stdio::Terminal { rows, columns, .. }, Some(size)) =
+                    (&mut spec.process.stdio, self.size)
+                {
+                    (*rows, *columns) = size;
+                }
+                self.waiting.push_back(HostToGuest::Setup(spec));
+            }
+            GuestLinkRequest::Say(message) => {
+                if let HostToGuest::Exec { exec, say } = &message {
+                    self.listeners.said(*exec, say);
+                }
+                self.waiting.push_back(message);
+            }
+            GuestLinkRequest::Sure(sure, taken) => self.take_exactly_once(sure, taken),
+            GuestLinkRequest::HandOver(answer) => self.hand_over(answer),
+            GuestLinkRequest::Stay => self.stay(),
+            GuestLinkRequest::Arrivals(number, answer) => self.give_arrivals(number, answer),
+            GuestLinkRequest::Resize { rows, columns } => {
+                self.size = Some((rows, columns));
+                if self.running {
+                    self.waiting.push_back(HostToGuest::Resize { rows, columns });
+                }
+            }
+            GuestLinkRequest::Freeze(frozen) => {
+                self.frozen = Some(frozen);
+                if self.running {
+                    self.waiting.push_back(HostToGuest::Freeze { frozen });
+                }
+            }
+            GuestLinkRequest::Limit(limits) => {
+                if self.running {
+                    self.waiting.push_back(HostToGuest::Limit(limits.clone()));
+                }
+                self.limits = Some(limits);
+            }
+            GuestLinkRequest::Sample(answer) => {
+                self.samples.push(answer);
+                self.ask();
+            }
+            GuestLinkRequest::FreezeVolume { volume, seconds, answer } => {
+                if self.is_older_than(VOLUMES_SINCE) {
+                    // Who asked may have left.
+                    let _ = answer.send(false);
+                } else {
+                    self.freezes.push((volume, seconds > 0, answer));
+                    self.waiting.push_back(HostToGuest::FreezeVolume { volume, seconds });
+                }
+            }
+            GuestLinkRequest::SetNics { nics, answer } => {
+                self.nics.push_back(answer);
+                if !self.is_older_than(NICS_SINCE) {
+                    self.waiting.push_back(HostToGuest::SetNics(nics));
+                }
+            }
+        }
+    }
+
+    /// Moves what waits into the channel, as far as it has room.
+    pub(super) fn fill(&mut self) {
+        while let Some(message) = self.waiting.front_mut() {
+            if matches!(message, HostToGuest::Clock { .. }) {
+                *message = time();
+            }
+            if let HostToGuest::Halt { seconds } = message {
+                let Some(protocol) = self.endpoint.protocol() else { return };
+                if protocol < HALTS_SINCE {
+                    // It is paused for as long; only if this node dies it stays so.
+                    let frozen = *seconds > 0 || self.frozen == Some(true);
+                    *message = HostToGuest::Freeze { frozen };
+                }
+            }
+            match self.endpoint.send(&codec::encode(message)) {
+                Ok(()) => drop(self.waiting.pop_front()),
+                Err(berth_wire::channel::Full::Window) => return,
+                Err(error) => {
+                    // Only a spec can be that long; the deadline of setup tells the rest.
+                    tracing::error!(%error, "dropped a message to the guest agent");
+                    self.waiting.pop_front();
+                }
+            }
+        }
+        match self.stdin.take() {
+            Some(Stdin::Eof) => self.stdin = self.send_eof(),
+            Some(Stdin::Data { bytes, taken }) => self.stdin = self.send_stdin(bytes, taken),
+            None => {}
+        }
+    }
+
+    /// What is left for later.
+    fn send_eof(&mut self) -> Option<Stdin> {
+        let sent = self.endpoint.send(&codec::encode(&HostToGuest::StdinEof));
+        sent.is_err().then_some(Stdin::Eof)
+    }
+
+    /// What is left for later.
+    fn send_stdin(&mut self, mut bytes: Bytes, taken: oneshot::Sender<()>) -> Option<Stdin> {
+        while !bytes.is_empty() {
+            let credit = self.stdin_upto.saturating_sub(self.stdin_sent);
+            let most = usize::try_from(credit).unwrap_or(usize::MAX).min(STDIN_DATA_MAX);
+            let piece = bytes.slice(..bytes.len().min(most));
+            let data = HostToGuest::StdinData { bytes: piece.to_vec() };
+            if piece.is_empty() || self.endpoint.send(&codec::encode(&data)).is_err() {
+                return Some(Stdin::Data { bytes, taken });
+            }
+            self.stdin_sent += piece.len() as u64;
+            bytes = bytes.slice(piece.len()..);
+        }
+        // Who wrote it may have left.
+        let _ = taken.send(());
+        None
+    }
+}

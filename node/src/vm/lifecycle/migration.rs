@@ -1,0 +1,65 @@
+//! Transitions during a migration. Any event that would end the run here waits for the migration's
+//! outcome.
+
+use super::running::running;
+use super::{
+    GuestAgentEvent, LifecycleAction, LifecycleEvent, LifecycleState, LifecycleStep,
+    MigrationEvent, OrderEvent, Stopping, TaskEvent, step,
+};
+use berth_model::Timestamp;
+use berth_node_hypervisor::Deadlines;
+
+pub(super) fn sending(
+    started_at: Timestamp,
+    mut held: Vec<LifecycleEvent>,
+    event: LifecycleEvent,
+    now: Timestamp,
+    deadlines: &Deadlines,
+) -> LifecycleStep {
+    let mut actions = Vec::new();
+    if event == LifecycleEvent::Migrating(MigrationEvent::Moved) {
+        return leave();
+    }
+    if event == LifecycleEvent::Migrating(MigrationEvent::Stayed) {
+        let mut state = LifecycleState::Running { started_at, stopping: Stopping::No };
+        for event in held {
+            let (next, more) = step(state, event, now, deadlines);
+            state = next;
+            actions.extend(more);
+        }
+        return (state, actions);
+    }
+    // An agent is silent while its machine is halted, and is asked again.
+    let is_expected = matches!(
+        event,
+        LifecycleEvent::Agent(GuestAgentEvent::Silent) | LifecycleEvent::Migrating(_)
+    );
+    let would = running(started_at, Stopping::No, event.clone(), now, deadlines).1;
+    // A guest may say it as often as it likes.
+    let is_word = |event: &LifecycleEvent| matches!(event, LifecycleEvent::Agent(_));
+    let is_held = held.contains(&event) || (is_word(&event) && held.iter().any(is_word));
+    if !is_expected && !would.is_empty() && !is_held {
+        actions.push(LifecycleAction::GiveUp);
+        // Right whoever has the run, and not to wait for a datastore.
+        actions.extend(
+            (event == LifecycleEvent::Order(OrderEvent::Kill)).then_some(LifecycleAction::PowerOff),
+        );
+        held.push(event);
+    }
+    (LifecycleState::Sending { started_at, held }, actions)
+}
+
+/// The run is another host's, and no machine of it is here.
+pub(super) fn leave() -> LifecycleStep {
+    (LifecycleState::Leaving, vec![LifecycleAction::Leave])
+}
+
+pub(super) fn leaving(event: &LifecycleEvent) -> LifecycleStep {
+    if *event == LifecycleEvent::Chore(TaskEvent::Told) {
+        (LifecycleState::Leaving, vec![LifecycleAction::Clean])
+    } else if *event == LifecycleEvent::Chore(TaskEvent::Cleaned) {
+        (LifecycleState::Elsewhere, vec![LifecycleAction::Finish])
+    } else {
+        (LifecycleState::Leaving, vec![])
+    }
+}

@@ -1,0 +1,173 @@
+//! How a run ended, and the exit status reported for it.
+
+use berth_model::{Exit, Timestamp};
+use berth_node_hypervisor::Deadlines;
+use serde::{Deserialize, Serialize};
+
+/// The outcome that is reported and stored beside the container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunOutcome {
+    pub kind: RunOutcomeKind,
+    pub exit: Exit,
+    pub finished_at: Timestamp,
+}
+
+/// The category of an outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RunOutcomeKind {
+    /// The process ran.
+    Exited,
+    /// It never did.
+    StartFailed,
+}
+
+/// The reason the VM was powered off.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PowerOffCause {
+    /// The process's own end is known.
+    Known(RunOutcome),
+    /// It was ordered; `code` is what the process would have got.
+    Ordered {
+        code: i32,
+        started: bool,
+    },
+    /// The agent did not answer after boot.
+    BootTimeout,
+    /// The process did not start after the agent was told.
+    SetupTimeout,
+    /// The agent fell silent while its machine executed.
+    Silent,
+    /// The process outlived SIGKILL.
+    StopTimeout,
+    LogOverflow,
+    Broken(String),
+    /// Nobody knows: the machine was gone.
+    Vanished {
+        started: bool,
+    },
+    /// The machine was already gone when this node adopted the run.
+    LostWithHost,
+    /// Its open disks cannot be used any more.
+    LostDisk,
+}
+
+/// Of a container whose end nobody saw.
+const LOST: i32 = 255;
+/// Docker's for a container that cannot be started for any reason but its program.
+const NOT_STARTED: i32 = 128;
+const KILLED: i32 = 137;
+
+/// Of a container whose power was cut too early.
+const NOT_FLUSHED: &str =
+    "the VM was powered off before its disk was flushed; recent writes may be lost";
+const OUTPUT_LOST: &str =
+    "the end of the output could not be written and is lost; check whether the datastore is full";
+
+impl PowerOffCause {
+    /// How the process ended by its log, with what became of its disk where the power was not cut by the
+    /// agent's leave.
+    pub fn qualify(&self, exit: Exit) -> Exit {
+        match self {
+            PowerOffCause::Silent | PowerOffCause::StopTimeout => {
+                Exit { error: NOT_FLUSHED.to_owned(), ..exit }
+            }
+            PowerOffCause::Known(_)
+            | PowerOffCause::Ordered { .. }
+            | PowerOffCause::BootTimeout
+            | PowerOffCause::SetupTimeout
+            | PowerOffCause::LogOverflow
+            | PowerOffCause::Broken(_)
+            | PowerOffCause::Vanished { .. }
+            | PowerOffCause::LostWithHost
+            | PowerOffCause::LostDisk => exit,
+        }
+    }
+
+    /// An end whose code alone would not tell that something is missing.
+    pub fn without_all_output(mut self) -> PowerOffCause {
+        if let PowerOffCause::Known(verdict) = &mut self
+            && verdict.exit.error.is_empty()
+        {
+            verdict.exit.error = OUTPUT_LOST.to_owned();
+        }
+        self
+    }
+
+    /// What is told when the log says nothing.
+    pub fn verdict(self, last_words: &str, now: Timestamp, deadlines: &Deadlines) -> RunOutcome {
+        let said = if last_words.is_empty() {
+            String::new()
+        } else {
+            format!("; last output: {last_words}")
+        };
+        let (kind, code, error) = match self {
+            PowerOffCause::Known(verdict) => return verdict,
+            PowerOffCause::LostWithHost => {
+                return RunOutcome {
+                    kind: RunOutcomeKind::Exited,
+                    exit: Exit::lost_with_host(),
+                    finished_at: now,
+                };
+            }
+            PowerOffCause::LostDisk => {
+                return RunOutcome {
+                    kind: RunOutcomeKind::Exited,
+                    exit: Exit::lost_disk(),
+                    finished_at: now,
+                };
+            }
+            PowerOffCause::Ordered { code, started: true } => {
+                (RunOutcomeKind::Exited, code, String::new())
+            }
+            PowerOffCause::Ordered { code, started: false } => {
+                let error = "the container was stopped before its process started".to_owned();
+                (RunOutcomeKind::StartFailed, code, error)
+            }
+            PowerOffCause::BootTimeout => {
+                let error = format!(
+                    "guest agent did not respond within {} s of the VM's start{said}",
+                    deadlines.boot.as_secs()
+                );
+                (RunOutcomeKind::StartFailed, NOT_STARTED, error)
+            }
+            PowerOffCause::SetupTimeout => {
+                let error = format!(
+                    "guest agent did not start the process within {} s{said}",
+                    deadlines.setup.as_secs()
+                );
+                (RunOutcomeKind::StartFailed, NOT_STARTED, error)
+            }
+            PowerOffCause::Silent => {
+                let error = format!(
+                    "guest agent was unresponsive for {} s while the VM was running{said}",
+                    deadlines.silence.as_secs()
+                );
+                (RunOutcomeKind::Exited, LOST, error)
+            }
+            PowerOffCause::StopTimeout => {
+                let error = format!(
+                    "process did not exit within {} s of SIGKILL; the VM was powered off",
+                    deadlines.end.as_secs()
+                );
+                (RunOutcomeKind::Exited, KILLED, error)
+            }
+            PowerOffCause::LogOverflow => {
+                let error = "guest exceeded its output limit; the VM was powered off".to_owned();
+                (RunOutcomeKind::Exited, LOST, error)
+            }
+            PowerOffCause::Broken(text) => {
+                (RunOutcomeKind::Exited, LOST, format!("guest agent failed: {text}{said}"))
+            }
+            PowerOffCause::Vanished { started: true } => {
+                let error = format!("the VM stopped without an exit status{said}");
+                (RunOutcomeKind::Exited, LOST, error)
+            }
+            PowerOffCause::Vanished { started: false } => {
+                let error = format!("the VM stopped before its process started{said}");
+                (RunOutcomeKind::StartFailed, NOT_STARTED, error)
+            }
+        };
+        RunOutcome { kind, exit: Exit { code, oom_killed: false, error }, finished_at: now }
+    }
+}

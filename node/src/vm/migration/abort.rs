@@ -1,0 +1,59 @@
+//! The conditions under which a host aborts a migration: it is cancelled or withdrawn, it times
+//! out, or its run must stop.
+
+use crate::vm::handle::RunOrders;
+use berth_model::migration::MigrationOrder;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// Watches for a reason to abort a migration.
+pub(in crate::vm) struct AbortConditions {
+    order: MigrationOrder,
+    began: Instant,
+    wished: watch::Receiver<RunOrders>,
+    /// The run is to end.
+    ends: watch::Receiver<bool>,
+}
+
+impl AbortConditions {
+    /// From now on.
+    pub fn new(
+        order: MigrationOrder,
+        wished: watch::Receiver<RunOrders>,
+        ends: watch::Receiver<bool>,
+    ) -> AbortConditions {
+        AbortConditions { order, began: Instant::now(), wished, ends }
+    }
+
+    /// Does `work` unless the migration is given up before it is done, and then answers why.
+    pub async fn during<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let MigrationOrder { number, seconds, .. } = self.order;
+        let objection = |wishes: &RunOrders| {
+            let order = wishes.migration.as_ref().map(|migration| &migration.part.order);
+            match order.filter(|order| order.number == number && !wishes.kill) {
+                None => Some("the migration was withdrawn"),
+                Some(order) => order.cancelled.then_some("the migration was cancelled"),
+            }
+        };
+        let wished = &mut self.wished;
+        let objected = async {
+            let wishes = wished.wait_for(|wishes| objection(wishes).is_some()).await.ok()?;
+            objection(&wishes)
+        };
+        let ends = &mut self.ends;
+        let ended = async { ends.wait_for(|ends| *ends).await.is_ok() };
+        let until = self.began + Duration::from_secs(seconds.into());
+        tokio::select! {
+            biased;
+            Some(reason) = objected => Err(reason.to_owned()),
+            true = ended => Err("the container VM stopped during the migration".to_owned()),
+            () = tokio::time::sleep_until(until) => Err(format!(
+                "the migration timed out after {seconds} s")),
+            done = work => done,
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The channel between a run and the other node of its migration. The run opens it and keeps one
+//! end. Streams take the other end on their own thread and connect it to the other node.
+//!
+//! Guarantees:
+//! - Each end is taken once.
+//! - Dropping the run's end closes the connection, and the reverse.
+
+use super::MigrationRole;
+use berth_model::ContainerId;
+use berth_model::handover::Handover;
+use std::sync::Arc;
+use tokio::sync::{mpsc, watch};
+
+/// Messages on their way in each direction.
+const MESSAGES: usize = 16;
+/// Of what the other node gives as a reason.
+const REASON_MAX: usize = 1000;
+
+/// The channels of this node that streams have not taken yet. Clones share the state.
+#[derive(Clone, Debug, Default)]
+pub struct MigrationChannels(Arc<watch::Sender<Vec<MigrationChannel>>>);
+
+/// A channel waiting for streams to connect it.
+#[derive(Debug)]
+pub struct MigrationChannel {
+    pub container: ContainerId,
+    pub part: MigrationRole,
+    pub conduit: ChannelEnd,
+}
+
+/// One end of a channel.
+#[derive(Debug)]
+pub struct ChannelEnd {
+    pub sender: mpsc::Sender<Handover>,
+    pub receiver: mpsc::Receiver<Handover>,
+}
+
+impl MigrationChannels {
+    pub(super) fn open(&self, container: ContainerId, part: MigrationRole) -> ChannelEnd {
+        let [(out, theirs), (into, ours)] = [(); 2].map(|()| mpsc::channel(MESSAGES));
+        let conduit = ChannelEnd { sender: into, receiver: theirs };
+        self.0.send_modify(|waiting| {
+            waiting.retain(|passage| !passage.conduit.sender.is_closed());
+            waiting.push(MigrationChannel { container, part, conduit });
+        });
+        ChannelEnd { sender: out, receiver: ours }
+    }
+
+    /// Waits for one that is `meant`. May be dropped while it waits.
+    pub async fn take(&self, meant: impl Fn(&MigrationChannel) -> bool) -> MigrationChannel {
+        let mut opened = self.0.subscribe();
+        loop {
+            let mut taken = None;
+            self.0.send_if_modified(|waiting| {
+                waiting.retain(|passage| !passage.conduit.sender.is_closed());
+                taken = waiting.iter().position(&meant).map(|position| waiting.remove(position));
+                false
+            });
+            if let Some(taken) = taken {
+                return taken;
+            }
+            // Its sender is held here.
+            let _ = opened.changed().await;
+        }
+    }
+}
+
+impl PartialEq for MigrationChannels {
+    fn eq(&self, other: &MigrationChannels) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for MigrationChannels {}
+
+/// Errors are why the migration is to be given up.
+impl ChannelEnd {
+    pub(super) async fn send(&mut self, said: Handover) -> Result<(), String> {
+        if self.sender.send(said).await.is_ok() {
+            return Ok(());
+        }
+        // It may have said why.
+        loop {
+            self.receive().await?;
+        }
+    }
+
+    /// May be dropped while it waits.
+    pub(super) async fn receive(&mut self) -> Result<Handover, String> {
+        match self.receiver.recv().await {
+            Some(Handover::GivenUp(reason)) => Err(reason.chars().take(REASON_MAX).collect()),
+            Some(heard) => Ok(heard),
+            None => Err("the connection between the hosts was lost".to_owned()),
+        }
+    }
+
+    pub fn give_up(self, reason: &str) {
+        // Without room for it, the end of the link says as much.
+        let _ = self.sender.try_send(Handover::GivenUp(reason.to_owned()));
+    }
+}
+
+pub(super) fn unexpected_message() -> String {
+    "unexpected message from the other node".to_owned()
+}

@@ -1,0 +1,308 @@
+//! Storage migration: each side's handling of the disks and files that move with a run (see
+//! [`berth_model::migration::Copies`]).
+//!
+//! ```text
+//!  files ─► target VM starts ─► disks, until in sync ─► memory ─► pause ─► rest of the log
+//! ```
+//!
+//! A migration without storage exchanges no messages here. The source's files are deleted later, on
+//! the cell's order, once the cell knows of the move.
+
+use super::channel::unexpected_message;
+use super::files::{self, BASE_COMING, FULL, IncomingFiles, OutgoingFiles, unwritten};
+use super::sending::{IDLE_TIMEOUT, timed_out};
+use super::{ChannelEnd, MigrationParticipant};
+use crate::vm::records::{self, off_thread};
+use crate::vm_settings::VmSettings;
+use crate::volumes::{self, mirror_copy};
+use berth_model::handover::Handover;
+use berth_model::migration::{Copies, MigrationOrder};
+use berth_model::stream::DATA_MAX;
+use berth_model::{Bytes, VolumeState};
+use berth_node_hypervisor::{
+    CopiedDisk, GuestStream, Hypervisor, LaunchError, LaunchPlan, Mirroring, MonitorError,
+    RunningVm,
+};
+use mirror_copy::{CopyDirectory, MirrorCopy};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Between looks whether the copies are in step, at each of which the target is to answer.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The source's side of a storage migration.
+pub(super) struct StorageSender {
+    settings: Arc<VmSettings>,
+    order: MigrationOrder,
+    files: OutgoingFiles,
+}
+
+/// The target's side of a storage migration.
+pub(super) struct StorageReceiver {
+    settings: Arc<VmSettings>,
+    copies: Copies,
+    files: IncomingFiles,
+    rooms: Vec<CopyDirectory>,
+}
+
+impl StorageSender {
+    pub fn new(party: &MigrationParticipant) -> StorageSender {
+        let (settings, order) = (party.settings.clone(), party.part.order.clone());
+        StorageSender { settings, order, files: OutgoingFiles::default() }
+    }
+
+    /// Until the target is ready.
+    pub async fn send_files(
+        &mut self,
+        conduit: &mut ChannelEnd,
+        twins: &[MirrorCopy],
+    ) -> Result<(), String> {
+        let mut heard = conduit.receive().await?;
+        if let Handover::Wants { base } = heard {
+            let (settings, bandwidth) = (self.settings.clone(), self.order.bandwidth);
+            let (twins, has_delta) = (all_of(twins, &self.order.copies)?, self.has_delta());
+            let directory = settings.directory.clone();
+            let look = move || {
+                twins.iter().try_for_each(MirrorCopy::leaves)?;
+                if has_delta { files::list(&directory) } else { Ok(Vec::new()) }
+            };
+            let names = off_thread(look).await;
+            for name in names.map_err(|error| format!("the source's datastore failed: {error}"))? {
+                let path = settings.directory.join(&name);
+                self.files.send(conduit, (&name, &path), bandwidth).await?;
+            }
+            if base {
+                let path = records::base(&settings);
+                self.files.send(conduit, (BASE_COMING, &path), bandwidth).await?;
+            }
+            keep(conduit).await?;
+            heard = conduit.receive().await?;
+        }
+        if heard == Handover::Ready { Ok(()) } else { Err(unexpected_message()) }
+    }
+
+    /// Until the copies have all, and get whatever is written.
+    pub async fn mirror(
+        &mut self,
+        conduit: &mut ChannelEnd,
+        machine: &dyn RunningVm,
+    ) -> Result<(), String> {
+        let disks = disks(&self.order.copies);
+        if disks.is_empty() {
+            return Ok(());
+        }
+        let pair = |disk| -> (Box<dyn GuestStream>, (CopiedDisk, Box<dyn GuestStream>)) {
+            let (ours, theirs) = tokio::io::duplex(DATA_MAX);
+            (Box::new(ours), (disk, Box::new(theirs)))
+        };
+        let (ours, theirs) = disks.into_iter().map(pair).unzip();
+        conduit.carry(ours);
+        let mirroring = mirroring(machine)?;
+        mirroring.mirror(theirs, self.order.bandwidth).await.map_err(not_copied)?;
+        loop {
+            let in_step = mirroring.is_in_step().await.map_err(not_copied);
+            // A target that is gone says more than what follows from that.
+            timeout(IDLE_TIMEOUT, keep(conduit)).await.map_err(|_| timed_out())??;
+            if in_step? {
+                return self.send_log(conduit, self.order.bandwidth).await;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Beside the machine's state, whose last waits for this.
+    pub async fn switch_over(&self, machine: &dyn RunningVm) -> Result<(), String> {
+        if self.order.copies.is_empty() {
+            return Ok(());
+        }
+        mirroring(machine)?.switch_over().await.map_err(not_copied)
+    }
+
+    /// What the guest has said since that was done last.
+    pub async fn send_log(
+        &mut self,
+        conduit: &mut ChannelEnd,
+        bandwidth: Option<Bytes>,
+    ) -> Result<(), String> {
+        if !self.has_delta() {
+            return Ok(());
+        }
+        let log = crate::output::log_path(&self.settings.directory, self.settings.epoch);
+        let name = log.file_name().unwrap_or_default().to_string_lossy();
+        self.files.send(conduit, (&name, &log), bandwidth).await
+    }
+
+    fn has_delta(&self) -> bool {
+        self.order.copies.delta.is_some()
+    }
+}
+
+impl StorageReceiver {
+    pub fn new(party: &MigrationParticipant) -> StorageReceiver {
+        let (settings, copies) = (party.settings.clone(), party.part.order.copies.clone());
+        StorageReceiver {
+            files: IncomingFiles::new(&settings.directory),
+            settings,
+            copies,
+            rooms: Vec::new(),
+        }
+    }
+
+    /// Empty directories for all that comes.
+    pub async fn make_room(&mut self, twins: &[MirrorCopy]) -> Result<(), String> {
+        if self.copies.delta.is_some() {
+            let directory = self.settings.directory.clone();
+            off_thread(move || files::empty(&directory))
+                .await
+                .map_err(|error| unwritten(&error))?;
+        }
+        let (container, epoch) = (self.settings.container, self.settings.epoch);
+        for twin in all_of(twins, &self.copies)? {
+            let disk = twin.disk.clone();
+            let room = off_thread(move || twin.make_room()).await;
+            self.rooms.push(room.map_err(|error| unwritten(&error))?);
+            let claim = move || volumes::claim(&[disk], container, epoch).map_err(io::Error::other);
+            off_thread(claim).await.map_err(|error| unwritten(&error))?;
+        }
+        Ok(())
+    }
+
+    /// `base`: this host does not reach the one that the guest has mounted.
+    pub async fn fetch_files(
+        &mut self,
+        conduit: &mut ChannelEnd,
+        base: bool,
+    ) -> Result<(), String> {
+        if self.copies.is_empty() && !base {
+            return Ok(());
+        }
+        conduit.send(Handover::Wants { base }).await?;
+        loop {
+            let heard = conduit.receive().await?;
+            let was_all = heard == Handover::Keep;
+            self.take(conduit, heard).await?;
+            if was_all {
+                return Ok(());
+            }
+        }
+    }
+
+    /// As at a first start; all that is in them will be written over.
+    pub async fn make_disks(
+        &self,
+        hypervisor: &dyn Hypervisor,
+        plan: &LaunchPlan,
+    ) -> Result<(), String> {
+        if self.copies.is_empty() {
+            return Ok(());
+        }
+        let mut plan = plan.clone();
+        for disk in &mut plan.volumes {
+            if self.copies.of_volume(disk.volume.id).is_some() {
+                disk.volume.state = VolumeState::Planned;
+            }
+        }
+        hypervisor.prepare(&plan).await.map_err(|error| {
+            if matches!(error, LaunchError::DatastoreFull(_)) {
+                return FULL.to_owned();
+            }
+            format!("the target cannot create the disks: {error}")
+        })
+    }
+
+    /// Says that it is ready, and has the machine take what is written to its disks.
+    pub async fn ready(
+        &self,
+        conduit: &mut ChannelEnd,
+        machine: &dyn RunningVm,
+    ) -> Result<(), String> {
+        if self.copies.is_empty() {
+            return conduit.send(Handover::Ready).await;
+        }
+        let streams = mirroring(machine)?.take(&disks(&self.copies)).await.map_err(not_copied)?;
+        conduit.send(Handover::Ready).await?;
+        conduit.carry(streams);
+        Ok(())
+    }
+
+    /// Anything but a file, or the wish to keep them, is out of turn.
+    pub async fn take(&mut self, conduit: &mut ChannelEnd, heard: Handover) -> Result<(), String> {
+        if heard == Handover::Keep {
+            self.files.keep().await?;
+            return conduit.send(Handover::Kept).await;
+        }
+        let Handover::File { name, offset, bytes } = heard else {
+            return Err(unexpected_message());
+        };
+        self.files.write(name, offset, bytes).await
+    }
+
+    /// The machine has all.
+    pub async fn close(&self, machine: &dyn RunningVm) -> Result<(), String> {
+        if self.copies.is_empty() {
+            return Ok(());
+        }
+        mirroring(machine)?.has_taken().await.map_err(not_copied)
+    }
+
+    /// The run will never be this host's.
+    pub async fn give_up(self) {
+        let (container, rooms) = (self.settings.container, self.rooms);
+        let removed =
+            off_thread(move || rooms.into_iter().try_for_each(CopyDirectory::give_up)).await;
+        if let Err(error) = removed {
+            tracing::warn!(%container, %error,
+                "cannot remove the mirror copy of a volume; leaving it for later clean-up");
+        }
+    }
+}
+
+impl MigrationParticipant {
+    /// The run has come to this host: its copies of volumes can be told from leftovers.
+    pub(super) async fn describe_copies(&self) {
+        let (container, copies) = (self.settings.container, &self.part.order.copies);
+        for disk in &self.settings.volumes {
+            let (volume, disk) = (disk.volume.id, disk.clone());
+            if copies.of_volume(volume).is_some()
+                && let Err(error) = off_thread(move || mirror_copy::has_arrived(&disk)).await
+            {
+                tracing::warn!(%container, %volume, %error,
+                    "cannot write the description of a migrated volume");
+            }
+        }
+    }
+}
+
+/// In the order by which both sides know them.
+fn disks(copies: &Copies) -> Vec<CopiedDisk> {
+    let volumes = copies.volumes.iter().map(|(id, _)| CopiedDisk::Volume(*id));
+    copies.delta.map(|_| CopiedDisk::Delta).into_iter().chain(volumes).collect()
+}
+
+fn all_of(twins: &[MirrorCopy], copies: &Copies) -> Result<Vec<MirrorCopy>, String> {
+    let are_all = twins.len() == copies.volumes.len();
+    are_all.then(|| twins.to_vec()).ok_or_else(|| "a volume's datastore is unreachable".to_owned())
+}
+
+async fn keep(conduit: &mut ChannelEnd) -> Result<(), String> {
+    conduit.send(Handover::Keep).await?;
+    if conduit.receive().await? == Handover::Kept { Ok(()) } else { Err(unexpected_message()) }
+}
+
+fn mirroring(machine: &dyn RunningVm) -> Result<&dyn Mirroring, String> {
+    machine
+        .mirroring()
+        .ok_or_else(|| "this hypervisor does not support storage migration".to_owned())
+}
+
+/// A hypervisor tells of a full datastore only in words.
+fn not_copied(error: MonitorError) -> String {
+    let text = error.to_string();
+    if text.contains("No space left") {
+        FULL.to_owned()
+    } else {
+        format!("cannot copy a disk: {text}")
+    }
+}

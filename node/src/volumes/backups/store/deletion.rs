@@ -1,0 +1,129 @@
+//! Deletion from a backup store: expired scheduled backups, backups that users delete, and
+//! unreferenced chunks.
+//!
+//! Guarantees:
+//! - A chunk is kept while any backup refers to it.
+//! - An interrupted operation leaves at most unreferenced chunks, which the next deletion removes.
+//!
+//! The cell ensures exclusive access to the folder.
+
+use super::{BackupManifest, BackupStore, ChunkListing, chunk_path, list_path, marker_path};
+use berth_model::volume::{is_manual_backup, series};
+use berth_model::{EndpointId, Timestamp, Volume};
+use futures_util::{StreamExt as _, stream};
+use object_store::Error;
+use object_store::path::Path;
+use std::sync::atomic::Ordering;
+
+/// Most backups of an endpoint's volumes in one store that people made. Schedules have bounds of
+/// their own.
+pub const BY_HAND_MAX: usize = 256;
+
+impl BackupStore {
+    /// Refuses one more that people make. Those that are made at the same time are not counted.
+    pub async fn check_room(&self, endpoint: EndpointId) -> Result<(), String> {
+        let all = self.list(endpoint).await?;
+        if all.iter().filter(|backup| is_manual_backup(backup)).count() < BY_HAND_MAX {
+            return Ok(());
+        }
+        Err(format!(
+            "{} has reached the limit of {BY_HAND_MAX} manual backups for the endpoint; delete one \
+             with berth volume drop-backup",
+            self.name
+        ))
+    }
+
+    /// Deletes the backup `volume/name`, and the pieces that no other one needs.
+    pub async fn remove(
+        &self,
+        endpoint: EndpointId,
+        backup: &str,
+        since: Timestamp,
+    ) -> Result<(), String> {
+        let none = || format!("no backup {backup} in {}", self.name);
+        let (volume, name) = backup.split_once('/').ok_or_else(none)?;
+        let folder = self.folder(endpoint, volume);
+        let is_it = |other: &str, _: &BackupManifest| other == name;
+        if self.clear(&folder, since, is_it).await? == 0 { Err(none()) } else { Ok(()) }
+    }
+
+    /// Of the volume's series of `name` so many `older` ones stay, and all of an earlier volume
+    /// that was called the same.
+    pub(super) async fn retain(
+        &self,
+        folder: &Path,
+        volume: &Volume,
+        name: &str,
+        older: u16,
+        since: Timestamp,
+    ) -> Result<(), String> {
+        let mut own = 0;
+        let is_surplus = |other: &str, list: &BackupManifest| {
+            let is_older = series(name).is_some() && series(other) == series(name) && other < name;
+            if is_older && list.volume.id == volume.id {
+                own += 1;
+                return own > usize::from(older);
+            }
+            false
+        };
+        self.clear(folder, since, is_surplus).await.map(drop)
+    }
+
+    /// Deletes the backups that are surplus, asked of the newest first, and then pieces that no
+    /// list names. What came after `since` may belong to a backup that has no list yet. Answers how
+    /// many backups went.
+    async fn clear(
+        &self,
+        folder: &Path,
+        since: Timestamp,
+        mut is_surplus: impl FnMut(&str, &BackupManifest) -> bool,
+    ) -> Result<usize, String> {
+        let ChunkListing { chunks: mut unnamed, marked } = self.chunks(folder).await?;
+        unnamed.retain(|_, came| *came < since);
+        let mut surplus = Vec::new();
+        // Their times make them ascend.
+        for name in self.names(folder).await?.iter().rev() {
+            let Some(list) = self.list_of(folder, name).await? else { continue };
+            if is_surplus(name, &list) {
+                surplus.push(list_path(folder, name));
+                continue;
+            }
+            for digest in list.chunks.values() {
+                unnamed.remove(digest);
+            }
+        }
+        let count = surplus.len();
+        self.delete(surplus).await?;
+        self.delete(unnamed.keys().map(|digest| chunk_path(folder, *digest)).collect()).await?;
+        // Last, so that no corrupt chunk outlives its marker.
+        let markers = marked.into_iter().filter(|digest| unnamed.contains_key(digest));
+        self.delete(markers.map(|digest| marker_path(folder, digest)).collect()).await?;
+        Ok(count)
+    }
+
+    /// An object that is already gone is no error.
+    pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<(), String> {
+        let Some(bucket) = &self.bucket else { return self.delete_in_bulk(paths).await };
+        if !bucket.lacks_bulk_delete.load(Ordering::Relaxed) {
+            // Servers refuse `DeleteObjects` with many different statuses.
+            let Err(error) = self.delete_in_bulk(paths.clone()).await else { return Ok(()) };
+            tracing::info!(error, "DeleteObjects failed; deleting objects one by one");
+        }
+        let deleted = bucket.delete_each(paths).await;
+        bucket.lacks_bulk_delete.store(deleted.is_ok(), Ordering::Relaxed);
+        deleted.map_err(|error| self.describe_error(&error))
+    }
+
+    async fn delete_in_bulk(&self, paths: Vec<Path>) -> Result<(), String> {
+        let mut deleted = self.objects.delete_stream(stream::iter(paths).map(Ok).boxed());
+        while let Some(deleted) = deleted.next().await {
+            match deleted {
+                Ok(_) => {}
+                // From a bucket, 404 means that the request itself is unknown.
+                Err(Error::NotFound { .. }) if self.bucket.is_none() => {}
+                Err(error) => return Err(self.describe_error(&error)),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! The job lock, which allows one job per volume at a time across all hosts. Blocks on datastores.
+//!
+//! ```text
+//! <datastore>/volumes/<folder>/<volume id>.lock    locked by the running job
+//! ```
+//!
+//! Guarantees:
+//! - The lock is exclusive until it is released or its node exits.
+//! - A new attempt waits for an abandoned attempt that is still running.
+//!
+//! The disk's image lock, not this lock, excludes VMs.
+
+use berth_model::VolumeId;
+use berth_node_datastore::Datastore;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+/// A held job lock.
+#[derive(Debug)]
+pub struct VolumeJobLock {
+    /// Open as long as it is locked.
+    _file: File,
+    path: PathBuf,
+    /// The volume's.
+    directory: PathBuf,
+}
+
+impl VolumeJobLock {
+    /// `None` if somebody else has it.
+    pub fn take(
+        datastore: &Datastore,
+        folder: &str,
+        id: VolumeId,
+    ) -> io::Result<Option<VolumeJobLock>> {
+        let volumes = datastore.volumes(folder);
+        fs::create_dir_all(&volumes)?;
+        let path = volumes.join(format!("{id}.lock"));
+        loop {
+            let file = File::options().write(true).create(true).truncate(false).open(&path)?;
+            match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+                Ok(()) => {}
+                Err(Errno::WOULDBLOCK) => return Ok(None),
+                Err(error) => return Err(error.into()),
+            }
+            // Whoever had it until now may have deleted it, and then another one has that name.
+            let named = match fs::metadata(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                named => named?,
+            };
+            if named.ino() == file.metadata()?.ino() {
+                let directory = datastore.volume(folder, id);
+                return Ok(Some(VolumeJobLock { _file: file, path, directory }));
+            }
+        }
+    }
+
+    /// Where nothing of the volume is left, nothing of this is either.
+    pub fn end(self) {
+        if let Ok(false) = self.directory.try_exists()
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            tracing::warn!(file = %self.path.display(), %error,
+                "cannot remove a volume's lock file");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stage::Machine;
+
+    #[test]
+    fn one_has_its_turn_and_leaves_nothing_of_a_volume_that_is_gone() {
+        let machine = Machine::new();
+        let (datastore, disk) = (&machine.datastore, machine.volume(1, 1));
+        let take = || VolumeJobLock::take(datastore, "main", disk.volume.id).unwrap();
+        let entries = || fs::read_dir(datastore.volumes("main")).unwrap().count();
+        fs::create_dir_all(&disk.directory).unwrap();
+        let first = take().unwrap();
+        assert!(take().is_none());
+        first.end();
+        assert_eq!(entries(), 2, "its file stays with the volume");
+        let second = take().unwrap();
+        fs::remove_dir(&disk.directory).unwrap();
+        second.end();
+        assert_eq!(entries(), 0);
+        assert!(take().is_some());
+    }
+}

@@ -1,0 +1,103 @@
+//! The mirror copy of a volume that moves with a migration, and so exists on two datastores for a
+//! while. Blocks on datastores.
+//!
+//! ```text
+//!  source: `leaving`, a link to the other datastore ─► deleted once the cell records the move
+//!  target: directory with owner ─► disk is mirrored ─► `volume.json`, once the run has arrived
+//! ```
+//!
+//! Guarantees:
+//! - The cell, not a file, determines which copy is the volume. Deleting the other copy therefore
+//!   needs neither host of the migration.
+//! - A copy cannot be adopted until it is the volume.
+
+use super::job_lock::VolumeJobLock;
+use super::{DESCRIPTION_FILE, delete, describe_in, disks, make_directory, markers};
+use berth_model::migration::Copies;
+use berth_model::{ContainerSpec, DatastoreId, VolumePlace};
+use berth_node_base::files::sync_directory;
+use berth_node_datastore::{Datastore, Reached};
+use berth_node_hypervisor::VolumeDisk;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+const LEAVING_LINK: &str = "leaving";
+
+/// This host's copy of the volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MirrorCopy {
+    pub disk: VolumeDisk,
+    datastore: Arc<Datastore>,
+    /// Of the copy.
+    to: DatastoreId,
+}
+
+/// A directory for a copy, locked against other jobs while this value exists.
+#[derive(Debug)]
+pub struct CopyDirectory {
+    twin: MirrorCopy,
+    turn: VolumeJobLock,
+}
+
+/// Those of `spec` that are copied; none if this host does not reach all of its volumes.
+pub fn of(reached: &Reached, spec: &ContainerSpec, copies: &Copies) -> Vec<MirrorCopy> {
+    let twin = |disk: VolumeDisk| {
+        let to = copies.of_volume(disk.volume.id)?;
+        Some(MirrorCopy { datastore: reached.get(&disk.volume.datastore()?)?.clone(), disk, to })
+    };
+    disks(reached, spec).unwrap_or_default().into_iter().filter_map(twin).collect()
+}
+
+/// The copy is the volume. Repeating it is harmless, also after that has gone elsewhere.
+pub fn has_arrived(disk: &VolumeDisk) -> io::Result<()> {
+    if disk.path().try_exists()? && !disk.directory.join(DESCRIPTION_FILE).try_exists()? {
+        describe_in(&disk.directory, disk.volume.clone())?;
+    }
+    Ok(())
+}
+
+/// Whether what lies in `directory` was copied to `home`.
+pub fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
+    match fs::read_link(directory.join(LEAVING_LINK)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        named => Ok(named? == Path::new(&home.to_string())),
+    }
+}
+
+impl MirrorCopy {
+    /// Before anything of it is sent. It takes no block, so a volume can leave a datastore that is full.
+    pub fn leaves(&self) -> io::Result<()> {
+        let directory = &self.disk.directory;
+        super::remove_files(directory, |name| name == LEAVING_LINK)?;
+        std::os::unix::fs::symlink(self.to.to_string(), directory.join(LEAVING_LINK))?;
+        sync_directory(directory)
+    }
+
+    /// An empty directory, unless a volume is there.
+    pub fn make_room(self) -> io::Result<CopyDirectory> {
+        let VolumeDisk { volume, directory, .. } = &self.disk;
+        let refused = |why| io::Error::other(format!("{} {why}", directory.display()));
+        let VolumePlace::Disk { folder, .. } = &volume.place else {
+            return Err(refused("is not a disk volume"));
+        };
+        let turn = VolumeJobLock::take(&self.datastore, folder, volume.id)?;
+        let turn = turn.ok_or_else(|| refused("is locked by another job"))?;
+        if markers::is_whole(directory)? {
+            return Err(refused("already holds a volume; adopt or delete it"));
+        }
+        delete(self.datastore.throw_away(directory)?)?;
+        make_directory(directory)?;
+        Ok(CopyDirectory { twin: self, turn })
+    }
+}
+
+impl CopyDirectory {
+    /// Of a copy that will never be the volume: the cell's clean-up may have been here before it was made.
+    pub fn give_up(self) -> io::Result<()> {
+        delete(self.twin.datastore.throw_away(&self.twin.disk.directory)?)?;
+        self.turn.end();
+        Ok(())
+    }
+}

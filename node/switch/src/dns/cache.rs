@@ -1,0 +1,86 @@
+//! A cache of forwarded DNS responses that honours their TTLs.
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::{RData, Record};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const ANSWERS_MAX: usize = 10_000;
+/// Longer questions and answers are rare, and not worth their room.
+const BYTES_MAX: usize = 4096;
+
+/// The cache key: the query without its message id, and the servers it goes to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DnsCacheKey {
+    servers: Vec<IpAddr>,
+    query: Vec<u8>,
+}
+
+/// The DNS response cache.
+#[derive(Default)]
+pub struct DnsCache {
+    answers: BTreeMap<DnsCacheKey, CachedResponse>,
+}
+
+/// One cached response.
+struct CachedResponse {
+    message: Message,
+    since: Instant,
+    until: Instant,
+}
+
+impl DnsCacheKey {
+    pub fn new(servers: &[IpAddr], query: &[u8]) -> DnsCacheKey {
+        let query = query.get(2..).unwrap_or_default().to_vec();
+        DnsCacheKey { servers: servers.to_vec(), query }
+    }
+}
+
+impl DnsCache {
+    /// With what is left of its time.
+    pub fn find(&self, question: &DnsCacheKey) -> Option<Vec<u8>> {
+        let kept = self.answers.get(question).filter(|kept| kept.until > Instant::now())?;
+        let age = u32::try_from(kept.since.elapsed().as_secs()).unwrap_or(u32::MAX);
+        let mut message = kept.message.clone();
+        let Message { answers, authorities, additionals, .. } = &mut message;
+        for record in answers.iter_mut().chain(authorities).chain(additionals) {
+            record.decrement_ttl(age);
+        }
+        message.to_vec().ok()
+    }
+
+    pub fn keep(&mut self, question: DnsCacheKey, answer: &[u8]) {
+        if question.query.len().max(answer.len()) > BYTES_MAX {
+            return;
+        }
+        let Ok(message) = Message::from_vec(answer) else { return };
+        let Some(ttl) = ttl(&message).filter(|ttl| *ttl > 0) else { return };
+        let now = Instant::now();
+        if self.answers.len() >= ANSWERS_MAX {
+            self.answers.retain(|_, kept| kept.until > now);
+        }
+        if self.answers.len() >= ANSWERS_MAX {
+            // Cheaper than to know which of them is needed least, and the servers know them all.
+            self.answers.clear();
+        }
+        let until = now + Duration::from_secs(ttl.into());
+        self.answers.insert(question, CachedResponse { message, since: now, until });
+    }
+}
+
+/// The least of all records; `None` for what is not to be kept.
+fn ttl(message: &Message) -> Option<u32> {
+    let definite =
+        matches!(message.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
+    if !definite || message.metadata.truncation {
+        return None;
+    }
+    let records = message.answers.iter().chain(&message.authorities).chain(&message.additionals);
+    // How long "there is none" holds stands in the record about the zone.
+    let ttl = |record: &Record| {
+        if let RData::SOA(zone) = &record.data { record.ttl.min(zone.minimum) } else { record.ttl }
+    };
+    records.map(ttl).min()
+}

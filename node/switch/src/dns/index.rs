@@ -1,0 +1,68 @@
+//! An index of the names on each network, so that the cost of a query does not depend on the number
+//! of neighbours.
+//!
+//! An index belongs to one network state. A network is indexed on its first query.
+
+use crate::NetworkState;
+use crate::gateway::EgressPolicy;
+use berth_model::{ContainerId, NetworkId};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+pub struct NameIndex {
+    pub state: Arc<NetworkState>,
+    networks: Mutex<BTreeMap<NetworkId, Arc<NetworkMembers>>>,
+    reach: OnceLock<EgressPolicy>,
+}
+
+/// The index of one network.
+#[derive(Default)]
+struct NetworkMembers {
+    named: BTreeMap<String, Vec<Ipv4Addr>>,
+    of_containers: BTreeMap<ContainerId, Vec<Ipv4Addr>>,
+}
+
+impl NameIndex {
+    pub fn new(state: Arc<NetworkState>) -> NameIndex {
+        NameIndex { state, networks: Mutex::default(), reach: OnceLock::new() }
+    }
+
+    /// Of all who have this name, in lower case.
+    pub fn find(&self, network: NetworkId, name: &str) -> Vec<Ipv4Addr> {
+        self.members(network).named.get(name).cloned().unwrap_or_default()
+    }
+
+    pub fn of_container(&self, network: NetworkId, container: ContainerId) -> Vec<Ipv4Addr> {
+        self.members(network).of_containers.get(&container).cloned().unwrap_or_default()
+    }
+
+    /// Whom guests reach.
+    pub fn reach(&self) -> &EgressPolicy {
+        self.reach.get_or_init(|| EgressPolicy::new(&self.state, false))
+    }
+
+    fn members(&self, network: NetworkId) -> Arc<NetworkMembers> {
+        let mut networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = networks.entry(network);
+        Arc::clone(members.or_insert_with(|| Arc::new(NetworkMembers::new(&self.state, network))))
+    }
+}
+
+impl NetworkMembers {
+    fn new(state: &NetworkState, network: NetworkId) -> NetworkMembers {
+        let all = (network, Ipv4Addr::UNSPECIFIED)..=(network, Ipv4Addr::BROADCAST);
+        let mut members = NetworkMembers::default();
+        for (&(_, address), neighbour) in state.directory.neighbours.range(all) {
+            members.of_containers.entry(neighbour.container).or_default().push(address);
+            for name in &neighbour.names {
+                let named = members.named.entry(name.clone()).or_default();
+                // It may have the same name twice.
+                if named.last() != Some(&address) {
+                    named.push(address);
+                }
+            }
+        }
+        members
+    }
+}

@@ -1,0 +1,181 @@
+//! The DNS server that container VMs reach at their network's gateway.
+//!
+//! ```text
+//!  query ──► a neighbour's name or address? ──► answer from the directory, TTL 5 s
+//!        └─► any other name? ──► the container's name servers, or the host's
+//! ```
+//!
+//! Guarantees:
+//! - Neighbour names resolve without any other process.
+//! - A container learns nothing about networks that it is not attached to.
+//! - Queries from a container without outside access are not forwarded.
+//!
+//! Zone transfers are not forwarded.
+
+mod cache;
+mod forwarder;
+mod index;
+mod visible_names;
+
+use super::{NetworkState, NicSocketSpec};
+use forwarder::DnsForwarder;
+use hickory_proto::op::{Edns, Header, Message, MessageType, OpCode, ResponseCode};
+use hickory_proto::rr::rdata::{A, AAAA, PTR};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{
+    BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
+};
+use index::NameIndex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use visible_names::VisibleNames;
+
+/// Seconds that a guest may remember a neighbour.
+const TTL: u32 = 5;
+/// Of an answer by UDP, whatever the guest would take: it must fit one frame.
+const DATAGRAM_MAX: u16 = 1232;
+
+/// The switch's DNS server.
+pub struct DnsServer {
+    outside: DnsForwarder,
+    /// Of the state that was last asked about.
+    index: Mutex<Option<Arc<NameIndex>>>,
+    /// Which address of several comes first.
+    turn: AtomicUsize,
+}
+
+impl DnsServer {
+    pub fn new() -> Arc<DnsServer> {
+        DnsServer::asking(DnsForwarder::new("/etc/resolv.conf".into(), 53, Duration::from_secs(2)))
+    }
+
+    fn asking(outside: DnsForwarder) -> Arc<DnsServer> {
+        Arc::new(DnsServer { outside, index: Mutex::default(), turn: AtomicUsize::new(0) })
+    }
+
+    /// Answers one DNS message of the container behind `cable`. `stream`: it came by TCP, and may be long.
+    pub async fn answer(
+        &self,
+        state: &Arc<NetworkState>,
+        cable: &str,
+        query: &[u8],
+        stream: bool,
+    ) -> Option<Vec<u8>> {
+        let cable_state = state.cables.get(cable)?;
+        let asked = match read(query)? {
+            Ok(asked) => asked,
+            Err(refusal) => return refusal.to_vec().ok(),
+        };
+        let datagram = asked.edns.as_ref().map_or(512, Edns::max_payload).clamp(512, DATAGRAM_MAX);
+        let room = if stream { u16::MAX } else { datagram };
+        let index = self.index(state);
+        if let Some(answers) = self.neighbours(&index, cable_state, &asked) {
+            return encode(&reply(&asked, ResponseCode::NoError, answers), room);
+        }
+        let servers = visible_names::servers(&index, cable_state);
+        let found = match servers {
+            Some(servers) => self.outside.ask(cable, servers, query, stream).await,
+            None => None,
+        };
+        match found {
+            Some(answer) if answer.len() <= usize::from(room) => Some(answer),
+            // The guest comes back by TCP.
+            Some(answer) => encode(&Message::from_vec(&answer).ok()?.truncate(), room),
+            None => encode(&reply(&asked, ResponseCode::ServFail, Vec::new()), room),
+        }
+    }
+
+    fn index(&self, state: &Arc<NetworkState>) -> Arc<NameIndex> {
+        let mut last = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = last.take().filter(|index| Arc::ptr_eq(&index.state, state));
+        let index = known.unwrap_or_else(|| Arc::new(NameIndex::new(Arc::clone(state))));
+        Arc::clone(last.insert(index))
+    }
+
+    /// `None` if the question is not about a neighbour.
+    fn neighbours(
+        &self,
+        index: &NameIndex,
+        cable: &NicSocketSpec,
+        asked: &Message,
+    ) -> Option<Vec<Record>> {
+        let question = asked.queries.first()?;
+        if question.query_class != DNSClass::IN {
+            return None;
+        }
+        let record = |data| Record::from_rdata(question.name.clone(), TTL, data);
+        let known = VisibleNames { index, cable };
+        if question.query_type == RecordType::PTR {
+            let whose = question.name.parse_arpa_name().ok()?;
+            let bits = if whose.addr().is_ipv4() { 32 } else { 128 };
+            let name = known.name(whose.addr()).filter(|_| whose.prefix_len() == bits)?;
+            let name = Name::from_labels(name.split('.').map(str::as_bytes)).ok()?;
+            return Some(vec![record(RData::PTR(PTR(name)))]);
+        }
+        let mut addresses = known.addresses(&text(&question.name));
+        if addresses.is_empty() {
+            return None;
+        }
+        let wants = |kind| [kind, RecordType::ANY].contains(&question.query_type);
+        // Resolvers ask for both kinds at once, and that is one turn.
+        let turn = self.turn.fetch_add(usize::from(wants(RecordType::A)), Ordering::Relaxed);
+        let first = turn % addresses.len();
+        addresses.rotate_left(first);
+        let ipv4 = addresses.iter().map(|it| RData::A(A(it.ipv4)));
+        let ipv6 = addresses.iter().filter_map(|it| Some(RData::AAAA(AAAA(it.ipv6?))));
+        let ipv4 = ipv4.filter(|_| wants(RecordType::A));
+        let ipv6 = ipv6.filter(|_| wants(RecordType::AAAA));
+        Some(ipv4.chain(ipv6).map(record).collect())
+    }
+}
+
+/// The question, or what to say instead of an answer. `None`: silence, for it is no question at all.
+fn read(query: &[u8]) -> Option<Result<Message, Message>> {
+    let head = Header::read(&mut BinDecoder::new(query)).ok()?.metadata;
+    if head.message_type == MessageType::Response {
+        return None;
+    }
+    let refusal = |code| Some(Err(Message::error_msg(head.id, head.op_code, code)));
+    if head.op_code != OpCode::Query {
+        return refusal(ResponseCode::NotImp);
+    }
+    let Ok(message) = Message::from_vec(query) else { return refusal(ResponseCode::FormErr) };
+    let [question] = &message.queries[..] else { return refusal(ResponseCode::FormErr) };
+    if matches!(question.query_type, RecordType::AXFR | RecordType::IXFR) {
+        return refusal(ResponseCode::NotImp);
+    }
+    Some(Ok(message))
+}
+
+fn reply(asked: &Message, code: ResponseCode, answers: Vec<Record>) -> Message {
+    let mut reply = Message::error_msg(asked.metadata.id, asked.metadata.op_code, code);
+    reply.metadata.recursion_desired = asked.metadata.recursion_desired;
+    reply.metadata.recursion_available = true;
+    reply.queries = asked.queries.clone();
+    reply.answers = answers;
+    if asked.edns.is_some() {
+        let mut edns = Edns::new();
+        edns.set_max_payload(DATAGRAM_MAX);
+        reply.edns = Some(edns);
+    }
+    reply
+}
+
+/// What does not fit is left out, and the message says that it is cut.
+fn encode(message: &Message, room: u16) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut encoder = BinEncoder::new(&mut bytes);
+    encoder.set_max_size(room);
+    message.emit(&mut encoder).ok()?;
+    Some(bytes)
+}
+
+/// `web.front`, in lower case and without the last dot.
+fn text(name: &Name) -> String {
+    let labels: Vec<_> = name.iter().map(String::from_utf8_lossy).collect();
+    labels.join(".").to_lowercase()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,105 @@
+//! The neighbour names that a container VM may resolve, taken from the directory. Pure, except for
+//! reading the host's addresses.
+
+use super::index::NameIndex;
+use crate::gateway::{AddressClass, is_own};
+use crate::{NetworkState, NicSocketSpec};
+use berth_model::network::{LinkTarget, NameServers, Subnet6};
+use berth_model::{Network, Nic};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// The directory as seen by the container behind `cable`.
+#[derive(Clone, Copy)]
+pub struct VisibleNames<'a> {
+    pub index: &'a NameIndex,
+    pub cable: &'a NicSocketSpec,
+}
+
+/// Of one neighbour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Addresses {
+    pub ipv4: Ipv4Addr,
+    pub ipv6: Option<Ipv6Addr>,
+}
+
+impl<'a> VisibleNames<'a> {
+    /// Of `web` or `web.<network>`, in lower case: what it calls others itself wins over their
+    /// names.
+    pub fn addresses(self, name: &str) -> Vec<Addresses> {
+        let mut linked = Vec::new();
+        for nic in &self.cable.nics {
+            for (_, whom) in nic.links.iter().filter(|(own, _)| own.eq_ignore_ascii_case(name)) {
+                let there = match whom {
+                    LinkTarget::Container(id) => self.index.of_container(nic.network, *id),
+                    LinkTarget::Named(other) => self.index.find(nic.network, &other.to_lowercase()),
+                };
+                linked.extend(addresses(there, network(&self.index.state, nic)));
+            }
+        }
+        if !linked.is_empty() {
+            return linked;
+        }
+        let mut named = Vec::new();
+        for (nic, network) in self.named_networks() {
+            let within = format!(".{}", network.name.to_lowercase());
+            let mut there = self.index.find(nic.network, name);
+            if let Some(short) = name.strip_suffix(&within) {
+                there.extend(self.index.find(nic.network, short));
+                there.sort_unstable();
+                there.dedup();
+            }
+            named.extend(addresses(there, Some(network)));
+        }
+        named
+    }
+
+    /// `web.<network>` of who has `address`.
+    pub fn name(self, address: IpAddr) -> Option<String> {
+        self.named_networks().find_map(|(nic, network)| {
+            let address = match address {
+                IpAddr::V4(address) => address,
+                IpAddr::V6(address) => network.subnet6?.whose(address)?,
+            };
+            let neighbours = &self.index.state.directory.neighbours;
+            let neighbour = neighbours.get(&(nic.network, address))?;
+            Some(format!("{}.{}", neighbour.names.first()?, network.name))
+        })
+    }
+
+    /// On the default network nobody has a name, as with Docker.
+    fn named_networks(self) -> impl Iterator<Item = (&'a Nic, &'a Network)> {
+        let state = &self.index.state;
+        let nics = self.cable.nics.iter();
+        let networks = nics.filter_map(move |nic| Some((nic, network(state, nic)?)));
+        networks.filter(|(_, network)| !network.is_default())
+    }
+}
+
+fn addresses(there: Vec<Ipv4Addr>, on: Option<&Network>) -> impl Iterator<Item = Addresses> {
+    let subnet: Option<Subnet6> = on.and_then(|network| network.subnet6);
+    there.into_iter().map(move |ipv4| Addresses { ipv4, ipv6: subnet.map(|it| it.of(ipv4)) })
+}
+
+/// Whom to ask about the outside: empty for the host's own servers, `None` if the container reaches
+/// nothing there, or asks its servers itself. Those that are asked by this host must be such as
+/// guests reach.
+pub fn servers(index: &NameIndex, cable: &NicSocketSpec) -> Option<Vec<IpAddr>> {
+    let state = &index.state;
+    // A question is a message to whoever serves its zone.
+    let goes_out = |nic: &Nic| {
+        network(state, nic).is_some_and(|on| !on.internal && on.trust_of(nic).goes_out())
+    };
+    if !state.way_out || !cable.nics.iter().any(goes_out) {
+        return None;
+    }
+    let networks: Vec<&Network> = cable.nics.iter().filter_map(|nic| network(state, nic)).collect();
+    let NameServers { mut by_gateway, by_guest } = NameServers::divide(&cable.dns, &networks);
+    let names_none = by_gateway.is_empty() && by_guest.is_empty();
+    by_gateway
+        .retain(|server| index.reach().place(state, *server, is_own) == AddressClass::Outside);
+    (names_none || !by_gateway.is_empty()).then_some(by_gateway)
+}
+
+fn network<'a>(state: &'a NetworkState, nic: &'a Nic) -> Option<&'a Network> {
+    nic.found.as_deref().or_else(|| state.directory.networks.get(&nic.network))
+}

@@ -1,0 +1,262 @@
+//! A DHCP client that obtains a container VM's address before its guest starts.
+//!
+//! ```text
+//!  Discover ──► Offer ──► Request ──► Ack: address leased
+//!     ▲                     └───────► Nak ──┐
+//!     └─────────────────────────────────────┘
+//! ```
+//!
+//! Only replies to this exchange are accepted. The caller handles time and sockets. Guests renew
+//! their own leases.
+
+use crate::fabric::{framed, packet};
+use berth_model::guest::GuestLease;
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{
+    DHCP_CLIENT_PORT, DHCP_SERVER_PORT, DhcpMessageType, DhcpPacket, DhcpRepr, EthernetAddress,
+    EthernetFrame, EthernetProtocol, IpAddress, IpProtocol, Ipv4Packet, Ipv4Repr, UDP_HEADER_LEN,
+    UdpPacket, UdpRepr,
+};
+use std::net::Ipv4Addr;
+
+const TO_ALL: [u8; 6] = [0xff; 6];
+/// Some servers, and who stands before them, drop what is shorter.
+const MESSAGE_MIN: usize = 300;
+/// What servers are to tell: the mask, for some tell nothing without it, and for how long.
+const ASKED: [u8; 2] = [1, 51];
+
+/// One attempt to obtain a lease.
+pub struct DhcpExchange {
+    mac: [u8; 6],
+    /// Tells its answers from those to others.
+    number: u32,
+    wanted: Option<Ipv4Addr>,
+    offer: Option<Offer>,
+}
+
+#[derive(Clone, Copy)]
+struct Offer {
+    server: Ipv4Addr,
+    address: Ipv4Addr,
+}
+
+/// The effect of a server's reply on an exchange.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DhcpExchangeEvent {
+    /// There is another question now.
+    Offered,
+    Leased(Ipv4Addr, GuestLease),
+}
+
+impl DhcpExchange {
+    /// For an interface with this MAC; `number` is drawn for it.
+    pub fn new(mac: [u8; 6], number: u32, wanted: Option<Ipv4Addr>) -> DhcpExchange {
+        DhcpExchange { mac, number, wanted, offer: None }
+    }
+
+    /// The frame to send now, and again while nobody answers.
+    pub fn question(&self) -> Vec<u8> {
+        let offer = self.offer;
+        let message = encode(&DhcpRepr {
+            message_type: match offer {
+                Some(_) => DhcpMessageType::Request,
+                None => DhcpMessageType::Discover,
+            },
+            transaction_id: self.number,
+            secs: 0,
+            // Switches that look for disguises want it to be the frame's sender, too.
+            client_hardware_address: EthernetAddress(self.mac),
+            client_ip: Ipv4Addr::UNSPECIFIED,
+            your_ip: Ipv4Addr::UNSPECIFIED,
+            server_ip: Ipv4Addr::UNSPECIFIED,
+            router: None,
+            subnet_mask: None,
+            relay_agent_ip: Ipv4Addr::UNSPECIFIED,
+            // An answer to the MAC alone may go to the machine, which does not listen yet.
+            broadcast: true,
+            requested_ip: offer.map(|offer| offer.address).or(self.wanted),
+            // The same as the guest's when it renews: servers know their clients by it.
+            client_identifier: Some(EthernetAddress(self.mac)),
+            server_identifier: offer.map(|offer| offer.server),
+            parameter_request_list: Some(&ASKED),
+            dns_servers: None,
+            max_size: None,
+            lease_duration: None,
+            renew_duration: None,
+            rebind_duration: None,
+            additional_options: &[],
+        });
+        let ports = UdpRepr { src_port: DHCP_CLIENT_PORT, dst_port: DHCP_SERVER_PORT };
+        let packet = datagram(Ipv4Addr::UNSPECIFIED, ports, &message);
+        framed(&packet, self.mac, TO_ALL)
+    }
+
+    /// Takes what [`message`] found; `None` if nothing is to be done about it.
+    pub fn hear(&mut self, message: &[u8]) -> Option<DhcpExchangeEvent> {
+        let packet = DhcpPacket::new_checked(message).ok()?;
+        let said = DhcpRepr::parse(&packet).ok()?;
+        if said.transaction_id != self.number || said.client_hardware_address.0 != self.mac {
+            return None;
+        }
+        let (server, address) = (said.server_identifier?, said.your_ip);
+        let Some(offer) = self.offer else {
+            let is_one = !(address.is_unspecified()
+                || address.is_loopback()
+                || address.is_multicast()
+                || address.is_broadcast());
+            if said.message_type != DhcpMessageType::Offer || !is_one {
+                return None;
+            }
+            self.offer = Some(Offer { server, address });
+            return Some(DhcpExchangeEvent::Offered);
+        };
+        if offer.server != server {
+            return None;
+        }
+        if said.message_type == DhcpMessageType::Nak {
+            // From the beginning, with the next question: a server that always refuses is not
+            // asked without pause.
+            (self.wanted, self.offer) = (None, None);
+            return None;
+        }
+        let is_given = said.message_type == DhcpMessageType::Ack && offer.address == address;
+        let seconds = said.lease_duration.filter(|_| is_given)?;
+        Some(DhcpExchangeEvent::Leased(address, GuestLease { server, seconds }))
+    }
+}
+
+/// What a DHCP server says in this frame, if one says something.
+pub fn message(frame: &[u8]) -> Option<&[u8]> {
+    let head = EthernetFrame::new_checked(frame).ok()?;
+    if head.ethertype() != EthernetProtocol::Ipv4 {
+        return None;
+    }
+    let packet = Ipv4Packet::new_checked(packet(frame)?).ok()?;
+    if packet.next_header() != IpProtocol::Udp || packet.more_frags() || packet.frag_offset() != 0 {
+        return None;
+    }
+    let datagram = UdpPacket::new_checked(packet.payload()).ok()?;
+    let ports = (datagram.src_port(), datagram.dst_port());
+    (ports == (DHCP_SERVER_PORT, DHCP_CLIENT_PORT)).then(|| datagram.payload())
+}
+
+fn encode(said: &DhcpRepr<'_>) -> Vec<u8> {
+    let mut message = vec![0; said.buffer_len().max(MESSAGE_MIN)];
+    let _always_fits = said.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice()));
+    message
+}
+
+/// An IPv4 packet to everybody.
+fn datagram(from: Ipv4Addr, ports: UdpRepr, content: &[u8]) -> Vec<u8> {
+    let (to, sums) = (Ipv4Addr::BROADCAST, ChecksumCapabilities::default());
+    let head = Ipv4Repr {
+        src_addr: from,
+        dst_addr: to,
+        next_header: IpProtocol::Udp,
+        payload_len: UDP_HEADER_LEN + content.len(),
+        hop_limit: 64,
+    };
+    let mut bytes = vec![0; head.buffer_len() + head.payload_len];
+    let mut packet = Ipv4Packet::new_unchecked(bytes.as_mut_slice());
+    head.emit(&mut packet, &sums);
+    ports.emit(
+        &mut UdpPacket::new_unchecked(packet.payload_mut()),
+        &IpAddress::Ipv4(from),
+        &IpAddress::Ipv4(to),
+        content.len(),
+        |room| room.copy_from_slice(content),
+        &sums,
+    );
+    bytes
+}
+
+#[cfg(test)]
+pub mod server {
+    //! Who is asked, as far as tests need one.
+
+    use super::*;
+
+    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 1);
+    const SECONDS: u32 = 600;
+    /// What it gives.
+    pub const LEASE: GuestLease = GuestLease { server: ADDRESS, seconds: SECONDS };
+
+    /// The frame of an answer that says `kind`, and gives `address`.
+    pub fn answer(question: &[u8], kind: DhcpMessageType, address: Ipv4Addr) -> Vec<u8> {
+        let asked = DhcpPacket::new_checked(asked(question)).unwrap();
+        let message = encode(&DhcpRepr {
+            message_type: kind,
+            your_ip: address,
+            server_identifier: Some(ADDRESS),
+            requested_ip: None,
+            parameter_request_list: None,
+            lease_duration: Some(SECONDS),
+            ..DhcpRepr::parse(&asked).unwrap()
+        });
+        let ports = UdpRepr { src_port: DHCP_SERVER_PORT, dst_port: DHCP_CLIENT_PORT };
+        framed(&datagram(ADDRESS, ports, &message), [2; 6], TO_ALL)
+    }
+
+    /// What kind of question it is, and which address it names.
+    pub fn read(question: &[u8]) -> (DhcpMessageType, Option<Ipv4Addr>) {
+        let asked = DhcpPacket::new_checked(asked(question)).unwrap();
+        let asked = DhcpRepr::parse(&asked).unwrap();
+        (asked.message_type, asked.requested_ip)
+    }
+
+    fn asked(question: &[u8]) -> &[u8] {
+        let packet = Ipv4Packet::new_checked(packet(question).unwrap()).unwrap();
+        UdpPacket::new_checked(packet.payload()).unwrap().payload()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use server::{LEASE, answer, read};
+
+    const MAC: [u8; 6] = [2, 0x42, 10, 7, 0, 9];
+    const FIRST: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 9);
+    const SECOND: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 10);
+
+    fn hear(exchange: &mut DhcpExchange, frame: &[u8]) -> Option<DhcpExchangeEvent> {
+        exchange.hear(message(frame).expect("a server says something"))
+    }
+
+    #[test]
+    fn what_a_server_offers_is_asked_for_and_then_lent() {
+        let mut exchange = DhcpExchange::new(MAC, 7, Some(FIRST));
+        let question = exchange.question();
+        assert_eq!(read(&question), (DhcpMessageType::Discover, Some(FIRST)));
+        let early = answer(&question, DhcpMessageType::Ack, FIRST);
+        assert_eq!(hear(&mut exchange, &early), None);
+        let offer = answer(&question, DhcpMessageType::Offer, SECOND);
+        assert_eq!(hear(&mut exchange, &offer), Some(DhcpExchangeEvent::Offered));
+
+        let question = exchange.question();
+        assert_eq!(read(&question), (DhcpMessageType::Request, Some(SECOND)));
+        assert_eq!(hear(&mut exchange, &answer(&question, DhcpMessageType::Ack, FIRST)), None);
+        let given = answer(&question, DhcpMessageType::Ack, SECOND);
+        assert_eq!(hear(&mut exchange, &given), Some(DhcpExchangeEvent::Leased(SECOND, LEASE)));
+    }
+
+    #[test]
+    fn who_is_refused_begins_again_without_the_old_address() {
+        let mut exchange = DhcpExchange::new(MAC, 7, Some(FIRST));
+        let offer = answer(&exchange.question(), DhcpMessageType::Offer, FIRST);
+        assert_eq!(hear(&mut exchange, &offer), Some(DhcpExchangeEvent::Offered));
+        let refusal = answer(&exchange.question(), DhcpMessageType::Nak, Ipv4Addr::UNSPECIFIED);
+        assert_eq!(hear(&mut exchange, &refusal), None);
+        assert_eq!(read(&exchange.question()), (DhcpMessageType::Discover, None));
+    }
+
+    #[test]
+    fn answers_to_others_are_not_heard() {
+        let mut exchange = DhcpExchange::new(MAC, 7, None);
+        for other in [DhcpExchange::new(MAC, 8, None), DhcpExchange::new([2; 6], 7, None)] {
+            let offer = answer(&other.question(), DhcpMessageType::Offer, FIRST);
+            assert_eq!(hear(&mut exchange, &offer), None);
+        }
+        assert_eq!(message(&exchange.question()), None, "it is a question");
+    }
+}

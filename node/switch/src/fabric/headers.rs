@@ -1,0 +1,238 @@
+//! Parses IP headers: the endpoints of a packet, and whether it opens a connection. Pure.
+//!
+//! Any input yields a header or none. Of the IPv6 extension headers, only the fragment header is
+//! parsed. Traffic behind any other is [`PacketKind::Other`].
+
+use berth_model::Protocol;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+const IPV4_BYTES: usize = 20;
+const IPV6_BYTES: usize = 40;
+const FRAGMENT_BYTES: usize = 8;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+const ICMP: u8 = 1;
+pub const ICMPV6: u8 = 58;
+const FRAGMENT: u8 = 44;
+/// Where TCP has its flags, and those that open a connection and answer.
+const FLAGS: usize = 13;
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;
+/// Where each has its checksum.
+const TCP_CHECKSUM: usize = 16;
+const UDP_CHECKSUM: usize = 6;
+
+/// The parsed headers of an IP packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IpHeader {
+    pub from: IpAddr,
+    pub to: IpAddr,
+    pub kind: PacketKind,
+    /// Where what follows the IP head begins.
+    start: usize,
+}
+
+/// The role of a packet in its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PacketKind {
+    /// `call`: the first packet of a connection; never with UDP.
+    Ports {
+        protocol: Protocol,
+        from: u16,
+        to: u16,
+        call: bool,
+    },
+    /// A question for an echo.
+    Ping,
+    /// Echoes, and what went wrong on the way.
+    Notice,
+    /// Who has which MAC, who is a router: IPv6 says it in packets.
+    Discovery,
+    /// A later fragment, which says no more.
+    Rest,
+    Other,
+}
+
+/// Selects the source or the destination of a packet.
+#[derive(Clone, Copy)]
+pub enum PacketEnd {
+    From,
+    To,
+}
+
+impl IpHeader {
+    pub fn read(packet: &[u8]) -> Option<IpHeader> {
+        let (from, to, protocol, start, is_rest) = match packet.first()? >> 4 {
+            4 => ipv4(packet)?,
+            6 => ipv6(packet)?,
+            _ => return None,
+        };
+        let kind = if is_rest { PacketKind::Rest } else { kind(protocol, packet.get(start..)?)? };
+        Some(IpHeader { from, to, kind, start })
+    }
+
+    /// Another port, and the checksum that goes with it: RFC 1624.
+    pub fn renumber(&self, packet: &mut [u8], end: PacketEnd, port: u16) {
+        let PacketKind::Ports { protocol, from, to, .. } = self.kind else { return };
+        let (old, at) = match end {
+            PacketEnd::From => (from, 0),
+            PacketEnd::To => (to, 2),
+        };
+        let Some(rest) = packet.get_mut(self.start..) else { return };
+        if let Some(place) = rest.get_mut(at..at + 2) {
+            place.copy_from_slice(&port.to_be_bytes());
+        }
+        let at = match protocol {
+            Protocol::Tcp => TCP_CHECKSUM,
+            Protocol::Udp => UDP_CHECKSUM,
+        };
+        let Some(place) = rest.get_mut(at..at + 2) else { return };
+        let before = u16::from_be_bytes([place[0], place[1]]);
+        // A datagram may have none.
+        if protocol == Protocol::Udp && before == 0 {
+            return;
+        }
+        let sum = u32::from(!before) + u32::from(!old) + u32::from(port);
+        let folded = (sum & 0xffff) + (sum >> 16);
+        let folded = (folded & 0xffff) + (folded >> 16);
+        let [_, _, high, low] = (!folded).to_be_bytes();
+        let after = match (protocol, [high, low]) {
+            (Protocol::Udp, [0, 0]) => [0xff, 0xff],
+            (_, after) => after,
+        };
+        place.copy_from_slice(&after);
+    }
+}
+
+/// Source, destination, protocol, payload offset, and whether the payload began in an earlier
+/// fragment.
+type IpFields = (IpAddr, IpAddr, u8, usize, bool);
+
+fn ipv4(packet: &[u8]) -> Option<IpFields> {
+    let head = packet.first_chunk::<IPV4_BYTES>()?;
+    let start = usize::from(head[0] & 0x0f) * 4;
+    if start < IPV4_BYTES {
+        return None;
+    }
+    let [a, b, c, d] = [head[12], head[13], head[14], head[15]];
+    let from = Ipv4Addr::new(a, b, c, d).into();
+    let [a, b, c, d] = [head[16], head[17], head[18], head[19]];
+    let to = Ipv4Addr::new(a, b, c, d).into();
+    let offset = u16::from_be_bytes([head[6], head[7]]) & 0x1fff;
+    Some((from, to, head[9], start, offset != 0))
+}
+
+fn ipv6(packet: &[u8]) -> Option<IpFields> {
+    let head = packet.first_chunk::<IPV6_BYTES>()?;
+    let address = |at: usize| {
+        let bytes: [u8; 16] = head[at..at + 16].try_into().ok()?;
+        Some(IpAddr::from(Ipv6Addr::from(bytes)))
+    };
+    let (from, to, next) = (address(8)?, address(24)?, head[6]);
+    if next != FRAGMENT {
+        return Some((from, to, next, IPV6_BYTES, false));
+    }
+    let fragment = packet[IPV6_BYTES..].first_chunk::<FRAGMENT_BYTES>()?;
+    let offset = u16::from_be_bytes([fragment[2], fragment[3]]) >> 3;
+    Some((from, to, fragment[0], IPV6_BYTES + FRAGMENT_BYTES, offset != 0))
+}
+
+/// `None`: too short for what it says to be, so that nothing passes by being cut.
+fn kind(protocol: u8, rest: &[u8]) -> Option<PacketKind> {
+    let ports = |protocol: Protocol, call: bool| {
+        let &[a, b, c, d] = rest.first_chunk::<4>()?;
+        let (from, to) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
+        Some(PacketKind::Ports { protocol, from, to, call })
+    };
+    match protocol {
+        TCP => ports(Protocol::Tcp, rest.get(FLAGS)? & (SYN | ACK) == SYN),
+        UDP => ports(Protocol::Udp, false),
+        ICMP => Some(if *rest.first()? == 8 { PacketKind::Ping } else { PacketKind::Notice }),
+        ICMPV6 => Some(match *rest.first()? {
+            128 => PacketKind::Ping,
+            133..=137 => PacketKind::Discovery,
+            _ => PacketKind::Notice,
+        }),
+        _ => Some(PacketKind::Other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use smoltcp::phy::ChecksumCapabilities;
+    use smoltcp::wire::{
+        IpAddress, IpProtocol, Ipv4Packet, Ipv4Repr, TcpPacket, UdpPacket, UdpRepr,
+    };
+
+    const FROM: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
+    const TO: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
+
+    fn packet(protocol: IpProtocol, rest: &[u8]) -> Vec<u8> {
+        let head = Ipv4Repr {
+            src_addr: FROM,
+            dst_addr: TO,
+            next_header: protocol,
+            payload_len: rest.len(),
+            hop_limit: 64,
+        };
+        let mut bytes = vec![0; 20 + rest.len()];
+        let mut packet = Ipv4Packet::new_unchecked(bytes.as_mut_slice());
+        head.emit(&mut packet, &ChecksumCapabilities::default());
+        packet.payload_mut().copy_from_slice(rest);
+        bytes
+    }
+
+    #[test]
+    fn what_was_sent_is_read_and_cut_heads_are_none() {
+        let mut call = vec![0; 20];
+        call[..4].copy_from_slice(&[0x12, 0x34, 0, 80]);
+        call[13] = SYN;
+        let call = packet(IpProtocol::Tcp, &call);
+        let head = IpHeader::read(&call).unwrap();
+        let kind = |call| PacketKind::Ports { protocol: Protocol::Tcp, from: 0x1234, to: 80, call };
+        assert_eq!((head.from, head.to, head.kind), (FROM.into(), TO.into(), kind(true)));
+        for length in 0..34 {
+            assert_eq!(IpHeader::read(&call[..length]), None, "{length}");
+        }
+        let mut answer = call.clone();
+        answer[33] |= ACK;
+        assert_eq!(IpHeader::read(&answer).unwrap().kind, kind(false));
+        // A later fragment has no such head, whatever its bytes say.
+        answer[7] = 1;
+        assert_eq!(IpHeader::read(&answer).unwrap().kind, PacketKind::Rest);
+        assert_eq!(IpHeader::read(&packet(IpProtocol::Icmp, &[8])).unwrap().kind, PacketKind::Ping);
+        assert_eq!(
+            IpHeader::read(&packet(IpProtocol::Icmp, &[0])).unwrap().kind,
+            PacketKind::Notice
+        );
+    }
+
+    #[test]
+    fn checksums_follow_the_port() {
+        let (from, to) = (IpAddress::from(FROM), IpAddress::from(TO));
+        for port in [0, 1, 80, 8080, 0xfffe, 0xffff] {
+            let mut bytes = vec![0; 10];
+            let said = UdpRepr { src_port: 8080, dst_port: 53 };
+            let capabilities = ChecksumCapabilities::default();
+            let mut datagram = UdpPacket::new_unchecked(bytes.as_mut_slice());
+            said.emit(&mut datagram, &from, &to, 2, |room| room.fill(7), &capabilities);
+            let mut sent = packet(IpProtocol::Udp, &bytes);
+            for end in [PacketEnd::From, PacketEnd::To] {
+                IpHeader::read(&sent).unwrap().renumber(&mut sent, end, port);
+                let datagram = UdpPacket::new_unchecked(&sent[20..]);
+                assert!(datagram.verify_checksum(&from, &to), "{port}");
+            }
+            assert_eq!(sent[20..24], [port.to_be_bytes(), port.to_be_bytes()].concat());
+
+            let mut bytes = vec![0; 20];
+            let mut segment = TcpPacket::new_unchecked(bytes.as_mut_slice());
+            segment.set_src_port(8080);
+            segment.set_header_len(20);
+            segment.fill_checksum(&from, &to);
+            let mut sent = packet(IpProtocol::Tcp, &bytes);
+            IpHeader::read(&sent).unwrap().renumber(&mut sent, PacketEnd::From, port);
+            assert!(TcpPacket::new_unchecked(&sent[20..]).verify_checksum(&from, &to), "{port}");
+        }
+    }
+}

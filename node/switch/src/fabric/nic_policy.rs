@@ -1,0 +1,132 @@
+//! The policy enforced at each local NIC, derived from its network, its container and its own
+//! settings. Pure.
+//!
+//! On berth's own networks, published ports are host ports, and peers connect to the container
+//! ports behind them. On an external network, they are ports of the container's own address, if
+//! that network is its default route.
+
+use crate::state::NicSocketSpec;
+use berth_model::network::{Network, Nic, Rates};
+use berth_model::{NetworkId, Protocol, Subnet, Trust};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+/// The policy of one NIC.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NicPolicy {
+    pub nic: (NetworkId, Ipv4Addr),
+    pub trust: Trust,
+    /// Ports of its address that are published, and the container's behind them.
+    pub doors: BTreeMap<(Protocol, u16), u16>,
+    /// The other way round, where the two differ.
+    behind: BTreeMap<(Protocol, u16), u16>,
+    pub rates: Rates,
+    /// A DHCP server of the building lends its address.
+    pub lent: bool,
+    /// Of the network of the building that it is on.
+    pub uplink: Option<String>,
+    /// That of a network of ours.
+    gateways: Vec<IpAddr>,
+    subnet: Option<Subnet>,
+}
+
+/// The kind of peer at the other end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerKind {
+    /// Another on the same network.
+    Peer,
+    /// The network's gateway itself.
+    Gateway,
+    Outside,
+}
+
+impl NicPolicy {
+    /// Of all NICs of a cable, by their slots.
+    pub fn all<'a>(
+        cable: &'a NicSocketSpec,
+        network_of: impl Fn(&'a Nic) -> Option<&'a Network>,
+    ) -> BTreeMap<u8, NicPolicy> {
+        let networks = cable.nics.iter().map(|nic| (nic, network_of(nic)));
+        let networks: Vec<(&Nic, Option<&Network>)> = networks.collect();
+        let front = front(&networks);
+        let gate = |&(nic, network): &(&Nic, Option<&Network>)| {
+            let ports = cable.ports.iter().map(|port| {
+                let door = if front == Some(nic.slot) { port.taken } else { port.port };
+                ((port.protocol, door), port.port)
+            });
+            let doors: BTreeMap<_, _> = ports.collect();
+            let renumbered = doors.iter().filter(|((_, door), port)| door != *port);
+            let outer = network.and_then(|network| network.outer.as_ref());
+            let inner = network.filter(|network| network.outer.is_none());
+            let gateway6 = |network: &Network| {
+                network.subnet6.map(|subnet| IpAddr::from(subnet.of(network.gateway)))
+            };
+            let gateways =
+                inner.map(|network| [Some(IpAddr::V4(network.gateway)), gateway6(network)]);
+            let gate = NicPolicy {
+                nic: (nic.network, nic.address),
+                trust: network.map_or(nic.trust.unwrap_or_default(), |it| it.trust_of(nic)),
+                behind: renumbered.map(|(&(of, door), &port)| ((of, port), door)).collect(),
+                doors,
+                rates: nic.rates,
+                lent: outer.is_some_and(|outer| outer.dhcp),
+                uplink: outer.map(|outer| outer.uplink.clone()),
+                gateways: gateways.into_iter().flatten().flatten().collect(),
+                subnet: network.map(|network| network.subnet),
+            };
+            (nic.slot, gate)
+        };
+        networks.iter().map(gate).collect()
+    }
+
+    /// Nothing has to be looked at.
+    pub fn is_open(&self) -> bool {
+        self.trust == Trust::Open && !self.renumbers()
+    }
+
+    /// Whether a door has another number than the container's port behind it.
+    pub fn renumbers(&self) -> bool {
+        !self.behind.is_empty()
+    }
+
+    /// Which door leads to this port of the container under another number.
+    pub fn door_of(&self, protocol: Protocol, port: u16) -> Option<u16> {
+        self.behind.get(&(protocol, port)).copied()
+    }
+
+    /// Who `other` is; `by_gateway`: our gateway's MAC stands beside the address.
+    pub fn whence(&self, other: IpAddr, by_gateway: bool) -> PeerKind {
+        if self.uplink.is_some() {
+            // There all others are the outside, but where only those on the network may speak.
+            let is_fellow = self.trust == Trust::Peers && self.is_there(other);
+            return if is_fellow { PeerKind::Peer } else { PeerKind::Outside };
+        }
+        match (by_gateway, self.gateways.contains(&other)) {
+            (false, _) => PeerKind::Peer,
+            (true, true) => PeerKind::Gateway,
+            (true, false) => PeerKind::Outside,
+        }
+    }
+
+    fn is_there(&self, other: IpAddr) -> bool {
+        match other {
+            IpAddr::V4(other) => {
+                let is_within = self.subnet.is_some_and(|subnet| subnet.contains(other));
+                is_within || other.is_broadcast() || other.is_multicast()
+            }
+            IpAddr::V6(_) => false,
+        }
+    }
+}
+
+/// The slot of the NIC at whose own address ports are published: the way out, as
+/// [`berth_model::Attachments::way_out`] has it, if it is on a network of the building.
+fn front(networks: &[(&Nic, Option<&Network>)]) -> Option<u8> {
+    let outward = networks.iter().filter_map(|(nic, network)| {
+        let network = network.filter(|network| !network.internal)?;
+        Some(((Reverse(nic.priority), &network.name), nic.slot, network.outer.is_some()))
+    });
+    let (_, slot, is_outer) = outward.min()?;
+    is_outer.then_some(slot)
+}

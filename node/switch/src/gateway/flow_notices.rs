@@ -1,0 +1,102 @@
+//! Flow notices between gateways. After a guest migrates, they tell the new host which flows the
+//! old gateway still handles. Notices use a private frame type that guests never receive.
+//!
+//! ```text
+//!  host 1: holds the guest's connections ── guest migrates ──► notice: flows of host 1
+//!  host 2: forwards the guest's packets of those flows to host 1 ◄──┘
+//! ```
+//!
+//! Without a notice, the guest's first packet would open a new flow from a different host address.
+//! A lost notice is not resent. The gateway's next keep-alive probe to the guest has the same
+//! effect, only later.
+
+use super::Gateway;
+use super::packets::{Flow, FlowProtocol};
+use berth_model::NetworkId;
+use berth_model::network::{GATEWAY_MAC, MTU, SwitchAddress};
+use berth_wire::codec;
+use smoltcp::wire::{ETHERNET_HEADER_LEN, EthernetAddress, EthernetFrame, EthernetProtocol};
+use std::net::SocketAddr;
+
+/// Type of frames with notes, from [`GATEWAY_MAC`] to the same.
+pub const NOTE: u16 = 0x88b5;
+/// One has at most 41 bytes.
+const FLOWS_MAX: usize = 32;
+
+/// A flow without its network: the protocol, the guest's endpoint and the remote endpoint.
+type AnnouncedFlow = (FlowProtocol, SocketAddr, SocketAddr);
+
+impl Gateway {
+    /// `host`'s gateway says this of a network: what is behind the frame's type. Never waits.
+    pub fn note(&self, host: &SwitchAddress, network: NetworkId, note: &[u8]) {
+        for flow in read(network, note) {
+            self.flows.leave(&flow);
+            self.passages.know(flow, host);
+        }
+    }
+
+    /// Tells the gateway of `host` which flows are this one's.
+    pub(super) fn announce_flows(&self, host: &SwitchAddress, network: NetworkId, flows: &[Flow]) {
+        for frame in frames(flows) {
+            self.flows.wires().to_host(host, network, frame);
+        }
+    }
+}
+
+fn frames(flows: &[Flow]) -> impl Iterator<Item = Vec<u8>> {
+    // Pings are not worth it.
+    let told = flows.iter().filter(|flow| flow.kind != FlowProtocol::Echo);
+    let told: Vec<AnnouncedFlow> = told.map(|flow| (flow.kind, flow.guest, flow.remote)).collect();
+    let notes: Vec<_> = told.chunks(FLOWS_MAX).map(|flows| codec::encode(&flows)).collect();
+    notes.into_iter().map(|note| {
+        let mut bytes = vec![0; ETHERNET_HEADER_LEN + note.len()];
+        let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
+        frame.set_src_addr(EthernetAddress(GATEWAY_MAC));
+        frame.set_dst_addr(EthernetAddress(GATEWAY_MAC));
+        frame.set_ethertype(EthernetProtocol::Unknown(NOTE));
+        frame.payload_mut().copy_from_slice(&note);
+        bytes
+    })
+}
+
+/// Of one that cannot be read, as a newer switch may write it, nothing.
+fn read(network: NetworkId, note: &[u8]) -> impl Iterator<Item = Flow> {
+    let told: Vec<AnnouncedFlow> = codec::decode(note, usize::from(MTU)).unwrap_or_default();
+    told.into_iter().map(move |(kind, guest, remote)| Flow { kind, network, guest, remote })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NETWORK: NetworkId = NetworkId::from_bytes([1; 32]);
+
+    #[test]
+    fn flows_are_told_as_they_are_in_frames_that_fit() {
+        let flow = |port: u16| {
+            let guest = SocketAddr::new("fd00:1::ac12:2".parse().unwrap(), port);
+            let remote = SocketAddr::new("2001:db8::9".parse().unwrap(), 65_535);
+            Flow { kind: FlowProtocol::Tcp, network: NETWORK, guest, remote }
+        };
+        let flows: Vec<Flow> = (60_000..60_100).map(flow).collect();
+        let ping = Flow { kind: FlowProtocol::Echo, ..flows[0] };
+        let frames: Vec<_> = frames(&[flows.clone(), vec![ping]].concat()).collect();
+        assert_eq!(frames.len(), 4);
+        let read = frames.iter().flat_map(|frame| {
+            assert!(frame.len() <= ETHERNET_HEADER_LEN + usize::from(MTU));
+            read(NETWORK, &frame[ETHERNET_HEADER_LEN..])
+        });
+        assert_eq!(read.collect::<Vec<_>>(), flows);
+    }
+
+    #[test]
+    fn notes_of_any_form_are_read_or_passed_over() {
+        let flow =
+            (FlowProtocol::Udp, "172.18.0.2:9".parse().unwrap(), "192.0.2.1:53".parse().unwrap());
+        let seed = codec::encode::<Vec<AnnouncedFlow>>(&vec![flow]);
+        berth_fuzz::Fuzz::new([seed]).run(|input| {
+            let read: Vec<Flow> = read(NETWORK, input).collect();
+            if read.is_empty() { Err("nothing") } else { Ok(read.len()) }
+        });
+    }
+}

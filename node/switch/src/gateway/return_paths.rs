@@ -1,0 +1,57 @@
+//! Return paths to the gateways of other hosts.
+//!
+//! Every host serves every published port. A host with no NIC on the network connects to the guest
+//! using the client's address, and the guest replies to its own host's gateway. This table tells
+//! that gateway where to forward the reply.
+//!
+//! An entry lasts while either end sends a packet at least once a minute, which the gateways
+//! ensure.
+
+use super::packets::Flow;
+use berth_model::network::SwitchAddress;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Who says nothing for that long is forgotten.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Below that many nothing is looked through for those that are to be forgotten.
+const FEW: usize = 1024;
+
+/// The table of return paths.
+#[derive(Default)]
+pub struct ReturnPaths(Mutex<ReturnPath>);
+
+/// The return path of one flow.
+#[derive(Default)]
+struct ReturnPath {
+    hosts: BTreeMap<Flow, (SwitchAddress, Instant)>,
+    /// How many there are when they are looked through next.
+    many: usize,
+}
+
+impl ReturnPaths {
+    /// `host`'s gateway spoke to a guest here.
+    pub fn know(&self, flow: Flow, host: &SwitchAddress) {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        known.hosts.insert(flow, (*host, now));
+        if known.hosts.len() > known.many.max(FEW) {
+            known.hosts.retain(|_, (_, used)| now - *used < IDLE_TIMEOUT);
+            known.many = 2 * known.hosts.len();
+        }
+    }
+
+    /// Whose gateway waits for what the guest says.
+    pub fn host(&self, flow: &Flow) -> Option<SwitchAddress> {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (host, used) = known.hosts.get_mut(flow)?;
+        let now = Instant::now();
+        if now - *used >= IDLE_TIMEOUT {
+            return None;
+        }
+        *used = now;
+        Some(*host)
+    }
+}

@@ -1,0 +1,134 @@
+//! Reads the kernel's current interfaces, forwarding databases and neighbour entries.
+//! [`super::links`] changes them.
+
+use futures_util::TryStreamExt as _;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::link::{
+    InfoBridgePort, InfoData, InfoPortData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
+    LinkMessage,
+};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::{Error, Handle};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::pin::pin;
+
+/// A snapshot of the kernel's network state.
+#[derive(Debug, Default)]
+pub struct ObservedLinks {
+    /// By their names.
+    pub links: BTreeMap<String, ObservedLink>,
+    /// Bridges, and MACs that somebody told them: at which port.
+    pub fdb: BTreeMap<(u32, [u8; 6]), u32>,
+    /// Vxlans, and MACs that they know: at which host. Without a port it is the vxlan's own.
+    pub afar: BTreeMap<(u32, [u8; 6]), (Ipv4Addr, Option<u16>)>,
+    /// That stay.
+    pub neighbours: BTreeMap<(u32, Ipv4Addr), [u8; 6]>,
+}
+
+/// One interface in the snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ObservedLink {
+    pub index: u32,
+    pub is_up: bool,
+    /// Whose port it is.
+    pub bridge: Option<u32>,
+    /// As such.
+    pub options: Vec<InfoBridgePort>,
+    /// Of a vxlan.
+    pub vxlan: Vec<InfoVxlan>,
+}
+
+impl ObservedLinks {
+    pub async fn read(handle: &Handle) -> Result<ObservedLinks, Error> {
+        let mut seen = ObservedLinks::default();
+        let mut links = pin!(handle.link().get().execute());
+        while let Some(message) = links.try_next().await? {
+            if let Some((name, link)) = link(message) {
+                seen.links.insert(name, link);
+            }
+        }
+        for family in [AddressFamily::Bridge, AddressFamily::Inet] {
+            let all = handle.neighbours().get().set_address_family(family);
+            let mut entries = pin!(all.execute());
+            while let Some(message) = entries.try_next().await? {
+                seen.take(&message);
+            }
+        }
+        Ok(seen)
+    }
+
+    /// Whether `at` is where the vxlan `index` finds this MAC.
+    pub fn finds(&self, index: u32, mac: [u8; 6], at: SocketAddrV4, own_port: u16) -> bool {
+        let known = self.afar.get(&(index, mac));
+        known.is_some_and(|(ip, port)| ip == at.ip() && port.unwrap_or(own_port) == at.port())
+    }
+
+    fn take(&mut self, message: &NeighbourMessage) {
+        let header = &message.header;
+        let (mut mac, mut bridge, mut address, mut port) = (None, None, None, None);
+        for attribute in &message.attributes {
+            if let NeighbourAttribute::LinkLayerAddress(bytes) = attribute {
+                mac = <[u8; 6]>::try_from(bytes.as_slice()).ok();
+            } else if let NeighbourAttribute::Controller(index) = attribute {
+                bridge = Some(*index);
+            } else if let NeighbourAttribute::Destination(destination) = attribute {
+                address = ipv4(destination);
+            } else if let NeighbourAttribute::Port(number) = attribute {
+                port = Some(*number);
+            }
+        }
+        let (index, Some(mac)) = (header.ifindex, mac) else { return };
+        let (is_told, stays) =
+            (header.state == NeighbourState::Noarp, header.state == NeighbourState::Permanent);
+        if header.family == AddressFamily::Inet {
+            if let Some(address) = address.filter(|_| stays) {
+                self.neighbours.insert((index, address), mac);
+            }
+        } else if let Some(bridge) = bridge {
+            if is_told {
+                self.fdb.insert((bridge, mac), index);
+            }
+        } else if let Some(address) = address
+            && header.flags.contains(NeighbourFlags::Own)
+        {
+            self.afar.insert((index, mac), (address, port));
+        }
+    }
+}
+
+/// An interface and its name.
+pub fn link(message: LinkMessage) -> Option<(String, ObservedLink)> {
+    let is_up = message.header.flags.contains(LinkFlags::Up);
+    let mut link = ObservedLink { index: message.header.index, is_up, ..ObservedLink::default() };
+    let mut name = None;
+    for attribute in message.attributes {
+        if let LinkAttribute::IfName(text) = attribute {
+            name = Some(text);
+        } else if let LinkAttribute::Controller(bridge) = attribute {
+            link.bridge = Some(bridge);
+        } else if let LinkAttribute::LinkInfo(about) = attribute {
+            for about in about {
+                if let LinkInfo::PortData(InfoPortData::BridgePort(options)) = about {
+                    link.options = options;
+                } else if let LinkInfo::Data(InfoData::Vxlan(options)) = about {
+                    link.vxlan = options;
+                }
+            }
+        }
+    }
+    Some((name?, link))
+}
+
+/// That of a host stands as plain bytes beside a MAC.
+fn ipv4(address: &NeighbourAddress) -> Option<Ipv4Addr> {
+    if let NeighbourAddress::Inet(address) = address {
+        Some(*address)
+    } else if let NeighbourAddress::Other(bytes) = address {
+        <[u8; 4]>::try_from(bytes.as_slice()).ok().map(Ipv4Addr::from)
+    } else {
+        None
+    }
+}

@@ -1,0 +1,97 @@
+//! The switch's current state and its copy on disk, which is replaced atomically.
+//!
+//! A state is written after it takes effect, at most once a second, and is not synced. It only has
+//! to survive a restart of the switch, because no VM survives a power loss.
+
+use super::state::{Configuration, NetworkState, NetworkStateChange};
+use berth_wire::codec;
+use berth_wire::envelope::{self, Format};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const FILE: &str = "network";
+const FORMAT: Format = Format(0x4e03);
+/// Version 1 was that of switches without networks: there is nothing in it.
+const VERSION: u16 = 2;
+/// Between two writes: a state may have megabytes, and changes with each container of a cluster.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The current state and its file.
+pub struct SwitchStateFile {
+    directory: PathBuf,
+    held: watch::Sender<Configuration>,
+}
+
+impl SwitchStateFile {
+    /// An error names the file.
+    pub fn load(directory: &Path) -> Result<SwitchStateFile, (PathBuf, io::Error)> {
+        let path = directory.join(FILE);
+        let held = match fs::read(&path) {
+            Ok(bytes) => read(&bytes).map_err(|error| (path, error))?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Configuration::default(),
+            Err(error) => return Err((path, error)),
+        };
+        Ok(SwitchStateFile { directory: directory.to_owned(), held: watch::Sender::new(held) })
+    }
+
+    pub fn held(&self) -> Configuration {
+        self.held.borrow().clone()
+    }
+
+    /// An error says why it is refused.
+    pub fn take(&self, change: NetworkStateChange) -> Result<(), String> {
+        let Configuration { generation, state } = self.held();
+        if change.since != generation || change.generation <= generation {
+            let (since, offered, held) = (change.since.0, change.generation.0, generation.0);
+            return Err(format!(
+                "generation {offered} is based on {since}, but the current generation is {held}"
+            ));
+        }
+        let generation = change.generation;
+        let mut next = NetworkState::clone(&state);
+        next.change(change);
+        self.held.send_replace(Configuration { generation, state: Arc::new(next) });
+        Ok(())
+    }
+
+    /// Writes what is taken from now on, and ends once it is gone and all is written.
+    pub fn write(&self) -> impl Future<Output = ()> + use<> {
+        let (directory, mut held) = (self.directory.clone(), self.held.subscribe());
+        async move {
+            while held.changed().await.is_ok() {
+                let configuration = held.borrow_and_update().clone();
+                let directory = directory.clone();
+                let stored = tokio::task::spawn_blocking(move || store(&directory, &configuration));
+                let stored = stored.await.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+                if let Err(error) = stored {
+                    tracing::warn!(%error,
+                        "cannot save the switch state; a restart would lose the latest changes");
+                }
+                // Cut short at the end, when what came meanwhile is written.
+                let mut over = held.clone();
+                drop(tokio::time::timeout(PERIOD, over.wait_for(|_| false)).await);
+            }
+        }
+    }
+}
+
+fn read(bytes: &[u8]) -> io::Result<Configuration> {
+    let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
+    let (version, payload) =
+        envelope::open(FORMAT, 1..=VERSION, bytes).map_err(|error| invalid(error.to_string()))?;
+    if version == 1 {
+        return Ok(Configuration::default());
+    }
+    codec::decode(payload, bytes.len()).map_err(|error| invalid(error.to_string()))
+}
+
+fn store(directory: &Path, configuration: &Configuration) -> io::Result<()> {
+    let sealed = envelope::seal(FORMAT, VERSION, &codec::encode(configuration));
+    let draft = directory.join(format!("{FILE}.new"));
+    fs::write(&draft, &sealed)?;
+    fs::rename(&draft, directory.join(FILE))
+}

@@ -1,0 +1,201 @@
+//! Offline access to a replica's files, to bootstrap a group from an existing state.
+//!
+//! Guarantees: [`bootstrap_group`] writes the files of the only voter of a new group, whose log starts after
+//! the given state. It takes effect in one write. [`last_state`] applies everything in the files,
+//! including entries that no quorum confirmed. After a quorum is lost, it is unknown which entries
+//! were acknowledged, and those must not be lost.
+//!
+//! Does not: check whether the operation is advisable.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use raft::eraftpb::EntryType;
+
+use crate::batch::Batch;
+use crate::log::{Durable, EngineLog, LogError, LogStore, Position};
+use crate::machine::StateMachine;
+use crate::members::Members;
+use crate::options::{Options, ReplicaId};
+use crate::replica::open_log;
+use crate::snapshots::{self, SnapshotError, Snapshots};
+
+/// Bytes of entries that are read at once.
+const READ_BYTES: u64 = 16 << 20;
+
+/// The position of a group, according to one replica's files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupPosition {
+    /// As certificates name it.
+    pub cell: String,
+    pub replica: ReplicaId,
+    /// Of the last entry.
+    pub index: u64,
+    pub term: u64,
+    /// The newest stamp; later ones must not go back behind it.
+    pub time_ms: u64,
+    /// Where the others reached it.
+    pub address: SocketAddr,
+    /// Who had a vote.
+    pub voters: Vec<ReplicaId>,
+    /// Whoever was in the group, now or before.
+    pub known: BTreeSet<ReplicaId>,
+    /// Up to here a quorum is known to have confirmed the entries.
+    pub commit: u64,
+}
+
+/// An error reading or writing a replica's files.
+#[derive(Debug, thiserror::Error)]
+pub enum GroupBootstrapError {
+    #[error("{0} already contains a replica's files; specify an empty directory")]
+    Taken(String),
+    #[error("{0} contains no replica's files; specify the `data` directory of a scheduler")]
+    Nothing(String),
+    #[error("cannot open the log; if a scheduler is using it, stop the scheduler first")]
+    Open(#[source] Box<crate::StartError>),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    #[error("cannot read entry {index}: {detail}")]
+    Entry { index: u64, detail: String },
+    #[error("replica {0} had not yet joined its group and has no data; use another replica")]
+    Joining(ReplicaId),
+    #[error("cannot restore snapshot {index}: {detail}")]
+    Restore { index: u64, detail: String },
+}
+
+/// Makes `replica` the one voter of a new group in an empty directory. Its state is `state`, which
+/// holds everything up to `index`; `address` is where others will reach it. Those of `past` stay out
+/// for good: their disks may hold another log under the same numbers.
+pub fn bootstrap_group(
+    directory: &Path,
+    cell: &str,
+    (replica, address): (ReplicaId, SocketAddr),
+    past: &BTreeSet<ReplicaId>,
+    (index, time_ms): (u64, u64),
+    state: &[u8],
+) -> Result<(), GroupBootstrapError> {
+    if std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(GroupBootstrapError::Taken(directory.display().to_string()));
+    }
+    let log = open(directory)?;
+    let position = Position { index, term: 1 };
+    let members = Members::initial_after_recovery((replica, address), past);
+    write(directory, &log, Durable::alone(cell, replica, members, position), time_ms, state)
+}
+
+/// The same in a directory that has a past: what `standing` says is over, and `state`, which takes
+/// the index behind it, is what the group of one goes on with.
+pub fn rebootstrap_group(
+    directory: &Path,
+    past: &GroupPosition,
+    state: &[u8],
+) -> Result<(), GroupBootstrapError> {
+    let log = open(directory)?;
+    let position = Position { index: past.index + 1, term: past.term + 1 };
+    let members = Members::initial_after_recovery((past.replica, past.address), &past.known);
+    let durable = Durable::alone(&past.cell, past.replica, members, position);
+    write(directory, &log, durable, past.time_ms, state)
+}
+
+/// Brings `machine` up to the last entry that the files in `directory` hold.
+pub fn last_state(
+    directory: &Path,
+    machine: &mut impl StateMachine,
+) -> Result<GroupPosition, GroupBootstrapError> {
+    if !directory.join("log").is_dir() {
+        return Err(GroupBootstrapError::Nothing(directory.display().to_string()));
+    }
+    let log = open(directory)?;
+    let Some((durable, last)) = log.load()? else {
+        return Err(GroupBootstrapError::Nothing(directory.display().to_string()));
+    };
+    let mut members = durable.members.clone();
+    let address = members.addresses.get(&durable.replica).copied();
+    let mut standing = GroupPosition {
+        cell: durable.cell.clone(),
+        address: address.ok_or(GroupBootstrapError::Joining(durable.replica))?,
+        replica: durable.replica,
+        index: durable.truncated.index,
+        term: durable.term,
+        time_ms: 0,
+        voters: members.voters.iter().copied().collect(),
+        known: members.known().collect(),
+        commit: durable.commit,
+    };
+    if let Some(position) = durable.snapshot {
+        let path = Snapshots::open(directory.join("snapshots"))?.path(position);
+        let (header, bytes) = snapshots::read(&path)?;
+        let index = position.index;
+        machine
+            .restore(index, &bytes)
+            .map_err(|detail| GroupBootstrapError::Restore { index, detail })?;
+        standing.index = index;
+        standing.time_ms = header.time_ms;
+    }
+    while standing.index < last {
+        for entry in log.entries(standing.index + 1, last + 1, READ_BYTES)? {
+            standing.index = entry.index;
+            let unreadable = |error: &dyn std::fmt::Display| GroupBootstrapError::Entry {
+                index: entry.index,
+                detail: error.to_string(),
+            };
+            if entry.get_entry_type() != EntryType::EntryNormal {
+                members = Members::decode(&entry.context).map_err(|error| unreadable(&error))?;
+                standing.voters = members.voters.iter().copied().collect();
+                standing.known.extend(members.known());
+                continue;
+            }
+            // A new leader began with it.
+            if entry.data.is_empty() {
+                continue;
+            }
+            let batch = Batch::decode(&entry.data).map_err(|error| unreadable(&error))?;
+            standing.time_ms = standing.time_ms.max(batch.time_ms);
+            for command in &batch.commands {
+                machine.apply(entry.index, standing.time_ms, &command.0);
+            }
+        }
+    }
+    Ok(standing)
+}
+
+fn open(directory: &Path) -> Result<EngineLog, GroupBootstrapError> {
+    // Peers and addresses are of no meaning to files.
+    let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+    let options = Options::new(1, Default::default(), nowhere, directory.to_owned());
+    open_log(&options).map_err(|error| GroupBootstrapError::Open(Box::new(error)))
+}
+
+/// The snapshot first: the log's record, written last, is what makes it count.
+fn write(
+    directory: &Path,
+    log: &EngineLog,
+    durable: Durable,
+    time_ms: u64,
+    state: &[u8],
+) -> Result<(), GroupBootstrapError> {
+    let snapshots = Snapshots::open(directory.join("snapshots"))?;
+    snapshots.write(durable.truncated, &durable.members, time_ms, state)?;
+    log.reset(&durable)?;
+    Ok(())
+}
+
+impl Durable {
+    /// The record of a group whose one voter has everything up to `position` in a snapshot.
+    fn alone(cell: &str, replica: ReplicaId, members: Members, position: Position) -> Durable {
+        Durable {
+            cell: cell.to_owned(),
+            replica,
+            members,
+            term: position.term,
+            vote: 0,
+            commit: position.index,
+            truncated: position,
+            snapshot: Some(position),
+            unproven: false,
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Tracks which replicas are low on disk space.
+//!
+//! A replica stops when its disk is full. Commands that can wait are therefore refused on a replica
+//! that is low on space. They are refused on all replicas while so many are low that the rest would
+//! have no quorum.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crate::options::ReplicaId;
+
+/// What was heard longer ago counts no more.
+const REPORT_TTL: Duration = Duration::from_secs(10);
+
+/// The replicas that have reported low disk space.
+#[derive(Debug, Default)]
+pub(crate) struct DiskSpaceReports {
+    /// Whether this replica's own disk is nearly full.
+    pub(crate) own: bool,
+    /// Peers who said so of theirs, and when.
+    peers: BTreeMap<ReplicaId, Instant>,
+}
+
+impl DiskSpaceReports {
+    pub(crate) fn heard(&mut self, peer: ReplicaId, is_low: bool, at: Instant) {
+        if is_low {
+            self.peers.insert(peer, at);
+        } else {
+            self.peers.remove(&peer);
+        }
+    }
+
+    /// Whether what can wait is refused now.
+    pub(crate) fn is_short(&self, voters: &BTreeSet<ReplicaId>, now: Instant) -> bool {
+        let is_low = |id: &&ReplicaId| {
+            let said = self.peers.get(id);
+            said.is_some_and(|at| now.saturating_duration_since(*at) <= REPORT_TTL)
+        };
+        let low = voters.iter().filter(is_low).count();
+        self.own || low > 0 && voters.len() - low <= voters.len() / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_full_disk_of_others_is_borne_and_those_of_most_are_not() {
+        let now = crate::clock::now();
+        let voters = BTreeSet::from([1, 2, 3]);
+        let mut room = DiskSpaceReports::default();
+        assert!(!room.is_short(&voters, now));
+        room.heard(2, true, now);
+        room.heard(4, true, now);
+        assert!(!room.is_short(&voters, now), "a stranger's disk says nothing");
+        room.heard(3, true, now);
+        assert!(room.is_short(&voters, now));
+        assert!(!room.is_short(&voters, now + 2 * REPORT_TTL));
+        room.heard(3, false, now);
+        assert!(!room.is_short(&voters, now));
+        room.own = true;
+        assert!(room.is_short(&voters, now));
+    }
+}

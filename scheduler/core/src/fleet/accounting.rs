@@ -1,0 +1,416 @@
+//! Resource accounting. Every addition, change and removal of a container VM or reservation goes
+//! through this module, which updates the allocations of hosts, datastores and endpoints and the
+//! rule counts.
+//!
+//! Guarantees: after each call, every sum equals its parts and every index matches its objects
+//! (`invariants` checks this in tests).
+//!
+//! Does not: validate a change; callers do.
+
+use super::admit::numa_share;
+use super::cluster::loads::is_available;
+use super::container::docker_events::is_reported_destroyed;
+use super::events::state_code;
+use super::indexes::{ReservationRecord, disks_of};
+use super::network::leases::has_same_leases;
+use super::reservations::datastores_of;
+use super::rules::{MatchedRules, Way};
+use super::volume::mounts::datastores_of_vm;
+use super::{ApplyContext, Fleet, hash};
+use berth_model::event::{FleetEventKind, Subject};
+use berth_model::{
+    Bytes, ContainerId, ContainerVm, DatastoreId, Demand, DockerAction, EndpointId, Host, HostId,
+    NumaNodes, Reservation, ReservationId, Resources, Usage, VmState,
+};
+use std::sync::Arc;
+
+/// The resources that are allocated on one host.
+#[derive(Clone, Copy)]
+struct HostAllocation<'a> {
+    host: HostId,
+    charge: Resources,
+    numa: NumaNodes,
+    demand: &'a Demand,
+}
+
+impl<'a> HostAllocation<'a> {
+    fn of(vm: &'a ContainerVm) -> Option<HostAllocation<'a>> {
+        let (host, charge) = vm.state.charged()?;
+        let demand = &vm.spec.demand;
+        Some(HostAllocation { host, charge, numa: vm.numa, demand })
+    }
+
+    fn of_reservation(held: &'a Reservation) -> HostAllocation<'a> {
+        HostAllocation {
+            host: held.place.host,
+            charge: held.charge,
+            numa: held.place.numa,
+            demand: &held.wish.demand,
+        }
+    }
+
+    /// Of one container VM, at two times: of its demand, only what an update changes is compared.
+    fn same(&self, other: &HostAllocation<'_>) -> bool {
+        self.host == other.host
+            && self.charge == other.charge
+            && self.numa == other.numa
+            && self.demand.memory_reservation == other.demand.memory_reservation
+    }
+}
+
+impl Fleet {
+    pub(super) fn add_container(&mut self, at: ApplyContext, vm: ContainerVm) {
+        self.hash.add(hash::container_made(&vm));
+        let more = Usage { disk: vm.spec.demand.disk_total(), containers: 1, ..Usage::default() };
+        self.account_usage(vm.endpoint(), more, Way::In);
+        self.indexes.add_user(&vm);
+        self.container_in(at.index, &vm, None);
+        self.emit(at, vm.endpoint(), Subject::ContainerVm(vm.id), FleetEventKind::Created);
+        self.emit_container_event(at, &vm, DockerAction::Created);
+        self.containers.insert(vm.id, Arc::new(vm));
+    }
+
+    /// Changes one container VM; nothing happens if it is unknown.
+    pub(super) fn change_container(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        change: impl FnOnce(&mut ContainerVm),
+    ) {
+        let Some(before) = self.containers.get(&id).cloned() else { return };
+        let mut after = ContainerVm::clone(&before);
+        change(&mut after);
+        after.meta.modified = at.index;
+        self.container_out(at.index, &before, Some(&after));
+        self.container_in(at.index, &after, Some(&before));
+        let gave_back =
+            before.state.charged().is_some_and(|held| after.state.charged() != Some(held));
+        if gave_back {
+            self.note_opportunity(at.index);
+        }
+        if let Some(what) = event_for(&before, &after) {
+            self.emit(at, after.endpoint(), Subject::ContainerVm(id), what);
+        }
+        self.emit_actions(at, &before, &after);
+        self.containers.insert(id, Arc::new(after));
+        self.follow_container(at, id);
+    }
+
+    pub(super) fn drop_container(&mut self, at: ApplyContext, id: ContainerId) {
+        let Some(vm) = self.containers.remove(&id) else { return };
+        self.hash.take(hash::container_made(&vm));
+        let less = Usage { disk: vm.spec.demand.disk_total(), containers: 1, ..Usage::default() };
+        self.account_usage(vm.endpoint(), less, Way::Out);
+        self.indexes.take_user(&vm);
+        self.container_out(at.index, &vm, None);
+        self.follow_container(at, id);
+        self.forget_images(vm.spec.image);
+        self.note_opportunity(at.index);
+        self.emit(at, vm.endpoint(), Subject::ContainerVm(id), FleetEventKind::Removed);
+        if !is_reported_destroyed(&vm.state) {
+            self.emit_container_event(at, &vm, DockerAction::Removed);
+        }
+        if let Some(held) = vm.reservation {
+            self.end_reservation(at, held, FleetEventKind::Removed);
+        }
+    }
+
+    pub(super) fn set_state(&mut self, at: ApplyContext, id: ContainerId, state: VmState) {
+        self.change_container(at, id, |vm| vm.state = state);
+    }
+
+    /// `matched` and `wish_hash` are those of its wish, worked out by the caller for many at once.
+    pub(super) fn hold(&mut self, held: Reservation, matched: &MatchedRules, wish_hash: u64) {
+        let mut held = ReservationRecord::new(held, wish_hash);
+        self.hash.add(held.hash);
+        self.indexes.add_reservation(&held);
+        self.account_reservation(&held, matched, Way::In);
+        held.row = self.hosts.get(&held.place.host).map_or(u32::MAX, |host| host.row);
+        self.reservations.insert(held.id, Arc::new(held));
+    }
+
+    /// Takes out one that no container VM claims any more.
+    pub(super) fn remove_reservation(&mut self, held: &ReservationRecord) {
+        let matched = self.matched(held.meta.endpoint, &held.wish.labels);
+        self.hash.take(held.hash);
+        self.indexes.take_reservation(held);
+        self.account_reservation(held, &matched, Way::Out);
+        self.reservations.remove(&held.id);
+    }
+
+    /// Changes what is not charged: its end, and whether it holds room for a delta.
+    pub(super) fn change_reservation(
+        &mut self,
+        at: ApplyContext,
+        id: ReservationId,
+        change: impl FnOnce(&mut Reservation),
+    ) {
+        let Some(before) = self.reservations.get(&id).cloned() else { return };
+        let mut after = Reservation::clone(&before);
+        change(&mut after);
+        after.meta.modified = at.index;
+        let mut after = ReservationRecord::new(after, hash::placement_spec(&before.wish));
+        after.row = before.row;
+        self.hash.take(before.hash);
+        self.hash.add(after.hash);
+        self.indexes.take_reservation(&before);
+        self.indexes.add_reservation(&after);
+        if before.place.delta != after.place.delta {
+            let matched = self.matched(before.meta.endpoint, &before.wish.labels);
+            self.hold_disks(&before, &matched, Way::Out);
+            self.hold_disks(&after, &matched, Way::In);
+        }
+        self.reservations.insert(id, Arc::new(after));
+    }
+
+    fn container_in(&mut self, index: u64, vm: &ContainerVm, before: Option<&ContainerVm>) {
+        self.account_container(vm, before, Way::In);
+        self.index_container(index, vm);
+        if !before.is_some_and(|before| has_same_leases(before, vm)) {
+            self.indexes.add_leases(vm);
+        }
+        self.hash.add(hash::container_state(vm));
+        if let Some(id) = vm.reservation.filter(|id| self.reservations.contains_key(id)) {
+            self.claim(id, vm.id, Way::In);
+        }
+    }
+
+    fn container_out(&mut self, index: u64, vm: &ContainerVm, after: Option<&ContainerVm>) {
+        if let Some(id) = vm.reservation {
+            self.claim(id, vm.id, Way::Out);
+        }
+        self.hash.take(hash::container_state(vm));
+        if !after.is_some_and(|after| has_same_leases(vm, after)) {
+            self.indexes.take_leases(vm);
+        }
+        self.indexes.ports_freed(vm, after);
+        self.unindex_container(index, vm);
+        self.account_container(vm, after, Way::Out);
+    }
+
+    /// What one holds goes into the books, or out of them, but for what the other holds too.
+    fn account_container(&mut self, vm: &ContainerVm, other: Option<&ContainerVm>, way: Way) {
+        let hold = HostAllocation::of(vm).filter(|hold| {
+            !other.and_then(HostAllocation::of).is_some_and(|other| hold.same(&other))
+        });
+        let lies_elsewhere = |other: &ContainerVm| {
+            other.datastore != vm.datastore || other.spec.demand.disks != vm.spec.demand.disks
+        };
+        let datastore = vm.datastore.filter(|_| other.is_none_or(lies_elsewhere));
+        if hold.is_none() && datastore.is_none() {
+            return;
+        }
+        let matched = self.matched(vm.endpoint(), vm.labels());
+        if let Some(hold) = hold {
+            self.hold_on_host(hold, way);
+            let Resources { cpu, memory } = hold.charge;
+            self.account_usage(vm.endpoint(), Usage { cpu, memory, ..Usage::default() }, way);
+            self.count_on_host(&matched, hold.host, way);
+        }
+        if let Some(datastore) = datastore {
+            self.hold_disk(datastore, vm.spec.demand.disk, way);
+            if !matched.is_empty() {
+                self.count_on_datastores(&matched, &datastores_of_vm(vm), way);
+            }
+        }
+    }
+
+    fn account_reservation(&mut self, held: &Reservation, matched: &MatchedRules, way: Way) {
+        self.hold_on_host(HostAllocation::of_reservation(held), way);
+        self.count_on_host(matched, held.place.host, way);
+        self.hold_disks(held, matched, way);
+        if held.is_for_migration() {
+            return;
+        }
+        let Resources { cpu, memory } = held.charge;
+        let demand = &held.wish.demand;
+        let usage = Usage { cpu, memory, disk: demand.disk_total(), containers: 1 };
+        self.account_usage(held.meta.endpoint, usage, way);
+    }
+
+    fn hold_disks(&mut self, held: &Reservation, matched: &MatchedRules, way: Way) {
+        for (datastore, size) in disks_of(held) {
+            self.hold_disk(datastore, size, way);
+        }
+        if !matched.is_empty() {
+            self.count_on_datastores(matched, &datastores_of(&held.place), way);
+        }
+    }
+
+    /// A container VM that is made on a reservation counts in its stead, but for cpu and memory,
+    /// which the reservation holds until the container VM is placed.
+    fn claim(&mut self, id: ReservationId, by: ContainerId, way: Way) {
+        let Some(held) = self.reservations.get(&id).cloned() else { return };
+        let disk = held.wish.demand.disk_total();
+        let counted = Usage { disk, containers: 1, ..Usage::default() };
+        match way {
+            Way::In => {
+                self.indexes.claims.insert(id, by);
+                self.account_usage(held.meta.endpoint, counted, Way::Out);
+            }
+            Way::Out => {
+                if self.indexes.claims.remove(&id).is_some() {
+                    self.account_usage(held.meta.endpoint, counted, Way::In);
+                }
+            }
+        }
+    }
+
+    /// Fills the books of hosts, which are empty, with what is placed.
+    pub(super) fn rebuild_host_loads(&mut self) {
+        for vm in self.containers.clone().values() {
+            if let Some(hold) = HostAllocation::of(vm) {
+                self.hold_on_host(hold, Way::In);
+            }
+        }
+        for (id, held) in &self.reservations.clone() {
+            self.hold_on_host(HostAllocation::of_reservation(held), Way::In);
+            let row = self.hosts.get(&held.place.host).map_or(u32::MAX, |host| host.row);
+            if let Some(record) = self.reservations.get_mut(id) {
+                Arc::make_mut(record).row = row;
+            }
+        }
+    }
+
+    fn hold_on_host(&mut self, hold: HostAllocation<'_>, way: Way) {
+        let Some(host) = self.hosts.get(&hold.host) else { return };
+        let (row, cluster, available) = (host.row, host.cluster, is_available(host));
+        self.hash.take(hash::host_charge(host, self.books.load(row)));
+        self.books.change(row, |load| match way {
+            Way::In => {
+                load.charged = load.charged + hold.charge;
+                load.reserved += hold.demand.memory_reservation;
+                load.placed += 1;
+            }
+            Way::Out => {
+                load.charged = load.charged - hold.charge;
+                load.reserved -= hold.demand.memory_reservation;
+                load.placed -= 1;
+            }
+        });
+        // Few hold more, and only for them is the host's record made anew.
+        if !hold.demand.resources.is_empty() || !hold.numa.is_empty() {
+            let Some(host) = self.hosts.get_mut(&hold.host) else { return };
+            let host = Arc::make_mut(host);
+            hold_resources(host, hold.demand, way);
+            hold_nodes(host, &hold, way);
+        }
+        if let Some(host) = self.hosts.get(&hold.host) {
+            self.hash.add(hash::host_charge(host, self.books.load(row)));
+        }
+        if available {
+            self.load(cluster, hold.charge, way);
+        }
+    }
+
+    pub(super) fn load(&mut self, cluster: berth_model::ClusterId, charge: Resources, way: Way) {
+        let Some(load) = self.indexes.loads.get_mut(&cluster) else { return };
+        load.charged = match way {
+            Way::In => load.charged + charge,
+            Way::Out => load.charged - charge,
+        };
+    }
+
+    pub(super) fn hold_disk(&mut self, datastore: DatastoreId, size: Bytes, way: Way) {
+        let Some(datastore) = self.datastores.get_mut(&datastore) else { return };
+        let datastore = Arc::make_mut(datastore);
+        self.hash.take(hash::datastore_charge(datastore));
+        match way {
+            Way::In => datastore.charged += size,
+            Way::Out => datastore.charged -= size,
+        }
+        self.hash.add(hash::datastore_charge(datastore));
+    }
+
+    /// Adds to what an endpoint holds, or takes from it.
+    pub(super) fn account_usage(&mut self, endpoint: EndpointId, amount: Usage, way: Way) {
+        let usage = self.indexes.usage.entry(endpoint).or_default();
+        match way {
+            Way::In => {
+                usage.cpu += amount.cpu;
+                usage.memory += amount.memory;
+                usage.disk += amount.disk;
+                usage.containers += amount.containers;
+            }
+            Way::Out => {
+                usage.cpu -= amount.cpu;
+                usage.memory -= amount.memory;
+                usage.disk -= amount.disk;
+                usage.containers -= amount.containers;
+            }
+        }
+        if *usage == Usage::default() {
+            self.indexes.usage.remove(&endpoint);
+        }
+    }
+
+    /// Something became free or reachable: refused ones may fit now.
+    pub(super) fn note_opportunity(&mut self, index: u64) {
+        self.indexes.opportunity = self.indexes.opportunity.max(index);
+    }
+
+    /// Hosts, where they stand, policies or rules are not what they were.
+    pub(super) fn topology_changed(&mut self) {
+        let (_, count) = self.indexes.topology;
+        self.indexes.topology = (self.index, count + 1);
+    }
+}
+
+fn hold_resources(host: &mut Host, demand: &Demand, way: Way) {
+    for (name, amount) in &demand.resources {
+        let held = &mut host.held.resources;
+        match way {
+            Way::In => *held.entry(name.clone()).or_default() += amount,
+            Way::Out => {
+                let left = held.get(name).copied().unwrap_or(0) - amount;
+                if left == 0 {
+                    held.remove(name);
+                } else {
+                    held.insert(name.clone(), left);
+                }
+            }
+        }
+    }
+}
+
+fn hold_nodes(host: &mut Host, hold: &HostAllocation<'_>, way: Way) {
+    let share = numa_share(hold.charge, hold.numa.count());
+    let held = &mut host.held.numa;
+    for position in hold.numa.positions() {
+        if held.len() <= position {
+            held.resize(position + 1, Resources::default());
+        }
+        held[position] = match way {
+            Way::In => held[position] + share,
+            Way::Out => held[position] - share,
+        };
+    }
+    // Short where none is bound, so that equal holds are equal values.
+    while held.last() == Some(&Resources::default()) {
+        held.pop();
+    }
+}
+
+/// What a change of a container VM is to those who watch.
+fn event_for(before: &ContainerVm, after: &ContainerVm) -> Option<FleetEventKind> {
+    let code = state_code(&after.state);
+    let waits = matches!(after.state, VmState::Waiting { .. });
+    if before.displaced && waits {
+        Some(FleetEventKind::Displaced)
+    } else if state_code(&before.state) != code {
+        Some(FleetEventKind::State(code))
+    } else if before.datastore != after.datastore
+        || before.displaced != after.displaced
+        || before.paused != after.paused
+        || before.name != after.name
+    {
+        Some(FleetEventKind::Changed)
+    } else {
+        None
+    }
+}
+
+/// Whether a state is one in which a placement is awaited.
+pub(super) fn waits_for_place(state: &VmState) -> bool {
+    matches!(state, VmState::Pending { .. } | VmState::Waiting { .. })
+}

@@ -1,0 +1,96 @@
+//! Replica info: the commands that each replica's build can decode, and its address for nodes.
+//!
+//! Guarantees: an entry stays until the leader reports that the replica has left.
+//!
+//! Does not: know the group's membership; the leader does.
+
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::change::{Answer, Change};
+use berth_model::session::Schedulers;
+use berth_model::{CellId, FeatureLevel, Timestamp};
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// The info that one replica has published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaInfo {
+    /// The highest feature level that it reads.
+    pub newest: FeatureLevel,
+    /// Its listener for nodes.
+    pub nodes: SocketAddr,
+    /// When the certificate was issued that it shows.
+    pub certified_at: Timestamp,
+}
+
+impl Fleet {
+    /// What a replica said last.
+    pub fn spoken_by(&self, replica: u64) -> Option<ReplicaInfo> {
+        self.speakers.get(&replica).copied()
+    }
+
+    /// Replicas that spoke and did not leave.
+    pub fn speakers(&self) -> impl Iterator<Item = u64> {
+        self.speakers.keys().copied()
+    }
+
+    /// What nodes are told; `None` before the cell is set up and while nobody has spoken.
+    pub fn schedulers(&self) -> Option<Schedulers> {
+        let cell: CellId = self.cell.filter(|_| !self.speakers.is_empty())?;
+        let addresses = self.speakers.iter().map(|(replica, speaker)| (*replica, speaker.nodes));
+        Some(Schedulers {
+            cell,
+            incarnation: self.incarnation,
+            as_of: self.index,
+            addresses: addresses.collect(),
+            revoked: Arc::clone(self.revocations()),
+        })
+    }
+
+    pub(in crate::fleet) fn set_replica_info(
+        &mut self,
+        _: ApplyContext,
+        replica: u64,
+        speaker: ReplicaInfo,
+    ) -> Answer {
+        let before = self.speakers.insert(replica, speaker);
+        Ok(if before == Some(speaker) {
+            Change::Nothing
+        } else {
+            Change::ReplicaSpoken { replica }
+        })
+    }
+
+    pub(in crate::fleet) fn replica_left(&mut self, _: ApplyContext, replica: u64) -> Answer {
+        Ok(match self.speakers.remove(&replica) {
+            Some(_) => Change::ReplicaForgotten { replica },
+            None => Change::Nothing,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+    use berth_model::CommandBody;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn nodes_are_told_of_those_who_spoke_and_did_not_leave() {
+        let mut cell = Cell::new();
+        assert_eq!(cell.fleet.schedulers(), None);
+        cell.apply(speaks(1, FeatureLevel::FIRST)).unwrap();
+        cell.apply(speaks(2, FeatureLevel::FIRST)).unwrap();
+        let again = cell.apply(speaks(2, FeatureLevel::FIRST));
+        assert_eq!(again, Ok(Change::Nothing));
+        let left = || CommandBody::ReplicaLeft { replica: 1 };
+        assert_eq!(cell.apply(left()), Ok(Change::ReplicaForgotten { replica: 1 }));
+        assert_eq!(cell.apply(left()), Ok(Change::Nothing));
+        let told = cell.fleet.schedulers().unwrap();
+        assert_eq!(told.addresses, BTreeMap::from([(2, nodes_of(2))]));
+        assert_eq!(told.as_of, cell.fleet.index());
+        let read = Fleet::decode(&cell.fleet.encode()).unwrap();
+        assert_eq!(read.schedulers(), Some(told));
+    }
+}

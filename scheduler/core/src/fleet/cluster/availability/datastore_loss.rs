@@ -1,0 +1,105 @@
+//! Datastore loss: a host still has its session, but has lost a datastore that holds disks of its
+//! runs.
+//!
+//! ```text
+//!  HostSeen ─► incident ── JudgeHost: others saw its lease there end ── FenceHost ── ConfirmFence ─► …
+//! ```
+//!
+//! The host's report opens the incident but moves nothing. VMs move only after the host's lease on
+//! that datastore has expired. A witness reports an expiry only after it has itself read the
+//! datastore for a full lease period. So nothing moves while all hosts have lost the datastore, or
+//! when it returns to one host slightly later than to the others.
+//!
+//! Guarantees: a host has an incident for a datastore loss or for being unresponsive, never both. The
+//! incident lasts while a run on the host lacks a disk.
+//!
+//! Does not: count towards the brake, because the host responds and other hosts confirm that the
+//! datastore works.
+
+use super::incidents::note;
+use crate::fleet::volume::mounts::datastores_of_vm;
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::availability::{FENCES_LABEL, Finding, Incident, Milestone};
+use berth_model::event::{FleetEventKind, Subject};
+use berth_model::{ContainerVm, DatastoreId, HostId};
+
+#[cfg(test)]
+mod tests;
+
+impl Fleet {
+    /// The incident of a connected host whose runs lack a datastore.
+    pub fn cut_of(&self, host: HostId) -> Option<&Incident> {
+        self.incident(*self.availability.derived.cut.get(&host)?)
+    }
+
+    pub fn cuts(&self) -> impl Iterator<Item = &Incident> {
+        self.availability.derived.cut.values().filter_map(|number| self.incident(*number))
+    }
+
+    /// Those that its node is to use, and does not reach. One that was taken out of its configuration is not
+    /// among them: its keeper would not heed a lease there.
+    pub fn lost_by(&self, host: HostId) -> Vec<DatastoreId> {
+        let Some(facts) = self.host(host).map(|host| &host.facts) else { return Vec::new() };
+        let named = |(name, _): (&str, _)| self.names.datastores.get(name).copied();
+        let troubled = facts.datastore_troubles().filter_map(named);
+        troubled.filter(|id| !facts.datastores.contains_key(id)).collect()
+    }
+
+    /// Datastores of its disks that `host` has lost.
+    pub(super) fn lost_datastores_of(&self, host: HostId, vm: &ContainerVm) -> Vec<DatastoreId> {
+        let (mut lost, needed) = (self.lost_by(host), datastores_of_vm(vm));
+        lost.retain(|id| needed.contains(id));
+        lost
+    }
+
+    /// A connected host has said what it reaches.
+    pub(in crate::fleet) fn note_cut(&mut self, at: ApplyContext, host: HostId) {
+        if !self.host(host).is_some_and(|host| host.facts.labels.contains_key(FENCES_LABEL)) {
+            return;
+        }
+        let missed: Vec<DatastoreId> = self.missed_on(host).collect();
+        if !missed.is_empty()
+            && self.cut_of(host).is_none()
+            && self.begin_incident(at, host, Finding::DatastoreLost, Vec::new()).is_some()
+        {
+            self.emit_cell_event(
+                at,
+                Subject::Host(host),
+                FleetEventKind::HostFound(Finding::DatastoreLost),
+            );
+        }
+        let Some(incident) = self.cut_of(host) else { return };
+        let is_news = |lost: &Milestone| incident.timeline.iter().all(|(_, what)| what != lost);
+        let news: Vec<Milestone> =
+            missed.into_iter().map(Milestone::DatastoreLost).filter(is_news).collect();
+        let number = incident.number;
+        for lost in news {
+            self.change_incident(at, number, |incident| note(incident, at.time, lost));
+        }
+    }
+
+    /// After each command: the datastore may be back, or the last run that needed it gone.
+    pub(super) fn clear_datastore_losses(&mut self, at: ApplyContext) {
+        let hosts = self.availability.derived.cut.keys().copied();
+        let clear: Vec<HostId> =
+            hosts.filter(|host| self.missed_on(*host).next().is_none()).collect();
+        clear.into_iter().for_each(|host| self.end_datastore_loss(at, host, Milestone::Cleared));
+    }
+
+    /// What was fenced there ends all the same.
+    pub(super) fn end_datastore_loss(&mut self, at: ApplyContext, host: HostId, how: Milestone) {
+        let Some(number) = self.cut_of(host).map(|incident| incident.number) else { return };
+        self.change_incident(at, number, |incident| {
+            incident.ended = Some(at.time);
+            note(incident, at.time, how);
+        });
+    }
+
+    /// Datastores that the host has lost, and that a run there has a disk on.
+    fn missed_on(&self, host: HostId) -> impl Iterator<Item = DatastoreId> {
+        let is_missed = move |id: &DatastoreId| {
+            self.placed_on(host).any(|vm| datastores_of_vm(vm).contains(id))
+        };
+        self.lost_by(host).into_iter().filter(is_missed)
+    }
+}

@@ -1,0 +1,152 @@
+//! Whether a run on a host with an incident may be fenced, and whether it could restart elsewhere.
+
+use crate::fleet::Fleet;
+use crate::fleet::admit::AdmissionRequest;
+use crate::fleet::container::own_stop;
+use crate::fleet::container::removal::is_connected;
+use crate::fleet::volume::mounts::datastores_of_vm;
+use berth_model::availability::witness::LeaseStatus;
+use berth_model::availability::{
+    FailoverBlocker, Finding, HaPolicy, Incident, IsolationResponse, Promise,
+};
+use berth_model::{ContainerVm, Datastore, DatastoreId, HostId, VmState};
+use std::cmp::Reverse;
+
+/// Of one whose own stop would wait for ever.
+const GRACE_SECONDS_MAX: u32 = 300;
+
+impl Fleet {
+    /// What keeps this run from being fenced, whether or not its cluster is armed or braked. Else how many seconds
+    /// it gets to stop by itself.
+    pub fn rescue(&self, incident: &Incident, vm: &ContainerVm) -> Result<u32, FailoverBlocker> {
+        let care = HaPolicy::of(&vm.spec);
+        let ends = self.may_end(incident, vm, &care);
+        // Before `NoProof`, for which a host is switched off: that is of no use to what has nowhere to go.
+        let may_yet =
+            matches!(ends, Ok(_) | Err(FailoverBlocker::NoProof | FailoverBlocker::LeaseLasts));
+        if may_yet && wants_to_run(vm) {
+            if !care.fails_over {
+                return Err(FailoverBlocker::Off);
+            }
+            self.next_datastore(vm, &care, incident.host)?;
+        }
+        let grace_seconds = ends?;
+        if let Some(migration) = self.migration_of(vm.id) {
+            // It may run at either end, so both must be lost, and as surely as its promise asks.
+            let ends = [migration.from, migration.to].map(|host| self.incident_of(host));
+            let is_sure = |end: &Incident| end.off.is_some() || care.promise == Promise::AtLeastOne;
+            if !ends.into_iter().all(|end| end.is_some_and(is_sure)) {
+                return Err(FailoverBlocker::Moving);
+            }
+        }
+        Ok(grace_seconds)
+    }
+
+    fn may_end(
+        &self,
+        incident: &Incident,
+        vm: &ContainerVm,
+        care: &HaPolicy,
+    ) -> Result<u32, FailoverBlocker> {
+        let has_ended = |datastore: &DatastoreId| {
+            let mut evidence = incident.evidence.iter();
+            evidence.any(|seen| seen.datastore == *datastore && seen.lease == LeaseStatus::Ended)
+        };
+        let needs_proof = care.promise == Promise::ExactlyOne && incident.off.is_none();
+        match incident.finding {
+            Finding::Suspect | Finding::AgentDown | Finding::Partitioned => {
+                Err(FailoverBlocker::HostLives)
+            }
+            Finding::Isolated => {
+                let usual = self.availability_policy(incident.cluster).isolation;
+                match care.isolation.unwrap_or(usual) {
+                    IsolationResponse::Leave => Err(FailoverBlocker::Leave),
+                    IsolationResponse::PowerOff => Ok(0),
+                    IsolationResponse::ShutDown => {
+                        let own = own_stop(vm).grace_seconds.unwrap_or(GRACE_SECONDS_MAX);
+                        Ok(own.min(GRACE_SECONDS_MAX))
+                    }
+                }
+            }
+            Finding::Dead if needs_proof && !datastores_of_vm(vm).iter().any(has_ended) => {
+                Err(FailoverBlocker::NoProof)
+            }
+            Finding::Unheard if needs_proof => Err(FailoverBlocker::NoProof),
+            Finding::Dead | Finding::Unheard => Ok(0),
+            Finding::DatastoreLost => match self.lost_datastores_of(incident.host, vm) {
+                lost if lost.is_empty() => Err(FailoverBlocker::Unharmed),
+                lost if lost.iter().any(has_ended) => Ok(0),
+                _ => Err(FailoverBlocker::LeaseLasts),
+            },
+        }
+    }
+
+    /// Where its delta would lie without the host `lost`: where it is, or where an empty one is made.
+    pub(super) fn next_datastore(
+        &self,
+        vm: &ContainerVm,
+        care: &HaPolicy,
+        lost: HostId,
+    ) -> Result<DatastoreId, FailoverBlocker> {
+        let demand = &vm.spec.demand;
+        if demand.host.is_some() {
+            return Err(FailoverBlocker::Pinned);
+        }
+        let volumes: Vec<DatastoreId> =
+            demand.disks.iter().filter_map(|disk| disk.datastore).collect();
+        let is_reached = |one: &DatastoreId| self.is_reached_without(lost, *one, &volumes);
+        if !volumes.first().is_none_or(is_reached) {
+            return Err(FailoverBlocker::VolumeLost);
+        }
+        let image = self.image_datastores(vm);
+        if !image.is_none_or(|holding| holding.iter().any(is_reached)) {
+            return Err(FailoverBlocker::ImageLost);
+        }
+        if let Some(own) = vm.datastore.filter(is_reached) {
+            return Ok(own);
+        }
+        if !care.delta_is_expendable || demand.datastore.is_some() {
+            return Err(FailoverBlocker::DeltaLost);
+        }
+        let matched = self.matched(vm.endpoint(), vm.labels());
+        let wish = AdmissionRequest::create(demand, image).by(vm.endpoint(), &matched);
+        let mut datastores: Vec<&Datastore> = self.datastores().collect();
+        // One that is shared will not be lost with the next host.
+        datastores.sort_by_key(|one| Reverse((one.hosts.len(), self.free_on_datastore(one))));
+        // Where an earlier delta of it lies, that would be taken for the new one, and then be discarded.
+        let has_leftover = |one: &Datastore| self.has_leftover_on(one.id, vm.id);
+        let will_do = |one: &&Datastore| {
+            is_reached(&one.id) && !has_leftover(one) && self.admit_delta(one, &wish).is_ok()
+        };
+        datastores.into_iter().find(will_do).map(|one| one.id).ok_or(FailoverBlocker::NoDatastore)
+    }
+
+    /// Whether a connected host other than `lost` reaches this datastore and the others.
+    fn is_reached_without(
+        &self,
+        lost: HostId,
+        datastore: DatastoreId,
+        others: &[DatastoreId],
+    ) -> bool {
+        let hosts = self.datastore(datastore).into_iter().flat_map(|one| one.hosts.iter());
+        hosts.filter(|id| **id != lost).filter_map(|id| self.host(*id)).any(|host| {
+            is_connected(&host.state)
+                && others.iter().all(|id| host.facts.datastores.contains_key(id))
+        })
+    }
+}
+
+/// Whether it is to be started again if this run is lost.
+pub(super) fn wants_to_run(vm: &ContainerVm) -> bool {
+    match &vm.state {
+        VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
+            let stays = stop.is_none() && !vm.restarts.held && !vm.spec.auto_remove;
+            stays || vm.comes_back || vm.displaced
+        }
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { .. }
+        | VmState::Exited { .. }
+        | VmState::Removing { .. } => false,
+    }
+}

@@ -1,0 +1,71 @@
+//! Detects concurrent placements in clusters that reserve failover capacity.
+//!
+//! Whether all VMs could restart after a host loss depends on the whole cluster. That is too
+//! expensive for apply, so planners check it when they decide. Each planner counts its own
+//! decisions and the fleet that it sees. Two concurrent decisions could therefore each pass the
+//! check and violate it together. The second to arrive is rejected as overtaken and is decided
+//! again on a newer fleet.
+//!
+//! Guarantees: in such a cluster, a placement is accepted only if its planner had seen all placements
+//! of other planners there.
+//!
+//! Does not: check clusters without failover capacity, or removals.
+
+use crate::fleet::{Fleet, hash};
+use berth_model::command::Planned;
+use berth_model::{Admission, ClusterId, HostId, Rejection};
+use serde::{Deserialize, Serialize};
+
+/// The last placement in a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::fleet) struct LastPlacement {
+    pub planner: u64,
+    pub index: u64,
+}
+
+impl Fleet {
+    /// Takes note of a placement on `host`, unless another planner was quicker.
+    pub(in crate::fleet) fn record_placement(
+        &mut self,
+        planned: Planned,
+        host: HostId,
+    ) -> Result<(), Rejection> {
+        let Some(cluster) = self.cluster_with_failover_capacity(host) else { return Ok(()) };
+        let last = self.promises.get(&cluster).copied();
+        if last.is_some_and(|last| last.planner != planned.by && last.index > planned.at) {
+            return Err(Rejection::Overtaken { cluster });
+        }
+        let promise = LastPlacement { planner: planned.by, index: self.index };
+        if last != Some(promise) {
+            self.put_last_placement(cluster, Some(promise));
+        }
+        Ok(())
+    }
+
+    /// Puts another promise in place of a cluster's, or none.
+    pub(in crate::fleet) fn put_last_placement(
+        &mut self,
+        cluster: ClusterId,
+        promise: Option<LastPlacement>,
+    ) {
+        let before = match promise {
+            Some(promise) => {
+                self.hash.add(hash::kept(&(cluster, promise)));
+                self.promises.insert(cluster, promise)
+            }
+            None => self.promises.remove(&cluster),
+        };
+        if let Some(before) = before {
+            self.hash.take(hash::kept(&(cluster, before)));
+        }
+    }
+
+    /// The cluster of a host, if what it keeps depends on all that is placed in it.
+    fn cluster_with_failover_capacity(&self, host: HostId) -> Option<ClusterId> {
+        let cluster = self.cluster(self.host(host)?.cluster)?;
+        match cluster.policy.admission {
+            Admission::HostFailures { .. } | Admission::Slots { .. } => Some(cluster.id),
+            Admission::Off | Admission::Percentage { .. } | Admission::FailoverHosts { .. } => None,
+        }
+    }
+}

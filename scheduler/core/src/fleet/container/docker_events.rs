@@ -1,0 +1,371 @@
+//! The log behind `docker events`, including recent history.
+//!
+//! Guarantees: the log has no gaps and follows the order of the Raft log, however quickly objects
+//! change. The oldest events are dropped beyond [`DOCKER_EVENTS_MAX`] events or [`TEXT_MAX`] bytes of
+//! client-supplied text. It is part of snapshots, like `events`.
+//!
+//! Does not: store events of objects that belong to no endpoint.
+
+use crate::fleet::events::Compacted;
+use crate::fleet::hash::{self, HashSum};
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::{
+    ContainerId, ContainerVm, DockerAction, DockerEvent, DockerEventBody, DockerEventSubject,
+    EndpointId, Epoch, Exit, Health, NetworkId, Timestamp, VmState,
+};
+use imbl::Vector;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+pub(in crate::fleet) const DOCKER_EVENTS_MAX: usize = 8192;
+/// Bytes of names, labels and commands: a client may write long ones.
+const TEXT_MAX: usize = 16 << 20;
+pub(in crate::fleet) const SIGKILL: u8 = 9;
+
+/// The recent Docker events of all endpoints.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(in crate::fleet) struct DockerEventLog {
+    /// Ascending by index. Shared, since a copy of the fleet copies whole stretches of it.
+    ring: Vector<Arc<DockerEvent>>,
+    /// Index of the newest that was dropped.
+    dropped: u64,
+    /// See [`TEXT_MAX`].
+    text: usize,
+    hash: HashSum,
+}
+
+impl DockerEventLog {
+    pub fn from_parts(ring: Vec<DockerEvent>, dropped: u64) -> Self {
+        let mut log = Self { dropped, ..Self::default() };
+        ring.into_iter().for_each(|happening| log.push(happening));
+        log
+    }
+
+    fn push(&mut self, happening: DockerEvent) {
+        self.hash.add(hash::kept(&happening));
+        self.text += happening.told.text_bytes();
+        self.ring.push_back(Arc::new(happening));
+        while self.ring.len() > DOCKER_EVENTS_MAX || self.text > TEXT_MAX {
+            let Some(oldest) = self.ring.pop_front() else { break };
+            self.text -= oldest.told.text_bytes();
+            self.hash.take(hash::kept(&oldest));
+            self.dropped = oldest.index;
+        }
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &DockerEvent> {
+        self.ring.iter().map(AsRef::as_ref)
+    }
+
+    pub fn dropped(&self) -> u64 {
+        self.dropped
+    }
+
+    pub fn hash(&self) -> HashSum {
+        self.hash
+    }
+}
+
+impl Fleet {
+    /// Everything that happened after `index`, in order.
+    pub fn happenings_after(
+        &self,
+        index: u64,
+    ) -> Result<impl Iterator<Item = &DockerEvent>, Compacted> {
+        let log = &self.happenings;
+        if index < log.dropped {
+            return Err(Compacted { oldest: log.dropped });
+        }
+        let first = log.ring.iter().rposition(|happening| happening.index <= index);
+        let first = first.map_or(0, |last| last + 1);
+        Ok(log.ring.focus().narrow(first..).into_iter().map(AsRef::as_ref))
+    }
+
+    /// How a run ended that was followed by others since, if that is remembered.
+    pub fn end_of_run(&self, id: ContainerId, run: Epoch) -> Option<i32> {
+        self.happenings.ring.iter().rev().find_map(|happening| {
+            let DockerAction::Died { epoch, code, .. } = happening.told.deed else { return None };
+            let of =
+                matches!(&happening.told.subject, DockerEventSubject::Container { id: of, .. } if *of == id);
+            (of && epoch == run).then_some(code)
+        })
+    }
+
+    /// All that is remembered, oldest first.
+    pub fn happenings(&self) -> impl Iterator<Item = &DockerEvent> {
+        self.happenings.iter()
+    }
+
+    pub(in crate::fleet) fn emit_docker_event(
+        &mut self,
+        at: ApplyContext,
+        endpoint: EndpointId,
+        told: DockerEventBody,
+    ) {
+        if endpoint != EndpointId::SYSTEM {
+            self.happenings.push(DockerEvent { index: at.index, at: at.time, endpoint, told });
+        }
+    }
+
+    pub(in crate::fleet) fn emit_container_event(
+        &mut self,
+        at: ApplyContext,
+        vm: &ContainerVm,
+        deed: DockerAction,
+    ) {
+        if vm.endpoint() == EndpointId::SYSTEM {
+            return;
+        }
+        self.emit_docker_event(at, vm.endpoint(), DockerEventBody { subject: named(vm), deed });
+    }
+
+    /// What lies between two successive states of one container VM.
+    pub(in crate::fleet) fn emit_actions(
+        &mut self,
+        at: ApplyContext,
+        before: &ContainerVm,
+        after: &ContainerVm,
+    ) {
+        if after.endpoint() == EndpointId::SYSTEM {
+            return;
+        }
+        for (network, deed) in rewired(before, after) {
+            let (name, container) = (self.name_of_network(network), Some(after.id));
+            let outer = self.is_external(network);
+            let subject = DockerEventSubject::Network { id: network, name, container, outer };
+            self.emit_docker_event(at, after.endpoint(), DockerEventBody { subject, deed });
+        }
+        for deed in actions_between(before, after, at.time) {
+            self.emit_container_event(at, after, deed);
+        }
+    }
+}
+
+/// A container as its owner calls it.
+fn named(vm: &ContainerVm) -> DockerEventSubject {
+    DockerEventSubject::Container {
+        id: vm.id,
+        name: vm.name.clone(),
+        image: vm.spec.image_reference.clone(),
+        network: vm.spec.network.kind(),
+        labels: vm.spec.labels.clone(),
+    }
+}
+
+/// Whether its owner has been told that it is gone: nothing of it runs, and its name is free.
+pub(in crate::fleet) fn is_reported_destroyed(state: &VmState) -> bool {
+    matches!(state, VmState::Removing { charge: None, .. })
+}
+
+fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) -> Vec<DockerAction> {
+    let mut deeds = Vec::new();
+    if before.name != after.name {
+        deeds.push(DockerAction::Renamed { before: before.name.clone() });
+    }
+    // A volume that was moved is nothing to the container, and of its networks others tell.
+    let is_moved = before.spec.demand.disks != after.spec.demand.disks
+        || before.spec.network != after.spec.network;
+    if !Arc::ptr_eq(&before.spec, &after.spec) && !is_moved {
+        deeds.push(DockerAction::Updated);
+    }
+    if let Some(signal) = newly_signalled(&before.state, &after.state) {
+        deeds.push(DockerAction::Signalled { signal });
+    }
+    let ran = matches!(before.state, VmState::Running { .. });
+    if matches!(after.state, VmState::Running { .. }) && !ran {
+        deeds.push(DockerAction::Started);
+    }
+    if ran && before.epoch == after.epoch && before.is_paused() != after.is_paused() {
+        match &after.state {
+            VmState::Running { .. } if after.is_paused() => deeds.push(DockerAction::Paused),
+            VmState::Running { .. } => deeds.push(DockerAction::Unpaused),
+            // The end of the run ended that, too.
+            VmState::Pending { .. }
+            | VmState::Created
+            | VmState::Waiting { .. }
+            | VmState::Starting { .. }
+            | VmState::Exited { .. }
+            | VmState::Removing { .. } => {}
+        }
+    }
+    if let Some(health) = after.health.filter(|health| *health != Health::Starting)
+        && before.health != after.health
+    {
+        deeds.push(DockerAction::Checked(health));
+    }
+    if let Some(exit) = ended(&before.state, &after.state) {
+        end(&mut deeds, before, exit, now);
+    }
+    if is_reported_destroyed(&after.state) && !is_reported_destroyed(&before.state) {
+        deeds.push(DockerAction::Removed);
+    }
+    deeds
+}
+
+/// Networks that what runs came to or left in this step.
+fn rewired(before: &ContainerVm, after: &ContainerVm) -> Vec<(NetworkId, DockerAction)> {
+    let is_ending = |state: &VmState| matches!(state, VmState::Removing { charge: Some(_), .. });
+    let ran = matches!(before.state, VmState::Running { .. }) || is_ending(&before.state);
+    let runs = matches!(after.state, VmState::Running { .. }) || ran && is_ending(&after.state);
+    let networks = |vm: &ContainerVm, runs: bool| -> BTreeSet<NetworkId> {
+        let attachments = vm.spec.network.attachments().filter(|_| runs);
+        let nics = attachments.into_iter().flat_map(|attachments| &attachments.nics);
+        nics.map(|nic| nic.network).collect()
+    };
+    let (had, has) = (networks(before, ran), networks(after, runs));
+    let left = had.difference(&has).map(|network| (*network, DockerAction::Disconnected));
+    left.chain(has.difference(&had).map(|network| (*network, DockerAction::Connected))).collect()
+}
+
+fn end(deeds: &mut Vec<DockerAction>, before: &ContainerVm, exit: &Exit, now: Timestamp) {
+    let (lasted_ms, stop) = match &before.state {
+        VmState::Running { started_at, stop, .. } => (now.0.saturating_sub(started_at.0), *stop),
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { .. }
+        | VmState::Starting { .. }
+        | VmState::Exited { .. }
+        | VmState::Removing { .. } => (0, None),
+    };
+    if exit.oom_killed {
+        deeds.push(DockerAction::OutOfMemory);
+    }
+    deeds.push(DockerAction::Died { epoch: before.epoch, code: exit.code, lasted_ms });
+    if stop.is_some_and(|stop| stop.signal != SIGKILL) {
+        deeds.push(DockerAction::Stopped);
+    }
+}
+
+/// How a process that ran has ended in this step.
+fn ended<'a>(before: &VmState, after: &'a VmState) -> Option<&'a Exit> {
+    let ran = matches!(
+        before,
+        VmState::Running { .. } | VmState::Removing { charge: Some(_), exit: None, .. }
+    );
+    match after {
+        VmState::Exited { exit, .. } if ran => Some(exit),
+        VmState::Waiting { ended: Some(ended), .. } if ran => Some(&ended.exit),
+        VmState::Removing { charge: None, exit: Some(exit), .. } if ran => Some(exit),
+        VmState::Exited { .. }
+        | VmState::Waiting { .. }
+        | VmState::Removing { .. }
+        | VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Starting { .. }
+        | VmState::Running { .. } => None,
+    }
+}
+
+/// The signal of a stop that was ordered in this step, or of a removal by force.
+fn newly_signalled(before: &VmState, after: &VmState) -> Option<u8> {
+    let VmState::Running { stop: earlier, .. } = before else { return None };
+    match after {
+        VmState::Running { stop: Some(stop), .. } if *earlier != Some(*stop) => Some(stop.signal),
+        VmState::Removing { charge: Some(_), .. } => Some(SIGKILL),
+        VmState::Running { .. }
+        | VmState::Removing { .. }
+        | VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { .. }
+        | VmState::Starting { .. }
+        | VmState::Exited { .. } => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+    use berth_model::command::CommandBody;
+    use berth_model::container::StopOrder;
+    use berth_model::report::Fact;
+
+    fn told(cell: &Cell, after: u64) -> String {
+        let all = cell.fleet.happenings_after(after).unwrap();
+        let words = all.map(|happening| {
+            let deed = &happening.told.deed;
+            if let DockerAction::Died { code, .. } = deed {
+                format!("died{code}")
+            } else if let DockerAction::Signalled { signal } = deed {
+                format!("signal{signal}")
+            } else if let DockerAction::Checked(health) = deed {
+                health.name().to_owned()
+            } else if let DockerAction::Renamed { before } = deed {
+                format!("renamed:{before}")
+            } else {
+                format!("{deed:?}").to_lowercase()
+            }
+        });
+        words.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn a_life_is_told_in_order_and_also_what_came_and_went_at_once() {
+        let mut cell = Cell::shared(1);
+        let epoch = cell.run(1, 1);
+        assert_eq!(told(&cell, 0), "created started");
+        let since = cell.index;
+        let order = Some(StopOrder { signal: 15, grace_seconds: Some(1) });
+        cell.apply(CommandBody::StopContainer { id: vm_id(1), order }).unwrap();
+        cell.exited(1, 1, epoch, 143);
+        cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
+        cell.discarded(1, 1);
+        assert_eq!(told(&cell, since), "signal15 died143 stopped removed");
+    }
+
+    #[test]
+    fn a_removal_by_force_is_told_once_it_is_down() {
+        let mut cell = Cell::shared(1);
+        let epoch = cell.run(1, 1);
+        let since = cell.index;
+        cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: true }).unwrap();
+        assert_eq!(told(&cell, since), "signal9");
+        cell.exited(1, 1, epoch, 137);
+        cell.discarded(1, 1);
+        assert_eq!(told(&cell, since), "signal9 died137 removed");
+    }
+
+    #[test]
+    fn pauses_names_and_health_are_told() {
+        let mut cell = Cell::shared(1);
+        let epoch = cell.run(1, 1);
+        let since = cell.index;
+        for paused in [true, false] {
+            cell.apply(CommandBody::PauseContainer { id: vm_id(1), paused }).unwrap();
+        }
+        cell.apply(CommandBody::RenameContainer { id: vm_id(1), name: "new".into() }).unwrap();
+        cell.observe(1, Fact::VmChecked { container: vm_id(1), epoch, health: Health::Unhealthy });
+        assert_eq!(told(&cell, since), "paused unpaused renamed:vm-1 unhealthy");
+    }
+
+    #[test]
+    fn long_names_make_others_go_sooner() {
+        let mut log = DockerEventLog::default();
+        let mut cell = Cell::shared(1);
+        cell.run(1, 1);
+        let mut one = cell.fleet.happenings().next().unwrap().clone();
+        one.told.deed = DockerAction::PathRead { path: "x".repeat(TEXT_MAX / 4) };
+        for index in 1..=9 {
+            log.push(DockerEvent { index, ..one.clone() });
+        }
+        assert_eq!((log.iter().len(), log.dropped()), (3, 6));
+        let copy = DockerEventLog::from_parts(log.iter().cloned().collect(), log.dropped());
+        assert_eq!(copy, log);
+    }
+
+    #[test]
+    fn the_oldest_are_forgotten_and_who_asks_for_them_is_told() {
+        let mut log = DockerEventLog::default();
+        let mut cell = Cell::shared(1);
+        cell.run(1, 1);
+        let one = cell.fleet.happenings().next().unwrap().clone();
+        for index in 1..=DOCKER_EVENTS_MAX as u64 + 2 {
+            log.push(DockerEvent { index, ..one.clone() });
+        }
+        let copy = DockerEventLog::from_parts(log.iter().cloned().collect(), log.dropped());
+        assert_eq!(copy, log);
+        cell.fleet.happenings = log;
+        assert_eq!(cell.fleet.happenings_after(2).unwrap().count(), DOCKER_EVENTS_MAX);
+        assert!(cell.fleet.happenings_after(1).is_err());
+    }
+}

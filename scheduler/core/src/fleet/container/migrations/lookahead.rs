@@ -1,0 +1,90 @@
+//! Applies moves to copies of a fleet, for the migration planner. As in `foresee`, such a copy is
+//! only queried.
+
+use super::candidates::MigrationCandidate;
+use crate::fleet::rules::Way;
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::mobility::{Manner, MigrationReason, Move};
+use berth_model::{ContainerId, ContainerVm, EndpointId, HostId, PlacementRefusal, Rejection};
+use std::ops::Bound;
+
+impl Fleet {
+    /// What `Migrate` would do.
+    pub(crate) fn project_begun(
+        &mut self,
+        moves: &[Move],
+        why: MigrationReason,
+    ) -> Result<(), Rejection> {
+        self.migrate(self.at_present(), moves, why).map(|_| ())
+    }
+
+    /// As it will be when all that is under way has arrived, or was given up.
+    pub(crate) fn settled(&self) -> Fleet {
+        let (mut fleet, at) = (self.clone(), self.at_present());
+        for open in self.migrations() {
+            if let Some((_, Some(room))) = fleet.take_open(at, open.container)
+                && open.cancelled.is_none()
+            {
+                fleet.take_copies(at, open.container, &open.copies);
+                fleet.put_on(at, open.container, &room);
+            }
+        }
+        fleet
+    }
+
+    /// As it would be after these moves, if they are admitted; limits apart.
+    pub(crate) fn after_moves(&self, moves: &[Move]) -> Result<Fleet, Rejection> {
+        let at = self.at_present();
+        let passages = self.admit_moves(at, moves)?;
+        let mut fleet = self.clone();
+        for passage in passages {
+            fleet.take_copies(at, passage.traveller.vm.id, &passage.copies);
+            fleet.put_on(at, passage.traveller.vm.id, &passage.room);
+        }
+        Ok(fleet)
+    }
+
+    /// Holds room for one that is lifted, after so many others, if the host takes it.
+    pub(crate) fn project_capacity(
+        &mut self,
+        one: &MigrationCandidate,
+        way: (HostId, Manner),
+        others: usize,
+    ) -> bool {
+        let room = self.room_for(self.at_present(), one, way, others);
+        room.map(|(room, _)| self.hold(room, &one.matched, 0)).is_ok()
+    }
+
+    /// The required rule that stands against one where it is. The fleet is afterwards as it was.
+    pub(crate) fn rule_against_rest(
+        &mut self,
+        one: &MigrationCandidate,
+    ) -> Option<PlacementRefusal> {
+        if one.matched.required.is_empty() {
+            return None;
+        }
+        self.lift(one, Way::Out);
+        let refusal =
+            self.host(one.from).and_then(|host| self.check_stable_target(host, one).err());
+        self.lift(one, Way::In);
+        refusal
+    }
+
+    /// Those with a higher id, or all.
+    pub(crate) fn containers_after(
+        &self,
+        id: Option<ContainerId>,
+    ) -> impl Iterator<Item = &ContainerVm> {
+        let range = (id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.containers.range::<_, ContainerId>(range).map(|(_, vm)| vm.as_ref())
+    }
+
+    /// Differs after each change of hosts, policies or rules.
+    pub(crate) fn topology(&self) -> (u64, u64) {
+        self.indexes.topology
+    }
+
+    fn at_present(&self) -> ApplyContext {
+        ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM }
+    }
+}

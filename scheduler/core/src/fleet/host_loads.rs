@@ -1,0 +1,222 @@
+//! The allocated resources of each host, in a flat table.
+//!
+//! Every placement changes these numbers, and published fleets share them until they change. They
+//! are therefore stored apart from the host records, in rows without pointers. Copying a page of
+//! rows touches one block of memory instead of the records of all neighbouring hosts.
+//!
+//! Guarantees: a row keeps its position while its host exists.
+//!
+//! Does not: know what is placed; `accounting` does.
+
+use berth_model::{Bytes, HostId, Resources};
+use imbl::Vector;
+
+/// No row.
+const NONE: u32 = u32::MAX;
+
+/// What the container VMs and reservations placed on a host hold of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HostLoad {
+    /// What they are charged.
+    pub charged: Resources,
+    /// Memory reservations.
+    pub reserved: Bytes,
+    /// How many they are.
+    pub placed: u32,
+}
+
+/// A host whose load differs between two states, or on which something took another's place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoadChange {
+    pub row: u32,
+    pub host: HostId,
+    pub before: HostLoad,
+    pub now: HostLoad,
+}
+
+/// The load of one host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct HostLoadRow {
+    host: HostId,
+    load: HostLoad,
+    /// Counts what came and went, so that one in place of another like it is a change too.
+    turns: u32,
+    /// Of a vacant row, the next vacant one.
+    next: u32,
+}
+
+/// The loads of all hosts.
+#[derive(Clone, Debug)]
+pub(super) struct HostLoadTable {
+    rows: Vector<HostLoadRow>,
+    /// The first vacant row.
+    vacant: u32,
+}
+
+impl Default for HostLoadTable {
+    fn default() -> Self {
+        Self { rows: Vector::new(), vacant: NONE }
+    }
+}
+
+impl HostLoadTable {
+    /// A row for a host that holds nothing yet.
+    pub fn enter(&mut self, host: HostId) -> u32 {
+        let number = self.vacant;
+        let fresh = HostLoadRow { host, load: HostLoad::default(), turns: 0, next: NONE };
+        let Some(row) = self.rows.get_mut(number as usize) else {
+            let number = u32::try_from(self.rows.len()).unwrap_or(NONE);
+            self.rows.push_back(fresh);
+            return number;
+        };
+        self.vacant = row.next;
+        // A host that comes back to its row is a change to those who saw it go.
+        *row = HostLoadRow { turns: row.turns.wrapping_add(1), ..fresh };
+        number
+    }
+
+    /// Gives a row up; its host holds nothing any more.
+    pub fn leave(&mut self, number: u32) {
+        if let Some(row) = self.rows.get_mut(number as usize) {
+            row.turns = row.turns.wrapping_add(1);
+            row.next = self.vacant;
+            self.vacant = number;
+        }
+    }
+
+    /// How many rows there are, vacant ones too.
+    pub fn rows(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub fn load(&self, row: u32) -> HostLoad {
+        self.rows.get(row as usize).map_or_else(HostLoad::default, |row| row.load)
+    }
+
+    pub fn change(&mut self, row: u32, change: impl FnOnce(&mut HostLoad)) {
+        if let Some(row) = self.rows.get_mut(row as usize) {
+            change(&mut row.load);
+            row.turns = row.turns.wrapping_add(1);
+        }
+    }
+
+    /// Rows that are not as in `older`, ascending. Pages that both share are not looked at.
+    pub fn changed(&self, older: &HostLoadTable) -> Vec<LoadChange> {
+        let mut changes = Vec::new();
+        let (mut older_pages, mut pages) = (older.rows.leaves(), self.rows.leaves());
+        let (mut before, mut now): (&[HostLoadRow], &[HostLoadRow]) = (&[], &[]);
+        let mut number = 0;
+        loop {
+            if now.is_empty() {
+                let Some(page) = pages.next() else { return changes };
+                now = page;
+            }
+            if before.is_empty() {
+                before = older_pages.next().unwrap_or_default();
+            }
+            let count = if before.is_empty() { now.len() } else { now.len().min(before.len()) };
+            if !std::ptr::eq(before.as_ptr(), now.as_ptr()) {
+                let older = before.iter().map(Some).chain(std::iter::repeat(None));
+                for ((number, row), before) in (number..).zip(&now[..count]).zip(older) {
+                    if before != Some(row) {
+                        let before = before.filter(|before| before.host == row.host);
+                        let before = before.map(|before| before.load).unwrap_or_default();
+                        let change =
+                            LoadChange { row: number, host: row.host, before, now: row.load };
+                        changes.push(change);
+                    }
+                }
+            }
+            number += count as u32;
+            now = &now[count..];
+            before = before.get(count..).unwrap_or_default();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    fn host(number: u32) -> HostId {
+        HostId::from_bytes(u128::from(number).to_be_bytes())
+    }
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Enter,
+        Leave(usize),
+        Hold(usize),
+        /// One comes and another like it goes.
+        Swap(usize),
+        /// The state to compare with from now on.
+        Publish,
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            4 => Just(Step::Enter),
+            1 => any::<usize>().prop_map(Step::Leave),
+            6 => any::<usize>().prop_map(Step::Hold),
+            1 => any::<usize>().prop_map(Step::Swap),
+            1 => Just(Step::Publish),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn books_hold_what_a_plain_map_holds_and_tell_every_change(
+            steps in prop::collection::vec(step(), 1..600),
+        ) {
+            let mut books = HostLoadTable::default();
+            // By row: the host, how many are placed there, and how often that was touched.
+            let mut plain: BTreeMap<u32, (HostId, u32, u32)> = BTreeMap::new();
+            let mut published = (books.clone(), plain.clone());
+            for (number, step) in (0..).zip(steps) {
+                let rows: Vec<u32> = plain.keys().copied().collect();
+                let pick = |which: usize| (!rows.is_empty()).then(|| rows[which % rows.len()]);
+                match step {
+                    Step::Enter => {
+                        let row = books.enter(host(number));
+                        prop_assert!(plain.insert(row, (host(number), 0, 0)).is_none());
+                    }
+                    Step::Leave(which) => {
+                        if let Some(row) = pick(which) {
+                            books.leave(row);
+                            plain.remove(&row);
+                        }
+                    }
+                    Step::Hold(which) => {
+                        if let Some(row) = pick(which) {
+                            books.change(row, |load| load.placed += 1);
+                            let (_, placed, touched) = plain.get_mut(&row).expect("a known row");
+                            *placed += 1;
+                            *touched += 1;
+                        }
+                    }
+                    Step::Swap(which) => {
+                        if let Some(row) = pick(which) {
+                            books.change(row, |load| load.placed += 1);
+                            books.change(row, |load| load.placed -= 1);
+                            plain.get_mut(&row).expect("a known row").2 += 1;
+                        }
+                    }
+                    Step::Publish => published = (books.clone(), plain.clone()),
+                }
+                let changes = books.changed(&published.0);
+                for (row, (host, placed, touched)) in &plain {
+                    prop_assert_eq!(books.load(*row).placed, *placed);
+                    let before = published.1.get(row).filter(|(before, ..)| before == host);
+                    if before != Some(&(*host, *placed, *touched)) {
+                        let change = changes.iter().find(|change| change.row == *row);
+                        let change = change.map(|c| (c.host, c.before.placed, c.now.placed));
+                        let before = before.map_or(0, |(_, placed, _)| *placed);
+                        prop_assert_eq!(change, Some((*host, before, *placed)));
+                    }
+                }
+            }
+        }
+    }
+}

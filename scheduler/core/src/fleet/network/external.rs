@@ -1,0 +1,260 @@
+//! Container networks: external networks on which container VMs have their own addresses.
+//!
+//! ```text
+//!  CreateContainer ─┬► drawn from the network's range ───────────┬► held, see `leases`
+//!                   └► a MAC alone ─ start ─ a server ─ NicLeased ┘
+//! ```
+//!
+//! Guarantees: two such networks on one uplink never assign the same address, unless a restore found
+//! networks that do. A container VM on one runs only on a host that has the uplink. If the network
+//! is the container VM's default route, its published ports are on its own address and not on the
+//! hosts.
+//!
+//! Does not: contact DHCP servers; switches do.
+
+use super::leases::AddressLease;
+use super::neighbours::host_of;
+use super::nics::check_address;
+use crate::fleet::admit::invalid;
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::network::NETWORKS_LABEL;
+use berth_model::volume::KNOWN;
+use berth_model::{
+    Attachments, ContainerId, ContainerSpec, ContainerVm, Demand, Epoch, HostId, Network,
+    NetworkId, PlacementRefusal, PublishedPort, Rejection,
+};
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// Longest name of an uplink in bytes.
+const UPLINK_MAX: usize = 255;
+/// A C library asks no more of them.
+const SERVERS_MAX: usize = 3;
+
+impl Fleet {
+    pub(in crate::fleet) fn is_external(&self, id: NetworkId) -> bool {
+        self.network(id).is_some_and(|network| network.outer.is_some())
+    }
+
+    /// What a new container VM with this spec asks of a place, with what its networks take.
+    pub fn demand_with_networks(&self, spec: &ContainerSpec) -> Demand {
+        let mut demand = spec.demand.clone();
+        if let Some(own) = spec.network.attachments() {
+            self.add_network_demand(own, &mut demand);
+        }
+        demand
+    }
+
+    /// Has a demand ask for a host that these NICs can be on. Says which uplinks it did not name before.
+    pub(in crate::fleet) fn add_network_demand(
+        &self,
+        own: &Attachments,
+        demand: &mut Demand,
+    ) -> BTreeSet<String> {
+        demand.host_labels.insert(NETWORKS_LABEL.to_owned(), KNOWN.to_owned());
+        let networks = own.nics.iter().filter_map(|nic| self.network(nic.network));
+        let uplinks = networks.filter_map(|network| Some(&network.outer.as_ref()?.uplink));
+        uplinks.filter(|uplink| demand.networks.insert((*uplink).clone())).cloned().collect()
+    }
+
+    /// The network of the building that published ports are on, if it is one.
+    pub(in crate::fleet) fn external_route(&self, own: &Attachments) -> Option<Arc<Network>> {
+        let own = self.with_networks(own);
+        own.way_out()?.found.clone().filter(|network| network.outer.is_some())
+    }
+
+    /// Whether another network gives the same addresses on the same uplink. Those of servers are
+    /// theirs to give.
+    pub(in crate::fleet) fn check_range(&self, network: &Network) -> Result<(), Rejection> {
+        let Some(uplink) = given_on(network) else { return Ok(()) };
+        let mut others = self.networks.values().filter(|other| given_on(other) == Some(uplink));
+        match others.find(|other| other.range.overlaps(&network.range)) {
+            None => Ok(()),
+            Some(other) => {
+                let (subnet, network) = (network.range.to_string(), other.name.clone());
+                Err(Rejection::SubnetTaken { subnet, network })
+            }
+        }
+    }
+
+    /// Whether a client may name this MAC. In the building frames find their way by MAC alone, whoever's
+    /// network they are on: nobody takes that of a machine there, nor one that is another's.
+    pub(in crate::fleet) fn check_external_mac(
+        &self,
+        network: &Network,
+        mac: [u8; 6],
+    ) -> Result<(), Rejection> {
+        let Some(outer) = &network.outer else { return Ok(()) };
+        let lease = AddressLease::Mac(mac);
+        // Those of devices have no such bit, and these beginnings are given here.
+        let is_given = matches!(mac, [0x02, 0x42, ..] | [0x06, ..]);
+        if mac[0] & 2 == 0 || is_given {
+            let rule = format!(
+                "on network {} it must be locally administered, such as 0a:00:00:00:00:01, and \
+                 must not start with 02:42 or 06",
+                network.name
+            );
+            return Err(invalid("MAC address", &lease.to_string(), &rule));
+        }
+        let is_beside = |other: &&Arc<Network>| {
+            other.id != network.id
+                && other.outer.as_ref().is_some_and(|its| its.uplink == outer.uplink)
+        };
+        let mut others = self.networks.values().filter(is_beside);
+        if others.any(|other| self.indexes.claimants(other.id, lease).next().is_some()) {
+            let rule = format!("it is already in use on uplink {}", outer.uplink);
+            return Err(invalid("MAC address", &lease.to_string(), &rule));
+        }
+        Ok(())
+    }
+
+    /// Whether each port that it publishes can be one of its own address, if its way out is a network of the
+    /// building.
+    pub(in crate::fleet) fn check_own_ports(&self, own: &Attachments) -> Result<(), Rejection> {
+        self.external_route(own).map_or(Ok(()), |network| own_ports(&network, &own.ports).map(drop))
+    }
+
+    /// Whether the host of one that is placed reaches the network.
+    pub(in crate::fleet) fn check_reach(
+        &self,
+        vm: &ContainerVm,
+        id: NetworkId,
+    ) -> Result<(), Rejection> {
+        let outer = self.network(id).and_then(|network| network.outer.as_ref());
+        let host = vm.state.charged().and_then(|(host, _)| self.host(host));
+        match outer.zip(host) {
+            Some((outer, host)) if !host.facts.supply.networks.contains(&outer.uplink) => {
+                let refusal =
+                    PlacementRefusal::NetworkUnreachable { network: outer.uplink.clone() };
+                Err(Rejection::HostRefuses { host: host.id, refusal })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// A server gave a NIC its address, which it has from now on as if it had been drawn. Says
+    /// whether that is new.
+    pub(in crate::fleet) fn nic_leased(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        id: ContainerId,
+        epoch: Epoch,
+        network: NetworkId,
+        address: Ipv4Addr,
+    ) -> bool {
+        let is_there = |vm: &&ContainerVm| vm.epoch == epoch && host_of(&vm.state) == Some(host);
+        let vm = self.container(id).filter(is_there);
+        let Some(mut own) = vm.and_then(|vm| vm.spec.network.attachments()).cloned() else {
+            return false;
+        };
+        let fits =
+            |network: &Network| has_server(network) && check_address(network, address).is_ok();
+        let Some(nic) = own.nics.iter_mut().find(|nic| nic.network == network) else {
+            return false;
+        };
+        if nic.address == address
+            || !self.network(network).is_some_and(fits)
+            || !self.take_from_idle(at, network, address)
+        {
+            return false;
+        }
+        nic.address = address;
+        self.rewire(at, id, own);
+        true
+    }
+
+    /// A server gives an address to another once its holder has been down for long. Of one that
+    /// runs this is not believed. Says whether nobody has it now.
+    fn take_from_idle(&mut self, at: ApplyContext, network: NetworkId, address: Ipv4Addr) -> bool {
+        // Nobody wishes for one there: clients name none.
+        let holder = self.indexes.claimants(network, AddressLease::Address(address)).next();
+        let Some(vm) = holder.and_then(|holder| self.container(holder)) else { return true };
+        if vm.state.charged().is_some() {
+            return false;
+        }
+        let id = vm.id;
+        if let Some(mut own) = vm.spec.network.attachments().cloned() {
+            for nic in own.nics.iter_mut().filter(|nic| nic.network == network) {
+                nic.address = Ipv4Addr::UNSPECIFIED;
+            }
+            self.rewire(at, id, own);
+        }
+        true
+    }
+}
+
+/// Whether a server there gives addresses, and none are drawn.
+pub(in crate::fleet) fn has_server(network: &Network) -> bool {
+    network.outer.as_ref().is_some_and(|outer| outer.dhcp)
+}
+
+/// Of a NIC whose address a server gives. By it the server knows who asks, so it is made of what
+/// stays the same.
+pub(in crate::fleet) fn mac_of_id(id: ContainerId) -> [u8; 6] {
+    let [a, b, c, d, e, ..] = *id.as_bytes();
+    [0x06, a, b, c, d, e]
+}
+
+/// The uplink on which addresses of its range are given.
+fn given_on(network: &Network) -> Option<&str> {
+    let outer = network.outer.as_ref().filter(|outer| !outer.dhcp)?;
+    Some(&outer.uplink)
+}
+
+/// What a network of the building cannot be.
+pub(in crate::fleet) fn check_external(network: &Network) -> Result<(), Rejection> {
+    let Some(outer) = &network.outer else { return Ok(()) };
+    if !(1..=UPLINK_MAX).contains(&outer.uplink.len()) {
+        let rule = format!("must be 1 to {UPLINK_MAX} characters");
+        return Err(invalid("uplink", &outer.uplink, &rule));
+    }
+    if outer.dns.len() > SERVERS_MAX {
+        let (number, rule) =
+            (outer.dns.len().to_string(), format!("at most {SERVERS_MAX} are allowed"));
+        return Err(invalid("number of name servers", &number, &rule));
+    }
+    if network.internal || network.subnet6.is_some() || !network.planned {
+        let rule =
+            "it needs the subnet of the external network, and cannot be internal or use IPv6";
+        return Err(invalid("container network", &network.name, rule));
+    }
+    Ok(())
+}
+
+/// Published ports of a container VM at its own address.
+pub(in crate::fleet) fn own_ports(
+    network: &Network,
+    ports: &[PublishedPort],
+) -> Result<Vec<PublishedPort>, Rejection> {
+    let mut own = Vec::new();
+    for port in ports {
+        let taken = own_port(network, port, &own)?;
+        own.push(PublishedPort { taken, ..port.clone() });
+    }
+    Ok(own)
+}
+
+/// Which port of its own address leads to this one of a container VM: the first that is asked for,
+/// or the same. Answers find back if each leads to another, so none has two.
+pub(in crate::fleet) fn own_port(
+    network: &Network,
+    port: &PublishedPort,
+    own: &[PublishedPort],
+) -> Result<u16, Rejection> {
+    if !port.address.is_unspecified() {
+        let rule = format!("none: on network {} the container has its own", network.name);
+        return Err(invalid("address of a published port", &port.address.to_string(), &rule));
+    }
+    let (first, last) = if port.among == (0, 0) { (port.port, port.port) } else { port.among };
+    let same = own.iter().filter(|other| other.protocol == port.protocol);
+    let is_free = |taken: &u16| {
+        same.clone().all(|other| (other.taken == *taken) == (other.port == port.port))
+    };
+    (first..=last).find(is_free).ok_or_else(|| {
+        let text = format!("{first}-{last}:{}", port.port);
+        let rule = format!("on network {} one for each port of the container", network.name);
+        invalid("published port", &text, &rule)
+    })
+}

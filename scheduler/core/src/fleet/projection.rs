@@ -1,0 +1,123 @@
+//! Projections of a fleet: with pending decisions counted in its sums, without preemption victims,
+//! or with one more host.
+//!
+//! Guarantees: everything else equals the original fleet.
+//!
+//! Does not: follow the log. A projection is only queried, and commands are never applied to it.
+
+use super::rules::{GroupCounts, GroupKey};
+use super::{ApplyContext, Fleet, HostLoad};
+use berth_model::event::FleetEventKind;
+use berth_model::{
+    Bytes, ClusterId, DatastoreId, EndpointId, HostAllocations, HostFacts, HostId, Resources,
+    Usage, Victim, VmState,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The projected load of one host.
+pub(crate) struct ProjectedHostLoad {
+    pub id: HostId,
+    pub load: HostLoad,
+    pub held: HostAllocations,
+}
+
+impl Fleet {
+    pub(crate) fn project_hosts(&mut self, hosts: impl IntoIterator<Item = ProjectedHostLoad>) {
+        for books in hosts {
+            let ProjectedHostLoad { id, load, held } = books;
+            let Some(host) = self.hosts.get(&id) else { continue };
+            self.books.change(host.row, |kept| *kept = load);
+            if host.held != held
+                && let Some(host) = self.hosts.get_mut(&id)
+            {
+                Arc::make_mut(host).held = held;
+            }
+        }
+    }
+
+    pub(crate) fn project_datastores(
+        &mut self,
+        charged: impl IntoIterator<Item = (DatastoreId, Bytes)>,
+    ) {
+        for (id, charged) in charged {
+            if let Some(datastore) = self.datastores.get_mut(&id) {
+                Arc::make_mut(datastore).charged = charged;
+            }
+        }
+    }
+
+    pub(crate) fn project_counts(
+        &mut self,
+        groups: impl IntoIterator<Item = (GroupKey, GroupCounts)>,
+    ) {
+        for (key, group) in groups {
+            self.groups.insert(key, Arc::new(group));
+        }
+    }
+
+    /// What endpoints and clusters would hold more.
+    pub(crate) fn project_more<'a>(
+        &mut self,
+        usage: impl IntoIterator<Item = (&'a EndpointId, &'a Usage)>,
+        loads: impl IntoIterator<Item = (ClusterId, Resources)>,
+    ) {
+        for (endpoint, more) in usage {
+            let usage = self.indexes.usage.entry(*endpoint).or_default();
+            usage.cpu += more.cpu;
+            usage.memory += more.memory;
+            usage.disk += more.disk;
+            usage.containers += more.containers;
+        }
+        for (cluster, more) in loads {
+            if let Some(load) = self.indexes.loads.get_mut(&cluster) {
+                load.charged = load.charged + more;
+            }
+        }
+    }
+
+    /// As it will be once these have given way.
+    pub(crate) fn without(&self, victims: &[Victim]) -> Fleet {
+        let mut fleet = self.clone();
+        let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+        for victim in victims {
+            match victim {
+                Victim::Reservation(id) => {
+                    fleet.end_reservation(at, *id, FleetEventKind::Displaced)
+                }
+                Victim::ContainerVm(id) => fleet.set_state(at, *id, VmState::Created),
+            }
+        }
+        fleet
+    }
+
+    /// With one more host like `like`, with nothing on it: where that one stands, on the datastores
+    /// that it shares with others and on fresh ones in place of its own. `None` where there is no
+    /// such host or another cannot be.
+    pub(crate) fn with_one_like(&self, like: HostId) -> Option<(Fleet, HostId)> {
+        let host = self.host(like)?;
+        let fresh = |mut bytes: [u8; 16]| {
+            bytes.iter_mut().for_each(|byte| *byte = !*byte);
+            bytes
+        };
+        let id = HostId::from_bytes(fresh(*like.as_bytes()));
+        let mut datastores = BTreeMap::new();
+        for (store, facts) in &host.facts.datastores {
+            let mut facts = facts.clone();
+            let shared = self.datastore(*store).is_some_and(|store| store.hosts.len() > 1);
+            let store = if shared {
+                *store
+            } else {
+                facts.name = format!("{}-another", facts.name);
+                DatastoreId::from_bytes(fresh(*store.as_bytes()))
+            };
+            datastores.insert(store, facts);
+        }
+        let name = format!("{}-another", host.facts.name);
+        let facts = HostFacts { name, datastores, ..HostFacts::clone(&host.facts) };
+        let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+        let mut fleet = self.clone();
+        fleet.host_seen(at, id, facts).ok()?;
+        Some((fleet, id))
+    }
+}

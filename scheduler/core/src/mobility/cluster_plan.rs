@@ -1,0 +1,310 @@
+//! Converts one cluster into the input of `balancing` and `packing`, and their plans into moves of
+//! the fleet.
+//!
+//! Guarantees: container VMs that must move together form one row. No step violates a required rule
+//! or worsens a preferred one. No step exceeds a container VM's move budget or returns it to a host
+//! that it left within the hour. Balancing by usage works on averages, and a plan must also improve
+//! the latest measurements.
+
+use super::move_group::{MoveGroup, MoveInitiator, Penalty, manner_of};
+use super::round::Round;
+use super::usage::Usage;
+use crate::fleet::Fleet;
+use crate::fleet::admit::LoadBasis;
+use berth_model::availability::{Balancing, BalancingGoal};
+use berth_model::mobility::{Cause, MigrationReason};
+use berth_model::{Bytes, ClusterId, ContainerId, Host, HostId, Permille, Resources};
+use berth_scheduler_solvers::balancing::{self, Imbalance};
+use berth_scheduler_solvers::packing::{self, Budget, Guide};
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+
+/// Of one scheme; what is left is planned afterwards.
+const MOVES_MAX: u32 = 256;
+
+/// By threshold, from 1: the imbalance in millionths from which a cluster is balanced, what a move must gain in
+/// host-millionths, and up to how full a host is emptied by packing.
+const THRESHOLDS: [(u32, u32, Permille); 5] = [
+    (300_000, 40_000, Permille(200)),
+    (200_000, 20_000, Permille(350)),
+    (100_000, 5_000, Permille(500)),
+    (60_000, 2_500, Permille(700)),
+    (30_000, 1_000, Permille(1000)),
+];
+
+/// By threshold, from 1: while no host uses more of its cpu or memory, no container VM would run better elsewhere.
+const IDLE: [Permille; 5] =
+    [Permille(500), Permille(400), Permille(350), Permille(200), Permille(0)];
+
+/// The quantity that counts as a container VM's load.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LoadMetric<'a> {
+    Charges,
+    /// Of one that was not measured, its charge.
+    Mean(&'a Usage),
+    Latest(&'a Usage),
+}
+
+/// One move of a container VM, with its move group, from one host to another.
+#[derive(Clone, Debug)]
+pub(super) struct ClusterPlanStep {
+    pub container: ContainerId,
+    pub from: HostId,
+    pub to: HostId,
+    pub reason: MigrationReason,
+}
+
+/// Steps in an order in which they fit, and the hosts that are empty afterwards.
+#[derive(Debug, Default)]
+pub(super) struct ClusterPlan {
+    pub steps: Vec<ClusterPlanStep>,
+    pub emptied: Vec<HostId>,
+}
+
+/// A move group with the penalty of preferred rules at its current host.
+type ScoredVm = (MoveGroup, Penalty);
+
+/// One cluster as the solvers' input.
+struct SolverRows<'a> {
+    round: &'a Round<'a>,
+    hosts: Vec<&'a Host>,
+    host_rows: Vec<balancing::HostRow>,
+    vm_rows: Vec<balancing::VmRow>,
+    /// The first of each row's companions.
+    firsts: Vec<ContainerId>,
+    /// Made for the few about which a planner asks.
+    parties: Vec<OnceCell<Option<Box<ScoredVm>>>>,
+}
+
+impl<'a> LoadMetric<'a> {
+    /// `None` where use is to be balanced and nothing of the cluster was measured.
+    pub fn of(fleet: &Fleet, cluster: ClusterId, usage: &'a Usage) -> Option<LoadMetric<'a>> {
+        match fleet.availability_policy(cluster).balancing.goal {
+            BalancingGoal::Reservations | BalancingGoal::Pack => Some(LoadMetric::Charges),
+            BalancingGoal::Use => {
+                let mut vms = hosts_in(fleet, cluster).flat_map(|host| fleet.placed_on(host.id));
+                vms.any(|vm| usage.latest(vm.id).is_some()).then_some(LoadMetric::Mean(usage))
+            }
+        }
+    }
+
+    /// How unequal the hosts of a cluster are that can take anything.
+    pub fn imbalance(self, fleet: &Fleet, cluster: ClusterId) -> Imbalance {
+        let rows: Vec<_> = hosts_in(fleet, cluster).map(|host| self.row(fleet, host)).collect();
+        if rows.is_empty() { Imbalance::default() } else { balancing::imbalance(&rows, &[]) }
+    }
+
+    /// Whether that is beyond the cluster's threshold; by use, both on average and lately, and with a host that is busy.
+    pub fn is_uneven(self, fleet: &Fleet, cluster: ClusterId) -> bool {
+        let balancing = fleet.availability_policy(cluster).balancing;
+        let (threshold, ..) = threshold_of(balancing);
+        let idle = IDLE[usize::from(balancing.threshold.clamp(1, 5)) - 1];
+        let is_busy = |scale: LoadMetric<'_>, host| {
+            let balancing::HostRow { size, held_load, .. } = scale.row(fleet, host);
+            held_load.cpu > size.cpu.permille(idle) || held_load.memory > size.memory.permille(idle)
+        };
+        self.and_latest().all(|scale| {
+            scale.imbalance(fleet, cluster).sum() > u64::from(threshold)
+                && (matches!(scale, LoadMetric::Charges)
+                    || hosts_in(fleet, cluster).any(|host| is_busy(scale, host)))
+        })
+    }
+
+    fn and_latest(self) -> impl Iterator<Item = LoadMetric<'a>> {
+        let latest = match self {
+            LoadMetric::Mean(usage) => Some(LoadMetric::Latest(usage)),
+            LoadMetric::Charges | LoadMetric::Latest(_) => None,
+        };
+        [self].into_iter().chain(latest)
+    }
+
+    fn measure(self, id: ContainerId, charge: Resources) -> Option<Resources> {
+        match self {
+            LoadMetric::Charges => Some(charge),
+            LoadMetric::Mean(usage) => usage.mean(id),
+            LoadMetric::Latest(usage) => usage.latest(id),
+        }
+    }
+
+    /// With all that is there as held.
+    fn row(self, fleet: &Fleet, host: &Host) -> balancing::HostRow {
+        let (limit, held_charge) = (fleet.limit_of_host(host), fleet.load_of_host(host).charged);
+        let (size, held_load) = match self {
+            LoadMetric::Charges => (limit, held_charge),
+            LoadMetric::Mean(_) | LoadMetric::Latest(_) => {
+                let loads = fleet.placed_on(host.id).filter_map(|vm| {
+                    let (_, charge) = vm.state.charged()?;
+                    Some(self.measure(vm.id, charge).unwrap_or(charge))
+                });
+                (host.facts.capacity, loads.fold(Resources::default(), |sum, load| sum + load))
+            }
+        };
+        balancing::HostRow {
+            size,
+            limit,
+            held_load,
+            held_charge,
+            may_give: true,
+            may_receive: true,
+        }
+    }
+}
+
+/// What would make the hosts of a cluster more alike; nothing while they are within its threshold.
+pub(super) fn balance(round: &Round<'_>, cluster: ClusterId, scale: LoadMetric<'_>) -> ClusterPlan {
+    let fleet = &round.ahead;
+    if !scale.is_uneven(fleet, cluster) {
+        return ClusterPlan::default();
+    }
+    let (threshold, cost, _) = threshold_of(fleet.availability_policy(cluster).balancing);
+    let settings = balancing::Settings {
+        threshold,
+        target: threshold / 10 * 6,
+        cost_per_move: cost,
+        cost_per_gib: cost / 10,
+        moves: MOVES_MAX,
+        ..balancing::Settings::default()
+    };
+    let rows = SolverRows::of(round, cluster, scale);
+    let allowed = |vm, host, _: &[usize]| rows.allows(vm, host);
+    let plan = balancing::plan(&rows.host_rows, &rows.vm_rows, &settings, allowed);
+    let (mut steps, after) = rows.replay(plan.moves.iter().map(|one| (one.vm, one.to)));
+    let sums =
+        |scale: LoadMetric<'_>| [fleet, &after].map(|fleet| scale.imbalance(fleet, cluster).sum());
+    if !scale.and_latest().map(sums).all(|[before, after]| after < before) {
+        return ClusterPlan::default();
+    }
+    let [before, after] = sums(scale).map(|sum| format!("{}.{}", sum / 10_000, sum / 1_000 % 10));
+    let what = if matches!(scale, LoadMetric::Charges) { "reservations" } else { "use" };
+    let text =
+        format!("part of a plan that reduces the imbalance of {what} from {before} % to {after} %");
+    steps.iter_mut().for_each(|step| step.reason.text.clone_from(&text));
+    ClusterPlan { steps, emptied: Vec::new() }
+}
+
+/// What would leave hosts of a cluster empty: of those within its threshold, or of `any`.
+pub(super) fn pack(round: &Round<'_>, cluster: ClusterId, any: bool) -> ClusterPlan {
+    let (.., share) = threshold_of(round.ahead.availability_policy(cluster).balancing);
+    let rows = SolverRows::of(round, cluster, LoadMetric::Charges);
+    let hosts = rows.hosts.iter().zip(&rows.host_rows).map(|(host, row)| {
+        let (charged, limit) = (round.ahead.load_of_host(host).charged, row.limit);
+        let is_light = charged.cpu <= limit.cpu.permille(share)
+            && charged.memory <= limit.memory.permille(share);
+        let (held, may_receive) = (row.held_charge, row.may_receive);
+        packing::HostRow { limit, held, may_give: any || is_light, may_receive }
+    });
+    let vms =
+        rows.vm_rows.iter().map(|&balancing::VmRow { host, charge, memory, movable, .. }| {
+            packing::VmRow { host, charge, memory, movable }
+        });
+    let (hosts, vms): (Vec<_>, Vec<_>) = (hosts.collect(), vms.collect());
+    let budget = Budget { moves: MOVES_MAX, memory: Bytes(u64::MAX) };
+    let (guide, settings) = (Guide::best_fit(), packing::Settings::default());
+    let allowed = |vm, host, _: &[usize]| rows.allows(vm, host);
+    let plan = packing::plan_moves(&hosts, &vms, budget, &guide, &settings, allowed);
+    let (mut steps, after) = rows.replay(plan.moves.iter().map(|one| (one.vm, one.to)));
+    let emptied = plan.emptied.iter().map(|host| rows.hosts[*host]);
+    let emptied: Vec<HostId> =
+        emptied.filter(|host| after.load_of_host(host).placed == 0).map(|host| host.id).collect();
+    if emptied.is_empty() {
+        return ClusterPlan::default();
+    }
+    let hosts =
+        if emptied.len() == 1 { "a host".to_owned() } else { format!("{} hosts", emptied.len()) };
+    let text = format!("part of a plan that empties {hosts}");
+    steps.iter_mut().for_each(|step| step.reason.text.clone_from(&text));
+    ClusterPlan { steps, emptied }
+}
+
+impl<'a> SolverRows<'a> {
+    fn of(round: &'a Round<'a>, cluster: ClusterId, scale: LoadMetric<'_>) -> SolverRows<'a> {
+        let fleet = &round.ahead;
+        let budget = fleet.availability_policy(cluster).balancing.moves_per_hour as usize;
+        let hosts: Vec<&Host> = hosts_in(fleet, cluster).collect();
+        let (mut host_rows, mut vm_rows, mut firsts) = (Vec::new(), Vec::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        for (position, host) in hosts.iter().enumerate() {
+            // What may not move stays held.
+            let mut row = scale.row(fleet, host);
+            row.may_receive = round.is_settled(host.id);
+            let weigh = |id: ContainerId| {
+                let vm = fleet.container(id)?;
+                let (_, charge) = vm.state.charged().filter(|(on, _)| *on == host.id)?;
+                let may = manner_of(fleet, vm, MoveInitiator::Unasked).is_ok()
+                    && !round.record.backs_off(id, round.now)
+                    && round.record.balanced(id) < budget;
+                Some((scale.measure(id, charge).filter(|_| may)?, charge))
+            };
+            for vm in fleet.placed_on(host.id) {
+                if seen.contains(&vm.id) {
+                    continue;
+                }
+                let companions = fleet.companions(vm.id);
+                let sums = companions.iter().try_fold(<[Resources; 2]>::default(), |sums, id| {
+                    weigh(*id).map(|(load, charge)| [sums[0] + load, sums[1] + charge])
+                });
+                if companions.len() > 1 {
+                    seen.extend(companions);
+                }
+                let Some([load, charge]) = sums else { continue };
+                (row.held_load, row.held_charge) = (row.held_load - load, row.held_charge - charge);
+                let memory = charge.memory;
+                vm_rows.push(balancing::VmRow {
+                    host: position,
+                    load,
+                    charge,
+                    memory,
+                    movable: true,
+                });
+                firsts.push(vm.id);
+            }
+            host_rows.push(row);
+        }
+        let parties = firsts.iter().map(|_| OnceCell::new()).collect();
+        SolverRows { round, hosts, host_rows, vm_rows, firsts, parties }
+    }
+
+    /// Room apart, and as if nothing else moved; [`Self::replay`] finds what only fails together.
+    fn allows(&self, vm: usize, host: usize) -> bool {
+        if self.vm_rows[vm].host == host {
+            return true;
+        }
+        let party = self.parties[vm].get_or_init(|| {
+            let party = MoveGroup::of(&self.round.ahead, self.firsts[vm], MoveInitiator::Unasked)?;
+            let penalty = party.penalty();
+            Some(Box::new((party, penalty)))
+        });
+        let (Some((party, now)), host) = (party.as_deref(), self.hosts[host]) else { return false };
+        party
+            .to(host, LoadBasis::Ever)
+            .is_some_and(|(_, then)| then.all <= now.all && then.hosts <= now.hosts)
+            && !party.ids().any(|id| self.round.record.has_left(id, host.id))
+    }
+
+    /// Those of a planner's moves that the fleet takes, and the fleet after them.
+    fn replay(&self, moves: impl Iterator<Item = (usize, usize)>) -> (Vec<ClusterPlanStep>, Fleet) {
+        let (mut steps, mut fleet) = (Vec::new(), self.round.ahead.clone());
+        for (vm, to) in moves {
+            let (container, to) = (self.firsts[vm], self.hosts[to].id);
+            let Some(party) = MoveGroup::of(&fleet, container, MoveInitiator::Unasked) else {
+                continue;
+            };
+            let moves = fleet.host(to).and_then(|host| party.to(host, LoadBasis::Now));
+            if let Some(Ok(after)) = moves.map(|(moves, _)| fleet.after_moves(&moves)) {
+                let reason = MigrationReason::new(Cause::Balance, "");
+                steps.push(ClusterPlanStep { container, from: party.first().from, to, reason });
+                fleet = after;
+            }
+        }
+        (steps, fleet)
+    }
+}
+
+/// Those that are connected, not in maintenance, and not kept for the loss of another.
+pub(super) fn hosts_in(fleet: &Fleet, cluster: ClusterId) -> impl Iterator<Item = &Host> {
+    fleet.hosts_of(cluster).filter(|host| fleet.stand(host.id).is_some_and(|stand| stand.open))
+}
+
+fn threshold_of(balancing: Balancing) -> (u32, u32, Permille) {
+    THRESHOLDS[usize::from(balancing.threshold.clamp(1, 5)) - 1]
+}

@@ -1,0 +1,271 @@
+//! Move groups: container VMs that migrate together (usually just one), and their possible targets.
+//!
+//! Guarantees: a host that is refused here would also be refused by apply, or is excluded by a label.
+//!
+//! Does not: guarantee the reverse. Members are checked one by one, and apply validates them
+//! together.
+
+use crate::fleet::admit::LoadBasis;
+use crate::fleet::rules::{MatchedRules, cost, host_breaks};
+use crate::fleet::{Fleet, MigrationCandidate, immovable};
+use crate::placement::{Guides, PlacementQuery, scan};
+use berth_model::availability::{HaPolicy, Mobility};
+use berth_model::mobility::{Manner, MigrationBlocker, Move};
+use berth_model::{
+    ContainerId, ContainerVm, Explanation, Host, HostId, PlacementRefusal, Rejection, Resources,
+    RuleKind,
+};
+
+/// The authority on which a group moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MoveInitiator {
+    /// An operator named one of them.
+    Named { cold: bool },
+    /// What cannot go live goes cold.
+    Drain,
+    /// Nobody's: cold only where a label says so, and only to where no rule sends them on.
+    Unasked,
+}
+
+/// Container VMs that migrate together.
+#[derive(Debug)]
+pub(super) struct MoveGroup {
+    /// The one that it was made for comes first.
+    members: Vec<MoveGroupMember>,
+    licence: MoveInitiator,
+    /// The fleet in which rules count none of them.
+    lifted: Fleet,
+}
+
+/// One container VM of a move group.
+#[derive(Debug)]
+struct MoveGroupMember {
+    traveller: MigrationCandidate,
+    /// The gentlest that is open to it, wherever it goes.
+    manner: Result<Manner, MigrationBlocker>,
+    fails_back: bool,
+}
+
+/// What preferred rules say against a place.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Penalty {
+    pub all: u64,
+    /// Those on hosts alone, for the members that fail back.
+    pub hosts: u64,
+}
+
+/// A host that admits the group, and the moves to it.
+#[derive(Debug)]
+pub(super) struct MoveTarget {
+    pub host: HostId,
+    /// Of those that are not there yet.
+    pub moves: Vec<Move>,
+    pub penalty: Penalty,
+    /// For so many of them disks have to be copied.
+    copies: usize,
+    /// By the strategy of the cluster; the least is the best.
+    score: u64,
+}
+
+/// The reason why one host is not a valid target.
+enum TargetRefusal {
+    Refused(PlacementRefusal),
+    /// The member at this position cannot go there.
+    Held(usize, MigrationBlocker),
+}
+
+impl MoveTarget {
+    /// Its members go to several hosts, of which this is the first one's. Preferences count for nothing there.
+    pub fn of_convoy(host: HostId, moves: Vec<Move>) -> MoveTarget {
+        MoveTarget { host, moves, penalty: Penalty::default(), copies: 0, score: 0 }
+    }
+
+    /// Of two with the same, neither is worth waiting for.
+    pub fn class(&self) -> (usize, usize, u64, usize) {
+        let cold = self.moves.iter().filter(|one| one.manner == Manner::Cold).count();
+        (cold, self.copies, self.penalty.all, self.moves.len())
+    }
+}
+
+impl MoveGroup {
+    /// With its companions; `None` if it is on no host.
+    pub fn of(fleet: &Fleet, id: ContainerId, licence: MoveInitiator) -> Option<MoveGroup> {
+        let others = fleet.companions(id).into_iter().filter(|other| *other != id);
+        let mut travellers = vec![fleet.migration_candidate(id)?];
+        travellers.extend(others.filter_map(|other| fleet.migration_candidate(other)));
+        let lifted = fleet.lifted(&travellers);
+        // Whom one is to be near may come with it, and is not counted when it is asked alone.
+        let rules = travellers.iter().flat_map(|one| &one.matched.required);
+        let is_near = |kind: &RuleKind| matches!(kind, RuleKind::Near { .. });
+        let peers = rules.filter(|spoken| spoken.peer && is_near(spoken.kind()));
+        let company: Vec<_> = peers.filter(|_| travellers.len() > 1).map(|one| one.key()).collect();
+        let member = |mut traveller: MigrationCandidate| {
+            traveller.matched.required.retain(|spoken| !company.contains(&spoken.key()));
+            let manner = manner_of(fleet, &traveller.vm, licence);
+            MoveGroupMember {
+                manner,
+                fails_back: HaPolicy::of(&traveller.vm.spec).fails_back,
+                traveller,
+            }
+        };
+        Some(MoveGroup { members: travellers.into_iter().map(member).collect(), licence, lifted })
+    }
+
+    pub fn first(&self) -> &MigrationCandidate {
+        &self.members[0].traveller
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = ContainerId> {
+        self.members.iter().map(|member| member.traveller.vm.id)
+    }
+
+    /// Where they are.
+    pub fn penalty(&self) -> Penalty {
+        self.penalty_at(|member| self.lifted.host(member.from))
+    }
+
+    /// The moves that bring all of them there, and what is against that.
+    pub fn to(&self, host: &Host, load: LoadBasis) -> Option<(Vec<Move>, Penalty)> {
+        let moves = self.screen(host, load).ok()?;
+        Some((moves, self.penalty_at(|_| Some(host))))
+    }
+
+    /// The same for a host that an operator named; what that says is left to the fleet.
+    pub fn sent_to(&self, host: HostId) -> Result<Vec<Move>, Rejection> {
+        let away = self.members.iter().filter(|member| member.traveller.from != host);
+        away.map(|MoveGroupMember { traveller, manner, .. }| {
+            let manner = manner.clone().map_err(|why| immovable(&traveller.vm, why))?;
+            Ok(Move { container: traveller.vm.id, to: host, manner })
+        })
+        .collect()
+    }
+
+    /// Those among the hosts that `is_wanted`, the best first; of equals, `shunned` comes last. Never empty.
+    pub fn targets(
+        &self,
+        is_wanted: impl Fn(&Host) -> bool,
+        shunned: Option<HostId>,
+    ) -> Result<Vec<MoveTarget>, Rejection> {
+        let (fleet, guides) = (&self.lifted, Guides::default());
+        let (mut found, mut nowhere, mut held) = (Vec::new(), Explanation::default(), None);
+        for host in fleet.hosts_of(self.first().cluster).filter(|host| is_wanted(host)) {
+            match self.screen(host, LoadBasis::Now) {
+                Ok(moves) if moves.is_empty() => {}
+                Ok(moves) => {
+                    let score = scan::fill_score(fleet, &guides, host, self.charge_on(host)).key();
+                    let penalty = self.penalty_at(|_| Some(host));
+                    let is_laden = |one: &&MoveGroupMember| {
+                        matches!(fleet.disk_transfer(host, &one.traveller), Ok(Some(_)))
+                    };
+                    let copies = self.members.iter().filter(is_laden).count();
+                    found.push(MoveTarget { host: host.id, moves, penalty, copies, score });
+                }
+                Err(TargetRefusal::Refused(refusal)) => nowhere.refuse(host.id, refusal),
+                Err(TargetRefusal::Held(position, why)) => held = held.or(Some((position, why))),
+            }
+        }
+        if found.is_empty() {
+            let (position, why) = held.unwrap_or((0, MigrationBlocker::Nowhere(nowhere)));
+            return Err(immovable(&self.members[position].traveller.vm, why));
+        }
+        found.sort_by_key(|one| (one.class(), Some(one.host) == shunned, one.score, one.host));
+        Ok(found)
+    }
+
+    fn screen(&self, host: &Host, load: LoadBasis) -> Result<Vec<Move>, TargetRefusal> {
+        let fleet = &self.lifted;
+        let mut moves = Vec::new();
+        for (position, MoveGroupMember { traveller, manner, .. }) in self.members.iter().enumerate()
+        {
+            if traveller.from != host.id {
+                let manner = manner.clone().map_err(|why| TargetRefusal::Held(position, why))?;
+                let alike = fleet.are_alike(traveller.from, host);
+                let luggage = match manner == Manner::Live && self.licence != MoveInitiator::Unasked
+                {
+                    true if alike.is_ok() => fleet.disk_transfer(host, traveller),
+                    true | false => Ok(None),
+                };
+                let taken = match luggage.map_err(|why| TargetRefusal::Held(position, why))? {
+                    Some(luggage) => fleet.admits_with_copies(host, traveller, &luggage, load),
+                    None => fleet.takes(host, traveller, load),
+                };
+                taken.map_err(TargetRefusal::Refused)?;
+                let manner = match (manner, alike) {
+                    (Manner::Cold, _) | (Manner::Live, Ok(())) => manner,
+                    (Manner::Live, Err(_)) if self.licence == MoveInitiator::Drain => Manner::Cold,
+                    (Manner::Live, Err(why)) => return Err(TargetRefusal::Held(position, why)),
+                };
+                moves.push(Move { container: traveller.vm.id, to: host.id, manner });
+            }
+            if self.licence == MoveInitiator::Unasked {
+                fleet.check_stable_target(host, traveller).map_err(TargetRefusal::Refused)?;
+            }
+        }
+        if load == LoadBasis::Now && moves.len() > 1 {
+            let (needed, free) = (self.charge_on(host), fleet.free_on_host(host));
+            if needed.cpu > free.cpu {
+                return Err(TargetRefusal::Refused(PlacementRefusal::CpuShort {
+                    needed: needed.cpu,
+                    free: free.cpu,
+                }));
+            }
+            if needed.memory > free.memory {
+                let (needed, free) = (needed.memory, free.memory);
+                return Err(TargetRefusal::Refused(PlacementRefusal::MemoryShort { needed, free }));
+            }
+        }
+        Ok(moves)
+    }
+
+    /// Of those that are not there yet.
+    fn charge_on(&self, host: &Host) -> Resources {
+        let away = self.members.iter().filter(|member| member.traveller.from != host.id);
+        let charges = away.map(|member| member.traveller.demand.charge(host.facts.vm_overhead));
+        charges.fold(Resources::default(), |sum, charge| sum + charge)
+    }
+
+    fn penalty_at<'a>(&self, host_of: impl Fn(&MigrationCandidate) -> Option<&'a Host>) -> Penalty {
+        let mut penalty = Penalty::default();
+        for MoveGroupMember { traveller, fails_back, .. } in &self.members {
+            let MigrationCandidate { vm, demand, matched, .. } = traveller;
+            let Some(host) = host_of(traveller).filter(|_| !matched.preferred.is_empty()) else {
+                continue;
+            };
+            let ask = PlacementQuery::run(vm.endpoint(), demand, vm.labels(), None);
+            penalty.all += u64::from(scan::penalty(&self.lifted, host, &ask, matched));
+            if *fails_back {
+                penalty.hosts += host_penalty(&self.lifted, matched, host);
+            }
+        }
+        penalty
+    }
+}
+
+/// What preferred rules on hosts say against this one.
+pub(super) fn host_penalty(fleet: &Fleet, matched: &MatchedRules, host: &Host) -> u64 {
+    let cluster = fleet.cluster(host.cluster).map_or("", |cluster| cluster.name.as_str());
+    let rules = matched.preferred.iter();
+    rules.map(|spoken| u64::from(cost(spoken, host_breaks(spoken, host, cluster)))).sum()
+}
+
+/// How it may leave, whatever the target.
+pub(super) fn manner_of(
+    fleet: &Fleet,
+    vm: &ContainerVm,
+    licence: MoveInitiator,
+) -> Result<Manner, MigrationBlocker> {
+    fleet.may_leave(vm)?;
+    let manner = match (licence, HaPolicy::of(&vm.spec).mobility) {
+        (MoveInitiator::Named { cold: true }, _)
+        | (MoveInitiator::Named { .. }, Mobility::Cold) => {
+            return Ok(Manner::Cold);
+        }
+        (MoveInitiator::Drain | MoveInitiator::Unasked, Mobility::Never) => {
+            return Err(MigrationBlocker::Never);
+        }
+        (MoveInitiator::Drain | MoveInitiator::Unasked, Mobility::Cold) => Manner::Cold,
+        (MoveInitiator::Named { .. }, Mobility::Never) | (_, Mobility::Live) => Manner::Live,
+    };
+    // Nor is one stopped unasked in the midst of a pause or of a volume's job.
+    fleet.is_undisturbed(vm).map(|()| manner)
+}

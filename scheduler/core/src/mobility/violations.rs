@@ -1,0 +1,94 @@
+//! Finds container VMs that violate a required rule or are on a host that their rules do not
+//! prefer.
+//!
+//! Guarantees: a scan starts within seconds of any change of the fleet and checks a bounded number of
+//! container VMs per call. No scan starts if the fleet is unchanged or has no rules.
+
+use super::later;
+use super::move_group::host_penalty;
+use crate::fleet::Fleet;
+use crate::fleet::rules::MatchedRules;
+use berth_model::availability::HaPolicy;
+use berth_model::{ContainerId, Timestamp};
+use std::collections::BTreeSet;
+
+/// Container VMs looked at in one call.
+const STRIDE: usize = 1024;
+/// From the end of one sweep to the next.
+const PAUSE_MS: u64 = 3_000;
+
+/// The state of the incremental scan.
+#[derive(Debug, Default)]
+pub(super) struct ViolationScan {
+    broken: BTreeSet<ContainerId>,
+    misplaced: BTreeSet<ContainerId>,
+    /// Of a sweep that goes on, the last that was looked at.
+    cursor: Option<ContainerId>,
+    /// Of the fleet in which the last one began.
+    index: Option<u64>,
+    next: Timestamp,
+}
+
+impl ViolationScan {
+    /// The fleet is afterwards as it was.
+    pub fn sweep(&mut self, fleet: &mut Fleet, now: Timestamp) {
+        if fleet.rules().len() == 0 {
+            *self = ViolationScan::default();
+            return;
+        }
+        if self.cursor.is_none() {
+            if now < self.next || self.index == Some(fleet.index()) {
+                return;
+            }
+            self.index = Some(fleet.index());
+        }
+        let ids = fleet.containers_after(self.cursor).map(|vm| vm.id);
+        let ids: Vec<ContainerId> = ids.take(STRIDE).collect();
+        self.cursor = ids.last().copied().filter(|_| ids.len() == STRIDE);
+        self.next = later(now, PAUSE_MS);
+        for id in ids {
+            if is_broken(fleet, id) {
+                self.broken.insert(id);
+            }
+            if misplacement(fleet, id).is_some() {
+                self.misplaced.insert(id);
+            }
+        }
+    }
+
+    /// Forgets what is not so of it any more.
+    pub fn acquit(&mut self, fleet: &mut Fleet, id: ContainerId) {
+        if self.broken.contains(&id) && !is_broken(fleet, id) {
+            self.broken.remove(&id);
+        }
+        if self.misplaced.contains(&id) && misplacement(fleet, id).is_none() {
+            self.misplaced.remove(&id);
+        }
+    }
+
+    pub fn broken(&self) -> Vec<ContainerId> {
+        self.broken.iter().copied().collect()
+    }
+
+    pub fn misplaced(&self) -> Vec<ContainerId> {
+        self.misplaced.iter().copied().collect()
+    }
+}
+
+fn is_broken(fleet: &mut Fleet, id: ContainerId) -> bool {
+    let is_ruled = fleet
+        .container(id)
+        .is_some_and(|vm| !fleet.matched(vm.endpoint(), vm.labels()).required.is_empty());
+    is_ruled
+        && fleet.migration_candidate(id).is_some_and(|one| fleet.rule_against_rest(&one).is_some())
+}
+
+/// Of one that fails back and that its rules would rather have on another host: those rules, and what they say against
+/// its own.
+pub(super) fn misplacement(fleet: &Fleet, id: ContainerId) -> Option<(MatchedRules, u64)> {
+    let vm = fleet.container(id)?;
+    let host = fleet.host(vm.state.charged()?.0)?;
+    let matched = fleet.matched(vm.endpoint(), vm.labels());
+    let penalty = host_penalty(fleet, &matched, host);
+    (penalty > 0 && HaPolicy::of(&vm.spec).fails_back).then_some((matched, penalty))
+}

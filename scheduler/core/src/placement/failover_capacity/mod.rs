@@ -1,0 +1,132 @@
+//! Failover capacity: maps the fleet to the input of the restart planner in
+//! [`failover`](berth_scheduler_solvers::failover), and keeps it up to date.
+//!
+//! There is one [`ClusterTracker`] for each cluster whose policy reserves capacity for restarts (host
+//! failures, failover hosts or slots). Hosts are numbered in host order, so admission control
+//! checks the same plan that a restart would use. A plan considers these properties of a container
+//! VM or reservation: CPU and memory, priority, the hosts that reach its disks and networks and
+//! have its labels, required rules that separate or limit a count, and required host rules.
+//!
+//! Guarantees: a placement is admitted exactly when the cluster's restart plan, including the new
+//! member, places everything after each loss that the policy covers. With slots, it is admitted
+//! when the reserved slots stay free.
+//!
+//! Does not: plan restarts for members that are pinned to their host (also by a volume) or being
+//! removed. They only use capacity. It also ignores other kinds of rules, countable resources and
+//! NUMA nodes: a restart that violates one of these is refused when it is placed.
+
+mod subject;
+mod tracker;
+
+pub use subject::{MemberKey, MemberSpec, seed_of};
+
+use crate::fleet::Fleet;
+use berth_model::cluster::Admission;
+use berth_model::{ClusterId, Host, HostId, PlacementRefusal};
+use berth_scheduler_solvers::failover::{Handle, Slot};
+use std::collections::{BTreeMap, BTreeSet};
+use tracker::ClusterTracker;
+
+/// The failover capacity of all clusters.
+#[derive(Debug, Default)]
+pub struct FailoverCapacity {
+    watches: BTreeMap<ClusterId, ClusterTracker>,
+}
+
+impl FailoverCapacity {
+    /// Whether the policy keeps something that only this module can judge.
+    pub fn is_asked(admission: &Admission) -> bool {
+        match admission {
+            Admission::HostFailures { .. }
+            | Admission::FailoverHosts { .. }
+            | Admission::Slots { .. } => true,
+            Admission::Off | Admission::Percentage { .. } => false,
+        }
+    }
+
+    /// Everything that the fleet's policies keep.
+    pub fn of(fleet: &Fleet) -> FailoverCapacity {
+        let kept = fleet.clusters().filter(|cluster| Self::is_asked(&cluster.policy.admission));
+        let watches =
+            kept.map(|cluster| (cluster.id, ClusterTracker::new(fleet, cluster))).collect();
+        FailoverCapacity { watches }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.watches.is_empty()
+    }
+
+    /// Takes over the reservations that came, went or changed since `older`.
+    pub fn follow_reservations(&mut self, fleet: &Fleet, older: &Fleet) {
+        let cluster = |fleet: &Fleet, id| {
+            let host = fleet.reservation(id).and_then(|held| fleet.host(held.place.host));
+            host.map(|host| host.cluster)
+        };
+        for (id, held) in fleet.reservations_changed(older) {
+            let (before, now) = (cluster(older, id), cluster(fleet, id));
+            for cluster in before.into_iter().chain(now.filter(|now| before != Some(*now))) {
+                if let Some(watch) = self.watches.get_mut(&cluster) {
+                    watch.follow_reservation(fleet, id, held);
+                }
+            }
+        }
+    }
+
+    /// Takes over a host and its container VMs as they are in this fleet.
+    pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
+        if let Some(watch) = self.watches.get_mut(&host.cluster) {
+            watch.follow(fleet, host);
+        }
+    }
+
+    /// Whether everything that is kept would still be there with the newcomer on the host.
+    pub fn admit(
+        &mut self,
+        fleet: &Fleet,
+        host: &Host,
+        newcomer: &MemberSpec<'_>,
+    ) -> Result<(), PlacementRefusal> {
+        match self.watches.get_mut(&host.cluster) {
+            Some(watch) => watch.admit(fleet, host, newcomer),
+            None => Ok(()),
+        }
+    }
+
+    /// Counts a decision that the fleet does not show yet.
+    pub fn take(&mut self, fleet: &Fleet, host: &Host, ticket: u32, newcomer: &MemberSpec<'_>) {
+        if let Some(watch) = self.watches.get_mut(&host.cluster) {
+            watch.take(fleet, host, MemberKey::Ticket(ticket), newcomer);
+        }
+    }
+
+    /// Counts it no longer.
+    pub fn give_back(&mut self, ticket: u32) {
+        for watch in self.watches.values_mut() {
+            watch.leave(MemberKey::Ticket(ticket));
+        }
+    }
+}
+
+/// The restart plan for the loss of hosts: where each container VM and reservation there would go, in
+/// the order of the plan. What cannot be moved is not in it.
+pub fn restart_plan(
+    fleet: &Fleet,
+    lost: &BTreeSet<HostId>,
+) -> Vec<(MemberKey, HostId, Option<HostId>)> {
+    let mut planned = Vec::new();
+    for cluster in fleet.clusters() {
+        let here = |id: &HostId| fleet.host(*id).is_some_and(|host| host.cluster == cluster.id);
+        let lost: Vec<HostId> = lost.iter().copied().filter(here).collect();
+        if !lost.is_empty() {
+            planned.extend(ClusterTracker::planning(fleet, cluster).restart_plan(&lost));
+        }
+    }
+    planned
+}
+
+/// The dense numbers of one member and its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct MemberSlots {
+    handle: Handle,
+    slot: Slot,
+}

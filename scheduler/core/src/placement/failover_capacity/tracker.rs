@@ -1,0 +1,399 @@
+//! Tracks one cluster in the dense numbers of the restart planner. `numbering` assigns the numbers.
+
+mod numbering;
+
+use super::MemberSlots;
+use super::subject::{MemberKey, MemberSpec};
+use crate::fleet::Fleet;
+use crate::fleet::rules::GroupKey;
+use crate::placement::score::host_order;
+use berth_model::cluster::{Admission, Cluster};
+use berth_model::placement::reservation::Victim;
+use berth_model::{
+    Bytes, Host, HostId, HostState, MilliCpus, PlacementRefusal, Reservation, ReservationId, Scope,
+};
+use berth_scheduler_solvers::failover::{
+    CpuMemory, Dedicated, Failover, Handle, Host as Seen, Shortfall, Slot, SlotPolicy, SlotSize,
+    Tolerance,
+};
+use numbering::RestartClass;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The admission control state for the cluster's policy.
+#[derive(Debug)]
+enum AdmissionModel {
+    Failures(Box<Failover>),
+    Dedicated(Box<Dedicated>),
+    Slots(SlotPolicy),
+}
+
+/// The failover capacity of one cluster.
+#[derive(Debug)]
+pub(super) struct ClusterTracker {
+    kept: AdmissionModel,
+    hosts: Vec<HostId>,
+    slots: BTreeMap<HostId, Slot>,
+    members: BTreeMap<MemberKey, TrackedMember>,
+    on_host: BTreeMap<HostId, BTreeSet<MemberKey>>,
+    /// What only takes room on a host.
+    bound: BTreeMap<HostId, CpuMemory>,
+    classes: BTreeMap<RestartClass, u32>,
+    scopes: BTreeMap<Scope, u32>,
+    groups: BTreeMap<(GroupKey, u32), u32>,
+    free: Vec<Handle>,
+    next: Handle,
+}
+
+/// A member that the tracker counts.
+#[derive(Clone, Copy, Debug)]
+enum TrackedMember {
+    Standing(MemberSlots, CpuMemory),
+    Bound(HostId, CpuMemory),
+}
+
+impl ClusterTracker {
+    pub fn new(fleet: &Fleet, cluster: &Cluster) -> ClusterTracker {
+        Self::with(fleet, cluster, &cluster.policy.admission)
+    }
+
+    /// For the plan alone, whatever the policy keeps.
+    pub fn planning(fleet: &Fleet, cluster: &Cluster) -> ClusterTracker {
+        let admission = match &cluster.policy.admission {
+            kept @ Admission::FailoverHosts { .. } => kept.clone(),
+            Admission::Off
+            | Admission::HostFailures { .. }
+            | Admission::Percentage { .. }
+            | Admission::Slots { .. } => Admission::HostFailures { count: 1 },
+        };
+        Self::with(fleet, cluster, &admission)
+    }
+
+    fn with(fleet: &Fleet, cluster: &Cluster, admission: &Admission) -> ClusterTracker {
+        let mut here: Vec<&Host> =
+            fleet.hosts().filter(|host| host.cluster == cluster.id).collect();
+        here.sort_by(|a, b| host_order(a).cmp(&host_order(b)));
+        let seen: Vec<Seen> =
+            here.iter().map(|host| failover_host(fleet, host, CpuMemory::default())).collect();
+        let slots: BTreeMap<HostId, Slot> =
+            here.iter().zip(0..).map(|(host, slot)| (host.id, slot)).collect();
+        let kept = match admission {
+            Admission::FailoverHosts { hosts } => {
+                let kept = hosts.iter().filter_map(|id| slots.get(id).copied()).collect();
+                AdmissionModel::Dedicated(Box::new(Dedicated::new(&seen, kept)))
+            }
+            Admission::Slots { cpu, memory, failures } => {
+                let size = SlotSize::Fixed(CpuMemory { cpu: cpu.0, memory: memory.0 });
+                AdmissionModel::Slots(SlotPolicy::new(size, u32::from(*failures)))
+            }
+            Admission::HostFailures { count: 2 } => {
+                AdmissionModel::Failures(Box::new(Failover::new(&seen, Tolerance::Two)))
+            }
+            Admission::Off | Admission::Percentage { .. } | Admission::HostFailures { .. } => {
+                AdmissionModel::Failures(Box::new(Failover::new(&seen, Tolerance::One)))
+            }
+        };
+        let mut watch = ClusterTracker {
+            kept,
+            hosts: here.iter().map(|host| host.id).collect(),
+            slots,
+            members: BTreeMap::new(),
+            on_host: BTreeMap::new(),
+            bound: BTreeMap::new(),
+            classes: BTreeMap::new(),
+            scopes: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            free: Vec::new(),
+            next: 0,
+        };
+        for host in here {
+            watch.follow(fleet, host);
+        }
+        for held in fleet.reservations() {
+            watch.follow_reservation(fleet, held.id, Some(held));
+        }
+        watch
+    }
+
+    /// Takes over a reservation as it is now, wherever it was; `None` is gone.
+    pub fn follow_reservation(
+        &mut self,
+        fleet: &Fleet,
+        id: ReservationId,
+        held: Option<&Reservation>,
+    ) {
+        let key = MemberKey::Placed(Victim::Reservation(id));
+        let now = held.map(|held| (held.place.host, MemberSpec::of_reservation(held)));
+        if now.as_ref().is_some_and(|(host, now)| self.is_current(fleet, key, *host, now)) {
+            return;
+        }
+        let bound = match self.members.get(&key) {
+            Some(TrackedMember::Bound(host, _)) => Some(*host),
+            Some(TrackedMember::Standing(..)) | None => None,
+        };
+        self.leave(key);
+        if let Some(host) = bound.and_then(|host| fleet.host(host)) {
+            self.set_host(fleet, host);
+        }
+        if let Some((host, newcomer)) = now
+            && let Some(host) = fleet.host(host)
+        {
+            self.take(fleet, host, key, &newcomer);
+        }
+    }
+
+    /// Takes over the host and its container VMs as they are in this fleet, tickets apart.
+    pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
+        let mut here: BTreeMap<MemberKey, MemberSpec<'_>> = BTreeMap::new();
+        for vm in fleet.placed_on(host.id) {
+            if let Some(newcomer) = MemberSpec::of_container(vm) {
+                here.insert(MemberKey::Placed(Victim::ContainerVm(vm.id)), newcomer);
+            }
+        }
+        let known = self.on_host.get(&host.id).cloned().unwrap_or_default();
+        for key in known {
+            let stays = match key {
+                MemberKey::Ticket(_) | MemberKey::Placed(Victim::Reservation(_)) => true,
+                MemberKey::Placed(Victim::ContainerVm(_)) => {
+                    here.get(&key).is_some_and(|now| self.is_current(fleet, key, host.id, now))
+                }
+            };
+            if !stays {
+                self.leave(key);
+            }
+        }
+        for (key, newcomer) in here {
+            if !self.members.contains_key(&key) {
+                self.take(fleet, host, key, &newcomer);
+            }
+        }
+        self.set_host(fleet, host);
+    }
+
+    /// Whether the member is counted as it is now.
+    fn is_current(
+        &self,
+        fleet: &Fleet,
+        key: MemberKey,
+        host: HostId,
+        now: &MemberSpec<'_>,
+    ) -> bool {
+        let bound = now.is_bound(fleet);
+        match self.members.get(&key) {
+            Some(TrackedMember::Standing(standing, room)) => {
+                !bound && *room == now.room() && self.hosts[standing.slot as usize] == host
+            }
+            Some(TrackedMember::Bound(at, room)) => bound && *room == now.room() && *at == host,
+            None => false,
+        }
+    }
+
+    fn set_host(&mut self, fleet: &Fleet, host: &Host) {
+        let Some(slot) = self.slots.get(&host.id).copied() else { return };
+        let bound = self.bound.get(&host.id).copied().unwrap_or_default();
+        let seen = failover_host(fleet, host, bound);
+        match &mut self.kept {
+            AdmissionModel::Failures(failover) => {
+                if failover.cluster().host(slot) != seen {
+                    failover.set_host(slot, seen);
+                }
+            }
+            AdmissionModel::Dedicated(dedicated) => dedicated.set_host(slot, seen),
+            AdmissionModel::Slots(policy) => {
+                policy.set_host(slot, seen.receives.then_some(seen.limit))
+            }
+        }
+    }
+
+    pub fn admit(
+        &mut self,
+        fleet: &Fleet,
+        host: &Host,
+        newcomer: &MemberSpec<'_>,
+    ) -> Result<(), PlacementRefusal> {
+        let Some(slot) = self.slots.get(&host.id).copied() else { return Ok(()) };
+        if newcomer.is_bound(fleet) {
+            return self.admit_bound(fleet, host, slot, newcomer.room());
+        }
+        let handle = self.free.last().copied().unwrap_or(self.next);
+        let vm = self.vm(fleet, newcomer);
+        let outcome = match &mut self.kept {
+            AdmissionModel::Failures(failover) => failover.would_hold(handle, &vm, slot),
+            AdmissionModel::Dedicated(dedicated) => dedicated.would_hold(handle, &vm, slot),
+            AdmissionModel::Slots(policy) => policy.would_hold(vm.demand),
+        };
+        outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
+    }
+
+    /// What cannot be moved needs no place after a loss, and takes room that others counted on.
+    fn admit_bound(
+        &mut self,
+        fleet: &Fleet,
+        host: &Host,
+        slot: Slot,
+        room: CpuMemory,
+    ) -> Result<(), PlacementRefusal> {
+        let bound = self.bound.get(&host.id).copied().unwrap_or_default();
+        let (now, then) =
+            (failover_host(fleet, host, bound), failover_host(fleet, host, bound.plus(room)));
+        let outcome = match &mut self.kept {
+            AdmissionModel::Failures(failover) => {
+                failover.set_host(slot, then);
+                let outcome = failover.holds();
+                failover.set_host(slot, now);
+                outcome
+            }
+            AdmissionModel::Dedicated(dedicated) => dedicated.admits(slot).and_then(|()| {
+                dedicated.set_host(slot, then);
+                let outcome = dedicated.failover().holds();
+                dedicated.set_host(slot, now);
+                outcome
+            }),
+            AdmissionModel::Slots(policy) => policy.would_hold(room),
+        };
+        outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
+    }
+
+    pub fn take(&mut self, fleet: &Fleet, host: &Host, key: MemberKey, newcomer: &MemberSpec<'_>) {
+        let Some(slot) = self.slots.get(&host.id).copied() else { return };
+        let room = newcomer.room();
+        let member = if newcomer.is_bound(fleet) {
+            let bound = self.bound.entry(host.id).or_default();
+            *bound = bound.plus(room);
+            self.set_host(fleet, host);
+            TrackedMember::Bound(host.id, room)
+        } else {
+            let handle = self.free.pop().unwrap_or_else(|| {
+                self.next += 1;
+                self.next - 1
+            });
+            let vm = self.vm(fleet, newcomer);
+            match &mut self.kept {
+                AdmissionModel::Failures(failover) => failover.place(handle, vm, slot),
+                AdmissionModel::Dedicated(dedicated) => {
+                    dedicated.failover().place(handle, vm, slot)
+                }
+                AdmissionModel::Slots(policy) => policy.place(room),
+            }
+            TrackedMember::Standing(MemberSlots { handle, slot }, room)
+        };
+        self.members.insert(key, member);
+        self.on_host.entry(host.id).or_default().insert(key);
+    }
+
+    /// A host that something bound has left is followed afterwards, which gives back its room.
+    pub fn leave(&mut self, key: MemberKey) {
+        let Some(member) = self.members.remove(&key) else { return };
+        let host = match member {
+            TrackedMember::Bound(host, room) => {
+                if let Some(bound) = self.bound.get_mut(&host) {
+                    *bound = bound.less(room);
+                }
+                host
+            }
+            TrackedMember::Standing(MemberSlots { handle, slot }, room) => {
+                match &mut self.kept {
+                    AdmissionModel::Failures(failover) => drop(failover.remove(handle)),
+                    AdmissionModel::Dedicated(dedicated) => {
+                        drop(dedicated.failover().remove(handle))
+                    }
+                    AdmissionModel::Slots(policy) => policy.remove(room),
+                }
+                self.free.push(handle);
+                self.hosts[slot as usize]
+            }
+        };
+        if let Some(keys) = self.on_host.get_mut(&host) {
+            keys.remove(&key);
+        }
+    }
+
+    /// Who goes where after the loss of these hosts.
+    pub fn restart_plan(&mut self, lost: &[HostId]) -> Vec<(MemberKey, HostId, Option<HostId>)> {
+        let slots: Vec<Slot> = lost.iter().filter_map(|id| self.slots.get(id).copied()).collect();
+        let plan = match &mut self.kept {
+            AdmissionModel::Failures(failover) => failover.restart_plan(&slots),
+            AdmissionModel::Dedicated(dedicated) => dedicated.failover().restart_plan(&slots),
+            AdmissionModel::Slots(_) => Vec::new(),
+        };
+        let standing = self.members.iter().filter_map(|(key, member)| match member {
+            TrackedMember::Standing(standing, _) => {
+                Some((standing.handle, (*key, self.hosts[standing.slot as usize])))
+            }
+            TrackedMember::Bound(..) => None,
+        });
+        let by_handle: BTreeMap<Handle, (MemberKey, HostId)> = standing.collect();
+        plan.into_iter()
+            .filter_map(|(handle, target)| {
+                let (key, from) = *by_handle.get(&handle)?;
+                Some((key, from, target.map(|slot| self.hosts[slot as usize])))
+            })
+            .collect()
+    }
+
+    /// A member as people know it.
+    fn shown(&self, fleet: &Fleet, handle: Handle) -> String {
+        let found = self.members.iter().find_map(|(key, member)| match member {
+            TrackedMember::Standing(standing, _) if standing.handle == handle => Some(*key),
+            TrackedMember::Standing(..) | TrackedMember::Bound(..) => None,
+        });
+        match found {
+            Some(MemberKey::Placed(Victim::ContainerVm(id))) => {
+                let name = fleet.container(id).map(|vm| vm.name.clone());
+                format!("container VM {}", name.unwrap_or_else(|| id.short()))
+            }
+            Some(MemberKey::Placed(Victim::Reservation(id))) => format!("reservation {id}"),
+            Some(MemberKey::Ticket(_)) => "a placement in progress".to_owned(),
+            None => "the requested placement".to_owned(),
+        }
+    }
+
+    /// The shortfall in names that people know.
+    fn refusal(&self, fleet: &Fleet, shortfall: &Shortfall) -> PlacementRefusal {
+        let id = |slot: &Slot| self.hosts.get(*slot as usize).copied();
+        let name = |slot: &Slot| {
+            let host = id(slot).and_then(|id| fleet.host(id));
+            host.map_or(String::new(), |host| host.facts.name.clone())
+        };
+        match shortfall {
+            Shortfall::Loss { lost, vms, missing, vm, .. } => {
+                let names: Vec<String> = lost.iter().map(name).collect();
+                let (cpu, memory) = (MilliCpus(missing.cpu), Bytes(missing.memory));
+                let kept = format!(
+                    "capacity is reserved for the loss of {}: {vms} of the VMs there could not be \
+                     restarted, for lack of capacity or because of a rule ({cpu}, {memory} of \
+                     memory); the first is {}",
+                    names.join(" and "),
+                    self.shown(fleet, *vm)
+                );
+                PlacementRefusal::FailoverShort { lost: lost.iter().filter_map(id).collect(), kept }
+            }
+            Shortfall::Slots { hosts, kept, total, used, .. } => PlacementRefusal::FailoverShort {
+                lost: Vec::new(),
+                kept: format!(
+                    "{kept} of {total} slots are reserved for the loss of the {hosts} largest \
+                     hosts: {used} would be in use"
+                ),
+            },
+            Shortfall::Percentage { kept_percent, .. } => PlacementRefusal::FailoverShort {
+                lost: Vec::new(),
+                kept: format!("{kept_percent} percent of the cluster is reserved for failover"),
+            },
+            Shortfall::Dedicated { .. } => PlacementRefusal::FailoverHost,
+        }
+    }
+}
+
+/// A host as restarts see it. What is bound there takes its room for good.
+fn failover_host(fleet: &Fleet, host: &Host, bound: CpuMemory) -> Seen {
+    let limit = fleet.limit_of_host(host);
+    let connected = match host.state {
+        HostState::Connected { .. } => true,
+        HostState::Silent { .. } => false,
+    };
+    Seen {
+        limit: CpuMemory { cpu: limit.cpu.0, memory: limit.memory.0 }.less(bound),
+        receives: connected && !host.maintenance,
+        counted: connected,
+        standby: false,
+    }
+}

@@ -1,0 +1,145 @@
+//! Numbers for what the restart planner tells apart: classes of container VMs by the hosts that may
+//! start them again, groups by the rules that count them, and where those count.
+
+use super::super::subject::MemberSpec;
+use super::{AdmissionModel, ClusterTracker};
+use crate::fleet::Fleet;
+use crate::fleet::rules::{Bucket, GroupKey, host_matches};
+use berth_model::{DatastoreId, HostId, RuleId, RuleKind, Scope};
+use berth_scheduler_solvers::failover::{ANY_HOST, Slot, Vm};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// All properties that determine which hosts may restart a container VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RestartClass {
+    stores: Vec<DatastoreId>,
+    host_labels: BTreeMap<String, String>,
+    networks: BTreeSet<String>,
+    /// Required rules on hosts that speak of it.
+    rules: Vec<RuleId>,
+}
+
+impl ClusterTracker {
+    /// The newcomer in dense numbers; classes and groups that are new are set.
+    pub(super) fn vm(&mut self, fleet: &Fleet, newcomer: &MemberSpec<'_>) -> Vm {
+        let demand = newcomer.room();
+        let priority = newcomer.demand.priority;
+        let hash = newcomer.seed;
+        if matches!(self.kept, AdmissionModel::Slots(_)) {
+            return Vm { demand, priority, hash, class: ANY_HOST, groups: Box::new([]) };
+        }
+        let matched = fleet.matched(newcomer.endpoint, newcomer.labels);
+        let mut groups = Vec::new();
+        let mut rules = Vec::new();
+        for spoken in matched.required.iter().filter(|spoken| spoken.subject) {
+            match spoken.kind() {
+                RuleKind::Hosts { .. } => rules.push(spoken.rule.id),
+                RuleKind::Apart { scope, unless_same: None } => {
+                    groups.extend(self.group(fleet, spoken.key(), scope, 1));
+                }
+                RuleKind::AtMost { scope, count } => {
+                    groups.extend(self.group(fleet, spoken.key(), scope, *count));
+                }
+                RuleKind::Apart { unless_same: Some(_), .. }
+                | RuleKind::Together { .. }
+                | RuleKind::Spread { .. }
+                | RuleKind::Near { .. }
+                | RuleKind::Away { .. }
+                | RuleKind::Datastores { .. } => {}
+            }
+        }
+        let class = RestartClass {
+            stores: newcomer.stores(fleet),
+            host_labels: newcomer.demand.host_labels.clone(),
+            networks: newcomer.demand.networks.clone(),
+            rules,
+        };
+        let class = self.class(fleet, class);
+        Vm { demand, priority, hash, class, groups: groups.into() }
+    }
+
+    fn class(&mut self, fleet: &Fleet, class: RestartClass) -> u32 {
+        if class == RestartClass::default() {
+            return ANY_HOST;
+        }
+        if let Some(number) = self.classes.get(&class) {
+            return *number;
+        }
+        let number = u32::try_from(self.classes.len()).expect("fewer classes than 2^32");
+        let allowed: Vec<bool> = self.hosts.iter().map(|id| allows(fleet, *id, &class)).collect();
+        let allowed = |slot: Slot| allowed.get(slot as usize).copied().unwrap_or(false);
+        match &mut self.kept {
+            AdmissionModel::Failures(failover) => failover.set_class(number, allowed),
+            AdmissionModel::Dedicated(dedicated) => dedicated.failover().set_class(number, allowed),
+            AdmissionModel::Slots(_) => {}
+        }
+        self.classes.insert(class, number);
+        number
+    }
+
+    fn group(&mut self, fleet: &Fleet, key: GroupKey, scope: &Scope, limit: u32) -> Option<u32> {
+        if matches!(scope, Scope::Datastore) {
+            return None;
+        }
+        if let Some(number) = self.groups.get(&(key.clone(), limit)) {
+            return Some(*number);
+        }
+        let scope_number = match self.scopes.get(scope) {
+            Some(number) => *number,
+            None => self.scope(fleet, scope),
+        };
+        let number = u32::try_from(self.groups.len()).expect("fewer groups than 2^32");
+        match &mut self.kept {
+            AdmissionModel::Failures(failover) => failover.set_group(number, scope_number, limit),
+            AdmissionModel::Dedicated(dedicated) => {
+                dedicated.failover().set_group(number, scope_number, limit);
+            }
+            AdmissionModel::Slots(_) => {}
+        }
+        self.groups.insert((key, limit), number);
+        Some(number)
+    }
+
+    fn scope(&mut self, fleet: &Fleet, scope: &Scope) -> u32 {
+        let number = u32::try_from(self.scopes.len()).expect("fewer scopes than 2^32");
+        let mut numbers: BTreeMap<Bucket, u32> = BTreeMap::new();
+        let bucket_of = |id: &HostId| {
+            let bucket = fleet.host(*id).and_then(|host| fleet.bucket(host, scope))?;
+            let next = u32::try_from(numbers.len()).expect("fewer buckets than hosts");
+            Some(*numbers.entry(bucket).or_insert(next))
+        };
+        let buckets: Vec<Option<u32>> = self.hosts.iter().map(bucket_of).collect();
+        let bucket = |slot: Slot| buckets.get(slot as usize).copied().flatten();
+        match &mut self.kept {
+            AdmissionModel::Failures(failover) => failover.set_scope(number, bucket),
+            AdmissionModel::Dedicated(dedicated) => dedicated.failover().set_scope(number, bucket),
+            AdmissionModel::Slots(_) => {}
+        }
+        self.scopes.insert(scope.clone(), number);
+        number
+    }
+}
+
+/// Whether the host may start again what is of this class.
+fn allows(fleet: &Fleet, id: HostId, class: &RestartClass) -> bool {
+    let Some(host) = fleet.host(id) else { return false };
+    let facts = &host.facts;
+    let cluster = fleet.cluster(host.cluster).map_or("", |cluster| cluster.name.as_str());
+    let kept = |id: &RuleId| match fleet.rule(*id).map(|rule| &rule.spec.kind) {
+        Some(RuleKind::Hosts { within, not }) => host_matches(within, host, cluster) != *not,
+        Some(
+            RuleKind::Together { .. }
+            | RuleKind::Apart { .. }
+            | RuleKind::AtMost { .. }
+            | RuleKind::Spread { .. }
+            | RuleKind::Near { .. }
+            | RuleKind::Away { .. }
+            | RuleKind::Datastores { .. },
+        )
+        | None => true,
+    };
+    class.stores.iter().all(|store| facts.datastores.contains_key(store))
+        && class.networks.iter().all(|network| facts.supply.networks.contains(network))
+        && class.host_labels.iter().all(|(name, value)| facts.labels.get(name) == Some(value))
+        && class.rules.iter().all(kept)
+}

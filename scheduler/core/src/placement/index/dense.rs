@@ -1,0 +1,368 @@
+//! What decides of hosts, datastores and clusters, in rows.
+//!
+//! Guarantees: a row is what the fleet says of the host plus what the tickets on it took. Does not:
+//! remember changes; `Mirror` writes the journals.
+
+use super::layout::{LeafLayout, NONE};
+use super::tickets::{TicketAllocation, Tickets};
+use crate::fleet::{Fleet, HostLoad};
+use crate::placement::Guides;
+use crate::placement::score::{DatastoreScore, HostFill, StrategyRank};
+use berth_model::cluster::{Admission, ClusterPolicy, Strategy};
+use berth_model::{
+    Bytes, Cluster, ClusterId, Datastore, DatastoreId, Host, HostAllocations, HostFacts, NumaNodes,
+    Permille, Resources,
+};
+use berth_scheduler_solvers::packing::Guide;
+use std::sync::Arc;
+
+/// The host fields that nearly every decision reads, in one cache line.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(align(64))]
+pub struct HotRow {
+    pub limit: Resources,
+    pub charged: Resources,
+    /// Memory that a hypervisor process costs there.
+    pub overhead: Bytes,
+    /// Memory reservations.
+    pub reserved: Bytes,
+    pub placed: u32,
+    /// Its number.
+    pub cluster: u32,
+    /// The datastore that it reaches, if it is just one and not slow; else `NONE`.
+    pub only_store: u32,
+    /// Whether anything may be placed there now.
+    pub open: bool,
+    /// Whether its node can weigh container VMs against each other.
+    pub shares: bool,
+    /// Whether countable things or NUMA nodes of it are held, or tickets take some.
+    pub things: bool,
+}
+
+/// The host fields that few decisions read.
+#[derive(Clone, Debug)]
+pub struct ColdRow {
+    pub facts: Arc<HostFacts>,
+    /// Numbers of the datastores that it reaches.
+    pub stores: Box<[u32]>,
+    /// Those of them on which it makes no new disks.
+    pub slow: Box<[u32]>,
+    pub held: HostAllocations,
+    /// Memory that may be reserved.
+    pub reservable: Bytes,
+    /// What may be charged on each NUMA node.
+    pub numa: Box<[Resources]>,
+    /// Tickets that take countable things or NUMA nodes of it.
+    pub tickets: Vec<u32>,
+}
+
+/// The resources that tickets have allocated on one host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct PendingLoad {
+    charge: Resources,
+    reserved: Bytes,
+    count: u32,
+}
+
+/// The datastore fields that decisions read.
+#[derive(Clone, Debug)]
+pub struct DatastoreRow {
+    pub id: DatastoreId,
+    pub limit: Bytes,
+    /// With what tickets took.
+    pub charged: Bytes,
+    /// When its name, labels or size last changed.
+    modified: u64,
+    /// What tickets took.
+    taken: Bytes,
+    /// Leaves of the hosts that reach it.
+    pub leaves: Box<[u32]>,
+    pub shared: bool,
+}
+
+impl DatastoreRow {
+    pub fn free(&self) -> Bytes {
+        self.limit.saturating_sub(self.charged)
+    }
+
+    /// All that may decide whether it takes a disk.
+    pub fn books(&self) -> (Bytes, Bytes, u64) {
+        (self.limit, self.charged, self.modified)
+    }
+}
+
+/// The cluster policy fields that decisions read.
+#[derive(Clone, Debug)]
+pub struct PolicyRow {
+    pub id: ClusterId,
+    pub name: String,
+    pub rank: StrategyRank,
+    pub guide: Guide,
+    pub admission: Admission,
+    /// What tickets took on its hosts.
+    pub taken: Resources,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Dense {
+    pub layout: LeafLayout,
+    /// By leaf.
+    pub rows: Vec<HotRow>,
+    /// By leaf.
+    taking: Vec<PendingLoad>,
+    /// By leaf; `None` where no host is.
+    pub cold: Vec<Option<ColdRow>>,
+    pub stores: Vec<DatastoreRow>,
+    /// By cluster number.
+    pub policies: Vec<PolicyRow>,
+    /// What the policies were read from.
+    clusters: Vec<Cluster>,
+}
+
+impl Dense {
+    pub fn of(fleet: &Fleet, guides: &Guides) -> Dense {
+        let layout = LeafLayout::of(fleet);
+        let leaves = layout.hosts.len();
+        let mut dense = Dense {
+            rows: vec![HotRow { cluster: NONE, ..HotRow::default() }; leaves],
+            taking: vec![PendingLoad::default(); leaves],
+            cold: vec![None; leaves],
+            layout,
+            ..Dense::default()
+        };
+        dense.read_policies(fleet, guides);
+        for leaf in 0..leaves {
+            let host = dense.layout.hosts[leaf].and_then(|id| fleet.host(id));
+            if let Some(host) = host {
+                dense.cold[leaf] = Some(dense.cold_of(fleet, host));
+                dense.rows[leaf] = dense.row_of(fleet, host, leaf);
+            }
+        }
+        dense.stores = fleet.datastores().map(|store| dense.store_of(fleet, store)).collect();
+        dense
+    }
+
+    /// Takes over what packing has learned.
+    pub fn read_guides(&mut self, guides: &Guides) {
+        for policy in &mut self.policies {
+            policy.guide = guides.of(policy.id).clone();
+        }
+    }
+
+    fn read_policies(&mut self, fleet: &Fleet, guides: &Guides) {
+        let ids = self.layout.clusters.buckets.iter().map(|bucket| ClusterId::from_bytes(bucket.0));
+        let clusters = ids.map(|id| policy_of(guides, id, fleet.cluster(id)));
+        self.policies = clusters.collect();
+        self.clusters = fleet.clusters().cloned().collect();
+    }
+
+    /// Whether the fleet has the clusters and policies that were read.
+    pub fn has_policies_of(&self, fleet: &Fleet) -> bool {
+        self.clusters.iter().eq(fleet.clusters())
+    }
+
+    /// Takes over a host that is where it was, its size and facts too. What tickets took is added
+    /// by `read_host`.
+    pub fn read_whole_host(&mut self, fleet: &Fleet, host: &Host, leaf: usize) {
+        let tickets = self.cold[leaf].take().map_or_else(Vec::new, |cold| cold.tickets);
+        self.cold[leaf] = Some(ColdRow { tickets, ..self.cold_of(fleet, host) });
+        self.rows[leaf] = self.row_of(fleet, host, leaf);
+    }
+
+    /// Opens and shuts hosts that are kept for the loss of others, as the fleet does when one is
+    /// lost or comes back; says which changed.
+    pub fn open_again(&mut self, fleet: &Fleet) -> Vec<usize> {
+        let mut changed = Vec::new();
+        for (leaf, id) in self.layout.taken() {
+            let keeps = self
+                .policy(leaf)
+                .is_some_and(|policy| matches!(policy.admission, Admission::FailoverHosts { .. }));
+            if !keeps {
+                continue;
+            }
+            let open = fleet.stand(id).is_some_and(|stand| stand.open);
+            if self.rows[leaf].open != open {
+                changed.push(leaf);
+            }
+        }
+        for leaf in &changed {
+            self.rows[*leaf].open = !self.rows[*leaf].open;
+        }
+        changed
+    }
+
+    fn cold_of(&self, fleet: &Fleet, host: &Host) -> ColdRow {
+        let number = |id: &DatastoreId| Some(self.layout.store(*id)? as u32);
+        let reached = host.facts.datastores.keys();
+        let slow = reached.clone().filter(|id| !fleet.makes_disks(host, **id));
+        let policy = fleet.cluster(host.cluster).map(|cluster| &cluster.policy);
+        let numa = host.facts.supply.numa.iter().take(NumaNodes::MAX);
+        let numa = numa.map(|node| limit_of_node(policy, node.capacity));
+        ColdRow {
+            facts: Arc::clone(&host.facts),
+            slow: slow.filter_map(number).collect(),
+            stores: reached.filter_map(number).collect(),
+            held: host.held.clone(),
+            reservable: fleet.reservable_on_host(host),
+            numa: numa.collect(),
+            tickets: Vec::new(),
+        }
+    }
+
+    fn row_of(&self, fleet: &Fleet, host: &Host, leaf: usize) -> HotRow {
+        let HostLoad { charged, reserved, placed } = fleet.load_of_host(host);
+        HotRow {
+            limit: fleet.limit_of_host(host),
+            charged,
+            overhead: host.facts.vm_overhead,
+            reserved,
+            placed,
+            things: host.held != HostAllocations::default(),
+            cluster: self.layout.clusters.of_leaf[leaf],
+            open: fleet.stand(host.id).is_some_and(|stand| stand.open),
+            shares: host.facts.supply.shares,
+            only_store: self.cold[leaf].as_ref().map_or(NONE, |cold| match &*cold.stores {
+                [only] if cold.slow.is_empty() => *only,
+                _ => NONE,
+            }),
+        }
+    }
+
+    fn store_of(&self, fleet: &Fleet, datastore: &Datastore) -> DatastoreRow {
+        let leaves = datastore.hosts.iter().filter_map(|id| Some(self.layout.leaf(*id)? as u32));
+        DatastoreRow {
+            id: datastore.id,
+            limit: fleet.limit_of_datastore(datastore),
+            charged: datastore.charged,
+            modified: datastore.meta.modified,
+            taken: Bytes::ZERO,
+            leaves: leaves.collect(),
+            shared: DatastoreScore::is_shared(fleet, datastore),
+        }
+    }
+
+    /// Takes over what the fleet says is charged on a host now, and adds what tickets took.
+    pub fn read_load(&mut self, load: HostLoad, leaf: usize) {
+        let (row, taking) = (&mut self.rows[leaf], &self.taking[leaf]);
+        row.charged = load.charged + taking.charge;
+        row.reserved = load.reserved + taking.reserved;
+        row.placed = load.placed + taking.count;
+    }
+
+    /// The same of countable things and NUMA nodes.
+    pub fn read_things(&mut self, held: &HostAllocations, leaf: usize, tickets: &Tickets) {
+        let Some(cold) = &mut self.cold[leaf] else { return };
+        if cold.held != *held {
+            cold.held.clone_from(held);
+        }
+        for number in std::mem::take(&mut cold.tickets) {
+            if let Some(taken) = tickets.get(number) {
+                cold.tickets.push(number);
+                add_things(cold, taken);
+            }
+        }
+        self.rows[leaf].things =
+            cold.held != HostAllocations::default() || !cold.tickets.is_empty();
+    }
+
+    /// The same of a datastore.
+    pub fn read_store(&mut self, fleet: &Fleet, datastore: &Datastore, number: usize) {
+        let store = &mut self.stores[number];
+        store.limit = fleet.limit_of_datastore(datastore);
+        store.charged = datastore.charged + store.taken;
+        store.modified = datastore.meta.modified;
+    }
+
+    /// Counts a new ticket everywhere.
+    pub fn enter(&mut self, number: u32, taken: &TicketAllocation) {
+        if let Some(row) = self.rows.get_mut(taken.leaf) {
+            row.charged = row.charged + taken.charge;
+            row.reserved += taken.reserved;
+            row.placed += taken.count;
+            let taking = &mut self.taking[taken.leaf];
+            taking.charge = taking.charge + taken.charge;
+            taking.reserved += taken.reserved;
+            taking.count += taken.count;
+            if taken.has_things()
+                && let Some(cold) = &mut self.cold[taken.leaf]
+            {
+                cold.tickets.push(number);
+                add_things(cold, taken);
+                row.things = true;
+            }
+        }
+        if let Some(policy) = self.policies.get_mut(taken.cluster as usize) {
+            policy.taken = policy.taken + taken.charge;
+        }
+        for (_, store, size) in &taken.disks {
+            let Some(store) = self.stores.get_mut(*store as usize) else { continue };
+            store.charged += *size;
+            store.taken += *size;
+        }
+    }
+
+    /// Forgets a ticket; the rows that it took of have to be read again.
+    pub fn leave(&mut self, taken: &TicketAllocation) {
+        if let Some(taking) = self.taking.get_mut(taken.leaf) {
+            taking.charge = taking.charge - taken.charge;
+            taking.reserved -= taken.reserved;
+            taking.count -= taken.count;
+        }
+        if let Some(policy) = self.policies.get_mut(taken.cluster as usize) {
+            policy.taken = policy.taken - taken.charge;
+        }
+        for (_, store, size) in &taken.disks {
+            if let Some(store) = self.stores.get_mut(*store as usize) {
+                store.taken -= *size;
+            }
+        }
+    }
+
+    #[inline]
+    pub fn policy(&self, leaf: usize) -> Option<&PolicyRow> {
+        self.policies.get(self.rows[leaf].cluster as usize)
+    }
+
+    #[inline]
+    pub fn fill(&self, leaf: usize) -> HostFill {
+        let HotRow { limit, charged, placed, .. } = self.rows[leaf];
+        HostFill { limit, charged, placed }
+    }
+}
+
+/// As `Fleet::limit_of_host` counts, for a part of a host.
+fn limit_of_node(policy: Option<&ClusterPolicy>, capacity: Resources) -> Resources {
+    let Some(policy) = policy else { return capacity };
+    let left = |reserve: Permille| Permille(1000_u32.saturating_sub(reserve.0));
+    Resources {
+        cpu: capacity.cpu.permille(left(policy.cpu_reserve)).permille(policy.cpu_overcommit),
+        memory: capacity
+            .memory
+            .permille(left(policy.memory_reserve))
+            .permille(policy.memory_overcommit),
+    }
+}
+
+fn add_things(cold: &mut ColdRow, taken: &TicketAllocation) {
+    for (name, amount) in &taken.resources {
+        *cold.held.resources.entry(name.clone()).or_default() += amount;
+    }
+    let nodes = cold.numa.len();
+    for position in taken.numa.positions().filter(|position| *position < nodes) {
+        if cold.held.numa.len() <= position {
+            cold.held.numa.resize(position + 1, Resources::default());
+        }
+        cold.held.numa[position] = cold.held.numa[position] + taken.numa_share;
+    }
+}
+
+fn policy_of(guides: &Guides, id: ClusterId, found: Option<&Cluster>) -> PolicyRow {
+    PolicyRow {
+        id,
+        name: found.map_or_else(String::new, |cluster| cluster.name.clone()),
+        rank: found.map_or(Strategy::Spread, |cluster| cluster.policy.strategy).into(),
+        guide: guides.of(id).clone(),
+        admission: found.map_or(Admission::Off, |cluster| cluster.policy.admission.clone()),
+        taken: Resources::default(),
+    }
+}

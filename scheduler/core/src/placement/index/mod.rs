@@ -1,0 +1,133 @@
+//! The placement index: a dense copy of a fleet that gives the same result as the full scan, in
+//! about a microsecond.
+//!
+//! ```text
+//!  fleet ──diff──► rows (hosts, datastores) ──journal──► class of a shape: tree of keys ──► least
+//!                   ▲                                        rules, quotas: checks in the search
+//!  take ── ticket ──┘
+//! ```
+//!
+//! - [`dense`]: the relevant fields of hosts and datastores, in rows. Hosts are the leaves of
+//!   [`layout`].
+//! - [`shape`], [`class`]: equivalent requests share a tree of scores. A query first applies the
+//!   changes since the last query of its shape, so an unused shape costs nothing.
+//! - [`checks`]: conditions that depend on counts (rules, quotas, failover capacity) are checked
+//!   during the branch-and-bound search. The checks are exact and can prune a whole fault domain.
+//! - [`failover_capacity`](super::keeping): restart plans and slots, checked last and only for hosts that
+//!   would win.
+//! - [`tickets`]: pending decisions count until they are settled and the next fleet is loaded.
+//!
+//! Guarantees: [`PlacementIndex::decide`] returns the same result as `scan::decide` on the fleet with every
+//! ticket applied (property tests check this).
+//!
+//! Does not: change the fleet or have the final say. Apply validates every decision again.
+
+mod checks;
+mod class;
+mod decide;
+mod dense;
+mod gates;
+mod journal;
+mod layout;
+mod numa;
+mod shape;
+mod stores;
+mod sync;
+mod take;
+mod tickets;
+mod tree;
+mod views;
+
+pub use tickets::Ticket;
+
+use super::failover_capacity::FailoverCapacity;
+use super::{Guides, PlacementQuery};
+use crate::fleet::Fleet;
+use crate::fleet::rules::MatchedRules;
+use berth_model::{EndpointId, HostId, Rule};
+use class::ShapeClasses;
+use dense::Dense;
+use journal::Journal;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tickets::Tickets;
+use views::CountsViews;
+
+/// The placement index of one fleet. See the module documentation.
+#[derive(Debug)]
+pub struct PlacementIndex {
+    fleet: Arc<Fleet>,
+    /// Hosts came, went or moved, or policies changed: all is made anew before the next decision.
+    stale: bool,
+    /// The fleet's.
+    rules: Vec<Arc<Rule>>,
+    guides: Guides,
+    /// Placed since the guides were learned, and placed by then.
+    arrivals: u64,
+    learned_at: u64,
+    dense: Dense,
+    hosts: Journal,
+    stores: Journal,
+    classes: ShapeClasses,
+    views: CountsViews,
+    tickets: Tickets,
+    /// What clusters keep for the loss of hosts.
+    keeping: FailoverCapacity,
+    /// The rules that speak of the last request, and whose it was: the next is most often alike.
+    matched: (EndpointId, BTreeMap<String, String>, Arc<MatchedRules>),
+    /// The host of the last decision and its leaf: it is most often taken next.
+    latest: (HostId, usize),
+    /// With every ticket applied; made when first needed.
+    foreseen: Option<Arc<Fleet>>,
+}
+
+impl PlacementIndex {
+    pub fn new(fleet: Arc<Fleet>) -> Self {
+        let guides = Guides::learn(&fleet);
+        PlacementIndex {
+            dense: Dense::default(),
+            fleet,
+            stale: true,
+            rules: Vec::new(),
+            guides,
+            arrivals: 0,
+            learned_at: 0,
+            hosts: Journal::default(),
+            stores: Journal::default(),
+            classes: ShapeClasses::default(),
+            views: CountsViews::default(),
+            tickets: Tickets::default(),
+            keeping: FailoverCapacity::default(),
+            matched: (EndpointId::SYSTEM, BTreeMap::new(), Arc::default()),
+            latest: (HostId::from_bytes([0; 16]), usize::MAX),
+            foreseen: None,
+        }
+    }
+
+    /// The fleet that it follows.
+    pub fn fleet(&self) -> &Arc<Fleet> {
+        &self.fleet
+    }
+
+    /// The rules that speak of a request.
+    pub fn matched(&mut self, ask: &PlacementQuery<'_>) -> Arc<MatchedRules> {
+        let (endpoint, labels, matched) = &self.matched;
+        if *endpoint == ask.endpoint && labels == ask.labels {
+            return Arc::clone(matched);
+        }
+        let matched = Arc::new(ask.matched(&self.fleet));
+        self.matched = (ask.endpoint, ask.labels.clone(), Arc::clone(&matched));
+        matched
+    }
+
+    /// Forgets which rules spoke of the last request: they may be others now.
+    fn match_again(&mut self) {
+        let matched = self.fleet.matched(EndpointId::SYSTEM, &BTreeMap::new());
+        self.matched = (EndpointId::SYSTEM, BTreeMap::new(), Arc::new(matched));
+    }
+
+    /// What packing has learned; the plain scan takes it too.
+    pub fn guides(&self) -> &Guides {
+        &self.guides
+    }
+}

@@ -1,0 +1,74 @@
+//! Affinity groups: waiting container VMs that required rules keep on the same host.
+//!
+//! The first member can go to any host, and the rule then binds the others to that host.
+//!
+//! Guarantees: the first member goes to a host that admits the whole group, with its sizes and its
+//! other rules, if such a host exists.
+//!
+//! Does not: delay the first member if there is no such host, or consider members that are not
+//! waiting yet.
+
+use crate::fleet::Fleet;
+use crate::fleet::rules::{GroupKey, MatchedRules};
+use berth_model::command::{Decision, PlaceItem};
+use berth_model::{ContainerId, ContainerVm, FeatureLevel, HostId, RuleKind, Scope, VmState};
+use std::collections::BTreeMap;
+
+/// Of those that wait, so many are looked at for one plan.
+const LOOKS_MAX: usize = 4096;
+const AFFINITY_GROUP_MAX: usize = 64;
+
+/// The waiting container VMs, by affinity group.
+pub(super) struct AffinityGroups(BTreeMap<GroupKey, Vec<ContainerId>>);
+
+impl AffinityGroups {
+    pub fn of(fleet: &Fleet) -> AffinityGroups {
+        let mut groups: BTreeMap<GroupKey, Vec<ContainerId>> = BTreeMap::new();
+        let first = fleet.unplaced().take(LOOKS_MAX);
+        for vm in first.filter(|vm| matches!(vm.state, VmState::Waiting { .. })) {
+            for key in together(&fleet.matched(vm.endpoint(), vm.labels())) {
+                groups.entry(key).or_default().push(vm.id);
+            }
+        }
+        AffinityGroups(groups)
+    }
+
+    /// It first, then those that are to be with it or with one of those; each only once in a plan.
+    pub fn take(&mut self, fleet: &Fleet, vm: &ContainerVm) -> Vec<ContainerId> {
+        let (mut found, mut asked) = (vec![vm.id], 0);
+        while let Some(one) = found.get(asked).and_then(|id| fleet.container(*id)) {
+            asked += 1;
+            let matched = fleet.matched(one.endpoint(), one.labels());
+            for other in together(&matched).filter_map(|key| self.0.remove(&key)).flatten() {
+                if found.len() < AFFINITY_GROUP_MAX && !found.contains(&other) {
+                    found.push(other);
+                }
+            }
+        }
+        found
+    }
+}
+
+/// Whether others will have to follow it, and none of them is placed.
+pub(super) fn is_first(fleet: &Fleet, matched: &MatchedRules) -> bool {
+    let is_free = |key: GroupKey| fleet.group(&key).is_none_or(|group| group.occupied() == 0);
+    together(matched).next().is_some()
+        && together(matched).all(is_free)
+        && fleet.feature_level() >= FeatureLevel::AVAILABILITY
+}
+
+/// Whether apply would take all of them there.
+pub(super) fn takes_all(fleet: &Fleet, host: HostId, company: &[ContainerId]) -> bool {
+    let mut after = fleet.clone();
+    company.iter().filter_map(|id| fleet.container(*id)).all(|vm| {
+        let decision = Decision::Host { host, epoch: fleet.incarnation().epoch_after(vm.epoch) };
+        after.place_at(fleet.index(), PlaceItem { container: vm.id, decision }).is_ok()
+    })
+}
+
+fn together(matched: &MatchedRules) -> impl Iterator<Item = GroupKey> {
+    let binding = matched.required.iter().filter(|spoken| {
+        spoken.subject && matches!(spoken.kind(), RuleKind::Together { scope: Scope::Host })
+    });
+    binding.map(|spoken| spoken.key())
+}

@@ -1,0 +1,229 @@
+//! Requeue triggers: the kinds of fleet change that could admit a refused request, and when each
+//! last occurred.
+//!
+//! A refusal records the first filter that refused each host. The request is retried only after an
+//! improvement in something that one of these filters checks.
+//!
+//! Guarantees: no change that could help is missed. A retry may still fail.
+//!
+//! Does not: inspect requests.
+
+use crate::fleet::{Fleet, LoadChange};
+use berth_model::{EndpointId, Explanation, Filter, Host};
+use berth_wire::planted::{self, Bug};
+use std::collections::BTreeMap;
+
+/// A set of change kinds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ChangeKinds(u8);
+
+impl ChangeKinds {
+    /// A host has more room, or came back.
+    const HOSTS: ChangeKinds = ChangeKinds(1);
+    /// A datastore has more room, or more hosts reach it.
+    const DATASTORES: ChangeKinds = ChangeKinds(1 << 1);
+    /// A rule counts others in some bucket.
+    const GROUPS: ChangeKinds = ChangeKinds(1 << 2);
+    /// The endpoint holds less, or may hold more.
+    const QUOTA: ChangeKinds = ChangeKinds(1 << 3);
+    /// Hosts, labels, domains, policies, rules or images.
+    const TOPOLOGY: ChangeKinds = ChangeKinds(1 << 4);
+    pub const ALL: ChangeKinds = ChangeKinds(0b1_1111);
+
+    const EACH: [ChangeKinds; 5] = [
+        ChangeKinds::HOSTS,
+        ChangeKinds::DATASTORES,
+        ChangeKinds::GROUPS,
+        ChangeKinds::QUOTA,
+        ChangeKinds::TOPOLOGY,
+    ];
+
+    const fn and(self, other: ChangeKinds) -> ChangeKinds {
+        ChangeKinds(self.0 | other.0)
+    }
+
+    const fn has(self, other: ChangeKinds) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    /// What could end a refusal by one filter.
+    const fn triggers_for(filter: Filter) -> ChangeKinds {
+        let kinds = match filter {
+            Filter::Availability | Filter::Capacity => ChangeKinds::HOSTS,
+            Filter::Rules => ChangeKinds::GROUPS,
+            Filter::Datastores => ChangeKinds::DATASTORES,
+            Filter::Networks => ChangeKinds::TOPOLOGY,
+            Filter::Quota => ChangeKinds::QUOTA,
+            Filter::Admission => ChangeKinds::HOSTS.and(ChangeKinds::GROUPS),
+        };
+        kinds.and(ChangeKinds::TOPOLOGY)
+    }
+
+    /// What could end this refusal. One that names no filter may be ended by anything.
+    pub fn that_help(explanation: &Explanation) -> ChangeKinds {
+        if explanation.refused.is_empty() {
+            return ChangeKinds::ALL;
+        }
+        let filters = explanation.refused.keys();
+        filters.fold(ChangeKinds(0), |kinds, filter| kinds.and(ChangeKinds::triggers_for(*filter)))
+    }
+}
+
+/// The last occurrence of each kind of change, counted in observed fleets.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RequeueTriggers {
+    looks: u64,
+    last: [u64; ChangeKinds::EACH.len()],
+    quotas: BTreeMap<EndpointId, u64>,
+}
+
+impl RequeueTriggers {
+    /// How many looks there were: the `at` of a refusal.
+    pub fn now(&self) -> u64 {
+        self.looks
+    }
+
+    /// Takes note of what lies between two states.
+    pub fn note(&mut self, older: &Fleet, newer: &Fleet) {
+        self.looks += 1;
+        let diff = newer.diff(older);
+        if diff.topology || newer.has_other_images(older) {
+            self.mark(ChangeKinds::TOPOLOGY);
+        }
+        let better = |id| match (older.host(id), newer.host(id)) {
+            (Some(before), Some(after)) => has_more_room(before, after),
+            (None, _) | (_, None) => true,
+        };
+        // What came in one step with what left may hide it in the sums.
+        let has_freed = newer.opportunity() > older.index();
+        let roomier = has_freed
+            || diff.hosts.iter().copied().any(better)
+            || diff.loads.iter().any(is_lighter);
+        if roomier && !planted::is(Bug::HopeForgotten) {
+            self.mark(ChangeKinds::HOSTS);
+        }
+        let freer = |id| match (older.datastore(id), newer.datastore(id)) {
+            (Some(before), Some(after)) => {
+                after.charged < before.charged
+                    || after.capacity > before.capacity
+                    || !after.hosts.is_subset(&before.hosts)
+            }
+            (None, _) | (_, None) => true,
+        };
+        if has_freed || diff.datastores.iter().copied().any(freer) {
+            self.mark(ChangeKinds::DATASTORES);
+        }
+        if has_freed || !diff.groups.is_empty() {
+            self.mark(ChangeKinds::GROUPS);
+        }
+        for endpoint in diff.endpoints {
+            self.note_less_of(endpoint);
+        }
+    }
+
+    /// Something of `endpoint` is gone, which its sums may hide.
+    pub fn note_less_of(&mut self, endpoint: EndpointId) {
+        self.quotas.insert(endpoint, self.looks);
+    }
+
+    /// Something that was decided here came to nothing: what it took is free again.
+    pub fn note_dropped(&mut self) {
+        self.looks += 1;
+        self.mark(ChangeKinds::ALL);
+    }
+
+    /// Whether a request of `endpoint` that was refused at `since` could fit now.
+    pub fn any(&self, endpoint: EndpointId, kinds: ChangeKinds, since: u64) -> bool {
+        let seen = |kind: &ChangeKinds, last: u64| kinds.has(*kind) && last > since;
+        ChangeKinds::EACH.iter().zip(self.last).any(|(kind, last)| seen(kind, last))
+            || kinds.has(ChangeKinds::QUOTA)
+                && self.quotas.get(&endpoint).is_some_and(|at| *at > since)
+    }
+
+    fn mark(&mut self, kinds: ChangeKinds) {
+        for (kind, last) in ChangeKinds::EACH.iter().zip(&mut self.last) {
+            if kinds.has(*kind) {
+                *last = self.looks;
+            }
+        }
+    }
+}
+
+/// More of anything is free, or it takes container VMs again.
+fn has_more_room(before: &Host, after: &Host) -> bool {
+    after.held != before.held
+        || after.facts != before.facts
+        || after.state != before.state
+        || after.maintenance != before.maintenance
+}
+
+fn is_lighter(LoadChange { before, now, .. }: &LoadChange) -> bool {
+    now.charged.cpu < before.charged.cpu
+        || now.charged.memory < before.charged.memory
+        || now.placed < before.placed
+        || now.reserved < before.reserved
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+
+    /// Hopes of one look, for refusals before it.
+    fn noted(before: &Fleet, after: &Fleet) -> RequeueTriggers {
+        let mut hopes = RequeueTriggers::default();
+        hopes.note(before, after);
+        hopes
+    }
+
+    fn refused_by(filter: Filter) -> ChangeKinds {
+        let mut explanation = Explanation::default();
+        explanation.refused.insert(filter, 1);
+        ChangeKinds::that_help(&explanation)
+    }
+
+    #[test]
+    fn an_exit_gives_hope_to_those_without_room_and_not_to_those_over_quota_elsewhere() {
+        let mut cell = Cell::shared(1);
+        let epoch = cell.run(1, 1);
+        let before = cell.fleet.clone();
+        cell.exited(1, 1, epoch, 0);
+        let hopes = noted(&before, &cell.fleet);
+        let hope = |filter| hopes.any(OTHER_ENDPOINT, refused_by(filter), 0);
+        assert!(hope(Filter::Capacity));
+        assert!(!hope(Filter::Quota));
+        assert!(!hope(Filter::Networks));
+        assert!(hopes.any(ENDPOINT, refused_by(Filter::Quota), 0));
+    }
+
+    #[test]
+    fn room_that_is_taken_again_in_the_same_step_gives_hope_all_the_same() {
+        let mut cell = Cell::shared(1);
+        let epoch = cell.run(1, 1);
+        let before = cell.fleet.clone();
+        cell.exited(1, 1, epoch, 0);
+        cell.run(2, 1);
+        let hopes = noted(&before, &cell.fleet);
+        assert!(hopes.any(OTHER_ENDPOINT, refused_by(Filter::Capacity), 0));
+    }
+
+    #[test]
+    fn what_only_takes_room_gives_no_hope() {
+        let mut cell = Cell::shared(1);
+        let before = cell.fleet.clone();
+        cell.run(1, 1);
+        let hopes = noted(&before, &cell.fleet);
+        assert!(!hopes.any(OTHER_ENDPOINT, refused_by(Filter::Capacity), 0));
+    }
+
+    #[test]
+    fn a_new_host_gives_hope_to_all() {
+        let mut cell = Cell::shared(1);
+        let before = cell.fleet.clone();
+        cell.host(2, facts(2, "main", &[100]));
+        let hopes = noted(&before, &cell.fleet);
+        for filter in Filter::ALL {
+            assert!(hopes.any(ENDPOINT, refused_by(filter), 0), "{filter:?}");
+        }
+    }
+}

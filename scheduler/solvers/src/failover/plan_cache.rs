@@ -1,0 +1,291 @@
+//! The cache of restart plans, with indexes that find the plans which a capacity change can affect.
+//!
+//! There are two reverse indexes. `users` lists, per host, the steps that place a VM there.
+//! `passes` lists, per range of the ring, the steps that skipped it. A range is stored at the nodes
+//! of a segment tree, so a step costs O(log n) entries however far it went. The steps that skipped
+//! one host are on the path from its leaf to the root.
+//!
+//! Guarantees: every step of a cached plan is in both indexes. Stale entries of `passes` are
+//! recognised by their stamp and removed when they outnumber the live ones. A stale entry that
+//! looks live after the stamp has wrapped around costs an extra check, not an error.
+//!
+//! Does not: interpret a change (see `changes`) or depend on the cluster.
+
+use std::collections::BTreeSet;
+
+use super::plan::RestartStep;
+use super::ring::{NOWHERE, Ring};
+
+/// The hosts whose loss a plan covers: one ring position, or two in ascending order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LostHosts([u32; 2]);
+
+impl LostHosts {
+    pub(super) fn one(position: u32) -> Self {
+        Self([position, NOWHERE])
+    }
+
+    pub(super) fn two(a: u32, b: u32) -> Self {
+        Self([a.min(b), a.max(b)])
+    }
+
+    pub(super) fn positions(&self) -> &[u32] {
+        if self.0[1] == NOWHERE { &self.0[..1] } else { &self.0 }
+    }
+}
+
+/// A step of a cached plan.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CachedStep {
+    pub(super) step: RestartStep,
+    /// Where it stands among the users of its target; [`NOWHERE`] if it has no target.
+    seat: u32,
+    /// Entries of `passes` for this step bear the same.
+    stamp: u32,
+}
+
+/// The old and new step of one VM in a plan. A side is empty if the plan did not contain the VM.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StepChange {
+    pub(super) before: Option<RestartStep>,
+    pub(super) now: Option<RestartStep>,
+}
+
+/// What differs between two plans for the same hosts.
+pub(super) fn changes(before: &[RestartStep], now: &[RestartStep]) -> Vec<StepChange> {
+    let alike = before.iter().zip(now).take_while(|(x, y)| x == y).count();
+    let (before, now) = (&before[alike..], &now[alike..]);
+    let mut changes = Vec::new();
+    for old in before {
+        let new = now.iter().find(|new| new.vm == old.vm);
+        if new != Some(old) {
+            changes.push(StepChange { before: Some(*old), now: new.copied() });
+        }
+    }
+    let new = now.iter().filter(|new| !before.iter().any(|old| old.vm == new.vm));
+    changes.extend(new.map(|new| StepChange { before: None, now: Some(*new) }));
+    changes
+}
+
+/// A cached restart plan.
+#[derive(Clone, Debug)]
+pub(super) struct CachedPlan {
+    pub(super) lost: LostHosts,
+    /// Of a pair, only those that its single plans do not say.
+    pub(super) steps: Vec<CachedStep>,
+    /// Whether something changed that the plan may depend on.
+    pub(super) dirty: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pass {
+    plan: u32,
+    step: u32,
+    stamp: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Passes {
+    entries: Vec<Pass>,
+    /// How many were living at the last sweep.
+    living: usize,
+}
+
+/// Identifies one step of one plan.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StepRef {
+    pub(super) plan: u32,
+    pub(super) step: u32,
+}
+
+/// All cached plans and their reverse indexes.
+#[derive(Clone, Debug)]
+pub(super) struct PlanCache {
+    /// Plan `p` below the number of hosts is for the loss of position `p`; the others are pairs.
+    plans: Vec<CachedPlan>,
+    vacant: Vec<u32>,
+    users: Vec<Vec<StepRef>>,
+    passes: Vec<Passes>,
+    width: u32,
+    stamp: u32,
+    /// Which plans leave a VM without a place.
+    uncovered: BTreeSet<LostHosts>,
+}
+
+impl PlanCache {
+    pub(super) fn new(hosts: u32) -> Self {
+        let width = hosts.next_power_of_two().max(1);
+        let empty = |position| CachedPlan {
+            lost: LostHosts::one(position),
+            steps: Vec::new(),
+            dirty: false,
+        };
+        Self {
+            plans: (0..hosts).map(empty).collect(),
+            vacant: Vec::new(),
+            users: vec![Vec::new(); hosts as usize],
+            passes: vec![Passes::default(); 2 * width as usize],
+            width,
+            stamp: 0,
+            uncovered: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn plan(&self, plan: u32) -> &CachedPlan {
+        &self.plans[plan as usize]
+    }
+
+    pub(super) fn uncovered(&self) -> &BTreeSet<LostHosts> {
+        &self.uncovered
+    }
+
+    /// Marks a plan; says whether it was unmarked.
+    pub(super) fn mark(&mut self, plan: u32) -> bool {
+        !std::mem::replace(&mut self.plans[plan as usize].dirty, true)
+    }
+
+    pub(super) fn unmark(&mut self, plan: u32) {
+        self.plans[plan as usize].dirty = false;
+    }
+
+    /// An empty plan for a pair of losses.
+    pub(super) fn add(&mut self, lost: LostHosts) -> u32 {
+        if let Some(plan) = self.vacant.pop() {
+            let entry = &mut self.plans[plan as usize];
+            entry.lost = lost;
+            entry.dirty = false;
+            return plan;
+        }
+        self.plans.push(CachedPlan { lost, steps: Vec::new(), dirty: false });
+        self.plans.len() as u32 - 1
+    }
+
+    /// Forgets the plan of a pair.
+    pub(super) fn discard(&mut self, plan: u32) {
+        for step in 0..self.plans[plan as usize].steps.len() {
+            self.unwatch(plan, step);
+        }
+        let entry = &mut self.plans[plan as usize];
+        entry.dirty = false;
+        entry.steps.clear();
+        self.uncovered.remove(&entry.lost);
+        self.vacant.push(plan);
+    }
+
+    /// Puts new steps in the place of a plan's old ones, and gives these back if they differ.
+    pub(super) fn replace(
+        &mut self,
+        ring: &Ring,
+        plan: u32,
+        steps: &[RestartStep],
+    ) -> Option<Vec<RestartStep>> {
+        let entry = &mut self.plans[plan as usize];
+        entry.dirty = false;
+        if entry.steps.iter().map(|kept| &kept.step).eq(steps) {
+            return None;
+        }
+        let lost = entry.lost;
+        let old: Vec<RestartStep> = entry.steps.iter().map(|kept| kept.step).collect();
+        let differs = |nth: &usize| old.get(*nth) != steps.get(*nth);
+        for nth in (0..old.len()).filter(differs) {
+            self.unwatch(plan, nth);
+        }
+        self.plans[plan as usize].steps.truncate(steps.len());
+        for nth in (0..steps.len()).filter(differs) {
+            self.watch(ring, plan, nth, steps[nth]);
+        }
+        if steps.iter().any(|step| step.target == NOWHERE) {
+            self.uncovered.insert(lost);
+        } else {
+            self.uncovered.remove(&lost);
+        }
+        Some(old)
+    }
+
+    /// The steps that put a VM on a host.
+    pub(super) fn users(&self, position: u32) -> &[StepRef] {
+        &self.users[position as usize]
+    }
+
+    /// The steps that tried a host in vain. Some of them may be of plans made anew since.
+    pub(super) fn passing(&self, position: u32) -> impl Iterator<Item = StepRef> {
+        let leaf = self.width + position;
+        let path = (0..=self.width.ilog2()).map(move |level| leaf >> level);
+        path.flat_map(|node| &self.passes[node as usize].entries)
+            .filter(|pass| lives(&self.plans, pass))
+            .map(|pass| StepRef { plan: pass.plan, step: pass.step })
+    }
+
+    /// How many entries the reverse indexes hold, for the measuring example.
+    pub(super) fn entries(&self) -> usize {
+        let users: usize = self.users.iter().map(Vec::len).sum();
+        let passes: usize = self.passes.iter().map(|passes| passes.entries.len()).sum();
+        users + passes
+    }
+
+    pub(super) fn pairs(&self) -> usize {
+        self.plans.len() - self.users.len() - self.vacant.len()
+    }
+
+    fn unwatch(&mut self, plan: u32, step: usize) {
+        let kept = self.plans[plan as usize].steps[step];
+        if kept.seat == NOWHERE {
+            return;
+        }
+        let users = &mut self.users[kept.step.target as usize];
+        users.swap_remove(kept.seat as usize);
+        if let Some(moved) = users.get(kept.seat as usize) {
+            self.plans[moved.plan as usize].steps[moved.step as usize].seat = kept.seat;
+        }
+    }
+
+    /// Writes a step over an old one that is not watched, or behind the last.
+    fn watch(&mut self, ring: &Ring, plan: u32, nth: usize, step: RestartStep) {
+        self.stamp = self.stamp.wrapping_add(1);
+        let (stamp, place) = (self.stamp, StepRef { plan, step: nth as u32 });
+        let mut kept = CachedStep { step, seat: NOWHERE, stamp };
+        if step.target != NOWHERE {
+            let users = &mut self.users[step.target as usize];
+            kept.seat = users.len() as u32;
+            users.push(place);
+        }
+        let steps = &mut self.plans[plan as usize].steps;
+        match steps.get_mut(nth) {
+            Some(old) => *old = kept,
+            None => steps.push(kept),
+        }
+        for (from, to) in ring.passed(step.entry, step.target) {
+            self.enter(from, to, Pass { plan, step: place.step, stamp });
+        }
+    }
+
+    fn enter(&mut self, from: u32, to: u32, pass: Pass) {
+        let (mut low, mut high) = (self.width + from, self.width + to);
+        while low < high {
+            if low % 2 == 1 {
+                self.push(low, pass);
+                low += 1;
+            }
+            if high % 2 == 1 {
+                high -= 1;
+                self.push(high, pass);
+            }
+            low /= 2;
+            high /= 2;
+        }
+    }
+
+    fn push(&mut self, node: u32, pass: Pass) {
+        let (passes, plans) = (&mut self.passes[node as usize], &self.plans);
+        if passes.entries.len() >= 2 * passes.living + 8 {
+            passes.entries.retain(|pass| lives(plans, pass));
+            passes.living = passes.entries.len();
+        }
+        passes.entries.push(pass);
+    }
+}
+
+fn lives(plans: &[CachedPlan], pass: &Pass) -> bool {
+    let step = plans[pass.plan as usize].steps.get(pass.step as usize);
+    step.is_some_and(|kept| kept.stamp == pass.stamp)
+}

@@ -1,0 +1,176 @@
+//! Runs the [`Detector`] inside the dispatcher: feeds it heartbeats, sends watch lists to
+//! witnesses, proposes its commands and runs fence commands.
+
+use super::super::clock::Ticker;
+use super::super::fence_command;
+use super::super::mailbox::Posted;
+use super::super::node_session::SetWatchList;
+use super::{Dispatcher, TICK};
+use crate::options::FenceCommands;
+use actix::{AsyncContext, Context, Handler, WrapFuture};
+use berth_model::HostId;
+use berth_model::availability::witness::LeaseObservation;
+use berth_model::availability::{Finding, Proof};
+use berth_model::change::Change;
+use berth_model::command::{CommandBody, Principal};
+use berth_scheduler_core::detection::{Detector, DetectorAction, QUIET_MS};
+use berth_scheduler_core::fleet::Fleet;
+use std::collections::BTreeSet;
+
+/// From a witness.
+pub(in crate::actor) struct Sighted {
+    pub witness: HostId,
+    pub sightings: Vec<LeaseObservation>,
+}
+
+/// The dispatcher's state for failure detection.
+pub(super) struct DetectionDriver {
+    detector: Detector,
+    commands: FenceCommands,
+    ticker: Ticker,
+    /// As of the last tick.
+    quiet: Vec<HostId>,
+    /// Witnesses whose session has yet to hear what they are to watch.
+    uninformed: BTreeSet<HostId>,
+    /// `Fleet::availability_changed` at the last look.
+    changed: u64,
+    /// Sightings came since.
+    sighted: bool,
+}
+
+impl DetectionDriver {
+    pub fn new(commands: FenceCommands) -> DetectionDriver {
+        DetectionDriver {
+            detector: Detector::new(commands.keys().cloned().collect()),
+            commands,
+            ticker: Ticker::new(),
+            quiet: Vec::new(),
+            uninformed: BTreeSet::new(),
+            changed: 0,
+            sighted: false,
+        }
+    }
+
+    pub fn forget(&mut self) {
+        self.detector.forget();
+        self.quiet.clear();
+        self.uninformed.clear();
+    }
+
+    /// A host has a new session, which knows nothing.
+    pub fn greet(&mut self, host: HostId) {
+        if !self.detector.watched_by(host).is_empty() {
+            self.uninformed.insert(host);
+        }
+    }
+}
+
+impl Dispatcher {
+    pub(super) fn detect_on_tick(&mut self, context: &mut Context<Self>) {
+        self.detecting.quiet = self.liveness.quiet(QUIET_MS / super::millis(TICK));
+        self.detect(context);
+        self.export_incident_metrics(&self.fleet());
+    }
+
+    pub(super) fn detect_on_change(&mut self, context: &mut Context<Self>) {
+        if self.fleet().availability_changed() != self.detecting.changed {
+            self.detect(context);
+        }
+    }
+
+    fn detect(&mut self, context: &mut Context<Self>) {
+        let fleet = self.fleet();
+        let DetectionDriver { detector, ticker, quiet, uninformed, changed, sighted, .. } =
+            &mut self.detecting;
+        (*changed, *sighted) = (fleet.availability_changed(), false);
+        if !self.reign.is_ours() {
+            return;
+        }
+        let (sessions, mailbox) = (&self.sessions, &self.mailbox);
+        let steps = detector.look(&fleet, ticker.ms(), quiet, |host| sessions.contains_key(&host));
+        uninformed.extend(detector.take_uninformed());
+        uninformed.retain(|host| {
+            let tell = |address| mailbox.post(address, SetWatchList(detector.watched_by(*host)));
+            sessions.get(host).is_some_and(|session| !tell(&session.address))
+        });
+        for step in steps {
+            match step {
+                DetectorAction::Propose(command) => {
+                    context.spawn(self.record(command).into_actor(self));
+                }
+                DetectorAction::SwitchOff { incident, host_name } => {
+                    self.switch_off(incident, host_name, context)
+                }
+                DetectorAction::Stalled { ms } => {
+                    tracing::warn!(
+                        ms,
+                        "this leader stalled; restarting the timers of unresponsive hosts"
+                    );
+                    self.metrics.availability.stalls.inc();
+                }
+            }
+        }
+    }
+
+    /// What is not committed is proposed again by the detector.
+    fn record(&self, command: CommandBody) -> impl Future<Output = ()> + use<> {
+        let (proposer, principal) = (self.proposer.clone(), Principal::Scheduler(self.id));
+        let metrics = self.metrics.availability.clone();
+        async move {
+            match proposer.propose_urgent(principal, command.clone()).await.map(|done| done.change)
+            {
+                Ok(Change::HostChanged { host }) => {
+                    tracing::warn!(%host, ?command, "incident step recorded");
+                    metrics.step_taken(command.name());
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(?command, %error, "cannot record an incident step")
+                }
+            }
+        }
+    }
+
+    fn switch_off(&self, incident: u64, host: String, context: &mut Context<Self>) {
+        let Some(words) = self.detecting.commands.get(&host).cloned() else { return };
+        let declare = self.record(CommandBody::DeclareDead { incident, proof: Proof::Command });
+        let metrics = self.metrics.availability.clone();
+        let switching = async move {
+            tracing::warn!(host, incident, "running the host's fence command");
+            match fence_command::run(&words, &host).await {
+                Ok(()) => declare.await,
+                Err(error) => {
+                    tracing::error!(
+                        host, incident, %error,
+                        "the fence command failed to power off the host"
+                    );
+                    metrics.fence_commands_failed.inc();
+                }
+            }
+        };
+        context.spawn(switching.into_actor(self));
+    }
+
+    fn export_incident_metrics(&self, fleet: &Fleet) {
+        let metrics = &self.metrics.availability;
+        for finding in Finding::ALL {
+            let incidents = fleet.silences().chain(fleet.cuts());
+            let count = incidents.filter(|incident| incident.finding == finding).count();
+            metrics.hosts_found(finding.name(), count);
+        }
+        metrics.stands(fleet.brakes(), fleet.recovering_count());
+    }
+}
+
+impl Handler<Posted<Sighted>> for Dispatcher {
+    type Result = ();
+
+    /// Many that come together are looked at once.
+    fn handle(&mut self, posted: Posted<Sighted>, context: &mut Self::Context) {
+        let Sighted { witness, sightings } = &posted.message;
+        self.detecting.detector.sighted(*witness, sightings, self.detecting.ticker.ms());
+        if !std::mem::replace(&mut self.detecting.sighted, true) {
+            context.run_later(TICK / 10, Self::detect);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Inbound messages of a node. Reports and changed host facts are proposed to the log, with at most
+//! one command of each kind in flight.
+
+use super::{NodeSession, NodeSessionState};
+use crate::actor::clock;
+use crate::actor::dispatcher::{NodeActivity, Sighted};
+use crate::actor::reports::take_reports;
+use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
+use berth_model::command::{CommandBody, Principal};
+use berth_model::session::{FromNode, FromScheduler};
+use std::time::Duration;
+
+/// Reports that wait for the log. A node that has more to say says it again later.
+const REPORTS_MAX: usize = 256;
+/// Every node that lives has found a new leader by then: one without a session dials each scheduler that
+/// it knows about once a second, however many of them swallow what it sends.
+const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl NodeSession {
+    pub(super) fn received(&mut self, message: FromNode, context: &mut Context<Self>) {
+        let heard = NodeActivity { host: self.host, number: self.number };
+        self.mailbox.post(&self.around.dispatcher, heard);
+        match message {
+            FromNode::Heartbeat { sequence } if self.state == NodeSessionState::Registered => {
+                self.send(FromScheduler::Heard { sequence }, context);
+            }
+            FromNode::Heartbeat { .. } | FromNode::Obeyed { .. } => {}
+            FromNode::Register { facts, .. } | FromNode::Facts(facts) => {
+                self.facts_changed |= self.facts != *facts;
+                self.facts = *facts;
+                self.record_facts(context);
+            }
+            FromNode::Report(report) => {
+                if self.reports.len() == REPORTS_MAX {
+                    tracing::warn!(
+                        host = %self.host,
+                        "node sends reports faster than the log commits them"
+                    );
+                    return self.end("broken", context);
+                }
+                self.reports.push_back(report);
+                self.report(context);
+            }
+            FromNode::Sightings(sightings) => {
+                // What is lost is told again within a second.
+                self.mailbox
+                    .post(&self.around.dispatcher, Sighted { witness: self.host, sightings });
+            }
+            FromNode::Usage(samples) => {
+                if self.around.measured.try_send((self.host, samples)).is_err() {
+                    self.around.metrics.migrations.usage_dropped.inc();
+                }
+            }
+            FromNode::WholeWanted { reason } => {
+                tracing::warn!(host = %self.host, %reason, "node requested its full assignment");
+                self.sent = None;
+                self.refresh(context);
+            }
+        }
+    }
+
+    /// Takes the reports that wait to the log, as one command.
+    fn report(&mut self, context: &mut Context<Self>) {
+        if self.reporting || self.reports.is_empty() || self.state != NodeSessionState::Registered {
+            return;
+        }
+        // Hosts that a restored cell has forgotten register first, so that the roll call awaits them.
+        let since = clock::now().saturating_duration_since(self.reign_began);
+        let early = ROLL_CALL_TIMEOUT.saturating_sub(since);
+        if !early.is_zero() && self.around.published.fleet.borrow().roll_call().is_some() {
+            context.run_later(early, Self::report);
+            return;
+        }
+        let (last, facts) = take_reports(&mut self.reports);
+        self.reporting = true;
+        let proposer = self.around.proposer.clone();
+        let (host, principal) = (self.host, Principal::Node(self.host));
+        let proposal = async move {
+            proposer.propose_urgent(principal, CommandBody::Observe { host, facts }).await
+        };
+        context.spawn(proposal.into_actor(self).map(move |outcome, actor, context| {
+            actor.reporting = false;
+            match outcome {
+                Ok(done) => {
+                    actor.kept = done.index;
+                    actor.around.metrics.reports.inc();
+                    actor.send(FromScheduler::ReportKept { last }, context);
+                    actor.report(context);
+                }
+                Err(error) => {
+                    tracing::warn!(host = %actor.host, %error, "cannot commit a node report");
+                    actor.end("broken", context);
+                }
+            }
+        }));
+    }
+
+    /// Takes changed facts to the log, one command at a time; of those that come meanwhile the last count.
+    pub(super) fn record_facts(&mut self, context: &mut Context<Self>) {
+        if !self.facts_changed || self.recording || self.state != NodeSessionState::Registered {
+            return;
+        }
+        (self.facts_changed, self.recording) = (false, true);
+        let proposer = self.around.proposer.clone();
+        let (host, principal) = (self.host, Principal::Node(self.host));
+        let facts = Box::new(self.facts.clone());
+        let proposal = async move {
+            proposer.propose_urgent(principal, CommandBody::HostSeen { host, facts }).await
+        };
+        // Facts that cannot be recorded would otherwise be lost until the next change of them.
+        context.spawn(proposal.into_actor(self).map(|outcome, actor, context| {
+            actor.recording = false;
+            match outcome {
+                Ok(_) => actor.record_facts(context),
+                Err(error) => {
+                    tracing::warn!(host = %actor.host, %error, "cannot record host facts");
+                    actor.end("broken", context);
+                }
+            }
+        }));
+    }
+}

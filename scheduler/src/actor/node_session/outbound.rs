@@ -1,0 +1,121 @@
+//! Outbound messages to a node, each sent when it changes: the scheduler list, the leases to watch,
+//! networks and the assignment.
+
+use super::{NodeSession, NodeSessionState};
+use actix::{AsyncContext as _, Context};
+use berth_model::HostState;
+use berth_model::network::NETWORKS_LABEL;
+use berth_model::session::{FromScheduler, Schedulers};
+use berth_scheduler_core::assignment::assignment_for;
+use berth_scheduler_core::detection::watch_for;
+use berth_scheduler_core::directory::directory_for;
+use berth_wire::codec;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// How soon an assignment or directory is tried again that found the outbox full.
+const AGAIN: Duration = Duration::from_millis(100);
+
+impl NodeSession {
+    pub(super) fn send_schedulers(&mut self, context: &mut Context<Self>) {
+        let schedulers = self.around.published.fleet.borrow().schedulers();
+        let told = self.told.as_ref();
+        let is_new = |now: &Schedulers| !told.is_some_and(|told| now.says_no_more_than(told));
+        if let Some(schedulers) = schedulers.filter(is_new) {
+            self.told = Some(schedulers.clone());
+            self.send(FromScheduler::Schedulers(schedulers), context);
+        }
+    }
+
+    /// Sends what changed since the assignment and the schedulers that were sent last.
+    pub(super) fn refresh(&mut self, context: &mut Context<Self>) {
+        if self.state != NodeSessionState::Registered {
+            return;
+        }
+        // A replica that leads no more publishes when it can. A state that lacks what the node told of its
+        // runs would end them.
+        if self.around.published.fleet.borrow().index() < self.kept {
+            context.run_later(AGAIN, Self::refresh);
+            return;
+        }
+        let (next, silent) = {
+            let fleet = self.around.published.fleet.borrow();
+            let silent = fleet.host(self.host).is_some_and(|host| match host.state {
+                HostState::Silent { .. } => true,
+                HostState::Connected { .. } => false,
+            });
+            (assignment_for(&fleet, self.host), silent)
+        };
+        if silent {
+            // Its silence was recorded just before it was heard again: it registers anew.
+            return self.end("silent", context);
+        }
+        self.send_schedulers(context);
+        self.send_watch(context);
+        // During a roll call nodes only tell: without an assignment they touch nothing.
+        if self.around.published.fleet.borrow().roll_call().is_some() {
+            return;
+        }
+        // First, so that a machine finds others, and they find it, as soon as it is there.
+        if !self.send_directory(context) {
+            return;
+        }
+        if self.sent.as_ref().is_some_and(|sent| sent.vms == next.vms) {
+            return;
+        }
+        let update = next.update_from(self.sent.as_ref(), |id, order| codec::encode(&(id, order)));
+        if !self.offer(FromScheduler::Assignment(Box::new(update)), context) {
+            return;
+        }
+        self.around.metrics.assignments.inc();
+        if self.sent.is_none() {
+            self.around.metrics.assignments_whole.inc();
+        }
+        self.sent = Some(next);
+    }
+
+    pub(super) fn send_watch(&mut self, context: &mut Context<Self>) {
+        let next =
+            watch_for(&self.around.published.fleet.borrow(), self.host, self.watched.clone());
+        if let Some(next) = next.filter(|next| self.watch.as_ref() != Some(next))
+            && self.state == NodeSessionState::Registered
+            && self.offer(FromScheduler::Watch(Box::new(next.clone())), context)
+        {
+            self.watch = Some(next);
+        }
+    }
+
+    pub(super) fn refresh_directory(&mut self, context: &mut Context<Self>) {
+        let calls_roll = self.around.published.fleet.borrow().roll_call().is_some();
+        if self.state == NodeSessionState::Registered && !calls_roll {
+            self.send_directory(context);
+        }
+    }
+
+    /// Sends what is new on the host's networks, if its node knows them; says whether it has all now.
+    fn send_directory(&mut self, context: &mut Context<Self>) -> bool {
+        if !self.facts.labels.contains_key(NETWORKS_LABEL) {
+            return true;
+        }
+        let mut next = self.directory.clone();
+        let update = directory_for(&self.around.published.fleet.borrow(), self.host, &mut next);
+        let update = update.map(|update| FromScheduler::Directory(Box::new(update)));
+        if update.is_some_and(|update| !self.offer(update, context)) {
+            return false;
+        }
+        self.directory = next;
+        true
+    }
+
+    /// Whether there was room in the outbox; else all is tried again later.
+    fn offer(&mut self, message: FromScheduler, context: &mut Context<Self>) -> bool {
+        match self.outbox.try_send(message) {
+            Ok(()) => return true,
+            Err(mpsc::error::TrySendError::Full(_)) => {
+                context.run_later(AGAIN, Self::refresh);
+            }
+            Err(mpsc::error::TrySendError::Closed(_)) => self.end("broken", context),
+        }
+        false
+    }
+}

@@ -1,0 +1,101 @@
+//! Publishes this replica's info in the cell: the commands that it can decode, and its address for
+//! nodes. The leader also removes the info of replicas that left the group, and raises the cell's
+//! feature level once every replica supports a higher one.
+
+use super::machine::PublishedState;
+use super::proposer::Proposer;
+use berth_model::command::{CommandBody, Principal};
+use berth_raft::{Members, ReplicaId};
+use berth_scheduler_core::fleet::{Fleet, ReplicaInfo};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// After a command that came to nothing.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Runs until the replica is gone.
+pub(super) async fn run(
+    id: ReplicaId,
+    speaker: ReplicaInfo,
+    mut members: watch::Receiver<Members>,
+    mut published: PublishedState,
+    proposer: Proposer,
+) {
+    loop {
+        let fleet = Arc::clone(&published.fleet.borrow_and_update());
+        let replicas: Vec<ReplicaId> =
+            members.borrow_and_update().addresses.keys().copied().collect();
+        let leads = published.reign.borrow_and_update().is_ours();
+        if let Some(body) = next(id, speaker, &fleet, replicas, leads) {
+            let what = body.name();
+            if let Err(error) = proposer.propose(Principal::Scheduler(id), body).await {
+                tracing::debug!(%error, what, "cannot commit replica info; retrying");
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+        }
+        let changed = async {
+            tokio::select! {
+                fleet = published.fleet.changed() => fleet,
+                reign = published.reign.changed() => reign,
+                members = members.changed() => members,
+            }
+        };
+        if changed.await.is_err() {
+            return;
+        }
+    }
+}
+
+/// What is to be said now; `replicas` is the whole group.
+fn next(
+    id: ReplicaId,
+    speaker: ReplicaInfo,
+    fleet: &Fleet,
+    replicas: Vec<ReplicaId>,
+    leads: bool,
+) -> Option<CommandBody> {
+    fleet.cell()?;
+    if fleet.spoken_by(id) != Some(speaker) {
+        let ReplicaInfo { newest, nodes, certified_at } = speaker;
+        return Some(CommandBody::ReplicaSpeaks { replica: id, newest, nodes, certified_at });
+    }
+    if !leads {
+        return None;
+    }
+    if let Some(replica) = fleet.speakers().find(|speaker| !replicas.contains(speaker)) {
+        return Some(CommandBody::ReplicaLeft { replica });
+    }
+    let to = fleet.next_level(&replicas)?;
+    Some(CommandBody::RaiseLevel { to, replicas })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::{FeatureLevel, Timestamp};
+    use berth_scheduler_core::fleet::testing::*;
+
+    #[test]
+    fn each_speaks_for_itself_and_the_leader_forgets_who_left() {
+        let mut cell = Cell::new();
+        let newest = FeatureLevel::NEWEST;
+        let certified_at = Timestamp(1);
+        let one = ReplicaInfo { newest, nodes: nodes_of(1), certified_at };
+        assert_eq!(next(1, one, &Fleet::default(), vec![1, 2], true), None, "there is no cell yet");
+        let said = next(1, one, &cell.fleet, vec![1, 2], false);
+        assert_eq!(said, Some(speaks(1, newest)));
+        cell.apply(speaks(1, newest)).unwrap();
+        cell.apply(speaks(2, newest)).unwrap();
+        let raise = CommandBody::RaiseLevel { to: newest, replicas: vec![1, 2] };
+        assert_eq!(next(1, one, &cell.fleet, vec![1, 2], true), Some(raise.clone()));
+        cell.apply(raise).unwrap();
+        assert_eq!(next(1, one, &cell.fleet, vec![1, 2], true), None);
+        let moved = ReplicaInfo { newest, nodes: nodes_of(9), certified_at };
+        assert!(next(1, moved, &cell.fleet, vec![1, 2], false).is_some(), "its address changed");
+        let gone = CommandBody::ReplicaLeft { replica: 2 };
+        assert_eq!(next(1, one, &cell.fleet, vec![1, 3], false), None);
+        assert_eq!(next(1, one, &cell.fleet, vec![1, 3], true), Some(gone));
+    }
+}

@@ -1,0 +1,85 @@
+//! Tracks the watchers of the fleet on this replica.
+//!
+//! Guarantees: while a [`WatchGuard`] exists, every applied fleet is published immediately.
+//!
+//! Does not: publish. The state machine does, and checks here whether there is a watcher.
+
+use berth_scheduler_core::fleet::Fleet;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::sync::watch;
+
+/// Counts those who hold a [`WatchGuard`].
+#[derive(Clone, Debug, Default)]
+pub struct Watchers(Arc<AtomicUsize>);
+
+impl Watchers {
+    pub fn enter(&self) -> WatchGuard {
+        self.0.fetch_add(1, Ordering::AcqRel);
+        WatchGuard(self.clone())
+    }
+
+    pub fn any(&self) -> bool {
+        self.0.load(Ordering::Acquire) > 0
+    }
+}
+
+/// Counts as one watcher until it is dropped.
+#[derive(Debug)]
+pub struct WatchGuard(Watchers);
+
+impl Clone for WatchGuard {
+    fn clone(&self) -> Self {
+        self.0.enter()
+    }
+}
+
+impl Drop for WatchGuard {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// The newest fleet applied on this replica, to look at and to wait for.
+#[derive(Clone, Debug)]
+pub struct Fleets {
+    fleet: watch::Receiver<Arc<Fleet>>,
+    _watching: WatchGuard,
+}
+
+impl Fleets {
+    pub(super) fn new(fleet: watch::Receiver<Arc<Fleet>>, watching: WatchGuard) -> Self {
+        Self { fleet, _watching: watching }
+    }
+}
+
+impl Deref for Fleets {
+    type Target = watch::Receiver<Arc<Fleet>>;
+    fn deref(&self) -> &Self::Target {
+        &self.fleet
+    }
+}
+
+impl DerefMut for Fleets {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.fleet
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_is_a_watcher_until_the_last_has_gone() {
+        let watchers = Watchers::default();
+        assert!(!watchers.any());
+        let one = watchers.enter();
+        let other = one.clone();
+        drop(one);
+        assert!(watchers.any());
+        drop(other);
+        assert!(!watchers.any());
+    }
+}

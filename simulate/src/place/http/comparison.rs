@@ -1,0 +1,169 @@
+//! Compares write performance through the network APIs of berth and etcd. Each runs three processes
+//! on this machine and the same disk, and they are measured in turn.
+//!
+//! A berth write is a placement that is decided, committed and reserved. etcd stores the bytes of
+//! the same request. Each case runs against berth, then etcd over JSON, then etcd over gRPC, while
+//! the others are idle. berth is compared with the faster etcd result.
+
+use super::super::phases::quantiles;
+use super::super::placing::{Placings, Wave};
+use super::super::{Options, PlaceError};
+use super::client::{Client, PLACEMENTS};
+use super::etcd::{self, Etcd, Put};
+use super::servers::Servers;
+use super::{bodies, flood, grpc, item};
+use crate::checks::none_of;
+use crate::report::BenchReport;
+use std::path::Path;
+use std::time::Duration;
+
+const BENCH: &str = "etcd";
+/// Who is asked, and how.
+const BERTH: &str = "berth";
+const JSON: &str = "etcd JSON";
+const GRPC: &str = "etcd gRPC";
+const REPLICAS: u32 = 3;
+const HOSTS: u32 = 64;
+/// Writes in one request of the batch case; etcd takes 128 at most.
+const BATCH: u32 = 64;
+const IN_FLIGHT_MAX: u32 = 4000;
+const FIGURES: [&str; 4] = ["writes_per_second", "p50_ms", "p99_ms", "server_us_per_write"];
+
+/// Name, writes in one request, requests in flight, and writes of `writes`.
+fn cases(writes: u32) -> [(&'static str, u32, u32, u32); 5] {
+    [
+        ("in-flight-1", 1, 1, (writes / 20).max(1)),
+        ("in-flight-64", 1, 64, writes / 2),
+        ("in-flight-1000", 1, 1000, writes),
+        ("in-flight-4000", 1, IN_FLIGHT_MAX, writes),
+        ("batches-of-64", BATCH, 16, writes),
+    ]
+}
+
+/// `writes` is the number of the larger cases.
+pub async fn run_bench(
+    writes: u32,
+    program: &Path,
+    etcd: &Path,
+    directory: &Path,
+) -> Result<BenchReport, PlaceError> {
+    let options = Options {
+        hosts: HOSTS,
+        vms: cases(writes).iter().map(|(.., count)| count).sum(),
+        replicas: REPLICAS,
+        batch: BATCH,
+        // Connections of both are open at once.
+        in_flight: 2 * IN_FLIGHT_MAX,
+        planners: 1,
+        http: true,
+        cells: 1,
+        seed: 1,
+    };
+    let servers = Servers::start(options, program, directory).await?;
+    let outcome = match Etcd::start(etcd, servers.directory(), u64::from(REPLICAS)).await {
+        Ok(etcd) => {
+            let outcome = steps(writes, &servers, &etcd).await;
+            etcd.stop().await;
+            outcome
+        }
+        Err(error) => Err(error),
+    };
+    servers.stop().await;
+    outcome
+}
+
+async fn steps(writes: u32, servers: &Servers, etcd: &Etcd) -> Result<BenchReport, PlaceError> {
+    let about = format!(
+        "{REPLICAS} processes each of berth and etcd on this machine and disk, fsync on, no \
+         tuning; HTTP/1.1 to each leader and gRPC to etcd's leader; client CPU is not counted; a \
+         write is a committed placement in berth, and the same bytes stored under a key in etcd"
+    );
+    let mut sheet = BenchReport::new(BENCH, about);
+    let (mut from, mut wrong, mut rows) = (0, Vec::new(), Vec::new());
+    for (case, batch, in_flight, count) in cases(writes) {
+        let wave = Wave { from, to: from + count, batch, in_flight };
+        from += count;
+        let peer = etcd.leader().await?;
+        let (json, native) =
+            if batch == 1 { (etcd::PUT, grpc::PUT) } else { (etcd::TXN, grpc::TXN) };
+        let runs = [
+            (BERTH, servers.leader().await?, PLACEMENTS, bodies(wave)?),
+            (JSON, peer, json, puts(wave, "json", etcd::body)?),
+            (GRPC, peer, native, puts(wave, "grpc", grpc::body)?),
+        ];
+        for (whose, leader, asked, bodies) in runs {
+            let cpu = || if whose == BERTH { servers.cpu() } else { etcd.cpu() };
+            let before = cpu();
+            let found = if whose == GRPC {
+                grpc::run(leader, asked, bodies, in_flight).await?
+            } else {
+                flood::run(leader, asked, bodies, in_flight).await?
+            };
+            let row = format!("{whose} {case}");
+            figures(&mut sheet, &row, &found, cpu().saturating_sub(before));
+            if found.placed != u64::from(count) {
+                wrong.push(format!("{row}: {} of {count}; {:?}", found.placed, found.failed));
+            }
+            rows.push(row);
+        }
+        let speed = |whose| sheet.value(&format!("{whose} {case}"), FIGURES[0]).unwrap_or_default();
+        let ratio = speed(BERTH) / speed(JSON).max(speed(GRPC)).max(1e-9);
+        sheet.figure(case, "berth_to_etcd", ratio, "times");
+    }
+    sheet.check("all", "every_write_succeeded", none_of(&wrong, "none failed"));
+    let held = Client::new(servers.leader().await?)?.cell().await?.placements;
+    let kept = etcd.count().await?;
+    let detail = format!(
+        "berth has {held}, etcd has {kept}; {from} were written to berth, and twice as many \
+             to etcd"
+    );
+    let all = held == u64::from(from) && kept == 2 * u64::from(from);
+    sheet.check("all", "every_write_is_there", if all { Ok(detail) } else { Err(detail) });
+    sheet.check("all", "log_on_disk", servers.log_is_on_disk());
+    let table = sheet.table(&rows, &FIGURES);
+    sheet.note(&table);
+    Ok(sheet)
+}
+
+fn figures(sheet: &mut BenchReport, case: &str, found: &Placings, cpu: Duration) {
+    let written = found.placed as f64;
+    let [speed, p50, p99, each] = FIGURES;
+    sheet.figure(case, speed, written / found.seconds.max(1e-9), "1/s");
+    quantiles(sheet, case, [p50, p99], &found.each_ms);
+    sheet.figure(case, each, cpu.as_secs_f64() * 1e6 / written.max(1.0), "us");
+}
+
+/// The bodies of all requests of a wave to etcd, as `body` makes them, and how many writes each
+/// holds. `way` tells the keys apart.
+fn puts(
+    wave: Wave,
+    way: &str,
+    body: fn(&[Put], bool) -> Vec<u8>,
+) -> Result<Vec<(Vec<u8>, u64)>, PlaceError> {
+    let numbers: Vec<u32> = (wave.from..wave.to).collect();
+    let request = |numbers: &[u32]| {
+        let mut puts = Vec::new();
+        for number in numbers {
+            let value = serde_json::to_vec(&item(*number)).map_err(PlaceError::Order)?;
+            puts.push(Put { key: format!("placement/{way}/{number:010}"), value });
+        }
+        Ok((body(&puts, wave.batch > 1), puts.len() as u64))
+    };
+    numbers.chunks(usize::try_from(wave.batch.max(1)).unwrap_or(1)).map(request).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn etcd_is_told_what_berth_is() {
+        let wave = Wave { from: 0, to: 65, batch: 64, in_flight: 1 };
+        let counts = |bodies: Vec<(Vec<u8>, u64)>| bodies.iter().map(|b| b.1).collect::<Vec<_>>();
+        assert_eq!(counts(bodies(wave).unwrap()), [64, 1]);
+        assert_eq!(counts(puts(wave, "json", etcd::body).unwrap()), [64, 1]);
+        let one = puts(Wave { batch: 1, ..wave }, "json", etcd::body).unwrap();
+        let put: serde_json::Value = serde_json::from_slice(&one[0].0).unwrap();
+        assert!(put["key"].is_string() && put["value"].is_string());
+    }
+}

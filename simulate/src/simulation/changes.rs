@@ -1,0 +1,70 @@
+//! Operator changes to a running cell: policies, quotas, rules, its release, and host resources.
+//!
+//! Guarantees: half of all changes restore the initial settings, so that capacity becomes free again.
+//! Any other change may leave a host overallocated or a new rule violated.
+//!
+//! Does not: define the expected behaviour; `invariants` does.
+
+use super::fixture::{self, RULES};
+use super::rng::SimRng;
+use crate::cell::ENDPOINT;
+use berth_model::endpoint::EndpointDefaults;
+use berth_model::{Bytes, CommandBody, FeatureLevel, HostFacts, MilliCpus, Permille, Resources};
+use berth_scheduler::Fleet;
+
+/// Something else than now, once clients have set the cell up.
+pub fn of_cell(fleet: &Fleet, dice: &mut SimRng) -> Option<CommandBody> {
+    fleet.images_of(ENDPOINT).next()?;
+    let to = FeatureLevel::NEWEST;
+    if fleet.feature_level() < to && dice.permille(300) {
+        return Some(CommandBody::RaiseLevel { to, replicas: vec![fixture::REPORTING_REPLICA] });
+    }
+    Some(match dice.within(0..3) {
+        0 => of_policy(dice),
+        1 => of_quota(dice),
+        _ => {
+            let rule = fixture::rule(dice.within(0..RULES) as u8);
+            match fleet.rule(rule.id) {
+                Some(rule) => CommandBody::RemoveRule { id: rule.id },
+                None => CommandBody::CreateRule(Box::new(rule)),
+            }
+        }
+    })
+}
+
+fn of_policy(dice: &mut SimRng) -> CommandBody {
+    let mut policy = fixture::policy();
+    if dice.permille(500) {
+        policy.cpu_overcommit = Permille(1000 * dice.within(1..3) as u32);
+        policy.cpu_reserve = Permille(250 * dice.within(0..4) as u32);
+        policy.memory_reserve = Permille(250 * dice.within(0..4) as u32);
+        // A container VM has a hundredth.
+        policy.disk_reserve = Permille(*dice.pick(&[0, 850, 900]).unwrap_or(&0));
+    }
+    CommandBody::SetPolicy { cluster: fixture::CLUSTER_ID, policy }
+}
+
+fn of_quota(dice: &mut SimRng) -> CommandBody {
+    let mut quota = fixture::quota();
+    if dice.permille(500) {
+        let count = dice.within(1..u64::from(fixture::QUOTA));
+        match dice.within(0..4) {
+            0 => quota.containers = Some(count as u32),
+            1 => quota.cpu = Some(MilliCpus::whole(count)),
+            2 => quota.memory = Some(Bytes::gib(count)),
+            _ => quota.disk = Some(Bytes::gib(count)),
+        }
+    }
+    CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults: EndpointDefaults::default(), quota }
+}
+
+/// A host with other parts or labels than it may have had.
+pub fn of_host(number: u32, dice: &mut SimRng) -> HostFacts {
+    let mut facts = fixture::host(number);
+    if dice.permille(500) {
+        let size = dice.within(1..5);
+        facts.capacity = Resources { cpu: MilliCpus::whole(size), memory: Bytes::gib(size) };
+        facts.labels.clear();
+    }
+    facts
+}

@@ -1,0 +1,422 @@
+//! Simulated clients. Each sends one request at a time to any replica, and retries with the same
+//! idempotency key until it gets a response.
+//!
+//! Guarantees: responses are checked against the oracle. An acknowledged command is in the log with
+//! that result. A read includes everything acknowledged to any client before it started. A watch
+//! that moves between replicas neither misses nor repeats events. `register` checks the
+//! linearizability of one value that all clients write.
+
+use super::fixture;
+use super::oracle::LogOracle;
+use super::register::{self, Register};
+use super::requests::{ClientRequest, OwnedObjects};
+use super::rng::SimRng;
+use super::scheduler::Scheduler;
+use super::time::{MILLISECOND, Micros, SECOND};
+use crate::cell::ENDPOINT;
+use berth_model::auth::certificate::{Certificate, CertificateSubject};
+use berth_model::command::{Command, CommandBody, Principal};
+use berth_model::{EndpointId, IdempotencyKey, RequestId, Subject, Timestamp};
+use berth_raft::stepped::PendingAnswer;
+use berth_raft::{Applied, ProposeError, ReadError, Urgency};
+use berth_scheduler_core::fleet::format;
+use berth_scheduler_core::planner::placing::{
+    PlaceAnswer, PlaceBatch, PlaceFailure, PlaceItemRequest, PlaceMode,
+};
+use std::sync::Arc;
+use std::time::Duration;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The response that a client is waiting for from one replica.
+enum PendingCall {
+    Command {
+        request: RequestId,
+        answer: PendingAnswer<Result<Applied, ProposeError>>,
+    },
+    Place,
+    Write {
+        value: u64,
+        called: Micros,
+        answer: PendingAnswer<Result<Applied, ProposeError>>,
+    },
+    /// Everything up to index `told` had been acknowledged to somebody.
+    Read {
+        told: u64,
+        called: Micros,
+        answer: PendingAnswer<Result<u64, ReadError>>,
+    },
+}
+
+#[derive(Default)]
+struct Client {
+    wish: Option<ClientRequest>,
+    waiting: Option<(u64, PendingCall)>,
+    made: OwnedObjects,
+    /// Position of its watch in the events.
+    watched: usize,
+}
+
+/// All clients of a run.
+pub struct Clients {
+    clients: Vec<Client>,
+    /// The highest index at which a command was acknowledged.
+    told: u64,
+    pub answered: u64,
+    pub register: Register,
+    /// What the first client does first.
+    setup: Vec<CommandBody>,
+}
+
+/// Whether a request succeeded or must be retried.
+enum RequestOutcome {
+    Done,
+    Again,
+}
+
+fn command(
+    client: usize,
+    key: Option<IdempotencyKey>,
+    endpoint: EndpointId,
+    body: CommandBody,
+    dice: &mut SimRng,
+) -> Command {
+    Command {
+        principal: shown_by(client),
+        endpoint,
+        request: RequestId::random(dice.source()),
+        traceparent: None,
+        key,
+        deadline: None,
+        condition: None,
+        body,
+    }
+}
+
+fn send(
+    scheduler: &mut Scheduler,
+    command: &Command,
+) -> PendingAnswer<Result<Applied, ProposeError>> {
+    let urgency = if command.body.can_wait() { Urgency::Wish } else { Urgency::Need };
+    scheduler.replica.propose(format::encode_command(command), REQUEST_TIMEOUT, urgency)
+}
+
+fn shown_by(client: usize) -> Principal {
+    let holder = CertificateSubject::new("client", client.to_string());
+    Principal::Certificate(Certificate { holder, issued_at: Timestamp(0) })
+}
+
+impl Clients {
+    pub fn new(count: usize, seed: u64) -> Self {
+        let mut setup = fixture::commands(seed);
+        setup.reverse();
+        let clients = std::iter::repeat_with(Client::default).take(count).collect();
+        Self { clients, told: 0, answered: 0, register: Register::default(), setup }
+    }
+
+    /// The cell is set up, and everybody has an answer.
+    pub fn are_quiet(&self) -> bool {
+        self.setup.is_empty() && self.clients.iter().all(|client| client.wish.is_none())
+    }
+
+    /// The client does something at this replica: what it could not finish, else something new.
+    /// False if there is nothing for now.
+    pub fn act(
+        &mut self,
+        number: usize,
+        scheduler: &mut Scheduler,
+        witness: &LogOracle,
+        now: Micros,
+        calm: bool,
+        dice: &mut SimRng,
+    ) -> bool {
+        let client = &mut self.clients[number];
+        if client.waiting.is_some() {
+            return true;
+        }
+        if client.wish.is_none() {
+            // A short storm ends before the cell is set up, and nothing heals without one.
+            if calm && (number != 0 || self.setup.is_empty()) {
+                return false;
+            }
+            client.wish = match self.setup.last().cloned() {
+                Some(body) if number == 0 => {
+                    let key = IdempotencyKey::random(dice.source());
+                    Some(ClientRequest::Command { key, endpoint: EndpointId::SYSTEM, body })
+                }
+                // The cell is not ready yet.
+                Some(_) => return false,
+                None => client.made.wish(&witness.truth().fleet, &mut self.register, dice),
+            };
+        }
+        let Some(wish) = &client.wish else { return false };
+        let waiting = match wish.clone() {
+            ClientRequest::Command { key, endpoint, body } => {
+                let command = command(number, Some(key), endpoint, body, dice);
+                let answer = send(scheduler, &command);
+                PendingCall::Command { request: command.request, answer }
+            }
+            ClientRequest::Write { value } => {
+                let body = register::write(value);
+                let command = command(number, None, EndpointId::SYSTEM, body, dice);
+                PendingCall::Write { value, called: now, answer: send(scheduler, &command) }
+            }
+            ClientRequest::Place { id, alone, hold_ms } => {
+                let wanted = PlaceBatch {
+                    principal: shown_by(number),
+                    request_id: RequestId::random(dice.source()),
+                    traceparent: None,
+                    wishes: vec![Arc::new(fixture::placement_spec(alone))],
+                    items: vec![PlaceItemRequest { wish: 0, endpoint: ENDPOINT, id }],
+                    gang: None,
+                    mode: PlaceMode::Hold { hold_ms: Some(hold_ms) },
+                    explain_hosts: 0,
+                };
+                let ms = now / 1000;
+                scheduler.desk.submit(wanted, number as u64, ms + 2000, 0);
+                PendingCall::Place
+            }
+            ClientRequest::Read => {
+                let answer = scheduler.replica.read_index(REQUEST_TIMEOUT);
+                PendingCall::Read { told: self.told, called: now, answer }
+            }
+        };
+        client.waiting = Some((scheduler.id, waiting));
+        true
+    }
+
+    /// Looks for answers of a replica that had a turn. Names clients that may act again.
+    pub fn listen(
+        &mut self,
+        scheduler: &Scheduler,
+        witness: &LogOracle,
+        now: Micros,
+    ) -> Vec<usize> {
+        let mut free = Vec::new();
+        for number in 0..self.clients.len() {
+            let waits = self.clients[number].waiting.take_if(|(at, _)| *at == scheduler.id);
+            let Some((at, waiting)) = waits else { continue };
+            let heard = match waiting {
+                PendingCall::Command { request, mut answer } => match answer.try_recv() {
+                    Ok(Ok(applied)) => Ok(self.command_applied(number, request, &applied, witness)),
+                    Ok(Err(_)) => Ok(RequestOutcome::Again),
+                    Err(_) => Err(PendingCall::Command { request, answer }),
+                },
+                PendingCall::Write { value, called, mut answer } => match answer.try_recv() {
+                    Ok(outcome) => Ok(self.wrote(value, called, outcome, now)),
+                    Err(_) => Err(PendingCall::Write { value, called, answer }),
+                },
+                PendingCall::Read { told, called, mut answer } => match answer.try_recv() {
+                    Ok(Ok(index)) => {
+                        self.register.seen(&scheduler.fleet(), called, now);
+                        Ok(self.read(number, told, index, scheduler, witness))
+                    }
+                    Ok(Err(_)) => Ok(RequestOutcome::Again),
+                    Err(_) => Err(PendingCall::Read { told, called, answer }),
+                },
+                PendingCall::Place => Err(PendingCall::Place),
+            };
+            match heard {
+                Err(waiting) => self.clients[number].waiting = Some((at, waiting)),
+                Ok(heard) => {
+                    self.finish(number, heard);
+                    free.push(number);
+                }
+            }
+        }
+        free
+    }
+
+    /// The desk of a replica answered. False if nobody waits for it any more.
+    pub fn placed(
+        &mut self,
+        number: usize,
+        replica: u64,
+        answer: Result<PlaceAnswer, PlaceFailure>,
+        witness: &LogOracle,
+    ) -> bool {
+        let client = &mut self.clients[number];
+        let waits = |(at, waiting): &mut (u64, PendingCall)| {
+            *at == replica && matches!(waiting, PendingCall::Place)
+        };
+        if client.waiting.take_if(waits).is_none() {
+            return false;
+        }
+        let heard = match answer {
+            Ok(PlaceAnswer { items, .. }) => {
+                for id in items.into_iter().flatten().filter_map(|placed| placed.reservation) {
+                    let truth = witness.truth();
+                    let mut events = truth.events.iter().rev();
+                    let held = events.any(|event| event.subject == Subject::Reservation(id));
+                    drop(truth);
+                    if !held {
+                        witness.object(|| {
+                            format!(
+                                "client {number} was acknowledged {id}, which was never reserved"
+                            )
+                        });
+                    }
+                    client.made.reservations.push(id);
+                }
+                RequestOutcome::Done
+            }
+            Err(PlaceFailure::Rejected(_)) => RequestOutcome::Done,
+            Err(
+                PlaceFailure::Full
+                | PlaceFailure::NoLeader
+                | PlaceFailure::Unknown
+                | PlaceFailure::TooLarge
+                | PlaceFailure::Stopped
+                | PlaceFailure::LowSpace,
+            ) => RequestOutcome::Again,
+        };
+        self.finish(number, heard);
+        true
+    }
+
+    /// The replica is gone; who waited for it asks another. Names them.
+    pub fn cut_off(&mut self, replica: u64) -> Vec<usize> {
+        let mut free = Vec::new();
+        for (number, client) in self.clients.iter_mut().enumerate() {
+            let Some((_, waiting)) = client.waiting.take_if(|(at, _)| *at == replica) else {
+                continue;
+            };
+            if let PendingCall::Write { value, called, .. } = waiting {
+                self.register.wrote(value, called, None);
+                client.wish = None;
+            }
+            free.push(number);
+        }
+        free
+    }
+
+    /// How long a client thinks before it acts again.
+    pub fn pause(&self, number: usize, dice: &mut SimRng) -> Micros {
+        match self.clients[number].wish {
+            Some(_) => dice.within(10 * MILLISECOND..500 * MILLISECOND),
+            None => dice.within(MILLISECOND..SECOND),
+        }
+    }
+
+    fn finish(&mut self, number: usize, heard: RequestOutcome) {
+        match heard {
+            RequestOutcome::Again => {}
+            RequestOutcome::Done => {
+                self.answered += 1;
+                self.clients[number].wish = None;
+            }
+        }
+    }
+
+    fn wrote(
+        &mut self,
+        value: u64,
+        called: Micros,
+        outcome: Result<Applied, ProposeError>,
+        now: Micros,
+    ) -> RequestOutcome {
+        match outcome {
+            Ok(applied) if super::scheduler::decode(&applied.answer).is_ok() => {
+                self.register.wrote(value, called, Some(now));
+            }
+            Err(ProposeError::Unknown) => self.register.wrote(value, called, None),
+            // It was not done, and whoever reads it all the same will say so.
+            Ok(_)
+            | Err(
+                ProposeError::Full
+                | ProposeError::NoLeader
+                | ProposeError::TooLarge
+                | ProposeError::Stopped
+                | ProposeError::LowSpace,
+            ) => {}
+        }
+        RequestOutcome::Done
+    }
+
+    fn command_applied(
+        &mut self,
+        number: usize,
+        request: RequestId,
+        applied: &Applied,
+        witness: &LogOracle,
+    ) -> RequestOutcome {
+        let index = applied.index;
+        self.told = self.told.max(index);
+        let truth = witness.truth();
+        let mut lines = truth.lines.range((index, 0)..=(index, u32::MAX));
+        let stands =
+            lines.any(|(_, line)| line.request == request && line.answer == applied.answer);
+        drop(truth);
+        if !stands {
+            witness.object(|| {
+                format!(
+                    "client {number} was acknowledged at index {index}, which holds a different \
+                     command"
+                )
+            });
+        }
+        let client = &mut self.clients[number];
+        if super::scheduler::decode(&applied.answer).is_ok() {
+            match &client.wish {
+                Some(ClientRequest::Command {
+                    body: CommandBody::CreateContainer(new), ..
+                }) => {
+                    client.made.containers.push(new.id);
+                }
+                Some(ClientRequest::Command {
+                    body: CommandBody::RemoveContainer { id, .. },
+                    ..
+                }) => {
+                    client.made.containers.retain(|one| one != id);
+                }
+                Some(
+                    ClientRequest::Command { .. }
+                    | ClientRequest::Place { .. }
+                    | ClientRequest::Write { .. }
+                    | ClientRequest::Read,
+                )
+                | None => {}
+            }
+            if number == 0 {
+                self.setup.pop();
+            }
+        }
+        RequestOutcome::Done
+    }
+
+    /// Looks at the fleet that a read may be served from, and goes on with its watch there.
+    fn read(
+        &mut self,
+        number: usize,
+        told: u64,
+        index: u64,
+        scheduler: &Scheduler,
+        witness: &LogOracle,
+    ) -> RequestOutcome {
+        let applied = *scheduler.published.applied.borrow();
+        if index < told || applied < told {
+            witness.object(|| {
+                let id = scheduler.id;
+                format!("a read on replica {id} shows {index} when {told} was acknowledged")
+            });
+        }
+        let fleet = scheduler.fleet();
+        let watched = &mut self.clients[number].watched;
+        let truth = witness.truth();
+        let since = watched.checked_sub(1).map_or(0, |last| truth.events[last].index);
+        let expected = truth.events[*watched..].iter().take_while(|e| e.index <= fleet.index());
+        let same = match fleet.events_after(since) {
+            Ok(events) => events.eq(expected.clone()),
+            Err(_) => false,
+        };
+        *watched += expected.count();
+        drop(truth);
+        if !same {
+            let id = scheduler.id;
+            witness.object(|| {
+                format!("a watch on replica {id} after {since} misses or repeats events")
+            });
+        }
+        RequestOutcome::Done
+    }
+}

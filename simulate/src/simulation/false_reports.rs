@@ -1,0 +1,80 @@
+//! False or outdated reports from a host.
+//!
+//! Does not: generate reports that the cell cannot detect as false. It never denies one of the
+//! host's own runs that continues or starts while the report is in transit. It also never claims a
+//! run from before the cell was created for a container VM that has not started since.
+
+use super::hosts::Host;
+use super::rng::SimRng;
+use berth_model::report::{Fact, FoundVm};
+use berth_model::{ContainerId, ContainerVm, Epoch, Exit, RunOrder, Timestamp, VmState};
+use berth_scheduler::Fleet;
+
+/// Something about a container VM of `fleet` or of the past, if the host can think of anything.
+pub fn false_report(host: &Host, fleet: &Fleet, dice: &mut SimRng) -> Option<Fact> {
+    let said = dice.within(0..host.said.len() as u64 + 1) as usize;
+    match (dice.within(0..10), host.said.get(said)) {
+        (0..3, Some(fact)) => Some(fact.clone()),
+        (3..5, Some(Fact::VmExited { container, epoch, .. })) if !runs(host, fleet, *container) => {
+            Some(about(*container, *epoch, dice))
+        }
+        (5, _) => Some(Fact::RollAnswered),
+        _ => {
+            let vms: Vec<&ContainerVm> = fleet.containers().collect();
+            let vm = *dice.pick(&vms)?;
+            // So often it does not start while this is on its way.
+            let never = Epoch(vm.epoch.0 + dice.within(10..14));
+            if !runs(host, fleet, vm.id) && dice.permille(500) {
+                return Some(about(vm.id, vm.epoch, dice));
+            }
+            let has_run = vm.epoch > Epoch(0);
+            Some(if has_run && dice.permille(300) {
+                found(vm, never)
+            } else {
+                random_fact(vm.id, never, dice)
+            })
+        }
+    }
+}
+
+/// Whether it runs there, or may soon.
+fn runs(host: &Host, fleet: &Fleet, container: ContainerId) -> bool {
+    fleet.container(container).is_some_and(|vm| match vm.state.charged() {
+        Some((charged, _)) => charged == host.id,
+        None => !matches!(vm.state, VmState::Removing { .. }),
+    })
+}
+
+fn about(container: ContainerId, epoch: Epoch, dice: &mut SimRng) -> Fact {
+    if dice.permille(250) {
+        Fact::Discarded { container }
+    } else {
+        random_fact(container, epoch, dice)
+    }
+}
+
+fn random_fact(container: ContainerId, epoch: Epoch, dice: &mut SimRng) -> Fact {
+    let exit = Exit { code: dice.within(0..256) as i32, oom_killed: false, error: String::new() };
+    let at = Timestamp(dice.within(0..u64::MAX));
+    match dice.within(0..3) {
+        0 => Fact::VmStarted { container, epoch, started_at: at },
+        1 => Fact::VmExited { container, epoch, exit, finished_at: at },
+        _ => Fact::VmStartFailed { container, epoch, exit, finished_at: at },
+    }
+}
+
+/// As if there had been a roll call.
+fn found(vm: &ContainerVm, epoch: Epoch) -> Fact {
+    let datastore = vm.datastore.unwrap_or(super::fixture::DATASTORE);
+    let run = RunOrder {
+        name: vm.name.clone(),
+        spec: vm.spec.clone(),
+        image_datastore: datastore,
+        cpu_model: String::new(),
+        numa: Vec::new(),
+        endpoint: vm.meta.endpoint,
+        ran: true,
+    };
+    let started_at = Some(Timestamp(0));
+    Fact::VmFound(Box::new(FoundVm { container: vm.id, epoch, datastore, started_at, run }))
+}

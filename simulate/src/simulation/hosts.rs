@@ -1,0 +1,439 @@
+//! Hosts: a node process on the shipped policy code (obedience, assignment diff, outbox of facts),
+//! and beside it what really runs, which survives the node but not the host.
+//!
+//! Guarantees: watches the world itself: two runs of one container VM at once, an epoch that comes
+//! again or falls, and a disk that is deleted under a running container VM are objections.
+//! Volumes are watched by `datastore`.
+
+use super::datastore::{Datastore, Run, RunState};
+use super::fixture;
+use super::oracle::LogOracle;
+use super::rng::SimRng;
+use super::time::{MILLISECOND, Micros, SECOND};
+use berth_model::report::Fact;
+use berth_model::session::{FromNode, FromScheduler};
+use berth_model::{
+    Assignment, ContainerId, ContainerSpec, Epoch, Exit, HostFacts, HostId, Timestamp,
+};
+use berth_node::assignment_diff::{DiffStep, LocalVm, StopSent, diff};
+use berth_node::session::{AssignmentVerdict, GenerationCheck, GenerationFloor, Outbox};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Beats without an answer after which another scheduler is tried.
+const TIMEOUT_BEATS: u64 = 3;
+/// Facts that a host may repeat.
+const SENT_FACTS_MAX: usize = 32;
+
+/// Something that happens to a run by itself.
+#[derive(Clone, Copy, Debug)]
+pub struct RunEvent {
+    pub container: ContainerId,
+    pub epoch: Epoch,
+    pub ends: Option<i32>,
+}
+
+/// What a node wants of the world around it.
+#[derive(Default)]
+pub struct NodeOutput {
+    pub messages: Vec<FromNode>,
+    pub later: Vec<(Micros, RunEvent)>,
+}
+
+/// A host and its node process.
+pub struct Host {
+    pub id: HostId,
+    facts: HostFacts,
+    /// Number of the session, and whom it is with.
+    pub session: Option<(u64, u64)>,
+    welcomed: bool,
+    silent_beats: u64,
+    sequence: u64,
+    /// Whom to ask next.
+    pub next_scheduler: u64,
+    floor: Option<GenerationFloor>,
+    obedience: GenerationCheck,
+    /// The number of the fact that tells a new cell all that runs here.
+    roll: Option<u64>,
+    outbox: Outbox,
+    assignment: Option<Assignment>,
+    first: bool,
+    local: BTreeMap<ContainerId, LocalVm>,
+    ends: BTreeMap<ContainerId, Fact>,
+    /// What goes to and fro, and what happens here, takes up to so much longer.
+    pub slow: Micros,
+    /// It says what is not so, beside the truth.
+    pub lies: bool,
+    /// What it reported lately, in earlier sessions too.
+    pub said: VecDeque<Fact>,
+    /// The session before this one.
+    pub session_before: Option<(u64, u64)>,
+}
+
+/// The parts of the simulation that a host interacts with.
+pub struct HostEnvironment<'a> {
+    pub datastore: &'a mut Datastore,
+    pub witness: &'a LogOracle,
+    pub dice: &'a mut SimRng,
+    pub now: Micros,
+    pub calm: bool,
+}
+
+impl Host {
+    pub fn new(id: HostId, facts: HostFacts) -> Self {
+        Self {
+            id,
+            facts,
+            session: None,
+            welcomed: false,
+            silent_beats: 0,
+            sequence: 0,
+            next_scheduler: 1,
+            floor: None,
+            obedience: GenerationCheck::new(None),
+            roll: None,
+            outbox: Outbox::default(),
+            assignment: None,
+            first: true,
+            local: BTreeMap::new(),
+            ends: BTreeMap::new(),
+            slow: 0,
+            lies: false,
+            said: VecDeque::new(),
+            session_before: None,
+        }
+    }
+
+    /// It is quick and honest again.
+    pub fn recover(&mut self) {
+        (self.slow, self.lies) = (0, false);
+    }
+
+    /// The node process ends and starts again; what runs goes on and is found.
+    pub fn restart_node(&mut self, datastore: &Datastore) {
+        let fresh = Host::new(self.id, self.facts.clone());
+        *self = Host {
+            floor: self.floor,
+            obedience: GenerationCheck::new(self.floor),
+            next_scheduler: self.next_scheduler,
+            slow: self.slow,
+            lies: self.lies,
+            said: std::mem::take(&mut self.said),
+            session_before: self.session.or(self.session_before),
+            ..fresh
+        };
+        for (container, run) in &datastore.runs {
+            let RunState::Live { host, started } = run.state else { continue };
+            if host != self.id {
+                continue;
+            }
+            let (container, epoch) = (*container, run.epoch);
+            self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
+            if started {
+                let started_at = Timestamp(0);
+                self.outbox.post([Fact::VmStarted { container, epoch, started_at }]);
+            }
+        }
+    }
+
+    /// The node finds other parts or labels on its machine when it starts again.
+    pub fn refit(&mut self, facts: HostFacts, datastore: &Datastore) {
+        self.facts = facts;
+        self.restart_node(datastore);
+    }
+
+    /// The machine loses its power: whatever ran there is gone without a word.
+    pub fn lose_power(&mut self, datastore: &mut Datastore) {
+        for run in datastore.runs.values_mut() {
+            if matches!(run.state, RunState::Live { host, .. } if host == self.id) {
+                run.state = RunState::Cut;
+            }
+        }
+        self.restart_node(datastore);
+    }
+
+    /// Leaves whom it has a session with and asks this scheduler.
+    pub fn look_for(&mut self, scheduler: u64) {
+        self.lose_session();
+        self.next_scheduler = scheduler;
+    }
+
+    /// The session is gone, as far as the node knows.
+    fn lose_session(&mut self) {
+        self.session_before = self.session.take();
+        self.welcomed = false;
+        self.assignment = None;
+        self.next_scheduler += 1;
+    }
+
+    /// Once a second. `dial` gives the next session its number.
+    pub fn beat(&mut self, dial: impl FnOnce(u64) -> (u64, u64), output: &mut NodeOutput) {
+        self.silent_beats += 1;
+        if self.session.is_some() && self.silent_beats > TIMEOUT_BEATS {
+            self.lose_session();
+        }
+        if self.session.is_none() {
+            let session = dial(self.next_scheduler);
+            (self.session, self.next_scheduler) = (Some(session), session.0);
+            (self.silent_beats, self.first) = (0, true);
+            self.outbox.rewind();
+            let facts = Box::new(self.facts.clone());
+            output.messages.push(FromNode::Register { facts, held: self.obedience.held() });
+        } else if self.welcomed {
+            self.sequence += 1;
+            output.messages.push(FromNode::Heartbeat { sequence: self.sequence });
+            self.report(output);
+        }
+    }
+
+    pub fn hear(
+        &mut self,
+        message: FromScheduler,
+        around: &mut HostEnvironment<'_>,
+        output: &mut NodeOutput,
+    ) {
+        self.silent_beats = 0;
+        match message {
+            FromScheduler::Welcome { cell, incarnation, .. } => {
+                self.welcomed = true;
+                self.obedience.welcomed(cell, incarnation);
+                if self.obedience.floor().is_none() && self.roll.is_none() {
+                    // Who never obeyed runs nothing.
+                    self.roll = Some(self.outbox.post([Fact::RollAnswered]));
+                }
+            }
+            FromScheduler::Redirect { leader } => {
+                self.lose_session();
+                self.next_scheduler = leader.unwrap_or(self.next_scheduler);
+            }
+            FromScheduler::Refused { .. } => self.lose_session(),
+            // Where simulated schedulers are, the world knows, and there are no switches.
+            FromScheduler::Heard { .. }
+            | FromScheduler::Schedulers(_)
+            | FromScheduler::Directory(_)
+            | FromScheduler::Watch(_) => {}
+            FromScheduler::ReportKept { last } => {
+                self.outbox.keep(last);
+                if self.roll.take_if(|roll| *roll <= last).is_some() {
+                    self.obedience.told();
+                    let reason = "the running VMs had to be reported first".to_owned();
+                    output.messages.push(FromNode::WholeWanted { reason });
+                }
+            }
+            FromScheduler::Assignment(update) => match self.obedience.update(&update) {
+                AssignmentVerdict::Obey(assignment) => self.obey(assignment, around, output),
+                AssignmentVerdict::Older { .. } => self.lose_session(),
+                // It is asked for again once all is told.
+                AssignmentVerdict::Untold => {}
+                AssignmentVerdict::WholeWanted { reason } => {
+                    output.messages.push(FromNode::WholeWanted { reason });
+                }
+            },
+        }
+        self.report(output);
+    }
+
+    fn obey(
+        &mut self,
+        assignment: Assignment,
+        around: &mut HostEnvironment<'_>,
+        output: &mut NodeOutput,
+    ) {
+        let (generation, floor) = (assignment.generation, self.obedience.floor());
+        if self.floor.is_some_and(|kept| generation < kept.generation) {
+            let id = self.id;
+            around.witness.object(|| format!("{id} applies {generation:?} after a newer one"));
+        }
+        self.floor = floor;
+        if std::mem::take(&mut self.first) {
+            // The next leader may not know what the last one was told.
+            for local in self.local.values_mut() {
+                match local {
+                    LocalVm::Ended { told, .. } | LocalVm::Discarded { told } => *told = false,
+                    LocalVm::Run { .. } | LocalVm::Discarding => {}
+                }
+            }
+        }
+        self.assignment = Some(assignment);
+        self.settle(around, output);
+    }
+
+    fn settle(&mut self, around: &mut HostEnvironment<'_>, output: &mut NodeOutput) {
+        loop {
+            let steps = diff(&self.local, self.assignment.as_ref());
+            if steps.is_empty() {
+                return;
+            }
+            for step in steps {
+                self.carry_out(step, around, output);
+            }
+        }
+    }
+
+    fn carry_out(
+        &mut self,
+        step: DiffStep,
+        around: &mut HostEnvironment<'_>,
+        output: &mut NodeOutput,
+    ) {
+        match step {
+            DiffStep::Start { container, epoch, order, .. } => {
+                self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
+                self.ends.remove(&container);
+                self.start(container, epoch, &order.spec, around, output);
+            }
+            DiffStep::Stop { container, order } => {
+                self.end(container, StopSent::Stopping(order), 143, around, output);
+            }
+            DiffStep::Freeze { container, frozen } => {
+                if let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) {
+                    *ending = if frozen { StopSent::Frozen } else { StopSent::NotAsked };
+                }
+            }
+            DiffStep::Kill { container } => {
+                self.end(container, StopSent::Killed, 137, around, output)
+            }
+            DiffStep::Discard { container, .. } => {
+                let runs = around.datastore.runs.remove(&container);
+                if let Some(Run { state: RunState::Live { host, .. }, .. }) = runs {
+                    around.witness.object(|| {
+                        format!("disk of {} was deleted while it ran on {host}", container.short())
+                    });
+                }
+                self.local.insert(container, LocalVm::Discarded { told: true });
+                self.ends.remove(&container);
+                self.outbox.post([Fact::Discarded { container }]);
+            }
+            DiffStep::ReportExit { container, epoch } => {
+                self.local.insert(container, LocalVm::Ended { epoch, told: true });
+                self.outbox.post(self.ends.get(&container).cloned());
+            }
+            DiffStep::ReportDiscarded { container } => {
+                self.local.insert(container, LocalVm::Discarded { told: true });
+                self.outbox.post([Fact::Discarded { container }]);
+            }
+            DiffStep::Forget { container } => {
+                self.local.remove(&container);
+                self.ends.remove(&container);
+            }
+        }
+    }
+
+    /// Finds out whether the run ever was, and starts it if not.
+    fn start(
+        &mut self,
+        container: ContainerId,
+        epoch: Epoch,
+        spec: &ContainerSpec,
+        around: &mut HostEnvironment<'_>,
+        output: &mut NodeOutput,
+    ) {
+        // An assignment may be on its way while the end that an earlier node process told has its effect.
+        if let Some(code) = around.datastore.earlier.get(&(container, epoch)).copied() {
+            return self.ended(container, epoch, code, around.now);
+        }
+        let known = around.datastore.runs.get(&container).cloned();
+        if let Some(Run { epoch: before, state, mounted }) = known {
+            match state {
+                RunState::Over { code } if before == epoch => {
+                    return self.ended(container, epoch, code, around.now);
+                }
+                RunState::Cut if before == epoch => {
+                    let state = RunState::Over { code: 255 };
+                    around.datastore.runs.insert(container, Run { epoch, state, mounted });
+                    return self.ended(container, epoch, 255, around.now);
+                }
+                RunState::Live { host, .. } => {
+                    let id = self.id;
+                    around.witness.object(|| {
+                        let name = container.short();
+                        format!(
+                            "{name} runs on {host} under {before} and starts on {id} under {epoch}"
+                        )
+                    });
+                }
+                RunState::Over { .. } | RunState::Cut if before > epoch => {
+                    around.witness.object(|| {
+                        format!("{} starts under {epoch} after {before}", container.short())
+                    });
+                }
+                RunState::Over { .. } | RunState::Cut => {}
+            }
+        }
+        around.datastore.begin(container, epoch, self.id, spec, around.witness);
+        let nics = spec.network.attachments().into_iter().flat_map(|own| &own.nics);
+        let leased = nics.filter_map(|nic| {
+            let (network, address) = (nic.network, fixture::leased(nic)?);
+            Some(Fact::NicLeased { container, epoch, network, address })
+        });
+        self.outbox.post(leased);
+        let boots = around.now + around.dice.within(100 * MILLISECOND..3 * SECOND + self.slow);
+        output.later.push((boots, RunEvent { container, epoch, ends: None }));
+        // Some run for ever; none ends by itself once the storm is over.
+        if !around.calm && around.dice.permille(300) {
+            let ends = boots + around.dice.within(SECOND..20 * SECOND);
+            output.later.push((ends, RunEvent { container, epoch, ends: Some(0) }));
+        }
+    }
+
+    fn end(
+        &mut self,
+        container: ContainerId,
+        said: StopSent,
+        code: i32,
+        around: &mut HostEnvironment<'_>,
+        output: &mut NodeOutput,
+    ) {
+        let Some(LocalVm::Run { epoch, ending }) = self.local.get_mut(&container) else { return };
+        *ending = said;
+        let takes = around.dice.within(10 * MILLISECOND..2 * SECOND + self.slow);
+        let event = RunEvent { container, epoch: *epoch, ends: Some(code) };
+        output.later.push((around.now + takes, event));
+    }
+
+    /// Something happened to a run here.
+    pub fn ran(
+        &mut self,
+        event: RunEvent,
+        around: &mut HostEnvironment<'_>,
+        output: &mut NodeOutput,
+    ) {
+        let RunEvent { container, epoch, ends } = event;
+        let run = around.datastore.runs.get_mut(&container).filter(|run| run.epoch == epoch);
+        let Some(run) = run else { return };
+        if !matches!(run.state, RunState::Live { host, .. } if host == self.id) {
+            return;
+        }
+        match ends {
+            None => {
+                run.state = RunState::Live { host: self.id, started: true };
+                let started_at = Timestamp(around.now / 1000);
+                self.outbox.post([Fact::VmStarted { container, epoch, started_at }]);
+            }
+            Some(code) => {
+                run.state = RunState::Over { code };
+                self.ended(container, epoch, code, around.now);
+            }
+        }
+        self.settle(around, output);
+        self.report(output);
+    }
+
+    fn ended(&mut self, container: ContainerId, epoch: Epoch, code: i32, now: Micros) {
+        let exit = Exit { code, oom_killed: false, error: String::new() };
+        let finished_at = Timestamp(now / 1000);
+        let fact = Fact::VmExited { container, epoch, exit, finished_at };
+        self.local.insert(container, LocalVm::Ended { epoch, told: true });
+        self.ends.insert(container, fact.clone());
+        self.outbox.post([fact]);
+    }
+
+    fn report(&mut self, output: &mut NodeOutput) {
+        if self.welcomed {
+            while let Some(report) = self.outbox.next_report() {
+                self.said.extend(report.facts.iter().cloned());
+                self.said.drain(..self.said.len().saturating_sub(SENT_FACTS_MAX));
+                output.messages.push(FromNode::Report(report));
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The invariants that must hold after every applied command, under any fault of replicas, networks
+//! and hosts.
+//!
+//! Each has its own file. They are not in `tests`, because the simulator binary checks them too.
+//!
+//! Other modules check further properties: `witness` checks agreement between replicas, `hosts`
+//! running container VMs, `datastore` volume disks, and `clients` the responses to clients.
+
+pub(super) mod capacity;
+mod epochs;
+mod events;
+mod group;
+mod keys;
+mod networks;
+mod once;
+mod quotas;
+mod reports;
+mod rules;
+mod sums;
+pub(super) mod volumes;
+
+pub use group::Group;
+
+use berth_model::change::Answer;
+use berth_model::{Command, Event};
+use berth_scheduler::Fleet;
+
+/// One command and what it did.
+pub struct Step<'a> {
+    pub before: &'a Fleet,
+    pub after: &'a Fleet,
+    pub index: u64,
+    pub command: &'a Command,
+    pub answer: &'a Answer,
+    /// What the fleet told of it.
+    pub events: &'a [Event],
+}
+
+/// What invariants remember from step to step.
+#[derive(Default)]
+pub struct Memory {
+    keys: keys::Memory,
+    networks: networks::Memory,
+    once: once::Memory,
+}
+
+/// Names the first that does not hold.
+pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
+    keys::check(step, &mut memory.keys)
+        .or_else(|| once::check(step, &mut memory.once))
+        .or_else(|| reports::check(step))
+        .or_else(|| epochs::check(step))
+        .or_else(|| capacity::check(step))
+        .or_else(|| quotas::check(step))
+        .or_else(|| rules::check(step))
+        .or_else(|| volumes::check(step))
+        .or_else(|| networks::check(step, &mut memory.networks))
+        .or_else(|| events::check(step))
+        .or_else(|| sums::check(step))
+}

@@ -1,0 +1,72 @@
+//! Addresses and MACs are unique within a network, and each host port has one owner. Incremental
+//! directory updates give a host the same result as the full directory. Owners are found here by
+//! plain counting.
+
+use super::Step;
+use berth_model::network::Directory;
+use berth_model::{ContainerVm, HostId, Nic, VmState};
+use berth_scheduler::Fleet;
+use berth_scheduler_core::directory::{SentDirectory, directory_for};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What each host was told.
+#[derive(Default)]
+pub struct Memory(BTreeMap<HostId, (Option<SentDirectory>, Directory)>);
+
+pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
+    held_twice(step.after).or_else(|| told_wrongly(step, memory))
+}
+
+fn held_twice(fleet: &Fleet) -> Option<String> {
+    let (mut addresses, mut macs, mut ports) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    for vm in fleet.containers().filter(|vm| !is_gone(vm)) {
+        let Some(attachments) = vm.spec.network.attachments() else { continue };
+        for nic in &attachments.nics {
+            // One that is down only wishes for its MAC and for an address that its client named. One that
+            // waits for a server's address has none.
+            let is_up = vm.state.holds_volumes();
+            let has_address = !nic.address.is_unspecified() && (is_up || !nic.fixed);
+            let is_double = has_address && !addresses.insert((nic.network, nic.address));
+            if is_double || is_up && !macs.insert((nic.network, nic.mac)) {
+                return Some(format!("{} is not the only one at {}", vm.id.short(), nic.address));
+            }
+        }
+        // In storms all are published at every address.
+        let holds = vm.state.holds_volumes() && !has_own_ports(fleet, &attachments.nics);
+        let held = attachments.ports.iter().filter(|_| holds);
+        for port in held {
+            if port.taken == 0 || !ports.insert((port.protocol, port.taken)) {
+                return Some(format!("{} does not have {port} alone", vm.id.short()));
+            }
+        }
+    }
+    None
+}
+
+/// Whether they are those of its own address in the building. In storms the network with the first
+/// name is the way out.
+fn has_own_ports(fleet: &Fleet, nics: &[Nic]) -> bool {
+    let networks = nics.iter().filter_map(|nic| fleet.network(nic.network));
+    let first = networks.min_by(|one, other| one.name.cmp(&other.name));
+    first.is_some_and(|network| network.outer.is_some())
+}
+
+/// Only files are left of it.
+fn is_gone(vm: &ContainerVm) -> bool {
+    matches!(vm.state, VmState::Removing { charge: None, .. })
+}
+
+/// Tells one host after the other, so that some news come together.
+fn told_wrongly(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
+    let hosts = step.after.hosts();
+    let turn = step.index as usize % hosts.len().max(1);
+    let host = hosts.map(|host| host.id).nth(turn)?;
+    let (sent, told) = memory.0.entry(host).or_default();
+    if let Some(update) = directory_for(step.after, host, sent) {
+        told.update(update);
+    }
+    let mut whole = Directory::default();
+    whole.update(directory_for(step.after, host, &mut None)?);
+    (*told != whole)
+        .then(|| format!("{host} was sent {told:?}, but the full directory is {whole:?}"))
+}

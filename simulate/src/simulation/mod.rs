@@ -1,0 +1,266 @@
+//! `berth simulate cell`: deterministic simulation of a whole cell under faults, determined by a
+//! seed.
+//!
+//! ```text
+//!   seed ─► world: clients, three schedulers, network, disks, hosts ── event by event ──┐
+//!             ▲                         faults ─► crashes, pauses, partitions, …        │
+//!             └───── invariants after each applied command ◄────────────────────────────┘
+//!   then the faults end: everything must heal, and serve, within a bound
+//! ```
+//!
+//! The production code makes all decisions: the replica's loop and log writer, the fleet, the
+//! planner and placement worker, liveness and assignments. On hosts it runs the generation check,
+//! the assignment diff and the outbox of facts. Threads, clocks, sockets, disks, VMs and the actors
+//! between these parts are simulated. Volume disks have no lock, so the fleet alone must keep their
+//! writers apart.
+//!
+//! This simulation tests the scheduler group. Each seed also runs a second one, [`outage`], which
+//! tests fencing and migration.
+//!
+//! Guarantees: the same seed gives the same run, down to the last byte of its trace. A panic in
+//! production code fails the run.
+//!
+//! Does not: simulate partial loss of a disk's data. Only half of the seeds run the log on its real
+//! file format.
+
+mod changes;
+mod clients;
+mod datastore;
+mod drive;
+mod false_reports;
+mod faults;
+mod fixture;
+mod hosts;
+mod invariants;
+mod many;
+mod network;
+mod oracle;
+pub mod outage;
+mod register;
+mod requests;
+mod rng;
+mod scheduler;
+mod sessions;
+mod time;
+mod trace;
+mod world;
+
+pub use many::run_many;
+pub use trace::Trace;
+
+use crate::checks::has_place;
+use berth_metrics::Registry;
+use berth_metrics::raft::RaftMetrics;
+use berth_metrics::scheduler::SchedulerMetrics;
+use berth_model::{CommandBody, HostState, VmState, VolumeState};
+use scheduler::Metrics;
+use serde::Serialize;
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use time::{Micros, SECOND};
+use world::World;
+
+/// After the storm, everything has healed by then.
+const HEALED_AFTER: Micros = 90 * SECOND;
+
+/// One run.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    pub seed: u64,
+    /// Events until the faults end; healing takes some more.
+    pub steps: u64,
+}
+
+/// The result of a simulation run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SimulationReport {
+    pub seed: u64,
+    pub verdict: SimulationVerdict,
+    pub steps: u64,
+    pub faults: u64,
+    /// Of the last states, in hexadecimal digits.
+    pub state_hash: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// Whether a simulation run passed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SimulationVerdict {
+    Pass,
+    Fail,
+}
+
+/// Runs both storms of one seed; the first that fails is the last in the trace.
+pub fn run(options: Options, trace: Trace) -> Result<SimulationReport, berth_metrics::Error> {
+    let outage::Outcome { report: outages, trace, .. } = outage::run(options, None, trace);
+    if outages.verdict == SimulationVerdict::Fail {
+        return Ok(outages);
+    }
+    let group = run_group(options, trace)?;
+    let bits =
+        |report: &SimulationReport| u64::from_str_radix(&report.state_hash, 16).unwrap_or_default();
+    Ok(SimulationReport {
+        steps: outages.steps + group.steps,
+        faults: outages.faults + group.faults,
+        state_hash: format!("{:016x}", bits(&outages) ^ bits(&group)),
+        ..group
+    })
+}
+
+fn run_group(options: Options, trace: Trace) -> Result<SimulationReport, berth_metrics::Error> {
+    let registry = Registry::new();
+    let metrics = Metrics {
+        raft: RaftMetrics::register(&registry)?,
+        scheduler: SchedulerMetrics::register(&registry)?,
+    };
+    let mut world = World::new(options.seed, metrics, trace);
+    let mut steps = 0;
+    let passed =
+        catch_unwind(AssertUnwindSafe(|| run_until_healed(&mut world, options.steps, &mut steps)));
+    if let Err(panic) = passed {
+        world.witness.object(|| format!("panicked: {}", panic_message(panic.as_ref())));
+    }
+    if let Some(trouble) = world.clients.register.trouble() {
+        world.witness.object(|| trouble);
+    }
+    let truth = world.witness.truth();
+    let reason = truth.broken.clone();
+    Ok(SimulationReport {
+        seed: options.seed,
+        verdict: if reason.is_none() { SimulationVerdict::Pass } else { SimulationVerdict::Fail },
+        steps,
+        faults: world.faults.count,
+        state_hash: format!("{:016x}", truth.fleet.state_hash()),
+        reason,
+    })
+}
+
+/// Where it happened was printed.
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    let said = panic.downcast_ref::<String>().map(String::as_str);
+    said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default()
+}
+
+/// The storm, and the calm after it, until all has healed or something is wrong. Counts its steps.
+fn run_until_healed(world: &mut World, until_calm: u64, steps: &mut u64) {
+    while *steps < until_calm && !is_broken(world) {
+        world.step();
+        *steps += 1;
+    }
+    world.calm_down();
+    let calm_since = world.witness.truth().last_index();
+    let (mut until, mut look_at, mut made_room) = (world.now + HEALED_AFTER, world.now, false);
+    while !is_broken(world) {
+        world.step();
+        *steps += 1;
+        if world.now < look_at {
+            continue;
+        }
+        look_at = world.now + SECOND / 2;
+        match unhealed_reason(world, calm_since) {
+            None if !made_room && make_room(world) => {
+                (made_room, until) = (true, world.now + HEALED_AFTER);
+            }
+            None => break,
+            Some(sickness) if world.now >= until => {
+                world.witness.object(|| format!("has not healed in time: {sickness}"));
+            }
+            Some(_) => end_maintenance(world),
+        }
+    }
+}
+
+fn is_broken(world: &World) -> bool {
+    world.witness.truth().broken.is_some()
+}
+
+/// What operators do after a storm: hosts go back into service. At least one command each time, so
+/// that a cell which takes none any more shows.
+fn end_maintenance(world: &mut World) {
+    world.tidy_group();
+    let fleet = world.witness.truth().fleet.clone();
+    let out = fleet.hosts().find(|host| host.maintenance).or_else(|| fleet.hosts().next());
+    if let Some(host) = out {
+        world.operate(CommandBody::SetMaintenance { host: host.id, maintenance: false });
+    }
+}
+
+/// Ends what runs on one host if somebody was refused: who fits there now is to have the room. False if
+/// nobody was, or nothing runs.
+fn make_room(world: &mut World) -> bool {
+    let fleet = world.witness.truth().fleet.clone();
+    let busy = fleet.containers().find_map(|vm| vm.state.charged());
+    let Some((host, _)) = busy.filter(|_| fleet.unplaced_count() > 0) else { return false };
+    for vm in fleet.containers_on(host) {
+        world.operate(CommandBody::StopContainer { id: vm.id, order: None });
+    }
+    true
+}
+
+/// What is not as it should be yet.
+fn unhealed_reason(world: &World, calm_since: u64) -> Option<String> {
+    if let Some(trouble) = world.group_trouble() {
+        return Some(trouble);
+    }
+    let truth = world.witness.truth();
+    let fleet = &truth.fleet;
+    let last = truth.last_index();
+    if last <= calm_since {
+        return Some("no command was accepted since the faults ended".to_owned());
+    }
+    let mut leaders = 0;
+    for (replica, seat) in &world.seats {
+        let Some(process) = &seat.process else {
+            return Some(format!("replica {replica} is down"));
+        };
+        leaders += u32::from(process.leads());
+        if process.fleet().index() < last {
+            return Some(format!("replica {replica} is behind"));
+        }
+    }
+    if leaders != 1 {
+        return Some(format!("{leaders} replicas lead"));
+    }
+    if !world.clients.are_quiet() {
+        return Some("a client has no response".to_owned());
+    }
+    let absent = fleet.hosts().find(|host| match host.state {
+        HostState::Connected { .. } => host.maintenance,
+        HostState::Silent { .. } => true,
+    });
+    if let Some(host) = absent {
+        return Some(format!("host {} is not in service", host.facts.name));
+    }
+    let mut should_run = BTreeSet::new();
+    for vm in fleet.containers() {
+        let open = match &vm.state {
+            VmState::Pending { refused } | VmState::Waiting { refused, .. } => refused.is_none(),
+            VmState::Created | VmState::Exited { .. } => false,
+            VmState::Starting { .. } | VmState::Removing { .. } => true,
+            VmState::Running { host, stop, .. } => {
+                should_run.insert((vm.id, *host));
+                stop.is_some()
+            }
+        };
+        if open {
+            return Some(format!("container VM {} is still {}", vm.id.short(), vm.state.name()));
+        }
+    }
+    if let Some(volume) = fleet.volumes().find(|volume| volume.state == VolumeState::Removing) {
+        return Some(format!("the disk of {} is orphaned", volume.id));
+    }
+    if let Some(vm) = fleet.unplaced().find(|vm| has_place(fleet, vm)) {
+        let id = vm.id.short();
+        return Some(format!("container VM {id} can be placed but is still {:?}", vm.state));
+    }
+    (should_run != world.datastore.live().collect())
+        .then(|| "the running VMs differ from the fleet".to_owned())
+}
+
+#[cfg(test)]
+mod regressions;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,163 @@
+//! Injects the faults of the outage simulation: their kind, target and duration. Faults overlap,
+//! and are biased towards hosts that take part in a migration.
+
+use super::fixture::DATASTORES;
+use super::host::Host;
+use super::world::OutageContext;
+use berth_model::HostId;
+use berth_node_base::clock::Millis;
+use berth_scheduler::Fleet;
+use std::ops::Range;
+
+/// So long the cell is left alone, to start what it has.
+const GRACE_MS: Millis = 8_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// It has no power, and boots afterwards.
+    Death,
+    /// It reaches no other host and no scheduler; datastores have a network of their own.
+    Cut,
+    /// It reaches hosts, and no leader.
+    Partition,
+    NodeDown,
+    /// Node and keeper are killed, and machines go on until the watchdog resets the host.
+    KeeperDown,
+    /// Nothing on it runs, and its clock goes on.
+    Stall,
+    /// Calls to this datastore fail, or hang.
+    Store {
+        datastore: usize,
+        hangs: bool,
+    },
+    LeaderLost,
+    /// It leads, and no node reaches it.
+    LeaderBlocked,
+    LeaderStalled,
+}
+
+#[derive(Default)]
+pub struct Faults {
+    pub count: u64,
+    /// Those of the leader have no host.
+    active: Vec<(Option<HostId>, Fault, Millis)>,
+}
+
+/// The faults that currently affect the leader.
+#[derive(Clone, Copy)]
+pub struct LeaderFaults {
+    pub is_vacant: bool,
+    pub is_blocked: bool,
+    pub is_stalled: bool,
+}
+
+impl Faults {
+    pub fn of(&self, host: HostId) -> Vec<Fault> {
+        self.active
+            .iter()
+            .filter(|(on, ..)| *on == Some(host))
+            .map(|(_, fault, _)| *fault)
+            .collect()
+    }
+
+    pub fn reign(&self) -> LeaderFaults {
+        let has = |wanted| self.active.iter().any(|(_, fault, _)| *fault == wanted);
+        LeaderFaults {
+            is_vacant: has(Fault::LeaderLost),
+            is_blocked: has(Fault::LeaderBlocked),
+            is_stalled: has(Fault::LeaderStalled),
+        }
+    }
+
+    /// Ends those whose time is over, and may begin others.
+    pub fn strike(&mut self, hosts: &[Host], fleet: &Fleet, around: &mut OutageContext) {
+        self.active.retain(|(host, fault, until)| {
+            // A host that was switched off on purpose takes its time in the calm too.
+            let lasts = around.now < *until && (!around.is_calm || *fault == Fault::Death);
+            if !lasts {
+                around.note("over", || format!("{fault:?} {host:?}"));
+            }
+            lasts
+        });
+        if around.now < GRACE_MS {
+            return;
+        }
+        if around.mishap(15) {
+            self.inject_random(hosts, around);
+        }
+        for migration in fleet.migrations() {
+            let ends = [migration.from, migration.to];
+            if around.mishap(8) {
+                let victims =
+                    [&ends[..1], &ends[1..], &ends[..]][around.dice.within(0..3) as usize];
+                victims.iter().for_each(|host| self.inject_on_host(*host, around));
+            } else if around.mishap(2) {
+                self.begin(None, Fault::LeaderLost, 500..8_000, around);
+            }
+        }
+    }
+
+    pub fn begin(
+        &mut self,
+        host: Option<HostId>,
+        fault: Fault,
+        lasts: Range<Millis>,
+        around: &mut OutageContext,
+    ) {
+        let ms = around.dice.within(lasts);
+        around.note("fault", || format!("{fault:?} {host:?} for {ms} ms"));
+        self.active.push((host, fault, around.now + ms));
+        self.count += 1;
+    }
+
+    fn inject_random(&mut self, hosts: &[Host], around: &mut OutageContext) {
+        let first = around.dice.within(0..hosts.len() as u64) as usize;
+        let from_first = hosts.iter().cycle().skip(first).map(|host| host.body.id);
+        match around.dice.within(0..20) {
+            0 | 1 => self.begin(None, Fault::LeaderLost, 500..8_000, around),
+            2 => self.begin(None, Fault::LeaderBlocked, 25_000..35_000, around),
+            3 => self.begin(None, Fault::LeaderStalled, 1_000..15_000, around),
+            4 => {
+                let fault = [Fault::Death, Fault::Cut][around.dice.within(0..2) as usize];
+                for host in from_first.take(hosts.len() / 2 + 1) {
+                    self.begin(Some(host), fault, 15_000..30_000, around);
+                }
+            }
+            5 => {
+                // Nobody can read the leases of one that is cut off meanwhile.
+                let hangs = around.dice.permille(500);
+                self.begin(Some(hosts[first].body.id), Fault::Cut, 20_000..40_000, around);
+                for host in from_first.take(hosts.len()) {
+                    for datastore in 0..DATASTORES.len() {
+                        let fault = Fault::Store { datastore, hangs };
+                        self.begin(Some(host), fault, 22_000..26_000, around);
+                    }
+                }
+            }
+            // It is back before its lease ends, and often before it is called silent.
+            6 | 7 => self.begin(Some(hosts[first].body.id), Fault::Death, 500..9_000, around),
+            _ => self.inject_on_host(hosts[first].body.id, around),
+        }
+    }
+
+    /// A third are over about when timers run out, or before.
+    fn inject_on_host(&mut self, host: HostId, around: &mut OutageContext) {
+        let ms = around.dice.within(1_000..48_000);
+        let (datastore, hangs) = (around.dice.within(0..2) as usize, around.dice.permille(500));
+        let store = |datastore| Fault::Store { datastore, hangs };
+        let faults = match around.dice.within(0..11) {
+            0 | 1 => vec![Fault::Death],
+            2 => vec![Fault::Cut],
+            3 | 4 => vec![Fault::Cut, store(0), store(1)],
+            5 => vec![Fault::Cut, store(datastore)],
+            6 => vec![Fault::Partition],
+            7 => vec![Fault::NodeDown],
+            8 => vec![Fault::KeeperDown],
+            9 => vec![Fault::Stall],
+            _ => vec![store(datastore)],
+        };
+        for fault in faults {
+            self.begin(Some(host), fault, ms..ms + 2_000, around);
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! The initial state of the outage simulation: hosts in two racks on two shared datastores, rules,
+//! volumes, and a dozen container VMs that cover all label settings.
+
+use super::super::fixture as first;
+use super::super::rng::SimRng;
+use crate::cell::{self, CLUSTER, ENDPOINT, ENDPOINT_NAME};
+use crate::synthetic;
+use berth_model::availability::{
+    AvailabilityPolicy, BalancingGoal, BalancingMode, FENCES_LABEL, FENCES_WEAK, IsolationResponse,
+};
+use berth_model::cluster::host::DatastoreFacts;
+use berth_model::command::{Bootstrap, CommandBody, NewContainer, NewRule, NewVolume};
+use berth_model::endpoint::EndpointDefaults;
+use berth_model::migration::MIGRATES_LABEL;
+use berth_model::placement::rule::{HostSelector, Term};
+use berth_model::volume::{KNOWN, StorePlace, VOLUMES_LABEL};
+use berth_model::{
+    Bytes, CellId, ContainerId, ContainerSpec, DatastoreId, FeatureLevel, HostFacts, MilliCpus,
+    Resources, RestartPolicy, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength, VolumeId,
+    VolumeMount, VolumePlace, VolumeStore,
+};
+use std::collections::BTreeMap;
+
+pub use first::CLUSTER_ID;
+
+pub const DATASTORES: [DatastoreId; 2] =
+    [DatastoreId::from_bytes([1; 16]), DatastoreId::from_bytes([2; 16])];
+const RACK: &str = "rack";
+/// The label that rules select by.
+const KIND: &str = "kind";
+/// Of those that take turns at one volume.
+pub const SHARES: &str = "shares";
+
+/// Labels of each container VM, and which volume it writes.
+const KINDS: [(&str, Option<u8>); 12] = [
+    ("kind=apart", Some(0)),
+    ("kind=apart berth.ha=exactly-one berth.ha.isolation=leave", None),
+    ("kind=apart berth.ha.move=cold", None),
+    ("kind=pair", Some(1)),
+    ("kind=pair berth.ha.after=vm-0", None),
+    ("kind=racked berth.ha.isolation=power-off", None),
+    ("kind=racked", Some(2)),
+    ("kind=bound berth.ha=exactly-one berth.ha.move=cold", None),
+    ("kind=homely", None),
+    ("berth.ha.isolation=leave", None),
+    ("shares=yes", Some(3)),
+    ("shares=yes berth.ha.move=never", Some(3)),
+];
+pub const VMS: usize = KINDS.len();
+
+pub fn position(datastore: DatastoreId) -> usize {
+    usize::from(datastore != DATASTORES[0])
+}
+
+pub fn host(number: u32) -> HostFacts {
+    let capacity = Resources { cpu: MilliCpus::whole(4), memory: Bytes::gib(4) };
+    let mut facts = cell::facts(format!("host-{number}"), capacity, Bytes::ZERO);
+    for id in DATASTORES {
+        let (capacity, class, labels) = (Bytes::gib(100), String::new(), BTreeMap::new());
+        let name = format!("shared-{}", position(id));
+        facts
+            .datastores
+            .insert(id, DatastoreFacts { name, capacity, free: capacity, class, labels });
+    }
+    let labels =
+        [(FENCES_LABEL, FENCES_WEAK), (MIGRATES_LABEL, "simulated"), (VOLUMES_LABEL, KNOWN)];
+    facts.labels.extend(labels.map(|(label, value)| (label.to_owned(), value.to_owned())));
+    facts.supply.domain = vec![(RACK.to_owned(), format!("rack-{}", number % 2))];
+    facts
+}
+
+pub fn bootstrap_command() -> CommandBody {
+    let bootstrap = Bootstrap {
+        cell: CellId::from_bytes([1; 16]),
+        clusters: vec![(CLUSTER_ID, CLUSTER.to_owned(), first::policy())],
+        endpoints: vec![(ENDPOINT, ENDPOINT_NAME.to_owned(), EndpointDefaults::default())],
+    };
+    CommandBody::FoundCell { bootstrap, level: FeatureLevel::NEWEST }
+}
+
+/// The image and a store of volumes, once hosts have shown the datastore.
+pub fn image_and_store(datastore: DatastoreId) -> [CommandBody; 2] {
+    let place = StorePlace::Datastore { datastore, folder: ENDPOINT_NAME.to_owned() };
+    let store = Some(Box::new(VolumeStore { place, capacity: Bytes::gib(1), quota: None }));
+    [
+        CommandBody::RecordImage(Box::new(synthetic::image(datastore))),
+        CommandBody::SetVolumeStore { endpoint: ENDPOINT, label: store_on(datastore), store },
+    ]
+}
+
+pub fn volumes() -> impl Iterator<Item = CommandBody> {
+    (0..4).map(|number| {
+        let datastore = DATASTORES[usize::from(number % 2)];
+        CommandBody::CreateVolume(Box::new(NewVolume {
+            id: volume_id(number),
+            name: format!("volume-{number}"),
+            store: store_on(datastore),
+            place: VolumePlace::Disk { datastore, folder: ENDPOINT_NAME.to_owned() },
+            size: Bytes::gib(1),
+            options: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            anonymous: false,
+            epoch: None,
+            snapshots: Vec::new(),
+        }))
+    })
+}
+
+/// Short timers, so that a storm sees them run out.
+pub fn policy(dice: &mut SimRng) -> AvailabilityPolicy {
+    let mut policy = AvailabilityPolicy::DEFAULT;
+    policy.lease_seconds = [5, 10, 10, 15][dice.within(0..4) as usize];
+    policy.unheard_seconds = 15;
+    if dice.permille(300) {
+        policy.isolation = IsolationResponse::PowerOff;
+    }
+    policy.restarts_per_datastore = [1, 64][dice.within(0..2) as usize];
+    policy.move_back = dice.permille(500);
+    policy.migration.seconds = 20;
+    let goals = [BalancingGoal::Reservations, BalancingGoal::Use, BalancingGoal::Pack];
+    let balancing = &mut policy.balancing;
+    (balancing.mode, balancing.goal) =
+        (BalancingMode::Automatic, goals[dice.within(0..3) as usize]);
+    // Only its own sense ends it, and no budget.
+    (balancing.threshold, balancing.hold_seconds, balancing.moves_per_hour) = (5, 5, 60);
+    policy
+}
+
+/// Those that hold from the beginning.
+pub fn rules() -> [NewRule; 5] {
+    let among = |numbers: &[u32]| {
+        let names = numbers.iter().map(|number| format!("host-{number}")).collect();
+        RuleKind::Hosts { within: HostSelector { names, ..HostSelector::default() }, not: false }
+    };
+    let required = Strength::Required;
+    [
+        rule(1, "apart", required, RuleKind::Apart { scope: Scope::Host, unless_same: None }),
+        rule(2, "pair", required, RuleKind::Together { scope: Scope::Host }),
+        rule(3, "racked", required, RuleKind::Together { scope: Scope::Domain(RACK.to_owned()) }),
+        rule(4, "bound", required, among(&[1, 2, 3])),
+        rule(5, "homely", Strength::Preferred { weight: 100 }, among(&[0])),
+    ]
+}
+
+/// One that comes and goes, and is broken when it comes.
+pub fn late_rule() -> NewRule {
+    let mut new =
+        rule(6, "few", Strength::Required, RuleKind::AtMost { scope: Scope::Host, count: 3 });
+    new.spec.selector = Selector::default();
+    new
+}
+
+pub fn name(number: usize) -> String {
+    format!("vm-{number}")
+}
+
+/// Some have no restart policy: only the loss of their host brings them back.
+pub fn container(id: ContainerId, number: usize) -> CommandBody {
+    let (labels, volume) = KINDS[number];
+    let mounts = volume.map(|number| VolumeMount {
+        volume: volume_id(number),
+        path: "/data".to_owned(),
+        read_only: false,
+        copy: true,
+        keep: false,
+        subpath: String::new(),
+        found: None,
+    });
+    let restart = if number % 5 == 1 { RestartPolicy::No } else { RestartPolicy::Always };
+    let labels = labels.split(' ').filter_map(|label| label.split_once('='));
+    let labels = labels.map(|(label, value)| (label.to_owned(), value.to_owned())).collect();
+    let image = synthetic::image(DATASTORES[0]).id;
+    let spec =
+        ContainerSpec { image, labels, ..first::spec(false, Vec::from_iter(mounts), restart) };
+    let (name, labels) = (name(number), BTreeMap::new());
+    CommandBody::CreateContainer(Box::new(NewContainer {
+        id,
+        name,
+        spec,
+        labels,
+        reservation: None,
+    }))
+}
+
+fn rule(number: u8, name: &str, strength: Strength, kind: RuleKind) -> NewRule {
+    let selector = Selector { terms: vec![Term::In(KIND.to_owned(), [name.to_owned()].into())] };
+    let spec = RuleSpec { selector, each: None, strength, kind };
+    let (id, labels) = (RuleId::from_bytes([number; 16]), BTreeMap::new());
+    NewRule { id, name: name.to_owned(), spec, labels }
+}
+
+fn volume_id(number: u8) -> VolumeId {
+    VolumeId::from_bytes([number + 1; 16])
+}
+
+fn store_on(datastore: DatastoreId) -> String {
+    format!("store-{}", position(datastore))
+}

@@ -1,0 +1,66 @@
+//! No storm of restarts. The brake holds from the silence that makes more than half of the hosts within a minute, and
+//! until no more than half are silent or an operator releases it. While it holds, or the cluster is disarmed, nothing
+//! is fenced or moved unasked. And a host that had no fault of its own loses nothing, whatever befalls the leader.
+
+use super::super::fixture::CLUSTER_ID;
+use super::super::world::OutageContext;
+use super::Step;
+use berth_model::availability::Proof;
+use berth_model::command::Principal;
+use berth_model::mobility::Cause;
+use berth_model::{CommandBody, HostState};
+use berth_node_base::clock::Millis;
+
+const WINDOW_MS: Millis = 60_000;
+
+/// When an operator last released it, and so took what follows upon themselves.
+pub type Memory = Option<Millis>;
+
+pub fn check(step: &Step<'_>, released: &mut Memory, around: &OutageContext) -> Option<String> {
+    let Step { before, after, command, .. } = *step;
+    let now = around.now;
+    let too_many = |from: Millis| {
+        let lost = after.hosts().filter(|host| match host.state {
+            HostState::Silent { since } => !host.maintenance && since.0 >= from,
+            HostState::Connected { .. } => false,
+        });
+        2 * lost.count() > after.hosts().len()
+    };
+    let is_new_silence = after.silences().count() > before.silences().count();
+    if is_new_silence && after.brakes() == 0 && too_many(now.saturating_sub(WINDOW_MS)) {
+        return Some(
+            "most hosts became unresponsive at once, but the brake did not engage".to_owned(),
+        );
+    }
+    if after.brakes() < before.brakes() {
+        if matches!(command.body, CommandBody::ReleaseBrake { .. })
+            && command.principal == Principal::Local
+        {
+            *released = Some(now);
+        } else if too_many(0) {
+            return Some("the brake was released while most hosts are unresponsive".to_owned());
+        }
+    }
+    let is_held = before.brakes() > 0 || !before.availability_policy(CLUSTER_ID).armed;
+    if let CommandBody::Migrate { reason, .. } = &command.body
+        && is_held
+        && step.answer.is_ok()
+        && ![Cause::Operator, Cause::Drain].contains(&reason.cause)
+    {
+        return Some(format!("moves for {} began against the brake", reason.cause.name()));
+    }
+    let is_recent = |then: Option<Millis>| then.is_some_and(|then| now <= then + WINDOW_MS);
+    after.silences().chain(after.cuts()).find_map(|incident| {
+        let had = before.incident(incident.number).map_or(0, |earlier| earlier.casualties.len());
+        if incident.casualties.len() == had || incident.off == Some(Proof::Operator) {
+            return None;
+        }
+        let name = &incident.host_name;
+        if is_held {
+            return Some(format!("{name} was fenced against the brake"));
+        }
+        let has_cause =
+            is_recent(around.troubled.get(&incident.host).copied()) || is_recent(*released);
+        (!has_cause).then(|| format!("{name} was fenced although it had no fault"))
+    })
+}

@@ -1,0 +1,145 @@
+//! After the faults: what should run runs, or has no place and says so; nothing else does; a drained host is empty, or
+//! says what holds it; no rule stays broken that a move would mend.
+//!
+//! What has run with `--restart always`, and what was lost with its host, should run until a client says otherwise.
+
+use super::super::fixture::{CLUSTER_ID, SHARES};
+use super::super::run::Machine;
+use super::super::world::{OutageContext, OutageWorld};
+use super::Step;
+use crate::checks::has_place;
+use berth_model::availability::HaPolicy;
+use berth_model::mobility::{Cause, MigrationBlocker};
+use berth_model::{
+    CommandBody, ContainerId, ContainerVm, Fact, Rejection, RestartPolicy, Timestamp, VmState,
+};
+use berth_node::keeper::decide::RunId;
+use berth_scheduler::Fleet;
+use berth_scheduler_core::mobility::{Leaving, Usage, advise, drain_status};
+use std::collections::BTreeSet;
+
+/// Those that should run.
+pub type Memory = BTreeSet<ContainerId>;
+
+pub fn note(step: &Step<'_>, owed: &mut Memory, around: &OutageContext) {
+    if let CommandBody::StopContainer { id, .. }
+    | CommandBody::StartContainer { id }
+    | CommandBody::RestartContainer { id, .. }
+    | CommandBody::RemoveContainer { id, .. } = &step.command.body
+    {
+        owed.remove(id);
+    }
+    for (id, _) in step.after.containers_changed(step.before) {
+        // One whose volume another may take is owed nothing.
+        let Some(vm) = step.after.container(id).filter(|vm| !is_shared(vm)) else {
+            continue;
+        };
+        let is_fenced = step.before.container(id).is_some_and(|vm| step.before.is_fenced(vm));
+        let is_lost = is_fenced && !step.after.is_fenced(vm) && step.after.is_recovering(id);
+        let is_always = vm.spec.restart == RestartPolicy::Always;
+        let runs = matches!(vm.state, VmState::Running { stop: None, .. });
+        let is_up_or_stopped =
+            matches!(vm.state, VmState::Running { .. } | VmState::Starting { stop: Some(_), .. });
+        // Its start and its own end may come in one report.
+        let was_starting = step.before.container(id).filter(|_| !is_fenced);
+        let has_run = was_starting.is_some_and(|vm| matches!(vm.state, VmState::Starting { .. }))
+            && matches!(vm.state, VmState::Exited { started_at: Some(_), .. });
+        if is_lost || is_always && runs {
+            owed.insert(id);
+        } else if !is_always && (is_up_or_stopped || has_run) {
+            owed.remove(&id);
+        }
+    }
+    owed.extend(lost_in_reboot(step, around));
+}
+
+/// Those whose end a host reports, and whose machines it had when it lost its power.
+fn lost_in_reboot(step: &Step<'_>, around: &OutageContext) -> Vec<ContainerId> {
+    let CommandBody::Observe { host, facts } = &step.command.body else { return Vec::new() };
+    let lost = facts.iter().filter_map(|fact| {
+        let (Fact::VmExited { container, epoch, .. }
+        | Fact::VmStartFailed { container, epoch, .. }) = fact
+        else {
+            return None;
+        };
+        let run = RunId { container: *container, epoch: *epoch };
+        let is_lost = around.lost_power.contains(&(*host, run));
+        step.before.container(*container).filter(|vm| vm.epoch == *epoch && is_lost)
+    });
+    let should_run = |vm: &&ContainerVm| {
+        matches!(vm.state, VmState::Running { host: on, stop: None, .. } if on == *host)
+            && HaPolicy::of(&vm.spec).fails_over
+            && !vm.spec.auto_remove
+            && !is_shared(vm)
+    };
+    lost.filter(should_run).map(|vm| vm.id).collect()
+}
+
+/// What is not as it should be yet.
+pub fn unhealed_reason(world: &OutageWorld) -> Option<String> {
+    let (fleet, now) = (world.truth.fleet.as_ref(), Timestamp(world.around.now));
+    if let Some(incident) = fleet.silences().next() {
+        return Some(format!("{} is unresponsive", incident.host_name));
+    }
+    if fleet.brakes() > 0 {
+        return Some("the brake is engaged".to_owned());
+    }
+    if let Some(migration) = fleet.migrations().next() {
+        return Some(format!("migration {} of {} is open", migration.number, migration.name));
+    }
+    if let Some(vm) =
+        fleet.containers().find(|vm| is_unsettled(fleet, vm, &world.truth.memory.healing))
+    {
+        return Some(format!("{} is still {:?}", vm.name, vm.state));
+    }
+    let placed = fleet.containers().filter_map(|vm| Some((vm.id, vm.epoch, vm.state.charged()?.0)));
+    let mut placed: BTreeSet<_> = placed.collect();
+    for body in world.hosts.iter().map(|host| &host.body) {
+        for run in body.runs.values() {
+            let is_placed = placed.remove(&(run.id.container, run.id.epoch, body.id));
+            if !is_placed || run.machine != Machine::Running || run.is_frozen {
+                return Some(format!("{} is {:?} on {}", run.name, run.machine, body.facts.name));
+            }
+        }
+    }
+    if let Some((id, _, host)) = placed.first() {
+        return Some(format!("{} does not run on {host}", id.short()));
+    }
+    for (host, _) in fleet.drains() {
+        let left = drain_status(fleet, host, now)?.left;
+        if let Some((id, leaving)) = left.iter().find(|(_, leaving)| !says_why(leaving)) {
+            return Some(format!("{} is on a drained host: {leaving:?}", id.short()));
+        }
+    }
+    let advice = advise(fleet, &Usage::default(), CLUSTER_ID, now)?;
+    let repair = advice.proposals.into_iter().find(|one| one.reason.cause == Cause::Rule);
+    repair.map(|repair| repair.reason.text)
+}
+
+fn is_unsettled(fleet: &Fleet, vm: &ContainerVm, owed: &Memory) -> bool {
+    let has_it = |other: &ContainerVm| is_shared(other) && other.state.holds_volumes();
+    match &vm.state {
+        VmState::Pending { refused } | VmState::Waiting { refused, .. } => {
+            refused.is_none() || has_place(fleet, vm)
+        }
+        VmState::Created => false,
+        // Its policy tries for as long as the other has the volume.
+        VmState::Exited { .. } if is_shared(vm) && fleet.containers().any(has_it) => false,
+        VmState::Exited { .. } => vm.restarts.due.is_some() || owed.contains(&vm.id),
+        VmState::Starting { .. } | VmState::Removing { .. } => true,
+        VmState::Running { stop, .. } => stop.is_some() || fleet.is_recovering(vm.id),
+    }
+}
+
+fn is_shared(vm: &ContainerVm) -> bool {
+    vm.labels().contains_key(SHARES)
+}
+
+/// Only what an operator would have to change counts, and nothing that passes by itself.
+fn says_why(leaving: &Leaving) -> bool {
+    let Leaving::Held(Rejection::Immovable { why, .. }) = leaving else { return false };
+    matches!(
+        **why,
+        MigrationBlocker::Never | MigrationBlocker::Nowhere(_) | MigrationBlocker::Refused { .. }
+    )
+}

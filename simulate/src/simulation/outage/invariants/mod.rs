@@ -1,0 +1,62 @@
+//! The invariants of the outage simulation, one per file. They read what executes from the
+//! simulated VMs, never from the fleet.
+//!
+//! | file | invariant |
+//! |---|---|
+//! | `alone` | one instance of an exactly-one VM, one writer per volume, increasing epochs |
+//! | `proof` | an exactly-one run is given up only after it ends; overlaps are recorded and ended |
+//! | `rules` | no placement violates a required rule |
+//! | `brake` | nothing moves when many hosts become unresponsive at once |
+//! | `healing` | after the faults, VMs run, drains finish or report why, migrations end |
+
+mod brake;
+mod healing;
+mod proof;
+mod rules;
+mod single_instance;
+
+pub use super::super::invariants::Step;
+pub use healing::unhealed_reason;
+
+use super::super::invariants::{capacity, volumes};
+use super::host::Host;
+use super::world::{CommittedState, OutageContext};
+
+/// The fleet's own check counts everything again, so it has only each so manieth command.
+const RECOUNT_EVERY: u64 = 16;
+
+/// What invariants remember from step to step.
+#[derive(Default)]
+pub struct Memory {
+    alone: single_instance::Memory,
+    proof: proof::Memory,
+    brake: brake::Memory,
+    healing: healing::Memory,
+}
+
+/// Names the first that does not hold.
+pub fn after_command(
+    step: &Step<'_>,
+    memory: &mut Memory,
+    around: &mut OutageContext,
+) -> Option<String> {
+    healing::note(step, &mut memory.healing, around);
+    let recount = || step.after.check_invariants().err();
+    single_instance::check_epochs(step)
+        .or_else(|| proof::check_records(step, &memory.proof, around))
+        .or_else(|| rules::check(step))
+        .or_else(|| brake::check(step, &mut memory.brake, around))
+        .or_else(|| capacity::check(step))
+        .or_else(|| volumes::check(step))
+        .or_else(|| step.index.is_multiple_of(RECOUNT_EVERY).then(recount).flatten())
+}
+
+pub fn after_tick(
+    hosts: &[Host],
+    truth: &mut CommittedState,
+    around: &mut OutageContext,
+) -> Option<String> {
+    let CommittedState { fleet, memory } = truth;
+    single_instance::check(hosts, &mut memory.alone)
+        .or_else(|| proof::check(hosts, fleet, &mut memory.proof, around))
+}

@@ -1,0 +1,125 @@
+//! A run that the fleet has given up may be started elsewhere at any moment. So that of an exactly-one executes no
+//! more, whether or not a lock would keep its successor from its disks.
+//!
+//! That of an at-least-one may stray on, but only as a casualty of an incident. It ends once its host is in contact
+//! again; and if it overlapped with the next and its node saw it end, the incident says until when.
+
+use super::super::TICK_MS;
+use super::super::host::{Host, Reach};
+use super::super::run::{Actor, Run};
+use super::super::world::OutageContext;
+use super::Step;
+use berth_model::availability::{AffectedVm, Promise};
+use berth_model::{CommandBody, Fact};
+use berth_node::keeper::decide::RunId;
+use berth_node_base::clock::Millis;
+use berth_scheduler::Fleet;
+use std::collections::BTreeMap;
+
+/// Longer than messages take, and than a node takes to give a session up.
+const CONTACT_MS: Millis = 12_000;
+/// A node that is younger may not have heard its keeper yet.
+const SETTLED_MS: Millis = 3_000;
+
+pub type Memory = BTreeMap<RunId, Stray>;
+
+#[derive(Default)]
+pub struct Stray {
+    /// For how long its host has been in contact.
+    contact: Millis,
+    has_overlapped: bool,
+    /// When it last executed before the eyes of a node.
+    watched: Millis,
+}
+
+pub fn check(
+    hosts: &[Host],
+    fleet: &Fleet,
+    strays: &mut Memory,
+    around: &mut OutageContext,
+) -> Option<String> {
+    for host in hosts {
+        for run in host.body.executing() {
+            let (id, here) = (run.id, host.body.id);
+            let vm = fleet.container(id.container).filter(|vm| vm.epoch == id.epoch);
+            let wrong = match vm.and_then(|vm| vm.state.charged()) {
+                Some((placed, _)) if placed == here => continue,
+                Some(_) if fleet.migration_of(id.container).is_some_and(|one| one.to == here) => {
+                    continue;
+                }
+                Some(_) => Some("the fleet has it elsewhere"),
+                None if run.promise == Promise::ExactlyOne => Some("the fleet has given it up"),
+                None if casualty(fleet, id).is_none() => {
+                    Some("no incident says that it was given up")
+                }
+                None => strays.entry(id).or_default().follow(run, host, hosts, around),
+            };
+            if let Some(wrong) = wrong {
+                return Some(format!(
+                    "{} executes on {}, and {wrong}",
+                    run.name, host.body.facts.name
+                ));
+            }
+        }
+    }
+    None
+}
+
+pub fn check_records(
+    step: &Step<'_>,
+    strays: &Memory,
+    around: &mut OutageContext,
+) -> Option<String> {
+    let CommandBody::Observe { facts, .. } = &step.command.body else { return None };
+    for fact in facts {
+        let &Fact::VmExited { container, epoch, finished_at, .. } = fact else { continue };
+        let id = RunId { container, epoch };
+        let Some((stray, casualty)) = strays.get(&id).zip(casualty(step.after, id)) else {
+            continue;
+        };
+        if casualty.overlapped_until.is_some() {
+            around.note("overlap-recorded", || casualty.name.clone());
+        } else if stray.has_overlapped && finished_at.0 <= stray.watched + TICK_MS {
+            return Some(format!("the overlap of {} {epoch} is not recorded", casualty.name));
+        }
+    }
+    None
+}
+
+impl Stray {
+    fn follow(
+        &mut self,
+        run: &Run,
+        host: &Host,
+        hosts: &[Host],
+        around: &mut OutageContext,
+    ) -> Option<&'static str> {
+        let mut all = hosts.iter().flat_map(|host| host.body.executing());
+        if !self.has_overlapped
+            && all.any(|next| next.id.container == run.id.container && next.id.epoch > run.id.epoch)
+        {
+            around.note("overlap", || run.name.clone());
+            self.has_overlapped = true;
+        }
+        let node = host.node.as_ref();
+        let settled = node.filter(|node| node.since + SETTLED_MS <= around.now);
+        if settled
+            .and_then(|node| node.actors.get(&run.id.container))
+            .is_some_and(Actor::has_machine)
+        {
+            // If the keeper ends it in the next tick, the node finds that in the one after.
+            self.watched = around.now + TICK_MS;
+        }
+        let is_led = node.is_some_and(|node| node.assignment.is_some());
+        let is_in_contact = is_led && host.body.reach(&run.datastores) == Reach::Answers;
+        self.contact = if is_in_contact { self.contact + TICK_MS } else { 0 };
+        (self.contact > CONTACT_MS).then_some("its host has long been back")
+    }
+}
+
+/// The one by which this run was given up.
+fn casualty(fleet: &Fleet, id: RunId) -> Option<&AffectedVm> {
+    let mut all =
+        fleet.incidents().rev().filter_map(|incident| incident.casualties.get(&id.container));
+    all.find(|casualty| casualty.epoch == id.epoch && casualty.proof.is_some())
+}

@@ -1,0 +1,64 @@
+//! The session between one node and the leader.
+//!
+//! Promises, as TCP's: messages keep their order, may be late, and wait while the way is blocked. Those that are on
+//! their way when either end gives the session up are lost.
+
+use super::world::OutageContext;
+use berth_model::availability::witness::{LeaseObservation, LeaseWatch};
+use berth_model::{Assignment, CommandBody, Fact};
+use berth_node_base::clock::Millis;
+use std::collections::VecDeque;
+
+pub struct Link {
+    /// The leader's.
+    pub session: u64,
+    /// When the node last heard the leader.
+    pub heard: Millis,
+    /// So many facts of the outbox were sent on it.
+    pub sent: usize,
+    pub up: Queue<Up>,
+    pub down: Queue<Down>,
+}
+
+pub enum Up {
+    /// Its host's facts have changed.
+    Greeting(Box<CommandBody>),
+    Facts(Vec<Fact>),
+    Sightings(Vec<LeaseObservation>),
+}
+
+pub enum Down {
+    Assignment(Assignment),
+    Watch(LeaseWatch),
+    /// So many facts more are committed.
+    Kept(usize),
+}
+
+pub struct Queue<T>(VecDeque<(Millis, T)>);
+
+impl Link {
+    pub fn new(session: u64, now: Millis) -> Link {
+        Link { session, heard: now, sent: 0, up: Queue::default(), down: Queue::default() }
+    }
+}
+
+impl<T> Queue<T> {
+    pub fn send(&mut self, message: T, around: &mut OutageContext) {
+        self.send_for(around.arrival(), message);
+    }
+
+    pub fn send_for(&mut self, due: Millis, message: T) {
+        self.0.push_back((due, message));
+    }
+
+    pub fn take(&mut self, now: Millis) -> Option<T> {
+        self.0.front().filter(|(due, _)| *due <= now)?;
+        self.0.pop_front().map(|(_, message)| message)
+    }
+}
+
+impl<T> Default for Queue<T> {
+    fn default() -> Self {
+        Queue(VecDeque::new())
+    }
+}

@@ -1,0 +1,81 @@
+//! Storms of outages pass, reach what they are for, repeat themselves, and find what is planted.
+
+use super::super::tests::{Paper, STEPS, first_seed, tell};
+use super::*;
+
+fn storm(seed: u64, flaw: Option<Flaw>) -> Outcome {
+    run(Options { seed, steps: STEPS }, flaw, Trace::default())
+}
+
+/// The same two dozen each time, unless `BERTH_SEED` or `BERTH_LONG` name another beginning; `BERTH_SEEDS` says how many.
+#[test]
+fn cells_come_through_every_outage() {
+    let long = std::env::var_os("BERTH_LONG").is_some();
+    let (first, usual) = (first_seed(long), if long { 240 } else { 24 });
+    let count = std::env::var("BERTH_SEEDS").map_or(usual, |count| count.parse().unwrap());
+    let (mut counts, mut failed) = (BTreeMap::<&str, u64>::new(), Vec::new());
+    for seed in first..first + count {
+        let outcome = storm(seed, None);
+        outcome
+            .counts
+            .into_iter()
+            .for_each(|(what, count)| *counts.entry(what).or_default() += count);
+        failed.extend(outcome.report.reason.map(|reason| format!("seed {seed}: {reason}")));
+    }
+    tell(&format!("{count} storms of outages from seed {first} on: {counts:?}"));
+    assert!(
+        failed.is_empty(),
+        "{}\nits trace: cargo run -p berth-simulate --example storm -- SEED {STEPS} > trace",
+        failed.join("\n")
+    );
+    // Each of them happens several times in most of them, so that other dice reach it too.
+    let wanted = "dead isolated partitioned frozen thawed fenced lease-ended obeyed locked brake \
+                  datastore-lost live cold stayed drain balance lost-in-reboot";
+    let missed: Vec<&str> = wanted.split(' ').filter(|what| !counts.contains_key(what)).collect();
+    assert!(count < usual || missed.is_empty(), "no storm came to these: {missed:?}");
+}
+
+#[test]
+fn one_seed_is_one_storm_of_outages_to_the_last_byte() {
+    let told = |seed| {
+        let paper = Paper::default();
+        let report = run(Options { seed, steps: STEPS / 2 }, None, Trace::to(paper.clone())).report;
+        (report, paper.text())
+    };
+    let (first, second) = (told(7), told(7));
+    assert!(first.1.lines().count() > 200);
+    assert_eq!(first.1.lines().zip(second.1.lines()).find(|(one, other)| one != other), None);
+    assert_eq!(first.0, second.0);
+    assert_ne!(first.0.state_hash, told(8).0.state_hash);
+}
+
+#[test]
+fn each_flaw_is_found_by_the_invariant_that_is_for_it() {
+    let flaws = [
+        (Flaw::KeeperDoesNotHalt, "the fleet has given it up"),
+        (Flaw::WitnessLies, "the fleet has given it up"),
+        (Flaw::TargetRunsUndecided, "execute at once"),
+        (Flaw::StrayIsSpared, "its host has long been back"),
+        (Flaw::RulesUntold, "against the rule"),
+        (Flaw::MoverSleeps, "is on a drained host"),
+        (Flaw::BrakeSlips, "the brake was released"),
+        (Flaw::RebootUnreported, "is still Exited"),
+    ];
+    for (flaw, objection) in flaws {
+        let reasons =
+            (1..=30).filter_map(|seed| Some((seed, storm(seed, Some(flaw)).report.reason?)));
+        let found =
+            reasons.inspect(|(seed, reason)| tell(&format!("{flaw:?}: seed {seed}: {reason}")));
+        assert!({ found }.any(|(_, reason)| reason.contains(objection)), "{flaw:?} is not found");
+    }
+}
+
+#[test]
+fn a_seed_is_a_storm_of_outages_and_then_one_of_the_group() {
+    let (options, paper) = (Options { seed: 1, steps: 600 }, Paper::default());
+    let both = super::super::run(options, Trace::to(paper.clone())).unwrap();
+    let outages = run(options, None, Trace::default()).report;
+    let group = super::super::run_group(options, Trace::default()).unwrap();
+    assert_eq!((both.verdict, both.steps), (SimulationVerdict::Pass, outages.steps + group.steps));
+    assert!(paper.text().contains("calm: the faults end"));
+}

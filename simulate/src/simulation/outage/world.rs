@@ -1,0 +1,260 @@
+//! One storm at work, tick by tick, and the calm after it.
+//!
+//! Guarantees: invariants are checked after each command and after each tick; the first that does not hold ends it.
+
+use super::super::rng::SimRng;
+use super::faults::Faults;
+use super::host::Host;
+use super::invariants::{self, Memory, Step};
+use super::leader::Leader;
+use super::migration::SimulatedMigrationLink;
+use super::operator::Operator;
+use super::store::Store;
+use super::{Flaw, TICK_MS, Trace, fixture};
+use crate::cell::ENDPOINT;
+use berth_model::change::Answer;
+use berth_model::command::{Command, CommandBody, Principal};
+use berth_model::migration::MigrationNumber;
+use berth_model::{EndpointId, HostId, RequestId, Timestamp};
+use berth_node::keeper::decide::RunId;
+use berth_node_base::clock::Millis;
+use berth_scheduler::Fleet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// After the storm all has healed by then: a restart waits ten minutes at most, a migration that failed as long.
+const HEALED_AFTER_MS: Millis = 900_000;
+/// For so long it has to stay so; longer than the balancer's longest pause and its hold time.
+const QUIET_MS: Millis = 40_000;
+const LOOK_MS: Millis = 4_000;
+
+/// The state of one outage simulation.
+pub struct OutageWorld {
+    pub around: OutageContext,
+    pub truth: CommittedState,
+    pub faults: Faults,
+    pub hosts: Vec<Host>,
+    /// `None` during an election.
+    leader: Option<Leader>,
+    operator: Operator,
+}
+
+/// The context that all parts share.
+pub struct OutageContext {
+    /// The true time, and the cell's.
+    pub now: Millis,
+    pub dice: SimRng,
+    pub flaw: Option<Flaw>,
+    pub is_calm: bool,
+    pub store: Store,
+    pub conduits: BTreeMap<MigrationNumber, SimulatedMigrationLink>,
+    /// When each host last had a fault of its own.
+    pub troubled: BTreeMap<HostId, Millis>,
+    /// The runs that each host had whenever it died.
+    pub lost_power: BTreeSet<(HostId, RunId)>,
+    pub counts: BTreeMap<&'static str, u64>,
+    pub trace: Trace,
+}
+
+/// The committed state.
+#[derive(Default)]
+pub struct CommittedState {
+    pub fleet: Arc<Fleet>,
+    pub memory: Memory,
+}
+
+impl OutageWorld {
+    pub fn new(seed: u64, flaw: Option<Flaw>, trace: Trace) -> OutageWorld {
+        let mut dice = SimRng::new(seed);
+        let store = Store::of(seed);
+        let hosts = (0..dice.within(5..7) as u32).map(|number| Host::new(number, &mut dice));
+        let hosts = hosts.collect();
+        let (conduits, troubled, lost_power, counts) = Default::default();
+        let around = OutageContext {
+            now: 0,
+            dice,
+            flaw,
+            is_calm: false,
+            store,
+            conduits,
+            troubled,
+            lost_power,
+            counts,
+            trace,
+        };
+        let (truth, faults, operator) = Default::default();
+        OutageWorld { around, truth, faults, hosts, leader: None, operator }
+    }
+
+    /// So many ticks of faults, and the calm. An error is what does not hold.
+    pub fn pass(&mut self, ticks: u64) -> Result<(), String> {
+        self.set_up()?;
+        for _ in 0..ticks {
+            self.tick()?;
+        }
+        self.around.is_calm = true;
+        self.around.note("calm", || "the faults end".to_owned());
+        let (until, mut ill_at) = (self.around.now + HEALED_AFTER_MS, self.around.now);
+        let mut ended = 0;
+        while self.around.now < ill_at + QUIET_MS {
+            for _ in 0..LOOK_MS / TICK_MS {
+                self.tick()?;
+            }
+            let count = self.truth.fleet.ended_migration_count();
+            let moves = std::mem::replace(&mut ended, count) != count;
+            let sickness = invariants::unhealed_reason(self);
+            if let Some(sickness) =
+                sickness.or(moves.then(|| "migrations do not finish".to_owned()))
+            {
+                ill_at = self.around.now;
+                if ill_at >= until {
+                    return Err(format!("has not healed in time: {sickness}"));
+                }
+            }
+        }
+        self.truth.fleet.check_invariants()
+    }
+
+    fn set_up(&mut self) -> Result<(), String> {
+        let OutageWorld { around, truth, hosts, .. } = self;
+        let seen = |host: &Host| host.body.greeting();
+        let policy = Box::new(fixture::policy(&mut around.dice));
+        let system = std::iter::once(fixture::bootstrap_command())
+            .chain(hosts.iter().map(seen))
+            .chain(fixture::DATASTORES.into_iter().flat_map(fixture::image_and_store))
+            .chain([CommandBody::SetAvailability { cluster: fixture::CLUSTER_ID, policy }]);
+        let rules = fixture::rules().into_iter().filter(|_| around.flaw != Some(Flaw::RulesUntold));
+        let rules = rules.map(|rule| CommandBody::CreateRule(Box::new(rule)));
+        let all: Vec<CommandBody> = system.chain(rules).chain(fixture::volumes()).collect();
+        for body in all {
+            let name = body.name();
+            let answer = truth.apply(Principal::Local, body, around)?;
+            answer.map_err(|refused| format!("{name} is refused: {refused}"))?;
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self) -> Result<(), String> {
+        let OutageWorld { around, truth, faults, hosts, leader, operator } = self;
+        around.now += TICK_MS;
+        faults.strike(hosts, &truth.fleet, around);
+        let reign = faults.reign();
+        if let Some(lost) = leader.take_if(|_| reign.is_vacant) {
+            lost.fall(truth, around)?;
+        } else if leader.is_none() && !reign.is_vacant {
+            *leader = Some(Leader::elected(&truth.fleet, around));
+        }
+        for host in hosts.iter_mut() {
+            let reached = leader.as_mut().filter(|_| !reign.is_blocked && !reign.is_stalled);
+            host.turn(faults, reached, &truth.fleet, around);
+        }
+        if let Some(leader) = leader.as_mut().filter(|_| !reign.is_stalled) {
+            for body in operator.turn(hosts, &truth.fleet, faults, around) {
+                leader.ask(body, around);
+            }
+            leader.turn(hosts, truth, faults, around)?;
+        }
+        invariants::after_tick(hosts, truth, around).map_or(Ok(()), Err)
+    }
+}
+
+impl OutageContext {
+    /// True so often in a thousand while the storm lasts.
+    pub fn mishap(&mut self, permille: u32) -> bool {
+        !self.is_calm && self.dice.permille(permille)
+    }
+
+    /// When a message arrives that is sent now.
+    pub fn arrival(&mut self) -> Millis {
+        self.now + if self.mishap(30) { self.dice.within(0..1500) } else { 0 }
+    }
+
+    pub fn note(&mut self, what: &'static str, text: impl FnOnce() -> String) {
+        *self.counts.entry(what).or_default() += 1;
+        self.trace.line(self.now * 1000, || format!("{what}: {}", text()));
+    }
+}
+
+impl CommittedState {
+    /// An error is what does not hold afterwards.
+    pub fn apply(
+        &mut self,
+        principal: Principal,
+        body: CommandBody,
+        around: &mut OutageContext,
+    ) -> Result<Answer, String> {
+        let is_tenants = matches!(
+            body,
+            CommandBody::CreateContainer(_)
+                | CommandBody::CreateVolume(_)
+                | CommandBody::CreateRule(_)
+                | CommandBody::RemoveRule { .. }
+                | CommandBody::RecordImage(_)
+        );
+        let (index, before) = (self.fleet.index() + 1, Arc::clone(&self.fleet));
+        let command = Command {
+            principal,
+            endpoint: if is_tenants { ENDPOINT } else { EndpointId::SYSTEM },
+            request: RequestId::from_bytes([0; 16]),
+            traceparent: None,
+            key: None,
+            deadline: None,
+            condition: None,
+            body,
+        };
+        let fleet = Arc::make_mut(&mut self.fleet);
+        let answer = fleet.apply(index, Timestamp(around.now), command.clone());
+        around.note("applied", || {
+            let outcome = answer.as_ref().map_or_else(ToString::to_string, |_| "done".to_owned());
+            format!("{index} {:.500} {outcome}", format!("{:?}", command.body))
+        });
+        let (before, after) = (before.as_ref(), self.fleet.as_ref());
+        let step = Step { before, after, index, command: &command, answer: &answer, events: &[] };
+        trace_step(&step, around);
+        invariants::after_command(&step, &mut self.memory, around).map_or(Ok(answer), Err)
+    }
+}
+
+/// Notes what a command has brought about.
+fn trace_step(&Step { before, after, .. }: &Step<'_>, around: &mut OutageContext) {
+    for (id, _) in after.containers_changed(before) {
+        let Some(vm) = after.container(id) else { continue };
+        around.note("state", || {
+            let (state, due) = (format!("{:?}", vm.state), vm.restarts.due);
+            format!("{} {} {} {state:.200} due {due:?}", vm.name, id.short(), vm.epoch)
+        });
+    }
+    for one in after.migrations_ended_after(before.ended_migration_count()) {
+        let text = || format!("{} {} {:?} {:?}", one.name, one.number, one.manner, one.outcome());
+        match one.outcome().and_then(|outcome| outcome.why()) {
+            Some(_) => around.note("stayed", text),
+            None => {
+                around.note(one.manner.name(), text);
+                around.note(one.reason.cause.name(), || one.reason.text.clone());
+            }
+        }
+    }
+    if before.availability_changed() == after.availability_changed() {
+        return;
+    }
+    if after.brakes() > before.brakes() {
+        around.note("brake", String::new);
+    }
+    for incident in after.incidents() {
+        let earlier = before.incident(incident.number);
+        if earlier.is_none_or(|earlier| earlier.finding != incident.finding) {
+            around.note(incident.finding.name(), || incident.host_name.clone());
+        }
+        for (id, casualty) in &incident.casualties {
+            let was = earlier.and_then(|earlier| earlier.casualties.get(id));
+            if was.is_none() {
+                around.note("fenced", || format!("{} on {}", casualty.name, incident.host_name));
+            }
+            if let Some((proof, _)) = casualty.proof
+                && was.is_none_or(|was| was.proof.is_none())
+            {
+                around.note(proof.name(), || format!("proves the end of {}", casualty.name));
+            }
+        }
+    }
+}

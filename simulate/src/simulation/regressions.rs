@@ -1,0 +1,42 @@
+//! Seeds that found a bug. A change to the simulator can give a seed another history, so each bug also has a
+//! unit test next to its fix.
+
+use super::{Options, SimulationVerdict, Trace, run};
+
+#[track_caller]
+fn check(seed: u64) {
+    let report = run(Options { seed, steps: 10_000 }, Trace::default()).unwrap();
+    assert_eq!(report.verdict, SimulationVerdict::Pass, "{report:?}");
+}
+
+/// Replica 4 restarts from a snapshot in which it is a learner, and replica 5, which joined later, leads.
+#[test]
+fn a_replica_with_a_stale_membership_catches_up() {
+    check(279_820_944);
+}
+
+/// The keeper killed an overlapping run before its node could, so the exit had no status.
+#[test]
+fn the_overlap_of_a_fenced_run_is_recorded() {
+    check(771_001_770);
+}
+
+/// A learner's number was given up and used again. It got a snapshot from its first time, and then believed a peer
+/// that had only seen its removal.
+#[test]
+fn a_learner_that_is_added_again_stays() {
+    check(795_573);
+}
+
+/// The target of a migration reboots after the decision and before it reports it.
+#[test]
+fn a_run_that_has_just_moved_restarts_after_a_reboot() {
+    check(795_004);
+}
+
+/// The simulator emptied a founder's disk while a removed founder still ran on an empty one, and the two founded a
+/// new cell. That is a limit of the design, which docs/replicas.md states.
+#[test]
+fn two_founders_are_never_empty_at_once() {
+    check(618_288_896);
+}

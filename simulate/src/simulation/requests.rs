@@ -1,0 +1,194 @@
+//! The requests of simulated clients: which tenant operations they perform, and how often.
+
+use super::fixture::{self, NETWORKS, VOLUMES};
+use super::register::Register;
+use super::rng::SimRng;
+use crate::cell::ENDPOINT;
+use berth_model::container::NetworkMode;
+use berth_model::volume::DEFAULT_STORE;
+use berth_model::{
+    Attachments, Bytes, CommandBody, ContainerId, ContainerSpec, EndpointId, FeatureLevel,
+    IdempotencyKey, NetworkId, Nic, ReservationId, RestartPolicy, Volume, VolumeId, VolumeMount,
+    VolumeState,
+};
+use berth_scheduler::Fleet;
+
+/// An operation that a client requests.
+#[derive(Clone)]
+pub enum ClientRequest {
+    Command {
+        key: IdempotencyKey,
+        endpoint: EndpointId,
+        body: CommandBody,
+    },
+    Place {
+        id: ReservationId,
+        alone: bool,
+        hold_ms: u64,
+    },
+    /// Sent once.
+    Write {
+        value: u64,
+    },
+    Read,
+}
+
+/// The objects that a client created and that only it changes. Volumes and networks are shared.
+#[derive(Default)]
+pub struct OwnedObjects {
+    pub containers: Vec<ContainerId>,
+    pub reservations: Vec<ReservationId>,
+}
+
+impl OwnedObjects {
+    /// Something new. `None` if there is nothing to be done yet.
+    pub fn wish(
+        &mut self,
+        fleet: &Fleet,
+        register: &mut Register,
+        dice: &mut SimRng,
+    ) -> Option<ClientRequest> {
+        let key = IdempotencyKey::random(dice.source());
+        let command = |body| Some(ClientRequest::Command { key, endpoint: ENDPOINT, body });
+        if fleet.images_of(ENDPOINT).next().is_none() {
+            let ready = fleet.datastores().len() > 0;
+            return if ready { command(fixture::image()) } else { None };
+        }
+        let has_volumes = fleet.feature_level() >= FeatureLevel::VOLUMES;
+        if has_volumes && fleet.volume_store(ENDPOINT, DEFAULT_STORE).is_none() {
+            let body = fixture::store();
+            return Some(ClientRequest::Command { key, endpoint: EndpointId::SYSTEM, body });
+        }
+        if has_volumes
+            && dice.permille(300)
+            && let Some(body) = renewal(fleet, &self.containers, dice)
+        {
+            return command(body);
+        }
+        let one = dice.pick(&self.containers).copied();
+        if fleet.feature_level() >= FeatureLevel::NETWORKS && dice.permille(100) {
+            return command(of_network(fleet, one, dice));
+        }
+        match (dice.within(0..100), one) {
+            (0..17, _) => Some(ClientRequest::Read),
+            (17..24, _) => Some(ClientRequest::Write { value: register.next() }),
+            (24..38, _) => {
+                let id = ReservationId::random(dice.source());
+                let hold_ms = dice.within(500..20_000);
+                Some(ClientRequest::Place { id, alone: dice.permille(300), hold_ms })
+            }
+            (38..44, _) => {
+                let id = self.reservations.pop();
+                command(CommandBody::Release { ids: id.into_iter().collect() })
+            }
+            (44..49, _) if has_volumes => command(of_volume(fleet, dice)),
+            (44..70, Some(id)) => command(CommandBody::StartContainer { id }),
+            (70..75, Some(id)) => command(CommandBody::StopContainer { id, order: None }),
+            (75..78, Some(id)) => command(CommandBody::RestartContainer { id, order: None }),
+            (78..88, Some(id)) => command(CommandBody::RemoveContainer { id, force: true }),
+            _ => {
+                let id = ContainerId::random(dice.source());
+                let (alone, mounts) = (dice.permille(300), mounts(fleet, dice));
+                // It wants its volumes back, which others may have by then.
+                let returns = !mounts.is_empty() && dice.permille(300);
+                let restart = if returns { RestartPolicy::Always } else { RestartPolicy::No };
+                let spec = fixture::spec(alone, mounts, restart);
+                let network = network(fleet, dice);
+                command(fixture::container(id, ContainerSpec { network, ..spec }))
+            }
+        }
+    }
+}
+
+/// Removes a volume that ran and that nobody has any more, or makes one if none waits for its first
+/// container VM. Else it removes a container VM of the client's own that alone has one which ran.
+/// Left to chance, hardly any disk would be deleted: volumes that ran are in use nearly always.
+fn renewal(fleet: &Fleet, own: &[ContainerId], dice: &mut SimRng) -> Option<CommandBody> {
+    let unused = fleet.volumes_of(ENDPOINT).filter(|volume| is_unused(fleet, volume));
+    let unused = unused.max_by_key(|volume| volume.state == VolumeState::Ready);
+    let name = VOLUMES.into_iter().find(|name| fleet.volume_named(ENDPOINT, name).is_none());
+    match (unused, name) {
+        (Some(volume), _) if volume.state == VolumeState::Ready => {
+            Some(CommandBody::RemoveVolume { id: volume.id, keep: false })
+        }
+        (None, Some(name)) => Some(fixture::volume(VolumeId::random(dice.source()), name)),
+        (Some(_), _) | (None, None) => {
+            let id = last_user(fleet, own)?;
+            Some(CommandBody::RemoveContainer { id, force: true })
+        }
+    }
+}
+
+/// One of these that alone has a volume which ran.
+fn last_user(fleet: &Fleet, own: &[ContainerId]) -> Option<ContainerId> {
+    let ran = fleet.volumes_of(ENDPOINT).filter(|volume| volume.state == VolumeState::Ready);
+    let mut alone = ran.filter_map(|volume| {
+        let mut users = fleet.volume_users(volume.id);
+        let user = users.next()?;
+        users.next().is_none().then_some(user.id)
+    });
+    alone.find(|id| own.contains(id))
+}
+
+fn is_unused(fleet: &Fleet, volume: &Volume) -> bool {
+    fleet.volume_users(volume.id).next().is_none()
+}
+
+/// Makes a volume, or does something to the one that has its name.
+fn of_volume(fleet: &Fleet, dice: &mut SimRng) -> CommandBody {
+    let name = VOLUMES[dice.within(0..VOLUMES.len() as u64) as usize];
+    match fleet.volume_named(ENDPOINT, name) {
+        None => fixture::volume(VolumeId::random(dice.source()), name),
+        Some(volume) if dice.permille(500) => {
+            CommandBody::RemoveVolume { id: volume.id, keep: false }
+        }
+        // Less than it has is refused.
+        Some(volume) => {
+            CommandBody::ResizeVolume { id: volume.id, size: Bytes::gib(dice.within(1..4)) }
+        }
+    }
+}
+
+/// Makes a network, or removes the one that has its name, or has a container VM come there or leave.
+fn of_network(fleet: &Fleet, one: Option<ContainerId>, dice: &mut SimRng) -> CommandBody {
+    let place = dice.within(0..NETWORKS.len() as u64) as usize;
+    let Some(network) = fleet.network_named(ENDPOINT, NETWORKS[place]) else {
+        return fixture::network(NetworkId::random(dice.source()), place);
+    };
+    let network = network.id;
+    match one {
+        Some(id) if dice.permille(400) => {
+            CommandBody::ConnectContainer { id, nic: Box::new(fixture::nic(network)) }
+        }
+        Some(id) if dice.permille(600) => CommandBody::DisconnectContainer { id, network },
+        Some(_) | None => CommandBody::RemoveNetwork { id: network },
+    }
+}
+
+/// Some of the networks that there are, and perhaps a port; or the way out alone.
+fn network(fleet: &Fleet, dice: &mut SimRng) -> NetworkMode {
+    let networks = fleet.networks_of(ENDPOINT).filter(|_| dice.permille(600));
+    let nics: Vec<Nic> = networks.map(|network| fixture::nic(network.id)).collect();
+    if nics.is_empty() {
+        return NetworkMode::Egress;
+    }
+    let ports = dice.permille(400).then(fixture::port).into_iter().collect();
+    NetworkMode::Attached(Box::new(Attachments { nics, ports, ..Attachments::default() }))
+}
+
+/// Few of the volumes that there are, or none; rather those that nobody has.
+fn mounts(fleet: &Fleet, dice: &mut SimRng) -> Vec<VolumeMount> {
+    let mount = |volume: &Volume| {
+        let share = if is_unused(fleet, volume) { 500 } else { 100 };
+        dice.permille(share).then(|| VolumeMount {
+            volume: volume.id,
+            path: format!("/{}", volume.name),
+            read_only: dice.permille(300),
+            copy: true,
+            keep: false,
+            subpath: String::new(),
+            found: None,
+        })
+    };
+    fleet.volumes_of(ENDPOINT).filter_map(mount).collect()
+}

@@ -1,0 +1,293 @@
+//! One scheduler process: a replica, and around it the shipped policy code that reads its fleet:
+//! planner, placement desk, liveness, assignments. What actors do in a real process is done here,
+//! in one thread and in one order.
+
+use super::oracle::{CheckedMachine, LogOracle};
+use super::rng::SimRng;
+use super::sessions::{Sessions, TICK_MS};
+use super::time::{Clock, Micros};
+use berth_metrics::raft::RaftMetrics;
+use berth_metrics::scheduler::SchedulerMetrics;
+use berth_model::change::{Answer as Applied, Change};
+use berth_model::command::{Command, CommandBody, Planned, Principal};
+use berth_model::session::FromScheduler;
+use berth_model::{EndpointId, HostId, RequestId};
+use berth_raft::stepped::{PendingAnswer, Stepped, SteppedDisk, SteppedExit};
+use berth_raft::{Options, ProposeError, StartError, Urgency};
+use berth_scheduler::Fleet;
+use berth_scheduler::actor::machine::{Leadership, PublishedState, SchedulerMachine};
+use berth_scheduler::actor::watchers::WatchGuard;
+use berth_scheduler_core::fleet::format;
+use berth_scheduler_core::planner::placing::{
+    ExplainTask, Now, PlaceAnswer, PlaceFailure, PlacementWorker, ReserveOutcome as DeskOutcome,
+    WorkerLimits,
+};
+use berth_scheduler_core::planner::{PlanOutcome, Planner, Share};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Commands under way of one planner.
+const OPEN_PLANS: usize = 4;
+/// How long a command of the scheduler's own may take.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Metrics that nobody reads, registered once a run.
+#[derive(Clone)]
+pub struct Metrics {
+    pub raft: RaftMetrics,
+    pub scheduler: SchedulerMetrics,
+}
+
+/// Who waits for a command.
+enum Purpose {
+    Plan { number: u64 },
+    Desk { number: u64 },
+    Session { host: HostId, number: u64, kept: Option<u64> },
+    Silence { host: HostId },
+    Time,
+    Operator,
+}
+
+/// What leaves the process.
+#[derive(Default)]
+pub struct Output {
+    /// To the node of a host, on the session with this number.
+    pub to_nodes: Vec<(HostId, u64, FromScheduler)>,
+    /// To clients, by the number that they gave.
+    pub placed: Vec<(u64, Result<PlaceAnswer, PlaceFailure>)>,
+}
+
+/// A process that runs.
+pub struct Scheduler {
+    pub id: u64,
+    pub replica: Stepped<CheckedMachine>,
+    pub published: PublishedState,
+    pub desk: PlacementWorker<u64>,
+    pub sessions: Sessions,
+    planner: Planner,
+    reign: Leadership,
+    waiting: Vec<(PendingAnswer<Result<berth_raft::Applied, ProposeError>>, Purpose)>,
+    bringing_time: bool,
+    /// When time is brought again at the earliest.
+    next_stamp_ms: u64,
+    /// Each fleet is published at once, whatever the real clock says.
+    _watching: WatchGuard,
+}
+
+impl Scheduler {
+    pub fn start(
+        options: Options,
+        disk: &SteppedDisk,
+        witness: &LogOracle,
+        metrics: &Metrics,
+        seed: u64,
+        (clock, now): (&Clock, Micros),
+    ) -> Result<Self, StartError> {
+        let (id, command_limit) = (options.id, options.command_limit);
+        let (machine, published) = SchedulerMachine::new(metrics.scheduler.clone());
+        let watching = published.watchers.enter();
+        let machine = CheckedMachine::new(machine, witness.clone(), id);
+        let (raft, now) = (metrics.raft.clone(), clock.at(now));
+        let replica = Stepped::start(options, "storm", disk, machine, raft, seed, now)?;
+        Ok(Self {
+            id,
+            replica,
+            published,
+            desk: PlacementWorker::new(WorkerLimits::new(id, command_limit, None)),
+            sessions: Sessions::default(),
+            planner: Planner::new(Share::WHOLE),
+            reign: Leadership::Other { leader: None },
+            waiting: Vec::new(),
+            bringing_time: false,
+            next_stamp_ms: 0,
+            _watching: watching,
+        })
+    }
+
+    pub fn fleet(&self) -> Arc<Fleet> {
+        Arc::clone(&self.published.fleet.borrow())
+    }
+
+    pub fn leads(&self) -> bool {
+        self.reign.is_ours()
+    }
+
+    /// One turn of the replica, then whatever follows from what it published.
+    pub fn turn(
+        &mut self,
+        clock: &Clock,
+        now: Micros,
+        dice: &mut SimRng,
+    ) -> Result<Output, SteppedExit> {
+        let moment = clock.at(now);
+        self.replica.turn(moment)?;
+        let mut output = Output::default();
+        let fleet = self.fleet();
+        let ms = now / 1000;
+        self.receive_outcomes(&fleet, ms, &mut output);
+        let reign = *self.published.reign.borrow();
+        if reign != self.reign {
+            self.reign = reign;
+            self.planner = Planner::new(Share::WHOLE);
+            self.sessions.new_reign(self.leads(), &fleet, reign_leader(reign), &mut output);
+        }
+        if self.leads() {
+            self.plan(&fleet, ms, dice);
+            self.sessions.refresh(&fleet, ms, &mut output);
+            for (host, number, kept, body) in self.sessions.take_commands() {
+                let principal = Principal::Node(host);
+                self.propose(
+                    principal,
+                    body,
+                    Urgency::Urgent,
+                    Purpose::Session { host, number, kept },
+                    dice,
+                );
+            }
+            for host in self.sessions.tick(ms) {
+                let body = CommandBody::HostSilent { host };
+                let principal = Principal::Scheduler(self.id);
+                self.propose(principal, body, Urgency::Urgent, Purpose::Silence { host }, dice);
+            }
+            let due = fleet.next_expiry().is_some_and(|until| self.sessions.is_due(until, ms));
+            // Once a tick: the cell's time stands still while its stamps are ahead of the clocks.
+            if due && !self.bringing_time && ms >= self.next_stamp_ms {
+                self.bringing_time = true;
+                self.next_stamp_ms = ms + TICK_MS;
+                let stamp = CommandBody::Release { ids: Vec::new() };
+                self.propose(
+                    Principal::Scheduler(self.id),
+                    stamp,
+                    Urgency::Need,
+                    Purpose::Time,
+                    dice,
+                );
+            }
+        }
+        let leader = fleet.time().max(berth_model::Timestamp(moment.wall_ms));
+        self.place(&fleet, Now { ms, leader }, &mut output);
+        Ok(output)
+    }
+
+    /// An operator's command, sent once; whether it was taken shows in the fleet.
+    pub fn operate(&mut self, body: CommandBody, dice: &mut SimRng) {
+        self.propose(Principal::Local, body, Urgency::Need, Purpose::Operator, dice);
+    }
+
+    fn plan(&mut self, fleet: &Arc<Fleet>, ms: u64, dice: &mut SimRng) {
+        while self.planner.open_plans() < OPEN_PLANS {
+            let plan = self.planner.plan(fleet, ms);
+            if plan.items.is_empty() {
+                return;
+            }
+            let planned = Planned { at: plan.planned_at, by: self.id };
+            let body = CommandBody::Place { planned, items: plan.items };
+            let purpose = Purpose::Plan { number: plan.number };
+            self.propose(Principal::Scheduler(self.id), body, Urgency::Need, purpose, dice);
+        }
+    }
+
+    fn place(&mut self, fleet: &Arc<Fleet>, now: Now, output: &mut Output) {
+        self.desk.turn(fleet, now);
+        for proposal in self.desk.take_proposals() {
+            let patience = PROPOSE_TIMEOUT.min(Duration::from_millis(proposal.left.max(1)));
+            let answer = self.replica.propose(proposal.bytes, patience, Urgency::Wish);
+            self.waiting.push((answer, Purpose::Desk { number: proposal.number }));
+        }
+        while let Some(task) = self.desk.next_explanation() {
+            self.desk.explained(&ExplainTask::run(task));
+        }
+        output.placed.extend(self.desk.take_done());
+    }
+
+    fn propose(
+        &mut self,
+        principal: Principal,
+        body: CommandBody,
+        urgency: Urgency,
+        purpose: Purpose,
+        dice: &mut SimRng,
+    ) {
+        let command = Command {
+            principal,
+            endpoint: EndpointId::SYSTEM,
+            request: RequestId::random(dice.source()),
+            traceparent: None,
+            key: None,
+            deadline: None,
+            condition: None,
+            body,
+        };
+        let bytes = format::encode_command(&command);
+        self.waiting.push((self.replica.propose(bytes, PROPOSE_TIMEOUT, urgency), purpose));
+    }
+
+    fn receive_outcomes(&mut self, fleet: &Arc<Fleet>, ms: u64, output: &mut Output) {
+        for (mut answer, purpose) in std::mem::take(&mut self.waiting) {
+            match answer.try_recv() {
+                Ok(outcome) => self.hear(purpose, outcome, fleet, ms, output),
+                Err(tokio::sync::oneshot::error::TryRecvError::Empty) => {
+                    self.waiting.push((answer, purpose));
+                }
+                Err(tokio::sync::oneshot::error::TryRecvError::Closed) => {
+                    self.hear(purpose, Err(ProposeError::Unknown), fleet, ms, output);
+                }
+            }
+        }
+    }
+
+    fn hear(
+        &mut self,
+        purpose: Purpose,
+        outcome: Result<berth_raft::Applied, ProposeError>,
+        fleet: &Arc<Fleet>,
+        ms: u64,
+        output: &mut Output,
+    ) {
+        let decoded = outcome.map(|applied| (applied.index, decode(&applied.answer)));
+        match purpose {
+            Purpose::Plan { number } => {
+                let outcome = match &decoded {
+                    Ok((_, Ok(Change::Placed { items }))) => PlanOutcome::Applied(items),
+                    Ok(_) | Err(_) => PlanOutcome::Lost,
+                };
+                self.planner.settle(number, &outcome, fleet, ms);
+            }
+            Purpose::Desk { number } => {
+                let outcome = match decoded {
+                    Ok((index, answer)) => DeskOutcome::Answered { index, answer },
+                    Err(ProposeError::Unknown) => DeskOutcome::Unknown,
+                    Err(ProposeError::Full) => DeskOutcome::Refused(PlaceFailure::Full),
+                    Err(ProposeError::NoLeader) => DeskOutcome::Refused(PlaceFailure::NoLeader),
+                    Err(ProposeError::TooLarge) => DeskOutcome::Refused(PlaceFailure::TooLarge),
+                    Err(ProposeError::Stopped) => DeskOutcome::Refused(PlaceFailure::Stopped),
+                    Err(ProposeError::LowSpace) => DeskOutcome::Refused(PlaceFailure::LowSpace),
+                };
+                let now = Now { ms, leader: fleet.time() };
+                self.desk.settle(number, outcome, fleet, now);
+            }
+            Purpose::Session { host, number, kept } => {
+                let done = decoded.is_ok_and(|(_, answer)| answer.is_ok());
+                self.sessions.committed(host, number, kept, done, fleet, output);
+            }
+            Purpose::Silence { host } => {
+                if decoded.is_ok() {
+                    self.sessions.silenced(host);
+                }
+            }
+            Purpose::Time => self.bringing_time = false,
+            Purpose::Operator => {}
+        }
+    }
+}
+
+fn reign_leader(reign: Leadership) -> Option<u64> {
+    match reign {
+        Leadership::Ours { .. } => None,
+        Leadership::Other { leader } => leader,
+    }
+}
+
+pub fn decode(answer: &[u8]) -> Applied {
+    berth_wire::codec::decode(answer, answer.len()).expect("the state machine encoded it")
+}

@@ -1,0 +1,264 @@
+//! The leader's sessions with nodes: who is heard, what each was told, which reports wait for the
+//! log. The same steps as the shipped dispatcher and node sessions take, on the shipped `liveness`
+//! and `assignment`.
+
+use super::scheduler::Output;
+use berth_model::command::CommandBody;
+use berth_model::session::{FromNode, FromScheduler};
+use berth_model::{Assignment, HostFacts, HostId, HostState, Report, Timestamp};
+use berth_scheduler::Fleet;
+use berth_scheduler_core::assignment::assignment_for;
+use berth_scheduler_core::liveness::Liveness;
+use berth_wire::codec;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Of the leader's count, in milliseconds.
+pub const TICK_MS: u64 = 250;
+/// A host is silent after so many ticks.
+const SILENT_TICKS: u64 = 20;
+pub const SILENT_AFTER_MS: u64 = SILENT_TICKS * TICK_MS;
+
+struct Session {
+    number: u64,
+    registered: bool,
+    sent: Option<Assignment>,
+    reports: VecDeque<Report>,
+    reporting: bool,
+}
+
+/// Host, session, the report that it takes to the log if any, and the command.
+type ToLog = (HostId, u64, Option<u64>, CommandBody);
+
+pub struct Sessions {
+    leads: bool,
+    leader: Option<u64>,
+    liveness: Liveness,
+    sessions: BTreeMap<HostId, Session>,
+    commands: Vec<ToLog>,
+    seen: u64,
+    /// The cell's time with the newest command of this reign, and when that was seen.
+    stamped: Option<(Timestamp, u64)>,
+    next_tick: u64,
+}
+
+impl Default for Sessions {
+    fn default() -> Self {
+        Self {
+            leads: false,
+            leader: None,
+            liveness: Liveness::new(SILENT_TICKS),
+            sessions: BTreeMap::new(),
+            commands: Vec::new(),
+            seen: 0,
+            stamped: None,
+            next_tick: 0,
+        }
+    }
+}
+
+impl Sessions {
+    pub fn new_reign(
+        &mut self,
+        leads: bool,
+        fleet: &Fleet,
+        leader: Option<u64>,
+        output: &mut Output,
+    ) {
+        (self.leads, self.leader) = (leads, leader);
+        for (host, session) in std::mem::take(&mut self.sessions) {
+            output.to_nodes.push((host, session.number, FromScheduler::Redirect { leader }));
+        }
+        self.commands.clear();
+        let connected = fleet.hosts().filter(|host| !is_silent(fleet, host.id));
+        self.liveness.restart(connected.map(|host| host.id).collect::<Vec<_>>());
+        (self.seen, self.stamped) = (fleet.index(), None);
+    }
+
+    /// A node said something on the session with this number.
+    pub fn hear(
+        &mut self,
+        host: HostId,
+        number: u64,
+        message: FromNode,
+        fleet: &Fleet,
+        output: &mut Output,
+    ) {
+        if let FromNode::Register { facts, .. } = message {
+            if !self.leads || fleet.cell().is_none() {
+                let redirect = FromScheduler::Redirect { leader: self.leader };
+                output.to_nodes.push((host, number, redirect));
+                return;
+            }
+            return self.admit(host, number, *facts, fleet, output);
+        }
+        let Some(session) = self.sessions.get_mut(&host) else { return };
+        if session.number != number {
+            return;
+        }
+        self.liveness.heard(host);
+        match message {
+            FromNode::Heartbeat { sequence } if session.registered => {
+                output.to_nodes.push((host, number, FromScheduler::Heard { sequence }));
+            }
+            FromNode::Report(report) => {
+                session.reports.push_back(report);
+                self.report(host);
+            }
+            FromNode::WholeWanted { .. } => {
+                session.sent = None;
+                self.send_updates(host, fleet, output);
+            }
+            FromNode::Heartbeat { .. }
+            | FromNode::Obeyed { .. }
+            | FromNode::Facts(_)
+            | FromNode::Sightings(_)
+            | FromNode::Usage(_)
+            | FromNode::Register { .. } => {}
+        }
+    }
+
+    fn admit(
+        &mut self,
+        host: HostId,
+        number: u64,
+        facts: HostFacts,
+        fleet: &Fleet,
+        output: &mut Output,
+    ) {
+        let known = fleet.host(host).is_some_and(|known| *known.facts == facts);
+        let session = Session {
+            number,
+            registered: false,
+            sent: None,
+            reports: VecDeque::new(),
+            reporting: false,
+        };
+        self.sessions.insert(host, session);
+        self.liveness.heard(host);
+        if known && !is_silent(fleet, host) {
+            return self.welcome(host, fleet, output);
+        }
+        self.commands.push((
+            host,
+            number,
+            None,
+            CommandBody::HostSeen { host, facts: Box::new(facts) },
+        ));
+    }
+
+    fn welcome(&mut self, host: HostId, fleet: &Fleet, output: &mut Output) {
+        let Some(session) = self.sessions.get_mut(&host) else { return };
+        let Some(cell) = fleet.cell() else { return };
+        session.registered = true;
+        let welcome = FromScheduler::Welcome {
+            cell,
+            incarnation: fleet.incarnation(),
+            silent_after_ms: SILENT_AFTER_MS,
+        };
+        output.to_nodes.push((host, session.number, welcome));
+        self.send_updates(host, fleet, output);
+        self.report(host);
+    }
+
+    /// Sends what changed since what was sent last.
+    fn send_updates(&mut self, host: HostId, fleet: &Fleet, output: &mut Output) {
+        let Some(session) = self.sessions.get_mut(&host).filter(|s| s.registered) else { return };
+        if is_silent(fleet, host) {
+            // Its silence was recorded just before it was heard again: it registers anew.
+            self.sessions.remove(&host);
+            return;
+        }
+        let next = assignment_for(fleet, host);
+        if session.sent.as_ref().is_some_and(|sent| sent.vms == next.vms) {
+            return;
+        }
+        let update =
+            next.update_from(session.sent.as_ref(), |id, order| codec::encode(&(id, order)));
+        let update = FromScheduler::Assignment(Box::new(update));
+        output.to_nodes.push((host, session.number, update));
+        session.sent = Some(next);
+    }
+
+    fn report(&mut self, host: HostId) {
+        let Some(session) = self.sessions.get_mut(&host) else { return };
+        if session.reporting || !session.registered {
+            return;
+        }
+        if let Some(Report { last, facts }) = session.reports.pop_front() {
+            session.reporting = true;
+            let body = CommandBody::Observe { host, facts };
+            self.commands.push((host, session.number, Some(last), body));
+        }
+    }
+
+    /// Tells every node whose assignment may have changed.
+    pub fn refresh(&mut self, fleet: &Fleet, ms: u64, output: &mut Output) {
+        if fleet.index() > self.seen {
+            let changed: Vec<HostId> = fleet.hosts_changed_since(self.seen).collect();
+            (self.seen, self.stamped) = (fleet.index(), Some((fleet.time(), ms)));
+            changed.into_iter().for_each(|host| self.send_updates(host, fleet, output));
+        }
+    }
+
+    /// Whether the cell's time is `until`, as far as its stamps tell.
+    pub fn is_due(&self, until: Timestamp, ms: u64) -> bool {
+        self.stamped.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(ms - at))
+    }
+
+    pub fn take_commands(&mut self) -> Vec<ToLog> {
+        std::mem::take(&mut self.commands)
+    }
+
+    /// A command of a session is in the log, or came to nothing and ends the session.
+    pub fn committed(
+        &mut self,
+        host: HostId,
+        number: u64,
+        kept: Option<u64>,
+        done: bool,
+        fleet: &Fleet,
+        output: &mut Output,
+    ) {
+        let Some(session) = self.sessions.get_mut(&host) else { return };
+        if session.number != number {
+            return;
+        }
+        if !done {
+            self.sessions.remove(&host);
+            return;
+        }
+        match kept {
+            None => self.welcome(host, fleet, output),
+            Some(last) => {
+                session.reporting = false;
+                output.to_nodes.push((host, number, FromScheduler::ReportKept { last }));
+                self.report(host);
+            }
+        }
+    }
+
+    /// Hosts that were silent for too long, by the leader's own count.
+    pub fn tick(&mut self, ms: u64) -> Vec<HostId> {
+        if ms < self.next_tick {
+            return Vec::new();
+        }
+        // Ticks that were missed are not made up for.
+        self.next_tick = ms + TICK_MS;
+        let silent = self.liveness.tick();
+        silent.iter().for_each(|host| drop(self.sessions.remove(host)));
+        silent
+    }
+
+    pub fn silenced(&mut self, host: HostId) {
+        if !self.sessions.contains_key(&host) {
+            self.liveness.forget(host);
+        }
+    }
+}
+
+fn is_silent(fleet: &Fleet, host: HostId) -> bool {
+    fleet.host(host).is_some_and(|host| match host.state {
+        HostState::Silent { .. } => true,
+        HostState::Connected { .. } => false,
+    })
+}

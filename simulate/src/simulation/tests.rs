@@ -1,0 +1,186 @@
+//! Storms of the group pass, repeat themselves, and find what is planted.
+
+use super::many::run_many_of;
+use super::*;
+use berth_model::FeatureLevel;
+use berth_wire::planted::{self, Bug};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+pub(super) const STEPS: u64 = 10_000;
+/// A bug that is not found in so many storms counts as not found.
+const SEEDS_MAX: u64 = 1_000;
+/// Bugs that take minutes to find, and the seed that did it last, which is tried first. Once storms have changed
+/// it finds nothing, and the search prints the one that belongs here.
+const RARE: [(Bug, u64); 2] = [(Bug::OlderObeyed, 358), (Bug::PromiseForgotten, 31)];
+
+fn storm(seed: u64) -> SimulationReport {
+    run_group(Options { seed, steps: STEPS }, Trace::default()).unwrap()
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Paper(Arc<Mutex<Vec<u8>>>);
+
+impl Paper {
+    pub fn text(&self) -> String {
+        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+    }
+}
+
+impl std::io::Write for Paper {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0.lock().unwrap().write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A storm with its trace.
+fn told(seed: u64) -> (SimulationReport, String) {
+    let paper = Paper::default();
+    let report = run_group(Options { seed, steps: STEPS }, Trace::to(paper.clone())).unwrap();
+    (report, paper.text())
+}
+
+#[test]
+fn one_seed_is_one_run_to_the_last_byte() {
+    // The log of one is in memory, of the other on raft-engine.
+    for seed in [7, 8] {
+        let (first, second) = (told(seed), told(seed));
+        assert!(first.1.lines().count() > 1000);
+        let differ = first.1.lines().zip(second.1.lines()).find(|(one, other)| one != other);
+        assert_eq!(differ, None);
+        assert_eq!(first.0, second.0);
+    }
+    assert_ne!(storm(7).state_hash, storm(8).state_hash);
+}
+
+#[test]
+fn volumes_and_networks_come_and_go_in_storms() {
+    let mut wanted = vec![
+        "create_volume",
+        "resize_volume",
+        "remove_volume",
+        "volume_gone",
+        "create_network",
+        "remove_network",
+        "connect_container",
+        "disconnect_container",
+    ];
+    for seed in 1..50 {
+        let (_, text) = told(seed);
+        wanted.retain(|name| !text.contains(&format!(": {name} done")));
+        if wanted.is_empty() {
+            return;
+        }
+    }
+    panic!("no storm did these: {wanted:?}");
+}
+
+#[test]
+fn most_cells_begin_as_this_build_founds_them() {
+    let founded = |seed: &u64| {
+        let first = &fixture::commands(*seed)[0];
+        matches!(first, CommandBody::FoundCell { level, .. } if *level == FeatureLevel::NEWEST)
+    };
+    // Those with their log on raft-engine, and the others.
+    for first in [0, 1] {
+        assert_eq!((first..80).step_by(2).filter(founded).count(), 30);
+    }
+}
+
+#[test]
+fn a_cell_is_set_up_after_a_storm_that_was_too_short_for_it() {
+    // Founded as the first release did it, and as this build does.
+    for seed in [1, 2] {
+        let report = run(Options { seed, steps: 100 }, Trace::default()).unwrap();
+        assert_eq!(report.verdict, SimulationVerdict::Pass, "{report:?}");
+    }
+}
+
+#[test]
+fn a_panic_is_a_run_that_failed() {
+    struct Rock;
+    impl std::io::Write for Rock {
+        fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
+            panic!("a rock takes no ink")
+        }
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+    let report = run_group(Options { seed: 1, steps: STEPS }, Trace::to(Rock)).unwrap();
+    assert_eq!(report.verdict, SimulationVerdict::Fail);
+    assert_eq!(report.reason.as_deref(), Some("panicked: a rock takes no ink"));
+}
+
+/// The same storms each time, so that a change is judged by what it does; with `BERTH_LONG=1` others in
+/// every run, to find what nobody knows yet. `BERTH_SEED` repeats one.
+pub(super) fn first_seed(long: bool) -> u64 {
+    match std::env::var("BERTH_SEED") {
+        Ok(seed) => seed.parse().expect("BERTH_SEED is a number"),
+        Err(_) if long => crate::clock::wall().0,
+        Err(_) => 1,
+    }
+}
+
+/// 128 seeds, or with `BERTH_LONG=1` as many as fit into 18 minutes on all cores.
+#[test]
+fn cells_come_through_every_storm() {
+    let long = std::env::var_os("BERTH_LONG").is_some();
+    let first = first_seed(long);
+    tell(&format!("storms begin with seed {first}"));
+    let (began, mut seeds, mut steps) = (crate::clock::now(), 0, 0);
+    let took = run_many_of(run_group, first..u64::MAX, STEPS, |report| {
+        let seed = report.seed;
+        assert_eq!(
+            report.verdict,
+            SimulationVerdict::Pass,
+            "{report:?}\nagain: BERTH_SEED={seed} cargo xtask test cells_come_through\n\
+             its trace: cargo run -p berth-simulate --example storm -- {seed} {STEPS} > trace"
+        );
+        (seeds, steps) = (seeds + 1, steps + report.steps);
+        if long { began.elapsed() < Duration::from_secs(18 * 60) } else { seeds < 128 }
+    });
+    let minutes = took.unwrap().as_secs_f64() / 60.0;
+    let (pace, millions) = (seeds as f64 / minutes, steps as f64 / minutes * 60.0 / 1e6);
+    tell(&format!("{seeds} seeds, {pace:.0} a minute, {millions:.0} million steps an hour"));
+    assert!(seeds >= 128, "storms take too long to mean anything");
+}
+
+fn first_failure(seeds: std::ops::Range<u64>) -> Option<SimulationReport> {
+    let mut found = None;
+    run_many_of(run_group, seeds, STEPS, |report| {
+        found = Some(report).filter(|report| report.verdict == SimulationVerdict::Fail);
+        found.is_none()
+    })
+    .unwrap();
+    found
+}
+
+#[test]
+fn every_planted_bug_is_found() {
+    let mut missed = Vec::new();
+    for bug in Bug::ALL {
+        planted::plant(Some(bug));
+        let known = RARE.iter().find(|(rare, _)| *rare == bug);
+        let found = known.and_then(|(_, seed)| first_failure(*seed..seed + 1));
+        let found = found.or_else(|| first_failure(1..SEEDS_MAX + 1));
+        planted::plant(None);
+        match found {
+            Some(SimulationReport { seed, reason, .. }) => {
+                tell(&format!("{bug:?}: seed {seed}: {}", reason.unwrap_or_default()));
+            }
+            None => missed.push(bug),
+        }
+    }
+    assert_eq!(missed, []);
+}
+
+/// Figures belong into the output of tests that pass, too.
+pub(super) fn tell(line: &str) {
+    use std::io::Write as _;
+    writeln!(std::io::stderr(), "{line}").unwrap();
+}

@@ -1,0 +1,174 @@
+//! What goes between schedulers and hosts, and what happens on hosts.
+
+use super::{Event, World};
+use crate::simulation::false_reports;
+use crate::simulation::hosts::{Host, HostEnvironment, NodeOutput};
+use crate::simulation::scheduler::Output;
+use crate::simulation::time::{MILLISECOND, Micros, SECOND};
+use berth_model::session::FromNode;
+use berth_model::{CommandBody, Report, Volume, VolumeState};
+
+/// How far apart the threads of a process may wake that stood still.
+const THREADS_APART: Micros = 2 * MILLISECOND;
+
+impl World {
+    pub(super) fn on_scheduler_output(&mut self, replica: u64, output: Output) {
+        let Output { to_nodes, placed } = output;
+        for (id, session, message) in to_nodes {
+            let Some(host) = self.hosts.iter().position(|host| host.id == id) else { continue };
+            if let Some(at) = self.arrival(host, session, true) {
+                self.file(at, Event::ToNode { host, session, message });
+            }
+        }
+        for (number, answer) in placed {
+            let Ok(number) = usize::try_from(number) else { continue };
+            if self.clients.placed(number, replica, answer, &self.witness) {
+                self.invite(number);
+            }
+        }
+    }
+
+    pub(super) fn hear_node(&mut self, host: usize, session: (u64, u64), message: FromNode) {
+        let Some(resumed) = self.seats.get(&session.0).map(|seat| seat.paused_until) else {
+            return;
+        };
+        // What came over one link keeps its order.
+        let waiting = self.unheard.get_mut(&session);
+        if resumed > self.now + THREADS_APART || waiting.is_some() {
+            match waiting {
+                Some(waiting) => waiting.push((host, message)),
+                None => {
+                    self.unheard.insert(session, vec![(host, message)]);
+                    self.thaw_later(session, resumed);
+                }
+            }
+            return;
+        }
+        self.heard_node(host, session, message);
+    }
+
+    /// Its threads wake in any order: this session's may be ahead of the replica's.
+    fn thaw_later(&mut self, session: (u64, u64), resumed: Micros) {
+        let heard = resumed - self.dice.within(0..THREADS_APART);
+        self.file(heard, Event::Thaw { session });
+    }
+
+    /// A session's thread was paused with its process, and may be awake.
+    pub(super) fn thaw(&mut self, session: (u64, u64)) {
+        let resumed = self.seats.get(&session.0).map_or(0, |seat| seat.paused_until);
+        if resumed > self.now + THREADS_APART {
+            return self.thaw_later(session, resumed);
+        }
+        for (host, message) in self.unheard.remove(&session).unwrap_or_default() {
+            self.heard_node(host, session, message);
+        }
+    }
+
+    fn heard_node(&mut self, host: usize, session: (u64, u64), message: FromNode) {
+        let (replica, number) = session;
+        let id = self.hosts[host].id;
+        let mut output = Output::default();
+        let Some(process) = self.process(replica) else { return };
+        let fleet = process.fleet();
+        process.sessions.hear(id, number, message, &fleet, &mut output);
+        self.on_scheduler_output(replica, output);
+        self.wake(replica, self.now + 20);
+    }
+
+    pub(super) fn beat(&mut self, host: usize) {
+        self.file(self.now + SECOND, Event::Beat { host });
+        let mut output = NodeOutput::default();
+        let (dialled, seats) = (&mut self.dialled, &self.seats);
+        // Nodes are told of new schedulers as they come, and go through them in turn.
+        let dial = |wanted: u64| {
+            *dialled += 1;
+            let next = seats.range(wanted..).chain(seats).next();
+            (next.map_or(wanted, |(replica, _)| *replica), *dialled)
+        };
+        self.hosts[host].beat(dial, &mut output);
+        self.on_node_output(host, output);
+        if self.hosts[host].lies {
+            (0..self.dice.within(1..5)).for_each(|_| self.send_false_report(host));
+        }
+        if !self.unplugged[host] {
+            self.delete_volumes();
+        }
+    }
+
+    /// A scheduler that leads has a node delete the disks of volumes that were removed, and tells the cell.
+    fn delete_volumes(&mut self) {
+        let Some(replica) = self.leader() else { return };
+        let Some(seat) = self.seats.get_mut(&replica).filter(|seat| seat.paused_until <= self.now)
+        else {
+            return;
+        };
+        let Some(process) = &mut seat.process else { return };
+        let fleet = process.fleet();
+        let removed: Vec<&Volume> =
+            fleet.volumes().filter(|volume| volume.state == VolumeState::Removing).collect();
+        for volume in &removed {
+            self.datastore.delete(volume, &self.witness);
+            process.operate(CommandBody::VolumeGone { id: volume.id }, &mut self.dice);
+        }
+        if !removed.is_empty() {
+            self.wake(replica, self.now);
+        }
+    }
+
+    /// Says something untrue, on this session or on the one before.
+    fn send_false_report(&mut self, host: usize) {
+        let (fleet, liar) = (self.witness.truth().fleet.clone(), &self.hosts[host]);
+        let before = liar.session_before.filter(|_| self.dice.permille(200));
+        let Some(session) = before.or(liar.session) else { return };
+        let Some(fact) = false_reports::false_report(liar, &fleet, &mut self.dice) else { return };
+        self.trace.line(self.now, || format!("host {host} sends a false report: {fact:?}"));
+        // A number that settles none of its true reports.
+        let message = FromNode::Report(Report { last: 0, facts: vec![fact] });
+        if let Some(at) = self.arrival(host, session.1, false) {
+            self.file(at, Event::ToScheduler { host, session, message });
+        }
+    }
+
+    pub(super) fn with_host(
+        &mut self,
+        host: usize,
+        happen: impl FnOnce(&mut Host, &mut HostEnvironment<'_>, &mut NodeOutput),
+    ) {
+        let mut output = NodeOutput::default();
+        let mut around = HostEnvironment {
+            datastore: &mut self.datastore,
+            witness: &self.witness,
+            dice: &mut self.dice,
+            now: self.now,
+            calm: self.calm,
+        };
+        happen(&mut self.hosts[host], &mut around, &mut output);
+        self.on_node_output(host, output);
+    }
+
+    fn on_node_output(&mut self, host: usize, output: NodeOutput) {
+        for (at, event) in output.later {
+            self.file(at, Event::Ran { host, event });
+        }
+        let Some(session) = self.hosts[host].session else { return };
+        for message in output.messages {
+            if let Some(at) = self.arrival(host, session.1, false) {
+                self.file(at, Event::ToScheduler { host, session, message });
+            }
+        }
+    }
+
+    /// When a message of this session arrives; a link that lost one delivers no other.
+    fn arrival(&mut self, host: usize, session: u64, to_node: bool) -> Option<Micros> {
+        let delay = self.dice.within(100..2 * MILLISECOND + self.hosts[host].slow);
+        let last = self.arrivals.entry((session, to_node)).or_default();
+        if self.unplugged[host] {
+            *last = Micros::MAX;
+        }
+        if *last == Micros::MAX {
+            return None;
+        }
+        *last = (self.now + delay).max(*last + 1);
+        Some(*last)
+    }
+}

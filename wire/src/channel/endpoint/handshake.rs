@@ -1,0 +1,94 @@
+//! The channel handshake: the host's Hello, the guest's reply, and protocol negotiation.
+
+use super::{Endpoint, Side, SyncState};
+use crate::channel::error::ChannelError;
+use crate::channel::frame::{self, FILLER, Hello, HelloReply};
+
+impl Endpoint {
+    /// Host only: the pipe is new (or to be trusted anew); say hello. `nonce` must be random and
+    /// fresh, the caller draws it.
+    pub fn reconnected(&mut self, nonce: u64) {
+        assert!(self.side == Side::Host, "only the host says hello");
+        if matches!(self.step, SyncState::Ended(_)) {
+            return;
+        }
+        let incarnation = *self.incarnation.get_or_insert(nonce);
+        self.decoder.clear();
+        self.forget_outgoing();
+        self.step = SyncState::Greeting(nonce);
+        let hello = Hello {
+            nonce,
+            incarnation,
+            expected: self.expected,
+            taken: self.taken,
+            protocol_min: *self.protocols.start(),
+            protocol_max: *self.protocols.end(),
+        };
+        self.outbox.resize(FILLER, 0);
+        frame::write_hello(&hello, &mut self.outbox);
+    }
+
+    /// Guest: a host is there, perhaps again, perhaps another.
+    pub(super) fn greet(&mut self, hello: &Hello) -> Result<(), ChannelError> {
+        self.forget_outgoing();
+        self.lost_due = false;
+        let fresh = self.incarnation != Some(hello.incarnation);
+        if fresh {
+            self.incarnation = Some(hello.incarnation);
+            self.hosts_met += 1;
+            self.expected = 0;
+            self.taken = 0;
+            self.assembling = Vec::new();
+            self.assembling_cost = 0;
+            // The new host does not know what the old one said, and would be surprised by it.
+            self.inbox.clear();
+            self.inbox_cost = 0;
+            self.cursor = self.base;
+        } else {
+            self.release(hello.taken)?;
+            if hello.expected < self.base || hello.expected > self.next_sequence() {
+                return Err(ChannelError::OutOfStep);
+            }
+            self.cursor = hello.expected;
+        }
+        let reply = HelloReply {
+            nonce: hello.nonce,
+            fresh,
+            expected: self.expected,
+            sends_from: self.cursor,
+            protocol_min: *self.protocols.start(),
+            protocol_max: *self.protocols.end(),
+        };
+        frame::write_hello_reply(&reply, &mut self.outbox);
+        self.agreed = self.agree(hello.protocol_min, hello.protocol_max);
+        // Without a common protocol the reply says so, and this end waits for a host that has one.
+        self.step = if self.agreed.is_some() { SyncState::In } else { SyncState::Out };
+        self.ack_due = true;
+        Ok(())
+    }
+
+    /// Host: the guest answered.
+    pub(super) fn on_hello_reply(&mut self, reply: &HelloReply) -> Result<(), ChannelError> {
+        let (min, max) = (reply.protocol_min, reply.protocol_max);
+        let agreed = self.agree(min, max).ok_or(ChannelError::Protocol { min, max })?;
+        if self.agreed.is_none() {
+            self.expected = reply.sends_from;
+            self.taken = reply.sends_from;
+        } else if reply.fresh || reply.sends_from != self.expected {
+            return Err(ChannelError::GuestForgot);
+        }
+        if reply.expected < self.base || reply.expected > self.next_sequence() {
+            return Err(ChannelError::GuestForgot);
+        }
+        self.agreed = Some(agreed);
+        self.cursor = reply.expected;
+        self.step = SyncState::In;
+        self.ack_due = true;
+        Ok(())
+    }
+
+    fn agree(&self, min: u16, max: u16) -> Option<u16> {
+        let highest = max.min(*self.protocols.end());
+        (min <= highest && *self.protocols.start() <= highest).then_some(highest)
+    }
+}
