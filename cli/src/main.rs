@@ -3,6 +3,7 @@
 //! Subcommands start the daemons, set up and check machines, run a local cell, and call `/v1`.
 //! Scheduling decisions are made in other crates.
 
+mod help;
 mod daemon;
 mod doctor;
 mod setup;
@@ -10,7 +11,7 @@ mod verbs;
 
 use anyhow::Result;
 use berth_cli_base::logging::LogFormat;
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -203,7 +204,8 @@ enum ConfigVerb {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let matches = help::grouped(Arguments::command()).get_matches();
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // The HTTP client wants one for the whole process; ours are named where they are used. It fails
     // only where one is set, and then there is one.
     let _set = rustls::crypto::ring::default_provider().install_default();
@@ -366,41 +368,6 @@ fn version() -> String {
     format!("berth {} ({})", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Flags that many verbs share must not meet a verb's own under one name.
-    #[test]
-    fn every_verb_can_be_parsed() {
-        Arguments::command().debug_assert();
-    }
-
-    /// Lines of the blocks in a document that begin with `berth`, behind a prompt where there are prompts.
-    fn commands(document: &str) -> Vec<String> {
-        let whole_lines = document.replace("\\\n", " ");
-        let blocks = whole_lines.split("```").skip(1).step_by(2);
-        let lines = blocks.flat_map(|block| {
-            let prompt = if block.contains("\n$ ") { "$ " } else { "" };
-            block.lines().filter_map(move |line| line.trim_start().strip_prefix(prompt))
-        });
-        let commands = lines.filter_map(|line| line.split(['#', '|', '>']).next());
-        commands.filter(|line| line.starts_with("berth ")).map(str::to_owned).collect()
-    }
-
-    #[test]
-    fn what_the_documents_say_to_type_is_understood() {
-        let root = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-        let folder = std::fs::read_dir(root.join("docs")).unwrap();
-        let files = folder.map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
-        let mut found = 0;
-        for file in files.chain([root.join("README.md")]) {
-            for command in commands(&std::fs::read_to_string(&file).unwrap()) {
-                let parsed = Arguments::try_parse_from(command.split_whitespace());
-                assert!(parsed.is_ok(), "{}: {command}: {parsed:?}", file.display());
-                found += 1;
-            }
-        }
-        assert!(found > 30, "{found} commands");
-    }
-}
+// The manual describes the full build.
+#[cfg(all(test, feature = "bench"))]
+mod manual_tests;

@@ -1,20 +1,15 @@
-//! Throws made-up bytes at a parser for a while: it must neither panic nor take more memory than
-//! the input is worth.
+//! The harness of the fuzz tests. A parser must not panic on any input, nor allocate out of
+//! proportion to it.
 //!
-//! ```text
-//!  seeds ──► one is drawn ──► changed a few times ──► parser ──► a refusal that is new?
-//!    ▲                                                              │ yes
-//!    └──────────────────────── the input is a seed too ◄────────────┘
-//! ```
-//! Valid encodings are what it starts from, for bytes drawn blindly hardly pass the first check.
-//! It runs on the stable toolchain, where nobody tells which code was reached; that a parser says
-//! something new is taken for it.
+//! `cargo xtask fuzz` builds the tests with coverage instrumentation, and [`Fuzz::run`] then hands
+//! the parser to libFuzzer through bolero. That is the search for bugs.
 //!
-//! Guarantees: what broke a parser is printed, in hex, as it went in. Each parser gets as many seconds
-//! as `BERTH_FUZZ` says: `cargo xtask test` says 10, and 60 with `--long`. Without it they are two.
-//! Does not: shrink what it found.
+//! An ordinary build runs a smoke test: it mutates the seeds for `BERTH_FUZZ` seconds (default 2),
+//! keeps inputs that cause a new kind of error as further seeds, and prints a failing input in hex.
 
 mod change;
+#[cfg(fuzzing)]
+mod guided;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -68,6 +63,10 @@ impl Fuzz {
                 panic!("a valid input is refused: {error}");
             }
         }
+        #[cfg(fuzzing)]
+        if guided::run(&self, &mut parse) {
+            return;
+        }
         let (began, mut random) = (now(), rand::rng());
         let (mut tried, mut refusals) = (0_u64, BTreeSet::new());
         while began.elapsed() < duration() {
@@ -88,17 +87,14 @@ impl Fuzz {
         eprintln!("{tried} inputs, {} kinds of refusals", refusals.len());
     }
 
-    /// Answers how the input was refused.
-    fn try_one<T, E: Display>(
+    /// Returns the parser's error, if any.
+    fn parse_within_memory<T, E>(
         &self,
         input: &[u8],
         parse: &mut impl FnMut(&[u8]) -> Result<T, E>,
-    ) -> Option<String> {
-        let shown = Shown(input);
-        let mut refusal = None;
-        let taken = allocation_counter::measure(|| {
-            refusal = parse(input).err();
-        });
+    ) -> Option<E> {
+        let mut error = None;
+        let taken = allocation_counter::measure(|| error = parse(input).err());
         let most = self.memory + self.memory_per_byte * input.len();
         assert!(
             taken.bytes_max <= most as u64,
@@ -106,6 +102,17 @@ impl Fuzz {
             taken.bytes_max,
             input.len()
         );
+        error
+    }
+
+    /// Returns the kind of the parser's error, if any.
+    fn try_one<T, E: Display>(
+        &self,
+        input: &[u8],
+        parse: &mut impl FnMut(&[u8]) -> Result<T, E>,
+    ) -> Option<String> {
+        let shown = Shown(input);
+        let refusal = self.parse_within_memory(input, parse);
         drop(shown);
         Some(kind(&refusal?.to_string()))
     }

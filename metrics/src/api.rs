@@ -133,18 +133,18 @@ impl ApiMetrics {
                  seen by the leader. Alert when it is not 0.",
             )?,
         };
-        registry.register(Box::new(metrics.volume_jobs.clone()))?;
-        registry.register(Box::new(metrics.volumes_overdue.clone()))?;
-        registry.register(Box::new(metrics.event_streams.clone()))?;
-        registry.register(Box::new(metrics.event_streams_cut.clone()))?;
-        registry.register(Box::new(metrics.requests.clone()))?;
-        registry.register(Box::new(metrics.seconds.clone()))?;
-        registry.register(Box::new(metrics.in_flight.clone()))?;
-        registry.register(Box::new(metrics.connections.clone()))?;
-        registry.register(Box::new(metrics.connections_refused.clone()))?;
-        registry.register(Box::new(metrics.hijacked.clone()))?;
-        registry.register(Box::new(metrics.streams_open.clone()))?;
-        registry.register(Box::new(metrics.streams_failed.clone()))?;
+        crate::register(registry, metrics.volume_jobs.clone())?;
+        crate::register(registry, metrics.volumes_overdue.clone())?;
+        crate::register(registry, metrics.event_streams.clone())?;
+        crate::register(registry, metrics.event_streams_cut.clone())?;
+        crate::register(registry, metrics.requests.clone())?;
+        crate::register(registry, metrics.seconds.clone())?;
+        crate::register(registry, metrics.in_flight.clone())?;
+        crate::register(registry, metrics.connections.clone())?;
+        crate::register(registry, metrics.connections_refused.clone())?;
+        crate::register(registry, metrics.hijacked.clone())?;
+        crate::register(registry, metrics.streams_open.clone())?;
+        crate::register(registry, metrics.streams_failed.clone())?;
         for kind in STREAM_KINDS {
             metrics.streams_open.with_label_values(&[kind]).set(0);
             metrics.streams_failed.with_label_values(&[kind]).inc_by(0);

@@ -47,10 +47,10 @@ impl BackupMetrics {
             )?,
         };
         for counter in [&metrics.written, &metrics.failed, &metrics.removed] {
-            registry.register(Box::new(counter.clone()))?;
+            crate::register(registry, counter.clone())?;
         }
         for gauge in [&metrics.bytes, &metrics.age_seconds] {
-            registry.register(Box::new(gauge.clone()))?;
+            crate::register(registry, gauge.clone())?;
         }
         metrics.age_seconds.set(-1);
         Ok(metrics)

@@ -18,7 +18,7 @@ pub fn register_with(
          before.",
         Box::new(move || (expires_at_ms() / 1000) as f64),
     )?;
-    registry.register(Box::new(expires))
+    crate::register(registry, expires)
 }
 
 #[cfg(test)]

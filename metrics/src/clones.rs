@@ -31,10 +31,10 @@ impl CloneMetrics {
     /// Registers all of them; fails if the registry holds them already.
     pub fn register(registry: &Registry) -> Result<CloneMetrics, prometheus::Error> {
         let metrics = CloneMetrics::new()?;
-        registry.register(Box::new(metrics.boots.clone()))?;
-        registry.register(Box::new(metrics.cold.clone()))?;
-        registry.register(Box::new(metrics.made.clone()))?;
-        registry.register(Box::new(metrics.ready.clone()))?;
+        crate::register(registry, metrics.boots.clone())?;
+        crate::register(registry, metrics.cold.clone())?;
+        crate::register(registry, metrics.made.clone())?;
+        crate::register(registry, metrics.ready.clone())?;
         Ok(metrics)
     }
 

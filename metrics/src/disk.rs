@@ -26,7 +26,7 @@ impl DiskMetrics {
             )?,
         };
         for gauge in [&metrics.free_bytes, &metrics.low] {
-            registry.register(Box::new(gauge.clone()))?;
+            crate::register(registry, gauge.clone())?;
         }
         Ok(metrics)
     }

@@ -6,6 +6,8 @@
 //!
 //! Does not: measure anything; the components do.
 
+#[cfg(test)]
+mod reference;
 pub mod api;
 pub mod backup;
 pub mod certificate;
@@ -19,3 +21,13 @@ pub mod scheduler;
 pub mod vm;
 
 pub use prometheus::{Error, IntCounter, IntGauge, Registry};
+
+/// Every metric is registered here, so that the reference can list those that have no series yet.
+fn register(
+    registry: &Registry,
+    metric: impl prometheus::core::Collector + 'static,
+) -> Result<(), Error> {
+    #[cfg(test)]
+    reference::record(&metric);
+    registry.register(Box::new(metric))
+}

@@ -241,7 +241,7 @@ impl NodeMetrics {
                      probe hangs, the time elapsed so far.",
                 );
                 let probe = GaugeVec::new(probe, &["datastore"])?;
-                registry.register(Box::new(probe.clone()))?;
+                crate::register(registry, probe.clone())?;
                 probe
             },
             datastore_capacity: gauges(
@@ -443,7 +443,7 @@ pub(crate) fn counter(
     help: &str,
 ) -> Result<IntCounter, prometheus::Error> {
     let counter = IntCounter::new(name, help)?;
-    registry.register(Box::new(counter.clone()))?;
+    crate::register(registry, counter.clone())?;
     Ok(counter)
 }
 
@@ -454,7 +454,7 @@ fn counters(
     labels: &[&str],
 ) -> Result<IntCounterVec, prometheus::Error> {
     let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
-    registry.register(Box::new(counters.clone()))?;
+    crate::register(registry, counters.clone())?;
     Ok(counters)
 }
 
@@ -464,7 +464,7 @@ pub(crate) fn gauge(
     help: &str,
 ) -> Result<IntGauge, prometheus::Error> {
     let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
+    crate::register(registry, gauge.clone())?;
     Ok(gauge)
 }
 
@@ -475,7 +475,7 @@ pub(crate) fn gauges(
     labels: &[&str],
 ) -> Result<IntGaugeVec, prometheus::Error> {
     let gauges = IntGaugeVec::new(Opts::new(name, help), labels)?;
-    registry.register(Box::new(gauges.clone()))?;
+    crate::register(registry, gauges.clone())?;
     Ok(gauges)
 }
 
@@ -486,7 +486,7 @@ fn histogram(
     buckets: Vec<f64>,
 ) -> Result<Histogram, prometheus::Error> {
     let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?;
-    registry.register(Box::new(histogram.clone()))?;
+    crate::register(registry, histogram.clone())?;
     Ok(histogram)
 }
 

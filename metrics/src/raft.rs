@@ -91,7 +91,7 @@ impl RaftMetrics {
             ),
             &["role"],
         )?;
-        registry.register(Box::new(role.clone()))?;
+        crate::register(registry, role.clone())?;
         let metrics = Self {
             role,
             term: gauge(registry, "berth_raft_term", "Current Raft term.")?,
@@ -212,25 +212,25 @@ impl RaftMetrics {
 
 fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge> {
     let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
+    crate::register(registry, gauge.clone())?;
     Ok(gauge)
 }
 
 fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter> {
     let counter = IntCounter::new(name, help)?;
-    registry.register(Box::new(counter.clone()))?;
+    crate::register(registry, counter.clone())?;
     Ok(counter)
 }
 
 fn counters(registry: &Registry, name: &str, help: &str, label: &str) -> Result<IntCounterVec> {
     let counters = IntCounterVec::new(Opts::new(name, help), &[label])?;
-    registry.register(Box::new(counters.clone()))?;
+    crate::register(registry, counters.clone())?;
     Ok(counters)
 }
 
 fn histogram(registry: &Registry, name: &str, help: &str, buckets: Vec<f64>) -> Result<Histogram> {
     let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?;
-    registry.register(Box::new(histogram.clone()))?;
+    crate::register(registry, histogram.clone())?;
     Ok(histogram)
 }
 

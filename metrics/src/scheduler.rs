@@ -381,19 +381,19 @@ impl SchedulerMetrics {
 
 fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge> {
     let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
+    crate::register(registry, gauge.clone())?;
     Ok(gauge)
 }
 
 fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter> {
     let counter = IntCounter::new(name, help)?;
-    registry.register(Box::new(counter.clone()))?;
+    crate::register(registry, counter.clone())?;
     Ok(counter)
 }
 
 fn histogram(registry: &Registry, name: &str, help: &str, buckets: Vec<f64>) -> Result<Histogram> {
     let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?;
-    registry.register(Box::new(histogram.clone()))?;
+    crate::register(registry, histogram.clone())?;
     Ok(histogram)
 }
 
@@ -405,7 +405,7 @@ fn gauges(
     values: &[&str],
 ) -> Result<IntGaugeVec> {
     let gauges = IntGaugeVec::new(Opts::new(name, help), &[label])?;
-    registry.register(Box::new(gauges.clone()))?;
+    crate::register(registry, gauges.clone())?;
     for value in values {
         gauges.with_label_values(&[value]).set(0);
     }
@@ -420,7 +420,7 @@ fn counters(
     values: &[&str],
 ) -> Result<IntCounterVec> {
     let counters = IntCounterVec::new(Opts::new(name, help), &[label])?;
-    registry.register(Box::new(counters.clone()))?;
+    crate::register(registry, counters.clone())?;
     for value in values {
         counters.with_label_values(&[value]).inc_by(0);
     }
@@ -436,7 +436,7 @@ fn histograms(
 ) -> Result<HistogramVec> {
     let buckets = prometheus::exponential_buckets(0.000_5, 2.0, 15)?;
     let histograms = HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets), &[label])?;
-    registry.register(Box::new(histograms.clone()))?;
+    crate::register(registry, histograms.clone())?;
     for value in values {
         histograms.with_label_values(&[value]);
     }

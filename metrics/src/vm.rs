@@ -76,12 +76,12 @@ impl VmMetrics {
     pub fn register(registry: &Registry) -> Result<VmMetrics, prometheus::Error> {
         let gauges = |name: &str, help: &str, labels: &[&str]| {
             let gauges = IntGaugeVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(gauges.clone()))?;
+            crate::register(registry, gauges.clone())?;
             Ok::<_, prometheus::Error>(gauges)
         };
         let counters = |name: &str, help: &str, labels: &[&str]| {
             let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(counters.clone()))?;
+            crate::register(registry, counters.clone())?;
             Ok::<_, prometheus::Error>(counters)
         };
         let phases = |name: &str, help: &str| {
@@ -90,24 +90,24 @@ impl VmMetrics {
                 6.0, 10.0, 20.0, 40.0, 60.0,
             ]);
             let phases = HistogramVec::new(options, &["phase"])?;
-            registry.register(Box::new(phases.clone()))?;
+            crate::register(registry, phases.clone())?;
             Ok::<_, prometheus::Error>(phases)
         };
         let silent = prometheus::IntCounter::new(
             "berth_node_vm_agents_silent_total",
             "Times that a guest agent did not respond in time.",
         )?;
-        registry.register(Box::new(silent.clone()))?;
+        crate::register(registry, silent.clone())?;
         let stalls = prometheus::IntCounter::new(
             "berth_node_vm_stalls_total",
             "Times that a container VM was found paused because a write to its disk failed.",
         )?;
-        registry.register(Box::new(stalls.clone()))?;
+        crate::register(registry, stalls.clone())?;
         let hypervisors = prometheus::IntGauge::new(
             "berth_node_hypervisor_processes",
             "Running hypervisor processes, one per VM.",
         )?;
-        registry.register(Box::new(hypervisors.clone()))?;
+        crate::register(registry, hypervisors.clone())?;
         let metrics = VmMetrics {
             states: gauges(
                 "berth_node_vm_states",
@@ -293,13 +293,13 @@ impl PerVmMetrics {
         let gauges = |name: &str, help: &str, more: &[&str]| {
             let labels = [&PER_VM_LABELS[..], more].concat();
             let gauges = GaugeVec::new(Opts::new(name, help), &labels)?;
-            registry.register(Box::new(gauges.clone()))?;
+            crate::register(registry, gauges.clone())?;
             Ok::<_, prometheus::Error>(gauges)
         };
         let counters = |name: &str, help: &str, more: &[&str]| {
             let labels = [&PER_VM_LABELS[..], more].concat();
             let counters = CounterVec::new(Opts::new(name, help), &labels)?;
-            registry.register(Box::new(counters.clone()))?;
+            crate::register(registry, counters.clone())?;
             Ok::<_, prometheus::Error>(counters)
         };
         Ok(PerVmMetrics {

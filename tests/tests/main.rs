@@ -18,6 +18,7 @@ mod guest_environment;
 mod images;
 mod inside;
 mod loss_of_processes;
+mod manual;
 mod many_networks;
 mod metrics;
 mod migration;

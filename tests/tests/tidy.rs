@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
-fn root() -> PathBuf {
+pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ has a parent").to_path_buf()
 }
 
@@ -20,36 +20,35 @@ fn metadata() -> Metadata {
         .expect("cargo metadata of this workspace")
 }
 
-/// For each of our packages, the packages of ours that it may use.
+/// For each of our packages, the packages of ours that it may use. `*` matches any suffix.
 fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
     let table: &[(&str, &[&str])] = &[
         ("berth-model", &[]),
         ("berth-wire", &[]),
         ("berth-metrics", &[]),
         ("berth-raft", &["wire", "metrics"]),
-        ("berth-scheduler", &["model", "raft", "wire", "metrics"]),
-        ("berth-node", &["model", "wire", "metrics", "lz4", "tar"]),
+        ("berth-scheduler-solvers", &["model"]),
+        ("berth-scheduler-core", &["model", "wire", "scheduler-solvers"]),
+        ("berth-scheduler", &["model", "raft", "wire", "metrics", "scheduler-*"]),
         ("berth-tar", &[]),
         ("berth-lz4", &[]),
-        ("berth-api", &["model", "scheduler", "wire", "metrics"]),
+        ("berth-node-base", &["model", "wire"]),
+        ("berth-node-squashfs", &["lz4", "tar"]),
+        ("berth-node-datastore", &["model", "wire", "metrics", "node-base"]),
+        ("berth-node-switch", &["model", "wire", "metrics", "node-base"]),
+        ("berth-node-hypervisor", &["model", "wire", "metrics", "lz4", "node-base", "node-squashfs"]),
+        (
+            "berth-node-images",
+            &["model", "metrics", "tar", "node-base", "node-datastore", "node-squashfs"],
+        ),
+        ("berth-node", &["model", "wire", "metrics", "lz4", "node-*"]),
+        ("berth-api", &["model", "wire", "metrics", "scheduler*"]),
         ("berth-guest", &["model", "wire", "tar"]),
         ("berth-client", &["model", "wire"]),
-        ("berth-simulate", &["model", "raft", "scheduler", "node", "wire", "metrics"]),
-        (
-            "berth",
-            &[
-                "model",
-                "wire",
-                "metrics",
-                "raft",
-                "scheduler",
-                "node",
-                "api",
-                "client",
-                "simulate",
-                "assets",
-            ],
-        ),
+        ("berth-simulate", &["model", "wire", "metrics", "raft", "scheduler*", "node*"]),
+        ("berth-cli-base", &["model", "wire", "raft", "scheduler", "node*", "api", "client"]),
+        ("berth-local-cell", &["model", "wire", "node*", "client", "cli-base"]),
+        ("berth", &["*"]),
         ("berth-fuzz", &[]),
         ("berth-assets", &[]),
         ("xtask", &["assets"]),
@@ -69,7 +68,9 @@ fn crates_use_only_the_crates_below_them() {
         for dependency in &package.dependencies {
             let ours = dependency.name.strip_prefix("berth-");
             if let (Some(used), true) = (ours, dependency.kind != DependencyKind::Development)
-                && !uses.contains(used)
+                && !uses.iter().any(|name| {
+ name.strip_suffix('*').map_or(*name == used, |start| used.starts_with(start))
+})
             {
                 wrong.push(format!("{} must not use berth-{used}", package.name));
             }
@@ -78,27 +79,59 @@ fn crates_use_only_the_crates_below_them() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
+#[test]
+fn the_pure_crates_depend_on_no_runtime() {
+    let metadata = metadata();
+    for name in ["berth-model", "berth-scheduler-core", "berth-scheduler-solvers"] {
+        let packages = metadata.workspace_packages();
+        let package = packages.iter().find(|package| package.name.as_str() == name).expect(name);
+        for dependency in &package.dependencies {
+            let is_runtime = ["tokio", "actix", "raft"].iter().any(|it| dependency.name.contains(it));
+            let has_sockets = dependency.features.iter().any(|feature| feature == "tls");
+            assert!(!is_runtime && !has_sockets, "{name} must not use {}", dependency.name);
+        }
+    }
+}
+
+/// A module depends on those that it names as `crate::name` outside its tests.
+#[test]
+fn the_modules_of_the_node_and_the_api_form_no_cycle() {
+    for source in ["node/src", "api/src"].map(|source| root().join(source)) {
+        let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
+        for file in rust_files(&source) {
+            let inside = file.strip_prefix(&source).expect("it was found there").with_extension("");
+            let parts: Vec<_> = inside.iter().map(|part| part.to_string_lossy()).collect();
+            if parts.iter().any(|part| ["tests", "compat"].contains(&&**part)) {
+                continue;
+            }
+            let text = read(&file);
+            let paths = code_lines(&text).flat_map(|(_, line)| line.split("crate::").skip(1));
+            let names = paths.filter_map(|path| path.split([':', ';']).next());
+            let others = names.filter(|name| *name != parts[0]).map(str::to_owned);
+            uses.entry(parts[0].to_string()).or_default().extend(others);
+        }
+        assert!(uses.get("v1").is_none_or(|used| !used.contains("docker")), "v1 uses docker");
+        while let Some(leaf) = uses.keys().find(|name| uses[*name].iter().all(|used| !uses.contains_key(used))).cloned() {
+            uses.remove(&leaf);
+        }
+        assert!(uses.is_empty(), "{} has a cycle among: {uses:?}", source.display());
+    }
+}
+
 /// Folders and files where code decides and touches nothing.
 const PURE_ZONES: &[&str] = &[
     "model/src",
-    "scheduler/src/fleet",
-    "scheduler/src/placement",
-    "scheduler/src/planner",
-    "scheduler/src/failover",
-    "scheduler/src/detection",
-    "scheduler/src/packing",
-    "scheduler/src/balancing",
-    "scheduler/src/whatif",
-    "scheduler/src/mobility",
+    "scheduler/core/src",
+    "scheduler/solvers/src",
     "node/src/vm/lifecycle",
-    "node/src/vm/migration/course",
+    "node/src/vm/migration/state_machine",
     "node/src/assignment_diff",
     "node/src/keeper/decide",
     "node/src/witness/judge",
-    "node/src/hypervisor/qemu/command_line",
-    "node/src/switch/fabric",
-    "node/src/switch/kernel/plan",
-    "api/src/docker/translate",
+    "node/hypervisor/src/qemu/command_line",
+    "node/switch/src/fabric",
+    "node/switch/src/kernel/plan",
+    "api/src/translate",
     "simulate/src/history",
 ];
 
@@ -159,9 +192,11 @@ fn zone_files(zone: &str) -> Vec<PathBuf> {
 /// Lines of code with their number: no comments, and nothing from `#[cfg(test)]` on, which
 /// stands at the foot of a file.
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    text.lines()
+    let is_module = |at: &usize| text[*at..].lines().nth(2).is_some_and(|line| line.ends_with('{'));
+    let mut marks = text.match_indices("\n#[cfg(test)]").map(|(at, _)| at);
+    text[..marks.find(is_module).unwrap_or(text.len())]
+        .lines()
         .enumerate()
-        .take_while(|(_, line)| !line.starts_with("#[cfg(test)]"))
         .map(|(at, line)| (at + 1, line.split("//").next().unwrap_or_default()))
 }
 

@@ -22,6 +22,8 @@ commands:
   test --long [FILTERS]    run the tests with full counts, and additional ones; takes hours, in the
                            parts listed below
   test --part PART         run one part of --long; can be repeated
+  fuzz [PACKAGE...]        fuzz the parsers with coverage feedback, each for BERTH_FUZZ seconds
+                           (default 30)
   bench-etcd [ARGUMENTS]   build for release and compare writes with etcd, which is unpacked into
                            the cache; ARGUMENTS go to `berth bench etcd`, such as --json
   suites [NAME...] [--host tcp://...] [--registry HOST:PORT]
@@ -54,6 +56,7 @@ pub enum Command {
     Help,
     Up { install: bool, release: bool, arguments: Vec<OsString> },
     Test { install: bool, options: TestOptions },
+    Fuzz { install: bool, packages: Vec<String> },
     BenchEtcd { install: bool, arguments: Vec<OsString> },
     Suites { install: bool, arguments: Vec<OsString> },
     Env { install: bool },
@@ -104,6 +107,11 @@ impl Command {
                 Ok(Command::Suites { install, arguments })
             }
             Some("test") => test(rest),
+            Some("fuzz") => {
+                let (install, names) = passed_on(rest);
+                let packages = names.iter().map(|name| name.display().to_string()).collect();
+                Ok(Command::Fuzz { install, packages })
+            }
             Some("images") => {
                 flags(rest, &[NO_INSTALL]).map(|on| Command::Images { install: !on[0] })
             }

@@ -12,9 +12,9 @@ use serde_json::Value;
 use crate::process::{self, capture, succeed};
 use crate::steps::say;
 
-/// The one target of the guest agent. It is named even though it is the machine's own, because the
-/// flags for static linking must not reach build scripts and procedural macros.
-const GUEST_TARGET: &str = "x86_64-unknown-linux-gnu";
+/// The target of the guest agent and of fuzzing. Naming it keeps their flags away from build scripts
+/// and procedural macros.
+pub const HOST_TARGET: &str = "x86_64-unknown-linux-gnu";
 const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=static";
 
 /// Features that dev-dependencies turn on. Every development build names them, so that `up` and `test`
@@ -86,12 +86,12 @@ impl Workspace {
     /// Builds the static agent and returns the file.
     pub fn build_guest(&self) -> Result<PathBuf> {
         let theirs = env::var("RUSTFLAGS").unwrap_or_default();
-        let mut cargo = self.cargo(["build", "--profile", "guest", "--target", GUEST_TARGET]);
+        let mut cargo = self.cargo(["build", "--profile", "guest", "--target", HOST_TARGET]);
         // Quiet, because it runs beside the main build.
         cargo.args(["--package", "berth-guest", "--quiet"]);
         cargo.env("RUSTFLAGS", format!("{theirs} {GUEST_FLAGS}").trim_start());
         succeed(cargo.env_remove("CARGO_ENCODED_RUSTFLAGS"))?;
-        Ok(self.target.join(GUEST_TARGET).join("guest/berth-guest"))
+        Ok(self.target.join(HOST_TARGET).join("guest/berth-guest"))
     }
 
     /// Builds the binary and returns the file.
@@ -132,9 +132,9 @@ impl Workspace {
     }
 
     /// Runs seeds 1 to `count` of the simulator, fully optimised; see `simulate/src/storm`.
-    pub fn run_storms(&self, count: u32) -> Result<()> {
+    pub fn run_seeds(&self, count: u32) -> Result<()> {
         let mut cargo = self.cargo(["run", "--release", "--package=berth-simulate"]);
-        succeed(cargo.args(["--example=storms", "--", "1", &count.to_string()]))
+        succeed(cargo.args(["--example=seeds", "--", "1", &count.to_string()]))
     }
 
     /// Holds the agent to its promises in guests of its own; see `guest/examples/real_guest`.
@@ -170,7 +170,7 @@ impl Workspace {
     }
 
     /// Standard output of ours is for answers alone, so Cargo's goes elsewhere.
-    fn cargo<I: IntoIterator<Item: AsRef<std::ffi::OsStr>>>(&self, arguments: I) -> Command {
+    pub fn cargo<I: IntoIterator<Item: AsRef<std::ffi::OsStr>>>(&self, arguments: I) -> Command {
         let mut cargo = process::command(program());
         cargo.args(arguments).current_dir(&self.root).stdout(Stdio::from(std::io::stderr()));
         cargo

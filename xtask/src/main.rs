@@ -12,6 +12,7 @@ mod assets;
 mod bench_etcd;
 mod cargo;
 mod compose;
+mod fuzz;
 mod images;
 mod lab;
 mod package;
@@ -53,6 +54,7 @@ fn run(command: Command) -> Result<()> {
         Command::Help => print!("{USAGE}\n{}", test::parts::help()),
         Command::Up { install, release, arguments } => up::up(install, release, arguments)?,
         Command::Test { install, options } => test::test(install, &options)?,
+        Command::Fuzz { install, packages } => fuzz::run(&Workspace::find()?, install, &packages)?,
         Command::BenchEtcd { install, arguments } => bench_etcd::run(install, arguments)?,
         Command::Suites { install, arguments } => suites::run(install, arguments)?,
         Command::Env { install } => test::print_environment(install)?,

@@ -35,8 +35,7 @@ impl Program {
             // Not published under another name: such an environment holds its own path.
             self.install(&environment).with_context(|| {
                 format!(
-                    "cannot create {}; check that the Python package index is \
-                     reachable",
+                    "cannot create {}; check that the Python package index is reachable",
                     environment.display()
                 )
             })?;

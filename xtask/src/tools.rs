@@ -11,16 +11,14 @@ pub fn to_run() -> Vec<Tool> {
         tool(
             "qemu-storage-daemon",
             "qemu-system-common",
-            "opens volumes that no container is \
-             using",
+            "opens volumes that no container is using",
         ),
         tool("mkfs.ext4", "e2fsprogs", "formats delta disks and volumes"),
         tool("ip", "iproute2", "gives every host of `berth up` a network namespace"),
         tool(
             "nft",
             "nftables",
-            "lets guests connect out of these namespaces, and blocks inbound \
-             connections",
+            "lets guests connect out of these namespaces, and blocks inbound connections",
         ),
     ];
     tools.extend(to_make_assets());
@@ -30,6 +28,11 @@ pub fn to_run() -> Vec<Tool> {
 /// What a release build needs.
 pub fn to_build_release() -> Vec<Tool> {
     vec![tool("make", "make", "builds the memory allocator of berth")]
+}
+
+/// What coverage-guided fuzzing needs.
+pub fn to_fuzz() -> Vec<Tool> {
+    vec![tool("c++", "g++", "builds libFuzzer")]
 }
 
 /// What making the initramfs needs.
@@ -53,15 +56,13 @@ pub fn to_test_without_guests() -> Vec<Tool> {
     tools.push(tool(
         "unsquashfs",
         "squashfs-tools",
-        "reads the base disks that berth builds from \
-         images",
+        "reads the base disks that berth builds from images",
     ));
     tools.push(tool("curl", "curl", "queries the API and reads metrics"));
     tools.push(tool(
         "virtualenv",
         "virtualenv",
-        "creates virtual environments for ruff and \
-         schemathesis",
+        "creates virtual environments for ruff and schemathesis",
     ));
     tools
 }
@@ -76,8 +77,7 @@ pub fn to_test() -> Vec<Tool> {
     tools.push(tool(
         "docker-compose",
         "docker-compose",
-        "is the standalone Compose that preceded \
-         the plugin",
+        "is the standalone Compose that preceded the plugin",
     ));
     tools
 }

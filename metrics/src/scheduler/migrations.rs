@@ -70,16 +70,16 @@ impl MigrationMetrics {
             )?,
         };
         for counters in [&metrics.proposals, &metrics.ended] {
-            registry.register(Box::new(counters.clone()))?;
+            crate::register(registry, counters.clone())?;
         }
         for gauge in [&metrics.open, &metrics.drains] {
-            registry.register(Box::new(gauge.clone()))?;
+            crate::register(registry, gauge.clone())?;
         }
         for histogram in [&metrics.seconds, &metrics.downtime_seconds] {
-            registry.register(Box::new(histogram.clone()))?;
+            crate::register(registry, histogram.clone())?;
         }
         for counter in [&metrics.sent_bytes, &metrics.usage_dropped] {
-            registry.register(Box::new(counter.clone()))?;
+            crate::register(registry, counter.clone())?;
         }
         // So that a dashboard has its series before the first one.
         for outcome in ["moved", "failed", "cancelled"] {

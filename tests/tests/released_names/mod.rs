@@ -11,6 +11,7 @@ mod docker_routes;
 mod labels;
 mod list;
 mod metrics;
+mod rust_paths;
 
 use std::process::{Command, Stdio};
 

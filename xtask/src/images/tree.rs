@@ -116,8 +116,7 @@ impl Tree {
             let target = || {
                 target().with_context(|| {
                     format!(
-                        "{}: the link has no \
-                 target",
+                        "{}: the link has no target",
                         path.display()
                     )
                 })

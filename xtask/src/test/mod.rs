@@ -1,14 +1,17 @@
 //! `cargo xtask test`: everything that must pass, real guests included, in one command.
 //!
-//! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] says which tests there are,
-//! and [`runs`] turns a part into command lines. Tests also get `BERTH_BIN`, the binary; `BERTH_FUZZ`, the
-//! seconds for each parser; `BERTH_TEMPLATES`, where cells share VM templates; with
-//! `--long`, `BERTH_LONG=1`, `BERTH_PREVIOUS`, the previous release, and `SEAWEEDFS`, an S3 server.
+//! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] lists the tests, and
+//! [`runs`] turns a part into command lines.
+//!
+//! Tests get `BERTH_BIN` (the binary), `BERTH_FUZZ` (seconds for each parser) and `BERTH_TEMPLATES`
+//! (where cells share VM templates). With `--long` they also get `BERTH_LONG=1`, `BERTH_PREVIOUS`
+//! (the previous release) and `SEAWEEDFS` (an S3 server).
 
 mod fixtures;
 pub mod parts;
 mod runs;
 
+use crate::fuzz;
 use std::ffi::OsString;
 
 use anyhow::Result;
@@ -66,8 +69,7 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     })?;
     let seconds = match options.length {
         Length::Quick => "1",
-        Length::Ordinary => "10",
-        Length::Long => "60",
+        Length::Ordinary | Length::Long => "10",
     };
     environment.push(("BERTH_FUZZ".to_owned(), seconds.into()));
     if options.length == Length::Long {
@@ -118,7 +120,8 @@ fn run(
     mut environment: Environment,
 ) -> Result<()> {
     match part.work {
-        Work::Seeds => workspace.run_storms(SEEDS),
+        Work::Seeds => workspace.run_seeds(SEEDS),
+        Work::Fuzz => fuzz::run(workspace, install, &[]),
         Work::AgentCases => {
             let busybox = Apt::new(install).unpacked(&Cache::open()?, "busybox-static", false)?;
             workspace.run_guest_cases(&busybox, &environment)

@@ -16,6 +16,8 @@ pub enum Work {
     Tests(Tests),
     /// The simulator on fixed seeds.
     Seeds,
+    /// The fuzz tests under libFuzzer.
+    Fuzz,
     /// `guest/examples/real_guest`.
     AgentCases,
 }
@@ -39,7 +41,7 @@ pub enum Tests {
 
 const UNITS: Part =
     tests("units", "tests without guests; the simulator on new seeds", Tests::Units);
-const PARSERS: Part = tests("parsers", "a minute of fuzzing for each parser", Tests::Parsers);
+const PARSERS: Part = tests("parsers", "", Tests::Parsers);
 const QUICK: &[Part] = &[UNITS, PARSERS];
 const ORDINARY: &[Part] = &[UNITS, PARSERS, tests("guests", "", Tests::Guests)];
 const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
@@ -47,7 +49,7 @@ const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
 /// Each is meant to end within 40 minutes on two cores.
 pub const LONG: &[Part] = &[
     UNITS,
-    PARSERS,
+    Part { name: "parsers", about: "coverage-guided fuzzing: `cargo xtask fuzz`", work: Work::Fuzz },
     Part { name: "seeds", about: "the simulator on seeds 1 to 10,000", work: Work::Seeds },
     Part { name: "agent", about: "the guest agent alone, in real guests", work: Work::AgentCases },
     cells("api", "schemathesis, with its coverage phase", &["placement_api"]),
@@ -83,7 +85,7 @@ const fn cells(name: &'static str, about: &'static str, modules: &'static [&'sta
 
 impl Work {
     pub fn needs_fixtures(self) -> bool {
-        !matches!(self, Work::Seeds | Work::Tests(Tests::Units | Tests::Parsers))
+        !matches!(self, Work::Seeds | Work::Fuzz | Work::Tests(Tests::Units | Tests::Parsers))
     }
 }
 
@@ -109,7 +111,7 @@ pub fn selected(options: &TestOptions) -> Result<Vec<&'static Part>> {
 pub fn named_modules() -> Vec<&'static str> {
     let modules = |part: &Part| match part.work {
         Work::Tests(Tests::Cells(modules)) => modules,
-        Work::Tests(_) | Work::Seeds | Work::AgentCases => &[],
+        Work::Tests(_) | Work::Seeds | Work::Fuzz | Work::AgentCases => &[],
     };
     LONG.iter().flat_map(modules).copied().collect()
 }

@@ -11,7 +11,7 @@ use crate::cargo::Workspace;
 use crate::process::{self, capture, succeed};
 
 /// Modules of `tests/tests` that start no guests and need no fixtures.
-const LIGHT_MODULES: [&str; 2] = ["tidy", "released_names"];
+const LIGHT_MODULES: [&str; 3] = ["tidy", "manual", "released_names"];
 /// Test programs of the node that need the guest's kernel.
 const NODE_GUESTS: [&str; 2] = ["real_guest", "power_cut"];
 /// Each cell has a dozen processes and its guests.
@@ -149,7 +149,7 @@ mod tests {
     fn without_nextest_each_test_with_a_cell_runs_once() {
         let long = LONG.iter().filter_map(|part| match part.work {
             Work::Tests(tests) => Some(tests),
-            Work::Seeds | Work::AgentCases => None,
+            Work::Seeds | Work::Fuzz | Work::AgentCases => None,
         });
         for parts in [long.collect(), vec![Tests::Units, Tests::Parsers, Tests::Guests]] {
             let all: Vec<_> = parts.iter().flat_map(|tests| without_nextest(*tests, &[])).collect();

@@ -9,6 +9,8 @@
 //!
 //! The daemons read certificates and open sockets themselves.
 
+#[cfg(test)]
+mod reference;
 mod coercion;
 pub mod keeper;
 pub mod listener;

@@ -1,0 +1,43 @@
+//! Coverage-guided fuzzing, for `cargo xtask fuzz`.
+//!
+//! libFuzzer ends the process, so a process fuzzes one parser. A test may have several.
+//! `BERTH_FUZZ_TARGET` says which call of [`Fuzz::run`] it is, counted from 0.
+
+use crate::Fuzz;
+use std::fmt::Display;
+use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{env, fs};
+
+static CALLS: AtomicUsize = AtomicUsize::new(0);
+
+/// Writes the seeds and the dictionary into `BERTH_FUZZ_DIRECTORY`, and fuzzes the parser if it is
+/// the target. Returns false if the variables are not set.
+pub fn run<T, E: Display>(fuzz: &Fuzz, parse: &mut impl FnMut(&[u8]) -> Result<T, E>) -> bool {
+    let Some(directory) = env::var_os("BERTH_FUZZ_DIRECTORY").map(PathBuf::from) else {
+        return false;
+    };
+    let call = CALLS.fetch_add(1, Ordering::Relaxed).to_string();
+    if env::var("BERTH_FUZZ_TARGET") != Ok(call) {
+        return true;
+    }
+    let corpus = directory.join("corpus");
+    fs::create_dir_all(&corpus).expect("a writable directory");
+    for (number, seed) in fuzz.seeds.iter().enumerate() {
+        fs::write(corpus.join(format!("seed-{number}")), seed).expect("a writable corpus");
+    }
+    let mut dictionary = String::from("# The words of the test.\n");
+    // libFuzzer takes words of 1 to 64 bytes.
+    for word in fuzz.words.iter().filter(|word| (1..=64).contains(&word.len())) {
+        let escaped: String = word.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+        dictionary += &format!("\"{escaped}\"\n");
+    }
+    fs::write(directory.join("dictionary"), dictionary).expect("a writable directory");
+    let mut parse = AssertUnwindSafe(parse);
+    bolero::check!().for_each(move |input: &[u8]| {
+        // Printing an error must not panic either.
+        drop(fuzz.parse_within_memory(input, &mut *parse).map(|error| error.to_string()));
+    });
+    true
+}
