@@ -147,7 +147,7 @@ fn entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
 mod parsers {
     use berth_fuzz::Fuzz;
 
-    /// An image brings both files; whoever starts a process names the user.
+    /// The image supplies both files, and the caller that starts a process supplies the user name.
     #[test]
     fn files_of_accounts() {
         let files = "root:x:0:0:root:/root:/bin/sh\napp:x:1000:1001::/home/app:/bin/sh\n\0\

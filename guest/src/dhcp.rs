@@ -19,7 +19,7 @@ use smoltcp::wire::{
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 
 const SECOND: u64 = 1_000_000_000;
-/// How long an address is tried of which nobody knows any more for how long it was lent.
+/// How long an address is kept when its remaining lease time is unknown.
 const UNKNOWN: u64 = 60 * SECOND;
 /// Between questions at least.
 const PAUSE: u64 = 4 * SECOND;
@@ -35,9 +35,9 @@ pub struct Renewal {
     address: Ipv4Addr,
     /// As the node said it.
     lease: GuestLease,
-    /// Whoever lent it last.
+    /// The server that last granted the lease.
     server: Ipv4Addr,
-    /// From when on whoever is there is asked, not only the server.
+    /// The rebinding time: from then on, requests are broadcast to all servers.
     anybody: u64,
     ask: u64,
     /// When to look for an answer.
@@ -64,7 +64,7 @@ struct Ports {
 /// A DHCP server's reply about the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DhcpReply {
-    /// It is lent again.
+    /// The lease was renewed.
     Lent(GuestLease),
     Refused,
 }
@@ -78,7 +78,7 @@ pub enum RenewalOutcome {
 }
 
 impl Renewal {
-    /// `None` if the address is not lent, or for ever.
+    /// Returns `None` if the address has no lease, or an infinite one.
     pub fn new(nic: &GuestNic, interface: &str, now: u64) -> Option<Renewal> {
         let lease = nic.lease.filter(|lease| lease.seconds != u32::MAX)?;
         let mut renewal = Renewal {
@@ -213,7 +213,7 @@ impl Renewal {
         }
     }
 
-    /// `None`: it is for somebody else, or of something else.
+    /// Returns `None` if the message is for another client or is not a reply to this request.
     fn read(&self, number: u32, message: &[u8]) -> Option<DhcpReply> {
         let packet = DhcpPacket::new_checked(message).ok()?;
         let said = DhcpRepr::parse(&packet).ok()?;
@@ -309,7 +309,7 @@ mod tests {
     fn silence_is_borne_to_the_end_of_the_time() {
         let server = server();
         let mut renewal = renewal(MINUTE, &server);
-        // Whoever else is there is not asked on the interface of this test.
+        // Disable rebinding, so that the test does not broadcast on its interface.
         renewal.anybody = u64::MAX;
         let mut now = 0;
         while let Some(due) = renewal.due() {

@@ -44,7 +44,7 @@ mod volumes;
 
 fn main() {
     if std::env::args_os().nth(1).is_some_and(|word| word == berth_model::guest::WARM_UP_ARGUMENT) {
-        // The container of a rehearsal: it says something and ends.
+        // The warm-up container prints a line and exits.
         let _nobody_may_listen = rustix::io::write(rustix::stdio::stdout(), b"rehearsed\n");
         return;
     }

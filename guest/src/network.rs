@@ -32,7 +32,7 @@ pub struct Interfaces {
     /// The machine's network device, once it was asked for.
     device: Option<String>,
     nics: Vec<GuestNic>,
-    /// Of addresses that are lent, by slot.
+    /// The renewal state of leased addresses, by slot.
     renewals: BTreeMap<u8, Renewal>,
 }
 
@@ -130,12 +130,13 @@ impl Interfaces {
         }
     }
 
-    /// When a lent address is to be seen to.
+    /// When the next lease needs attention.
     pub fn deadline(&self) -> Option<u64> {
         self.renewals.values().filter_map(Renewal::due).min()
     }
 
-    /// Whether one was. One that nobody lends any more is taken from its interface.
+    /// Processes the leases that are due, and returns whether there were any. An address whose
+    /// lease has ended is removed from its interface.
     pub fn renew(&mut self) -> bool {
         let now = clock::uptime_ns();
         let is_due = |renewal: &Renewal| renewal.due().is_some_and(|due| now >= due);
@@ -157,7 +158,7 @@ impl Interfaces {
         has_renewed
     }
 
-    /// Leaves the device to whoever sets it up next: down, and without an address.
+    /// Brings the device down and removes its address, ready for the next setup.
     pub fn take_down(&mut self) -> Result<(), AgentError> {
         let Some(device) = std::mem::take(self).device else { return Ok(()) };
         let socket = socket()?;
@@ -268,15 +269,16 @@ fn configure(socket: &OwnedFd, interface: &str, nic: &GuestNic) -> Result<(), Ag
         calls::add_address6(&socket6()?, number, address)
             .during(|| format!("set IPv6 address of interface {interface}"))?;
     }
-    // Nobody but switches and neighbours of the building misses it.
+    // A failure affects only the switches and neighbours on an external network.
     if let Err(error) = calls::send_frame(number, &announcement(nic)) {
         say(&format!("announce {}: {error}", nic.address));
     }
     Ok(())
 }
 
-/// Asks for the gateway, or the subnet's first address. On a network of the building all hear so
-/// where this MAC is now: one that waits to be asked would be sought at its last host for minutes.
+/// An ARP request for the gateway, or for the subnet's first address. It announces the MAC's new
+/// location on an external network. Without it, frames would go to the VM's previous host for
+/// minutes.
 fn announcement(nic: &GuestNic) -> Vec<u8> {
     let first = Ipv4Addr::from_bits((nic.address & mask(nic.prefix)).to_bits() | 1);
     let asked = ArpRepr::EthernetIpv4 {
@@ -355,8 +357,8 @@ fn without_ipv6(interface: &str) {
     write_if_there(&format!("/proc/sys/net/ipv6/conf/{interface}/disable_ipv6"), "1");
 }
 
-/// It gets no other address than it is given: whoever says that he is a router is not heard. That
-/// one is nobody else's, and used at once.
+/// Enables IPv6 with only the assigned address, and ignores router advertisements. The address is
+/// unique, so duplicate address detection is skipped.
 fn with_ipv6(interface: &str) {
     for (setting, value) in
         [("accept_ra", "0"), ("autoconf", "0"), ("accept_dad", "0"), ("disable_ipv6", "0")]

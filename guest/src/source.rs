@@ -8,6 +8,7 @@ use crate::error::{AgentError, ErrorContext as _};
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::io::Errno;
+use std::fmt;
 
 /// Which source an event belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +21,31 @@ pub enum Token {
     Group,
     Modules,
     Process(ProcessNumber, End),
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Token::Signals => f.write_str("signals"),
+            Token::Agent => f.write_str("the agent port"),
+            Token::Log => f.write_str("the log port"),
+            Token::MemoryStall => f.write_str("memory pressure"),
+            Token::Group => f.write_str("the container's cgroup"),
+            Token::Modules => f.write_str("kernel module requests"),
+            Token::Process(number, end) => {
+                let end = match end {
+                    End::Status => "the status socket",
+                    End::Stdout => "stdout",
+                    End::Stderr => "stderr",
+                    End::Stdin => "stdin",
+                };
+                match number {
+                    Some(number) => write!(f, "{end} of process {number}"),
+                    None => write!(f, "{end} of the main process"),
+                }
+            }
+        }
+    }
 }
 
 /// [`MAIN`], or the number that the node drew for a process beside it.
@@ -82,7 +108,7 @@ impl Source {
     pub fn register(poller: &Poller, token: Token, fd: OwnedFd) -> Result<Source, AgentError> {
         let flags = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
         epoll::add(&poller.0, &fd, EventData::new_u64(token.number()), flags)
-            .during(|| format!("watch {token:?}"))?;
+            .during(|| format!("watch {token}"))?;
         Ok(Source { fd, readable: true, writable: true, quiet: false })
     }
 
@@ -95,7 +121,7 @@ impl Source {
     ) -> Result<Source, AgentError> {
         let flags = EventFlags::ONESHOT;
         epoll::add(&poller.0, &fd, EventData::new_u64(token.number()), flags)
-            .during(|| format!("watch {token:?}"))?;
+            .during(|| format!("watch {token}"))?;
         Ok(Source { fd, readable: false, writable: true, quiet: true })
     }
 
@@ -106,7 +132,7 @@ impl Source {
         }
         let flags = EventFlags::OUT | EventFlags::ET | EventFlags::ONESHOT;
         epoll::modify(&poller.0, &self.fd, EventData::new_u64(token.number()), flags)
-            .during(|| format!("watch {token:?}"))
+            .during(|| format!("watch {token}"))
     }
 
     pub fn woken(&mut self) {
@@ -184,7 +210,7 @@ impl Poller {
     pub fn add_notice(&self, token: Token, fd: &OwnedFd) -> Result<(), AgentError> {
         let flags = EventFlags::PRI | EventFlags::ET;
         epoll::add(&self.0, fd, EventData::new_u64(token.number()), flags)
-            .during(|| format!("watch {token:?}"))
+            .during(|| format!("watch {token}"))
     }
 
     /// Tokens of what became ready, after at most `timeout_ns`; `None` waits for ever.

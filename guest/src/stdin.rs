@@ -67,7 +67,7 @@ impl Stdin {
         self.taken + STDIN_WINDOW
     }
 
-    /// A credit that is worth telling: half a window more than the last.
+    /// The credit to report, once it exceeds the last reported credit by at least half a window.
     pub fn credit_to_tell(&mut self) -> Option<u64> {
         let upto = self.upto();
         (upto >= self.told + STDIN_WINDOW / 2).then(|| {

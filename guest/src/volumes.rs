@@ -92,7 +92,7 @@ impl Volumes {
     /// The volume's disk has this size now, or will in a moment: its file system is to fill it. That may
     /// take a while, so a process of its own sees to it.
     pub fn grow(&mut self, volume: VolumeId, size: Bytes) -> Result<(), AgentError> {
-        // Whoever mounts a volume to write it has it grow, so one that is only read may wait.
+        // A volume is grown when it is mounted for writing, so a read-only volume can wait.
         let Some(disk) = self.disks.iter().find(|disk| disk.volume == volume && disk.writes) else {
             return Ok(());
         };
@@ -157,7 +157,8 @@ impl Disk {
             return attempt(MountFlags::empty(), c"discard");
         }
         match attempt(MountFlags::RDONLY, c"") {
-            // Whoever wrote it last was cut off, and the journal cannot be replayed onto this disk.
+            // The last writer did not unmount the volume, and the journal cannot be replayed on a
+            // read-only disk.
             Err(Errno::ROFS) => attempt(MountFlags::RDONLY, c"noload"),
             outcome => outcome,
         }

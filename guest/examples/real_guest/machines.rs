@@ -215,7 +215,7 @@ fn lease(parts: &Parts) -> Outcome<String> {
         let nics =
             GuestNics { nics: vec![nic], dns: vec![], dns_search: vec![], dns_options: vec![] };
         machine.send(&HostToGuest::SetNics(Box::new(nics)))?;
-        // Longer than it was lent.
+        // Sleep past the end of the lease.
         set_up(&mut machine, &shell("sleep 8; ip -4 addr show eth0 | grep -c 'inet '"))?;
         exited(&mut machine)?;
         let said = text_of(&machine.log()?, Stream::Stdout);

@@ -292,7 +292,8 @@ impl ExecProcess {
             return true;
         }
         let mut moved = false;
-        // As much as it holds: between two turns of the agent the processor may go to whoever reads it.
+        // Fill the pipe, because the reader may be scheduled between two iterations of the event
+        // loop.
         while !self.stdin.front().is_empty() {
             match pipe.write(self.stdin.front()) {
                 Ok(None) => break,

@@ -66,7 +66,8 @@ impl Frozen {
         freeze.child = None;
         match cause {
             ExitCause::Code(0) => {}
-            // Whoever killed it, as the kernel may where memory runs out: it may have frozen it before.
+            // The child may have frozen the volume before it was killed, for example by the OOM
+            // killer.
             ExitCause::Signal(_) => freeze.until = 0,
             ExitCause::Code(_) => {
                 self.0.remove(&volume);

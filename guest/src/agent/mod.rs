@@ -67,7 +67,7 @@ pub struct Agent {
     unsent: VecDeque<GuestToHost>,
     wall: WallClock,
     phase: Phase,
-    /// What runs is no container but a rehearsal of one.
+    /// The running process is a warm-up, not a container.
     rehearsing: bool,
     output: Output,
     stdin: Stdin,
@@ -87,7 +87,7 @@ pub struct Agent {
     /// What the node wants the container to be, until it is so; and what tells.
     freezing: Option<bool>,
     paused: bool,
-    /// For a while, whether or not anybody is there at its end.
+    /// The end of a temporary halt. The halt expires even if no node is connected.
     halted_until: Option<u64>,
     /// Volumes that take no writes for a while.
     frozen: Frozen,
@@ -128,7 +128,7 @@ struct ContainerExit {
     time_ns: u64,
 }
 
-/// Obeys nodes until the power is to go off; returns why it is.
+/// Executes the node's messages until the VM must power off. Returns the reason.
 pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
     let poller = Poller::new()?;
     let mut agent = Agent {

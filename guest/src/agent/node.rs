@@ -111,7 +111,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Before the setup it only takes note: what cannot be set up then is the setup's trouble.
+    /// Before `Setup`, the NICs are only recorded. `Setup` reports any failure to configure them.
     fn set_nics(&mut self, nics: Box<GuestNics>) {
         match self.phase {
             Phase::Idle => self.nics = Some(nics),

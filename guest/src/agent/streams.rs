@@ -36,8 +36,8 @@ impl Agent {
                     open.readable = count == room || terminal || ending;
                     moved = true;
                 }
-                // A terminal that nobody has open now; somebody may open it again while the
-                // process lives.
+                // No process has the terminal open. It may be reopened while the process is
+                // running.
                 Err(Errno::IO) if !ending => open.readable = false,
                 Err(Errno::IO) => *source = None,
                 Err(error) => {

@@ -44,7 +44,7 @@ impl Agent {
     }
 }
 
-/// Puts the program where the rehearsal's container finds it under the agent's own name.
+/// Copies the agent's binary into the warm-up container, under the same path.
 pub(super) fn provide_program() -> Result<(), AgentError> {
     let target = format!("{UPPER}{OWN_FILE}");
     std::fs::copy(OWN_FILE, &target).map(drop).during(|| format!("copy {OWN_FILE} to {target}"))

@@ -35,7 +35,8 @@ pub fn run(spec: &GuestSpec, given: ChildFds) -> ! {
     launch(prepare(spec, &given), given, spec.confinement.init)
 }
 
-/// Holds the container's files and namespaces for errands, and does nothing itself.
+/// Keeps the container's files and namespaces available for guest operations, and is otherwise
+/// idle.
 fn hold_namespaces(spec: &GuestSpec, given: ChildFds) -> ! {
     let ready = set_up_namespaces(spec).and_then(|()| {
         let signals = syscalls::block_signals().during(|| "block signals")?;
@@ -206,7 +207,10 @@ fn limit(process: &ProcessSpec) -> Result<(), AgentError> {
     }
     for Ulimit { resource, soft, hard } in &process.ulimits {
         let limit = Rlimit { current: *soft, maximum: *hard };
-        setrlimit(limited(*resource), limit).during(|| format!("set the ulimit {resource:?}"))?;
+        setrlimit(limited(*resource), limit).during(|| {
+            let named = UlimitResource::ALL.into_iter().find(|(_, known)| known == resource);
+            format!("set the ulimit {}", named.map_or("", |(name, _)| name))
+        })?;
     }
     std::fs::write("/proc/self/oom_score_adj", process.oom_score_adjustment.to_string())
         .during(|| "set the OOM score")

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 /// Short against a key press, long against what the kernel does between text and end.
 const FLUSH_TIMEOUT: u64 = 5_000_000;
-/// More than this is no line that somebody types or reads.
+/// The maximum length to buffer. Longer lines are not interactive text.
 const LINE_MAX: usize = 4096;
 
 /// The buffered part of an incomplete line.
@@ -20,7 +20,7 @@ pub struct LineBuffer {
     begun: Vec<u8>,
     /// When `begun` is given out as it is, in the time of `now`.
     by: u64,
-    /// Somebody would have taken it, had it been over.
+    /// A reader is waiting for the rest of the line.
     awaited: bool,
 }
 

@@ -70,7 +70,7 @@ pub fn unpack(input: impl Read, into: &Path, rules: &UnpackOptions) -> Result<()
         }
     }
     set_times(&directories, &top)?;
-    // What is left behind the end would break the pipe for whoever still writes.
+    // Drain any data after the end of the archive, so that the writer does not get a broken pipe.
     archive.drain().map(drop).map_err(unreadable)
 }
 

@@ -13,7 +13,7 @@
 //! - A VM can be adopted from its run directory alone.
 //! - `ended` returns only when the VM's process has certainly exited.
 //!
-//! Decisions belong to `vm::lifecycle`. Guest messages are not interpreted here.
+//! Decisions belong to the node's `vm::lifecycle`. Guest messages are not interpreted here.
 
 mod disk;
 pub mod disk_links;
@@ -157,8 +157,8 @@ pub trait RunningVm: Migratable {
     /// If it halted because a disk could not be written, lets it try again; answers whether it had.
     async fn unstall(&self) -> Result<bool, MonitorError>;
 
-    /// Whether a disk has failed in a way that only opening it again can mend. After an NFSv4 server has expired a
-    /// client, all I/O on the files that the client had locked fails.
+    /// Whether a disk has failed and must be reopened. After an NFSv4 server has expired a client,
+    /// all I/O on the files that the client had locked fails.
     async fn has_lost_disk(&self, _plan: &LaunchPlan) -> bool {
         false
     }
@@ -170,7 +170,7 @@ pub trait RunningVm: Migratable {
     /// Gives the disk the volume's size if it has less, while the machine runs.
     async fn grow(&self, disk: &VolumeDisk) -> Result<(), MonitorError>;
 
-    /// Word of its cable to the switch, if it has one.
+    /// The id of the VM's NIC socket, if it has one.
     fn cable(&self) -> Option<String>;
 
     /// What the hypervisor process itself costs, `None` if there is none.
@@ -194,7 +194,7 @@ async fn until_ended(mut ended: tokio::sync::watch::Receiver<Option<ProcessEnd>>
     let known = ended.wait_for(Option::is_some).await.ok().map(|known| known.clone());
     match known {
         Some(known) => known.unwrap_or_default(),
-        // The runtime shuts down, and whoever asks with it.
+        // The runtime is shutting down and will drop the caller too.
         None => std::future::pending().await,
     }
 }
@@ -241,8 +241,9 @@ pub enum LaunchError {
     #[error("the hypervisor started but its monitor did not respond: {0}")]
     Monitor(MonitorError),
     #[error(
-        "container VM was placed on NUMA nodes {nodes:?}, but {reason}; the host has changed since \
-         the placement, so start the container again"
+        "container VM was placed on NUMA nodes {list}, but {reason}; the host has changed since \
+         the placement, so start the container again",
+        list = comma_separated(.nodes)
     )]
     Numa { nodes: Vec<u16>, reason: String },
     #[error(
@@ -266,6 +267,10 @@ pub enum LaunchError {
     Unconfined(io::Error),
 }
 
+fn comma_separated(numbers: &[u16]) -> String {
+    numbers.iter().map(u16::to_string).collect::<Vec<_>>().join(", ")
+}
+
 impl LaunchError {
     /// For `map_err`: what was being done, to which file; a full disk keeps its own name.
     pub fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LaunchError {
@@ -280,9 +285,9 @@ impl LaunchError {
     }
 }
 
-/// Memory of a hypervisor process beside its guest's, under QEMU's own translator. Measured with
-/// Debian's cloud kernel: 217 MiB resident for a guest of 128 MiB, of which the translated code and
-/// the blobs of kernel and initramfs are most.
+/// Memory overhead of a hypervisor process under TCG. Measured with Debian's cloud kernel: 217 MiB
+/// resident for a 128 MiB guest. Most of the overhead is translated code and the kernel and
+/// initramfs images.
 const OVERHEAD_TCG: Bytes = Bytes::mib(96);
 
 /// The same where the processor runs the guest: nothing is translated.

@@ -33,7 +33,7 @@ use std::time::{Duration, SystemTime};
 const MARK: &str = "unneeded";
 /// Held while one host collects.
 const LEASE: &str = "collection";
-/// Beside it, since somebody's image did not fit.
+/// A marker file beside the lease. It records that an image did not fit.
 const ROOM: &str = "room-wanted";
 /// Per cent of a datastore below which it is nearly full, and which is then to be reached.
 const LOW: u64 = 10;
@@ -177,7 +177,7 @@ fn survey(datastore: &Datastore, needed: &BTreeSet<ImageId>) -> Result<Unneeded,
             continue;
         }
         let since = mark(&datastore.image(id)).map_err(failed)?;
-        // One whose config cannot be read any more is of no use to anybody.
+        // An image with an unreadable config is unusable.
         let below: BTreeSet<LayerId> =
             layers_of(datastore, id).unwrap_or_default().into_iter().collect();
         below.iter().for_each(|layer| *standing.entry(*layer).or_default() += 1);
@@ -227,7 +227,7 @@ fn mark(directory: &Path) -> io::Result<SystemTime> {
     }
 }
 
-/// Answers the bytes that were freed; `None` if somebody needs it again.
+/// Returns the number of bytes freed, or `None` if the entry is needed again.
 fn discard(datastore: &Datastore, place: &Path) -> io::Result<Option<u64>> {
     let grave = datastore.trash().join(format!("unneeded-{}", berth_node_base::randomness::word()));
     match fs::rename(place, &grave) {
@@ -369,7 +369,7 @@ mod tests {
         let collected = collect_by(datastore, &needed, day, &full).unwrap();
         assert_eq!((collected.images, collected.layers), (1, 1));
         assert!(newest.exists() && images[1..].iter().all(|image| store.base(image.id).exists()));
-        // Somebody's image needs more than that.
+        // An image needs more space than that.
         want_room(datastore);
         let collected = collect_by(datastore, &needed, day, &roomy).unwrap();
         assert_eq!((collected.images, collected.layers), (1, 1));

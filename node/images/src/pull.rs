@@ -161,7 +161,7 @@ impl Inner {
             None => {
                 let turn = (shelf.datastore.id, described.id, Some(shelf.endpoint));
                 let turn = self.in_work.turn_without_a_thread(turn).await;
-                // Whoever had it before may have made the image.
+                // The previous owner of the lock may have built the image.
                 (find(shelf, &described).await?, Some(turn))
             }
         };

@@ -56,7 +56,7 @@ pub(super) fn spool_error(datastore: &Datastore, error: io::Error) -> LoadError 
     }
 }
 
-/// A file that is gone with whoever holds it.
+/// Creates an unlinked file, which disappears when it is closed.
 pub(super) fn anonymous_file(directory: &Path) -> io::Result<File> {
     let path = directory.join(format!("archive-{}", berth_node_base::randomness::word()));
     let file =

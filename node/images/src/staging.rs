@@ -30,8 +30,8 @@ impl StagingDirectory {
         Ok(StagingDirectory { path })
     }
 
-    /// Moves it to `place`, unless `is_whole` finds that somebody was faster. It stays there for good
-    /// after [`settle`].
+    /// Moves the directory to `place`, unless `is_whole` finds a complete copy there. The move is
+    /// durable after [`settle`].
     pub fn publish(
         &self,
         datastore: &Datastore,

@@ -39,8 +39,8 @@ impl TenantImageView {
         described.layers.iter().map(layer).collect()
     }
 
-    /// Whether an image is there, whoever brought it; if so, the endpoint has it from now on. Only for what
-    /// the cell knows to be the endpoint's.
+    /// Whether an image is on the datastore, regardless of which endpoint stored it. If so, adds it
+    /// to this endpoint's view. Use it only for images that the cell has recorded for the endpoint.
     pub fn take_over(&self, image: ImageId) -> Result<bool, LoadError> {
         if base_disk::find(&self.datastore, image).is_none() {
             return Ok(false);

@@ -244,7 +244,7 @@ async fn pull_to_one_that_does_not_answer() {
     let (played, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&layers())).await.unwrap();
     here.push(&played, image.id, "1").await;
-    // Whoever opens it waits until somebody writes to it.
+    // Opening a FIFO blocks until it has a writer.
     let record = there.datastore.image(image.id).join("image.json");
     std::fs::create_dir_all(record.parent().unwrap()).unwrap();
     assert!(Command::new("mkfifo").arg(&record).status().unwrap().success());

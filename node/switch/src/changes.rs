@@ -53,7 +53,8 @@ impl NetworkState {
         pieces.gone(&old.ports, &new.ports, |change| &mut change.directory.ports);
         pieces.gone(&old.hosts, &new.hosts, |change| &mut change.directory.hosts);
         pieces.gone(&old.addresses, &new.addresses, |change| &mut change.directory.addresses);
-        // Before whoever is on them: they say what is forbidden there.
+        // Networks go before their members, because they define the restrictions that apply to the
+        // members.
         for (id, network) in new_in(&old.networks, &new.networks) {
             let entry = (*id, Some(Box::new(network.clone())));
             pieces.add(entry, |change| &mut change.directory.networks);

@@ -35,7 +35,7 @@ pub struct Datapath {
     /// By machines' words.
     to_all: Mutex<BTreeMap<String, BroadcastAllowance>>,
     sieve: Mutex<PacketFilter>,
-    /// Time of the sieve.
+    /// The origin of the packet filter's clock.
     began: Instant,
     tunnel: Option<Arc<Tunnel>>,
     /// These hold the wires, not they them.
@@ -48,7 +48,7 @@ pub struct Datapath {
     pub ports_unserved: AtomicU64,
     /// Networks that the kernel carries, as its driver counts them.
     pub kernel_networks: AtomicU64,
-    /// Addresses that are lent by servers of the building, as [`Uplinks`] counts them.
+    /// The number of DHCP leases on external networks, as counted by [`Uplinks`].
     pub leases: AtomicU64,
     #[cfg(test)]
     loose: Option<tokio::sync::mpsc::UnboundedSender<Packet>>,
@@ -109,19 +109,19 @@ impl Datapath {
         (Arc::new(wires), receiver)
     }
 
-    /// Whoever takes what is for the gateway, from now on.
+    /// Sets the gateway that receives frames for the gateway address. Call it only once.
     pub fn lead_to(&self, gateway: &Arc<Gateway>) {
         let first = self.gateway.set(Arc::downgrade(gateway));
         assert!(first.is_ok(), "a switch has one gateway");
     }
 
-    /// Whoever serves machines, once: the first that has one serves it.
+    /// Sets the drivers. The first driver that has a VM serves it. Call it only once.
     pub fn drive(&self, drivers: Vec<Arc<dyn Driver>>) {
         let first = self.drivers.set(drivers);
         assert!(first.is_ok(), "a switch gets its drivers together");
     }
 
-    /// Whoever takes what is for networks of the building, once.
+    /// Sets the uplinks that receive frames for external networks. Call it only once.
     pub fn lead_out(&self, uplinks: &Arc<Uplinks>) {
         let first = self.uplinks.set(Arc::downgrade(uplinks));
         assert!(first.is_ok(), "a switch gets its uplinks together");
@@ -137,7 +137,8 @@ impl Datapath {
         self.plug_in();
     }
 
-    /// Serves the cables of the state and no others. One that cannot be served now is when it is called again.
+    /// Serves exactly the NIC sockets in the state. A socket that fails is retried on the next
+    /// call.
     pub fn plug_in(&self) {
         let fabric = self.fabric();
         lock(&self.to_all).retain(|word, _| fabric.state().cables.contains_key(word));
@@ -245,7 +246,7 @@ impl Datapath {
         self.pass(&fabric, Some(Origin::Cable(word.to_owned())), passage);
     }
 
-    /// A frame that came from a network of the building. Never waits.
+    /// Handles a frame from an external network. Never blocks.
     pub fn take_from_uplink(&self, uplink: &str, frame: Vec<u8>) {
         let fabric = self.fabric();
         match fabric.forward_from_uplink(uplink, frame) {
@@ -262,8 +263,8 @@ impl Datapath {
         self.counters.dropped(lost);
     }
 
-    /// NICs whose frames the kernel carries to a network of the building also get by it what is
-    /// sent there. Says whether there were any.
+    /// Removes the routes to NICs that the kernel connects to the external network, because the
+    /// kernel already delivers the frame to them. Returns whether any route was removed.
     fn leave_out(&self, ways: &mut Vec<FrameRoute>, outward: &FrameRoute) -> bool {
         let before = ways.len();
         ways.retain(|way| match way {

@@ -60,7 +60,7 @@ impl DhcpLeases {
             Ok(leased) => leased,
             Err(TryRecvError::Closed) => None,
         };
-        // Whoever asks once more makes the switch do so, too.
+        // Forget the result, so that another request starts a new DHCP exchange.
         self.asked.remove(&key);
         match leased {
             Some((address, lease)) => FromSwitch::Leased { address, lease },

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 /// One that serves a machine has it alone: whichever comes first in [`super::datapath::Datapath::drive`].
 pub trait Driver: Send + Sync {
-    /// Serves its cables of this state and no others. Called again each second: what failed is
-    /// tried again.
+    /// Serves exactly this driver's NIC sockets in the state. Called every second, so failures are
+    /// retried.
     fn follow(&self, fabric: &Arc<Fabric>);
 
     /// Whether the machine with this word is its own.

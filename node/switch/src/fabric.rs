@@ -36,7 +36,7 @@ pub struct Fabric {
     members: BTreeMap<NetworkId, BTreeSet<FrameRoute>>,
     /// Who is here on the building's networks, by these and by MACs.
     beside: BTreeMap<String, BTreeMap<[u8; 6], (NetworkId, FrameRoute)>>,
-    /// Of NICs here, by their cables and slots.
+    /// The policies of local NICs, by NIC socket and slot.
     gates: BTreeMap<String, BTreeMap<u8, NicPolicy>>,
     /// See [`Fabric::machine`]; `None` where two could be meant.
     speakers: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
@@ -67,18 +67,18 @@ pub enum FrameRoute {
     Host(SwitchAddress),
     /// IPv4, to this host's gateway.
     Gateway,
-    /// To whoever sent the frame: an answer to ARP, tagged as the NIC wants it.
+    /// Back to the sender: an ARP reply, tagged for the sender's NIC.
     Back(Vec<u8>),
-    /// To a network of the building, by its name in configurations.
+    /// To an external network, identified by its configured name.
     Uplink(String),
 }
 
 /// The reason a frame is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
-    /// The cable is none of the state.
+    /// The NIC socket is not in the state.
     Unplugged,
-    /// No NIC of the cable has the frame's tag.
+    /// No NIC on the socket has the frame's tag.
     Tag,
     Malformed,
     /// The sender claims a MAC that is not its own.
@@ -87,7 +87,8 @@ pub enum DropReason {
     Address,
     /// Nobody is there who takes it.
     Receiver,
-    /// More to all than one cable may send; said by [`super::datapath::Datapath`], which has a clock.
+    /// The NIC socket exceeded its broadcast rate. Reported by [`super::datapath::Datapath`], which
+    /// has a clock.
     TooMany,
     /// The trust level of the NIC that sent it, or of the one that it is for.
     Trust,
@@ -104,7 +105,7 @@ impl Fabric {
     pub fn new(state: Arc<NetworkState>, own: Option<SwitchAddress>) -> Fabric {
         let mut ends = BTreeMap::new();
         let mut members: BTreeMap<NetworkId, BTreeSet<FrameRoute>> = BTreeMap::new();
-        // Who is on this host has a cable here, or is not there yet.
+        // A VM on this host either has a NIC socket here or has not arrived yet.
         let elsewhere = |at: &SwitchAddress| Some(*at) != own;
         for target in state.directory.ports.values().filter(|target| elsewhere(&target.at)) {
             let end = FabricPort { way: FrameRoute::Host(target.at), mac: target.mac };
@@ -220,8 +221,8 @@ impl Fabric {
         accepted_frame(nic.network, frame, ways)
     }
 
-    /// On a network of the building a NIC speaks with whoever is there: here without a way around,
-    /// else by the uplink. There machines answer for their addresses themselves.
+    /// Routes a frame on an external network: directly to local NICs, otherwise through the uplink.
+    /// VMs on such a network answer ARP requests themselves.
     fn to_external(
         &self,
         nic: &Nic,
@@ -270,7 +271,7 @@ impl Fabric {
         }
         let head =
             EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
-        // What gateways pass on has the address of whoever said it.
+        // A packet that a gateway forwards keeps its original source address.
         let source = match head.ethertype() {
             EthernetProtocol::Ipv4 => Some(frames::source(head.payload())?),
             EthernetProtocol::Ipv6 if head.src_addr().0 == GATEWAY_MAC => None,
@@ -299,8 +300,7 @@ impl Fabric {
         accepted_frame(network, frame, ways)
     }
 
-    /// What becomes of a frame that came from a network of the building: it reaches NICs here that
-    /// are on it, and nobody else.
+    /// Routes a frame from an external network. It reaches only the local NICs on that network.
     pub fn forward_from_uplink(
         &self,
         uplink: &str,
@@ -312,7 +312,7 @@ impl Fabric {
         let head =
             EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
         let (from, to) = (head.src_addr().0, head.dst_addr().0);
-        // Our gateways are none of the building, and NICs take their word for anything.
+        // NICs trust the gateway's MAC, and berth has no gateway on an external network.
         if from == GATEWAY_MAC {
             return Err(DropReason::Mac);
         }
@@ -332,8 +332,8 @@ impl Fabric {
         accepted_frame(network.ok_or(DropReason::Receiver)?, frame, ways)
     }
 
-    /// What another host's gateway says of a network that has somebody here, if the frame is such a
-    /// note.
+    /// Parses the frame as a notice from another host's gateway about a network with members on
+    /// this host. `None` for any other frame.
     pub fn note<'a>(
         &self,
         kind: u16,
@@ -363,7 +363,8 @@ impl Fabric {
         self.speakers.get(&(number, slot, mac))?.as_deref()
     }
 
-    /// The network of the least slot of a cable. So machines of two tenants never share a home.
+    /// The network of a NIC socket's lowest slot. VMs of different tenants therefore never share a
+    /// home network.
     pub fn home<'a>(&'a self, cable: &'a NicSocketSpec) -> Option<&'a Network> {
         home(&self.state, cable)
     }
@@ -373,7 +374,8 @@ impl Fabric {
         network_of(&self.state, nic)
     }
 
-    /// Whoever has `to`, and its MAC: NICs of cables here, told or not, then neighbours, then targets of ports.
+    /// The route to `to`, and its MAC. Local NICs take precedence, even if they are not in the
+    /// directory yet. Neighbours come next, then the targets of published ports.
     pub fn way_to(&self, network: NetworkId, to: Ipv4Addr) -> Option<(FrameRoute, [u8; 6])> {
         self.ends.get(&(network, to)).map(|end| (end.way.clone(), end.mac))
     }
@@ -395,7 +397,7 @@ impl Fabric {
         Ok(frames::answer(nic, wanted, mac))
     }
 
-    /// Of whoever has the address on the NIC's network.
+    /// The MAC for an address on the NIC's network.
     fn mac_of(&self, nic: &Nic, wanted: Ipv4Addr) -> Option<[u8; 6]> {
         if self.network_of(nic).is_some_and(|network| network.gateway == wanted) {
             return Some(GATEWAY_MAC);
@@ -403,7 +405,7 @@ impl Fabric {
         self.ends.get(&(nic.network, wanted)).map(|end| end.mac)
     }
 
-    /// The network that has somebody here or elsewhere, by the first half of its id.
+    /// Finds a network with local or remote members by the first half of its id.
     fn network(&self, half: [u8; 16]) -> Option<NetworkId> {
         let mut first = [0; 32];
         first[..16].copy_from_slice(&half);

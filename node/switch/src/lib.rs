@@ -85,12 +85,12 @@ pub struct Options {
     /// the tunnel, encrypted.
     #[serde(default)]
     pub vxlan: Option<u16>,
-    /// Networks of the building, by the names that the node's `networks` has.
+    /// External networks, by their names in the node's `networks` setting.
     #[serde(default)]
     pub uplinks: BTreeMap<String, UplinkOptions>,
 }
 
-/// How this host reaches a network of the building: by one of these.
+/// How this host reaches an external network. Set one of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct UplinkOptions {
@@ -193,7 +193,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     })?;
     let kept = SwitchStateFile::load(&options.state_directory)
         .map_err(|(path, source)| SwitchError::Kept { path, source })?;
-    // First of all: where another switch runs, its cables stay its own.
+    // Bind first, so that a switch that is already running keeps its NIC sockets.
     let listener = control::bind(&socket(&options.run_directory)).await?;
     let mut switch = Switch::start(&options, kept).await?;
     let writing = actix_rt::spawn(switch.kept.write());

@@ -180,7 +180,7 @@ impl SwitchClient {
         Ok(Configuration { generation, state })
     }
 
-    /// Asks for the addresses that somebody waits for.
+    /// Polls the switch for the leases that callers are waiting for.
     async fn lease(&mut self, link: &mut ControlLink) -> Result<(), ControlError> {
         self.open.retain(|wish| !wish.answer.is_closed());
         let mut at = 0;

@@ -50,7 +50,7 @@ struct ServedSocket {
 }
 
 impl SocketDriver {
-    /// Of no cable yet.
+    /// Creates a driver without NIC sockets.
     pub fn new(directory: PathBuf, wires: &Arc<Datapath>) -> Arc<SocketDriver> {
         let (opened, wires, plugs) = (OnceLock::new(), Arc::downgrade(wires), Mutex::default());
         Arc::new(SocketDriver { directory, opened, wires, plugs })

@@ -68,8 +68,9 @@ pub enum ToSwitch {
     Introduce,
     /// `Refused` if the switch does not hold `since`, else `Kept`.
     Change(Box<NetworkStateChange>),
-    /// Which address has the machine's NIC from a server of the building? Answered at once, with
-    /// `Leased` or `Refused`: who asks first makes the switch ask the server, and asks again.
+    /// Requests the address that an external DHCP server has leased to a VM's NIC. The switch
+    /// responds immediately with `Leased` or `Refused`. The first request starts the DHCP exchange,
+    /// and the caller must repeat it.
     Lease { word: String, slot: u8 },
 }
 
@@ -121,7 +122,7 @@ pub struct Counts {
     pub ports_unserved: u64,
     /// Networks that the kernel carries.
     pub kernel_networks: u64,
-    /// Addresses that servers of the building have lent to container VMs here.
+    /// The number of leases that external DHCP servers have granted to local container VMs.
     pub leases: u64,
 }
 

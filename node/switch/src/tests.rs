@@ -78,7 +78,7 @@ fn is_kept(answer: &FromSwitch, expected: u64) -> bool {
     matches!(answer, FromSwitch::Kept { generation, .. } if generation.0 == expected)
 }
 
-/// A machine's end of its cable; its word is the last byte of its address.
+/// A VM's end of its NIC socket. The socket id is the last byte of the VM's address.
 struct Machine {
     socket: UnixDatagram,
     number: u8,
@@ -263,7 +263,7 @@ async fn a_cable_is_its_machines_alone() {
         [2, 3, 4].map(|number| Machine::plug_in(directory.path(), number));
     let mut link = connect(directory.path()).await;
     configure(&mut link, plugged(&[2, 3, 4])).await;
-    // In the name of the first, and by its cable.
+    // Send with the first VM's address, to its NIC socket.
     (other.number, other.switch) = (one.number, one.switch.clone());
     other.send_to(4).await;
     one.send_to(4).await;

@@ -28,8 +28,8 @@ fn archive() -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-/// The same with the sums of its headers made anew; `None` for a file with holes, which a few bytes
-/// can make larger than the disk of whoever runs this.
+/// Recomputes the archive's header checksums. Returns `None` for a sparse file, because a few bytes
+/// can make one larger than the test host's disk.
 fn summed(input: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = input.to_vec();
     for block in bytes.chunks_exact_mut(BLOCK) {

@@ -114,8 +114,8 @@ pub async fn make_file_system(
     tidy(path, made).await
 }
 
-/// Once a disk is there, takes away whatever else was begun of it. Who began it died, or is late, and then finds
-/// here that somebody was quicker.
+/// Removes all partial copies of a disk once the disk exists. Their creators have either died, or
+/// will find here that the disk has already been created.
 pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), LaunchError> {
     if !exists(path).await? {
         return made;
@@ -273,8 +273,8 @@ impl TemporaryFile {
         format!(".{name}.")
     }
 
-    /// Gives it its name, once its bytes are on the disk. If somebody was quicker, theirs stays: disks may stand
-    /// on it by now, and another file system is no substitute.
+    /// Syncs the file and gives it its final name. An existing target is kept: disks may already be
+    /// based on it, and a different file system cannot replace it.
     fn done(self, target: &Path) -> Result<(), LaunchError> {
         let file = std::fs::File::open(&self.path).map_err(LaunchError::io("open", &self.path))?;
         file.sync_data().map_err(LaunchError::io("write", &self.path))?;

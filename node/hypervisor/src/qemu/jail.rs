@@ -103,7 +103,8 @@ impl Jail {
             Err(error) => tracing::warn!(%error, "QEMU is not fully confined; see `berth doctor`"),
         }
         let directory = nic::cables(run_directory);
-        // Nobody reads there which machines there are: who knows no other's word cannot write to its cable.
+        // The directory cannot be listed, so a VM cannot learn the id of another VM's NIC socket
+        // and write to it.
         let made = fs::create_dir_all(&directory).and_then(|()| readable(&directory, 0o711));
         if let Err(error) = made {
             let directory = directory.display();

@@ -11,12 +11,13 @@
 //! | `nfs` | write access to disks on NFS for a jailed process |
 //! | `delta` | creates delta disks from blanks |
 //! | `volumes` | creates, grows and reverts volume disks |
-//! | `direct` | direct I/O, which bypasses the host page cache |
+//! | `direct_io` | direct I/O, which bypasses the host page cache |
 //! | `open_disk` | snapshots, backups and moves of open volume disks |
 //! | `block_node` | monitor queries about such a disk |
 //! | `nbd` | reads an exported disk |
 //! | `storage_daemon` | opens a disk that no VM has open |
 //! | `process` | spawns, finds and kills the process |
+//! | `program` | runs short-lived helper programs |
 //! | `start` | starts a process and connects to its monitor |
 //! | `sockets` | Unix sockets under paths of any length |
 //! | `qmp` | the monitor client |
@@ -25,6 +26,7 @@
 //! | `mirroring` | storage migration |
 //! | `kernel_image` | unpacks the guest kernel for TCG guests |
 //! | `host_cpu` | detects the CPU level available to guests |
+//! | `tsc` | measures the frequency of the host's time stamp counter |
 //! | `probe` | tests whether KVM can run a guest |
 //!
 //! The guarantees of [`Hypervisor`] apply. Every launch checks that the guest kernel still exists,
@@ -138,7 +140,16 @@ impl Qemu {
         }
         machine.tsc_khz = tsc::measure_khz().await;
         let cpu = host_cpu::probe(&options.program, machine.accelerator).await?;
-        tracing::info!(%version, ?machine, ?cpu, "hypervisor is ready");
+        tracing::info!(
+            %version,
+            machine = %machine.machine_type,
+            accelerator = if machine.accelerator == Accelerator::Kvm { "kvm" } else { "tcg" },
+            kernel = %machine.kernel.display(),
+            tsc_khz = machine.tsc_khz,
+            cpu = %cpu.level,
+            cpu_vendor = cpu.vendor.as_deref(),
+            "hypervisor is ready"
+        );
         let boots = Arc::new(Semaphore::new(boots_at_once(machine.accelerator)));
         options.makers().sweep();
         let mut clones = options.clones.clone();

@@ -1,8 +1,9 @@
-//! Disks on NFS, for a QEMU that runs as a user of its own.
+//! Write access to disks on NFS for a QEMU process that runs as its own user.
 //!
-//! NFS 4.2 checks `fallocate` against the caller, not against whoever opened the file, and qcow2 calls it for
-//! ordinary writes. So writable disks on NFS belong to [`GROUP`], which all jailed QEMU processes have. That gives a
-//! process nothing but the files that it was handed open for writing: its root directory has no path to a disk.
+//! NFS 4.2 checks `fallocate` against the caller, not against the user that opened the file, and
+//! qcow2 calls it for ordinary writes. Writable disks on NFS therefore belong to [`GROUP`], which
+//! all jailed QEMU processes are members of. A process still reaches only the files that it was
+//! given open for writing, because its root directory has no path to a disk.
 
 use super::jail::GROUP;
 use rustix::fs::{FallocateFlags, fallocate, fstatfs, statfs};

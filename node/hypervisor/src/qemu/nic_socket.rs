@@ -96,7 +96,7 @@ fn make_tap(word: &str) -> io::Result<OwnedFd> {
     })
 }
 
-/// Of the machine that has its files in this directory, if it has a cable.
+/// The NIC socket id of the VM with this run directory, if it has a NIC socket.
 pub fn socket_id_in(run_directory: &Path) -> Option<String> {
     let word = fs::read_to_string(run_directory.join(FILE)).ok()?;
     let is_word = word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -110,7 +110,7 @@ pub fn discard(cables: &Path, word: &str) {
     }
 }
 
-/// The same for a machine that never was anybody's.
+/// Removes the sockets of a VM that was never assigned to a run.
 pub fn discard_of(bench: &Path) {
     if let Some(word) = socket_id_in(bench) {
         discard(&bench.join(NICS), &word);

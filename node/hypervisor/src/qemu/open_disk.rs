@@ -45,7 +45,7 @@ pub struct QemuDisk {
     pub run_directory: PathBuf,
     /// The volume's serial number.
     pub serial: String,
-    /// Held by whoever starts the process's NBD server, which all of its disks share.
+    /// Held while starting the process's NBD server, which all of its disks share.
     pub server: Arc<Mutex<()>>,
     pub process: DiskOwnerProcess,
 }
@@ -304,7 +304,8 @@ impl QemuDisk {
         add.await.map(drop).map_err(LaunchError::Monitor)
     }
 
-    /// Has the process listen for whoever reads what it shows. It goes on with that until its end.
+    /// Starts the process's NBD server unless it is running. The server runs until the process
+    /// exits.
     async fn serve(&self) -> Result<(), LaunchError> {
         let directory = &self.run_directory;
         let _turn = self.server.lock().await;
@@ -375,8 +376,9 @@ pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
     Ok(())
 }
 
-/// Tells whoever finds the machine later where its scratches are to lie: beside its own disk, for that datastore
-/// is reached as long as it runs.
+/// Links the VM's spool directory into its run directory, where a later node process can find it.
+/// Scratch files are stored on the datastore of the VM's own disk, which is reachable as long as
+/// the VM runs.
 pub async fn link_spool(datastore: &Path, run_directory: &Path) -> Result<(), LaunchError> {
     let (spool, link) = (datastore.join("spool"), run_directory.join(SPOOL));
     let made = tokio::fs::create_dir_all(&spool).await;

@@ -219,7 +219,7 @@ mod tests {
         assert_eq!((first.accelerator, first.decided(&grounds("a"))), (Accelerator::Tcg, None));
         let second = KvmProbeResult::next(Some(first), grounds("a"), false);
         assert_eq!(second.decided(&grounds("a")), Some(Accelerator::Tcg));
-        // It is another machine, as far as anybody knows.
+        // With different inputs, the host counts as a different host.
         let other = KvmProbeResult::next(Some(second), grounds("b"), false);
         assert_eq!(other.decided(&grounds("b")), None);
         let works = KvmProbeResult::next(Some(other), grounds("b"), true);

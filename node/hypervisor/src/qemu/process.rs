@@ -261,7 +261,7 @@ impl QemuProcess {
         self.ended().await;
     }
 
-    /// It leaves the processors to whatever somebody waits for.
+    /// Lowers the process's priority, so that it yields the CPU to more urgent work.
     pub fn yield_processors(&self) {
         if let Err(error) = self.lower_priority(YIELDING) {
             tracing::debug!(pid = self.pid, %error, "cannot lower the priority of a spare VM");

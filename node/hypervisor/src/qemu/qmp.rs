@@ -175,8 +175,8 @@ impl Monitor {
         }
     }
 
-    /// Executes commands in their order without waiting in between. All are executed, whatever becomes of
-    /// one; the first trouble is told.
+    /// Executes commands in order, without waiting between them. All are executed even if one
+    /// fails. Returns the first error.
     pub async fn execute_all(&self, commands: Vec<QmpCommand>) -> Result<(), MonitorError> {
         let all = commands.into_iter().map(|command| self.order(command));
         let answers = futures_util::future::join_all(all).await;
@@ -261,7 +261,7 @@ fn quoted(said: &str) -> String {
 
 /// The destinations of responses and events.
 struct QmpInbox {
-    /// Whoever waits for an answer, the longest first.
+    /// Callers that are waiting for a response, oldest first.
     waiting: VecDeque<oneshot::Sender<QmpResponse>>,
     shutdown: watch::Sender<Option<Shutdown>>,
     migration: watch::Sender<String>,

@@ -37,8 +37,8 @@ pub struct QemuVm {
 }
 
 impl QemuVm {
-    /// Must be called on a tokio runtime: a task there waits for the process's end.
-    /// Then it gives up what `hold` stands for, before anybody hears of the end.
+    /// Must be called on a tokio runtime. Spawns a task that waits for the process to exit, and
+    /// releases `hold` before it reports the exit.
     pub fn new(
         process: QemuProcess,
         monitor: Option<Monitor>,

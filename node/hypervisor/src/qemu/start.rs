@@ -95,8 +95,8 @@ pub(super) async fn resume_guest(monitor: &Monitor) {
     }
 }
 
-/// Refuses disks that would have QEMU open other files, see [`qcow2`]. Whoever broke out of the last guest may have
-/// written them.
+/// Rejects disks that would make QEMU open other files, see [`qcow2`]. An attacker who escaped from
+/// the previous guest may have modified them.
 pub(super) async fn distrust(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
     let first = disks.first().cloned().unwrap_or_default();
     let look = move || {
@@ -237,7 +237,7 @@ mod tests {
         };
         let text = not_bound(said(), &[1]).to_string();
         assert!(
-            text.starts_with("container VM was placed on NUMA nodes [1], but cannot"),
+            text.starts_with("container VM was placed on NUMA nodes 1, but cannot"),
             "{text}"
         );
         assert!(matches!(not_bound(said(), &[]), LaunchError::NotStarted { .. }));

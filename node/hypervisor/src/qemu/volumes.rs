@@ -117,7 +117,7 @@ pub async fn revert(image_tool: &Path, disk: &Path, number: &str) -> Result<(), 
     reverted.map(drop).map_err(|error| in_use(delta::full(error, disk), disk))
 }
 
-/// What snapshots a disk has, the oldest first; none if somebody writes it.
+/// A disk's snapshots, oldest first. Empty if the disk is open for writing.
 pub async fn snapshots(image_tool: &Path, disk: &Path) -> Result<Vec<VolumeSnapshot>, LaunchError> {
     match listed(image_tool, disk).await {
         Ok(all) => Ok(all.into_iter().map(|(_, snapshot)| snapshot).collect()),

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 pub struct SimulatedDisk {
     disk: VolumeDisk,
     disks: Arc<Disks>,
-    /// Of whoever has it open.
+    /// The exit of the process that has the disk open.
     ended: watch::Receiver<Option<ProcessEnd>>,
     /// `None` for a machine's.
     closed: Option<watch::Sender<Option<ProcessEnd>>>,

@@ -12,8 +12,8 @@
 //! - Manifests match their digests.
 //! - A registry cannot direct this node to its own host.
 //!
-//! `images` handles datastores and images. The client is hand-written because progress reports,
-//! resumption, mirrors and Docker's error texts need access to every raw response.
+//! The rest of the crate handles datastores and images. The client is hand-written because progress
+//! reports, resumption, mirrors and Docker's error texts need access to every raw response.
 
 mod blobs;
 mod destinations;

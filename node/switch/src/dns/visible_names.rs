@@ -85,7 +85,7 @@ fn addresses(there: Vec<Ipv4Addr>, on: Option<&Network>) -> impl Iterator<Item =
 /// guests reach.
 pub fn servers(index: &NameIndex, cable: &NicSocketSpec) -> Option<Vec<IpAddr>> {
     let state = &index.state;
-    // A question is a message to whoever serves its zone.
+    // A query can carry data to the name server of its zone.
     let goes_out = |nic: &Nic| {
         network(state, nic).is_some_and(|on| !on.internal && on.trust_of(nic).goes_out())
     };

@@ -38,7 +38,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 const LEASE_LIMIT: Duration = Duration::from_secs(10);
 /// Between questions that nobody answers.
 const REPEAT: Duration = Duration::from_secs(2);
-/// Answers of DHCP servers that wait for whoever asked.
+/// The capacity of the queue for DHCP replies.
 const ANSWERS: usize = 64;
 
 /// One tap for each network, made by this process or by the operator.
@@ -74,7 +74,8 @@ impl Uplinks {
         Arc::new(Uplinks { uplinks, missed: Mutex::default(), _tasks: tasks })
     }
 
-    /// Says of each network that has no way there, once, that somebody here is cut off.
+    /// Warns once about each external network that a local VM is attached to but that has no
+    /// uplink.
     pub fn follow(&self, fabric: &Fabric) {
         let nics = fabric.state().cables.values().flat_map(|cable| &cable.nics);
         let networks = nics.filter_map(|nic| fabric.network_of(nic)?.outer.as_ref());
@@ -254,7 +255,7 @@ fn leased(fabric: &Fabric) -> u64 {
     lent.map(|_| 1).sum()
 }
 
-/// The tap of a network of the building: `bu` and 8 digits.
+/// The name of an external network's tap: `bu` and 8 digits.
 pub fn tap_name(uplink: &str) -> String {
     format!("bu{}", digits(uplink))
 }

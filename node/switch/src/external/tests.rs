@@ -1,4 +1,4 @@
-//! Addresses from servers of the building, and where frames go without one of its networks.
+//! Tests of DHCP leases on external networks, and of forwarding without an external network.
 
 use super::dhcp::server::{LEASE, answer, read};
 use super::*;

@@ -38,7 +38,7 @@ pub fn slot(frame: &[u8]) -> u8 {
     }
 }
 
-/// A frame as it goes to the NIC `slot` of a cable.
+/// Tags a frame for the NIC in `slot` of a NIC socket.
 pub fn tagged(frame: &[u8], slot: u8) -> Vec<u8> {
     let Some((addresses, rest)) = frame.split_at_checked(KIND).filter(|_| slot != 0) else {
         return frame.to_vec();

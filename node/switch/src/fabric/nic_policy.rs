@@ -22,9 +22,9 @@ pub struct NicPolicy {
     /// The other way round, where the two differ.
     behind: BTreeMap<(Protocol, u16), u16>,
     pub rates: Rates,
-    /// A DHCP server of the building lends its address.
+    /// The NIC's address is leased from an external DHCP server.
     pub lent: bool,
-    /// Of the network of the building that it is on.
+    /// The uplink, if the NIC is on an external network.
     pub uplink: Option<String>,
     /// That of a network of ours.
     gateways: Vec<IpAddr>,
@@ -42,7 +42,7 @@ pub enum PeerKind {
 }
 
 impl NicPolicy {
-    /// Of all NICs of a cable, by their slots.
+    /// The policies of all NICs on a NIC socket, by slot.
     pub fn all<'a>(
         cable: &'a NicSocketSpec,
         network_of: impl Fn(&'a Nic) -> Option<&'a Network>,
@@ -120,8 +120,8 @@ impl NicPolicy {
     }
 }
 
-/// The slot of the NIC at whose own address ports are published: the way out, as
-/// [`berth_model::Attachments::way_out`] has it, if it is on a network of the building.
+/// The slot of the NIC that publishes ports at its own address. This is the egress NIC, as defined
+/// by [`berth_model::Attachments::way_out`], if it is on an external network.
 fn front(networks: &[(&Nic, Option<&Network>)]) -> Option<u8> {
     let outward = networks.iter().filter_map(|(nic, network)| {
         let network = network.filter(|network| !network.internal)?;

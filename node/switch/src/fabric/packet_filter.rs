@@ -119,7 +119,7 @@ impl PacketFilter {
                 | PacketKind::Rest => true,
             };
         };
-        // Whoever is asked to renew an address may be another than has lent it.
+        // The reply to a renewal may come from a server other than the one that granted the lease.
         if gate.lent && (protocol, from, to) == DHCP_ANSWER {
             return true;
         }

@@ -185,12 +185,12 @@ fn what_goes_to_the_building_reaches_nics_here_or_the_uplink_and_no_other_host()
     };
     let lan = || FrameRoute::Uplink("lan".into());
     check(frame(2, to(4)), Ok(vec![at("b", 0)]));
-    // A container VM at another host, and a station of the building.
+    // A container VM on another host, and a device on the external network.
     for last in [6, 77] {
         check(frame(2, to(last)), Ok(vec![lan()]));
     }
     check(frame(2, BROADCAST), Ok(vec![at("b", 0), at("c", 2), lan()]));
-    // Whoever is there answers for itself, and so does this one.
+    // Each member answers ARP requests itself, including this VM.
     check(ask(address(2), address(4)), Ok(vec![at("b", 0), at("c", 2), lan()]));
     let answer = say(ArpOperation::Reply, address(2), address(77));
     check(answer, Ok(vec![at("b", 0), at("c", 2), lan()]));
@@ -355,13 +355,13 @@ fn a_host_speaks_with_all_of_its_cluster_and_with_neighbours_elsewhere() {
     assert_eq!(passed.map(|passage| passage.ways), Ok(vec![at("b", 0)]));
 }
 
-/// Random cables, each with NICs on some of four networks; no address is there twice.
+/// Random NIC sockets, each with NICs on a subset of four networks. Addresses are unique.
 fn cables() -> impl Strategy<Value = Vec<Vec<u8>>> {
     let networks = proptest::sample::subsequence(vec![1_u8, 2, 3, 4], 0..=4);
     proptest::collection::vec(networks, 1..8)
 }
 
-/// Now and then somebody else's address.
+/// Occasionally a spoofed address.
 fn lie() -> impl Strategy<Value = Option<u8>> {
     proptest::option::weighted(0.2, 1_u8..9)
 }

@@ -33,7 +33,7 @@ pub struct Budget {
 /// The account that a flow is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BudgetOwner {
-    /// A machine here, by the word of its cable.
+    /// A local VM, identified by its NIC socket id.
     Cable(String),
     /// One of another host, to which a published port leads.
     Elsewhere(NetworkId, Ipv4Addr),
@@ -65,7 +65,7 @@ impl Budget {
     }
 
     fn with_files(open: u64) -> Budget {
-        // A quarter is for listeners, questions about names, and cables.
+        // A quarter is reserved for listeners, DNS queries and NIC sockets.
         let files = usize::try_from(open.min(FILES_MAX) / 4 * 3).unwrap_or_default();
         let accounts = Mutex::default();
         Budget { accounts, files: Arc::new(Semaphore::new(files)), files_each: files / 4 }
@@ -117,8 +117,9 @@ impl Account {
     }
 }
 
-/// Of one connection, where `left` bytes are. What goes to a guest may all be under way at once,
-/// and a cable holds few frames: so that is less.
+/// The buffer sizes of one connection, given `left` bytes of remaining budget. The buffer towards
+/// the guest is smaller, because all of it may be in flight at once and a NIC socket queues few
+/// frames.
 fn buffers(left: usize) -> (usize, usize) {
     if left > BUFFERS_MAX / 2 {
         (256 << 10, 64 << 10)

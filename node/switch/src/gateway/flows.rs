@@ -74,7 +74,7 @@ impl Flows {
         &self.wires
     }
 
-    /// Gives a guest's packet to whoever has its flow; `false` if nobody does.
+    /// Passes a guest's packet to the handler of its flow. Returns `false` if the flow is not open.
     pub fn hand(&self, flow: &Flow, packet: &[u8]) -> bool {
         let mut open = self.lock();
         let of_guest = open.get_mut(&flow_owner(flow));
@@ -85,7 +85,7 @@ impl Flows {
         if found.packets.is_closed() {
             return false;
         }
-        // What finds no room is lost, and whoever minds sends it again.
+        // A packet that does not fit is dropped. Retransmission is left to the sender.
         if let Some(share) = found.account.hold(packet.len()) {
             let _lost =
                 found.packets.try_send(QueuedPacket { packet: packet.to_vec(), _share: share });
@@ -93,8 +93,8 @@ impl Flows {
         true
     }
 
-    /// `None`: somebody has the flow, or the machine has nothing left for one more. Of other kinds
-    /// than TCP the least used one gives way.
+    /// Returns `None` if the flow is already open or the VM's budget is exhausted. For protocols
+    /// other than TCP, the least recently used flow is evicted.
     pub fn open(self: &Arc<Self>, flow: Flow) -> Option<FlowHandle> {
         let way = self.wires.fabric().way_to(flow.network, flow.holder()).map(|(way, _)| way);
         let account = self.budget.account(budget_owner(&flow, way.as_ref()));
@@ -146,7 +146,8 @@ impl Flows {
         let mut moved: BTreeMap<_, Vec<Flow>> = BTreeMap::new();
         self.lock().retain(|&(kind, network, address), guest| {
             let Some((way, _)) = fabric.way_to(network, address) else {
-                // A machine that has moved loses its cable here before the directory says where it is.
+                // A migrated VM loses its NIC socket here before the directory has its new
+                // location.
                 return fabric.state().directory.neighbours.contains_key(&(network, address));
             };
             let before = std::mem::replace(&mut guest.at, host(Some(&way)));

@@ -67,13 +67,13 @@ pub struct Gateway {
 /// The state that the gateway's decisions are based on.
 struct GatewayView {
     rules: GatewayRules,
-    /// Since when the cables of machines are here. One may have been on another host before.
+    /// When each NIC socket appeared on this host. Its VM may have run on another host before.
     plugged: BTreeMap<String, Instant>,
 }
 
 /// Where a guest's packet comes from.
 pub enum Origin {
-    /// The word of the machine's cable.
+    /// A local VM, identified by its NIC socket id.
     Cable(String),
     /// A gateway there passes it on.
     Host,

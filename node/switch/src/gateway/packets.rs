@@ -97,7 +97,7 @@ fn ends(packet: &[u8]) -> Option<(FlowProtocol, SocketAddr, SocketAddr)> {
     }
     let (kind, from_port, to_port) = if protocol == IpProtocol::Tcp || protocol == IpProtocol::Udp {
         let kind = if protocol == IpProtocol::Tcp { FlowProtocol::Tcp } else { FlowProtocol::Udp };
-        // Both begin with them. The rest is read by whoever takes the packet.
+        // TCP and UDP headers both start with the ports. The flow's handler parses the rest.
         let &[a, b, c, d] = content.first_chunk()?;
         (kind, u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]))
     } else {

@@ -21,7 +21,7 @@ const METADATA6: [Ipv6Addr; 4] = [
     Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
     Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
 ];
-/// `64:ff9b::/96`: a translator on the way makes IPv4 of it.
+/// The NAT64 prefix `64:ff9b::/96`. A router on the path translates these addresses to IPv4.
 const TRANSLATED: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// The class of an address, from a guest's point of view.

@@ -48,7 +48,7 @@ impl GatewayRules {
             return FlowVerdict::Refused;
         };
         let trust = network.trust_of(nic);
-        // On a network of the building its own router has this work.
+        // An external network has its own router.
         if trust == Trust::Closed || network.outer.is_some() || !is_of(flow, nic, network) {
             return FlowVerdict::Refused;
         }
@@ -105,7 +105,7 @@ fn is_of(flow: &Flow, nic: &Nic, network: &Network) -> bool {
     flow.guest.ip() == address(network, nic.address, flow.guest.ip())
 }
 
-/// Of whoever has `address` on the network, of the same kind as `like`.
+/// The address of the member with `address` on the network, in the address family of `like`.
 fn address(network: &Network, address: Ipv4Addr, like: IpAddr) -> IpAddr {
     match (like, network.subnet6) {
         (IpAddr::V6(_), Some(subnet)) => subnet.of(address).into(),

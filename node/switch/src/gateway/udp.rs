@@ -82,7 +82,7 @@ fn receive(
             }
             Ok(())
         }
-        // Nobody was there for the last one; somebody may be for the next.
+        // The previous datagram was refused, but the next one may find a listener.
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
         Err(error) => Err(error),

@@ -12,7 +12,7 @@
 //! | `plan` | the desired kernel state; pure |
 //! | `links`, `observed` | configure and read bridges, ports and neighbours |
 //! | `filter` | nftables rules |
-//! | `tap`, `packet_socket` | frame I/O on interfaces |
+//! | `packet_socket` | frame I/O on interfaces; taps are in [`berth_node_base::tap`] |
 //! | `limits` | rate limits for frames that `filter` does not see |
 //!
 //! Guarantees:
@@ -61,7 +61,7 @@ pub struct KernelDriver {
     wires: Weak<Datapath>,
     /// This host's port for it.
     vxlan: Option<u16>,
-    /// The host's bridges, by names of the building's networks.
+    /// The host's bridges, by external network name.
     uplinks: BTreeMap<String, String>,
     links: Links,
     packets: PacketSocket,
@@ -101,8 +101,8 @@ struct TrunkReader {
 }
 
 impl KernelDriver {
-    /// An error is that of the first thing that this process may not do. `vxlan` is its port,
-    /// `uplinks` say which bridges of the host lead to networks of the building.
+    /// Fails on the first operation that this process is not permitted to perform. `vxlan` is the
+    /// VXLAN port. `uplinks` names the host bridges that lead to external networks.
     pub fn open(
         wires: &Arc<Datapath>,
         vxlan: Option<u16>,
@@ -225,7 +225,7 @@ impl KernelDriver {
             // By vxlan, to one of ours that has no tap there.
             wires.take_from_host(*host, *network, frame.to_vec());
         }
-        // What is left are others of the building, and the host itself.
+        // Any other frame comes from a device on the external network, or from the host itself.
     }
 }
 
@@ -290,8 +290,8 @@ impl Driver for KernelDriver {
         })
     }
 
-    /// Only to networks of the building. What else comes to the trunk went nowhere: bridges pass
-    /// nothing on to machines that these do not know.
+    /// True only for routes to external networks. Any other frame on the trunk has not been
+    /// delivered, because bridges forward nothing to VMs that they do not know.
     fn has_carried(&self, from: &str, slot: u8, way: &FrameRoute) -> bool {
         let wanted = lock(&self.wanted);
         let home = wanted.plan.machines.get(from);

@@ -20,7 +20,7 @@ use std::pin::pin;
 pub struct ObservedLinks {
     /// By their names.
     pub links: BTreeMap<String, ObservedLink>,
-    /// Bridges, and MACs that somebody told them: at which port.
+    /// The port of each configured MAC, by bridge and MAC.
     pub fdb: BTreeMap<(u32, [u8; 6]), u32>,
     /// Vxlans, and MACs that they know: at which host. Without a port it is the vxlan's own.
     pub afar: BTreeMap<(u32, [u8; 6]), (Ipv4Addr, Option<u16>)>,

@@ -84,14 +84,14 @@ pub struct TapBridge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstNicNetwork {
     Ours,
-    /// One of the building, which the bridge leads to without the switch.
+    /// An external network that the bridge reaches without the switch.
     Outer,
-    /// It has left it, or it is one of the building that only the switch reaches.
+    /// The VM has left the network, or it is an external network that only the switch reaches.
     Elsewhere,
 }
 
-/// `taps` are those of machines that are there, `vxlan` is this host's port for it, and `uplinks` are
-/// the host's bridges by names of the building's networks.
+/// `taps` holds the taps of existing VMs. `vxlan` is this host's VXLAN port. `uplinks` holds the
+/// host's bridges by external network name.
 pub fn plan(
     fabric: &Fabric,
     taps: &BTreeSet<String>,
@@ -187,7 +187,7 @@ impl KernelPlan {
                 let Some(bridge) = self.bridges.get_mut(&bridge_name(network.number)) else {
                     continue;
                 };
-                // On a network of the building all others are found by asking.
+                // On an external network, all other members are found by ARP.
                 if home.is_none() && !is_ours(network) {
                     continue;
                 }
@@ -209,7 +209,7 @@ impl KernelPlan {
             let bridge =
                 network.and_then(|network| self.bridges.get_mut(&bridge_name(network.number)));
             let Some(bridge) = bridge else { continue };
-            // Those that are here have cables.
+            // Local members are handled through their NIC sockets.
             let Some((FrameRoute::Host(at), mac)) = fabric.way_to(id, address) else { continue };
             let behind = match afar.get(&at) {
                 Some(host) => {

@@ -44,11 +44,11 @@ const HEAD: usize = 20;
 const SEAL: usize = 32;
 /// The library counts its timers in quarters of a second.
 const BEAT: Duration = Duration::from_millis(250);
-/// First messages a second from whoever it may be; beyond it they must show that they hear our answers. One
-/// costs a quarter of a millisecond.
+/// Handshake initiations per second, from all senders. Above this rate, a sender must prove that it
+/// receives responses. Each initiation costs a quarter of a millisecond.
 const GREETINGS: u64 = 500;
-/// For so long after a handshake nobody is greeted who says what cannot be read: it may be somebody
-/// else, in a host's name.
+/// For this long after a handshake, an unreadable message does not trigger a new handshake, because
+/// its source address may be spoofed.
 const QUIET: Duration = Duration::from_secs(10);
 /// Bursts of many hosts wait here and not in the senders.
 const RECEIVE_BUFFER: usize = 4 << 20;
@@ -158,7 +158,7 @@ impl Tunnel {
             }
         };
         if greets {
-            // Whoever greets speaks first in the new session.
+            // The initiator sends the first message of the new session.
             return None;
         }
         // There may be a session now, and frames that waited for it.
@@ -170,8 +170,8 @@ impl Tunnel {
         received.map(|(network, frame)| (peer.at, network, frame))
     }
 
-    /// Offers a new session to whoever speaks in one that is not known here: it began before this
-    /// switch did.
+    /// Starts a handshake with a peer that uses an unknown session. Such a session predates this
+    /// switch process.
     fn greet(&self, peers: &mut Peers, from: SocketAddr) {
         let Some(peer) = peers.at(from) else { return };
         if peer.tunnel.time_since_last_handshake().is_some_and(|since| since < QUIET) {
@@ -219,7 +219,7 @@ impl Tunnel {
     }
 }
 
-/// Goes on as long as somebody holds the tunnel.
+/// Runs the tunnel's timers until the tunnel is dropped.
 async fn beat(tunnel: Weak<Tunnel>) {
     let mut clock = tokio::time::interval(BEAT);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

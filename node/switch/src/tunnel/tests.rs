@@ -1,4 +1,4 @@
-//! Tunnels over loopback, and one with somebody in between.
+//! Tests of tunnels over loopback, including one through an intermediary.
 
 use super::*;
 

@@ -6,6 +6,7 @@ use berth_model::Bytes;
 use berth_model::availability::witness::MachineKind;
 use berth_model::container::{BOOT_LABEL, COLD_BOOT};
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// The properties that a guest sees while it boots. VMs of one kind share a template.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -15,6 +16,17 @@ pub struct TemplateKind {
     /// As QEMU names it.
     pub cpu_model: String,
     pub network: NetworkBackend,
+}
+
+impl fmt::Display for TemplateKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let network = match self.network {
+            NetworkBackend::None => "no network",
+            NetworkBackend::User => "user-mode network",
+            NetworkBackend::Switch => "switch network",
+        };
+        write!(f, "{} vCPU, {}, {}, {network}", self.vcpus, self.memory, self.cpu_model)
+    }
 }
 
 /// A page that any clone touches is given to its template first, which keeps it: in the end a template takes as

@@ -7,8 +7,8 @@
 //! revert to the template's contents, which is harmless for pages that the guest has freed.
 //!
 //! The filter is installed before QEMU starts and identifies descriptors only by number. Inherited
-//! descriptors are moved to high numbers ([`super::super::process::out_of_the_way`]), so all clones
-//! of a template open it under the same number. The first clone reveals that number.
+//! descriptors are moved to high numbers ([`super::super::process::move_to_high_fd`]), so all
+//! clones of a template open it under the same number. The first clone reveals that number.
 //!
 //! A VM never resumes if its filter matches any file but its template. On a disk, a faked hole
 //! would lose a write of zeros.

@@ -14,7 +14,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `bench` | the directory that owns a spare VM |
+//! | `spare_directory` | the directory that owns a spare VM |
 //! | `kind` | which VMs can share a template; pure |
 //! | `template` | template files |
 //! | `spare` | a waiting VM and its handover to a run |
@@ -22,7 +22,7 @@
 //! | `warm_up` | warms a VM up before it waits |
 //! | `memory_release` | returns freed guest memory to the host |
 //! | `pool_sizing` | sizes the warm pool; pure |
-//! | `keeper` | creates and stops templates and spares in the background |
+//! | `pool_manager` | creates and stops templates and spares in the background |
 //!
 //! Guarantees:
 //! - Clones are isolated from each other. Memory is copy-on-write, and the node reseeds the guest's
@@ -79,8 +79,8 @@ pub struct ClonesOptions {
     pub spares: PathBuf,
     /// `None`: every machine boots by itself.
     pub limits: Option<PoolLimits>,
-    /// A kind that is made ready before anybody asks. The CPU model `auto` stands for that of the last
-    /// launch, or else the host's level.
+    /// A kind that is prepared before its first start. The CPU model `auto` means the model of the
+    /// last launch, or else the host's CPU level.
     pub usual: Option<TemplateKind>,
     pub metrics: CloneMetrics,
 }
@@ -92,7 +92,7 @@ pub struct Clones {
     limits: Option<PoolLimits>,
     metrics: CloneMetrics,
     shelves: Mutex<BTreeMap<TemplateKind, KindPool>>,
-    /// Something about the shelves changed.
+    /// Notified when a pool changes.
     changed: Notify,
     /// Nothing is to be made.
     settled: watch::Sender<bool>,
@@ -204,7 +204,7 @@ impl Clones {
         };
         let mut shelves = self.lock_pools();
         if !shelves.contains_key(&kind) && shelves.len() < pool_manager::KINDS_MAX {
-            tracing::info!(?kind, "preparing a template for the VMs of an unresponsive host");
+            tracing::info!(%kind, "preparing a template for the VMs of an unresponsive host");
             shelves.insert(kind, KindPool::new());
             drop(shelves);
             self.settled.send_replace(false);

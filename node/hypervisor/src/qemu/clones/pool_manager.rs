@@ -84,7 +84,7 @@ pub async fn manage_pools(clones: Weak<Clones>) {
             Some(chore) => held.run_task(chore).await,
             None => {
                 held.settled.send_replace(true);
-                // Whoever lets go of the clones is noticed at the next beat.
+                // The timeout lets the loop notice that `Clones` has been dropped.
                 let _ = tokio::time::timeout(TICK, held.changed.notified()).await;
             }
         }
@@ -167,7 +167,7 @@ impl Clones {
         let Some(shelf) = shelves.get_mut(&kind) else { return };
         match made {
             Ok((what, template, spare)) => {
-                tracing::info!(what, ?kind, ?took, "added to the warm pool");
+                tracing::info!(what, %kind, ?took, "added to the warm pool");
                 self.metrics.made(what, took.as_secs_f64());
                 shelf.failed = None;
                 shelf.proven |= spare.is_some();
@@ -176,7 +176,7 @@ impl Clones {
             }
             Err(error) => {
                 let error = berth_node_base::error_chain::with_causes(&error);
-                tracing::warn!(error, ?kind, "cannot fill the warm pool; VMs will boot cold");
+                tracing::warn!(error, %kind, "cannot fill the warm pool; VMs will boot cold");
                 shelf.failed = Some(Instant::now());
                 shelf.proven = false;
             }

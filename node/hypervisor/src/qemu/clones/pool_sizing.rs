@@ -14,7 +14,7 @@ pub const USAGE_RETENTION: Duration = Duration::from_secs(600);
 /// Just after a start none is begun, unless none stands ready: a hypervisor makes way for others only once it
 /// answers.
 pub const CALM: Duration = Duration::from_millis(250);
-/// What a spare costs until it is somebody's.
+/// The memory that an unassigned spare uses.
 const COST: Bytes = Bytes::mib(64);
 /// Spares take at most this part of what would be free without them.
 const PART: u64 = 4;

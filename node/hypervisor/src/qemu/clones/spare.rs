@@ -49,11 +49,11 @@ const FILES: [&str; 6] = [
 /// The reason a VM is restored from its template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestorePurpose {
-    /// Somebody waits for it.
+    /// A container start is waiting for the VM.
     Start,
     /// It shows that its template is of use. Until one has, every machine of its kind boots.
     Proof,
-    /// It is to stand ready, and makes way for whatever somebody waits for.
+    /// The VM is for the warm pool, and yields the CPU to more urgent work.
     Stock,
 }
 
@@ -148,7 +148,8 @@ impl CloneFactory {
         Ok(None)
     }
 
-    /// Halted it costs nothing, and whoever takes it finds it as important as any other.
+    /// Prepares a spare at low priority. Normal priority is restored before the spare is handed
+    /// out. A paused spare uses no CPU.
     async fn make_ready_beside_others(
         &self,
         spare: &Spare,
@@ -259,11 +260,11 @@ impl Spare {
             let target = plan.run_directory.join(file);
             fs::rename(bench.path.join(file), &target).map_err(LaunchError::io("move", &target))?;
         }
-        // From here on it is found by whoever looks for the run.
+        // From here on, the VM can be adopted from its run directory.
         monitor.execute("cont", json!(null)).await.map(drop).map_err(LaunchError::Monitor)
     }
 
-    /// Whether it can still be somebody's.
+    /// Whether the spare can still be assigned to a run.
     pub fn lives(&self) -> bool {
         self.monitor.is_open()
     }

@@ -42,7 +42,7 @@ const SAVE_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Template {
-    /// Sealed: whoever has it open can read it, and nobody can write to it ever again.
+    /// Sealed: readable through any open descriptor, and permanently write-protected.
     memory: Arc<fs::File>,
     /// The rest of the machine.
     pub state: Arc<[u8]>,

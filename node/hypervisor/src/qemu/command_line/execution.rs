@@ -31,7 +31,8 @@ pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> St
 pub enum TcgOptions {
     /// The code of a boot is not needed again, and an ordinary container's fits.
     Boot = 32,
-    /// A rehearsal leaves 30 MiB, which are what it was for; a container's own code comes on top.
+    /// The warm-up deliberately leaves 30 MiB of translated code. The container's own code needs
+    /// additional space.
     Clone = 64,
 }
 

@@ -156,8 +156,9 @@ pub enum MemoryBacking<'a> {
     Read(&'a Path, Option<u16>),
 }
 
-/// The machine of [`arguments`] before it is anybody's: nothing is in its disks, and it has no log port. With
-/// memory to be written it boots; with memory to be read it waits for the rest of its state.
+/// Like [`arguments`], for a VM that is not assigned to a run: its disks are empty and it has no
+/// log port. With writable memory the VM boots. With read-only memory it waits for the rest of its
+/// state.
 pub fn template_arguments(
     machine: &MachineConfig,
     kind: &TemplateKind,

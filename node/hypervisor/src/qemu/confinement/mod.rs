@@ -3,8 +3,8 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `binding` | CPU affinity for NUMA nodes |
-//! | `groups` | creates, updates and removes control groups |
+//! | `numa_binding` | CPU affinity for NUMA nodes |
+//! | `cgroups` | creates, updates and removes control groups |
 //! | `hierarchy` | control group paths and file contents; pure |
 //! | `entitlement` | divides scarce memory; pure |
 //!
@@ -337,7 +337,8 @@ fn bounds(size: Bytes, plan: &LaunchPlan) -> CgroupLimits {
     let volumes = plan.volumes.iter().filter(|disk| disk.writes);
     let volumes = volumes.map(|disk| (&disk.directory, disk.volume.size));
     let written = volumes.chain([(&plan.datastore, plan.delta_size)]);
-    // Whoever writes files that lie in memory is charged for them as long as they stay.
+    // Files on an in-memory file system are charged to the writer's cgroup for as long as they
+    // exist.
     let in_memory = written.filter(|(directory, _)| {
         rustix::fs::statfs(*directory).is_ok_and(|found| found.f_type == IN_MEMORY)
     });
@@ -350,8 +351,8 @@ fn bounds(size: Bytes, plan: &LaunchPlan) -> CgroupLimits {
     }
 }
 
-/// How much of all files the kernel lets wait to be written. It is charged to whoever writes, and cannot be
-/// had back at once: a group with less room for it could be out of memory by writing fast.
+/// The kernel's limit on dirty pages. They are charged to the writer and cannot be reclaimed
+/// immediately, so a cgroup with less headroom could run out of memory by writing fast.
 fn unwritten() -> Bytes {
     let setting = |name| {
         let text = fs::read_to_string(Path::new("/proc/sys/vm").join(name)).ok()?;

@@ -73,7 +73,7 @@ impl NumaBinding {
         Ok(())
     }
 
-    /// A translator may run several virtual CPUs in one thread, which then needs all their nodes.
+    /// TCG may run several vCPUs in one thread. That thread needs the NUMA nodes of all of them.
     fn threads(&self, threads: &[(u64, u64)], vcpus: u64) -> BTreeMap<u64, CpuSet> {
         let parts = processors_of_nodes(vcpus, self.nodes.len());
         let mut held = BTreeMap::new();

@@ -10,7 +10,7 @@ use berth_model::HostId;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc::UnboundedSender;
 
-/// All that a switch has but its cables.
+/// A switch without NIC sockets.
 struct Host {
     tunnel: Arc<Tunnel>,
     wires: Arc<Datapath>,
@@ -19,7 +19,7 @@ struct Host {
     _directory: tempfile::TempDir,
 }
 
-/// The guest's cable, wherever it is plugged in.
+/// The guest's NIC socket, on either host.
 struct Plug(UnboundedSender<(NetworkId, Ipv4Addr, Vec<u8>)>);
 
 impl Driver for Plug {
@@ -99,7 +99,7 @@ impl Cell {
             at,
             alone: false,
         };
-        // Whoever has the cable now is the first to know.
+        // The host that has the NIC socket is updated first.
         for place in [number, 1 - number] {
             let mut state = state();
             if place != number {
@@ -123,7 +123,7 @@ impl Cell {
         }
     }
 
-    /// Its cable is gone before anybody is told.
+    /// Migrates the guest. Its NIC socket is removed before either host learns the new location.
     fn move_on(&mut self) {
         let mut unplugged = NetworkState::clone(self.hosts[0].wires.fabric().state());
         unplugged.cables.clear();

@@ -56,7 +56,7 @@ pub struct NicFilterSpec {
     /// level peers it speaks with them alone, with level outbound, on a network that has a gateway
     /// of ours, never with them. Else `None`.
     pub fellows: Option<Subnet>,
-    /// A DHCP server lent its address, and others may answer when it asks to keep it.
+    /// The address is a DHCP lease, and other servers may respond to a renewal.
     pub lent: bool,
     /// What it sends to all goes past the switch, which bounds that of the others.
     pub asks: bool,

@@ -99,7 +99,7 @@ fn machine() -> Vec<NftRule> {
         sender(IP, &[OUT_OF, FROM_MAC, FROM_ADDRESS], "senders"),
         rule().is(KIND, IP6).not_among(&[OUT_OF], "speakers6").lost(DropReason::Receiver),
         sender(IP6, &[OUT_OF, FROM_MAC, FROM_ADDRESS6], "senders6"),
-        // Whoever announces a router misleads all others.
+        // A router advertisement from a guest would misdirect all other guests.
         icmp6().is(ICMP_TYPE, ROUTER).lost(DropReason::Address),
         icmp6().is(ICMP_TYPE, REDIRECT).lost(DropReason::Address),
         announced(),
@@ -151,7 +151,7 @@ fn guarded() -> Vec<NftRule> {
         // The switch has looked at it.
         rule().is(FROM_MAC, &GATEWAY_MAC).accept(),
         rule().among(&[INTO], "open").goto("ports"),
-        // Whoever is asked to renew an address may be another than has lent it.
+        // The reply to a renewal may come from a server other than the one that granted the lease.
         udp(IP).is(FROM_PORT, SERVER).is(TO_PORT, CLIENT).among(&[INTO], "lent").accept(),
         // Later fragments say nothing of ports, and are worth nothing without the first.
         rule().is(KIND, IP).has(FRAGMENT, &[0x1f, 0xff]).accept(),

@@ -195,7 +195,7 @@ impl Sets {
         match guard.trust {
             Trust::Closed => self.add("closed", &[machine]),
             Trust::Outbound if guard.fellows.is_some() => self.add("outbound", &[machine]),
-            // On a network of the building all others are the outside.
+            // On an external network, all other members count as outside.
             Trust::Outbound => {}
             Trust::Peers => {
                 self.add("peers", &[machine]);

@@ -10,7 +10,8 @@ use std::process::Command;
 
 const VXLAN: u16 = 7151;
 
-/// Network 7 is ours, with `a` here and somebody at another host; network 9 is the building's.
+/// Network 7 is a berth network, with `a` on this host and a member on another. Network 9 is
+/// external.
 fn plan() -> KernelPlan {
     let machine = |each, asks| (tap(each), Port::Machine { asks });
     let mac = |last| mac_of(address(last));
@@ -98,7 +99,7 @@ async fn what_is_no_longer_in_the_plan_goes_and_nothing_else() {
     }
     let before = names(&links).await;
     links.follow(&plan).await.unwrap();
-    // Somebody left, and somebody else is at another host now.
+    // One member has left, and another has moved to a different host.
     let ours = plan.bridges.get_mut("bn7").unwrap();
     let there = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 9), VXLAN);
     ours.fdb.remove(&mac_of(address(5)));
@@ -146,7 +147,7 @@ async fn frames_go_to_another_host_and_come_back() {
     plan.bridges.remove("bn9");
     links.follow(&plan).await.unwrap();
 
-    // Whoever has 10.0.0.4 is there.
+    // The VM with 10.0.0.4 is on the other host.
     let [here, there] = [2, 4].map(|last| mac_of(address(last)));
     let mut said = [&there[..], &here, &[0x88, 0xb5], &[7; 20]].concat();
     machine.write(&said).unwrap();

@@ -103,7 +103,7 @@ fn kernels_of_hosts_with_a_vxlan_speak_with_each_other() {
     let network = NetworkId::from_bytes([7; 32]);
     assert_eq!(plan.bridges["bn7"].afar, [(mac_of(address(6)), (network, host(2)))].into());
     assert_eq!(plan.guards.vxlan, Some((PORT, [IpAddr::V4(*vxlan(2).ip())].into())));
-    // Others may send to whoever is on it.
+    // Other hosts may send to the network's members.
     let from = Some(*vxlan(1).ip());
     let ports = [("bg8", Port::Trunk), ("bx8", Port::Vxlan { id: 8, port: PORT, from })];
     assert_eq!(plan.bridges["bn8"].ports, ports.map(|(name, it)| (name.to_owned(), it)).into());
