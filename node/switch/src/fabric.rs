@@ -332,8 +332,8 @@ impl Fabric {
         accepted_frame(network.ok_or(DropReason::Receiver)?, frame, ways)
     }
 
-    /// Parses the frame as a notice from another host's gateway about a network with members on
-    /// this host. `None` for any other frame.
+    /// Parses the frame as a notice from another host's gateway about a network with known
+    /// members. `None` for any other frame.
     pub fn note<'a>(
         &self,
         kind: u16,

@@ -236,10 +236,7 @@ mod tests {
             last_words: "cannot bind memory to host NUMA nodes: Invalid argument".to_owned(),
         };
         let text = not_bound(said(), &[1]).to_string();
-        assert!(
-            text.starts_with("container VM was placed on NUMA nodes 1, but cannot"),
-            "{text}"
-        );
+        assert!(text.starts_with("container VM was placed on NUMA nodes 1, but cannot"), "{text}");
         assert!(matches!(not_bound(said(), &[]), LaunchError::NotStarted { .. }));
     }
 }
