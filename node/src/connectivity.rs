@@ -46,7 +46,7 @@ pub async fn run(
 ) {
     let stand = |standing| {
         if word.borrow().standing != standing {
-            tracing::warn!(?standing, "host connectivity changed");
+            tracing::warn!(standing = name(standing), "host connectivity changed");
         }
         word.send_modify(|word| word.standing = standing);
         metrics.standing_is(name(standing));

@@ -69,8 +69,7 @@ where
         Mailbox { recipient: address.clone().recipient(), depth }
     }
 
-    /// Whether the message is in the mailbox now; if not, whoever sent it sends it again or does
-    /// without.
+    /// Returns whether the message was queued. If it was not, the sender retries or drops it.
     pub fn post(&self, message: M) -> bool {
         self.recipient.try_send(self.posted(message)).is_ok()
     }

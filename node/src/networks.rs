@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 /// A switch that lives takes a new state within milliseconds.
 const SWITCH_LIMIT: Duration = Duration::from_secs(2);
-/// The switch asks a server of the building for 10 s.
+/// Longer than the 10 s for which the switch queries an external DHCP server.
 const LEASE_LIMIT: Duration = Duration::from_secs(12);
 
 /// Clones share it.
@@ -42,7 +42,7 @@ struct SharedNetworks {
     held: Mutex<NetworksState>,
     wanted: watch::Sender<Option<Arc<NetworkState>>>,
     seen: watch::Sender<SwitchStatus>,
-    /// Once somebody attends to the switch.
+    /// Set once the task that serves the switch has started.
     wishes: OnceLock<mpsc::UnboundedSender<LeaseRequest>>,
 }
 
@@ -128,8 +128,8 @@ impl Networks {
         let _ = seen.wait_for(|seen| seen.address().is_some() && seen.address() != known).await;
     }
 
-    /// The address that a server of the building gives this NIC of the machine; `None` if none does
-    /// in time. The machine has to be plugged.
+    /// Requests an address for this NIC from an external DHCP server. Returns `None` on timeout.
+    /// The VM must be plugged in.
     pub async fn lease(&self, word: &str, slot: u8) -> Option<DhcpLease> {
         let (answer, leased) = oneshot::channel();
         let wish = LeaseRequest { word: word.to_owned(), slot, answer };
@@ -174,7 +174,8 @@ impl Networks {
         });
     }
 
-    /// Waits until the switch serves the cable as it was plugged last; whether it did in time.
+    /// Waits until the switch serves the NIC socket with its latest configuration. Returns `false`
+    /// on timeout.
     pub async fn served(&self, word: &str) -> bool {
         let wanted = self.held().state.cables.get(word).cloned();
         let mut seen = self.0.seen.subscribe();

@@ -1,5 +1,5 @@
-//! A whole node with the simulated hypervisor, against a scheduler that the test plays: what it
-//! registers, obeys, reports and serves.
+//! Tests a whole node on the simulated hypervisor against a mock scheduler: registration,
+//! assignments, reports and streams.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

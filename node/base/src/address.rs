@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-/// Whether a host, as it stands in an address, is this one or next to it.
+/// Whether the host part of an address is `localhost` or a loopback, link-local or unspecified IP
+/// address. Names are not resolved.
 pub fn is_host_or_link_local(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse() {
         Ok(address) => is_host_or_link_local_address(address),
@@ -14,7 +15,7 @@ pub fn is_host_or_link_local(host: &str) -> bool {
 }
 
 pub fn is_host_or_link_local_address(address: IpAddr) -> bool {
-    // One of version 4 may be written as one of version 6.
+    // An IPv4 address may be written as an IPv4-mapped IPv6 address.
     let address = address.to_canonical();
     let link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),

@@ -21,13 +21,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 
-/// Bound of one message in bytes.
+/// The maximum size of a message in bytes.
 const MESSAGE_MAX: usize = 16 << 20;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// A process on the same machine that takes nothing for so long is stuck.
+/// A local process that reads nothing for this long is considered stuck.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a link between processes of a host failed. After any of these it is useless.
+/// A failure of a link between the processes of a host. The link is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     #[error("cannot connect to socket {}", path.display())]
@@ -66,7 +66,7 @@ pub struct ControlLink {
     decoder: FrameDecoder,
 }
 
-/// Serves `path`, for processes of this user alone. Its directory is made if no other process has done that.
+/// Listens on `path`, for processes of this user only. Creates the directory if it is missing.
 pub async fn bind(path: &Path) -> Result<UnixListener, ControlError> {
     if UnixStream::connect(path).await.is_ok() {
         return Err(ControlError::Taken(path.to_owned()));
@@ -90,7 +90,7 @@ impl ControlLink {
         Self::open(stream, ours).await
     }
 
-    /// Both sides call it first.
+    /// Checks the peer's user and performs the handshake. Both sides call this first.
     pub async fn open(stream: UnixStream, ours: &Hello) -> Result<ControlLink, ControlError> {
         let peer = stream.peer_cred().map_err(ControlError::Io)?.uid();
         if peer != 0 && peer != rustix::process::geteuid().as_raw() {
@@ -114,7 +114,7 @@ impl ControlLink {
             .map_err(ControlError::Io)
     }
 
-    /// The next message; `None` when the peer closed the link.
+    /// Returns the next message, or `None` if the peer closed the link.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>, ControlError> {
         loop {
             if let Some(payload) = self.decoder.next()? {
@@ -131,7 +131,7 @@ impl ControlLink {
         }
     }
 
-    /// The answer to `message`, which must come in time.
+    /// Sends `message` and waits for the response, with a timeout.
     pub async fn ask<T: Serialize, A: DeserializeOwned>(
         &mut self,
         message: &T,
@@ -144,7 +144,7 @@ impl ControlLink {
     }
 }
 
-/// What this build says first on a link of protocol version 1.
+/// This build's handshake message for protocol version 1.
 pub fn hello() -> Hello {
     Hello { protocol_min: 1, protocol_max: 1, build: crate::BUILD.to_owned(), features: vec![] }
 }

@@ -4,10 +4,10 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
-/// Far more than any record of ours takes, in bytes.
+/// The size limit of a record in bytes, far above any that berth writes.
 const MAX_RECORD: u64 = 16 << 20;
 
-/// Reads a small file that others could have written too.
+/// Reads a small file with a size limit, because its contents are untrusted.
 pub fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     fs::File::open(path)?.take(MAX_RECORD + 1).read_to_end(&mut bytes)?;
@@ -19,14 +19,14 @@ pub fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes a file and waits until it is on the disk.
+/// Writes a file and syncs it to disk.
 pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = fs::File::create(path)?;
     file.write_all(content)?;
     file.sync_all()
 }
 
-/// Waits until the names in a directory are on the disk.
+/// Syncs a directory's entries to disk.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }
@@ -36,7 +36,7 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// `None` for what is not there.
+/// Converts a "not found" error to `None`.
 pub fn found<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     match outcome {
         Ok(found) => Ok(Some(found)),

@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-/// The one that this build reads and writes.
+/// The format version that this build reads and writes.
 #[derive(Clone, Copy)]
 pub struct JsonFormat(pub u16);
 
@@ -20,7 +20,7 @@ struct Versioned<T> {
 }
 
 impl JsonFormat {
-    /// `None` if there is no such file.
+    /// Returns `None` if the file does not exist.
     pub fn read<T: DeserializeOwned>(self, path: &Path) -> io::Result<Option<T>> {
         match crate::files::read_bounded(path) {
             Ok(bytes) => self.parse(&bytes).map(Some),
@@ -29,7 +29,7 @@ impl JsonFormat {
         }
     }
 
-    /// On the disk when it answers, if `durable`.
+    /// Replaces the file atomically. If `durable` is set, syncs it to disk before returning.
     pub fn write<T: Serialize>(self, path: &Path, content: &T, durable: bool) -> io::Result<()> {
         let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
         let making = path.with_file_name(format!(".{name}.{}", crate::randomness::word()));

@@ -1,4 +1,4 @@
-//! What the node, the keeper and the switch share: clocks, small files, control sockets, and
+//! Code shared by the node, the keeper and the switch: clocks, small files, control sockets, and
 //! facts about the host.
 //!
 //! This crate knows nothing of container VMs.

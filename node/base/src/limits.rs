@@ -2,19 +2,20 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Bounds on what others make this node do.
+/// Limits on the resources that requests can use on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Streams open at once, 1 to 65,536.
+    /// The maximum number of open streams, 1 to 65,536.
     pub streams: usize,
-    /// Images of archives that are completed at once, and as many of registries beside them, 1 to 64.
+    /// The maximum number of concurrent image loads from archives, 1 to 64. The same limit applies
+    /// separately to pulls from registries.
     pub image_loads: usize,
-    /// Size of one archive, and of its content when it is compressed, in MiB.
+    /// The maximum size of an archive, and of its decompressed content, in MiB.
     pub archive_mib: u64,
-    /// Output that one run may leave on its datastore, in MiB.
+    /// The maximum output that one run may store on its datastore, in MiB.
     pub log_mib: u64,
-    /// For so long images and layers stay that nobody needs any more, 60 to 31,536,000.
+    /// How long unused images and layers are retained, in seconds, 60 to 31,536,000.
     pub image_grace_seconds: u64,
 }
 

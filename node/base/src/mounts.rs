@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
     pub point: PathBuf,
-    /// The file system, such as `nfs4`.
+    /// The file system type, such as `nfs4`.
     pub kind: String,
-    /// Of the mount and of its file system.
+    /// The options of the mount and of its file system.
     pub options: Vec<String>,
 }
 
@@ -24,9 +24,9 @@ pub fn here() -> io::Result<Vec<Mount>> {
     Ok(parse(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?)))
 }
 
-/// The mount that holds `path`, which must be canonical.
+/// Returns the mount that contains `path`, which must be canonical.
 pub fn holding<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
-    // Of two at one point the later hides the earlier.
+    // Of two mounts at the same mount point, the later one hides the earlier.
     let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
     above.max_by_key(|mount| mount.point.as_os_str().len())
 }
@@ -43,7 +43,7 @@ pub fn parse(mountinfo: &str) -> Vec<Mount> {
     mountinfo.lines().filter_map(mount).collect()
 }
 
-/// Spaces and the like are written in octal in `mountinfo`.
+/// Decodes the octal escapes that `mountinfo` uses for spaces and other special characters.
 fn unescaped(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

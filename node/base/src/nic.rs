@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-/// Where the sockets of machines' cables lie: `<word>.vm` is bound by the machine, `<word>.switch` by the switch.
+/// The directory of the NIC sockets. The VM binds `<word>.vm`, and the switch binds
+/// `<word>.switch`.
 pub fn cables(run_directory: &Path) -> PathBuf {
     run_directory.join("jail/nics")
 }
 
-/// The tap of the machine with this word: `b0` and 12 digits, for names of interfaces have 15
-/// bytes.
+/// The tap name of the VM that `word` identifies: `b0` and 12 digits, because interface names are
+/// limited to 15 bytes.
 pub fn tap_name(word: &str) -> String {
     format!("b0{}", word.get(..12).unwrap_or(word))
 }

@@ -13,16 +13,16 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-/// With the version, the only one that disks are made in.
+/// The qcow2 magic number and version 3, the only version that berth creates.
 const MAGIC: [u8; 8] = *b"QFI\xfb\0\0\0\x03";
-/// Among the features that every reader must know.
+/// The "external data file" bit of the incompatible features.
 const DATA_ELSEWHERE: u64 = 1 << 2;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What the disk has room for.
+    /// The virtual size of the disk.
     pub size: Bytes,
-    /// Else it shows what another disk has where nothing was written to it.
+    /// Whether the disk has no backing file.
     pub stands_alone: bool,
     pub has_snapshots: bool,
 }
@@ -44,7 +44,7 @@ pub fn header(disk: &Path) -> io::Result<Header> {
     Ok(Header {
         size: Bytes(u64::from_be_bytes(field(24)?)),
         stands_alone: field(8)? == [0; 8],
-        // Their number is the second half.
+        // The snapshot count is in the last four bytes.
         has_snapshots: field(56)?[4..] != [0; 4],
     })
 }

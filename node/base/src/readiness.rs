@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use tokio::io::unix::AsyncFd;
 
-/// Registers a descriptor with the runtime that this is called on.
+/// Registers a file descriptor with the current runtime.
 pub fn register(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: an `OwnedFd` is open, stays the same descriptor, and is closed only when it is
     // dropped, which happens after the registration ends because the `AsyncFd` owns it.

@@ -28,7 +28,7 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> StateFile<
         Self { name, format, content: PhantomData }
     }
 
-    /// What was kept last; `None` if nothing was yet.
+    /// Returns the last stored content, or `None` if the file does not exist.
     pub fn load(&self, state_directory: &Path) -> io::Result<Option<T>> {
         let bytes = match fs::read(state_directory.join(self.name)) {
             Ok(bytes) => bytes,
@@ -48,12 +48,12 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> StateFile<
         let draft = state_directory.join(format!("{}.new", self.name));
         let mut file = fs::File::create(&draft)?;
         file.write_all(&sealed)?;
-        // Else the new name may come to the disk before what it names.
+        // Sync first, or the rename could reach the disk before the data.
         file.sync_data()?;
         fs::rename(&draft, state_directory.join(self.name))
     }
 
-    /// Keeps whatever is published until the publisher is gone.
+    /// Stores each published value in the background until the returned sender is dropped.
     pub fn keep(self, state_directory: PathBuf) -> watch::Sender<Option<T>> {
         let (publisher, mut contents) = watch::channel(None);
         actix_rt::spawn(async move {

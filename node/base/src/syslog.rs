@@ -4,16 +4,17 @@ use crate::address::is_host_or_link_local;
 use berth_model::container::log_driver::SyslogServer;
 use serde::{Deserialize, Serialize};
 
-/// What a node is told of syslog servers.
+/// The node's syslog options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SyslogOptions {
-    /// Those of this host, and next to it, that containers may name, as `--log-opt syslog-address` names them:
-    /// `unix:///dev/log`, `udp://127.0.0.1:514`. Others need no mention.
+    /// The local and link-local servers that containers may use, in the syntax of
+    /// `--log-opt syslog-address`: `unix:///dev/log`, `udp://127.0.0.1:514`. Other servers need not
+    /// be listed.
     pub servers: Vec<String>,
 }
 
-/// A server that is not every tenant's to choose.
+/// The error for a local or link-local server that the options do not list.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "syslog server {0} is on the host itself or at a link-local address; choose another server, or \
@@ -22,7 +23,7 @@ pub struct SyslogOptions {
 pub struct NearServer(pub String);
 
 impl SyslogOptions {
-    /// The first server that makes no sense.
+    /// Returns the first malformed entry of `servers`.
     pub fn wrong(&self) -> Option<&str> {
         let makes_sense = |server: &str| match server.split_once("://") {
             Some(("udp" | "tcp", address)) => address
@@ -38,7 +39,8 @@ impl SyslogOptions {
         self.servers.contains(&url(server))
     }
 
-    /// Refuses what is near by its own words. Where another name leads is seen when it is called.
+    /// Rejects an unlisted server whose address is literally local or link-local. Other host names
+    /// are checked when they are resolved for a connection.
     pub fn check(&self, server: &SyslogServer) -> Result<(), NearServer> {
         let near = match server {
             SyslogServer::Unix(_) => true,

@@ -12,9 +12,9 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 const DEVICE: &str = "/dev/net/tun";
-/// `TUNSETIFF`, which says that it reads a number, and reads and writes a [`TapRequest`].
+/// `TUNSETIFF`. Its opcode declares an integer argument, but it reads and writes a [`TapRequest`].
 const SET_INTERFACE: Opcode = opcode::write::<i32>(b'T', 202);
-/// `IFF_TAP | IFF_NO_PI`: whole frames, and nothing before them.
+/// `IFF_TAP | IFF_NO_PI`: Ethernet frames without a packet information prefix.
 const FRAMES: u16 = 0x1002;
 /// `IFF_VNET_HDR`.
 const HEADS: u16 = 0x4000;
@@ -27,12 +27,12 @@ struct TapRequest {
     rest: [u8; 22],
 }
 
-/// Makes the tap, or opens one that is there and nobody has. `heads`: frames have a
-/// `virtio_net_hdr` before them, as QEMU wants it.
+/// Creates the tap, or opens an existing one that is not in use. If `heads` is set, each frame is
+/// preceded by a `virtio_net_hdr`, as QEMU expects.
 pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
     let flags = if heads { FRAMES | HEADS } else { FRAMES };
     let mut request = TapRequest { name: [0; 16], flags, rest: [0; 22] };
-    // The last byte ends the name.
+    // The last byte is reserved for the terminating NUL.
     let room = request.name[..15].get_mut(..name.len()).ok_or(io::ErrorKind::InvalidInput)?;
     room.copy_from_slice(name.as_bytes());
     let mut options = File::options();
@@ -45,9 +45,10 @@ pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Those of these interfaces that exist. Needs no rights.
+/// Returns the names that belong to existing interfaces. Needs no privileges.
 ///
-/// Ask this before an ioctl: for each unknown name in one, the kernel runs modprobe twice and waits for it.
+/// Call this before an ioctl. For each unknown name in an ioctl, the kernel runs modprobe twice and
+/// waits for it.
 pub fn existing(names: impl IntoIterator<Item = String>) -> io::Result<Vec<String>> {
     let mut names = names.into_iter().peekable();
     if names.peek().is_none() {
@@ -60,26 +61,26 @@ pub fn existing(names: impl IntoIterator<Item = String>) -> io::Result<Vec<Strin
     Ok(names.filter(|name| all.contains(name.as_str())).collect())
 }
 
-/// Whether one of these interfaces is there. Takes no rights.
+/// Whether any of these interfaces exists. Needs no privileges.
 pub fn is_any_there(names: impl IntoIterator<Item = String>) -> bool {
     existing(names).is_ok_and(|found| !found.is_empty())
 }
 
-/// One that this process reads itself.
+/// A tap that this process reads and writes itself.
 pub struct Trunk(AsyncFd<OwnedFd>);
 
 impl Trunk {
-    /// Without heads. Call it inside a runtime.
+    /// Opens the tap without `virtio_net_hdr`. Must be called inside a runtime.
     pub fn open(name: &str) -> io::Result<Trunk> {
         Ok(Trunk(register(open(name, false)?)?))
     }
 
-    /// The next frame, and how long it is. May be dropped while it waits.
+    /// Reads the next frame and returns its length. Cancellation-safe.
     pub async fn read(&self, room: &mut [u8]) -> io::Result<usize> {
         self.0.async_io(Interest::READABLE, |tap| Ok(rustix::io::read(tap, &mut *room)?)).await
     }
 
-    /// Never waits.
+    /// Writes one frame without blocking.
     pub fn write(&self, frame: &[u8]) -> io::Result<()> {
         rustix::io::write(self.0.get_ref(), frame)?;
         Ok(())

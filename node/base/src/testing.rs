@@ -7,13 +7,14 @@ use std::process::Command;
 use std::time::Duration;
 use tokio::net::TcpSocket;
 
-/// Set there.
+/// The environment variable that marks a test process in its own network namespace.
 const ALONE: &str = "BERTH_TEST_ALONE";
 
-/// Whether this is there; else the test has run there by now. `module` is its `module_path!()`.
+/// Returns `true` if the test is in its own network namespace. Otherwise runs the test in a new one
+/// and returns `false`. `module` is the test's `module_path!()`.
 ///
 /// # Panics
-/// If it failed there.
+/// If the test fails in the new namespace.
 pub fn is_alone(module: &str, test: &str) -> bool {
     if std::env::var_os(ALONE).is_some() {
         return true;
@@ -34,8 +35,8 @@ pub fn is_alone(module: &str, test: &str) -> bool {
 
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A port of loopback that no other test is given while the socket lives. It refuses connections until
-/// somebody listens there.
+/// Reserves a loopback port, which no other test gets while the socket is open. The port refuses
+/// connections until a listener is started on it.
 pub fn reserved_port() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();

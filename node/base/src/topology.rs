@@ -15,31 +15,31 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// Where Linux shows them.
+/// The sysfs directory of CPUs and NUMA nodes.
 pub const SYSTEM: &str = "/sys/devices/system";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
-    /// Physical cores; zero where the machine does not say.
+    /// The number of physical cores, or zero if unknown.
     pub cores: u32,
-    /// Hardware threads that are switched on; zero where the machine does not say.
+    /// The number of online hardware threads, or zero if unknown.
     pub threads: u32,
-    /// By number, ascending. Those without processors or without memory are among them.
+    /// The NUMA nodes in ascending order of id, including those without CPUs or memory.
     pub nodes: Vec<Node>,
 }
 
 /// One NUMA node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// The operating system's number.
+    /// The kernel's id for the NUMA node.
     pub id: u16,
-    /// Numbers of its processors that this process may run on, ascending.
+    /// The node's CPUs that this process may run on, in ascending order.
     pub processors: Vec<usize>,
     pub memory: Bytes,
 }
 
 impl Node {
-    /// Whether a container VM can have both processors and memory of it.
+    /// Whether the node has both CPUs and memory, so that a container VM can be bound to it.
     pub fn can_bind(&self) -> bool {
         !self.processors.is_empty() && self.memory > Bytes::ZERO
     }
@@ -52,13 +52,13 @@ impl Node {
 }
 
 impl Topology {
-    /// Of this machine, for this process.
+    /// Reads this host's topology, limited to the CPUs that this process may use.
     pub fn here() -> io::Result<Topology> {
         let allowed = rustix::thread::sched_getaffinity(None)?;
         Topology::read(Path::new(SYSTEM), |processor| allowed.is_set(processor))
     }
 
-    /// Of the machine that `system` shows.
+    /// Reads the topology from the sysfs directory `system`.
     fn read(system: &Path, allowed: impl Fn(usize) -> bool) -> io::Result<Topology> {
         let (cores, threads) = processors(&system.join("cpu"))?;
         let numbers = match read(&system.join("node/online"))? {
@@ -82,21 +82,21 @@ impl Topology {
     }
 }
 
-/// Physical cores and hardware threads: threads of one core name the same siblings.
+/// Counts physical cores and hardware threads. The threads of one core list the same siblings.
 fn processors(directory: &Path) -> io::Result<(u32, u32)> {
     let Some(online) = read(&directory.join("online"))? else { return Ok((0, 0)) };
     let online = numbers(&online)?;
     let mut cores = BTreeSet::new();
     for number in &online {
         let siblings = directory.join(format!("cpu{number}/topology/thread_siblings_list"));
-        // Some virtual machines show no topology: then each thread counts as a core of its own.
+        // Some virtual machines expose no topology. Each thread then counts as a core.
         cores.insert(read(&siblings)?.unwrap_or_else(|| number.to_string()));
     }
     let count = |length| u32::try_from(length).unwrap_or(u32::MAX);
     Ok((count(cores.len()), count(online.len())))
 }
 
-/// `None` if there is no such file.
+/// Returns `None` if the file does not exist.
 fn read(path: &Path) -> io::Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
@@ -106,11 +106,11 @@ fn read(path: &Path) -> io::Result<Option<String>> {
 }
 
 fn numbers(list: &str) -> io::Result<Vec<usize>> {
-    // More than any kernel is built for; a bound on what one line can make us allocate.
+    // The limit exceeds what any kernel supports, and bounds the allocation for one line.
     numbers_below(list, 1 << 16)
 }
 
-/// A list as the kernel writes it: `0-3,8,10-11`. Numbers from `limit` on are left out.
+/// Parses a kernel list such as `0-3,8,10-11`. Numbers at or above `limit` are omitted.
 fn numbers_below(list: &str, limit: usize) -> io::Result<Vec<usize>> {
     let malformed = || {
         let text = format!("`{list}` is not a list of numbers");
@@ -128,7 +128,7 @@ fn numbers_below(list: &str, limit: usize) -> io::Result<Vec<usize>> {
     Ok(found.into_iter().collect())
 }
 
-/// From a node's own `meminfo`: `Node 0 MemTotal:  24691228 kB`.
+/// Parses the total from a NUMA node's `meminfo`: `Node 0 MemTotal:  24691228 kB`.
 fn total_memory(meminfo: &str) -> Option<Bytes> {
     let (_, rest) = meminfo.split_once("MemTotal:")?;
     let kib: u64 = rest.split_whitespace().next()?.parse().ok()?;
@@ -139,7 +139,8 @@ fn total_memory(meminfo: &str) -> Option<Bytes> {
 mod tests {
     use super::*;
 
-    /// Two nodes with two cores of two threads each, and a third that has only memory.
+    /// Creates a sysfs tree with two NUMA nodes of two dual-thread cores each, and a third node
+    /// that has only memory.
     fn machine() -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-/// An option that cannot be honoured.
+/// An invalid option.
 #[derive(Debug, thiserror::Error)]
 pub enum OptionsError {
     #[error("option `{option}`: invalid value `{value}`: {rule}")]
@@ -15,7 +15,8 @@ pub fn refuse<T>(option: &'static str, value: &str, rule: &'static str) -> Resul
     Err(OptionsError::Refused { option, value: value.to_owned(), rule })
 }
 
-/// Names of hosts, clusters and datastores: what fits in a label, a path and a table.
+/// Checks the name of a host, cluster or datastore, which must be usable in a label, a path and a
+/// table.
 pub fn word(option: &'static str, text: &str) -> Result<(), OptionsError> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     let first = text.chars().next().is_some_and(|c| c.is_ascii_alphanumeric());

@@ -25,7 +25,7 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// So many obeyed fences fit a lease.
+/// The maximum number of applied fences in a lease.
 pub const APPLIED_FENCES_MAX: usize = 24;
 
 const FORMAT: Format = Format(0x4e02);
@@ -185,7 +185,7 @@ mod tests {
     }
 }
 
-/// Whoever reaches a datastore can write there.
+/// Fuzz tests. Anything with access to a datastore can write these files.
 #[cfg(test)]
 mod parsers {
     use super::tests::{lease, sector};

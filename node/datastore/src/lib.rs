@@ -6,8 +6,8 @@
 //! <datastore>/images/<config digest>/<format>/…   base disks
 //! <datastore>/containers/<id>/…                   files of container VMs
 //! <datastore>/layers/<digest>/…                   image layers
-//! <datastore>/volumes/<folder>/<id>/…    see `berth_node::volumes`
-//! <datastore>/leases/<host>, <host>.fences/…    see `berth_node::keeper`, and `locks`
+//! <datastore>/volumes/<folder>/<id>/…             see `berth_node::volumes`
+//! <datastore>/leases/<host>, <host>.fences/…      see `berth_node::keeper`, and `locks`
 //! <datastore>/spool, trash                        files being created or deleted
 //! ```
 //!
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn a_read_only_directory_is_said_to_be_so() {
-        // /proc takes no files from anybody, root included.
+        // Not even root can create files in /proc.
         let refused = io_error(
             &options(Path::new("/proc")),
             "write to",

@@ -66,7 +66,7 @@ pub(super) fn make_marker(options: &DatastoreOptions) -> Result<Marker, Datastor
     }
 }
 
-/// Whoever reaches a datastore can write there.
+/// Fuzz tests. Anything with access to a datastore can write these files.
 #[cfg(test)]
 mod parsers {
     use super::*;

@@ -226,7 +226,7 @@ impl WatchedDatastore {
                 }
                 self.found = Some(found);
             }
-            // Once for each new trouble, not every ten seconds.
+            // Log each new error once, not every ten seconds.
             Err(error) => {
                 let (trouble, text) = (error.io_error(), error.to_string());
                 if self.refused.as_ref().is_none_or(|refused| refused.text != text) {

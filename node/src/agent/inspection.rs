@@ -30,11 +30,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// How long an empty machine waits for the next errand.
+/// How long an idle inspection VM waits for the next guest operation.
 const IDLE: Duration = Duration::from_secs(1);
-/// At once on a host: nobody has planned for their memory.
+/// The limit on concurrent inspections per host. Their memory is not reserved.
 const INSPECTIONS_MAX: usize = 8;
-/// What errands may take of their machine's memory.
+/// The memory that guest operations may use in an inspection VM.
 const MEMORY: Bytes = Bytes::mib(64);
 const SIGKILL: u8 = 9;
 
@@ -182,7 +182,7 @@ impl Agent {
         if let Some(open) = self.visits.get(&container).filter(|open| !open.is_over()) {
             return open.enter().ok_or_else(|| open.closing());
         }
-        // Also one that is still to be started, once the last visit is over.
+        // This includes a run that waits for the last inspection to end before it starts.
         if matches!(self.local.get(&container), Some(LocalVm::Run { .. } | LocalVm::Discarding)) {
             return Err("the container is running or being removed; try again".to_owned().into());
         }
@@ -248,7 +248,8 @@ impl Agent {
     }
 }
 
-/// Tells other hosts that somebody is in, and `wanted` once one of them is to run the container.
+/// Refreshes the marker that shows other hosts an inspection is in progress. Notifies `wanted` when
+/// one of them needs to run the container.
 async fn refresh_presence(home: &Path, wanted: &Notify) {
     let begun = home.to_owned();
     let mut presence = tokio::task::spawn_blocking(move || InspectionMarker::begin(&begun)).await;
@@ -310,7 +311,7 @@ mod tests {
         node.visits().ask(visit).await.unwrap()
     }
 
-    /// Somebody in a machine that is up.
+    /// Opens an inspection and waits until its VM is running.
     async fn enter(node: &Stage) -> InspectionGuard {
         let Ok(visitor) = visit(node).await else { panic!("nobody may enter") };
         let is_up = |phase: &VmPhase| matches!(phase, VmPhase::Running { .. });
@@ -331,7 +332,7 @@ mod tests {
         assert!(matches!(visit(&node).await, Err(InspectionError::Refused(_))));
     }
 
-    /// As above, where the visit is on one host and the start on another.
+    /// As above, with the inspection on one host and the start on another.
     #[actix_rt::test]
     async fn a_start_on_another_host_has_the_visit_end_once_nobody_is_in() {
         let (here, there) = Machine::two();

@@ -1,15 +1,15 @@
 //! The agent: the actor that owns every container VM of this host.
 //!
 //! ```text
-//!  session ─ Obey ─► assignment ┐                         ┌─► vm::start, stop, kill
-//!  VMs ───── facts ─► local ────┴─► assignment_diff ─ steps ─► discard
-//!     └────► session (reports)                            └─► facts again
+//!  session ─ AgentOrders ─► assignment ┐                           ┌─► vm::start, stop, kill
+//!  VMs ───── facts ───────► local ─────┴─► assignment_diff ─ steps ┼─► discard
+//!     └────► session (reports)                                     └─► facts again
 //!  streams ─ Locate ─► a run's output directory and handle
 //! ```
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `look` | checks whether a run was started before |
+//! | `prior_run` | checks whether a run was started before |
 //! | `reports` | queues facts for the session |
 //! | `roll_call` | answers the roll call of a restored cell |
 //! | `migrations` | tracks incoming and outgoing runs |
@@ -97,7 +97,7 @@ pub struct Agent {
     departed: BTreeMap<ContainerId, VmHandle>,
     places: BTreeMap<ContainerId, (Epoch, PathBuf)>,
     forgotten: VecDeque<ContainerId>,
-    /// Machines in which errands are done while their container VM does not run.
+    /// The VMs that serve guest operations for stopped container VMs.
     visits: BTreeMap<ContainerId, inspection::InspectionVm>,
     /// Discards that failed, to be tried again.
     undiscarded: BTreeMap<ContainerId, DatastoreId>,

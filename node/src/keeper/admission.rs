@@ -44,7 +44,7 @@ pub async fn admit(settings: &VmSettings) -> Result<LaunchPermit, LaunchError> {
     looked.map_err(LaunchError::io("check for fences of", &settings.run_directory))?
 }
 
-/// Whether somebody holds an [`LaunchPermit`].
+/// Whether any process holds a [`LaunchPermit`].
 pub(super) fn is_admitted(run_directory: &Path) -> io::Result<bool> {
     match flock(File::open(run_directory)?, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(false),
@@ -73,7 +73,8 @@ fn check_fences(settings: &VmSettings) -> io::Result<Result<LaunchPermit, Launch
 /// The keeper's copies, and the datastores of its disks, where a keeper may not have looked yet.
 fn directories(settings: &VmSettings) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories = BTreeSet::new();
-    // `<run>/<id>/<epoch>`. A visit runs nothing.
+    // The run directory is `<run>/<id>/<epoch>`. An inspection VM runs no container, so fences do
+    // not apply to it.
     let run = settings.run_directory.ancestors().nth(2).filter(|_| settings.visits.is_none());
     let Some(run) = run else { return Ok(directories) };
     for entry in found(fs::read_dir(fences::copies(run)))?.into_iter().flatten() {

@@ -184,7 +184,7 @@ mod tests {
     }
 }
 
-/// Whoever reaches a datastore can write there.
+/// Fuzz tests. Anything with access to a datastore can write these files.
 #[cfg(test)]
 mod parsers {
     use super::*;

@@ -111,7 +111,8 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     tokio::pin!(shutdown);
     let (host, datastores) = (options.host_id, options.datastores.len());
-    tracing::info!(%host, datastores, watchdog = ?options.watchdog, "keeper started");
+    let watchdog = options.watchdog.as_ref().map(|path| path.display().to_string());
+    tracing::info!(%host, datastores, watchdog, "keeper started");
     while !shell.turn(since_boot_ms()) {
         tokio::select! {
             () = &mut shutdown, if !shell.leaves => {
@@ -242,7 +243,7 @@ impl KeeperRuntime {
             for (RunId { container, epoch }, step, (is_news, outcome)) in taken {
                 match (outcome, step) {
                     (Err(error), _) if is_news || step == KeeperStep::Thaw => {
-                        tracing::error!(%container, %epoch, ?step, %error,
+                        tracing::error!(%container, %epoch, step = step.name(), %error,
                             "cannot freeze, thaw or kill a run");
                     }
                     _ if !is_news => {}

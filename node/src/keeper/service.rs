@@ -50,7 +50,7 @@ pub struct KeeperStatus {
     pub is_strong: bool,
     /// Runs that are frozen now.
     pub frozen: u64,
-    /// Since the keeper's start: runs that it froze and killed, and fences that it obeyed.
+    /// Counts since the keeper started: runs frozen, runs killed and fences applied.
     pub freezes: u64,
     pub kills: u64,
     pub obeyed: u64,

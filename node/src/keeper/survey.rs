@@ -83,7 +83,7 @@ impl Surveyor {
         // A process is held until it is gone, whatever becomes of its directory.
         let mut ids: BTreeSet<RunId> = self.known.keys().copied().collect();
         for (container, directory) in named(&self.run_directory)? {
-            // Under epoch 0 a container VM is visited, and runs nothing.
+            // Epoch 0 belongs to an inspection VM, which runs no container.
             let epochs = named::<u64>(&directory)?.into_iter().filter(|(epoch, _)| *epoch > 0);
             ids.extend(epochs.map(|(epoch, _)| RunId { container, epoch: Epoch(epoch) }));
         }

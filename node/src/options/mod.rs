@@ -62,7 +62,7 @@ pub struct Options {
     pub metrics_listen: SocketAddr,
     /// What vanishes with a boot: sockets and process ids of container VMs.
     pub run_directory: PathBuf,
-    /// What outlives a boot: the last obeyed generation, probe results.
+    /// Holds state that survives a reboot: the last applied generation and probe results.
     pub state_directory: PathBuf,
     #[serde(default)]
     pub datastores: Vec<DatastoreOptions>,

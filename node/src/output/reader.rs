@@ -154,7 +154,8 @@ impl Reader {
         None
     }
 
-    /// Where the log goes on, if the trouble at `offset` is that it was trimmed under a slow reader.
+    /// Returns the offset at which to resume, if the read at `offset` failed because the log was
+    /// trimmed past a slow reader.
     async fn trimmed_to(&self, offset: u64) -> Option<u64> {
         let first = self.file.as_ref()?.first_border().await.ok()?;
         (first > offset).then_some(first)

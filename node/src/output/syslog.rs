@@ -233,19 +233,16 @@ impl SyslogLink {
         loop {
             let Err(error) = self.try_send(message).await else { return true };
             self.connection = None;
-            let server = &self.to.server;
+            let server = url(&self.to.server);
             if !std::mem::replace(&mut told, true) {
-                tracing::warn!(?server, %error, "syslog server is unreachable; will retry");
+                tracing::warn!(server, %error, "syslog server is unreachable; will retry");
             }
             let log = self.log.clone();
             if matches!(blocking(move || log.try_exists()).await, Ok(false)) {
                 self.tries = self.tries.saturating_sub(1);
             }
             if self.tries == 0 {
-                tracing::warn!(
-                    ?server,
-                    "gave up forwarding a removed container's output to syslog"
-                );
+                tracing::warn!(server, "gave up forwarding a removed container's output to syslog");
                 return false;
             }
             tokio::time::sleep(RETRY).await;

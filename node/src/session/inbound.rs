@@ -7,7 +7,8 @@ use berth_model::auth::certificate::by_name;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use std::sync::Arc;
 
-/// Heartbeats that a leader may leave unanswered whatever it says of its own patience.
+/// The number of unanswered heartbeats that is always tolerated, whatever timeout the leader
+/// announces.
 const MISSED_HEARTBEATS_MIN: u64 = 3;
 
 impl Session {
@@ -27,8 +28,8 @@ impl Session {
                     return self.lose("welcomed by an earlier incarnation of the cell", context);
                 }
                 let beat_ms = u64::try_from(HEARTBEAT.as_millis()).unwrap_or(u64::MAX);
-                // Half of the leader's own: whoever else leads must hear us before it calls us
-                // silent.
+                // Use half of the leader's timeout, so that this node reaches a new leader before
+                // that leader declares it unresponsive.
                 let patience = (silent_after_ms / 2 / beat_ms).max(MISSED_HEARTBEATS_MIN);
                 self.route.welcomed(*replica);
                 self.around.metrics.sessions_opened.inc();
@@ -84,7 +85,7 @@ impl Session {
         }
     }
 
-    /// The cell knows what runs here: from now on it is obeyed.
+    /// The cell has recorded this host's runs, so its assignments can be applied.
     fn roll_call_committed(&mut self) {
         self.obedience.told();
         self.save_floor();

@@ -84,7 +84,7 @@ pub struct SessionContext {
 #[rtype(result = "()")]
 pub struct Report(pub Vec<Fact>);
 
-/// From whoever gathers them.
+/// Delivers newly collected host facts to the session.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub struct FactsGathered(pub Box<HostFacts>);

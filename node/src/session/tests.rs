@@ -67,7 +67,7 @@ struct Node {
     reports: Mailbox<Report>,
 }
 
-/// Ends a session, which its timer would keep alive whoever lets go of it.
+/// Ends a session. Its timer would keep it alive even after every address is dropped.
 #[derive(actix::Message)]
 #[rtype(result = "()")]
 struct Die;

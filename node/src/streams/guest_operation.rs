@@ -19,7 +19,7 @@ use berth_node_base::error_chain::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use std::time::Duration;
 
-/// Of what an errand says of its trouble.
+/// The size limit of a guest operation's error message.
 const MESSAGE_MAX: usize = 4096;
 /// For so long a container stays halted for a client that takes nothing.
 const HALTED_TIMEOUT: Duration = Duration::from_secs(20);

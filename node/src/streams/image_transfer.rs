@@ -49,7 +49,7 @@ pub async fn serve(
                 Ok(()) => StreamEnd::End,
                 Err(end) => end,
             },
-            // Nothing more is to come: whatever this answers, whoever asked left.
+            // No further message is expected, so any result means that the client has left.
             _ = receiver.receive::<ToNode>() => StreamEnd::Gone,
         },
     };

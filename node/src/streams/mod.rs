@@ -1,7 +1,8 @@
 //! Serves streams from schedulers: attach, logs, image loads and direct requests to container VMs.
 //!
 //! ```text
-//!  accept ─► TLS: a scheduler? ─► Hello ─► request ─► known? slot? ─► Accepted, frames …, End or Failed
+//!  accept ─► TLS: a scheduler? ─► Hello ─► request ─► known? slot? ─► Accepted, frames …,
+//!                                                       │      │      End or Failed
 //!                                                       └──────┴─ Refused
 //! ```
 //!

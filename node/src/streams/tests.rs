@@ -1,4 +1,4 @@
-//! Streams over real links, to container VMs that the simulated hypervisor plays.
+//! Tests of streams over real links, with container VMs on the simulated hypervisor.
 
 mod exec;
 mod image_transfer;

@@ -20,7 +20,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Of somebody who only wants to see how a volume is. Starts of containers wait longer.
+/// The timeout for a request that only checks a volume. Container starts wait longer.
 const NFS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn serve(
@@ -95,7 +95,7 @@ async fn work(
     let (client, mut progress, leave) = JobClient::new();
     let working = async {
         let report = volume_jobs::execute(around, volume, holder, &client).await;
-        // So the telling ends, too.
+        // Dropping the client also ends the progress reports.
         drop(client);
         report
     };

@@ -43,7 +43,8 @@ impl InspectionMarker {
     /// Says that it is there; answers whether the disk is wanted.
     pub fn beat(&mut self) -> bool {
         self.beats += 1;
-        // Who waits then takes it for gone, and its own patience is all it has.
+        // If the write fails, a waiting host assumes that the inspection is gone and relies on its
+        // own timeout.
         let _ =
             fs::write(self.home.join(INSPECTED_FILE), format!("{} {}\n", self.word, self.beats));
         self.home.join(WANTED_FILE).exists()

@@ -84,8 +84,9 @@ fn dns_options(spec: &ContainerSpec, attachments: &Attachments) -> Vec<String> {
     options
 }
 
-/// A gateway of ours knows neighbours, and asks whoever is to be asked for names of the outside, but
-/// for those that only the guest reaches. On networks of the building alone there is none.
+/// Returns the guest's name servers. A berth gateway resolves container names and forwards other
+/// queries, except to servers that only the guest can reach. A guest with only external networks
+/// has no such gateway.
 fn name_servers(spec: &ContainerSpec, attachments: &Attachments) -> Vec<IpAddr> {
     let networks = || attachments.nics.iter().filter_map(|nic| nic.found.as_deref());
     let is_ours = |network: &&Network| network.outer.is_none();

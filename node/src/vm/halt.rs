@@ -63,8 +63,8 @@ impl VmHandle {
         done
     }
 
-    /// Until the guest has written out what it has. It hears meanwhile that somebody still waits for it, for one
-    /// that was told once lets writes go on when that time is over, be it before it is done.
+    /// Waits until the guest has flushed the volume. The freeze request is repeated meanwhile,
+    /// because the guest resumes writes when a request expires, even if the flush is incomplete.
     async fn await_still(&self, volume: VolumeId) -> Result<(), VmError> {
         let still = async {
             loop {
@@ -102,8 +102,8 @@ impl VmHandle {
         self.request(GuestLinkRequest::Say(HostToGuest::Halt { seconds })).await
     }
 
-    /// Until somebody else lets them go. Comes to no end: whatever `work` is, it hears itself of the
-    /// container's.
+    /// Renews the freeze until another caller thaws the processes. Never returns, because `work`
+    /// detects the container's exit itself.
     async fn keep_halted(&self) -> Infallible {
         let mut beat = tokio::time::interval(REFRESH_INTERVAL);
         loop {

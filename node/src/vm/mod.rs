@@ -1,8 +1,8 @@
 //! The container VMs of this node. Each has one actor, which drives a pure lifecycle state machine.
 //!
 //! ```text
-//!  agent ── start, adopt ──► VmHandle ── orders ──► actor ◄── events ── hypervisor, guest link, timers
-//!                               │                     │
+//!  agent ── start, adopt ──► VmHandle ── orders ──► actor ◄── events ── hypervisor, guest link,
+//!                               │                     │                 timers
 //!                               │                     └─ lifecycle::step ─► actions ─► facts
 //!                               └── signals, stdin, samples ──► guest_link ──► agent in the guest
 //! ```

@@ -431,7 +431,7 @@ async fn an_exit_of_a_machine_that_is_gone_is_found_in_the_log() {
     assert_eq!(bench.exited().await.code, 9);
     bench.over(&handle).await;
 
-    // And once recorded it is told again, whoever asks.
+    // A recorded exit is reported again on every adoption.
     let handle = bench.adopt();
     assert_eq!(bench.exited().await.code, 9);
     bench.over(&handle).await;

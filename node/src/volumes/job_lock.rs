@@ -30,7 +30,7 @@ pub struct VolumeJobLock {
 }
 
 impl VolumeJobLock {
-    /// `None` if somebody else has it.
+    /// Returns `None` if the lock is already held.
     pub fn take(
         datastore: &Datastore,
         folder: &str,
@@ -46,7 +46,7 @@ impl VolumeJobLock {
                 Err(Errno::WOULDBLOCK) => return Ok(None),
                 Err(error) => return Err(error.into()),
             }
-            // Whoever had it until now may have deleted it, and then another one has that name.
+            // The previous holder may have deleted the file, so the path may name another file.
             let named = match fs::metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 named => named?,

@@ -5,10 +5,10 @@
 //!     <volume id>/volume.json      the description, written before the disk exists
 //!                 volume.qcow2     the disk, created by the hypervisor
 //!                 owner.json       the last writer, and its volume epoch
-//!                 moved.json       the new location, see `moving`
+//!                 moved.json       the new location, see `markers`
 //!                 leaving          the target of a storage migration, see `mirror_copy`
-//!                 reverting.json   a revert to a snapshot is incomplete, see `work`
-//!     <volume id>.lock             the job lock, see `turn`
+//!                 reverting.json   a revert to a snapshot is incomplete, see `markers`
+//!     <volume id>.lock             the job lock, see `job_lock`
 //! ```
 //!
 //! Guarantees:
@@ -156,7 +156,8 @@ pub fn delete(grave: Option<PathBuf>) -> io::Result<()> {
     }
 }
 
-/// Those in the directory whose names are `meant`. Whoever made one may take it away at the same time.
+/// Removes the files in `directory` whose names match `meant`. A file's creator may remove it
+/// concurrently.
 pub(crate) fn remove_files(directory: &Path, meant: impl Fn(&str) -> bool) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

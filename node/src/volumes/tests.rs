@@ -135,7 +135,7 @@ fn a_disk_is_opened_once_however_often_it_is_mounted() {
     assert!(error.contains("volume-2"), "{error}");
 }
 
-/// Whoever reaches a datastore can write there.
+/// Fuzz tests. Anything with access to a datastore can write these files.
 mod parsers {
     use super::*;
 

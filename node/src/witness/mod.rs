@@ -17,7 +17,9 @@ use crate::keeper::fences;
 use crate::session::LeaderContact;
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::availability::FenceNumber;
-use berth_model::availability::witness::{Fence, LeaseObservation, LeaseStatus, WatchedLease};
+use berth_model::availability::witness::{
+    Fence, HostConnectivity, LeaseObservation, LeaseStatus, WatchedLease,
+};
 use berth_model::{DatastoreId, HostId};
 use berth_node_base::clock::{Millis, since_boot_ms};
 use berth_node_datastore::lease::FRESH;
@@ -72,11 +74,25 @@ pub async fn run(
         if is_due && (sightings.is_empty() || tell(sightings.clone())) {
             for new in sightings.iter().filter(|sighting| !told.contains(*sighting)) {
                 let LeaseObservation { host, datastore, lease, fence, obeyed } = new;
-                tracing::info!(%host, %datastore, ?lease, ?fence, obeyed,
+                let (lease, fence) = (status_name(*lease), fence.map(|fence| fence.to_string()));
+                tracing::info!(%host, %datastore, lease, fence, obeyed,
                     "observed another host's lease");
             }
             (told, told_at) = (sightings, now);
         }
+    }
+}
+
+/// The name of a lease status in logs.
+const fn status_name(status: LeaseStatus) -> &'static str {
+    match status {
+        LeaseStatus::Missing => "missing",
+        LeaseStatus::Stale => "stale",
+        LeaseStatus::Renewed(HostConnectivity::Connected) => "renewed, host connected",
+        LeaseStatus::Renewed(HostConnectivity::Partitioned) => "renewed, host partitioned",
+        LeaseStatus::Renewed(HostConnectivity::Isolated) => "renewed, host isolated",
+        LeaseStatus::Renewed(HostConnectivity::AgentDown) => "renewed, node down",
+        LeaseStatus::Ended => "expired",
     }
 }
 

@@ -227,7 +227,7 @@ async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
     hijacked.let_go();
     assert!(handles[0].sample().await.is_ok(), "it goes on as if nothing had been");
 
-    // Whoever starts a program or mounts something is ended.
+    // A hypervisor that executes a program or mounts a file system is killed.
     let calls = [libc::SYS_execve, libc::SYS_mount];
     for ((settings, handle), call) in [&settings, &other].into_iter().zip(&handles).zip(calls) {
         let hijacked = Hijacked::take(hypervisor_of(settings));
@@ -240,7 +240,7 @@ async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
 /// Of all that belongs to the host, its hypervisor has its own files open, and no directory, which would be a
 /// way out.
 fn check_open_files(host: &Host, settings: &VmSettings) {
-    // The stage is where a clone has rehearsed, with nothing of anybody's.
+    // The stage holds a clone's warm-up files, which contain no tenant data.
     let [blanks, stage] =
         ["datastore/blanks", "templates/stage"].map(|path| host.root.path().join(path));
     let own = [&settings.directory, &settings.run_directory, &settings.base, &blanks, &stage];

@@ -1,8 +1,8 @@
-//! Container VMs on this machine: QEMU, the guest's kernel and the agent, all real.
+//! Tests container VMs on this machine with real QEMU, guest kernel and guest agent.
 //!
 //! Needs `BERTH_ASSETS` (kernel and initramfs) and `BERTH_IMAGES` (busybox.tar), both set by
-//! `cargo xtask test`. Guests are translated, so that the tests show the same on every machine, unless
-//! `BERTH_ACCELERATOR=kvm` asks what a machine with KVM does.
+//! `cargo xtask test`. Guests run under TCG, so that the tests behave the same on every machine.
+//! Set `BERTH_ACCELERATOR=kvm` to use KVM instead.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -82,7 +82,8 @@ impl Host {
         let (choice, accelerator) = accelerator();
         options.accelerator = choice;
         change(&mut options);
-        // As a node does: before machines are made ahead, whose cables it would sweep away.
+        // As in a node, open the networks before spares are created. Opening them later would
+        // remove the spares' NIC sockets.
         let networks = Networks::open(&root.path().join("run"), true);
         let hypervisor = Qemu::open(options).await.unwrap();
         assert_eq!(hypervisor.accelerator(), accelerator);

@@ -84,7 +84,7 @@ pub fn probe(
     found
 }
 
-/// Locks one byte, beside whoever else has, until the file is closed. It is the kind of lock that QEMU takes.
+/// Takes a shared lock on one byte until the file is closed. QEMU uses the same kind of lock.
 pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
     ask(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte).map(drop)
 }

@@ -11,7 +11,8 @@ use berth_model::availability::witness::Fence;
 use berth_node_base::clock::Millis;
 use std::collections::BTreeMap;
 
-/// For so long an obeyed fence stays, for witnesses to hear of that and for orders that are still on their way.
+/// How long an applied fence is retained, so that witnesses can observe it and it still covers
+/// orders in flight.
 const KEPT: Millis = 600_000;
 
 /// The fences known to the keeper.
@@ -52,12 +53,12 @@ impl FenceTracker {
         }
     }
 
-    /// Forgets those that are obeyed and on no datastore.
+    /// Drops the fences that are applied and absent from every datastore.
     pub fn retain(&mut self, is_there: impl Fn(FenceNumber) -> bool) {
         self.fences.retain(|number, known| known.stage == FenceStage::Open || is_there(*number));
     }
 
-    /// Answers which are obeyed from now on.
+    /// Returns the fences that are newly applied.
     pub fn confirm(&mut self, survey: &RunSurvey, now: Millis) -> Vec<FenceNumber> {
         let mut obeyed = Vec::new();
         for (number, known) in &mut self.fences {

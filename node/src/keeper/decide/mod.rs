@@ -109,13 +109,24 @@ pub enum KeeperStep {
     Kill,
 }
 
+impl KeeperStep {
+    /// The step's name in logs.
+    pub const fn name(self) -> &'static str {
+        match self {
+            KeeperStep::Freeze => "freeze",
+            KeeperStep::Thaw => "thaw",
+            KeeperStep::Kill => "kill",
+        }
+    }
+}
+
 /// The output of one decision round.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeeperDecision {
     pub steps: Vec<(RunId, KeeperStep)>,
     /// What the node is to stop, with what is left of its grace.
     pub stops: Vec<FencedRun>,
-    /// Fences that are obeyed from now on.
+    /// The fences that are newly applied.
     pub obeyed: Vec<FenceNumber>,
     /// A watchdog is to reset the host by then, unless a later decision says otherwise. If that is past, it is
     /// not fed.
@@ -188,7 +199,8 @@ impl Keeper {
     /// either failed.
     pub fn renewed(&mut self, datastore: usize, fences: Option<&[Fence]>, now: Millis) {
         let Some(tenure) = self.tenures.get_mut(datastore) else { return };
-        // A witness may have seen the lease end, whether or not anybody was here to freeze.
+        // A witness may have seen the lease expire, even if no keeper was running to freeze the
+        // runs.
         let lapsed = !tenure.vouches(now);
         tenure.end(fences);
         for fence in fences.unwrap_or_default() {

@@ -30,7 +30,7 @@ impl VolumeJobRunner<'_> {
     ) -> JobNote {
         let mark = bitmap_of(store, name);
         let backups = match self.around.backups.get(store) {
-            // Whoever reaches the disk may be asked to end it.
+            // Any host that reaches the disk may have to cancel the job, even without the store.
             Err(_) if self.cancelled => return give_up(disk, mark).await,
             backups => backups?,
         };

@@ -1,18 +1,19 @@
 //! Runs the job in a volume's record: snapshots, backups, restores and moves.
 //!
 //! ```text
-//!  leader ── VolumeAsk::Work ──► job ──► OpenDisk: in the VM that has the disk,
-//!         ◄── JobReport ───────   │                or in a storage daemon
-//!                                 └────► BackupStore
+//!  leader ── VolumeStreamRequest::Work ──► job ──► OpenDisk: in the VM that has the disk,
+//!         ◄── JobReport ─────────────────   │                or in a storage daemon
+//!                                           └────► BackupStore
 //! ```
 //!
-//! `backup_jobs` has the jobs that need a backup store, `reverting` has reverts, and `moving` has moves.
+//! `backup_jobs` has the jobs that need a backup store, `reverting` has reverts, and `moving` has
+//! moves.
 //!
 //! Guarantees:
 //! - A job can be interrupted after any step and retried on any host.
 //! - The next attempt cleans up what an earlier one left in the process that has the disk. If the
 //!   client disconnects, the clean-up happens at once.
-//! - The jobs of one volume run one at a time (see `turn`).
+//! - The jobs of one volume run one at a time (see `volumes::job_lock`).
 //!
 //! No job state is kept here. The disk and the store show a job's progress.
 
@@ -43,8 +44,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long somebody may have the disk though no container VM holds the volume, as one who looks into its
-/// files does.
+/// How long to wait for a disk that is open although no container VM holds the volume, for example
+/// during an inspection.
 const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
 pub(crate) const CANCELLED: &str = "the job was cancelled";
@@ -269,7 +270,8 @@ impl VolumeJobRunner<'_> {
                 || VolumeJobError::Again("the VM that had the disk open has stopped".to_owned());
             let machine = run.machine().ok_or_else(gone)?;
             let disk = machine.disk(self.volume.id).await.map_err(|error| {
-                // It would say so again, as of a disk with more snapshots than anybody takes.
+                // A retry would get the same malformed response, for example from a disk with an
+                // excessive number of snapshots.
                 let lasts = matches!(error, MonitorError::Malformed(_));
                 if lasts { failed(error) } else { retryable(error) }
             })?;

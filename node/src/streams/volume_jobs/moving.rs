@@ -63,7 +63,7 @@ pub(crate) async fn run_move(
         }
         let new = target.clone();
         let decide = move || {
-            // Fails if somebody took the copy for a leftover.
+            // Fails if the copy was deleted as an orphaned disk.
             sync_directory(&new)?;
             make_directory(&home)?;
             FORMAT.write(&home.join(MOVED_FILE), &MoveRecord { to }, true)

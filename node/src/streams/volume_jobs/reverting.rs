@@ -58,8 +58,8 @@ impl VolumeJobRunner<'_> {
         };
         let had_begun = blocking(begin).await.map_err(failed)?;
         let reverted = revert(tool, &path, &number).await;
-        // What an earlier node began may still be at it. Anybody else who has the disk leaves it as
-        // it was, and then this can still be cancelled.
+        // A revert that an earlier node process started may still be running. Any other process
+        // that holds the disk leaves it unreverted, so the job can still be cancelled.
         let is_whole = match &reverted {
             Ok(()) => true,
             Err(error) => is_held(error) && !had_begun,

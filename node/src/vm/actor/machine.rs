@@ -112,7 +112,7 @@ impl VmActor {
     pub(super) fn launch(&mut self, context: &mut Context<Self>) {
         self.took("queue");
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
-        // A visit has no right to end another.
+        // An inspection must not end another inspection.
         let home = self.settings.visits.is_none().then(|| self.settings.directory.clone());
         let settings = self.settings.clone();
         let launch = async move {
@@ -171,7 +171,8 @@ impl VmActor {
         context.spawn(gone);
     }
 
-    /// As is wished, now and later; one after the other, so that the newest wish stands.
+    /// Applies the requested CPU shares and follows changes. Updates run in sequence, so the latest
+    /// request wins.
     fn weigh(&self, context: &mut Context<Self>) {
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
         let mut wished = self.wished.clone();
@@ -300,8 +301,8 @@ impl VmActor {
         self.request(guest_link::GuestLinkRequest::Limit(Box::new(limits)), context);
     }
 
-    /// A halted process hears no signal; whoever sends one wants it to be heard. It may have been halted by
-    /// the order of an earlier node.
+    /// Thaws the container, because a frozen process does not handle signals. An earlier node
+    /// process may have frozen it.
     pub(super) fn thaw(&mut self, context: &mut Context<Self>) {
         self.freeze(false, context);
     }

@@ -31,7 +31,7 @@ pub enum PendingMigration {
 }
 
 impl VmActor {
-    /// Begins a migration that is wished, once the run is fit for it.
+    /// Starts a requested migration once the run is ready for it.
     pub(super) fn consider_sending(&mut self, context: &mut Context<Self>) {
         let is_new = |part: &MigrationRole| {
             part.side == MigrationSide::Source
@@ -67,7 +67,7 @@ impl VmActor {
             self.machine.borrow().clone(),
             self.wished.clone(),
         );
-        // Whoever has the run afterwards goes on where that ends.
+        // The host that owns the run afterwards resumes forwarding where this one stops.
         let stopped = self.stop_forwarding();
         let settle = async move {
             stopped.await;
@@ -150,7 +150,9 @@ impl VmActor {
         let (container, number, side) = (self.settings.container, part.order.number, part.side);
         match decision {
             MigrationDecision::Moved => {
-                tracing::info!(%container, %number, side = side.name(), ?cost,
+                tracing::info!(%container, %number, side = side.name(),
+                    cost.total_ms = cost.total_ms, cost.downtime_ms = cost.downtime_ms,
+                    cost.sent_bytes = cost.sent.0,
                     "migration completed");
             }
             MigrationDecision::Stayed => {

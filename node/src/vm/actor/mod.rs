@@ -182,7 +182,7 @@ struct VmActor {
     whereabouts: watch::Sender<RunOwner>,
     /// Tells a migration that the run is to end.
     ends: watch::Sender<bool>,
-    /// What goes on telling a halted machine to run.
+    /// The task that retries resuming a paused VM.
     urging: Option<SpawnHandle>,
     /// The agent's last word.
     exited: Option<ExitStatus>,
@@ -328,8 +328,8 @@ impl VmActor {
         }));
     }
 
-    /// With the last handle gone, a run that goes on is left to whoever adopts it; one whose end is
-    /// known is brought to its end first.
+    /// Stops the actor after the last handle is dropped. A live run is left for adoption. A run
+    /// whose outcome is known is finished first.
     fn stop_if_released(&mut self, context: &mut Context<Self>) {
         if !self.let_go {
             return;
@@ -371,7 +371,7 @@ impl VmActor {
         }
     }
 
-    /// Tells the state to whoever watches.
+    /// Publishes the state to watchers and metrics.
     fn show(&mut self) {
         if !matches!(self.state, LifecycleState::Launching { .. } | LifecycleState::Booting) {
             self.slot = None;

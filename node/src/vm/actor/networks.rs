@@ -74,7 +74,8 @@ impl NetworkAttachment {
         self.await_switch().await;
     }
 
-    /// An address of its own makes it exactly-one, of which the keeper is to know before anybody else.
+    /// Notifies the keeper if the new attachments make the run exactly-one, as an address of its
+    /// own does. The keeper must learn this first.
     fn guard(&self, attachments: &Attachments) {
         let mut spec = ContainerSpec::clone(&self.settings.order.spec);
         let before = HaPolicy::of(&spec).promise;
@@ -167,7 +168,8 @@ impl VmActor {
         context.spawn(announce.into_actor(self));
     }
 
-    /// Before its guest is set up. What servers lend it is for `leases`. `None` as above.
+    /// Joins the networks before the guest is set up. The future returns the DHCP leases to store
+    /// in `leases`. Returns `None` if `plug` does.
     pub(super) fn join(&mut self) -> Option<impl Future<Output = NicLeases> + use<>> {
         let (way, attachments) = self.plug()?;
         Some(async move {
@@ -185,7 +187,7 @@ impl VmActor {
         context.spawn(hear.into_actor(self));
     }
 
-    /// As is wished, now and later.
+    /// Applies the requested network attachments and follows changes.
     pub(super) fn follow_networks(&self, context: &mut Context<Self>) {
         if self.settings.order.spec.network.attachments().is_none() {
             return;
@@ -204,8 +206,8 @@ impl VmActor {
     }
 }
 
-/// One order after the other, so that the newest stands. Ends when nobody can wish any more. `told`
-/// is `None` for a guest that an earlier node set up.
+/// Applies orders in sequence, so the latest one wins. Returns when the order channel closes.
+/// `told` is `None` for a guest that an earlier node process set up.
 async fn keep_attached(
     way: NetworkAttachment,
     mut told: Option<(Attachments, NicLeases)>,

@@ -94,13 +94,19 @@ impl VmActor {
             verdict: verdict.clone(),
         };
         self.ended_part("record");
-        // Before anybody hears that another may have its addresses.
+        // Unplug before reporting, because the report frees the run's addresses for reuse.
         self.networks.unplug(&self.settings.run_directory);
         // Also of an end that could not be written down.
         self.readers.end();
         // It may have come while no node was there.
         self.forward_output();
-        tracing::info!(container = %exit.container, epoch = exit.epoch.0, ?verdict, "run ended");
+        let kind = match verdict.kind {
+            lifecycle::RunOutcomeKind::Exited => "exited",
+            lifecycle::RunOutcomeKind::StartFailed => "start-failed",
+        };
+        let error = Some(verdict.exit.error.as_str()).filter(|error| !error.is_empty());
+        tracing::info!(container = %exit.container, epoch = exit.epoch.0, verdict = kind,
+            code = verdict.exit.code, oom_killed = verdict.exit.oom_killed, error, "run ended");
         self.queue_report(exit.fact(), context);
     }
 

@@ -46,7 +46,8 @@ impl VmActor {
         })
     }
 
-    /// As is wished, now and later. What a disk had at the start its file system has taken by then.
+    /// Grows volumes to their requested sizes and follows changes. By this point, each file system
+    /// has grown to the size that its disk had at the start.
     pub(super) fn grow_volumes(&self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
         let (container, requests) = (self.settings.container, self.requests.clone());
@@ -61,8 +62,8 @@ impl VmActor {
     }
 }
 
-/// Gives volumes the newest sizes that are wished, until nobody can wish any more. One that cannot grow yet holds
-/// up neither another nor a newer wish.
+/// Grows volumes to the latest requested sizes until the order channel closes. A volume that cannot
+/// grow yet delays neither other volumes nor newer requests.
 async fn keep_grown(
     machine: &dyn RunningVm,
     container: ContainerId,

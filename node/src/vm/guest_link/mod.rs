@@ -56,11 +56,14 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Requests that may wait for room in the channel before more are taken.
 const WAITING_MAX: usize = 32;
 const OLDER_THAN_VOLUMES: &str =
-    "the guest agent is too old to support volumes; run `cargo xtask assets`";
+    "the guest agent is too old to support volumes; run `berth assets` on the host and restart \
+     the node";
 const OLDER_THAN_NETWORKS: &str =
-    "the guest agent is too old to support networks; run `cargo xtask assets`";
+    "the guest agent is too old to support networks; run `berth assets` on the host and restart \
+     the node";
 const OLDER_THAN_DEVICES: &str =
-    "the guest agent is too old to support devices and volume subpaths; run `cargo xtask assets`";
+    "the guest agent is too old to support devices and volume subpaths; run `berth assets` on \
+     the host and restart the node";
 
 /// A request to the guest agent.
 #[derive(Debug)]
@@ -351,7 +354,7 @@ impl GuestLinkTask {
     }
 }
 
-/// Zero at the end and on any trouble: both mean to connect again.
+/// Returns zero at end of stream and on any error. Both require a reconnect.
 async fn read_some(read: &mut ReadHalf<Box<dyn GuestStream>>, buffer: &mut [u8]) -> usize {
     read.read(buffer).await.unwrap_or(0)
 }

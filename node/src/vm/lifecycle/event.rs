@@ -140,7 +140,7 @@ pub enum LifecycleAction {
     PowerOff,
     /// Search the log for how the process ended.
     SeekEnd,
-    /// Keep the end beside the container, for whoever asks later.
+    /// Record the outcome in the container's directory for later queries.
     Record(RunOutcome),
     TellStarted(Timestamp),
     TellEnded(RunOutcome),

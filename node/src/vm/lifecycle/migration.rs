@@ -40,7 +40,7 @@ pub(super) fn sending(
     let is_held = held.contains(&event) || (is_word(&event) && held.iter().any(is_word));
     if !is_expected && !would.is_empty() && !is_held {
         actions.push(LifecycleAction::GiveUp);
-        // Right whoever has the run, and not to wait for a datastore.
+        // Powering off is correct whichever host owns the run, and must not wait for a datastore.
         actions.extend(
             (event == LifecycleEvent::Order(OrderEvent::Kill)).then_some(LifecycleAction::PowerOff),
         );

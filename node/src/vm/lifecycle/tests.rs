@@ -1,4 +1,4 @@
-//! The lifecycle against every order of events: one terminal fact, and an end in any case.
+//! Tests that in every order of events a run ends and produces one terminal fact.
 
 mod moving;
 mod random;

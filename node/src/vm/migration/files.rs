@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 /// A base disk until it is whole.
 pub(super) const BASE_COMING: &str = "base.coming";
-/// What a source is told, and then whoever asked.
+/// The error that is sent to the source, and from there to the client.
 pub(super) const FULL: &str = "the target's datastore is full: no space left for the disks; free \
     space there, or choose another host";
 

@@ -10,7 +10,7 @@
 //! writer wins. The target keeps a copy for use after a power loss.
 //!
 //! Guarantees:
-//! - A source never waits for another party.
+//! - A source never waits for the target or the cell.
 //! - A target that has asked neither resumes nor discards its VM on its own, even after a node
 //!   restart.
 

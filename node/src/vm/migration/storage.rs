@@ -227,7 +227,7 @@ impl StorageReceiver {
         Ok(())
     }
 
-    /// Anything but a file, or the wish to keep them, is out of turn.
+    /// Handles file data or the request to keep the files. Any other message is an error.
     pub async fn take(&mut self, conduit: &mut ChannelEnd, heard: Handover) -> Result<(), String> {
         if heard == Handover::Keep {
             self.files.keep().await?;

@@ -97,7 +97,7 @@ fn a_guest_asks_name_servers_on_its_networks_itself_after_the_gateway() {
     }
 }
 
-/// One of the building, whose names this server knows.
+/// An external network whose name server is `resolver(number)`.
 fn container_network(number: u8, dhcp: bool) -> Network {
     let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp, dns: vec![resolver(number)] };
     Network { outer: Some(outer), ..network(number, false) }

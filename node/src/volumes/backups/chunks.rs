@@ -45,7 +45,7 @@ pub fn pack(content: &[u8]) -> Vec<u8> {
 /// `None` if that is not what `digest` names.
 pub fn unpack(packed: &[u8], digest: Digest) -> Option<Vec<u8>> {
     let (size, packed) = berth_lz4::uncompressed_size(packed).ok()?;
-    // Whoever can write to the store shall not take the node's memory.
+    // Write access to the store must not be enough to exhaust the node's memory.
     if size as u64 > PIECE {
         return None;
     }

@@ -1,4 +1,4 @@
-//! The keeper's decisions, one story each; `stalls` holds them against a witness.
+//! Scenario tests of the keeper's decisions. `stalls` checks the decisions against a witness.
 
 mod stalls;
 

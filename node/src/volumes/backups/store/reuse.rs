@@ -50,7 +50,7 @@ impl Reuse {
         }
         let path = chunk_path(&self.folder, digest);
         let first_byte = GetOptions { range: Some((0..1).into()), ..GetOptions::default() };
-        // Any failure counts: if the store itself is in trouble, the upload reports that.
+        // Any failure counts. If the store itself is failing, the upload reports that.
         let probe = async { self.store.objects.get_opts(&path, first_byte).await?.bytes().await };
         let is_readable = probe.await.is_ok();
         let mut state = self.state();

@@ -1,4 +1,4 @@
-//! Backups there and back, in a directory and with a stand-in for an S3 server.
+//! Tests of backup and restore, with a directory and with a mock S3 server.
 
 mod faults;
 mod s3;
