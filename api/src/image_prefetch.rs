@@ -86,7 +86,7 @@ impl ImagePrefetcher<'_> {
         let reaches = |host: &&Host| host.facts.datastores.contains_key(&to);
         let source = sources().find(|(host, _)| reaches(host)).or_else(|| sources().next());
         let (source, from) = source.ok_or(PrefetchError::Unavailable)?;
-        // Whoever wants the same image there asks the same host, which does the work once.
+        // Requests for the same image and datastore choose the same host, which copies it once.
         let target = if reaches(&source) { Some(source) } else { connected(fleet).find(reaches) };
         let order = ImageTransferOrder {
             image: image.id,

@@ -10,6 +10,7 @@
 //! | [`translate`] | converts between Docker's types and the model, for both |
 //! | `access` | authenticates and authorizes callers |
 //! | `controllers` | the leader's background loops |
+//! | [`listener`] | the listening socket of an API, and where it requires TLS |
 //! | `outcome` | waits for the result of a request |
 //! | `streams` | connects to nodes |
 //! | `image_prefetch` | copies images to the datastores that need them |

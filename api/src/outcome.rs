@@ -5,8 +5,8 @@
 //! from the records that it left (epoch, last exit, removed containers), or is reported as unseen.
 
 use berth_model::{
-    ContainerId, ContainerVm, Epoch, Event, Exit, Explanation, FleetEventKind, HostState, Subject,
-    VmState,
+    ContainerId, ContainerVm, Epoch, Event, Exit, Explanation, FleetEventKind, HostState,
+    Rejection, Subject, VmState,
 };
 use berth_scheduler::Fleet;
 use std::sync::Arc;
@@ -35,12 +35,42 @@ pub async fn settled<T>(
     }
 }
 
+/// The message of a rejection, with the name of its container VM, host or cluster in place of the
+/// id. The id remains if the fleet does not have the object.
+pub fn rejection_message(fleet: &Fleet, rejection: &Rejection) -> String {
+    let message = rejection.to_string();
+    match id_and_name(fleet, rejection) {
+        Some((id, name)) => message.replacen(&id, name, 1),
+        None => message,
+    }
+}
+
+fn id_and_name<'a>(fleet: &'a Fleet, rejection: &Rejection) -> Option<(String, &'a str)> {
+    if let Rejection::AlreadyRunning(id)
+    | Rejection::NotRunning(id)
+    | Rejection::StillRunning(id)
+    | Rejection::BeingRemoved(id)
+    | Rejection::NotWaiting(id)
+    | Rejection::NotPlaced(id) = rejection
+    {
+        Some((id.to_string(), fleet.container(*id)?.name.as_str()))
+    } else if let Rejection::HostRefuses { host, .. } = rejection {
+        Some((host.to_string(), fleet.host(*host)?.facts.name.as_str()))
+    } else if let Rejection::Overtaken { cluster } = rejection {
+        Some((cluster.to_string(), fleet.cluster(*cluster)?.name.as_str()))
+    } else if let Rejection::GangBroken(cause) = rejection {
+        id_and_name(fleet, cause)
+    } else {
+        None
+    }
+}
+
 /// The outcome of a container create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CreateOutcome {
     Placed,
     Refused(Explanation),
-    /// Somebody removed it meanwhile.
+    /// It was removed meanwhile.
     Removed,
 }
 
@@ -68,7 +98,7 @@ pub enum StartOutcome {
     Refused(Explanation),
     /// The process never ran.
     Failed(Exit),
-    /// Somebody stopped it before it started.
+    /// It was stopped before it started.
     TakenBack,
     Removed,
 }

@@ -245,7 +245,7 @@ fn with_tls_a_client_shows_a_token_or_a_certificate() {
         let refused = anonymous.hosts(&ListQuery::default()).await.unwrap_err();
         assert_eq!(refused.problem().unwrap().code, "unauthenticated");
 
-        // The first token: whoever has the authority makes a certificate for themselves.
+        // The first token: an operator with the CA issues a client certificate to request it.
         let admin = cell.identity(Role::Client, "alice");
         let admin = Client::with(&servers, Security::Certificate(&admin)).unwrap();
         let request = TokenRequest {

@@ -1,6 +1,7 @@
-//! Both APIs over HTTP, on a scheduler and nodes in this process.
+//! Tests of both APIs over HTTP, with a scheduler and nodes in this process.
 //!
-//! One program has all of these tests: each further one would link all of berth again, 200 MB a time.
+//! All tests are in one binary, because each additional binary would link berth again and take 200
+//! MB.
 
 #![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
 

@@ -1,4 +1,4 @@
-//! Jobs of volumes, from the wish to what the fleet records, whoever fails meanwhile.
+//! Volume jobs, from the request to the result in the fleet, with failures in between.
 
 use berth_api::{Listener, docker};
 use berth_metrics::Registry;

@@ -112,7 +112,7 @@ impl Reader {
                 Err(error) if is_final(&error) => return Err(error),
                 Err(_) => {
                     self.messages = None;
-                    // Whoever took the question may be the trouble.
+                    // The scheduler that accepted the request may be at fault.
                     self.client.servers.rotate_left(1);
                     let pause = PAUSE_MIN.saturating_mul(1 << self.failed.min(6)).min(PAUSE_MAX);
                     self.failed += 1;

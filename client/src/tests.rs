@@ -36,7 +36,7 @@ impl Server {
                     }
                 }
                 requests.lock().unwrap().push(String::from_utf8(request).unwrap());
-                // Whoever does not wait for the answer does not matter here.
+                // The client may have disconnected, which does not matter here.
                 let _ = stream.write_all(answer.as_bytes()).await;
             }
         });

@@ -4,8 +4,8 @@
 
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Registry};
 
-/// How a machine begins, as the label `boot` names it: it was restored and had rehearsed before anybody
-/// asked, it is restored now, it boots.
+/// The values of the label `boot`: the VM was restored and warmed up in advance, was restored on
+/// demand, or was booted.
 pub const BOOTS: [&str; 3] = ["spare", "restored", "cold"];
 /// Why one boots, as the label `reason` names it.
 pub const REASONS: [&str; 6] = ["asked", "numa", "large", "off", "no-template", "failed"];

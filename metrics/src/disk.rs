@@ -6,7 +6,7 @@ use prometheus::{IntGauge, Registry, Result};
 #[derive(Clone, Debug)]
 pub struct DiskMetrics {
     pub free_bytes: IntGauge,
-    /// 1 while new wishes are refused for want of space, else 0.
+    /// 1 while new requests are refused because disk space is low, otherwise 0.
     pub low: IntGauge,
 }
 

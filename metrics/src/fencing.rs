@@ -91,7 +91,7 @@ impl FencingMetrics {
         Ok(metrics)
     }
 
-    /// `standing` is one of [`STANDINGS`].
+    /// `standing` is one of [`CONNECTIVITY_STATES`].
     pub fn standing_is(&self, standing: &str) {
         for each in CONNECTIVITY_STATES {
             self.standing.with_label_values(&[each]).set(i64::from(each == standing));

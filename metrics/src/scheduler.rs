@@ -329,7 +329,7 @@ impl SchedulerMetrics {
         self.sync_seconds.observe(seconds);
     }
 
-    /// Handles for one desk of placement requests.
+    /// The metric handles of one placement worker.
     pub fn placer(&self) -> PlacerMetrics {
         let outcome = |outcome| self.placement_outcomes.with_label_values(&[outcome]);
         let request = |outcome| self.placement_requests.with_label_values(&[outcome]);

@@ -53,7 +53,7 @@ pub enum DockerEventSubject {
         name: String,
         /// Who was connected or disconnected.
         container: Option<ContainerId>,
-        /// Whether it is one of the building.
+        /// Whether it is an external network.
         outer: bool,
     },
 }
@@ -86,7 +86,7 @@ pub enum DockerAction {
         exec: ExecId,
         code: i32,
     },
-    // Of containers; whoever did it tells of it.
+    // Container actions. The replica that performed the action publishes the event.
     Restarted,
     Attached,
     Detached,

@@ -140,7 +140,7 @@ pub struct AgentLink {
 pub struct ExecChannelState {
     /// As the agent knows it.
     pub number: u32,
-    /// An errand has none.
+    /// `None` for a guest operation.
     pub exec: Option<ExecId>,
     /// Once it has started.
     pub pid: Option<u32>,

@@ -221,8 +221,8 @@ impl IdempotencyKey {
     /// No client's key begins like this, but one in 280,000,000,000,000.
     const FLEETING: [u8; 6] = [0xff; 6];
 
-    /// A key for a command whose client sent none: it tells apart only the tries of whoever proposes
-    /// it, and is forgotten soon.
+    /// A short-lived key for a command whose client sent none. It only deduplicates the proposer's
+    /// own retries.
     pub fn fleeting(source: &mut impl rand::RngCore) -> Self {
         let mut key = Self::random(source);
         key.0[..Self::FLEETING.len()].copy_from_slice(&Self::FLEETING);
@@ -254,7 +254,8 @@ impl ReservationId {
         Self(bytes).once()
     }
 
-    /// One of a request that came without a key: whoever sends it again asks for another.
+    /// Marks the key as belonging to a request without an idempotency key. Sending such a request
+    /// again makes a new request.
     pub fn once(mut self) -> Self {
         self.0[12] |= Self::ONCE;
         self

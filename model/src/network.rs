@@ -4,8 +4,8 @@
 //! A container VM's NICs and ports are in its spec, as [`Attachments`], and the fleet allocates
 //! their addresses. Hosts learn about all other members from a [`Directory`].
 //!
-//! A network with [`ExternalNetwork`] is a container network: an external network that hosts reach and on
-//! which container VMs have their own addresses. All other networks exist only inside berth.
+//! A network with [`ExternalNetwork`] is a container network: an external network that hosts reach
+//! and on which container VMs have their own addresses. All other networks exist only inside berth.
 //!
 //! For the networks that each host reaches, see [`crate::Supply`].
 
@@ -179,7 +179,7 @@ pub struct Nic {
 pub enum LinkTarget {
     /// This one and no successor, as on networks where nobody has a name.
     Container(ContainerId),
-    /// Whoever has this name on the network when it is asked for.
+    /// The container that has this name on the network at the time of the lookup.
     Named(String),
 }
 

@@ -71,8 +71,8 @@ fn scaled(number: &str, unit: u64) -> Option<u64> {
     u64::try_from(digits.checked_mul(unit.into())? / divisor).ok()
 }
 
-/// `text` as one line that a terminal shows and does not obey: control characters and the marks that reorder
-/// bidirectional text are written as in JSON.
+/// Returns `text` as one line that is safe to print on a terminal. Control characters and
+/// bidirectional formatting characters are escaped as in JSON.
 pub fn escape_line(text: &str) -> String {
     escape(text, |c| {
         c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

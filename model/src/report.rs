@@ -27,7 +27,7 @@ pub enum Fact {
     VmStartFailed { container: ContainerId, epoch: Epoch, exit: Exit, finished_at: Timestamp },
     /// Nothing of the container VM runs here, and its directory is gone from its datastore.
     Discarded { container: ContainerId },
-    /// Answering a roll call: this runs here, whoever knows of it.
+    /// A roll call response: this VM runs on the host, whether or not the fleet has a record of it.
     VmFound(Box<FoundVm>),
     /// The roll call is answered: what was found since it began is all that runs here.
     RollAnswered,
@@ -35,7 +35,7 @@ pub enum Fact {
     VmChecked { container: ContainerId, epoch: Epoch, health: Health },
     /// A process beside the container's main one has ended. Only told, so once is enough.
     ExecEnded { container: ContainerId, exec: ExecId, code: i32 },
-    /// A server of the building gave the run's NIC on this network an address.
+    /// An external DHCP server leased an address to the run's NIC on this network.
     NicLeased { container: ContainerId, epoch: Epoch, network: NetworkId, address: Ipv4Addr },
     /// The run is the target's now. Either node tells it, the target before anything else of that run.
     VmMoved { container: ContainerId, number: MigrationNumber, cost: MigrationCost },

@@ -133,7 +133,7 @@ pub enum JobState {
     Going {
         permille: u16,
     },
-    /// Somebody wants it to end. Who does it says whether it was too late.
+    /// Cancellation was requested. The node that runs the job reports whether it came too late.
     Cancelled,
     /// `note` is for people, and may be empty.
     Done {

@@ -20,8 +20,8 @@ pub fn mark(state: &Path) -> File {
     file.persist(state.join(MARK)).expect("a file can be renamed")
 }
 
-/// Takes down the abandoned cells whose state directories are in `folder`. Their state stays, for whoever
-/// wants to know what happened.
+/// Takes down the abandoned cells whose state directories are in `folder`. Their state is kept for
+/// debugging.
 pub fn take_down(folder: &Path) {
     // One test at a time: two `berth down` of one cell would take each other for its `berth up`.
     let turn = File::open(folder).expect("the folder of state directories");

@@ -15,8 +15,8 @@ pub struct DhcpServer {
 }
 
 impl DhcpServer {
-    /// Lends `<network>.200` to `<network>.210`, for a minute each. `network` is `10.7.0`, and `<network>.1` an
-    /// address of `machine`.
+    /// Leases `<network>.200` to `<network>.210` for one minute each. `network` is a prefix such as
+    /// `10.7.0`, and `<network>.1` must be an address of `machine`.
     pub fn start(machine: &Outside, network: &str) -> DhcpServer {
         let directory = tempfile::tempdir().expect("a directory for the server");
         let path = |name: &str| directory.path().join(name);
@@ -49,7 +49,7 @@ impl DhcpServer {
         server
     }
 
-    /// Waits until it has said so often that it lends `address`.
+    /// Waits until the server has logged a lease of `address` the given number of times.
     pub fn await_lent(&self, address: &str, times: usize) {
         self.await_log(&format!("sending ACK to {address}"), times);
     }

@@ -1,4 +1,5 @@
-//! The hosts of a cell, and what can befall each as a whole. `berth up` must be gone before, or it mends it.
+//! The hosts of a cell, and faults that affect a whole host. `berth up` must have exited first, or
+//! it repairs the fault.
 
 use std::net::IpAddr;
 use std::path::PathBuf;

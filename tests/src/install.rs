@@ -1,5 +1,5 @@
-//! A cell as docs/security.md sets it up: its own authority, three schedulers that serve with TLS, and
-//! hosts without guests.
+//! A cell set up as in docs/certificates.md: its own CA, three schedulers that serve TLS, and hosts
+//! without guests.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpStream};
@@ -189,7 +189,7 @@ impl Install {
         child.wait().expect("it ends");
     }
 
-    /// One replica is asked by somebody who shows nothing beside what `arguments` say.
+    /// Runs a command against one replica, with no credentials other than those in `arguments`.
     pub fn ask(&self, replica: u16, arguments: &[&str]) -> Outcome {
         let api = format!("https://{}", self.api(replica));
         let ca = self.path("pki/ca.pem");

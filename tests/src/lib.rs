@@ -1,4 +1,4 @@
-//! What the tests over processes and guests share: a cell of their own, the stock Docker client,
+//! Shared helpers of the end-to-end tests: a private cell for each test, the stock Docker client,
 //! and waiting for conditions with a deadline.
 
 mod abandoned;

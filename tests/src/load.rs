@@ -21,7 +21,7 @@ use crate::wait;
 /// Names of endpoints, and the default memory size of each, in bytes.
 pub type Told = History<String, u64>;
 
-/// A client asks somebody else after this.
+/// After this timeout, a client tries another server.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// And gives up after this.
 const GIVE_UP: Duration = Duration::from_secs(15);

@@ -21,8 +21,8 @@ pub struct NfsServer {
 }
 
 impl NfsServer {
-    /// Starts one on a machine beside the hosts of `cell`, as guests do not reach those. Whoever is root in a
-    /// guest is root there.
+    /// Starts a server on a separate machine, because guests cannot reach the hosts of `cell`. Root
+    /// in a guest is root on the server.
     ///
     /// # Panics
     /// If the hosts have no network of their own.

@@ -69,8 +69,8 @@ impl Outside {
         ip(&[&["-n", &self.namespace], words].concat());
     }
 
-    /// Says `outside` to whoever asks where containers have their [`shell`], for as long as the test runs; and
-    /// to who says `who`, from which address that came.
+    /// Serves the port that containers use for their [`shell`] until the test ends. It responds
+    /// with `outside`, or with the client's address if the request is `who`.
     pub fn answer(&self) {
         let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, shell::PORT));
         let listener = self.within(bind).expect("nobody else listens there");

@@ -10,7 +10,7 @@ use crate::wait;
 /// Where they listen.
 pub const PORT: u16 = 7;
 
-/// What such a container of busybox runs: a shell for whoever connects.
+/// The command of such a busybox container: it serves a shell on every connection.
 pub const COMMAND: [&str; 6] = ["nc", "-ll", "-p", "7", "-e", "sh"];
 
 const LIMIT: Duration = Duration::from_secs(60);

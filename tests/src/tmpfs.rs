@@ -11,7 +11,7 @@ pub struct Tmpfs {
 
 impl Tmpfs {
     /// # Panics
-    /// If this user may not mount: root may, and whoever has `sudo` without a password.
+    /// If this user may not mount. Mounting requires root, or `sudo` without a password.
     pub fn mount(mib: u64) -> Tmpfs {
         let directory = tempfile::Builder::new().prefix("berth-tmpfs-").tempdir();
         let directory = directory.expect("a directory to mount on");

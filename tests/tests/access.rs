@@ -1,5 +1,5 @@
-//! A cell as docs/security.md sets it up: its own authority, three schedulers that serve with TLS, and
-//! nobody who is anybody without showing something.
+//! Access control in a cell set up as in docs/certificates.md: its own CA, three schedulers that
+//! serve TLS, and no access without credentials.
 
 use std::fs::{self, File};
 use std::io::Write as _;

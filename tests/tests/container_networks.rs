@@ -1,4 +1,4 @@
-//! Container networks: container VMs with addresses of their own on a network of the building, with either
+//! Container networks: container VMs with their own addresses on an external network, with either
 //! network driver.
 
 use std::io;

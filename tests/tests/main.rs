@@ -1,6 +1,7 @@
-//! Tests of the whole: over the tree, over processes and over real guests.
+//! End-to-end tests with real processes and guests, and checks of the source tree.
 //!
-//! One program has all of these tests: each further one would link all of berth again, 160 MB a time.
+//! All tests are in one binary, because each additional binary would link berth again and take 160
+//! MB.
 
 mod access;
 mod availability;

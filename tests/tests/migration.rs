@@ -1,7 +1,8 @@
-//! A database goes back and forth between hosts while clients work in it and read its output: no connection
-//! breaks, no request and no byte is lost; also when the link between the hosts or the leader is.
+//! A database migrates back and forth between hosts while clients use it and read its output. No
+//! connection breaks and no request or byte is lost, even if the link between the hosts or the
+//! leader fails.
 //!
-//! Downtimes are printed, and never asserted.
+//! Downtimes are printed, but never asserted.
 
 pub mod clients;
 

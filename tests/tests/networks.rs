@@ -33,8 +33,8 @@ const ELSEWHERE: &str = "203.0.113.9";
 const PATIENT: u32 = 10;
 const BRIEF: u32 = 2;
 
-/// Busybox serves nothing by UDP. But its `tftp` takes a file from whoever answers first, at a port that
-/// the kernel draws: so that is left one to draw.
+/// Busybox has no UDP server. Its `tftp` client accepts a file from the first peer that responds,
+/// on an ephemeral port, so the ephemeral range is narrowed to this port.
 const UDP_PORT: u16 = 40_000;
 const FETCH: &str = "until tftp -g -r any -l /heard 127.0.0.1 9; do sleep 1; done";
 

@@ -12,11 +12,15 @@ use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::{leftovers, wait};
 
-/// KiB of private memory that a process may have gained since the first look. Some 7 MiB a scheduler gains by
-/// design: 10,000 entries of its log between two snapshots (4 MiB), and what was not yet there of 65,536 events
-/// (4 MiB in all) and 8,192 happenings (3 MiB); its keys go after ten minutes. A node remembers 4,096 execs and as
-/// many ended runs (3 MiB). The rest is what the allocator does not give back. In two hours there are some 800
-/// rounds: 20 KiB that each leaves are too much, or 3 KiB for each machine that it starts.
+/// The private memory, in KiB, that a process may gain after the first measurement.
+///
+/// A scheduler gains about 7 MiB by design: 10,000 log entries between two snapshots (4 MiB), and
+/// the unfilled part of its buffers for 65,536 fleet events (4 MiB in all) and 8,192 Docker events
+/// (3 MiB). Its idempotency keys expire after ten minutes. A node remembers 4,096 execs and as many
+/// finished runs (3 MiB). The rest is memory that the allocator retains.
+///
+/// Two hours have about 800 rounds, so the test detects a leak of 20 KiB per round, or 3 KiB per VM
+/// start.
 const MEMORY_KIB: u64 = 16 << 10;
 /// How many more files there may be than at the first look, and how many more open ones. Of up to 16 spare
 /// machines each has six, and a few that its node holds open; logs of schedulers have some more.

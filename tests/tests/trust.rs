@@ -27,7 +27,7 @@ const BEYOND: &str = "203.0.113.9";
 const PUBLISHED: u16 = 8;
 const OTHER: u16 = 9;
 
-/// Says `yes` to whoever speaks to one of its addresses, by TCP or UDP.
+/// Responds with `yes` on each of its addresses, over TCP and UDP.
 const SERVE: &str = r#"
 use IO::Socket::INET; use IO::Select;
 my $all = IO::Select->new;
@@ -170,7 +170,7 @@ fn remove_containers(cell: &Cell, docker: &Docker) {
 
 const ADDRESS: &str = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
 
-/// A network of the building, with the outside as its router.
+/// An external network, with the outside machine as its router.
 struct Network {
     level: &'static str,
     /// Without its last part.

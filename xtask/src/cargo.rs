@@ -66,8 +66,8 @@ impl Workspace {
         Ok(Workspace { root: path("workspace_root")?, target: path("target_directory")? })
     }
 
-    /// Says so when the disk is likely to fill up: what Cargo and the linker say then, hardly anybody
-    /// takes for that.
+    /// Warns if the disk is likely to fill up, because the resulting errors of Cargo and the linker
+    /// are hard to recognize.
     pub fn tell_of_little_room(&self) -> Result<()> {
         let built = self.target.join("debug/deps").is_dir();
         let needed = if built { BUILT_GIB } else { FRESH_GIB };

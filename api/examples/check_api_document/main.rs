@@ -1,9 +1,9 @@
-//! Checks the Docker endpoint against the Docker Engine API document, version 1.50 (`api/swagger.yaml`
-//! of the moby project), which is not part of this project.
+//! Checks the Docker endpoint against the Docker Engine API document, version 1.50
+//! (`api/swagger.yaml` of the moby project), which is not part of this project.
 //!
-//! `cargo run --package berth-api --example check_api_document -- FILE` compares routes, query parameters
-//! and body fields with the document, and validates the answers of an in-process cell against its
-//! schemas. It panics at the first check that fails.
+//! `cargo run --package berth-api --example check_api_document -- FILE` compares routes, query
+//! parameters and body fields with the document, and validates the responses of an in-process cell
+//! against its schemas. It panics at the first check that fails.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool: it says so and ends")]
 

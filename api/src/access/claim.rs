@@ -35,8 +35,8 @@ pub enum Claim {
 const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];
 
 impl Claim {
-    /// `header` gives the value of a header. A token counts before all else: whoever shows one wants
-    /// to be no more than it says.
+    /// `header` returns the value of a header. A token takes precedence over other credentials, so
+    /// a client that presents one has only the token's rights.
     pub fn read<'a>(
         connection: &Connection,
         header: impl Fn(&str) -> Option<&'a str>,

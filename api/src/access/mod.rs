@@ -1,7 +1,7 @@
 //! Authentication and authorization, shared by `/v1` and the Docker endpoint.
 //!
 //! ```text
-//!  connection, headers ─► claim (pure) ─► the fleet knows it? ─► Caller ─► may(Need)? ─► the operation
+//!  connection, headers ─► claim (pure) ─► fleet lookup ─► Caller ─► may(RequiredAccess) ─► operation
 //! ```
 //!
 //! Access is denied by default. A token or certificate is checked against the fleet at a read

@@ -19,12 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Between two looks of the leader.
+/// The interval between the leader's collections.
 const PERIOD: Duration = Duration::from_secs(300);
-/// How nodes of every release say that an image did not fit.
+/// The message prefix with which nodes of every release report that an image did not fit.
 const FULL: &str = "no space left on datastore";
 
-/// Runs until the endpoint stops.
+/// Runs until the controllers are stopped.
 pub async fn run(controllers: Arc<Controllers>) {
     let mut collectors = BTreeMap::new();
     loop {
@@ -45,8 +45,9 @@ pub async fn run(controllers: Arc<Controllers>) {
     }
 }
 
-/// Collects on one datastore whenever it is told to; if it is told meanwhile, once more afterwards. Where
-/// storage hangs, nothing more is begun: each time would take another thread of the node.
+/// Spawns the collector of one datastore, which runs once per notification. Notifications during a
+/// collection cause one more. Collections never overlap, because each would block another thread of
+/// the node if the storage hangs.
 fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc<Notify> {
     let told = Arc::new(Notify::new());
     let hears = told.clone();
@@ -65,19 +66,19 @@ fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc
     told
 }
 
-/// Whether a node failed for want of room.
+/// Whether a node's error means that the datastore is full.
 pub fn is_full(reason: &str) -> bool {
     reason.starts_with(FULL)
 }
 
-/// Has room made for the next try, if a node failed for want of it.
+/// Starts a collection if a node's error means that the datastore is full, so a retry may succeed.
 pub fn collect_if_full(controllers: &Controllers, reason: &str) {
     if is_full(reason) {
         controllers.unneeded.notify_one();
     }
 }
 
-/// Returns once there is as much room on a datastore as can be made.
+/// Frees as much space on a datastore as possible, and returns when that is done.
 pub async fn free_space(controllers: &Controllers, datastore: DatastoreId) {
     let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
         Ok(reading) => reading,

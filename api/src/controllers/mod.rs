@@ -24,7 +24,7 @@ use tokio::sync::{Notify, watch};
 /// How long a command may take to be committed.
 pub const SUBMIT_DEADLINE: Duration = Duration::from_secs(20);
 
-/// What the loops work with, and the signals that wake them early.
+/// The shared state of the loops, and the signals that wake them early.
 pub struct Controllers {
     scheduler: Scheduler,
     streams: Streams,
@@ -57,29 +57,29 @@ impl Controllers {
     }
 }
 
-/// One that reaches a datastore.
+/// A connected host that reaches the datastore and supports volumes.
 pub fn host_on(fleet: &Fleet, datastore: DatastoreId) -> Option<&Host> {
     let mut hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
     hosts.find(|host| is_there(host))
 }
 
-/// Whether it is connected, and its node knows volumes.
+/// Whether the host is connected and its node supports volumes.
 pub fn is_there(host: &Host) -> bool {
     matches!(host.state, HostState::Connected { .. }) && host.facts.knows_volumes()
 }
 
-/// Whether what a cell sees to by itself is for this replica to do.
+/// Whether this replica is the leader.
 fn leads(controllers: &Controllers) -> bool {
     let status = controllers.scheduler.replica();
     status.leader == Some(status.id)
 }
 
-/// A command of this scheduler's own.
+/// Submits a command with this scheduler as the principal.
 async fn submit_own(controllers: &Controllers, body: CommandBody) -> Result<(), SubmitError> {
     submit_once(controllers, None, body).await
 }
 
-/// The same. Of all that comes under one key, only the first has an effect.
+/// Like [`submit_own`]. Only the first command with a given key takes effect.
 async fn submit_once(
     controllers: &Controllers,
     key: Option<IdempotencyKey>,
@@ -98,7 +98,8 @@ async fn submit_once(
     controllers.scheduler.submit(request).await.map(drop)
 }
 
-/// A connected host that fits. The same `purpose` picks the same host while the set of hosts is unchanged.
+/// A host in service that satisfies `fits`. The same `purpose` selects the same host while the set
+/// of hosts is unchanged.
 pub fn host_matching<'a>(
     fleet: &'a Fleet,
     purpose: &str,

@@ -42,8 +42,8 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// Every host reaches datastore 100 and, by itself, 100 + n. The last has backup store `vault`. Volume 1 is
-    /// on datastore 100.
+    /// Host n reaches the shared datastore 100 and its own datastore 100 + n. The last host has the
+    /// backup store `vault`. Volume 1 is on datastore 100.
     pub fn new(hosts: u8) -> Cell {
         let mut cell = Cell { fleet: Fleet::default(), time: 0 };
         let bootstrap = Bootstrap {
@@ -92,7 +92,7 @@ impl Cell {
         })));
     }
 
-    /// For the endpoint or for all, whoever may.
+    /// Applies a command for the test endpoint, or for the system if it is an operator's command.
     pub fn apply(&mut self, body: CommandBody) -> Change {
         let for_operators = matches!(
             body,
@@ -131,7 +131,7 @@ impl Cell {
         self.tell(JobState::Done { note: String::new() });
     }
 
-    /// A container VM that mounts volume 1 and waits for a host.
+    /// Adds a container VM that mounts volume 1 and waits for a host.
     pub fn wait_with_volume(&mut self, n: u8, writes: bool) {
         let (image, defaults) = (self.fleet.image(ENDPOINT, IMAGE), EndpointDefaults::default());
         let wanted =

@@ -30,20 +30,21 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Between two looks where nothing changes.
+/// The interval between checks while the fleet does not change.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Before each look: commands may come in thousands a second, and who told of an end is to end by itself.
+/// The delay before each check. It batches fleet changes, which can number thousands a second, and
+/// lets a task that has reported its result finish without being aborted.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Until a job is asked for again. Nodes need a moment to put away what was cut.
+/// The delay before a job is retried. A node needs time to clean up an interrupted attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The same for what only takes space.
+/// The retry delay of clean-up jobs, which only free space.
 const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Jobs that read or write whole disks, of one host at once.
+/// The maximum number of concurrent jobs per host that read or write whole disks.
 const JOBS_PER_HOST_MAX: usize = 2;
-/// Progress is recorded at most so often, and if there is so much more of it.
+/// Progress is recorded only after this interval, and only if it has advanced by the step below.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const PROGRESS_STEP_PERMILLE: u16 = 50;
-/// Longest report, in bytes.
+/// The maximum size of a job report, in bytes.
 const REPORT_MAX: usize = 1 << 20;
 
 /// How a job must currently be run. When this changes, the job's stream is closed and the job
@@ -74,12 +75,12 @@ impl Drop for RunningJob {
 #[derive(Default)]
 struct JobRunner {
     errands: BTreeMap<VolumeId, RunningJob>,
-    /// Until when nothing is begun.
+    /// The earliest time at which each volume's job may start.
     rests: BTreeMap<VolumeId, Instant>,
     turns: BTreeMap<HostId, Arc<Semaphore>>,
 }
 
-/// Runs until the endpoint stops.
+/// Runs until the controllers are stopped.
 pub async fn run(controllers: Arc<Controllers>) {
     tokio::select! {
         () = stopped(controllers.stop.clone()) => {}
@@ -96,14 +97,14 @@ async fn run_when_leader(controllers: &Arc<Controllers>) {
     }
 }
 
-/// As long as this replica leads; then all that it began is cut.
+/// Runs jobs while this replica is the leader, and then aborts their tasks.
 async fn lead(controllers: &Arc<Controllers>) {
     let mut fleets = controllers.scheduler.watch();
     let mut desk = JobRunner::default();
     while leads(controllers) {
         let fleet = fleets.borrow_and_update().clone();
         desk.follow(controllers, &fleet);
-        // Rests end without any change.
+        // A retry delay can expire without a change to the fleet.
         let _ = tokio::time::timeout(PERIOD, fleets.changed()).await;
         tokio::time::sleep(PAUSE).await;
     }
@@ -153,14 +154,15 @@ impl JobRunner {
     }
 }
 
-/// Whether somebody would do this at once, if the volume is idle.
+/// Whether a host could start this work immediately, provided that the volume has no other job.
 pub(crate) fn is_possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> bool {
     let (work, since, state) = (work.clone(), Timestamp(0), JobState::Going { permille: 0 });
     let job = Some(VolumeJob { work, since, state });
     order(fleet, &Volume { job, ..volume.clone() }, None).is_some()
 }
 
-/// `None`: not now. `before` did it until now.
+/// Decides how to run the volume's job, or returns `None` if it cannot run yet. `before` is the
+/// host that has run it so far.
 fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOrder> {
     let job = volume.job.as_ref().filter(|job| job.state.goes_on())?;
     if fleet.roll_call().is_some() {
@@ -168,17 +170,17 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOr
     }
     let cancelled = job.state == JobState::Cancelled;
     let needs = HostRequirements::of(volume.datastore()?, &job.work);
-    // These open no disk that anybody can have.
+    // These jobs open no disk that a container VM can have attached.
     let apart = matches!(
         job.work,
         VolumeWork::Verify { .. } | VolumeWork::Clear { .. } | VolumeWork::DropBackup { .. }
     );
-    // These only read it.
+    // These jobs only read the disk.
     let beside_readers = matches!(job.work, VolumeWork::BackUp { .. })
         || cancelled && matches!(job.work, VolumeWork::Move { .. });
     let mut writer = None;
     for (vm, writes) in fleet.volume_holders(volume.id).filter(|_| !apart) {
-        // One that waits for it or starts with it is not to wait for this.
+        // A job must not delay a container VM that is waiting or starting with this volume.
         let VmState::Running { host, .. } = &vm.state else { return None };
         if writes {
             writer = Some((*host, (vm.id, vm.epoch)));
@@ -192,7 +194,7 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOr
         }
         None => {
             let host = needs.host(fleet, volume.id, before);
-            // What is to end may wait for something that is gone for good.
+            // A cancelled job must finish even if its destination or backup store is lost.
             let any = || needs.of_an_end().host(fleet, volume.id, before);
             (host.or_else(|| cancelled.then(any).flatten())?, None)
         }
@@ -209,7 +211,7 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOr
 
 /// The requirements on a host for the job of a volume that no VM is writing.
 struct HostRequirements<'a> {
-    /// The volume's own first, if its disk is needed.
+    /// The datastores that the host must reach. The volume's own is first, if its disk is needed.
     datastores: Vec<DatastoreId>,
     store: Option<&'a str>,
 }
@@ -220,7 +222,7 @@ impl<'a> HostRequirements<'a> {
             VolumeWork::Snapshot { .. }
             | VolumeWork::DropSnapshot { .. }
             | VolumeWork::Revert { .. } => (vec![place], None),
-            // A removal leaves the disk alone, and has its turn beside it.
+            // Removing a backup does not touch the disk, but is serialized on the disk's datastore.
             VolumeWork::BackUp { store, .. }
             | VolumeWork::Restore { store, .. }
             | VolumeWork::DropBackup { store, .. } => (vec![place], Some(store.as_str())),
@@ -231,7 +233,8 @@ impl<'a> HostRequirements<'a> {
         HostRequirements { datastores, store }
     }
 
-    /// Whoever reaches the disk can say that nothing more is done to it.
+    /// The requirements of a cancelled job. Any host that reaches the disk can confirm that the
+    /// work has stopped.
     fn of_an_end(&self) -> HostRequirements<'a> {
         HostRequirements {
             datastores: self.datastores.iter().copied().take(1).collect(),
@@ -239,7 +242,7 @@ impl<'a> HostRequirements<'a> {
         }
     }
 
-    /// The one of before if it will do; else volumes are spread over all that will.
+    /// Keeps the previous host if it qualifies. Otherwise spreads volumes over the hosts that do.
     fn host(&self, fleet: &Fleet, volume: VolumeId, before: Option<HostId>) -> Option<HostId> {
         let will_do = |host: &&Host| {
             is_connected(host)
@@ -256,7 +259,7 @@ impl<'a> HostRequirements<'a> {
     }
 }
 
-/// What reads or writes whole disks does; to end it takes no time.
+/// Whether the job counts against [`JOBS_PER_HOST_MAX`]. A cancellation is quick and does not.
 fn needs_slot(order: &JobOrder) -> bool {
     match order.work {
         VolumeWork::BackUp { .. }
@@ -286,7 +289,7 @@ enum JobError {
     Submit(#[from] SubmitError),
 }
 
-/// Until the job's end is recorded, or it is not to be done like this any more.
+/// Retries the job until its result is recorded or `order` is out of date.
 async fn run_job(
     controllers: Arc<Controllers>,
     id: VolumeId,
@@ -333,7 +336,7 @@ async fn run_on_node(
                 let report = Box::new(JobReport { state, snapshots: None });
                 let tell = CommandBody::TellVolumeJob { id, since: order.since, report };
                 if let Err(error) = submit_own(controllers, tell).await {
-                    // Hours of work are not to be lost for this.
+                    // A failed progress update must not abort hours of work.
                     tracing::debug!(%error, volume = %id, "cannot record the progress of a volume \
                          job");
                 }
@@ -358,8 +361,9 @@ async fn run_on_node(
     Ok(())
 }
 
-/// A move and the clean-up that follows it are one job to the fleet. The move's end, told twice by two leaders,
-/// is not to be taken for that of the other.
+/// The idempotency key of a job's result. A move and its clean-up are one job in the fleet, so the
+/// key includes the kind of work. Otherwise a move's result that two leaders report could be taken
+/// for the result of the clean-up.
 fn key_of_end(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
     let end = Sha256::new()
         .chain_update(id.as_bytes())
@@ -373,14 +377,14 @@ fn key_of_end(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
 
 fn request(volume: &Volume, order: &JobOrder) -> Option<StreamRequest> {
     let VolumePlace::Disk { datastore: place, folder } = &volume.place else { return None };
-    // The host need not reach any other than the one that is cleared.
+    // For a clean-up, the host needs to reach only the datastore that is cleared.
     let datastore =
         if let VolumeWork::Clear { datastore, .. } = order.work { datastore } else { *place };
     let ask = VolumeStreamRequest::Work { volume: Box::new(volume.clone()), holder: order.holder };
     Some(StreamRequest::Volumes { datastore, folder: folder.clone(), ask })
 }
 
-/// What of a job's progress is worth a command.
+/// Limits the rate of a job's progress commands.
 struct Progress {
     told: u16,
     at: Instant,

@@ -18,10 +18,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks of the leader.
+/// The interval between the leader's checks.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Runs until the endpoint stops.
+/// Runs until the controllers are stopped.
 pub async fn run(controllers: Arc<Controllers>) {
     loop {
         let round = async {
@@ -53,7 +53,7 @@ async fn remove_all(controllers: &Controllers) {
         return;
     }
     let mut removed: BTreeMap<DatastoreId, Vec<(&Volume, &str)>> = BTreeMap::new();
-    // What a job may still write is deleted after it.
+    // A job may still write to the disk, so the deletion waits for the job.
     let is_left =
         |volume: &&Volume| volume.state == VolumeState::Removing && volume.work().is_none();
     for volume in fleet.volumes().filter(is_left) {
@@ -82,7 +82,8 @@ async fn remove_on(
             Ok(()) => forget(controllers, volume).await,
             Err(error) => {
                 tracing::warn!(%error, volume = %id, "cannot delete the disk of a removed volume");
-                // This one may be refused for itself; where nobody answers, the next would wait too.
+                // A refusal may concern only this volume. If the node does not respond, the next
+                // deletion would time out too.
                 if !matches!(error, StreamError::Refused(_) | StreamError::Failed(_)) {
                     return;
                 }
@@ -93,7 +94,7 @@ async fn remove_on(
 
 async fn forget(controllers: &Controllers, volume: &Volume) {
     if let Err(error) = submit_own(controllers, CommandBody::VolumeGone { id: volume.id }).await {
-        // The next round finds that nothing is left.
+        // The next round finds the disk deleted and records that.
         tracing::debug!(%error, volume = %volume.id, "cannot record the deletion of a volume's \
              disk");
     }

@@ -21,16 +21,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks.
+/// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(30);
 const MINUTE_MS: u64 = 60_000;
-/// From the beginning of a job that failed to the next by a schedule, and from a refusal to the next try.
+/// The retry delay of a schedule, counted from the start of a failed job or from a refusal.
 const AFTER_FAILURE_MS: u64 = 15 * MINUTE_MS;
 
 /// When this replica last tried to start each schedule's job on each volume.
 type LastAttempts = BTreeMap<(VolumeId, String), Timestamp>;
 
-/// Runs until the endpoint stops.
+/// Runs until the controllers are stopped.
 pub(in crate::controllers) async fn run(controllers: Arc<Controllers>) {
     let mut asked = LastAttempts::new();
     loop {
@@ -46,7 +46,7 @@ pub(in crate::controllers) async fn run(controllers: Arc<Controllers>) {
     }
 }
 
-/// `nightly-20261217T084123Z`
+/// The name of a scheduled snapshot or backup, such as `nightly-20261217T084123Z`.
 pub(crate) fn name_at(series: &str, now: Timestamp) -> String {
     let time = i64::try_from(now.0).ok().and_then(DateTime::from_timestamp_millis);
     format!("{series}-{}", time.unwrap_or_default().format("%Y%m%dT%H%M%SZ"))
@@ -74,7 +74,7 @@ async fn start_due(controllers: &Controllers, asked: &mut LastAttempts) {
             Err(SubmitError::Rejected(refusal)) => {
                 tracing::warn!(%refusal, volume = %id, schedule, "scheduled {name} was refused");
             }
-            // Of the cell's own trouble the next would hear, too.
+            // The error concerns the whole cell, so the next command would fail too.
             Err(error) => {
                 tracing::debug!(%error, "volume schedules are waiting for the cell to accept \
                      commands");
@@ -85,7 +85,7 @@ async fn start_due(controllers: &Controllers, asked: &mut LastAttempts) {
     }
 }
 
-/// What schedules want done now, each with its name.
+/// The jobs that are due, each with its volume and the name of its schedule.
 fn due(
     fleet: &Fleet,
     asked: &LastAttempts,
@@ -108,7 +108,7 @@ fn due(
     due.into_iter().map(|(id, (_, name, work))| ((id, name.to_owned()), work)).collect()
 }
 
-/// From when on it may be asked for. Where it was asked for in vain, others come first.
+/// The earliest time to request the job. After an unsuccessful attempt, other schedules go first.
 fn next_attempt(
     volume: &Volume,
     name: &str,
@@ -122,7 +122,7 @@ fn next_attempt(
     }
 }
 
-/// How many volumes wait for longer than the time between two.
+/// The number of volumes whose scheduled job is late by more than the schedule's interval.
 fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
     let late = scheduled(fleet).filter(|(volume, name, schedule)| {
         let late_ms = now.0.saturating_sub(due_since(volume, name, schedule).0);
@@ -131,7 +131,7 @@ fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
     late.map(|(volume, _, _)| volume.id).collect::<BTreeSet<VolumeId>>().len()
 }
 
-/// Each volume that has something to keep, with each schedule that speaks of it.
+/// Every ready volume that has a disk, paired with each schedule that selects it.
 fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSchedule)> {
     fleet.volume_schedules().flat_map(move |(endpoint, name, schedule)| {
         let volumes = fleet.volumes_of(endpoint).filter(move |volume| {
@@ -143,7 +143,7 @@ fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSched
     })
 }
 
-/// A volume of which none was made yet waits since it was created.
+/// When the next job is due. The first job is due from the creation of the volume.
 fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule) -> Timestamp {
     let newest = match &schedule.store {
         Some(store) => volume.backups.get(&format!("{store}/{name}")).copied(),

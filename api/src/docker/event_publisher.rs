@@ -1,7 +1,7 @@
 //! Publishes Docker events for client actions that change no state, such as attach, exec and copy.
 //!
 //! ```text
-//!  calls ── Teller ──► queue ──► one command per batch ──► the log ──► `docker events`
+//!  calls ── EventPublisher ──► queue ──► one command per batch ──► the log ──► `docker events`
 //! ```
 //!
 //! Guarantees: events keep their order. A caller that changed something can wait until its event is
@@ -51,7 +51,7 @@ impl EventPublisher {
         self.queue(QueuedEvent { caller: caller.clone(), endpoint, told, heard: None }).await;
     }
 
-    /// Resolves once whoever asks for events finds it.
+    /// Returns once the event is visible to clients that request events.
     pub async fn tell_all(&self, caller: &Caller, endpoint: EndpointId, told: DockerEventBody) {
         let (heard, hearing) = oneshot::channel();
         self.queue(QueuedEvent { caller: caller.clone(), endpoint, told, heard: Some(heard) })

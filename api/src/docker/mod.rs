@@ -1,9 +1,9 @@
 //! The Docker endpoint: the API that the stock `docker` client and compatible tools use.
 //!
 //! ```text
-//!  server ── a connection ──► call: version, route, query ──► system | images | containers | volumes | events
-//!                                      routes, fields               │            │
-//!                                                              translate      scheduler, streams
+//!  server ── a connection ──► call ──► system | images | containers | networks | volumes | events
+//!                             │                      │           │
+//!                       routes, fields           translate   scheduler, streams
 //! ```
 //!
 //! Guarantees: responses follow Docker Engine's, including the texts that clients match. Every

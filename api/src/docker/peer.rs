@@ -16,7 +16,7 @@ pub struct Peer {
     /// Among the connections that may be open; held as long as anything serves this client, also
     /// once its connection is out of HTTP.
     _place: Option<OwnedSemaphorePermit>,
-    /// Until the first request of somebody who may ask here.
+    /// Held until the first authorized request.
     stranger: Mutex<Option<UnauthenticatedPermit>>,
 }
 
@@ -36,7 +36,7 @@ impl Peer {
         self.unauthenticated().is_some()
     }
 
-    /// Somebody has.
+    /// Records that the connection has made an authorized request.
     pub fn let_in(&self) {
         self.unauthenticated().take();
     }

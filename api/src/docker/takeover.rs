@@ -14,7 +14,7 @@ use std::io::Cursor;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, Chain, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
-/// Comes with each request of a connection, for whoever answers it.
+/// Attached to each request, so that its handler can take over the connection.
 #[derive(Clone)]
 pub struct Takeover(mpsc::Sender<TakeoverWaiter>);
 

@@ -37,7 +37,7 @@ pub struct Message {
     pub time_ns: u64,
 }
 
-/// The messages of one happening, in order: a start is one of the network, too.
+/// The messages of one Docker event, in order. A start also produces network messages.
 pub fn messages(happening: &DockerEvent) -> Vec<Message> {
     let deed = &happening.told.deed;
     let time_ns = happening.at.0.saturating_mul(1_000_000);

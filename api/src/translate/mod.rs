@@ -1,12 +1,12 @@
 //! Translates between Docker's API types and berth's model. This module is pure.
 //!
 //! [`container`], [`image`], [`network`] and [`volume`] each parse the requests for that object and
-//! render it as Docker Engine does. `/v1` uses them where it accepts Docker's notation, so that both
-//! APIs create the same container VM. The other modules parse small formats.
+//! render it as Docker Engine does. `/v1` uses them where it accepts Docker's notation, so that
+//! both APIs create the same container VM. The other modules parse small formats.
 //!
 //! Guarantees: an unrecognized value is an error that names the value.
 //!
-//! Does not: decide which fields are read; `fields` does that first.
+//! Does not: decide which fields are read; `docker::fields` does that first.
 
 pub mod container;
 pub mod event;

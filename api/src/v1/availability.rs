@@ -20,7 +20,7 @@ use berth_model::view::{AvailabilityPatch, AvailabilityView, bounds};
 use berth_model::{Access, Bytes, ClusterId, EndpointId};
 use std::net::SocketAddr;
 
-/// How often a change is made anew when somebody else was faster.
+/// The maximum number of attempts when concurrent changes conflict.
 const TRIES: u32 = 5;
 const STEP: &str = "set availability";
 

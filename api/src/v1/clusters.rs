@@ -162,7 +162,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     Ok(with_location(answer, &format!("/v1/clusters/{id}")))
 }
 
-/// Somebody was faster.
+/// The problem for an object that a concurrent request removed.
 pub fn gone(what: &str) -> Problem {
     Problem::new(ProblemKind::Conflict, format!("the {what} was removed by a concurrent request"))
 }

@@ -201,7 +201,7 @@ pub async fn make_default(
     }
     let create = CommandBody::CreateNetwork(Box::new(new));
     match wish.submit(api, owner, "create default network", create).await {
-        // Somebody else was faster.
+        // A concurrent request created it first.
         Err(problem) if problem.kind == ProblemKind::NameTaken => Ok(()),
         made => made.map(drop),
     }

@@ -250,7 +250,7 @@ async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
     configure(&call, false, command).await
 }
 
-/// How often a patch is made anew when somebody else was faster.
+/// The maximum number of attempts at a patch when concurrent changes conflict.
 const PATCH_TRIES: u32 = 5;
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {

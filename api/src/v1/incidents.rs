@@ -143,7 +143,7 @@ async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     })?;
     let declare = CommandBody::DeclareDead { incident, proof: Proof::Operator };
     wish.submit(&call.api, EndpointId::SYSTEM, STEP, declare).await?;
-    tracing::warn!(host = %host.id, incident, by = ?wish.principal,
+    tracing::warn!(host = %host.id, incident, by = %wish.principal,
         "an operator declared a host powered off");
     let fleet = newest(&call.api);
     let view = show::incident(&fleet, fleet.incident(incident).ok_or_else(|| gone("incident"))?);

@@ -219,7 +219,7 @@ fn certified(
     })
 }
 
-/// A request that cannot be signed is its sender's trouble.
+/// An invalid signing request is a client error.
 fn refused(error: PkiError) -> Problem {
     if !matches!(error, PkiError::Certificate(_)) {
         return unusable(error);
@@ -228,7 +228,7 @@ fn refused(error: PkiError) -> Problem {
     Problem::new(ProblemKind::Contradiction, detail).at("signing_request")
 }
 
-/// Told to the operator, in the log; to the client it is this scheduler's own trouble.
+/// Logs the cause for the operator. The client gets only an internal error.
 fn unusable(error: PkiError) -> Problem {
     tracing::error!(error = &error as &dyn std::error::Error, "cannot use the CA");
     Problem::new(ProblemKind::Internal, "this scheduler cannot use its CA; see its log")

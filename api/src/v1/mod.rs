@@ -4,7 +4,8 @@
 //!  table of operations ─┬─► routes    middleware (request id, metrics)
 //!                       ├─► checks    call (parameters and body, validated against their schemas)
 //!                       └─► document     └─► a resource's handler ─► request, resolve ─► scheduler
-//!                                            show (fleet ─► model::view)   errors (─► problem+json)
+//!                                            show (fleet ─► model::view)
+//!                                            errors (─► problem+json)
 //! ```
 //!
 //! Any replica serves any request. A read uses a read index unless it sets `consistency=stale`.

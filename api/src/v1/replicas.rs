@@ -151,7 +151,15 @@ fn newcomer(call: &Call) -> Result<(u64, SocketAddr), Problem> {
 }
 
 async fn change(call: &Call, change: MembershipChange) -> Result<HttpResponse, Problem> {
-    tracing::info!(?change, "replica change requested");
+    let summary = match change {
+        MembershipChange::Add { id, address } => format!("add {id} at {address}"),
+        MembershipChange::Remove { id } => format!("remove {id}"),
+        MembershipChange::Replace { old, new, address } => {
+            format!("replace {old} with {new} at {address}")
+        }
+        MembershipChange::Transfer { to } => format!("transfer leadership to {to}"),
+    };
+    tracing::info!(change = summary.as_str(), "replica change requested");
     let group = call.api.scheduler.change_group(change, call.wait()).await?;
     let mut answer = match change.is_complete(&group.members, group.leader) {
         true => HttpResponse::Ok(),

@@ -4,12 +4,13 @@
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};
 use super::{Api, fields};
+use crate::outcome::rejection_message;
 use actix_web::http::header::{HeaderMap, HeaderName, HeaderValue};
 use actix_web::{HttpMessage as _, HttpResponse};
 use berth_model::command::{CommandBody, Condition, Principal};
 use berth_model::event::Subject;
 use berth_model::{EndpointId, IdempotencyKey, RequestId, Revision};
-use berth_scheduler::{Accepted, Consistency, Fleet, Reading, Request};
+use berth_scheduler::{Accepted, Consistency, Fleet, Reading, Request, SubmitError};
 use serde::Serialize;
 use sha2::Digest as _;
 use std::sync::Arc;
@@ -128,7 +129,14 @@ impl WriteRequest {
             condition,
             body,
         };
-        Ok(api.scheduler.submit(request).await?)
+        match api.scheduler.submit(request).await {
+            Ok(accepted) => Ok(accepted),
+            Err(SubmitError::Rejected(rejection)) => {
+                let detail = rejection_message(&newest(api), &rejection);
+                Err(Problem { detail, ..Problem::from(rejection) })
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

@@ -88,7 +88,7 @@ async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
         longest_ms: LONGEST_MS,
     };
     wish.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", body).await?;
-    tracing::info!(%holder, by = ?wish.principal, "certificates were revoked");
+    tracing::info!(%holder, by = %wish.principal, "certificates were revoked");
     let fleet = newest(&call.api);
     let shown = fleet.revocations().get(&holder).and_then(|one| show(&holder, one));
     let shown = shown.ok_or_else(|| Problem::not_found("the revocation has already expired"))?;

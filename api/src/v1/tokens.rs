@@ -135,7 +135,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let api = &call.api;
     let create = CommandBody::CreateToken(Box::new(new));
     wish.submit(api, EndpointId::SYSTEM, "create token", create).await?;
-    tracing::info!(token = %id, by = ?wish.principal, "a token was created");
+    tracing::info!(token = %id, by = %wish.principal, "a token was created");
     let fleet = newest(api);
     let token = fleet.token(id).ok_or_else(|| gone("token"))?;
     let view = NewTokenView { token: show::token(&fleet, token), secret };
@@ -180,6 +180,6 @@ async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
     let id = lookup::token(&reading.fleet, call.path("token"))?.id;
     let revoke = CommandBody::RevokeToken { id };
     wish.submit(&call.api, EndpointId::SYSTEM, "revoke token", revoke).await?;
-    tracing::info!(token = %id, by = ?wish.principal, "a token was revoked");
+    tracing::info!(token = %id, by = %wish.principal, "a token was revoked");
     Ok(HttpResponse::NoContent().finish())
 }

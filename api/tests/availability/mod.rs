@@ -1,5 +1,5 @@
-//! Availability policies, incidents and, in `mobility`, migrations and drains over HTTP. Played nodes read no
-//! leases, so it is an operator who says that a host is off.
+//! Availability policies, incidents and, in `mobility`, migrations and drains over HTTP. Fake nodes
+//! read no leases, so an operator declares a host powered off.
 
 mod mobility;
 

@@ -1,4 +1,4 @@
-//! What the guests of a played node find on their errands.
+//! The results of guest operations on a fake node.
 
 use berth_model::Bytes;
 use berth_model::container::guest_operation::{

@@ -1,4 +1,4 @@
-//! A cell in one process: one scheduler, both APIs on loopback, and nodes that play theirs.
+//! A cell in one process: one scheduler, both APIs on loopback, and fake nodes.
 
 #![allow(dead_code, reason = "the tests and the example `serve` each use their own part")]
 

@@ -35,7 +35,7 @@ use tokio::task::AbortHandle;
 
 /// Every played host reaches this datastore.
 pub const SHARED: DatastoreId = DatastoreId::from_bytes([0xdd; 16]);
-/// Whoever deletes images there is never done.
+/// Image deletion on this datastore never finishes.
 pub const HANGING: DatastoreId = DatastoreId::from_bytes([0x11; 16]);
 /// A program with this argument is never done being migrated.
 pub const RESTLESS: &str = "restless";
@@ -67,7 +67,7 @@ pub struct Played {
     pub directory: watch::Sender<Directory>,
     /// The newest version of the protocol of streams that it speaks.
     pub protocol: AtomicU16,
-    /// Servers of the building give nobody an address.
+    /// External DHCP servers lease no addresses.
     pub no_leases: AtomicBool,
     /// See [`super::restless`].
     pub moves_to: Mutex<Option<HostId>>,

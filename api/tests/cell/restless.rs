@@ -1,4 +1,4 @@
-//! A node whose runs move again and again while somebody follows them, each time to the host `to`.
+//! A node whose runs migrate repeatedly, each time to the host `to`, while a client follows them.
 
 use berth_model::HostId;
 use berth_model::stream::{FromNode, OutputFrom, OutputStream, StreamRequest, ToNode};

@@ -1,6 +1,6 @@
-//! Every route, with good and with bad input: answers decode as the types of bollard-stubs, and a route
-//! that is not served says so. The example `check_api_document` checks the same answers against the
-//! schemas of the API document.
+//! Tests every route with valid and invalid input. Responses must decode as the types of
+//! bollard-stubs, and an unsupported route must report that. The example `check_api_document`
+//! checks the same responses against the schemas of the API document.
 
 mod calls;
 pub mod models;

@@ -9,7 +9,7 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// For whoever reads when something happened, and for the number of a restored cell's incarnation.
+/// Wall-clock time, for displayed timestamps and for the incarnation number of a restored cell.
 #[expect(clippy::disallowed_methods, reason = "wall-clock time is displayed and stored")]
 pub fn wall() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

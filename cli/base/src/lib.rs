@@ -1,4 +1,4 @@
-//! What the `berth` binary and the local cell share: configuration files, logging, progress
+//! Code shared by the `berth` binary and the local cell: configuration files, logging, progress
 //! output and units.
 
 pub mod clock;

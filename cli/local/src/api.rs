@@ -70,7 +70,7 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
     Ok(())
 }
 
-/// Has new volumes made on the datastore that hosts share, unless somebody has said where they go.
+/// Creates the default volume store on the shared datastore, unless one is already configured.
 async fn create_default_volume_store(client: &Client) -> Result<(), String> {
     let stores = client.volume_stores(ENDPOINT, &ListQuery::default()).await.map_err(chain)?;
     if !stores.items.is_empty() {

@@ -97,7 +97,7 @@ impl StateLock {
         }
     }
 
-    /// For `down`: whoever supervises is told to let go, and waited for.
+    /// For `down`: asks the supervising process to release the lock, and waits for it.
     pub async fn take_over(state: &Path, limit: Duration) -> Result<StateLock> {
         let mut told: Option<ProcessIdentity> = None;
         let taken = berth_cli_base::clock::wait_until(limit, || {

@@ -108,7 +108,7 @@ pub fn run(Verb::Create(create): Verb) -> Result<()> {
     Ok(())
 }
 
-/// For whoever runs `berth init`, and the user behind sudo.
+/// Sets up the context for the user who runs `berth init`, and for the user who invoked sudo.
 pub(super) fn for_operator(layout: &Layout) {
     let behind_sudo = std::env::var("SUDO_USER").ok().filter(|user| user != "root");
     for user in [None].into_iter().chain(behind_sudo.map(Some)) {

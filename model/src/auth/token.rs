@@ -112,10 +112,10 @@ impl Digest {
     }
 }
 
-/// What the holder of a token shows: its id and its secret.
+/// The id and secret that a client presents to use a token.
 ///
-/// As text, `berth-<id>-<secret>`, both in hex. There is no `Display`: whoever wants the text must
-/// call [`Credential::reveal`].
+/// As text, it is `berth-<id>-<secret>`, both in hex. It has no `Display`, so the text is available
+/// only from [`Credential::reveal`].
 #[derive(Clone)]
 pub struct Credential {
     id: TokenId,

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! An operator configures it with an [`AvailabilityPolicy`] per cluster. A container's owner
-//! configures it with the labels that [`HaPolicy`] parses. This module has only the data. The scheduler
-//! makes the decisions.
+//! configures it with the labels that [`HaPolicy`] parses. This module has only the data. The
+//! scheduler makes the decisions.
 
 mod ha_policy;
 mod incident;
@@ -26,8 +26,8 @@ pub use policy::{
     MigrationLimits, ShutdownPolicy,
 };
 
-/// Label of hosts whose node reads the leases of others, and whose keeper obeys fences. Its value is
-/// [`FENCES_STRONG`] or [`FENCES_WEAK`].
+/// The label of hosts whose node reads other hosts' leases and whose keeper enforces fences. Its
+/// value is [`FENCES_STRONG`] or [`FENCES_WEAK`].
 pub const FENCES_LABEL: &str = "berth.fences";
 /// A watchdog resets the host if its keeper fails.
 pub const FENCES_STRONG: &str = "strong";

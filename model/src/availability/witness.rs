@@ -77,7 +77,8 @@ pub struct LeaseObservation {
 /// The status of a lease, as read by a witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseStatus {
-    /// There is none, or none whose keeper obeys fences, or it cannot be read.
+    /// The lease does not exist, cannot be read, or belongs to a keeper that does not enforce
+    /// fences.
     Missing,
     /// It has not changed of late, but may still last.
     Stale,

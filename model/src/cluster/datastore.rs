@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-/// Before the name of a datastore: label of hosts that have trouble with it; its value is the name of a
-/// [`DatastoreFault`].
+/// The prefix of a host label that reports a datastore fault. The datastore's name follows the
+/// prefix, and the value is the name of a [`DatastoreFault`].
 pub const DATASTORE_LABEL: &str = "berth.datastore.";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ impl DatastoreFault {
         }
     }
 
-    /// What a later release may say beside these is no less a trouble.
+    /// Parses a fault name. An unknown name, as a later release may send, means `Unusable`.
     pub fn named(name: &str) -> DatastoreFault {
         let known = Self::ALL.into_iter().find(|trouble| trouble.name() == name);
         known.unwrap_or(DatastoreFault::Unusable)

@@ -83,8 +83,9 @@ impl CommandBody {
         }
     }
 
-    /// Whether it can wait until the schedulers have disk space again: it wants something new. What
-    /// frees something, lets somebody in or out, or tells what is so cannot.
+    /// Whether the command can wait until the schedulers have free disk space again. Commands that
+    /// request something new can wait. Commands that free resources, grant or revoke access, or
+    /// report facts cannot.
     pub const fn can_wait(&self) -> bool {
         match self {
             CommandBody::CreateCluster { .. }

@@ -72,12 +72,24 @@ pub enum Principal {
     /// A scheduler replica on its own account: planner, dispatcher, timers.
     Scheduler(u64),
     Node(HostId),
-    /// Whoever reaches the loopback listeners of a machine.
+    /// A client of a machine's loopback listeners.
     Local,
-    /// Whoever shows this certificate. Once it is revoked, its commands are rejected.
+    /// A client that presents this certificate. Its commands are rejected after a revocation.
     Certificate(Certificate),
-    /// Whoever holds the secret of this token. Once it is revoked, its commands are rejected.
+    /// A client that presents this token. Its commands are rejected after a revocation.
     Token(TokenId),
+}
+
+impl std::fmt::Display for Principal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Principal::Scheduler(replica) => write!(f, "scheduler/{replica}"),
+            Principal::Node(host) => write!(f, "node/{host}"),
+            Principal::Local => f.write_str("local"),
+            Principal::Certificate(certificate) => write!(f, "{}", certificate.holder),
+            Principal::Token(token) => write!(f, "token/{token}"),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,7 +240,7 @@ pub enum CommandBody {
         id: ContainerId,
         signal: u8,
     },
-    /// Somebody is about to look into the files of a container VM that does not run.
+    /// An offline inspection of a container VM's files is about to start.
     VisitContainer {
         id: ContainerId,
     },
@@ -261,7 +273,7 @@ pub enum CommandBody {
         cold_boot: bool,
     },
     CreateVolume(Box<NewVolume>),
-    /// `keep`: only the record goes, the disk stays for whoever adopts it.
+    /// With `keep`, only the record is removed, and the disk remains available for adoption.
     RemoveVolume {
         id: VolumeId,
         keep: bool,

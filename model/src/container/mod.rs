@@ -88,7 +88,7 @@ pub struct ContainerVm {
     /// The run whose processes are halted; of no meaning once that is over.
     pub paused: Option<Epoch>,
     pub restarts: Restarts,
-    /// It never ran, but somebody looked into its files: there is something on its datastore.
+    /// It never ran, but an offline inspection created files on its datastore.
     pub visited: bool,
     /// Of the latest run, if it is checked.
     pub health: Option<Health>,
@@ -229,11 +229,11 @@ pub struct StopOrder {
 /// How a run ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// As Docker counts: 128 + signal for a process that a signal ended; 255 where the VM ended
-    /// without telling (power lost, hypervisor killed).
+    /// Follows Docker: 128 + signal if a signal killed the process, and 255 if the VM stopped
+    /// without reporting a status (power lost, hypervisor killed).
     pub code: i32,
     pub oom_killed: bool,
-    /// Why the process did not start or the VM ended without telling; empty otherwise.
+    /// Why the process did not start, or why the VM stopped without a status. Otherwise empty.
     pub error: String,
 }
 

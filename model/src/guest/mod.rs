@@ -13,7 +13,7 @@
 //!       ─── PowerOff ────────────────────►        the acknowledgement
 //! ```
 //!
-//! Each exec process has its own message exchange, see [`crate::exec`].
+//! Each exec process has its own message exchange, see [`crate::container::exec`].
 //!
 //! A VM that is booted in advance first gets a warm-up (`Rehearse`). It is idle again once it sends
 //! `Rehearsed`.
@@ -186,7 +186,7 @@ pub enum GuestToHost {
     },
     /// After each health check, and after `Ready` if there was one.
     Health(Box<HealthReport>),
-    /// The rehearsal is over, and the agent as idle as before.
+    /// The warm-up has finished, and the agent is idle again.
     Rehearsed,
     /// `false` also where it could not be frozen.
     VolumeFrozen {

@@ -12,7 +12,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestSpec {
     pub container: ContainerId,
-    /// The container's process is not run; its files are there for errands.
+    /// Offline inspection: the files are available to guest operations, but the container's process
+    /// does not run.
     pub visit: bool,
     pub hostname: String,
     /// May be empty.
@@ -102,7 +103,7 @@ pub struct GuestNic {
     pub address6: Option<(Ipv6Addr, u8)>,
     /// As `gateway`.
     pub gateway6: Option<Ipv6Addr>,
-    /// The address is lent: the agent renews it.
+    /// The DHCP lease of the address, which the agent renews.
     pub lease: Option<GuestLease>,
 }
 

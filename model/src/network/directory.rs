@@ -25,7 +25,7 @@ pub struct Directory {
     /// Only of those that run or are about to.
     pub neighbours: BTreeMap<(NetworkId, Ipv4Addr), Neighbour>,
     pub ports: BTreeMap<HostPort, PortTarget>,
-    /// All of its cluster: each serves the ports, and speaks to whoever they lead to.
+    /// All hosts of its cluster. Each serves the published ports and forwards to their targets.
     pub hosts: BTreeMap<HostId, SwitchAddress>,
     /// Of all hosts of the cell: no guest reaches them but by published ports.
     pub addresses: BTreeMap<HostId, HostAddresses>,

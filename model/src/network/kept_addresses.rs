@@ -23,7 +23,7 @@ pub enum KeptAddresses {
 impl KeptAddresses {
     /// The option of a network whose value is a [`Self::name`].
     pub const OPTION: &str = "berth.keep-addresses";
-    /// What to tell whoever says something else.
+    /// The accepted values, for error messages.
     pub const ACCEPTED: &str = "drawn or all";
 
     pub const fn name(self) -> &'static str {

@@ -37,7 +37,7 @@ impl NameServers {
     }
 }
 
-/// The router of the building is a server like any other.
+/// The router of an external network does not count: it is an ordinary name server.
 fn is_gateway(network: &Network, address: IpAddr) -> bool {
     let address = match address {
         IpAddr::V4(address) => Some(address),

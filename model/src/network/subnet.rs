@@ -90,7 +90,7 @@ impl Subnet6 {
         (self.address.to_bits() ^ address.to_bits()).leading_zeros() >= u32::from(self.prefix)
     }
 
-    /// Of whoever has this address on the same network.
+    /// The IPv6 address of the member that has this IPv4 address on the same network.
     pub fn of(&self, address: Ipv4Addr) -> Ipv6Addr {
         Ipv6Addr::from_bits(self.address.to_bits() | u128::from(address.to_bits()))
     }

@@ -22,7 +22,7 @@ pub struct Reservation {
     pub charge: Resources,
     /// `None` holds until it is released.
     pub expires_at: Option<Timestamp>,
-    /// Labels stand in the wish.
+    /// The labels of the request are stored in the placement spec.
     pub meta: Meta,
 }
 

@@ -122,8 +122,8 @@ pub enum StreamRequest {
     },
     /// Copies an image from another datastore, once however many ask.
     BringImage(Box<ImageTransferOrder>),
-    /// As `Errand`, with the container's processes halted until it is done. Whoever of those who take
-    /// part in it dies, they go on within seconds.
+    /// Like `Errand`, but the container's processes are paused until the operation finishes. They
+    /// resume within seconds if any participant dies.
     HaltedErrand {
         container: ContainerId,
         epoch: Epoch,

@@ -1,8 +1,8 @@
-//! Bytes of what schedulers, nodes and guest agents say to each other. They may be of different
-//! releases: a variant or field that moves must break a test here before it breaks a cell.
+//! Golden bytes of the messages between schedulers, nodes and guest agents. These may run different
+//! releases, so moving a variant or field must break a test here before it breaks a cell.
 //!
-//! A new variant goes last and gets its bytes here (`UPDATE_EXPECT=1` writes them). Other bytes for
-//! one that was released need another version of the protocol.
+//! A new variant goes last and gets its bytes here (`UPDATE_EXPECT=1` writes them). Changing the
+//! bytes of a released variant requires a new protocol version.
 
 mod guests;
 mod handover;

@@ -46,7 +46,7 @@ fn a_volume_at_rest_is_worked_on_by_any_host_that_has_what_it_takes() {
     cell.begin(VolumeWork::Move { to: store_id(101) });
     assert_eq!(host_of(&cell), Some(host_id(1)), "the one that reaches both");
     cell.done();
-    // What is left may lie where no host reaches the volume itself.
+    // The remains may be on a datastore whose hosts do not reach the volume itself.
     let left = ordered(&cell).unwrap();
     assert_eq!((left.work.name(), left.epoch), ("clean-up", Epoch(0)));
     cell.fleet.begin_anew(cell.fleet.index() + 1, Incarnation(9));

@@ -20,7 +20,7 @@ fn hourly(cell: &mut Cell, name: &str, app: &str, store: Option<&str>) {
     cell.apply(CommandBody::SetVolumeSchedule { endpoint, name, schedule });
 }
 
-/// With a volume whose disk is there, and one that no start has made yet.
+/// A cell with one volume that has a disk, and one whose disk has not been created yet.
 fn cell() -> Cell {
     let mut cell = Cell::new(1);
     cell.create_volume(2);
@@ -29,12 +29,12 @@ fn cell() -> Cell {
     cell
 }
 
-/// Names of what is due so long after the cell's time, by volume.
+/// The volume and name of each job that is due `later` after the cell's time.
 fn check(cell: &Cell, later: u64) -> Vec<(VolumeId, String)> {
     check_after(cell, &LastAttempts::new(), later)
 }
 
-/// The same, where this was asked for before.
+/// Like `check`, with the earlier attempts in `asked`.
 fn check_after(cell: &Cell, asked: &LastAttempts, later: u64) -> Vec<(VolumeId, String)> {
     let due = due(&cell.fleet, asked, Timestamp(cell.time + later)).into_iter();
     due.map(|((id, schedule), work)| {
@@ -105,7 +105,7 @@ fn after_a_failure_there_is_a_pause_and_of_several_the_oldest_wish_is_next() {
     let name = name_at("b", Timestamp(cell.time));
     cell.begin(VolumeWork::BackUp { store: "vault".to_owned(), name, keep: 2 });
     cell.done();
-    // Of series `a` there is none yet.
+    // Series `a` is still empty.
     assert_eq!(check(&cell, 2 * HOUR), [(volume_id(1), "a".to_owned())]);
 }
 

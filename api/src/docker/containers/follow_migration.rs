@@ -102,8 +102,8 @@ pub async fn logs(
     }
 }
 
-/// Forwards the output of an attach or an exec to its end; `from` as for logs. Whoever sends stdin does so through
-/// `sender`, and waits for that while it leads nowhere.
+/// Forwards the output of an attach or an exec until it ends. `from` is the same as for logs. Stdin
+/// is sent through `sender`, and its writer waits while `sender` is disconnected.
 pub async fn attached(
     call: &Call,
     container: ContainerId,

@@ -36,7 +36,7 @@ pub async fn top(call: &Call) -> Result<Answer, DockerError> {
     running_on(&view, vm, &call.name)?;
     let processes: Processes = request_reply(call, &view, vm, GuestOperation::Processes).await?;
     let around = top::ColumnContext { now: clock::now(), memory: vm.spec.demand.memory };
-    // Where `ps` refuses its arguments, the engine calls that trouble of its own.
+    // Docker Engine reports invalid `ps` arguments as an internal error.
     let shown = top::show(call.query.text("ps_args"), &processes.0, around)
         .map_err(|refused| DockerError::internal(refused.to_string()))?;
     call.tell(vm, DockerAction::ProcessesListed).await;
@@ -199,8 +199,8 @@ async fn open_on_host(
     }
 }
 
-/// A host that reaches its disks boots them for the errand. Its volumes are opened anew each time: nobody else
-/// may have them meanwhile, and the order has the epochs that came with it.
+/// Runs a guest operation offline: a host that reaches the container's disks boots a VM with them.
+/// The volumes are reopened each time for exclusive use, and the order carries their new epochs.
 async fn inspect_offline(
     call: &Call,
     view: &View,
@@ -224,7 +224,7 @@ async fn inspect_offline(
     Ok(call.docker.streams.open(host, request).await?)
 }
 
-/// The whole answer of an errand.
+/// Runs a guest operation and returns its complete reply.
 async fn request_reply<T: guest_replies::GuestReply>(
     call: &Call,
     view: &View,

@@ -124,7 +124,8 @@ async fn stream_samples(call: &Call, mut vm: ContainerVm, sender: &BodySender) {
     }
 }
 
-/// Waits until it runs, and goes on telling that it does not; `None` once it is removed.
+/// Waits until the container runs, and keeps reporting it as stopped meanwhile. Returns `None` if
+/// it is removed.
 async fn next_run(
     fleets: &mut Fleets,
     index: u64,

@@ -4,9 +4,11 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::fields;
+use crate::outcome::rejection_message;
 use crate::translate::container::update;
-use berth_model::FeatureLevel;
 use berth_model::command::CommandBody;
+use berth_model::{FeatureLevel, Rejection};
+use berth_scheduler::SubmitError;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -27,6 +29,13 @@ pub async fn update(mut call: Call) -> Result<Answer, DockerError> {
     } else {
         CommandBody::SetUpContainer { id, update, docker_request }
     };
-    call.submit(view.endpoint, command).await?;
-    Ok(answer::json(StatusCode::OK, &json!({"Warnings": warnings})))
+    match call.submit(view.endpoint, command).await {
+        Ok(_) => Ok(answer::json(StatusCode::OK, &json!({"Warnings": warnings}))),
+        Err(SubmitError::Rejected(
+            rejection @ (Rejection::HostRefuses { .. }
+            | Rejection::NotPlaced(_)
+            | Rejection::BeingRemoved(_)),
+        )) => Err(DockerError::conflict(rejection_message(&view.fleet, &rejection))),
+        Err(error) => Err(error.into()),
+    }
 }

@@ -63,7 +63,8 @@ struct Load {
 }
 
 impl ProgressSource for Load {
-    /// Trouble is always a line of the answer, as with the engine: there clients look for it.
+    /// An error is always a line of the response, as in Docker Engine, because clients expect it
+    /// there.
     async fn next(&mut self) -> Result<ProgressLines, DockerError> {
         let next = self.receive_lines().await;
         if let Some(feeding) = self.feeding.take_if(|_| next.is_err()) {

@@ -1,10 +1,13 @@
 //! Handlers of the image routes: list, inspect, create, tag and remove.
 //!
 //! ```text
-//!  list, inspect, history ◄── the fleet's records ◄── record ◄── load, pull, make: a node did the work
-//!  tag, remove, prune ──────► commands                └─ `progress`: progress lines to the client
-//!  collect: a node deletes the images that no endpoint uses
+//!  load, pull, import, commit ──► a node does the work ──► RecordImage
+//!                                 └─► `progress`: progress lines to the client
+//!  tag, remove, prune ──────────► commands
+//!  list, inspect, history ◄────── the fleet's records
 //! ```
+//!
+//! `controllers::image_gc` has a node delete the images that no endpoint uses.
 //!
 //! Guarantees: an endpoint sees only its own images, although their data is shared. An image is
 //! recorded only after a node has reported it complete.

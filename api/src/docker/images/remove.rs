@@ -85,7 +85,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         removal.references = image.references.iter().cloned().collect();
         match apply_removal(call, &view, id, &removal, false).await {
             Ok(()) => {}
-            // Somebody began to use it.
+            // The image came into use meanwhile.
             Err(error) if error.status == StatusCode::CONFLICT => continue,
             Err(error) => return Err(error),
         }

@@ -62,7 +62,8 @@ fn check_ports(view: &View, own: &Attachments) -> Result<(), DockerError> {
     }
 }
 
-/// Said to whoever publishes ports on internal networks alone. The container may come to another.
+/// The warning for a container that publishes ports but has only internal networks. It is not an
+/// error, because the container may be connected to another network later.
 pub fn warning(view: &View, network: &NetworkMode) -> Option<String> {
     let own = network.attachments().filter(|own| !own.ports.is_empty())?;
     let is_internal =
@@ -144,8 +145,8 @@ pub fn nic(view: &View, name: &str, wish: NicOptions) -> Result<Nic, DockerError
     })
 }
 
-/// Whom a link to `other` leads to. Where containers have names it is whoever has that one, also if
-/// nobody does yet. A whole id is no name there.
+/// Resolves the target of a link to `other`. On a network with name resolution, the target is the
+/// container with that name, even if none exists yet. A full id is not treated as a name.
 fn linked(view: &View, network: Option<&Network>, other: &str) -> Result<LinkTarget, DockerError> {
     let has_names = network.is_some_and(|network| !network.is_default() && network.outer.is_none());
     if has_names && other.parse::<ContainerId>().is_err() {
@@ -175,7 +176,7 @@ pub async fn make_default(call: &Call, view: &View) -> Result<(), DockerError> {
     }
     let new = Box::new(network::default_network(view.endpoint));
     match call.submit(view.endpoint, CommandBody::CreateNetwork(new)).await {
-        // Somebody else was faster.
+        // A concurrent request may have created it first.
         Ok(_) | Err(SubmitError::Rejected(Rejection::NameTaken { .. })) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -146,9 +146,9 @@ async fn read(
         .map_err(|error| DockerError::bad(format!("invalid request body: {error}")))
 }
 
-/// Waits until the guest of one that runs has the networks that the fleet gives it. Says on which a
-/// server of the building left it without an address: its node goes on asking, and sees to the
-/// others in between.
+/// Waits until a running guest has the networks that the fleet assigns to it. Returns the networks
+/// on which an external DHCP server gave it no address. The node keeps retrying those, and
+/// configures the others meanwhile.
 async fn settle(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, DockerError> {
     let fleet = call.newest();
     // One that is paused follows once it goes on.

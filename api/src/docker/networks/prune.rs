@@ -78,7 +78,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         let remove = CommandBody::RemoveNetwork { id: network.id };
         match call.submit(view.endpoint, remove).await {
             Ok(_) => removed.push(&network.name),
-            // Somebody began to use it, or removed it.
+            // The network came into use or was removed meanwhile.
             Err(SubmitError::Rejected(_)) => {}
             Err(error) => return Err(error.into()),
         }

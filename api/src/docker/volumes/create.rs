@@ -131,7 +131,8 @@ impl PlannedVolume {
         Ok(PlannedVolume { id, name, store, size, own, wish })
     }
 
-    /// Commits it. If somebody made one of that name meanwhile, that is the one.
+    /// Commits the volume. If a concurrent request created one with the same name, that one is
+    /// used.
     pub async fn make(
         self,
         call: &Call,

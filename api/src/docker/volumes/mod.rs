@@ -123,7 +123,7 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
                 removed.push(&volume.name);
                 reclaimed += sizes.get(&volume.id).copied().unwrap_or_default();
             }
-            // Somebody began to use it, or removed it.
+            // The volume came into use or was removed meanwhile.
             Err(SubmitError::Rejected(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -241,7 +241,7 @@ impl MountPlan {
         }
     }
 
-    /// Somebody else made the volume that was planned.
+    /// Replaces a planned volume with the one that a concurrent request created.
     fn exchange(&mut self, planned: VolumeId, made: VolumeId) {
         for mount in self.mounts.values_mut() {
             if let Mount::Volume(mount) = mount

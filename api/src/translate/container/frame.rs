@@ -10,7 +10,7 @@ pub const PAYLOAD_MAX: usize = 1 << 20;
 pub enum Channel {
     Stdout,
     Stderr,
-    /// Trouble of ours; clients show it as an error of the daemon.
+    /// An error of berth itself. Clients show it as a daemon error.
     System,
 }
 

@@ -97,7 +97,7 @@ pub fn loaded(id: &str, references: &[String]) -> Vec<Value> {
     references.iter().map(line).collect()
 }
 
-/// Trouble after the answer has begun.
+/// The line that reports an error after the response has started.
 pub fn error_line(message: &str) -> Value {
     json!({"errorDetail": {"message": message}, "error": message})
 }

@@ -80,7 +80,7 @@ async fn apply(call: Call) -> Result<HttpResponse, Problem> {
     for (position, (one, shown)) in advice.proposals.iter().zip(&mut view.proposals).enumerate() {
         match wish.submit(&call.api, EndpointId::SYSTEM, &step(position), one.command()).await {
             Ok(accepted) => shown.begun = begun(&accepted),
-            // The cell's trouble is no reason of this proposal's.
+            // The error concerns the whole cell, not this proposal.
             Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
                 return Err(problem);
             }

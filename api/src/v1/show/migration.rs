@@ -89,7 +89,7 @@ fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
     }
 }
 
-/// Whether it ends without anybody's doing.
+/// Whether the cause of the rejection passes without intervention.
 fn is_transient(rejection: &Rejection) -> bool {
     let Rejection::Immovable { why, .. } = rejection else { return false };
     match **why {

@@ -17,7 +17,7 @@ use berth_scheduler::Fleet;
 pub fn volume(fleet: &Fleet, volume: &Volume) -> VolumeView {
     let datastore = volume.datastore();
     let users = || fleet.volume_users(volume.id);
-    // Whoever mounts an NFS directory has it for others, too.
+    // An NFS directory is shared, so no container VM has it exclusively.
     let holder = users().find(|vm| datastore.is_some() && vm.state.holds_volumes());
     VolumeView {
         id: volume.id.to_string(),

@@ -107,7 +107,7 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
         let start = CommandBody::StartVolumeJob { id, work: Box::new(VolumeWork::Move { to }) };
         match wish.submit(api, volume.endpoint(), &step, start).await {
             Ok(_) => {}
-            // The cell's trouble is no reason of this volume's, and the next would meet it, too.
+            // The error concerns the whole cell, so the next volume would fail too.
             Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
                 return Err(problem);
             }

@@ -224,8 +224,9 @@ fn possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(), Str
     }
 }
 
-/// A host must reach both datastores: that of who writes the volume, if somebody does. And each of its
-/// container VMs must find a host afterwards that reaches all of its disks.
+/// Checks that the volume can move to `to`. One host must reach both datastores, and it must be the
+/// writer's host if there is a writer. Afterwards, each container VM of the volume must still have
+/// a host that reaches all of its disks.
 pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), String> {
     // What is on NFS the fleet refuses.
     let Some(from) = volume.datastore().and_then(|id| fleet.datastore(id)) else { return Ok(()) };

@@ -15,31 +15,31 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SchedulerConfig {
-    /// Number of this replica; if there are `raft.peers`, it must be a key of them.
+    /// The number of this replica. If `raft.peers` is set, it must contain this number.
     pub replica: u64,
-    /// Holds the log and the snapshots; nothing else may use it.
+    /// The directory of the log and the snapshots. It must not be used for anything else.
     pub data: PathBuf,
     pub tls: TlsSection,
     pub raft: RaftSection,
     pub nodes: NodesSection,
     pub api: ListenerSection,
     pub docker: DockerSection,
-    /// How places are decided.
+    /// Planning and placement requests.
     #[serde(default)]
     pub planning: PlanningSection,
-    /// Backups that the replicas write in turn; none without this section.
+    /// Periodic backups, which the replicas take turns to write. Disabled without this section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSection>,
-    /// By the name of a host: the program that switches it off, and its arguments.
+    /// The command that powers off each host, as a program and its arguments, by host name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fence: BTreeMap<String, Vec<String>>,
     /// Lets machines join through this scheduler.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<JoinSection>,
-    /// Where a scheduler without the authority renews its certificate.
+    /// The schedulers at which a scheduler without the CA renews its certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<RenewalSection>,
-    /// Made when the cell is first set up; afterwards the fleet rules and this is ignored.
+    /// The clusters that are created with the cell. Ignored once the cell exists.
     pub clusters: Vec<ClusterSection>,
 }
 
@@ -47,15 +47,15 @@ pub struct SchedulerConfig {
 #[serde(deny_unknown_fields)]
 pub struct RaftSection {
     pub listen: SocketAddr,
-    /// Founders of the cell: replica number to the address of its raft listener, this one included.
-    /// A replica that is to join a running cell has none.
+    /// The initial replicas, including this one: each number with the address of its Raft listener.
+    /// Empty on a replica that joins a running cell.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub peers: BTreeMap<String, SocketAddr>,
-    /// With less than so many bytes free where `data` is, everything new is refused until there is
-    /// room again. 0 for never.
+    /// The minimum free space in `data`. Below it, new objects are rejected until space is
+    /// available. 0 disables the check.
     #[serde(default = "low_water_bytes")]
     pub low_water_bytes: u64,
-    /// The most that a snapshot on its way to another replica takes. 65,536 bytes a second or more.
+    /// The rate limit for sending a snapshot to another replica. At least 65,536.
     #[serde(default = "snapshot_bytes_per_second")]
     pub snapshot_bytes_per_second: u64,
 }
@@ -82,13 +82,14 @@ const fn snapshot_bytes_per_second() -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodesSection {
-    /// Node sessions; always mutual TLS.
+    /// The listener for node sessions. It always uses mutual TLS.
     pub listen: SocketAddr,
-    /// Where nodes are told to dial in; `listen` if not set. It must be set where that is every
-    /// address.
+    /// The address that nodes connect to. Defaults to `listen`, and is required if that is a
+    /// wildcard address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<SocketAddr>,
-    /// A node that is silent for so long makes its host silent. 1,000 to 600,000 ms.
+    /// The time without a message from a node after which its host counts as unresponsive. 1,000 to
+    /// 600,000.
     #[serde(default = "silent_after_ms")]
     pub silent_after_ms: u64,
 }
@@ -126,14 +127,14 @@ const fn silent_after_ms() -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PlanningSection {
-    /// Threads that plan container VMs on the leader, and as many that decide placement requests
-    /// on every replica. 1 to 64; more than 1 pays on a machine with cores to spare.
+    /// The number of threads that plan container VMs on the leader, 1 to 64. Every replica has the
+    /// same number for placement requests. More than 1 helps only with spare cores.
     pub planners: usize,
-    /// Placement requests, counted in items, that may be under way on this replica. 1,024 to
+    /// The maximum number of placement request items in progress on this replica. 1,024 to
     /// 1,048,576.
     pub queue_items: usize,
-    /// The longest time for which a place may be held. 1,000 to 31,622,400,000 ms; without it, one
-    /// may be held until it is released.
+    /// The maximum lifetime of a reservation, 1,000 to 31,622,400,000 ms. If unset, a reservation
+    /// may last until it is released.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_hold_ms: Option<u64>,
 }
@@ -168,15 +169,15 @@ impl PlanningSection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupSection {
-    /// Best on another machine's disk, and the same for all replicas.
+    /// Preferably on another machine's disk, and shared by all replicas.
     pub directory: PathBuf,
-    /// 1 to 43,200.
+    /// The interval between backups, 1 to 43,200.
     #[serde(default = "every_minutes")]
     pub every_minutes: u64,
-    /// So many of the newest stay, whatever their age; at least 1.
+    /// The number of newest backups that are kept regardless of age. At least 1.
     #[serde(default = "keep")]
     pub keep: usize,
-    /// Younger ones stay too.
+    /// Backups younger than this are also kept.
     #[serde(default = "keep_days")]
     pub keep_days: u64,
 }
@@ -219,14 +220,14 @@ impl BackupSection {
 #[serde(deny_unknown_fields)]
 pub struct DockerSection {
     pub listen: SocketAddr,
-    /// As for the API.
+    /// Has the same meaning as `api.tls`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<bool>,
-    /// Name of the endpoint that this listener serves; made when the cell is first set up.
+    /// The name of the endpoint that this listener serves. It is created with the cell.
     #[serde(default = "endpoint")]
     pub endpoint: String,
-    /// Registries that this endpoint may pull from and push to, as `docker.io` or `host:port`; all if
-    /// there are none.
+    /// The registries that this endpoint may pull from and push to, as `docker.io` or `host:port`.
+    /// An empty list allows all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub registries: Vec<String>,
 }
@@ -244,14 +245,14 @@ fn endpoint() -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinSection {
-    /// The directory that `berth ca init` made, key included.
+    /// The CA directory that `berth ca init` created, including the key.
     pub authority: PathBuf,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RenewalSection {
-    /// `https://host:port`.
+    /// API URLs, as `https://host:port`.
     pub api: Vec<String>,
 }
 
@@ -336,7 +337,7 @@ impl ClusterSection {
 }
 
 impl SchedulerConfig {
-    /// The peers by number.
+    /// Parses the keys of `peers` as replica numbers.
     pub fn peers(&self) -> Result<BTreeMap<u64, SocketAddr>, String> {
         self.raft
             .peers

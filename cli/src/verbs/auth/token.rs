@@ -80,7 +80,7 @@ enum Process {
     Scheduler,
 }
 
-/// Whoever adds machines does so now.
+/// The default lifetime of a join token. It is short because machines join right away.
 pub const JOIN_SECONDS: u64 = 3600;
 
 impl Create {

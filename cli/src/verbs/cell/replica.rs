@@ -128,8 +128,8 @@ pub async fn run(verb: Verb) -> Result<()> {
     }
 }
 
-/// Asks until it is so: the same wish again is harmless, and the scheduler that was asked first may
-/// be the one that goes.
+/// Repeats the request until the change is complete. The request is idempotent, and the scheduler
+/// that first received it may be the one that leaves.
 async fn change(
     how: &ChangeArguments,
     failure: &str,

@@ -70,7 +70,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
 }
 
-/// A place depends on who reaches the image; without a wish, the first will do.
+/// Returns the first image, for a request that names none. Placement needs an image, because a host
+/// must reach it.
 async fn any_image(client: &Client, endpoint: Option<String>) -> Result<String> {
     let whose = endpoint.as_ref().map_or("the cell".to_owned(), |name| format!("`{name}`"));
     let query = ListQuery { limit: Some(1), endpoint, ..ListQuery::default() };

@@ -139,7 +139,7 @@ fn show(answer: &PlacementsView, format: Format) -> Result<()> {
         output::table(header, placed)?;
     }
     let refused = answer.items.iter().filter_map(|item| item.explanation.as_ref());
-    // Equal requests are refused alike: one telling is enough.
+    // Identical requests get the same refusal, so it is printed once.
     let mut told = Vec::new();
     for explanation in refused {
         if !told.contains(&explanation.summary) {

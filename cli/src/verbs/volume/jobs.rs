@@ -263,7 +263,7 @@ fn progress(view: &VolumeView, since: &str) -> Result<Option<u8>> {
     }
 }
 
-/// The volume as it is now, whoever of the schedulers can tell.
+/// Fetches the current state of the volume from any scheduler that responds.
 pub async fn fetch_volume(client: &Client, volume: &str) -> Result<VolumeView> {
     let mut misses = 0;
     loop {

@@ -7,7 +7,7 @@ use berth_client::view::{VolumeChange, VolumeView};
 use berth_client::{Client, ClientError, WriteOptions};
 use std::collections::BTreeMap;
 
-/// How often a change is made anew when somebody else was faster.
+/// The maximum number of attempts when concurrent changes conflict.
 const TRIES: u32 = 5;
 
 /// A label, and what it is to be; `None` takes it away.
