@@ -1,7 +1,7 @@
 //! Authentication and authorization, shared by `/v1` and the Docker endpoint.
 //!
 //! ```text
-//!  connection, headers ─► claim (pure) ─► fleet lookup ─► Caller ─► may(RequiredAccess) ─► operation
+//! connection, headers ─► claim (pure) ─► fleet lookup ─► Caller ─► may(RequiredAccess) ─► handler
 //! ```
 //!
 //! Access is denied by default. A token or certificate is checked against the fleet at a read

@@ -1,13 +1,13 @@
 //! Container VMs: their spec and their state.
 //!
 //! ```text
-//!            Place(datastore)        start             Place(host)        VmStarted
-//!  Pending ─────────────────► Created ─────► Waiting ─────────────► Starting ─────────► Running
-//!                                ▲  ▲           │                      │                  │
-//!                                │  └───────────┘ stop                 │ VmStartFailed    │ VmExited
-//!                                │                                     ▼                  ▼
-//!                                └──────── (start again) ─────────── Exited ◄─────────────┘
-//!  any of them ── rm ──► Removing ── Discarded ──► gone
+//!           Place(datastore)        start             Place(host)        VmStarted
+//! Pending ─────────────────► Created ─────► Waiting ─────────────► Starting ─────────► Running
+//!                               ▲  ▲           │                      │                  │
+//!                               │  └───────────┘ stop                 │ VmStartFailed    │ VmExited
+//!                               │                                     ▼                  ▼
+//!                               └──────── (start again) ─────────── Exited ◄─────────────┘
+//! any of them ── rm ──► Removing ── Discarded ──► gone
 //! ```
 //!
 //! A restart policy moves a container VM from `Exited` to `Waiting` at [`Restarts::due`]. A
