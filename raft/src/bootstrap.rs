@@ -39,7 +39,7 @@ pub struct GroupPosition {
     pub address: SocketAddr,
     /// Who had a vote.
     pub voters: Vec<ReplicaId>,
-    /// Whoever was in the group, now or before.
+    /// All current and former members of the group.
     pub known: BTreeSet<ReplicaId>,
     /// Up to here a quorum is known to have confirmed the entries.
     pub commit: u64,

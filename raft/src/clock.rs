@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// What time it is, for the loop: read once a turn, or made up by whoever turns a replica by hand.
+/// The loop's current time. It is read once per turn, or supplied by the caller of a stepped
+/// replica.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
     /// Never goes back; ticks and deadlines are counted on it.
     pub at: Instant,
-    /// Wall time in milliseconds. May jump; whoever stamps with it keeps the stamps from going back.
+    /// Wall time in milliseconds. It may jump, so its user must keep timestamps monotonic.
     pub wall_ms: u64,
 }
 

@@ -117,7 +117,7 @@ pub(crate) enum InboxRefusal {
     Gone,
 }
 
-/// Where an answer goes that somebody in this process waits for.
+/// The channel for a response to a caller in this process.
 pub(crate) type ReplyTo<T> = oneshot::Sender<T>;
 
 /// The recipient of a command's outcome.
@@ -147,10 +147,11 @@ impl ReplicaHandle {
         self.propose_as(Urgency::Need, command, deadline).await
     }
 
-    /// Tells it whether the disk that its log is on is nearly full. While it is, wishes are refused
-    /// here; on every replica if this one leads, or if the rest of the group could not go on alone.
+    /// Reports whether the log's disk is nearly full. While it is, this replica refuses client
+    /// requests. All replicas refuse them if this one is the leader, or if the rest of the group
+    /// could not continue without it.
     pub fn set_low_space(&self, low: bool) {
-        // A replica that ended takes no wishes anyway.
+        // A stopped replica accepts no requests anyway.
         let _ = self.inbox.push(CoreInput::LowSpace(low));
     }
 

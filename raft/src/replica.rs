@@ -292,9 +292,9 @@ impl<M: StateMachine> OpenedReplica<M> {
     }
 }
 
-/// What the log says, or the beginning that the founders of a group share: it lies behind a first
-/// entry that nobody has, so that whoever joins later must begin with a snapshot, which says who is
-/// in the group. Who is to join begins with nothing.
+/// Loads the log's state, or the initial state that a group's first members share. That state
+/// follows a first entry that no replica has. A replica that joins later must therefore start with
+/// a snapshot, which contains the membership. A joining replica starts empty.
 fn load(options: &Options, files: &ReplicaFiles) -> Result<(Durable, u64), StartError> {
     let (id, cell) = (options.id, files.cell.clone());
     let Some((durable, last)) = files.log.load()? else {

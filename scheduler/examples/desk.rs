@@ -1,6 +1,6 @@
-//! What one placement costs from request to answer, without network and disk: a desk decides and
-//! encodes, one fleet decodes and applies, the desk settles and answers. Places leave again as
-//! others come, at about four fifths full.
+//! Measures one placement from request to response, without network and disk. A placement worker
+//! decides and encodes, one fleet decodes and applies, and the worker settles and responds.
+//! Reservations are released as others arrive, which keeps the cell about 80 % full.
 //!
 //! `cargo run --release -p berth-scheduler --example desk -- [HOSTS] [ITEMS A REQUEST] [REQUESTS AT
 //! A TIME] [ITEMS IN ALL]`

@@ -165,7 +165,7 @@ fn replay(size: Resources, requests: &[Request]) {
     let mut timed = Vec::new();
     for (vm, request) in requests.iter().enumerate() {
         timed.push((request.arrive, 1, vm));
-        // Who leaves in the second in which it came is gone before anybody could place it.
+        // A request that leaves in the second of its arrival is gone before it can be placed.
         if request.leave <= end {
             timed.push((request.leave.max(request.arrive + 1), 0, vm));
         }

@@ -205,7 +205,7 @@ impl World {
         let mut items = Vec::new();
         let mut tickets = Vec::new();
         let mut wishes: Vec<Arc<PlacementSpec>> = Vec::new();
-        // Whoever holds a fleet last frees it; that is not the mirror's work.
+        // The last owner of a fleet frees it. That time must not count for the placement index.
         let before = Arc::clone(self.mirror.fleet());
         let started = cpu();
         self.mirror.sync(&self.fleet);

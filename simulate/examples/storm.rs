@@ -1,4 +1,4 @@
-//! One storm with its trace, for whoever looks into a seed; with a bug planted, if one is named.
+//! Runs one simulation with its trace, to debug a seed. A named bug is injected.
 //!
 //! `cargo run -p berth-simulate --example storm -- 52 10000 PromiseBeforeSync > trace`
 

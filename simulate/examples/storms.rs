@@ -1,8 +1,8 @@
-//! Many storms on all cores, and how fast they went; with a bug planted, if one is named. Ends at
-//! the first that fails.
+//! Runs many simulations on all cores and reports their speed. A named bug is injected. Stops at
+//! the first failure.
 //!
 //! `cargo run --release -p berth-simulate --example storms -- 1 1000 10000 PromiseBeforeSync`:
-//! first seed, how many, steps of each.
+//! first seed, number of runs, steps per run.
 
 use berth_simulate::simulation::{SimulationVerdict, run_many};
 use berth_wire::planted::{Bug, plant};

@@ -5,12 +5,12 @@
 //! - With replicas in separate processes, fsync, mutual TLS and simulated nodes: `place`.
 //! - On a running cell: `storage` and `network`.
 //!
-//! Each benchmark returns a [`BenchReport`]: figures, and checks that must pass for the figures to be
-//! valid.
+//! Each benchmark returns a [`BenchReport`]: figures, and checks that must pass for the figures to
+//! be valid.
 //!
-//! There are two simulators. `simulation` runs a whole cell under faults in virtual time, determined by
-//! a seed. `ha` runs high availability scenarios with expected outcomes. [`history`] checks whether
-//! the operations that clients saw, simulated or real, are linearizable.
+//! There are two simulators. `simulation` runs a whole cell under faults in virtual time,
+//! determined by a seed. `ha` runs high availability scenarios with expected outcomes. [`history`]
+//! checks whether the operations that clients saw, simulated or real, are linearizable.
 //!
 //! Guarantees: only the hypervisor and the network are simulated, and each report says so.
 //!

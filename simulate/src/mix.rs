@@ -1,7 +1,8 @@
-//! What is asked for, one wish after the other, and a cell that it fills to a chosen share.
+//! A sequence of placement specs, and a cell that it fills to a chosen share.
 //!
-//! Guarantees: equal demands are one shared wish, as requests of one batch are. Does not: know rules;
-//! labels are those that the caller gives.
+//! Guarantees: equal demands share one spec, as the requests of one batch do.
+//!
+//! Does not: know rules. The caller supplies the labels.
 
 use crate::cell::{self, Cell};
 use crate::synthetic::{self, SyntheticCell};
@@ -15,7 +16,7 @@ use std::sync::Arc;
 /// Hosts of one rack where the trace names none.
 const RACK_HOSTS: usize = 40;
 
-/// Wishes in an order that begins again at its end.
+/// A cyclic sequence of placement specs.
 #[derive(Clone, Debug)]
 pub struct Mix {
     wishes: Vec<Arc<PlacementSpec>>,
@@ -40,7 +41,7 @@ impl Mix {
         Mix { wishes: demands.into_iter().map(wish).collect(), labels: None }
     }
 
-    /// The same demands with labels by number; no two wishes are shared then.
+    /// The same demands, with labels by number. No specs are shared then.
     pub fn labelled(self, labels: fn(u64) -> BTreeMap<String, String>) -> Mix {
         Mix { labels: Some(labels), ..self }
     }
@@ -50,7 +51,7 @@ impl Mix {
         (0..count as u64).map(|number| self.wish(number).demand.clone()).collect()
     }
 
-    /// The wish with this number.
+    /// The spec with this number.
     pub fn wish(&self, number: u64) -> Arc<PlacementSpec> {
         let many = self.wishes.len().max(1) as u64;
         let position = usize::try_from(number % many).unwrap_or(0);

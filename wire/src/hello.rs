@@ -1,7 +1,8 @@
-//! The first message on every link: which protocol versions a side speaks.
+//! The first message on every link: the protocol versions that a side supports.
 //!
-//! Guarantees: two sides agree on the highest version that both speak, or learn why they cannot.
-//! Does not: act on features; whoever owns the link looks at those of the other side.
+//! Guarantees: both sides agree on the highest common version, or get an error with the reason.
+//!
+//! Does not: act on features. The owner of the link checks the peer's features.
 
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 //! Guarantees: without feature `planted`, which only development builds switch on, [`is`] is a
 //! constant `false` and nothing of a bug is built. With it, each thread has its own, none at first.
 
-/// One mistake that somebody could make, at the place where it would be made.
+/// A plausible bug, injected at the place where it would occur.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// Votes and acknowledgements leave before what they promise is on disk.
@@ -46,13 +46,13 @@ pub enum Bug {
     AnyHostBelieved,
     /// The leader stamps by its own clock, whatever it shows.
     ClockBelieved,
-    /// Whoever found no host is not asked again when one has room.
+    /// A refused request is not retried when a host has free capacity.
     HopeForgotten,
-    /// Whoever lost its disk votes as if it had promised nothing.
+    /// A replica that lost its disk votes as if it had promised nothing.
     PromiseForgotten,
     /// What a log holds at its start counts as synced, though the last sync failed.
     FsyncBelieved,
-    /// Whoever starts has its volumes, whoever else writes them.
+    /// A starting container VM gets its volumes even if another one writes to them.
     VolumesShared,
     /// Nobody remembers who has which address.
     LeasesForgotten,

@@ -182,8 +182,8 @@ impl Tls {
         &self.inner.material.authorities_pem
     }
 
-    /// Names the authority that whoever joins is to trust at first: during a rotation the older one,
-    /// which old certificates and new ones lead to.
+    /// Identifies the CA that a joining peer trusts first. During a rotation it is the older CA, to
+    /// which both old and new certificates chain.
     pub fn pin(&self) -> Pin {
         self.inner.material.pin
     }
@@ -193,8 +193,8 @@ impl Tls {
         self.inner.server_any.clone()
     }
 
-    /// For HTTP servers whose clients may show something else than a certificate, once they are
-    /// connected. Whoever shows one must have a role in `allow`, or fails in the handshake.
+    /// For HTTP servers whose clients may present other credentials after connecting. A client that
+    /// presents a certificate must have a role in `allow`, or the handshake fails.
     pub fn server_config_asking(
         &self,
         allow: &[Role],

@@ -97,7 +97,7 @@ fn taken(endpoint: &mut Endpoint) -> Vec<u8> {
     }
 }
 
-/// Takes `input` in pieces, with whoever reads its messages.
+/// Feeds `input` to the endpoint in pieces, and reads its messages.
 fn hear(endpoint: &mut Endpoint, input: &[u8]) -> Result<(), ChannelError> {
     for piece in input.chunks(10_000) {
         endpoint.receive(piece)?;
@@ -203,7 +203,7 @@ mod certificates {
         });
     }
 
-    /// What a machine that joins is told by whoever answers.
+    /// The response that a joining machine receives from an unverified server.
     #[test]
     fn authorities_to_trust() {
         let directory = tempfile::tempdir().expect("a directory for an authority");

@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(time(NOON + HOUR_MS, &[NOON + HOUR_MS], NOON, 5), 5);
         assert_eq!(time(NOON + 30_000, &[], NOON, 3), 30);
         assert_eq!(time(NOON, &[], 0, 3), 0);
-        // A stranger's clock says nothing.
+        // The clock of a non-member is ignored.
         assert_eq!(time(NOON + HOUR_MS, &[NOON], NOON, 1), 3600);
         // Nor does one that was heard long ago.
         let at = crate::clock::now();

@@ -110,7 +110,7 @@ impl<M: StateMachine> Core<M> {
         for (reply, answer) in answers {
             match reply {
                 ProposalReply::Local(reply) => {
-                    // Whoever asked may have given up.
+                    // The caller may have stopped waiting.
                     let _ = reply.send(answer);
                 }
                 ProposalReply::Remote { peer, request } => {

@@ -23,7 +23,7 @@ pub(crate) struct Hashes {
     leaders: VecDeque<(u64, u64)>,
     /// A leader's own, at the newest index, until it has told the others.
     pub(crate) untold: Option<(u64, u64)>,
-    /// The newest index that anybody spoke of, and what each has there.
+    /// The newest index that any replica reported, and each replica's hash at that index.
     newest: u64,
     said: BTreeMap<ReplicaId, u64>,
 }

@@ -49,8 +49,8 @@ pub(crate) struct GroupRequest {
 pub(crate) struct Membership {
     /// As the log has it, up to what is applied.
     now: Members,
-    /// Newer ones that a fellow member told of. Whoever leads may be a stranger to a replica that was
-    /// away: it has to let him in, or it never hears more. Who has a vote, the log alone says.
+    /// A newer membership that another member reported. A replica that was away may not know the
+    /// leader, and must accept its connection to catch up. Only the log determines the voters.
     told: Members,
     /// Where the newest change stands that most replicas will remember.
     closed: u64,
@@ -97,8 +97,8 @@ impl Membership {
         self.closed >= self.now.at
     }
 
-    /// Takes calls of more replicas, before anybody is shown that they belong to the group: a majority
-    /// may need them already.
+    /// Accepts connections from more replicas before their membership is published, because a
+    /// majority may already need them.
     fn allow_peers(&self, addresses: &BTreeMap<ReplicaId, SocketAddr>) {
         self.seen.send_if_modified(|seen| {
             let before = seen.addresses.len();
@@ -144,8 +144,9 @@ impl<M: StateMachine> Core<M> {
         if self.node.raft.state == StateRole::Leader
             && !self.members.now.voters.contains(&self.options.id)
         {
-            // Another leader began this, and we were elected before it was committed. Whoever has not
-            // heard that it is may still need our vote, so we stay until we are told to go.
+            // Another leader started this change, and this replica was elected before the commit.
+            // Peers that have not seen the commit may still need its vote, so it stays until it is
+            // told to leave.
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -243,16 +244,17 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// A replica called that knows this one. Whoever waits to join answers it.
+    /// A replica that knows this one has connected. A replica that waits to join responds to it.
     pub(super) fn met(&self, peer: ReplicaId, address: std::net::SocketAddr) {
         if self.members.now.is_empty() {
             self.outbox.link(peer, address);
         }
     }
 
-    /// A peer says that this replica was removed by the entry at `at` or before. Old news if we know
-    /// more, and are back; or if we wait to join: a learner that was given up may be called again, and
-    /// whoever has yet to hear of that lets us in a moment later.
+    /// A peer reports that this replica was removed at or before entry `at`. The notice is stale if
+    /// this replica has since rejoined. It is also ignored while waiting to join: an abandoned
+    /// learner may be added again, and a peer that does not know this yet accepts it a moment
+    /// later.
     pub(super) fn on_removal_notice(&self, at: u64) -> Result<(), LoopExit> {
         let now = &self.members.now;
         let is_news = !now.is_empty() && (at > now.at || !now.contains(self.options.id));
@@ -278,8 +280,8 @@ impl<M: StateMachine> Core<M> {
         id == self.options.id || self.is_within(id, CAUGHT_UP_ENTRIES)
     }
 
-    /// Whether a replica answers, is no further behind than so many entries, and has one of this term:
-    /// without that it may know too little to give its vote to anybody.
+    /// Whether a replica responds, lags by at most `entries`, and has an entry of this term.
+    /// Without such an entry it may know too little to vote for any candidate.
     fn is_within(&self, id: ReplicaId, entries: u64) -> bool {
         let raft = &self.node.raft;
         let keeps_up = |seen: &raft::Progress| {
@@ -330,7 +332,7 @@ impl<M: StateMachine> Core<M> {
         let leader = self.node.raft.leader_id;
         let GroupRequest { change, reply } = asked;
         if self.leads() {
-            // Whoever asked may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(self.grant(change));
             return;
         }
@@ -356,13 +358,13 @@ impl<M: StateMachine> Core<M> {
             self.send_members(from);
         }
         let granted = if self.leads() { self.grant(change) } else { Granted::NoLeader };
-        // Whoever asked asks again if this is lost.
+        // The requester retries if this is lost.
         self.outbox.send(from, PeerMessage::Granted { request, granted });
     }
 
     pub(super) fn receive_granted(&mut self, request: u64, granted: Granted) {
         if let Some(reply) = self.members.asked.remove(&request) {
-            // Whoever asked may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(granted);
         }
     }

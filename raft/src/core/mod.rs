@@ -7,11 +7,11 @@
 //! ```
 //!
 //! One iteration is a [`Core::turn`], which reads no clock and uses no randomness. [`Core::run`]
-//! runs turns on its own thread, and `by_hand` lets a simulator run them. Both use the same code.
+//! runs turns on its own thread, and `stepped` lets a simulator run them. Both use the same code.
 //!
-//! Guarantees: the loop never waits for the disk or the network, except for a snapshot that replaces
-//! the log. Time advances in ticks. A delayed loop runs at most two ticks, so a process that was
-//! paused receives its peers' messages before it considers them dead.
+//! Guarantees: the loop never waits for the disk or the network, except for a snapshot that
+//! replaces the log. Time advances in ticks. A delayed loop runs at most two ticks, so a process
+//! that was paused receives its peers' messages before it considers them dead.
 
 pub(crate) mod clocks;
 mod commands;
@@ -276,7 +276,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// What was committed before the start is applied before anybody is listened to.
+    /// Applies the entries that were committed before startup, before any input is handled.
     pub(crate) fn begin(&mut self, now: Moment) -> Result<(), LoopExit> {
         self.now = now;
         self.progress.next_tick = Some(now.at + self.options.tick);
@@ -315,12 +315,12 @@ impl<M: StateMachine> Core<M> {
         match input {
             CoreInput::Propose(proposal) => self.take_proposal(proposal),
             CoreInput::Read(read) if planted::is(Bug::StaleRead) => {
-                // Whoever asked may have given up.
+                // The caller may have stopped waiting.
                 let _ = read.reply.send(Ok(self.progress.applied));
             }
             CoreInput::Read(read) => {
                 if let Some((reply, answer)) = self.reads.take(read) {
-                    // Whoever asked may have given up.
+                    // The caller may have stopped waiting.
                     let _ = reply.send(answer);
                 }
             }
@@ -384,7 +384,7 @@ impl<M: StateMachine> Core<M> {
         let expired = self.proposals.expire(now);
         self.deliver(expired);
         for (reply, answer) in self.reads.tick(now) {
-            // Whoever asked may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(answer);
         }
     }

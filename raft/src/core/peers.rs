@@ -74,7 +74,7 @@ impl<M: StateMachine> Core<M> {
                 if kind == MessageType::MsgRequestPreVote {
                     self.send_members(from);
                 }
-                // Before the vote, so that whoever comes to lead knows the time.
+                // Sent before the vote, so that the next leader knows the time.
                 let asks_for_vote =
                     matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
                 if asks_for_vote {

@@ -172,7 +172,7 @@ impl<M: StateMachine> Core<M> {
         self.machine.applied(applied);
         self.deliver(answers);
         for (reply, answer) in self.reads.applied(applied) {
-            // Whoever asked may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(answer);
         }
         self.maybe_snapshot();
@@ -207,7 +207,7 @@ impl<M: StateMachine> Core<M> {
         let applied = self.progress.applied;
         for state in states {
             for (reply, answer) in self.reads.confirmed(&state.request_ctx, state.index, applied) {
-                // Whoever asked may have given up.
+                // The caller may have stopped waiting.
                 let _ = reply.send(answer);
             }
         }

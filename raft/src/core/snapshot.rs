@@ -188,7 +188,7 @@ impl<M: StateMachine> Core<M> {
         let lost = self.proposals.lost_up_to(position.index);
         self.deliver(lost);
         for (reply, answer) in self.reads.applied(position.index) {
-            // Whoever asked may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(answer);
         }
         self.restore_members(header.members);

@@ -53,7 +53,7 @@ impl<M: StateMachine> Core<M> {
         let answers = self.proposals.stop();
         self.deliver(answers);
         for (reply, answer) in self.reads.stop() {
-            // Whoever asked may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(answer);
         }
         self.writer.stop();
@@ -67,7 +67,7 @@ impl<M: StateMachine> Core<M> {
                 self.deliver([(proposal.reply, Err(ProposeError::Stopped))]);
             }
             CoreInput::Read(read) => {
-                // Whoever asked may have given up.
+                // The caller may have stopped waiting.
                 let _ = read.reply.send(Err(ReadError::Stopped));
             }
             CoreInput::SnapshotMade { position, members, outcome } => {

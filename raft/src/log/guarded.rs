@@ -64,7 +64,7 @@ impl<F: FileSystem> Guarded<F> {
         self.watch.is_read.store(true, Ordering::Release);
     }
 
-    /// Whether a sync failed, or somebody said that it is over.
+    /// Whether a sync failed or the log was explicitly ended.
     pub(super) fn ended(&self) -> bool {
         self.watch.ended.load(Ordering::Acquire)
     }

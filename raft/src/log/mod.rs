@@ -66,7 +66,7 @@ pub struct Durable {
     pub unproven: bool,
 }
 
-/// Trouble with the log. After a failed write the process must end: what the disk holds is unknown.
+/// A log error. After a failed write the process must exit, because the disk's content is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     #[error("log could not be {verb}")]

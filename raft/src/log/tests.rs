@@ -236,7 +236,7 @@ fn to_send(storage: &RaftStorage, low: u64, high: u64) -> Option<Vec<u64>> {
     }
 }
 
-/// A disk that hangs would hold up whoever sends heartbeats.
+/// A hanging disk would block the thread that sends heartbeats.
 #[test]
 fn old_entries_for_a_follower_are_read_beside_the_loop() {
     let log: Arc<dyn LogStore> = Arc::new(MemoryLog::default());

@@ -91,7 +91,7 @@ impl LogWriter {
         Ok(Self { work, abandoned, hand: WriterMode::Thread(Some(thread)) })
     }
 
-    /// Written by whoever holds the scribe.
+    /// A writer without a thread. The owner of the [`WriteWorker`] performs the writes.
     pub(crate) fn by_hand(desk: WriterContext) -> (Self, Arc<Mutex<WriteWorker>>) {
         let (work, abandoned, scribe) = WriteWorker::new(desk);
         let scribe = Arc::new(Mutex::new(scribe));

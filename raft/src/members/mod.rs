@@ -98,7 +98,7 @@ impl Members {
         Self { removed, ..Self::initial(&[first].into()) }
     }
 
-    /// Whoever is or was in the group.
+    /// All current and former members of the group.
     pub(crate) fn known(&self) -> impl Iterator<Item = ReplicaId> {
         self.addresses.keys().chain(self.removed.keys()).copied()
     }

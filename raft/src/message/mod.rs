@@ -82,7 +82,7 @@ pub(crate) enum PeerMessage {
     Removed {
         at: u64,
     },
-    /// Who is in the group, for somebody who looks for a leader and may not know the one there is.
+    /// The membership, for a replica that is looking for a leader and may not know the current one.
     Members(Box<Members>),
     /// What time it is at the sender, in milliseconds since 1970, and whether the disk that its log is on
     /// is nearly full.

@@ -100,7 +100,8 @@ async fn open(
     let standing = context.members.borrow().caller_status(from);
     match standing {
         CallerStatus::Member if from != context.id => {}
-        // Whoever has our certificate authority's word may let us in; we answer where it listens.
+        // Any peer with a certificate from the cell's CA may add this replica. Respond at the
+        // peer's listen address.
         CallerStatus::Host => {
             let address = address.ok_or(PeerError::Stranger(from))?;
             context

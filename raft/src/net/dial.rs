@@ -66,7 +66,7 @@ pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
     }
 }
 
-/// Whoever lets us in sends a pulse at once. Until then it may yet turn us away.
+/// A peer that accepts the link sends a pulse immediately. Until then it may still refuse.
 async fn welcomed(
     context: &NetContext,
     peer: ReplicaId,

@@ -58,7 +58,8 @@ pub(crate) struct NetContext {
     pub(crate) metrics: RaftMetrics,
     /// Bytes a second of a snapshot that is sent.
     pub(crate) snapshot_rate: u64,
-    /// A replica has called: it runs again, so whoever waits before dialling it dials now.
+    /// Notified when a replica connects. It is running again, so a dialler in backoff retries at
+    /// once.
     pub(crate) called: Arc<Notify>,
     /// Only one snapshot is received at a time.
     pub(crate) receiving: Arc<AtomicBool>,

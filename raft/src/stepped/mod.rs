@@ -366,7 +366,7 @@ impl<M: StateMachine> Stepped<M> {
         }
     }
 
-    /// Whoever is linked to here and left the group meanwhile is told so, and heard no more.
+    /// Notifies linked peers that have left the group, and stops receiving from them.
     fn dismiss_removed(&mut self) {
         // The sender lives in the core beside it.
         if !self.members.has_changed().unwrap_or(false) {

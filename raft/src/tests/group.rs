@@ -137,7 +137,7 @@ impl Group {
     pub(super) async fn started(size: u64, tune: fn(&mut Options)) -> Self {
         let mut group = Self::new(size, tune);
         group.start_all().await;
-        // Whoever has heard of nothing yet would have no vote if the leader were lost.
+        // A replica that has received nothing yet could not vote if the leader were lost.
         for id in 1..=size {
             group.wait(id, |status| status.applied > FOUNDING.index).await;
         }

@@ -186,7 +186,7 @@ async fn a_replacement_goes_on_whichever_step_its_leader_is_lost_at() {
     }
 }
 
-/// Found by a storm: it remembered a group without the new leader, and did not let him in.
+/// Found by simulation: a replica remembered a group without the new leader, and refused its link.
 #[tokio::test]
 async fn a_replica_that_was_away_hears_a_leader_that_came_meanwhile() {
     let mut group = Group::started(3, |_| {}).await;
@@ -201,8 +201,8 @@ async fn a_replica_that_was_away_hears_a_leader_that_came_meanwhile() {
     assert_eq!(group.read(away).await, ["under the new one"]);
 }
 
-/// Found by a storm: nobody had written down that the change was committed, and all asked the one
-/// who had left for his vote.
+/// Found by simulation: no replica had persisted the commit of the change, and all requested the
+/// vote of the replica that had left.
 #[tokio::test]
 async fn a_power_failure_after_a_removal_brings_nobody_back() {
     let mut group = Group::started(2, |_| {}).await;

@@ -1,4 +1,4 @@
-//! What a replica must not do: start on the wrong files, go on with a broken disk, hear strangers.
+//! A replica must not start on the wrong files, continue with a broken disk, or accept non-members.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

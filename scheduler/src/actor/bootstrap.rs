@@ -18,7 +18,8 @@ pub(super) async fn run(
     mut published: PublishedState,
     proposer: Proposer,
 ) {
-    // Whoever founds a cell reads its own level; `docs/replicas.md` says what that asks of the others.
+    // A new cell starts at this replica's level. `docs/replicas.md` has the requirement for the
+    // others.
     let level = FeatureLevel::NEWEST;
     let command = CommandBody::FoundCell { bootstrap: bootstrap_command(cell, options), level };
     loop {

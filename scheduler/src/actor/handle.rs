@@ -32,7 +32,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// One wish of one client.
+/// One request of one client.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub principal: Principal,
@@ -228,7 +228,8 @@ impl Scheduler {
                 Ok(applied) => match decode_answer(&applied.answer) {
                     Ok(change) => {
                         let left = deadline.saturating_sub(began.elapsed());
-                        // Whoever looked at an older fleet would take it for undone.
+                        // Wait for the fleet to show the command, or a reader would think it was
+                        // not applied.
                         let shown = self.shared.reader.reach(applied.index, left).await;
                         shown.map_err(|_| SubmitError::Unknown)?;
                         return Ok(Accepted { revision: self.revision(applied.index), change });

@@ -71,7 +71,8 @@ pub(super) async fn run(
         let spawned = arbiter.spawn(async move {
             if let Err(error) = accept_node(tcp, &door).await {
                 door.around.metrics.handshakes_failed.inc();
-                tracing::warn!(%peer, %error, cause = ?error, "node connection rejected");
+                let cause = std::error::Error::source(&error).map(ToString::to_string);
+                tracing::warn!(%peer, %error, cause = cause.as_deref(), "node connection rejected");
             }
             drop(stranger);
         });

@@ -58,7 +58,7 @@ pub struct PublishedState {
     pub reign: watch::Receiver<Leadership>,
     /// Changes seldom.
     pub revoked: watch::Receiver<Arc<Revocations>>,
-    /// Whoever awaits a fleet is one of them meanwhile.
+    /// The callers that currently wait for a fleet.
     pub watchers: Watchers,
 }
 

@@ -1,5 +1,5 @@
-//! Bounded, counted mailboxes: a message that finds one full is dropped and counted, and whoever
-//! sent it must be able to do without or send again.
+//! Bounded mailboxes with metrics. A message to a full mailbox is dropped and counted, so the
+//! sender must tolerate the loss or resend.
 
 use actix::dev::ToEnvelope;
 use actix::{Actor, Addr, Handler, Message};

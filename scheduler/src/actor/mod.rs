@@ -2,12 +2,14 @@
 //! result and updates metrics.
 //!
 //! ```text
-//!  replica thread: machine ── Arc<Fleet>, Reign ─┬─► planner ── Place ──────────► proposer ─► replica
-//!                                                ├─► dispatcher ─► node_session ── Observe ─┘
-//!                                                ├─► placer ── Reserve ───────► proposer ─► replica
-//!                                                ├─► mover ── Migrate ────────► proposer ─► replica
-//!                                                ├─► bootstrap (once in a cell's life)
-//!                                                └─► handle: submit, place, read, watch, what_if
+//!  replica thread: machine
+//!    │ Arc<Fleet>, Leadership
+//!    ├─► planner ── Place ──────────────────────┬─► proposer ─► replica
+//!    ├─► dispatcher ─► node_session ── Observe ─┤
+//!    ├─► placer ── Reserve ─────────────────────┤
+//!    ├─► mover ── Migrate ──────────────────────┘
+//!    ├─► bootstrap (once in a cell's life)
+//!    └─► handle: submit, place, read, watch, what_if
 //! ```
 //!
 //! Guarantees: a replica plans, admits nodes and runs heartbeat timers only while it is the leader

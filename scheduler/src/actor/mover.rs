@@ -131,7 +131,10 @@ impl MoverLoop {
                 true
             }
             Err(error) => {
-                tracing::warn!(?moves, cause, %error, "cannot start a migration; replanning");
+                let moves: Vec<String> =
+                    moves.iter().map(|one| format!("{} to {}", one.container, one.to)).collect();
+                let moves = moves.join(", ");
+                tracing::warn!(%moves, cause, %error, "cannot start a migration; replanning");
                 false
             }
         }

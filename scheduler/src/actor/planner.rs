@@ -19,7 +19,7 @@ use berth_scheduler_core::planner::{Plan, PlanOutcome, Planner, Share};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause after a plan that came to nothing, so that trouble is not met by a busy loop.
+/// The pause after a failed plan, so that a persistent error does not cause a busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Commands under way.
 const OPEN_PLANS: usize = 4;

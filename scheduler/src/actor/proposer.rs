@@ -54,7 +54,8 @@ impl Proposer {
         Self { origin, ..self.clone() }
     }
 
-    /// Before clients' commands: what nodes saw makes room and must not wait behind new wishes.
+    /// Proposes ahead of client commands. Node reports free capacity, so they must not wait behind
+    /// new requests.
     pub async fn propose_urgent(
         &self,
         principal: Principal,
@@ -85,7 +86,7 @@ impl Proposer {
         Ok(format::encode_command(&command(principal, body)))
     }
 
-    /// A client's wish that is encoded already; its answer may be a rejection.
+    /// Proposes an encoded client request. The result may be a rejection.
     pub async fn propose_encoded(
         &self,
         command: Vec<u8>,

@@ -70,7 +70,7 @@ impl Commits {
         self.fleet.apply(self.index, Timestamp(self.index), command)
     }
 
-    /// What a desk proposed, as the log would carry it.
+    /// Applies a placement worker's proposal, encoded as in the log.
     pub fn apply_bytes(&mut self, bytes: &[u8]) -> Result<(u64, Answer), FormatError> {
         let command = decode_command(bytes)?;
         self.index += 1;

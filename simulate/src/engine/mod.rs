@@ -60,13 +60,13 @@ pub struct CpuSpent {
     pub decide: Duration,
     /// Decoding and applying them.
     pub apply: Duration,
-    /// Publishing the fleet and bringing the mirror up to it.
+    /// Publishing the fleet and updating the placement index.
     pub sync: Duration,
     /// Saying why there is no place.
     pub explain: Duration,
     /// Places that were found and held.
     pub decisions: u64,
-    /// Wishes for which there was no place.
+    /// Items that found no placement.
     pub refused: u64,
     /// Decisions that apply rejected.
     pub conflicts: u64,
@@ -114,8 +114,8 @@ impl Engine {
         self.commits
     }
 
-    /// One request: each wish is decided before the next, all are applied as few commands. `None`
-    /// is a refusal.
+    /// Places one request. Each item is decided before the next, and all are applied in a few
+    /// commands. `None` is a refusal.
     pub fn place(
         &mut self,
         wishes: &[Arc<PlacementSpec>],
@@ -220,7 +220,7 @@ pub fn wanted(wishes: &[Arc<PlacementSpec>], source: &mut StdRng) -> PlaceBatch 
     }
 }
 
-/// In the order of the wishes; `None` where there was no place.
+/// The placements in request order, with `None` for each refusal.
 pub fn held(answer: PlaceAnswer) -> Vec<Option<HeldPlacement>> {
     let place = |placed: berth_scheduler_core::planner::placing::PlacedItem| {
         Some(HeldPlacement { id: placed.reservation?, place: placed.place })

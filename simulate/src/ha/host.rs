@@ -1,7 +1,9 @@
-//! A simulated host: machines that obey assignments, around the shipped keeper and the shipped witness.
+//! A simulated host: VMs that follow assignments, with the production keeper and witness.
 //!
-//! The datastore is reached over the network, so a host without one renews no lease and sees no fence: only its
-//! keeper stands between its runs and second ones. Does not: take time for a write or a message.
+//! The datastore is reached over the network, so a host without a network renews no lease and sees
+//! no fence. Only its keeper then prevents duplicate runs.
+//!
+//! Does not: model the latency of writes or messages.
 
 use berth_model::availability::Promise;
 use berth_model::availability::witness::{Fence, HostConnectivity, LeaseObservation, LeaseWatch};
@@ -19,7 +21,7 @@ const START_MS: Millis = 1000;
 const STOP_MS: Millis = 1000;
 const KEEPER: KeeperPolicy =
     KeeperPolicy { lease_ms: 10_000, slow_after_ms: 3000, node_silent_after_ms: 5000 };
-/// The code of a run whose machine ended without telling.
+/// The exit code of a run whose VM ended without reporting one.
 const UNKNOWN_EXIT_CODE: i32 = 255;
 
 /// What lies on the datastore, by the host that it is of.

@@ -2,7 +2,8 @@
 //! behaviour of a peer.
 //!
 //! ```text
-//!  scenario ─► operator ─► world: leader (fleet, planner, detector, mover) ◄─► hosts (keeper, witness)
+//!  scenario ─► operator ─► world: leader (fleet, planner, detector, mover)
+//!                 │           │    and hosts (keeper, witness)
 //!                 │           └─► events ─► verdict ◄─ expectation, or what the peer did
 //!              translate
 //! ```
@@ -11,7 +12,7 @@
 //! is exactly-one. Nothing depends on a scenario's name. Time, VMs (a start takes one second, a
 //! migration five), the network and one shared datastore are simulated.
 //!
-//! Does not: replicate or fail schedulers; `storm` does.
+//! Does not: replicate or fail schedulers; `simulation` does.
 
 mod expectation;
 mod host;

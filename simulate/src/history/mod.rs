@@ -1,9 +1,9 @@
 //! A linearizability checker for client histories, key by key.
 //!
 //! ```text
-//!  clients ── record(key, span, deed) ─► History ─► per key: search for an order ─► check()
-//!                                                     none: violation finds the first answer
-//!                                                           that no order explains
+//!  clients ── record(key, span, action) ─► History ─► per key: search for an order ─► check()
+//!                                                       none: violation finds the first answer
+//!                                                             that no order explains
 //! ```
 //!
 //! A history is linearizable if every operation can be assigned an instant between its call and its
@@ -45,7 +45,7 @@ pub struct Operation<V> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     pub called: u64,
-    /// `None`: nobody heard the answer. Whatever the deed, it may have been done later, or never.
+    /// `None` if no response arrived. The action may then have taken effect later, or never.
     pub answered: Option<u64>,
 }
 

@@ -1,8 +1,9 @@
-//! A simulated node: the real session protocol over a real link, and no hypervisor behind it.
+//! A simulated node: the real session protocol over a real link, without a hypervisor.
 //!
-//! Guarantees: it obeys as a node does: an older generation is refused, a step that does not fit is
-//! answered by asking for the whole, facts are sent again until they are kept. Does not: run
-//! anything: what it is told to run runs at once.
+//! Guarantees: it applies assignments as a node does. It refuses an older generation, requests the
+//! full assignment if an update does not fit, and resends facts until they are acknowledged.
+//!
+//! Does not: run VMs. An assigned VM is reported as running immediately.
 
 use crate::clock;
 use berth_model::assignment::{UpdateError, Want};

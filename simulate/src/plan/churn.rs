@@ -28,7 +28,7 @@ const RECOUNTS: u64 = 16;
 const RECOUNTED: u64 = 2_000_000;
 /// Refusals that are held against a plain scan.
 const REFUSALS_CHECKED: usize = 64;
-/// How often a desk decides one again before it refuses it whatever is under way.
+/// How often a worker retries an item before it refuses it regardless of pending decisions.
 const REFUSALS_MAX: usize = 2;
 
 /// How much is placed, and how.
@@ -45,7 +45,7 @@ pub struct Churn<W> {
     watch: W,
     engine: Engine,
     mix: Mix,
-    /// Number of the next wish.
+    /// The number of the next spec.
     next: u64,
     placed: Vec<ReservationId>,
     source: StdRng,
@@ -78,7 +78,7 @@ impl Churn<()> {
 }
 
 impl<W: PlacementObserver> Churn<W> {
-    /// The same under rules, with somebody looking on.
+    /// The same with rules and an observer.
     pub fn run_watched(
         workload: Workload,
         load: Load,
@@ -198,11 +198,11 @@ fn command_of(fleet: &Fleet, held: &HeldPlacement) -> Option<u64> {
     fleet.reservation(held.id).map(|found| found.meta.created)
 }
 
-/// A refusal is right if a plain scan finds no host either, on the fleet as it was when the desk may
-/// have refused for good.
+/// A refusal is correct if a full scan also finds no host, on the fleet at the time when the worker
+/// may have made its final refusal.
 ///
-/// The desk decides again what it refused while others were under way, so places were not always
-/// held in the order of the wishes: they are held here, command by command, as they were in `after`.
+/// The worker retries items that it refused while others were pending, so reservations were not
+/// always made in request order. They are replayed here, command by command, as in `after`.
 fn check_refusals(
     measured: &mut ChurnResults,
     mut trial: Commits,

@@ -1,13 +1,14 @@
-//! Several planner threads, each with a desk and a mirror of its own, and one thread that applies
-//! what they decided: as replicas that all plan, without the log between them.
+//! Several planner threads, each with its own placement worker and index, and one thread that
+//! applies their decisions. This models replicas that all plan, without the log.
 //!
 //! ```text
-//!  committer ── wishes, fleet ───────────► planner 1..P (a desk each)
+//!  committer ── specs, fleet ────────────► planner 1..P (one worker each)
 //!      ▲    ◄── Reserve, encoded ────────────┤
-//!      └─────── answer, next fleet ─────────►┘   what apply rejects is a conflict: decided again
+//!      └─────── answer, next fleet ─────────►┘   a rejected item is a conflict: decided again
 //! ```
-//! While the batch of one planner is applied, the others go on deciding on the fleet that they were
-//! given. They do not divide the hosts between them: conflicts are what that costs.
+//!
+//! While one planner's batch is applied, the others continue on their current fleet. They do not
+//! partition the hosts, so conflicts occur.
 
 use crate::checks::{none_of, over_capacity};
 use crate::clock;

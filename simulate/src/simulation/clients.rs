@@ -40,7 +40,7 @@ enum PendingCall {
         called: Micros,
         answer: PendingAnswer<Result<Applied, ProposeError>>,
     },
-    /// Everything up to index `told` had been acknowledged to somebody.
+    /// Everything up to index `told` had been acknowledged to some client.
     Read {
         told: u64,
         called: Micros,
@@ -135,7 +135,7 @@ impl Clients {
             return true;
         }
         if client.wish.is_none() {
-            // A short storm ends before the cell is set up, and nothing heals without one.
+            // A short run ends its faults before the cell is set up, and healing needs a cell.
             if calm && (number != 0 || self.setup.is_empty()) {
                 return false;
             }
@@ -227,7 +227,7 @@ impl Clients {
         free
     }
 
-    /// The desk of a replica answered. False if nobody waits for it any more.
+    /// Handles the response of a replica's placement worker. False if no client still waits for it.
     pub fn placed(
         &mut self,
         number: usize,
@@ -320,7 +320,7 @@ impl Clients {
                 self.register.wrote(value, called, Some(now));
             }
             Err(ProposeError::Unknown) => self.register.wrote(value, called, None),
-            // It was not done, and whoever reads it all the same will say so.
+            // The write was not applied. A read that returns its value is reported as a violation.
             Ok(_)
             | Err(
                 ProposeError::Full

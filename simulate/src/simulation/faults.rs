@@ -53,12 +53,12 @@ pub enum Fault {
     Room {
         replica: u64,
     },
-    /// The next write fails; what it leaves is anybody's guess.
+    /// The next write fails and leaves undefined content.
     BadWrite {
         replica: u64,
         whole: bool,
     },
-    /// Somebody sets a clock; of those that are far off there is one at a time.
+    /// A clock is set. At most one clock at a time is far off.
     ClockJump {
         replica: u64,
         off_ms: i64,
@@ -211,8 +211,8 @@ const KINDS: [(Kind, u64); 24] = [
 #[derive(Debug)]
 pub struct Faults {
     pub count: u64,
-    /// This storm's own: some faults come often in it, some never. What needs several of a kind in
-    /// a row is met sooner so than if all storms were alike.
+    /// Specific to this run: some faults are frequent and some never occur. This finds bugs that
+    /// need several faults of one kind in a row sooner than uniform weights would.
     weights: [u64; KINDS.len()],
 }
 
@@ -241,7 +241,7 @@ impl Faults {
             found
         });
         let kind = drawn.map_or(Kind::Crash, |((kind, _), _)| *kind);
-        // Whoever leads has the most to lose.
+        // Faults on the leader have the most effect.
         let leader = targets.leader.filter(|_| dice.permille(400));
         let replica = leader.or_else(|| dice.pick(&targets.replicas).copied()).unwrap_or(1);
         let other = dice.pick(&targets.replicas).copied().unwrap_or(1);

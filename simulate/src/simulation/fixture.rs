@@ -46,7 +46,7 @@ pub const VOLUMES: [&str; 4] = ["data", "files", "cache", "queue"];
 pub const NETWORKS: [&str; 3] = ["front", "back", UPLINK];
 /// Every host reaches it.
 const UPLINK: &str = "lan";
-/// One in so many cells is as old as the first release, until somebody raises its feature level.
+/// One in this many cells starts at the first release's feature level, until an operator raises it.
 const OLD_SHARE: u64 = 4;
 /// All replicas are of one build, so one speaks for all.
 pub const REPORTING_REPLICA: u64 = 1;
@@ -225,7 +225,8 @@ pub fn nic(network: NetworkId) -> Nic {
     }
 }
 
-/// What a server of the building gives a NIC, if one does. It has few, and may give one to two.
+/// The address that an external DHCP server gives a NIC, if any. The server has few addresses, and
+/// may give the same one to two NICs.
 pub fn leased(nic: &Nic) -> Option<Ipv4Addr> {
     let network = nic.found.as_deref()?;
     let is_served = network.outer.as_ref().is_some_and(|outer| outer.dhcp);

@@ -1,9 +1,9 @@
-//! Hosts: a node process on the shipped policy code (obedience, assignment diff, outbox of facts),
-//! and beside it what really runs, which survives the node but not the host.
+//! Simulated hosts: a node process with the production policy code (generation check, assignment
+//! diff, outbox of facts), and the running VMs, which survive the node but not the host.
 //!
-//! Guarantees: watches the world itself: two runs of one container VM at once, an epoch that comes
-//! again or falls, and a disk that is deleted under a running container VM are objections.
-//! Volumes are watched by `datastore`.
+//! Guarantees: these are reported as violations: two concurrent runs of one container VM, an epoch
+//! that repeats or decreases, and a disk that is deleted under a running container VM. `datastore`
+//! checks volumes.
 
 use super::datastore::{Datastore, Run, RunState};
 use super::fixture;
@@ -197,7 +197,7 @@ impl Host {
                 self.welcomed = true;
                 self.obedience.welcomed(cell, incarnation);
                 if self.obedience.floor().is_none() && self.roll.is_none() {
-                    // Who never obeyed runs nothing.
+                    // A node that never applied an assignment runs nothing.
                     self.roll = Some(self.outbox.post([Fact::RollAnswered]));
                 }
             }
@@ -368,7 +368,7 @@ impl Host {
         self.outbox.post(leased);
         let boots = around.now + around.dice.within(100 * MILLISECOND..3 * SECOND + self.slow);
         output.later.push((boots, RunEvent { container, epoch, ends: None }));
-        // Some run for ever; none ends by itself once the storm is over.
+        // Some VMs run forever. None exits by itself after the faults end.
         if !around.calm && around.dice.permille(300) {
             let ends = boots + around.dice.within(SECOND..20 * SECOND);
             output.later.push((ends, RunEvent { container, epoch, ends: Some(0) }));

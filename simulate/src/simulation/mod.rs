@@ -61,7 +61,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use time::{Micros, SECOND};
 use world::World;
 
-/// After the storm, everything has healed by then.
+/// Everything must heal within this time after the faults end.
 const HEALED_AFTER: Micros = 90 * SECOND;
 
 /// One run.
@@ -93,7 +93,7 @@ pub enum SimulationVerdict {
     Fail,
 }
 
-/// Runs both storms of one seed; the first that fails is the last in the trace.
+/// Runs both simulations of one seed. The trace ends with the first that fails.
 pub fn run(options: Options, trace: Trace) -> Result<SimulationReport, berth_metrics::Error> {
     let outage::Outcome { report: outages, trace, .. } = outage::run(options, None, trace);
     if outages.verdict == SimulationVerdict::Fail {
@@ -144,7 +144,8 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
     said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default()
 }
 
-/// The storm, and the calm after it, until all has healed or something is wrong. Counts its steps.
+/// Runs the fault phase and then the calm phase, until the cell has healed or a check fails. Counts
+/// the steps.
 fn run_until_healed(world: &mut World, until_calm: u64, steps: &mut u64) {
     while *steps < until_calm && !is_broken(world) {
         world.step();
@@ -177,8 +178,8 @@ fn is_broken(world: &World) -> bool {
     world.witness.truth().broken.is_some()
 }
 
-/// What operators do after a storm: hosts go back into service. At least one command each time, so
-/// that a cell which takes none any more shows.
+/// Returns hosts to service after the faults, as operators would. It sends at least one command
+/// each time, to detect a cell that accepts none.
 fn end_maintenance(world: &mut World) {
     world.tidy_group();
     let fleet = world.witness.truth().fleet.clone();
@@ -188,8 +189,8 @@ fn end_maintenance(world: &mut World) {
     }
 }
 
-/// Ends what runs on one host if somebody was refused: who fits there now is to have the room. False if
-/// nobody was, or nothing runs.
+/// Ends the runs on one host if a request was refused. Requests that then fit must get the
+/// capacity. False if none was refused or nothing runs.
 fn make_room(world: &mut World) -> bool {
     let fleet = world.witness.truth().fleet.clone();
     let busy = fleet.containers().find_map(|vm| vm.state.charged());

@@ -38,7 +38,7 @@ pub struct ReferenceLog {
     pub memory: invariants::Memory,
     /// The replicas, as they said themselves.
     pub group: invariants::Group,
-    /// Names of commands that were applied since somebody looked, and whether they did anything.
+    /// The names of the commands applied since the last read, and whether each had an effect.
     pub news: Vec<(u64, &'static str, bool)>,
     /// The first thing that was wrong.
     pub broken: Option<String>,

@@ -1,6 +1,6 @@
-//! One scheduler process: a replica, and around it the shipped policy code that reads its fleet:
-//! planner, placement desk, liveness, assignments. What actors do in a real process is done here,
-//! in one thread and in one order.
+//! One scheduler process: a replica, and the production policy code that reads its fleet (planner,
+//! placement worker, liveness, assignments). This module does the work of the actors, on one thread
+//! and in a fixed order.
 
 use super::oracle::{CheckedMachine, LogOracle};
 use super::rng::SimRng;

@@ -1,4 +1,4 @@
-//! Storms of the group pass, repeat themselves, and find what is planted.
+//! Group simulations pass, are reproducible, and find injected bugs.
 
 use super::many::run_many_of;
 use super::*;
@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub(super) const STEPS: u64 = 10_000;
-/// A bug that is not found in so many storms counts as not found.
+/// A bug that this many runs do not find counts as not found.
 const SEEDS_MAX: u64 = 1_000;
-/// Bugs that take minutes to find, and the seed that did it last, which is tried first. Once storms have changed
-/// it finds nothing, and the search prints the one that belongs here.
+/// Bugs that take minutes to find, each with the seed that last found it, which is tried first. If
+/// a change to the simulation invalidates a seed, the search prints its replacement.
 const RARE: [(Bug, u64); 2] = [(Bug::OlderObeyed, 358), (Bug::PromiseForgotten, 31)];
 
 fn storm(seed: u64) -> SimulationReport {
@@ -37,7 +37,7 @@ impl std::io::Write for Paper {
     }
 }
 
-/// A storm with its trace.
+/// One simulation run with its trace.
 fn told(seed: u64) -> (SimulationReport, String) {
     let paper = Paper::default();
     let report = run_group(Options { seed, steps: STEPS }, Trace::to(paper.clone())).unwrap();
@@ -116,8 +116,8 @@ fn a_panic_is_a_run_that_failed() {
     assert_eq!(report.reason.as_deref(), Some("panicked: a rock takes no ink"));
 }
 
-/// The same storms each time, so that a change is judged by what it does; with `BERTH_LONG=1` others in
-/// every run, to find what nobody knows yet. `BERTH_SEED` repeats one.
+/// The seeds are fixed, so that results depend only on the code. `BERTH_LONG=1` uses different
+/// seeds each time, to find new bugs. `BERTH_SEED` repeats one.
 pub(super) fn first_seed(long: bool) -> u64 {
     match std::env::var("BERTH_SEED") {
         Ok(seed) => seed.parse().expect("BERTH_SEED is a number"),

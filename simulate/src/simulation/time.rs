@@ -43,7 +43,7 @@ impl Clock {
         Moment { at: self.origin + Duration::from_micros(own), wall_ms }
     }
 
-    /// Somebody sets it.
+    /// Sets the clock's offset.
     pub fn set(&mut self, off_ms: i64, now: Micros) {
         if !self.is_near() {
             self.far_until = Some(now);

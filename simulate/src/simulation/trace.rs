@@ -1,4 +1,4 @@
-//! What happened, line by line, for whoever looks into a failing seed.
+//! A line-by-line record of a run, for debugging a failing seed.
 
 use super::time::Micros;
 use std::io::Write;

@@ -1,7 +1,7 @@
 //! The encoding of berth's own types: bincode in its standard configuration, with limits.
 //!
-//! Guarantees: decoding consumes the whole input. Input over the caller's limit is rejected before it
-//! is parsed. A false length prefix cannot cause an allocation much larger than the input.
+//! Guarantees: decoding consumes the whole input. Input over the caller's limit is rejected before
+//! it is parsed. A false length prefix cannot cause an allocation much larger than the input.
 //!
 //! Does not: carry a version. Stored data goes into an [`crate::envelope`], and a link opens with a
 //! [`crate::hello`].

@@ -37,7 +37,7 @@ pub fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<(), PkiError>
         Err(error) => return Err(file_error("create", path)(error)),
     };
     file.write_all(content).and_then(|()| file.sync_all()).map_err(|error| {
-        // A part of it would be in the way of the next attempt. The first trouble is the one to tell.
+        // A partial file would block the next attempt. Report the first error, not this one.
         let _ = remove(path);
         file_error("write", path)(error)
     })

@@ -164,8 +164,8 @@ impl Authority {
         Ok((self.certify(identity, names, &key)?, key.serialize_pem()))
     }
 
-    /// Issues a certificate for the key of a signing request in PEM. What else the request says
-    /// counts for nothing: who it is for is decided by whoever calls.
+    /// Issues a certificate for the key of a PEM signing request. The rest of the request is
+    /// ignored: the caller chooses the subject.
     pub fn sign(
         &self,
         identity: &Identity,

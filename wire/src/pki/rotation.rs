@@ -116,7 +116,7 @@ mod tests {
 
         let new = begin(dir.path()).unwrap();
         assert!(meet(&node, &scheduler).await);
-        // A new certificate before anybody else has heard of the new authority.
+        // A new certificate, before any peer knows the new CA.
         scheduler.certify(&new);
         assert!(meet(&node, &scheduler).await);
         scheduler.trust(&new);

@@ -8,11 +8,11 @@
 //! All fields are little-endian. The checksum covers everything after the magic except itself.
 //! Sequence numbers increase by one across all streams of a log, so gaps are detectable.
 //!
-//! Guarantees: a [`RecordReader`] can start at any record boundary. A torn tail (the VM died, or the
-//! file is still growing) is an incomplete record, not an error. A write that was torn by a full
-//! disk and repeated later loses no bytes and duplicates none. Any other invalid data ends the log
-//! with an error that gives the position and the reason, because the guest is untrusted. The reader
-//! never panics, and buffers at most a few records plus the last input.
+//! Guarantees: a [`RecordReader`] can start at any record boundary. A torn tail (the VM died, or
+//! the file is still growing) is an incomplete record, not an error. A write that was torn by a
+//! full disk and repeated later loses no bytes and duplicates none. Any other invalid data ends the
+//! log with an error that gives the position and the reason, because the guest is untrusted. The
+//! reader never panics, and buffers at most a few records plus the last input.
 //!
 //! Does not: resynchronise after other damage, interpret payloads, or do IO.
 

@@ -46,7 +46,7 @@ impl RevocationCheck {
                 return;
             }
         }
-        // Whoever could revoke it is gone.
+        // The sender of revocations is gone.
         std::future::pending().await
     }
 }

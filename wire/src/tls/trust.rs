@@ -30,7 +30,7 @@ impl Trust {
         Self::of(read_certificates(ca)?, ca)
     }
 
-    /// Those of `pem` that the pin names, and no other: `pem` may come from anybody.
+    /// Trusts only the certificates in `pem` that match the pin, because `pem` is untrusted.
     pub fn pinned(pem: &[u8], pin: Pin) -> Result<Self, TlsError> {
         let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let mut all = all.map_err(|_| TlsError::OtherAuthority)?;
@@ -41,7 +41,7 @@ impl Trust {
         Self::of(all, Path::new("the pinned authority"))
     }
 
-    /// Takes whoever answers: for the one question whose answer is held against a pin.
+    /// Accepts any server. Only for the one request whose response is checked against a pin.
     pub fn anybody() -> Result<Self, rustls::Error> {
         let provider = Arc::new(ring::default_provider());
         let verifier = Arc::new(AcceptAnyServer(provider.signature_verification_algorithms));
@@ -76,7 +76,7 @@ impl Trust {
             roots,
             provider: provider.clone(),
             client_chain,
-            // Whoever shows no certificate is told of none that are revoked.
+            // A client without a certificate receives no revocations.
             revoked: watch::channel(Arc::default()).1,
         };
         let mut config = ClientConfig::builder_with_provider(provider)

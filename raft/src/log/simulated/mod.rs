@@ -231,7 +231,7 @@ impl SimulatedDiskContent {
         let kept = self.random_below(renamed.len() as u64 + 1) as usize;
         renamed.truncate(kept);
         renamed.iter().for_each(|naming| naming.apply(&mut self.synced_names));
-        // Where a name cannot be mended, the next log does not open.
+        // If a file name cannot be repaired, the next log fails to open.
         let real = |path: &&PathBuf| is_real(path);
         for path in self.names.keys().filter(real) {
             if !self.synced_names.contains_key(path) {

@@ -119,7 +119,7 @@ impl Fleet {
         self.change_container(at, id, |vm| vm.state = state);
     }
 
-    /// `matched` and `wish_hash` are those of its wish, worked out by the caller for many at once.
+    /// The caller computes `matched` and `wish_hash` from the spec, once for many reservations.
     pub(super) fn hold(&mut self, held: Reservation, matched: &MatchedRules, wish_hash: u64) {
         let mut held = ReservationRecord::new(held, wish_hash);
         self.hash.add(held.hash);
@@ -188,7 +188,7 @@ impl Fleet {
         self.account_container(vm, after, Way::Out);
     }
 
-    /// What one holds goes into the books, or out of them, but for what the other holds too.
+    /// Adds or subtracts the allocations of `vm`, except those that `other` also has.
     fn account_container(&mut self, vm: &ContainerVm, other: Option<&ContainerVm>, way: Way) {
         let hold = HostAllocation::of(vm).filter(|hold| {
             !other.and_then(HostAllocation::of).is_some_and(|other| hold.same(&other))
@@ -256,7 +256,7 @@ impl Fleet {
         }
     }
 
-    /// Fills the books of hosts, which are empty, with what is placed.
+    /// Fills the empty host load table from the current placements.
     pub(super) fn rebuild_host_loads(&mut self) {
         for vm in self.containers.clone().values() {
             if let Some(hold) = HostAllocation::of(vm) {

@@ -1,9 +1,9 @@
-//! Commands as the log holds them.
+//! The encoding of commands in the log.
 //!
-//! Guarantees: version 4 never changes once it is released (golden bytes in the tests). Versions 1 to 3
-//! never were and are refused by name. A command that cannot be read is an error of the world, not a
-//! rejection: a replica that skipped it would hold another fleet than its peers, so whoever applies
-//! stops the process.
+//! Guarantees: version 4 never changes once it is released (the tests have golden bytes). Versions
+//! 1 to 3 were never released, and the error names them. An unreadable command is a fatal error,
+//! not a rejection. A replica that skipped it would diverge from its peers, so the caller stops the
+//! process.
 
 use berth_model::{Command, FeatureLevel};
 use berth_wire::codec::{self, CodecError};

@@ -176,7 +176,7 @@ pub(super) fn image(image: &Image) -> u64 {
     encoded(HashedKind::Image, image)
 }
 
-/// What a container VM was made with. Whoever changes it puts the new hash in the old one's place.
+/// The hash of a container VM's creation data. Code that changes the data must replace the hash.
 pub(super) fn container_made(vm: &ContainerVm) -> u64 {
     let meta = &vm.meta;
     encoded(
@@ -213,7 +213,7 @@ pub(super) fn placement_spec(wish: &PlacementSpec) -> u64 {
     encoded(HashedKind::Wish, wish)
 }
 
-/// `wish` is the hash of its wish: many reservations share one.
+/// `wish` is the hash of the reservation's spec, which many reservations share.
 pub(super) fn reservation(held: &Reservation, wish: u64) -> u64 {
     let place = &held.place;
     let zero = [0; 16];

@@ -49,7 +49,8 @@ pub(super) struct Indexes {
     pub networks: OrdSet<(EndpointId, NetworkId)>,
     /// Which network has which number.
     pub numbers: OrdMap<u32, NetworkId>,
-    /// Addresses and MACs on networks, with who holds them or wishes for them; see `leases`.
+    /// Addresses and MACs on networks, with the container VMs that hold or request them; see
+    /// `leases`.
     pub leases: OrdSet<(NetworkId, AddressLease, ContainerId)>,
     /// No address of the network below it is free. It spares a search and says nothing else, so that replicas
     /// agree whatever it is.
@@ -82,9 +83,9 @@ pub(super) struct Indexes {
     pub topology: (u64, u64),
 }
 
-/// A host, and the container VMs there. What is charged lies in the books.
+/// A host and its container VMs. Its allocations are in the host load table.
 ///
-/// `Eq` lets the difference of two fleets tell a shared record by its pointer.
+/// `Eq` lets the diff of two fleets recognise a shared record by its pointer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HostRecord {
     pub host: Host,
@@ -123,7 +124,7 @@ pub(super) struct ReservationRecord {
 }
 
 impl ReservationRecord {
-    /// `wish` is the hash of its wish.
+    /// `wish` is the hash of the reservation's spec.
     pub fn new(held: Reservation, wish: u64) -> Self {
         let hash = hash::reservation(&held, wish);
         Self { held, hash, row: u32::MAX }

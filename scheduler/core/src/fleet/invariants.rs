@@ -95,7 +95,7 @@ impl Fleet {
         }
         for vm in self.containers() {
             let placed = assigned_host(&vm.state).is_some();
-            // One that never ran has files too once somebody has looked into it.
+            // A container VM that never ran also has files after an offline inspection.
             if placed && (vm.datastore.is_none() || vm.epoch.0 == 0 && !vm.visited) {
                 return Err(format!("{} is on a host without datastore or epoch", vm.id));
             }

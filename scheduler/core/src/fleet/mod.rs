@@ -1,18 +1,18 @@
 //! The replicated state of a cell, and the one function that changes it.
 //!
-//! Guarantees: [`Fleet::apply`] is total and deterministic. It reads no clock, uses no randomness and
-//! does no IO. A rejection changes only the index, the time, and objects that expire with that
+//! Guarantees: [`Fleet::apply`] is total and deterministic. It reads no clock, uses no randomness
+//! and does no IO. A rejection changes only the index, the time, and objects that expire with that
 //! time. The allocations of hosts and datastores equal the sum of their parts after every command
 //! (`check_invariants` verifies this in tests). A clone copies only a few pointers.
 //!
 //! Does not: choose placements. `placement` chooses them, they arrive as `Place` commands, and
-//! apply validates them again. There are two exceptions: `removal` picks any host that can reach
-//! the datastore to delete remaining files, and `availability` picks the restart order and the
-//! datastore of a replaced delta disk.
+//! apply validates them again. There are two exceptions: `container::removal` picks any host that
+//! can reach the datastore to delete remaining files, and `cluster::availability` picks the restart
+//! order and the datastore of a replaced delta disk.
 //!
-//! The commands are grouped by noun: `container`, `volume`, `network`, `cluster`, `cell` and `auth`.
-//! `admit` has the placement filters. Every change of a container VM goes through `accounting`, which
-//! maintains the sums and indexes.
+//! The commands are grouped by noun: `container`, `volume`, `network`, `cluster`, `cell` and
+//! `auth`. `admit` has the placement filters. Every change of a container VM goes through
+//! `accounting`, which maintains the sums and indexes.
 
 mod accounting;
 pub mod admit;

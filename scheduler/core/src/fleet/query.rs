@@ -197,7 +197,7 @@ impl Fleet {
         self.containers().filter(move |vm| is_seen_by(vm, endpoint))
     }
 
-    /// Also one that is being removed: whoever waits for it needs its exit.
+    /// Includes a container VM that is being removed, because waiting clients need its exit status.
     pub fn container(&self, id: ContainerId) -> Option<&ContainerVm> {
         self.containers.get(&id).map(AsRef::as_ref)
     }

@@ -226,7 +226,7 @@ pub fn command(endpoint: EndpointId, body: CommandBody) -> Command {
     }
 }
 
-/// For the first wish of its command.
+/// An item that uses the first spec of its command.
 pub fn reserve_item(n: u8, place: Placement) -> ReserveItem {
     let id = reservation_id(n);
     ReserveItem { id, wish: 0, endpoint: ENDPOINT, place, hold_ms: None, victims: Vec::new() }

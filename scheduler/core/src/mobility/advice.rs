@@ -76,8 +76,9 @@ impl DrainStatus {
     }
 }
 
-/// What an operator's wish comes to: the moves of it and of its companions, to the host that is named or else to
-/// the best that takes them now. `cold` stops them; otherwise only those are stopped whose label says so.
+/// The moves for an operator's request: the container VM and its move group go to the named host,
+/// or else to the best host that admits them. `cold` stops them all. Otherwise only those whose
+/// label requires it are stopped.
 pub fn moves_for(
     fleet: &Fleet,
     id: ContainerId,

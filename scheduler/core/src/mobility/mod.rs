@@ -7,11 +7,11 @@
 //!                                       4 balancing or packing ─────────────────┘
 //! ```
 //!
-//! Guarantees: an unchanged fleet accepts every proposal, in order. Each choice is made on the fleet
-//! as it will be after all migrations in progress. Only step 1 runs in a cluster that is disarmed
-//! or whose brake is engaged. The other steps do not undo each other: each respects required rules,
-//! and the last two do not worsen preferred rules. One call does a bounded amount of work, and
-//! almost none if there is nothing to do. All state between calls can be lost.
+//! Guarantees: an unchanged fleet accepts every proposal, in order. Each choice is made on the
+//! fleet as it will be after all migrations in progress. Only step 1 runs in a cluster that is
+//! disarmed or whose brake is engaged. The other steps do not undo each other: each respects
+//! required rules, and the last two do not worsen preferred rules. One call does a bounded amount
+//! of work, and almost none if there is nothing to do. All state between calls can be lost.
 //!
 //! Does not: read a clock, or copy disks except for a drain.
 

@@ -1,10 +1,11 @@
-//! What packing has learned of a fleet: one guide for all clusters that pack, from what runs there.
+//! The packing guide of a fleet, learned from the workload of all clusters that pack.
 //!
-//! One, not one for each cluster: costs of different guides cannot be compared, and a request that
-//! may go to several clusters that pack goes where it costs least.
+//! The clusters share one guide, because the costs of different guides are not comparable. A
+//! request that may go to several of these clusters goes where it costs least.
 //!
-//! Guarantees: a function of the fleet that it was learned from. Does not: follow the fleet; whoever
-//! holds it decides when the mix may have changed enough to learn again.
+//! Guarantees: the guide is a function of the fleet that it was learned from.
+//!
+//! Does not: track the fleet. The owner decides when the mix has changed enough to learn again.
 
 use crate::fleet::Fleet;
 use berth_model::cluster::Strategy;

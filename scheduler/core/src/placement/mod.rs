@@ -2,7 +2,7 @@
 //! pick one.
 //!
 //! Two implementations give the same result. [`scan`] checks every host of a fleet and is the
-//! reference. [`PlacementIndex`], the placement index, takes about a microsecond and also counts decisions
+//! reference. [`PlacementIndex`] takes about a microsecond and also counts decisions
 //! that are not committed yet. [`explain`] reports why no host fits: how many hosts each filter
 //! refused, and the smallest change of the request that would help.
 //!

@@ -1,10 +1,13 @@
-//! The smallest change of a refused request, or of what it meets, that would let it in.
+//! The smallest change to a refused request, or to its constraints, that would admit it.
 //!
-//! Cuts are compared by their share of what was asked: a tenth less memory is smaller than a fifth
-//! less cpu. What is given up whole counts as in [`cost_of`]: a wish of the request's own as a
-//! tenth, what others rely on (a rule, a quota, what is kept for a loss, one more host) the more,
-//! the more it takes. Guarantees: with the change made, some host passes every filter. Does not:
-//! combine changes; where only several together would help, there is none.
+//! Reductions are compared by their share of the request: a tenth less memory is smaller than a
+//! fifth less CPU. [`cost_of`] rates a constraint that is dropped entirely. One of the request's
+//! own counts as a tenth. One that others rely on (a rule, a quota, failover capacity, one more
+//! host) counts more, depending on how much it takes.
+//!
+//! Guarantees: after the change, some host passes every filter.
+//!
+//! Does not: combine changes. If only a combination would help, there is no result.
 
 use super::{AdmissionRequest, Delta, FILTERS, LoadBasis, PlacementIndex, PlacementQuery};
 use crate::fleet::Fleet;
@@ -251,7 +254,7 @@ fn free_disk(fleet: &Fleet, host: &Host, delta: Delta) -> Bytes {
     }
 }
 
-/// The request with one of its wishes given up.
+/// The variants of the request that each drop one constraint.
 fn given_up(ask: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Relaxation)> {
     let demand = ask.demand;
     let mut freer = Vec::new();

@@ -77,9 +77,10 @@ pub(super) struct DraftPlan {
     pub refusals: Vec<Explanation>,
     pub more: bool,
     pub explained: BTreeMap<Arc<VmClass>, Explanation>,
-    /// Made when the first of a company is decided.
+    /// Built when the first member of an affinity group is decided.
     pub companies: Option<AffinityGroups>,
-    /// The fleet with everything open applied; made when an explanation or a company needs it.
+    /// The fleet with all open plans applied. Built when an explanation or an affinity group needs
+    /// it.
     ahead: Option<Fleet>,
 }
 

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
     use crate::fleet::testing::*;
 
-    /// Hopes of one look, for refusals before it.
+    /// The requeue triggers of one fleet change, for refusals that precede it.
     fn noted(before: &Fleet, after: &Fleet) -> RequeueTriggers {
         let mut hopes = RequeueTriggers::default();
         hopes.note(before, after);

@@ -1,5 +1,5 @@
-//! Plans as text, for people to judge, what a planner remembers, and plans of random fleets that
-//! apply takes whole.
+//! Tests of the planner: plans as readable text, the planner's state, and plans for random fleets
+//! that apply must accept completely.
 
 mod availability;
 mod random;

@@ -75,7 +75,7 @@ fn worst_loss(
     most: u64,
 ) -> Option<AfterLoss> {
     let mut hosts: Vec<&Host> = fleet.hosts().filter(|host| is_connected(host)).collect();
-    // Whoever holds the most of this shape, free or taken, is missed the most.
+    // The worst loss is the host that fits the most of this shape, free or allocated.
     hosts.sort_by_key(|host| (Reverse(holds(fleet, host, &wish.demand)), host.id));
     let cost = now.min(most).max(1);
     let tries = (DECISIONS_MAX / cost).max(LOSSES_MIN).min(hosts.len() as u64);

@@ -39,7 +39,7 @@ pub struct Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveSubject {
     ContainerVm(ContainerId),
-    /// Held places are not moved: whoever holds it asks for another, which would be this.
+    /// Reservations are not moved. The owner requests a new one, which would get this placement.
     Reservation(ReservationId),
 }
 

@@ -1,11 +1,12 @@
-//! When balancing begins and ends, and what a move has to be worth.
+//! The thresholds at which balancing starts and stops, and the minimum gain of a move.
 //!
-//! Guarantees: [`Settings::validate`] says which value is out of its range. Does not: read
-//! configuration.
+//! Guarantees: [`Settings::validate`] reports which value is out of range.
+//!
+//! Does not: read configuration.
 //!
 //! Gains and costs are in *host-millionths*: imbalance in millionths times the number of hosts, so
-//! that the worth of a move does not depend on the size of the cluster. Bringing one host ten
-//! points of cpu nearer to all others is worth about 100,000.
+//! that the gain of a move does not depend on the size of the cluster. Moving one host ten points
+//! of CPU closer to all others gains about 100,000.
 
 /// Settings of [`plan`](super::plan).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

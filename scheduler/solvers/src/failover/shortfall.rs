@@ -1,6 +1,6 @@
-//! Why admission control says no: which capacity is kept, and for what.
+//! The reason for a refusal by admission control: which capacity is reserved, and for what.
 //!
-//! Plain data over slots and handles; whoever knows the names of hosts and VMs puts them in.
+//! It is plain data over slots and handles. The caller adds the names of hosts and VMs.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Holds the kept plans against plans from scratch, and these against a search without a tree.
+//! Compares cached plans with plans computed from scratch, and those with a search without a tree.
 
 mod busy;
 

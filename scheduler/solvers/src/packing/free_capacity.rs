@@ -1,8 +1,9 @@
 //! Indexes hosts by free capacity, so that a search visits distinct free vectors instead of all
 //! hosts.
 //!
-//! Guarantees: [`FreeCapacityIndex::best`] evaluates each distinct free vector of the open hosts once, and ties
-//! go to the lowest host. [`FreeCapacityIndex::take`] and [`FreeCapacityIndex::give`] undo each other exactly.
+//! Guarantees: [`FreeCapacityIndex::best`] evaluates each distinct free vector of the open hosts
+//! once, and ties go to the lowest host. [`FreeCapacityIndex::take`] and
+//! [`FreeCapacityIndex::give`] undo each other exactly.
 //!
 //! Does not: know rules; the caller says which hosts are allowed.
 

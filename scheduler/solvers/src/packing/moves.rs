@@ -264,11 +264,11 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
                 }
                 self.looks -= 1;
                 let start = self.journal.len();
-                // While the smaller one looks for a place, its host is none for anybody else.
+                // Close the host to other VMs while the smaller VM is being placed.
                 self.rooms.close(to);
                 let settled = self.settle(other, chain - 1);
                 self.rooms.open(to);
-                // Asked again: whoever made room may have changed what the rules say.
+                // Check again: the moves that freed capacity may have changed what the rules allow.
                 if settled && (self.allowed)(vm, to, &self.at) {
                     self.make(vm, to);
                     return true;

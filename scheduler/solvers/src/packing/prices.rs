@@ -182,7 +182,7 @@ impl Master {
                 continue;
             }
             if search.nodes >= effort.search.nodes {
-                // No pattern improves as far as anybody looked: better than any proven so far.
+                // The search found no improving pattern, so these values beat any proven so far.
                 best.1 = values;
                 break;
             }

@@ -65,6 +65,22 @@ impl DetectionDriver {
     }
 }
 
+/// An incident step for the log: the command, its incident, and its diagnosis or proof.
+fn describe(command: &CommandBody) -> String {
+    let name = command.name();
+    if let CommandBody::JudgeHost { incident, finding, .. } = command {
+        format!("{name} (incident {incident}, {})", finding.name())
+    } else if let CommandBody::ConfirmFence { incident, fence, proof } = command {
+        format!("{name} (incident {incident}, fence {fence}, {})", proof.name())
+    } else if let CommandBody::DeclareDead { incident, proof } = command {
+        format!("{name} (incident {incident}, {})", proof.name())
+    } else if let CommandBody::FenceHost { incident } = command {
+        format!("{name} (incident {incident})")
+    } else {
+        name.to_owned()
+    }
+}
+
 impl Dispatcher {
     pub(super) fn detect_on_tick(&mut self, context: &mut Context<Self>) {
         self.detecting.quiet = self.liveness.quiet(QUIET_MS / super::millis(TICK));
@@ -120,12 +136,13 @@ impl Dispatcher {
             match proposer.propose_urgent(principal, command.clone()).await.map(|done| done.change)
             {
                 Ok(Change::HostChanged { host }) => {
-                    tracing::warn!(%host, ?command, "incident step recorded");
+                    tracing::warn!(%host, command = %describe(&command), "incident step recorded");
                     metrics.step_taken(command.name());
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(?command, %error, "cannot record an incident step")
+                    let command = describe(&command);
+                    tracing::warn!(%command, %error, "cannot record an incident step")
                 }
             }
         }

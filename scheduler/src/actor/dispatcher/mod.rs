@@ -1,12 +1,12 @@
 //! The actor that tracks node sessions, unresponsive hosts, and changes of assignments and
 //! networks. It admits sessions while this replica is the leader and closes them all otherwise.
 //!
-//! Guarantees: each host has one session, the newest. A host that sends nothing for the full timeout
-//! is recorded as unresponsive. An election restarts the timeout for all hosts. A changed
+//! Guarantees: each host has one session, the newest. A host that sends nothing for the full
+//! timeout is recorded as unresponsive. An election restarts the timeout for all hosts. A changed
 //! assignment reaches its session even if the session's mailbox was full.
 //!
 //! Does not: send or receive bytes (sessions do), or react to an unresponsive host (see
-//! `detecting`).
+//! `detection_driver`).
 
 mod detection_driver;
 

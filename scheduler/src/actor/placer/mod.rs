@@ -153,7 +153,7 @@ impl Placers {
         match answered.await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(trouble)) => Err(trouble.into()),
-            // The desk ended with the scheduler, perhaps with a command under way.
+            // The worker stopped with the scheduler, possibly with a command in flight.
             Err(_) => Err(match request.mode {
                 PlaceMode::Hold { .. } => SubmitError::Unknown,
                 PlaceMode::Decide => SubmitError::Stopped,

@@ -44,7 +44,7 @@ pub(in crate::actor) struct Placer {
     _guard: AbortOnPanic,
 }
 
-/// What a desk's loop is given.
+/// The context of a placement worker's loop.
 pub(in crate::actor) struct Around {
     pub inbox: mpsc::Receiver<QueuedPlaceRequest>,
     pub published: PublishedState,
@@ -207,7 +207,8 @@ impl Placer {
             let outcome = match proposer.propose_encoded(bytes, timeout).await {
                 Ok((index, answer)) => match reader.reach(index, left).await {
                     Ok(()) => ReserveOutcome::Answered { index, answer },
-                    // Whoever looked at the fleet that is shown would take it for undone.
+                    // The published fleet does not show the command yet, so a reader would think it
+                    // was not applied.
                     Err(_) => ReserveOutcome::Unknown,
                 },
                 Err(ProposeError::Unknown) => ReserveOutcome::Unknown,
@@ -265,7 +266,7 @@ impl Placer {
                     tracing::debug!(%request, ?trouble, seconds, "placement request failed");
                 }
             }
-            // Whoever asked may have gone.
+            // The caller may have gone.
             let _ = reply.answer.send(answer);
         }
         let WorkerCounts { decided, held, told, refused, conflicts } = self.desk.take_counts();
@@ -284,7 +285,8 @@ impl Placer {
 fn made(explained: Result<Explained, tokio::task::JoinError>) -> PlacerEvent {
     match explained {
         Ok(explained) => PlacerEvent::Explained(explained),
-        // Only at the end of the runtime, or by a panic, which the desk's guard would have seen.
+        // Happens only at runtime shutdown, or on a panic, which the worker's guard would have
+        // seen.
         Err(error) => {
             tracing::error!(%error, "cannot compute a placement explanation");
             PlacerEvent::Turn

@@ -197,7 +197,7 @@ pub(super) async fn try_submit(
     scheduler.submit(Request { key: Some(key), ..request(body) }).await
 }
 
-/// Waits until the scheduler's newest fleet is as wished.
+/// Waits until the scheduler's newest fleet satisfies the predicate.
 pub(super) async fn wait_for(scheduler: &Scheduler, wish: impl Fn(&Fleet) -> bool) -> Arc<Fleet> {
     let mut watch = scheduler.watch();
     let reached = watch.wait_for(|fleet| wish(fleet));

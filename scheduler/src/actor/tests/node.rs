@@ -1,5 +1,5 @@
-//! A node that pretends: it registers, obeys at once, and reports what a real one would. What it
-//! runs and has yet to report outlives its sessions, as on a real host.
+//! A fake node. It registers, applies assignments immediately, and reports as a real node would.
+//! Its runs and unsent reports outlive its sessions, as on a real host.
 
 use super::cell::TestCell;
 use berth_model::container::Exit;

@@ -45,7 +45,7 @@ fn aged(step: &Step<'_>) -> Fleet {
     fleet
 }
 
-/// A server of the building may give another the address of one that is down.
+/// An external DHCP server may reassign the address of a stopped container VM.
 fn takes_idle_address(fact: &Fact, vm: &ContainerVm) -> bool {
     let Fact::NicLeased { network, address, .. } = fact else { return false };
     let mut nics = vm.spec.network.attachments().into_iter().flat_map(|own| &own.nics);

@@ -1,4 +1,4 @@
-//! One leader a term, one group at each index, and whoever was removed is not elected after that.
+//! There is one leader per term and one membership per index. A removed replica is never elected.
 
 use berth_raft::{FormerRole, Members, ReplicaId, Role, Status};
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 //!
 //! Each has its own file. They are not in `tests`, because the simulator binary checks them too.
 //!
-//! Other modules check further properties: `witness` checks agreement between replicas, `hosts`
+//! Other modules check further properties: `oracle` checks agreement between replicas, `hosts`
 //! running container VMs, `datastore` volume disks, and `clients` the responses to clients.
 
 pub(super) mod capacity;

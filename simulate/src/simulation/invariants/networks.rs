@@ -22,8 +22,8 @@ fn held_twice(fleet: &Fleet) -> Option<String> {
     for vm in fleet.containers().filter(|vm| !is_gone(vm)) {
         let Some(attachments) = vm.spec.network.attachments() else { continue };
         for nic in &attachments.nics {
-            // One that is down only wishes for its MAC and for an address that its client named. One that
-            // waits for a server's address has none.
+            // A stopped container VM only requests its MAC and any address that its client
+            // specified. One that waits for DHCP has no address.
             let is_up = vm.state.holds_volumes();
             let has_address = !nic.address.is_unspecified() && (is_up || !nic.fixed);
             let is_double = has_address && !addresses.insert((nic.network, nic.address));
@@ -31,7 +31,7 @@ fn held_twice(fleet: &Fleet) -> Option<String> {
                 return Some(format!("{} is not the only one at {}", vm.id.short(), nic.address));
             }
         }
-        // In storms all are published at every address.
+        // The simulation publishes all ports on every address.
         let holds = vm.state.holds_volumes() && !has_own_ports(fleet, &attachments.nics);
         let held = attachments.ports.iter().filter(|_| holds);
         for port in held {
@@ -43,8 +43,8 @@ fn held_twice(fleet: &Fleet) -> Option<String> {
     None
 }
 
-/// Whether they are those of its own address in the building. In storms the network with the first
-/// name is the way out.
+/// Whether the ports are on the container VM's own external address. In the simulation, the network
+/// whose name sorts first has the default route.
 fn has_own_ports(fleet: &Fleet, nics: &[Nic]) -> bool {
     let networks = nics.iter().filter_map(|nic| fleet.network(nic.network));
     let first = networks.min_by(|one, other| one.name.cmp(&other.name));

@@ -1,5 +1,5 @@
-//! What was proposed once is applied once. Placement requests are left out: a desk proposes them
-//! again, and the ids of their items are their keys.
+//! A command that was proposed once is applied once. Placement requests are exempt: a worker
+//! proposes them again, and their item ids are their idempotency keys.
 
 use super::Step;
 use berth_model::{CommandBody, RequestId};

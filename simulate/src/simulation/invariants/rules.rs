@@ -55,7 +55,7 @@ fn stood(fleet: &Fleet, who: PlacedSubject) -> bool {
     }
 }
 
-/// Of the kinds of rules that storms make.
+/// Covers only the kinds of rules that the simulation creates.
 fn violators<'a>(
     fleet: &'a Fleet,
     rule: &'a Rule,

@@ -1,5 +1,5 @@
-//! Sums and indexes equal what the objects give, after every command. All of them are made anew for
-//! that, which is a small part of a storm: its fleets are small.
+//! Sums and indexes match the objects after every command. The check rebuilds all of them, which is
+//! cheap because simulated fleets are small.
 
 use super::Step;
 

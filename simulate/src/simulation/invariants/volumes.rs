@@ -1,5 +1,6 @@
-//! Who holds a volume that is written holds it alone, and its epoch never falls. Holders are found here by
-//! plain counting, and not as the fleet does it. Storms have no NFS, which many may write.
+//! A writable volume has one attached container, and its epoch never decreases. The check counts
+//! attachments independently of the fleet's code. The simulation has no NFS volumes, which allow
+//! many writers.
 
 use super::Step;
 use berth_model::VolumeId;

@@ -106,7 +106,7 @@ pub fn volumes() -> impl Iterator<Item = CommandBody> {
     })
 }
 
-/// Short timers, so that a storm sees them run out.
+/// Short timers, so that they expire within a run.
 pub fn policy(dice: &mut SimRng) -> AvailabilityPolicy {
     let mut policy = AvailabilityPolicy::DEFAULT;
     policy.lease_seconds = [5, 10, 10, 15][dice.within(0..4) as usize];

@@ -5,7 +5,7 @@
 //!  operator ─► leader: log ─► fleet ─► planner, detector, mover       faults ─► all of them
 //!                 ▲ facts, sightings      │ assignments, watches
 //!                 └────── link ◄──────────┘
-//!               host: node (diffs, course, judge) and keeper ◄─► store: leases, fences, decisions, locks
+//!               host: node, witness, keeper ◄─► store: leases, fences, decisions, locks
 //! ```
 //!
 //! The production code makes all decisions: the fleet, planner, liveness, detector and mover. On
@@ -67,7 +67,7 @@ pub enum Flaw {
     RebootUnreported,
 }
 
-/// What came of one storm.
+/// The result of one simulation run.
 pub struct Outcome {
     pub report: SimulationReport,
     /// How often each kind of thing happened, by the word that its lines in the trace begin with.

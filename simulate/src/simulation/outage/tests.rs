@@ -1,4 +1,4 @@
-//! Storms of outages pass, reach what they are for, repeat themselves, and find what is planted.
+//! Outage simulations pass, reach their target states, are reproducible, and find injected bugs.
 
 use super::super::tests::{Paper, STEPS, first_seed, tell};
 use super::*;
@@ -28,7 +28,7 @@ fn cells_come_through_every_outage() {
         "{}\nits trace: cargo run -p berth-simulate --example storm -- SEED {STEPS} > trace",
         failed.join("\n")
     );
-    // Each of them happens several times in most of them, so that other dice reach it too.
+    // Each occurs several times in most runs, so that other seeds reach it too.
     let wanted = "dead isolated partitioned frozen thawed fenced lease-ended obeyed locked brake \
                   datastore-lost live cold stayed drain balance lost-in-reboot";
     let missed: Vec<&str> = wanted.split(' ').filter(|what| !counts.contains_key(what)).collect();

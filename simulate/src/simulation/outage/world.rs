@@ -1,6 +1,7 @@
-//! One storm at work, tick by tick, and the calm after it.
+//! One simulation run, tick by tick: the fault phase and the calm phase after it.
 //!
-//! Guarantees: invariants are checked after each command and after each tick; the first that does not hold ends it.
+//! Guarantees: invariants are checked after each command and each tick. The first violation ends
+//! the run.
 
 use super::super::rng::SimRng;
 use super::faults::Faults;
@@ -22,7 +23,8 @@ use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// After the storm all has healed by then: a restart waits ten minutes at most, a migration that failed as long.
+/// Everything must heal within this time after the faults end. A restart or a failed migration
+/// waits at most ten minutes.
 const HEALED_AFTER_MS: Millis = 900_000;
 /// For so long it has to stay so; longer than the balancer's longest pause and its hold time.
 const QUIET_MS: Millis = 40_000;
@@ -159,7 +161,7 @@ impl OutageWorld {
 }
 
 impl OutageContext {
-    /// True so often in a thousand while the storm lasts.
+    /// True with this probability, in thousandths, during the fault phase.
     pub fn mishap(&mut self, permille: u32) -> bool {
         !self.is_calm && self.dice.permille(permille)
     }

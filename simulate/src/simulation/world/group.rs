@@ -263,7 +263,8 @@ impl World {
             }
             MembershipChange::Remove { .. } | MembershipChange::Transfer { .. } => false,
         });
-        // It is called back, and somebody who has not heard of that told it of its removal.
+        // The replica is being added again, and a peer that does not know this sent it a removal
+        // notice.
         if comes || !members.removed.contains_key(&replica) {
             self.seat(replica);
         }

@@ -63,7 +63,7 @@ pub enum Event {
         way: ReplicaPath,
         up: bool,
     },
-    /// Whoever looks after the group looks again.
+    /// The group's operators check it again.
     Operators,
     Beat {
         host: usize,
@@ -199,8 +199,9 @@ impl World {
         self.check_cell_time();
     }
 
-    /// One clock that is hours ahead must not take the cell's time with it: all that ends by time
-    /// would end at once. A group of one has no other clock, so somebody looks after it, and before.
+    /// One clock that is hours ahead must not advance the cell's time, or all timeouts would expire
+    /// at once. A group of one has no other clock, so its clock is corrected, also before the group
+    /// shrinks to one.
     fn check_cell_time(&mut self) {
         if self.may_have_one_voter() {
             self.seats.values_mut().for_each(|seat| seat.clock.set_right(self.now));

@@ -68,7 +68,8 @@ impl World {
         }
     }
 
-    /// Whoever listens there takes the call or says why not; what came to nothing is tried again.
+    /// The listener accepts the connection or refuses it with a reason. A failed attempt is
+    /// retried.
     pub(super) fn dial(&mut self, (from, to): ReplicaPath) {
         let Some(seat) = self.seats.get_mut(&from) else { return };
         seat.dialling.remove(&to);

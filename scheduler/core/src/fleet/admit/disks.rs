@@ -83,13 +83,14 @@ impl Fleet {
         }
     }
 
-    /// Whether a datastore has what any of the wish's disks asks for, room and host apart.
+    /// Whether a datastore meets the constraints of any requested disk, ignoring free capacity and
+    /// host.
     pub(in super::super) fn suits_any_disk(
         &self,
         store: &Datastore,
         wish: &AdmissionRequest<'_>,
     ) -> bool {
-        // As the demand asks, not as somebody chose for it: what else would do counts too.
+        // Use the demand's constraint, not the chosen datastore, so that alternatives count too.
         let delta = match (wish.delta, wish.demand.datastore) {
             (Delta::Placed(_), _) => wish.delta,
             (Delta::Anywhere, _) if wish.demand.disk == Bytes::ZERO => Delta::Anywhere,

@@ -216,7 +216,7 @@ impl Fleet {
         self.limit_of_datastore(datastore).saturating_sub(datastore.charged)
     }
 
-    /// What disks that lie there may still take: maintenance does not keep anybody from a snapshot.
+    /// The capacity left for disks on this datastore. Maintenance does not prevent snapshots.
     pub(super) fn free_for_snapshots(&self, datastore: &Datastore) -> Bytes {
         if datastore.free == Bytes::ZERO {
             return Bytes::ZERO;

@@ -13,8 +13,9 @@ use berth_model::{
 use std::collections::BTreeSet;
 
 impl Fleet {
-    /// As `bootstrap`, in an incarnation that no cell of this id had. Where all replicas lost their disks
-    /// and began anew, hosts still run what the cell knew: they tell it before they obey.
+    /// Like `bootstrap`, with an incarnation that no cell of this id has had. If all replicas lost
+    /// their disks and started again, hosts still run the old cell's VMs. They report those before
+    /// they apply an assignment.
     pub(in crate::fleet) fn create_cell(
         &mut self,
         at: ApplyContext,

@@ -33,7 +33,7 @@ impl Fleet {
         (lowest > self.feature_level).then_some(lowest)
     }
 
-    /// Whoever proposes asks first: a command that is in the log has to be read by every replica.
+    /// The proposer checks this first, because every replica must be able to read a logged command.
     pub fn check_level(&self, needed: FeatureLevel) -> Result<(), Rejection> {
         if needed <= self.feature_level {
             return Ok(());

@@ -22,7 +22,7 @@ use berth_model::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Hosts that an alarm names of each trouble.
+/// The most hosts that an alarm names for each fault.
 const NAMED_MAX: usize = 4;
 
 /// The problems that connected hosts report, by datastore name, with the names of the hosts.
@@ -316,7 +316,7 @@ fn describe_problems(found: &BTreeMap<DatastoreFault, BTreeSet<&str>>) -> String
     told.collect::<Vec<String>>().join("; ")
 }
 
-/// Whether the container VM has files there that somebody may want, or is to have them.
+/// Whether the container VM has or will have files on the datastore that may be needed.
 fn needs(vm: &ContainerVm, datastore: DatastoreId) -> bool {
     let on_it = vm.datastore == Some(datastore) || vm.spec.demand.datastore == Some(datastore);
     on_it && !is_reported_destroyed(&vm.state)

@@ -1,8 +1,9 @@
-//! Hosts as they enter, change and leave, and what a cluster's hosts have together.
+//! Tracks hosts as they are added, changed and removed, and the totals of each cluster.
 //!
-//! Guarantees: sums over a cluster's hosts equal their parts, and where hosts stand follows from their
-//! facts and the policies (checked by `invariants`). Does not: touch what is charged; the ledger
-//! does.
+//! Guarantees: a cluster's totals equal the sum of its hosts, and a host's position follows from
+//! its facts and the policies (checked by `invariants`).
+//!
+//! Does not: change allocations; `accounting` does.
 
 use crate::fleet::indexes::HostRecord;
 use crate::fleet::rules::Way;

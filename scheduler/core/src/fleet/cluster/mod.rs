@@ -1,4 +1,7 @@
-//! Clusters and endpoints: made, configured, removed.
+//! Clusters and endpoints: creation, configuration and removal.
+//!
+//! `hosts` and `datastores` have a cluster's members, `loads` its totals and `cpu_levels` its CPU
+//! level. `availability` handles failures, and `placement_conflicts` detects concurrent placements.
 
 pub(super) mod availability;
 pub(super) mod cpu_levels;

@@ -1,9 +1,10 @@
-//! Image records: which endpoint sees which image, under which references, and where its bytes are.
+//! Image records: which endpoint sees which image, under which references, and where it is stored.
 //!
-//! Guarantees: a reference leads to one image an endpoint; recording and tagging take it from the image
-//! that held it. An image that its endpoint removed stays, unseen, as long as there are container VMs
-//! of it: whoever collects what nobody needs any more asks [`Fleet::needed_images`]. Does not: hold
-//! bytes, nor check that they are there: the node that loaded them said so.
+//! Guarantees: a reference resolves to one image per endpoint. Recording and tagging move it from
+//! the previous image. An image that its endpoint removed stays, hidden, while container VMs use
+//! it. Garbage collection consults [`Fleet::needed_images`].
+//!
+//! Does not: store image data or check that it exists. It relies on the node that loaded the image.
 
 use crate::fleet::names::check_reference;
 use crate::fleet::{ApplyContext, Fleet, hash};
@@ -181,8 +182,8 @@ impl Fleet {
         image.map(|image| Image::clone(image)).ok_or(Rejection::NoSuchImage(id))
     }
 
-    /// Container VMs that live on one endpoint's record of an image. Those of the system live on
-    /// anybody's.
+    /// The container VMs that use one endpoint's record of an image. Container VMs of the system
+    /// endpoint use the record of any endpoint.
     fn users_of_image(
         &self,
         id: ImageId,

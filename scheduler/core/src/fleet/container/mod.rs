@@ -1,7 +1,10 @@
-//! Client commands for container VMs: create, start, stop and remove.
+//! Container VMs. This file has the client commands create, start, stop and remove.
 //!
-//! They record only intent. The placement arrives later as `Place`, and the result as `Observe`. A
-//! command of one endpoint never sees another endpoint's container VMs.
+//! They record only intent. The placement arrives later as `Place` (`place`), and the result as
+//! `Observe` (`observe`). A command of one endpoint never sees another endpoint's container VMs.
+//!
+//! `update` has the other client commands. `restarts`, `migrations`, `removal` and `departed` cover
+//! the rest of the lifecycle. `images` has the image records, and `docker_events` the event log.
 
 pub(super) mod departed;
 pub(super) mod docker_events;
@@ -177,7 +180,7 @@ impl Fleet {
                 *stop = Some(joined);
             }
         }
-        // One that was displaced or restarted is not to come back: whoever stops it wants it stopped.
+        // A stop cancels the pending start of a preempted or restarted container VM.
         self.change_container(at, id, |vm| {
             vm.state = state;
             vm.displaced = false;

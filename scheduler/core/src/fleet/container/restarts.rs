@@ -1,12 +1,15 @@
-//! Restart policies: whether an ended container VM is started again, and when.
+//! Restart policies: whether and when an exited container VM starts again.
 //!
 //! ```text
 //!  VmExited ── next() ──► Exited { due } ── the fleet's time is there ──► Waiting ──► as any start
 //! ```
-//! Guarantees: decided at the fact of the end, from facts alone, so that it holds whoever leads; the pause
-//! is Docker's: 100 ms, doubled up to a minute, and from the beginning after ten seconds that went well.
-//! Where its labels limit restarts and relocations, runs that end are counted host by host until one goes well.
-//! Does not: choose a host. Nor start anything while a roll call goes on.
+//!
+//! Guarantees: the decision is made when the exit is applied, from facts alone, so it survives a
+//! change of leader. The delay is Docker's: 100 ms, doubled up to a minute, and reset after a run
+//! of ten seconds. If labels limit restarts and relocations, ended runs are counted per host until
+//! one succeeds.
+//!
+//! Does not: choose a host, or start anything during a roll call.
 
 use crate::fleet::stored_text::stored_text;
 use crate::fleet::{ApplyContext, Fleet};

@@ -58,7 +58,7 @@ impl Fleet {
         uplinks.filter(|uplink| demand.networks.insert((*uplink).clone())).cloned().collect()
     }
 
-    /// The network of the building that published ports are on, if it is one.
+    /// The network that carries the published ports, if it is an external network.
     pub(in crate::fleet) fn external_route(&self, own: &Attachments) -> Option<Arc<Network>> {
         let own = self.with_networks(own);
         own.way_out()?.found.clone().filter(|network| network.outer.is_some())
@@ -78,8 +78,8 @@ impl Fleet {
         }
     }
 
-    /// Whether a client may name this MAC. In the building frames find their way by MAC alone, whoever's
-    /// network they are on: nobody takes that of a machine there, nor one that is another's.
+    /// Whether a client may request this MAC. An external network forwards frames by MAC alone,
+    /// across all endpoints. So the MAC must not belong to a machine there or to another NIC.
     pub(in crate::fleet) fn check_external_mac(
         &self,
         network: &Network,
@@ -168,7 +168,7 @@ impl Fleet {
     /// A server gives an address to another once its holder has been down for long. Of one that
     /// runs this is not believed. Says whether nobody has it now.
     fn take_from_idle(&mut self, at: ApplyContext, network: NetworkId, address: Ipv4Addr) -> bool {
-        // Nobody wishes for one there: clients name none.
+        // Clients cannot request an address there, so the only claimant is the holder.
         let holder = self.indexes.claimants(network, AddressLease::Address(address)).next();
         let Some(vm) = holder.and_then(|holder| self.container(holder)) else { return true };
         if vm.state.charged().is_some() {
@@ -203,7 +203,7 @@ fn given_on(network: &Network) -> Option<&str> {
     Some(&outer.uplink)
 }
 
-/// What a network of the building cannot be.
+/// Validates an external network.
 pub(in crate::fleet) fn check_external(network: &Network) -> Result<(), Rejection> {
     let Some(outer) = &network.outer else { return Ok(()) };
     if !(1..=UPLINK_MAX).contains(&outer.uplink.len()) {

@@ -36,7 +36,7 @@ pub(in crate::fleet) enum AddressLease {
 }
 
 impl AddressLease {
-    /// What a NIC holds or wishes for. One that waits for a server's address has none.
+    /// The leases that a NIC holds or requests. A NIC that waits for DHCP has no address.
     fn all_of(nic: &Nic) -> impl Iterator<Item = AddressLease> {
         let address = Some(nic.address).filter(|address| !address.is_unspecified());
         address.map(AddressLease::Address).into_iter().chain([AddressLease::Mac(nic.mac)])
@@ -89,7 +89,7 @@ impl Indexes {
         }
     }
 
-    /// Who holds it, and all who wish for it.
+    /// The container VM that holds the lease, and all that request it.
     pub fn claimants(
         &self,
         network: NetworkId,
@@ -99,7 +99,7 @@ impl Indexes {
         self.leases.range(ends).map(|(_, _, id)| *id)
     }
 
-    /// The least address of the network's range that nobody holds or wishes for.
+    /// The lowest address in the network's range that is neither held nor requested.
     pub fn draw_address(&mut self, network: &Network) -> Option<Ipv4Addr> {
         let (first, last) = network.range.addresses().into_inner();
         let from = self.free.get(&network.id).map_or(first, |free| first.max(*free));
@@ -170,7 +170,7 @@ pub(in crate::fleet) fn has_same_leases(one: &ContainerVm, other: &ContainerVm) 
     same_spec && is_reported_destroyed(&one.state) == is_reported_destroyed(&other.state)
 }
 
-/// What it holds, and what it wishes for.
+/// The leases that a container VM holds or requests.
 fn claimed(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, AddressLease)> {
     nics(vm).flat_map(|nic| AddressLease::all_of(nic).map(move |lease| (nic.network, lease)))
 }

@@ -1,9 +1,12 @@
-//! Networks of endpoints: made, removed, and found again after a restore.
+//! Networks of endpoints: creation, removal, and adoption after a restore.
 //!
-//! Guarantees: those of one endpoint do not overlap, so that a container VM can be on any of them,
-//! unless a restore found some that do; two endpoints may have the same subnet. No two have one
-//! number. Does not: say who is on them, see `nics`; nor what is special about those of the
-//! building, see `outer`.
+//! Guarantees: the networks of one endpoint do not overlap, so a container VM can join any of them.
+//! Only a restore can adopt overlapping ones. Two endpoints may use the same subnet. Every network
+//! has a unique number.
+//!
+//! `nics` attaches container VMs, `leases` tracks their addresses and `ports` their published
+//! ports. `neighbours` and `switches` locate container VMs and switches. `external` has the rules
+//! for container networks.
 
 pub(super) mod external;
 pub(super) mod leases;
@@ -182,8 +185,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Container VMs that are down keep their NICs there, and do not start with them. One of the
-    /// building stays as long as anybody has a NIC there: it says which hosts would do.
+    /// Stopped container VMs keep their NICs on a removed network, and cannot start with them. An
+    /// external network stays while any NIC is on it, because it determines the eligible hosts.
     pub(super) fn remove_network(&mut self, at: ApplyContext, id: NetworkId) -> Answer {
         let network = self.network(id).filter(|network| at.may_touch(network.meta.endpoint));
         let network = network.ok_or_else(|| Rejection::NoSuchNetwork(id.to_string()))?;
@@ -374,7 +377,7 @@ fn check_kept_addresses(network: &Network) -> Result<(), Rejection> {
     KeptAddresses::named(said).map(drop).ok_or_else(wrong)
 }
 
-/// Also one that did not come as text obeys the rules of that.
+/// Applies the parser's rules to a subnet that may not have been parsed from text.
 fn check_subnet(what: &str, subnet: &Subnet) -> Result<(), Rejection> {
     let text = subnet.to_string();
     if text.parse::<Subnet>().is_ok() {

@@ -20,7 +20,7 @@ impl Fleet {
         }
         let Some((_, at)) = place else { return };
         for nic in attachments.nics.iter().filter(|nic| !nic.address.is_unspecified()) {
-            // None on the building's: whoever is there asks its name servers.
+            // External networks have none: their members use the external name servers.
             let has_none = |network: &Network| network.is_default() || network.outer.is_some();
             let is_unnamed = self.network(nic.network).is_some_and(has_none);
             let names = if is_unnamed { Vec::new() } else { names(vm, nic) };

@@ -1,12 +1,14 @@
-//! On which networks a container VM is, and with which addresses.
+//! The networks and addresses of a container VM.
 //!
 //! ```text
-//!  CreateContainer, ConnectContainer ─► named or drawn, in its spec ── DisconnectContainer, rm ─► gone
+//!  CreateContainer, ConnectContainer ─► requested or allocated, in its spec
+//!                                         └─ DisconnectContainer, rm ─► gone
 //! ```
 //!
-//! Guarantees: a NIC keeps its address and its MAC, also while its container VM is down. Does not: say who
-//! of several with the same has it, see `leases`; nor where they are, see `neighbours`; nor what is special
-//! about networks of the building, see `outer`.
+//! Guarantees: a NIC keeps its address and its MAC, also while its container VM is stopped.
+//!
+//! Does not: choose between several NICs with the same address (`leases`), locate NICs
+//! (`neighbours`), or apply the rules of external networks (`external`).
 
 use super::external::{has_server, mac_of_id};
 use super::leases::AddressLease;
@@ -305,7 +307,7 @@ pub(in crate::fleet) fn check_address(
     address: Ipv4Addr,
 ) -> Result<(), Rejection> {
     let refuse = |rule: String| Err(invalid("container address", &address.to_string(), &rule));
-    // Beside the range others of the building have theirs.
+    // Addresses outside the range belong to other machines on the external network.
     if network.outer.is_some() && !network.range.contains(address) {
         return refuse(format!(
             "must be in {}, the address range of network {}",

@@ -44,7 +44,7 @@ enum PortOwner {
 }
 
 impl Indexes {
-    /// Somebody may have the port again.
+    /// Makes the port available again.
     pub fn port_freed(&mut self, port: u16) {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let free = self.free_ports.get_mut(&protocol).filter(|_| port >= ANY.0);
@@ -70,8 +70,8 @@ impl Indexes {
 }
 
 impl Fleet {
-    /// Whether the networks of a container VM are there and what it wishes for on them is free, and a port
-    /// for each that it publishes: it is about to hold them.
+    /// Checks that a container VM's networks exist and its requested addresses are free, and picks
+    /// a host port for each published port. The container VM is about to hold them.
     pub(in crate::fleet) fn take_ports(
         &mut self,
         at: ApplyContext,

@@ -76,7 +76,8 @@ impl Fleet {
         self.indexes.addresses.is_empty() || from.next().is_some_and(|(own, _)| *own == address)
     }
 
-    /// Of two switches with one key the others would hear only one. Whoever came first keeps it.
+    /// If two switches had the same key, peers would receive from only one. The first keeps the
+    /// key.
     pub(in crate::fleet) fn check_switch(
         &self,
         id: HostId,

@@ -145,9 +145,9 @@ impl Fleet {
         })
     }
 
-    /// For a `Spread`: the fewest subjects of any bucket that could take the wish. A bucket could
-    /// if one of its hosts is open and is what the request demands: its cluster, host, labels and
-    /// networks, and the required rules about hosts. How full it is does not count.
+    /// For a `Spread`: the fewest subjects in any eligible bucket. A bucket is eligible if one of
+    /// its hosts is open and matches the request's cluster, host, labels, networks and required
+    /// host rules. Free capacity is ignored.
     pub fn least(
         &self,
         spoken: &RuleMatch,

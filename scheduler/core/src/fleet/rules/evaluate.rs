@@ -56,7 +56,7 @@ pub fn breaks(
             (subjects(group, bucket) + 1).saturating_sub(least.saturating_add(*max_skew))
         }),
         RuleKind::Near { .. } if spoken.subject => {
-            // One that is its own company is the first of its kind, and free to choose.
+            // The first member of an affinity group is its own peer, and can go anywhere.
             if spoken.peer && group.is_none_or(|group| !group.has_peer_in_bucket()) {
                 return 0;
             }

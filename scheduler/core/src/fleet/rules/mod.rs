@@ -2,16 +2,16 @@
 //! and for the placement index.
 //!
 //! ```text
-//!  labels of a request ──► index: matching rules, and their role (subject, peer)
+//!  labels of a request ──► rule_index: matching rules, and their role (subject, peer)
 //!                              │
 //!  host, datastores ──► buckets (host, fault domain, cluster, datastore)
 //!                              │
 //!  group (rule, value of `each`): how many are in each bucket ──► evaluate: breaks or none
 //! ```
 //!
-//! Guarantees: the counts reflect the current placements. `ledger` maintains them, and `invariants`
-//! compares them with a recount. `evaluate` needs no fleet, so a planner can call it with projected
-//! counts.
+//! Guarantees: the counts reflect the current placements. `accounting` maintains them, and
+//! `invariants` compares them with a recount. `evaluate` needs no fleet, so a planner can call it
+//! with projected counts.
 //!
 //! Does not: act on a rule that is violated after placement; `broken` lists such violations.
 //!

@@ -1,9 +1,9 @@
 //! The snapshot encoding of a fleet, which a replica stores and sends to lagging replicas.
 //!
-//! Guarantees: decoding an encoded fleet gives an equal fleet. Equal fleets have equal bytes, because
-//! objects are written in id order. Names and indexes are not stored; they are rebuilt from the
-//! objects. An unknown version is an error. A version is written only if every replica of the cell
-//! can read it.
+//! Guarantees: decoding an encoded fleet gives an equal fleet. Equal fleets have equal bytes,
+//! because objects are written in id order. Names and indexes are not stored; they are rebuilt from
+//! the objects. An unknown version is an error. A version is written only if every replica of the
+//! cell can read it.
 
 mod v4;
 mod v5;

@@ -167,7 +167,7 @@ struct StoredReservation {
     meta: Meta,
 }
 
-/// Each wish once, in the order in which reservations name them first.
+/// Each spec once, in the order of first use by a reservation.
 fn shared_specs(fleet: &Fleet) -> (Vec<&PlacementSpec>, Vec<StoredReservation>) {
     let mut wishes = Vec::new();
     let mut positions = BTreeMap::new();

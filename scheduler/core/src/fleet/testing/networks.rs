@@ -34,7 +34,7 @@ pub fn new_network(n: u8) -> NewNetwork {
     }
 }
 
-/// `net-n` of the building at uplink `lan`, with room for five container VMs.
+/// The external network `net-n` on uplink `lan`, with addresses for five container VMs.
 pub fn external_network(n: u8, dhcp: bool) -> NewNetwork {
     let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp, dns: Vec::new() };
     NewNetwork { mtu: EXTERNAL_MTU, outer: Some(outer), ..new_network(n) }

@@ -357,7 +357,7 @@ fn what_is_stored_is_discarded_by_the_last_host_or_another_that_reaches_it() {
     assert_eq!(discards_on(&cell, 1), Some(1));
     cell.apply(remove(2, false)).unwrap();
     assert_eq!(discards_on(&cell, 2), Some(1));
-    // Whoever did it, it is done.
+    // The report counts, whichever host sends it.
     assert_eq!(cell.discarded(1, 2), Change::Observed { changed: 1 });
 }
 

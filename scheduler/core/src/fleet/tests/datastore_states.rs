@@ -131,7 +131,7 @@ fn a_datastore_is_forgotten_once_nothing_needs_it() {
     assert_eq!(cell.fleet.datastore(store_id(102)).unwrap().charged, Bytes::ZERO);
 }
 
-/// Its name is free, so whoever is to end its clean-up is told the id.
+/// Its name is free for reuse, so the operator needs the id to end its cleanup.
 #[test]
 fn what_a_removed_volume_left_on_a_lost_datastore_is_let_go_of_by_its_id() {
     let mut cell = Cell::with_volumes(1);

@@ -16,7 +16,7 @@ fn a_command_that_comes_again_has_one_effect_and_the_first_answer() {
     let before = cell.fleet.container(vm_id(1)).cloned();
     assert_eq!(cell.apply_with_key(7, create()), first);
     assert_eq!(cell.fleet.container(vm_id(1)).cloned(), before);
-    // Without the key it is another wish, for a name that is taken.
+    // Without the key it is a new request, for a name that is taken.
     assert!(matches!(cell.apply(create()), Err(Rejection::NameTaken { .. })));
 }
 

@@ -1,5 +1,5 @@
-//! Addresses and MACs that clients name: several wish for one, and one at a time holds it, unless
-//! their network keeps all.
+//! Addresses and MACs that clients specify. Several container VMs can request the same one, and one
+//! at a time holds it, unless their network keeps all leases.
 
 use super::super::Fleet;
 use super::super::testing::*;

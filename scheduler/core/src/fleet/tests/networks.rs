@@ -245,7 +245,7 @@ fn what_runs_comes_to_networks_and_leaves_them() {
     let left = ["net-1", "net-2"].map(|name| deed(name, DockerAction::Disconnected));
     assert_eq!(told(&cell, since), left);
 
-    // Whoever is down does not keep a network.
+    // A stopped container VM does not block the removal of a network.
     cell.apply(remove_network(1)).unwrap();
     let gone = Err(Rejection::NoSuchNetwork(network_id(1).to_string()));
     assert_eq!(cell.apply(start(1)), gone);

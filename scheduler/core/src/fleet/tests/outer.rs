@@ -1,5 +1,5 @@
-//! Networks of the building through commands and facts: which host, who gives addresses, and whose
-//! ports.
+//! External networks through commands and facts: host choice, address assignment and port
+//! ownership.
 
 use super::super::testing::*;
 use super::networks::{addresses, connect, disconnect, remove_network, start, taken};

@@ -265,7 +265,7 @@ fn a_rule_says_what_is_wrong_with_it() {
     }
 }
 
-/// Whoever spreads a database means its data.
+/// Spreading a database means spreading its data.
 #[test]
 fn volumes_count_on_their_datastores_and_never_against_their_own_container() {
     let mut cell = Cell::with_volumes(3);

@@ -89,7 +89,7 @@ fn what_no_start_asked_for_is_gone_at_once_and_so_is_the_record_of_a_disk_that_i
         cell.create_volume(new_volume(n, 100)).unwrap();
         cell.create_spec(n, 100, mounting(&[(n, true)]));
     }
-    // Whoever looked into a container has made the disks of its volumes.
+    // An offline inspection of a container creates the disks of its volumes.
     cell.apply(visit(2)).unwrap();
     let epoch = cell.run(3, 1);
     end(&mut cell, 3, epoch);

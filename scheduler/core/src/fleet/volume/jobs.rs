@@ -121,8 +121,8 @@ impl Fleet {
             let Some(vm) = self.container(user) else { continue };
             let before = hash::container_made(vm);
             let mut spec = ContainerSpec::clone(&vm.spec);
-            // These are in the order in which `ask_for_volumes` took them. One that a restored cell found again
-            // may have another name there.
+            // The disks are in the order in which `add_volume_demand` added them. A volume that a
+            // restored cell adopted may have a different name there.
             let places = spec.mounted().into_keys().filter_map(|id| self.volume(id)?.datastore());
             for (disk, place) in spec.demand.disks.iter_mut().zip(places) {
                 disk.datastore = Some(place);
@@ -283,7 +283,7 @@ pub(in crate::fleet) fn display_name(volume: &Volume) -> String {
     if is_named { volume.name.clone() } else { volume.id.to_string() }
 }
 
-/// Whoever removes a volume waits for nothing but what a move left behind.
+/// Cancels a running job. The removal of a volume waits only for the cleanup after a move.
 pub(in crate::fleet) fn cancel(job: &mut VolumeJob) {
     let ends = matches!(job.state, JobState::Going { .. });
     if ends && !matches!(job.work, VolumeWork::Clear { .. }) {
@@ -291,7 +291,7 @@ pub(in crate::fleet) fn cancel(job: &mut VolumeJob) {
     }
 }
 
-/// Without what cannot be: whoever broke out of a guest may have written any into the disk.
+/// Drops invalid snapshots. An attacker who escaped a guest could have written any to the disk.
 pub(in crate::fleet) fn valid_snapshots(mut snapshots: Vec<VolumeSnapshot>) -> Vec<VolumeSnapshot> {
     snapshots.retain(|snapshot| check_name(NameKind::Snapshot, &snapshot.name).is_ok());
     snapshots.truncate(SNAPSHOTS_MAX);

@@ -1,13 +1,17 @@
-//! Volumes: recorded, grown, labelled, removed.
+//! Volumes: creation, growth, labels and removal.
 //!
 //! ```text
 //!  CreateVolume ─► Planned ── VmStarted ─► Ready ── RemoveVolume ─► Removing ── VolumeGone ─► gone
 //!                     └─ RemoveVolume, never asked for by a start ──────────────────────────► gone
 //! ```
 //!
-//! Guarantees: a volume is charged on its datastore and on its endpoint's quota as long as its record is there.
-//! Does not: make or delete a disk, which nodes do; nor say who has a volume, see `mounts`, or where
-//! new ones go, see `volume_stores`.
+//! Guarantees: a volume counts against its datastore and its endpoint's quota while its record
+//! exists.
+//!
+//! Does not: create or delete disks; nodes do.
+//!
+//! `mounts` attaches volumes to container VMs, and `stores` locates new volumes. `jobs` has the
+//! long operations, and `schedules` the recurring snapshots and backups.
 
 pub(super) mod jobs;
 pub(super) mod mounts;
@@ -111,7 +115,7 @@ impl Fleet {
         Ok(Change::VolumeCreated { volume: new.id })
     }
 
-    /// `keep` leaves the disk to whoever adopts it, also one that was to be deleted.
+    /// `keep` leaves the disk for later adoption, even if it was to be deleted.
     pub(super) fn remove_volume(&mut self, at: ApplyContext, id: VolumeId, keep: bool) -> Answer {
         let volume = self.touchable_volume(at, id)?;
         if volume.state == VolumeState::Removing && !keep {
@@ -311,7 +315,7 @@ impl Fleet {
         }
     }
 
-    /// Whether a volume that somebody tells of can be where it says.
+    /// Whether a reported volume can be at its reported location.
     pub(super) fn is_sound(&self, volume: &Volume) -> bool {
         match &volume.place {
             VolumePlace::Disk { datastore, folder } => {

@@ -57,7 +57,8 @@ impl Fleet {
         });
         let Some(attachments) = spec.network.attachments() else { return spec };
         let mut own = self.with_networks(attachments);
-        // A visit to one that is down is on its networks too, and must not pass for another there.
+        // An offline inspection also joins the networks, and must not use another container VM's
+        // address.
         own.nics.retain(|nic| vm.state.holds_volumes() || !self.is_contested(vm.id, nic));
         let network = NetworkMode::Attached(Box::new(own));
         Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) })
@@ -241,7 +242,7 @@ pub(in crate::fleet) fn datastores_of_vm(vm: &ContainerVm) -> Vec<DatastoreId> {
     all
 }
 
-/// The volume without what changes while it is mounted and is nothing to whoever does that.
+/// The volume without the fields that change while it is mounted and do not affect the mount.
 fn without_volatile_fields(volume: &Volume) -> Volume {
     let mut told = volume.clone();
     told.snapshots = Vec::new();

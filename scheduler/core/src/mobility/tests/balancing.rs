@@ -103,7 +103,7 @@ fn a_lasting_load_is_balanced_by_use_and_nothing_by_use_without_measurements() {
 #[test]
 fn a_load_that_swings_between_hosts_moves_nothing_to_and_fro() {
     for half_period in [20, 50, 130, 600, 1500] {
-        // Whoever is on the host whose turn it is is busy, so that no move ever helps for long.
+        // The hosts take turns at having busy VMs, so that no move helps for long.
         let mut world = World::new(2, &EVEN).automatic(BalancingGoal::Use);
         for turn in 0..7200 / half_period {
             let (hosts, busy) = (world.hosts(), 1 + (turn % 2) as u8);

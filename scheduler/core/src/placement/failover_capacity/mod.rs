@@ -1,8 +1,8 @@
 //! Failover capacity: maps the fleet to the input of the restart planner in
 //! [`failover`](berth_scheduler_solvers::failover), and keeps it up to date.
 //!
-//! There is one [`ClusterTracker`] for each cluster whose policy reserves capacity for restarts (host
-//! failures, failover hosts or slots). Hosts are numbered in host order, so admission control
+//! There is one [`ClusterTracker`] for each cluster whose policy reserves capacity for restarts
+//! (host failures, failover hosts or slots). Hosts are numbered in host order, so admission control
 //! checks the same plan that a restart would use. A plan considers these properties of a container
 //! VM or reservation: CPU and memory, priority, the hosts that reach its disks and networks and
 //! have its labels, required rules that separate or limit a count, and required host rules.

@@ -1,7 +1,8 @@
-//! What decides of hosts, datastores and clusters, in rows.
+//! The fields of hosts, datastores and clusters that affect placement, in rows.
 //!
-//! Guarantees: a row is what the fleet says of the host plus what the tickets on it took. Does not:
-//! remember changes; `Mirror` writes the journals.
+//! Guarantees: a row is the host's state in the fleet plus the allocations of its tickets.
+//!
+//! Does not: record changes; `PlacementIndex` writes the journals.
 
 use super::layout::{LeafLayout, NONE};
 use super::tickets::{TicketAllocation, Tickets};

@@ -127,7 +127,7 @@ impl LeafLayout {
         Some(self.leaves[at].1 as usize)
     }
 
-    /// The leaf of the host in a row of the fleet's books.
+    /// The leaf of the host in this row of the fleet's host load table.
     pub fn leaf_of_row(&self, row: u32) -> Option<usize> {
         let leaf = self.leaf_of_row.get(row as usize).copied();
         leaf.filter(|leaf| *leaf != NONE).map(|leaf| leaf as usize)

@@ -13,12 +13,12 @@
 //!   changes since the last query of its shape, so an unused shape costs nothing.
 //! - [`checks`]: conditions that depend on counts (rules, quotas, failover capacity) are checked
 //!   during the branch-and-bound search. The checks are exact and can prune a whole fault domain.
-//! - [`failover_capacity`](super::keeping): restart plans and slots, checked last and only for hosts that
-//!   would win.
+//! - [`failover_capacity`](super::failover_capacity): restart plans and slots, checked last and
+//!   only for hosts that would win.
 //! - [`tickets`]: pending decisions count until they are settled and the next fleet is loaded.
 //!
-//! Guarantees: [`PlacementIndex::decide`] returns the same result as `scan::decide` on the fleet with every
-//! ticket applied (property tests check this).
+//! Guarantees: [`PlacementIndex::decide`] returns the same result as `scan::decide` on the fleet
+//! with every ticket applied (property tests check this).
 //!
 //! Does not: change the fleet or have the final say. Apply validates every decision again.
 

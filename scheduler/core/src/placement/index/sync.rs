@@ -111,7 +111,7 @@ impl PlacementIndex {
         numbers.into_iter().for_each(|number| self.keep(number));
     }
 
-    /// Takes a ticket out of the books; the rows are read again afterwards.
+    /// Releases a ticket's allocations. The rows are reloaded afterwards.
     pub(super) fn give_back(&mut self, ticket: u32, touched: &mut Touched) {
         let Some(taken) = self.tickets.remove(ticket) else { return };
         self.keeping.give_back(ticket);

@@ -1,5 +1,5 @@
-//! The mirror against the plain scan: random fleets, rules and operations, decisions on their way
-//! and committed. Whatever the one answers, the other does.
+//! Compares the placement index with the full scan on random fleets, rules and operations, with
+//! pending and committed decisions. Both must give the same result.
 
 mod drawing;
 

@@ -56,7 +56,7 @@ struct BatchItem {
 pub(super) struct BatchBuilder {
     wishes: Vec<Arc<PlacementSpec>>,
     positions: BTreeMap<OrderedSpec, u32>,
-    /// The wish of the item before: most have the same.
+    /// The spec of the previous item. Most items have the same one.
     last: Option<(Arc<PlacementSpec>, u32)>,
     items: Vec<ReserveItem>,
     held: Vec<BatchItem>,
@@ -136,7 +136,7 @@ pub enum ReserveOutcome {
     Unknown,
 }
 
-/// Tries of one item at most; each means that somebody else took what was decided.
+/// The most attempts for one item. Each retry means that another planner took the capacity.
 const TRIES_MAX: u8 = 32;
 /// Pause after a command that found no leader or no room, in milliseconds.
 const PAUSE_MS: u64 = 50;

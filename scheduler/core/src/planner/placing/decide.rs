@@ -273,8 +273,8 @@ impl<R> PlacementWorker<R> {
         self.explaining.ask(question, target)
     }
 
-    /// Whether a refusal counts: nothing was under way that may have come to nothing since, or that
-    /// was so often enough for a desk that is never idle.
+    /// Whether a refusal is final: no pending decision could still fail, or the item has been
+    /// refused often enough. The second case covers a worker that is never idle.
     fn is_final(&self, attempt: PlacementAttempt, builder_open: bool) -> bool {
         attempt.refusals >= REFUSALS_MAX || (self.batches.is_empty() && !builder_open)
     }

@@ -1,5 +1,5 @@
-//! Explanations that are to be made. They look at every host, so they are made beside the desk,
-//! one after the other; requests of one shape that are refused meanwhile share one.
+//! The queue of pending explanations. Each scans every host, so they are computed outside the
+//! placement worker, one at a time. Requests of one shape that are refused meanwhile share one.
 
 use super::job::{AttemptClass, OrderedSpec};
 use super::slab::SlabKey;
@@ -151,8 +151,7 @@ fn with_held(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
 }
 
 impl<R> PlacementWorker<R> {
-    /// An explanation to be made, if somebody still waits for one. As many may be under way as the
-    /// caller likes.
+    /// The next explanation that a request still waits for. Any number may be in progress.
     pub fn next_explanation(&mut self) -> Option<ExplainTask> {
         loop {
             let (number, question) = self.explaining.queue.pop_front()?;

@@ -119,13 +119,13 @@ impl<R> PlacementJob<R> {
         self.wanted.gang.is_some() || self.wanted.mode == PlaceMode::Decide
     }
 
-    /// The highest priority of its wishes.
+    /// The highest priority of the job's specs.
     pub fn priority(&self) -> i16 {
         let items = self.wanted.items.iter();
         items.map(|item| self.wish(item.wish).demand.priority).max().unwrap_or_default()
     }
 
-    /// A wish by its position, which was checked when the job came in.
+    /// The spec at a position, which was validated when the job arrived.
     pub fn wish(&self, position: u32) -> &Arc<PlacementSpec> {
         &self.wanted.wishes[position as usize]
     }

@@ -5,7 +5,7 @@
 pub struct WorkerLimits {
     /// Speaks for commands of several clients.
     pub replica: u64,
-    /// Names this desk among all planners of the cell.
+    /// Identifies this worker among all planners of the cell.
     pub planner: u64,
     /// Decisions of one turn.
     pub turn_items: usize,

@@ -1,7 +1,8 @@
 //! Placement requests, decided on the replica that receives them.
 //!
 //! ```text
-//!  Wanted ─► queue ─► decide on the index ──► batch of one Reserve ─► log ─► apply ─► answer
+//!  PlaceBatch
+//!    └─────► queue ─► decide on the index ──► batch of one Reserve ─► log ─► apply ─► answer
 //!              ▲          │ nowhere                                            │
 //!              │          ├─► on an old fleet? decide again on a newer one     │
 //!              │          ├─► under way? decide again once they are settled    │ item rejected:

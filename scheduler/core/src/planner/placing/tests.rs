@@ -1,4 +1,5 @@
-//! Stories of desks: each is a replica's, their commands come to one log, in whichever order.
+//! Scenarios with several placement workers, one per replica. Their commands reach one log in any
+//! order.
 
 mod confirming;
 mod random;
@@ -21,7 +22,7 @@ type TestDesk = PlacementWorker<&'static str>;
 struct World {
     cell: Cell,
     desks: Vec<TestDesk>,
-    /// Desk and command, in the order in which they were proposed.
+    /// Worker and command, in the order of proposal.
     log: Vec<(usize, ReserveProposal)>,
     answers: Vec<FinishedJob<&'static str>>,
     ms: u64,
@@ -76,7 +77,7 @@ impl World {
         self.desks[desk].submit(wanted, name, deadline, until);
     }
 
-    /// One turn of one desk on the fleet as it is, which is the newest, explanations included.
+    /// One turn of one worker on the newest fleet, including explanations.
     fn turn(&mut self, desk: usize) {
         let (fleet, now) = (Arc::new(self.cell.fleet.clone()), self.now());
         let one = &mut self.desks[desk];

@@ -1,6 +1,7 @@
-//! No storm of restarts. The brake holds from the silence that makes more than half of the hosts within a minute, and
-//! until no more than half are silent or an operator releases it. While it holds, or the cluster is disarmed, nothing
-//! is fenced or moved unasked. And a host that had no fault of its own loses nothing, whatever befalls the leader.
+//! No mass restarts. The brake engages when more than half of the hosts become unresponsive within
+//! a minute. It stays engaged until at most half are unresponsive or an operator releases it. While
+//! it is engaged, or the cluster is disarmed, nothing is fenced or moved automatically. A host
+//! without a fault of its own loses nothing, whatever happens to the leader.
 
 use super::super::fixture::CLUSTER_ID;
 use super::super::world::OutageContext;

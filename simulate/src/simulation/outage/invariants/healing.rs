@@ -1,7 +1,9 @@
-//! After the faults: what should run runs, or has no place and says so; nothing else does; a drained host is empty, or
-//! says what holds it; no rule stays broken that a move would mend.
+//! After the faults, every container VM that should run is running or reports that it has no
+//! placement, and nothing else runs. A drained host is empty or reports what blocks it. No rule
+//! stays violated if a move would fix it.
 //!
-//! What has run with `--restart always`, and what was lost with its host, should run until a client says otherwise.
+//! A container VM should run, until a client says otherwise, if it has run with `--restart always`
+//! or was lost with its host.
 
 use super::super::fixture::{CLUSTER_ID, SHARES};
 use super::super::run::Machine;

@@ -3,7 +3,7 @@
 //!
 //! | file | invariant |
 //! |---|---|
-//! | `alone` | one instance of an exactly-one VM, one writer per volume, increasing epochs |
+//! | `single_instance` | one run of an exactly-one VM, one writer per volume, increasing epochs |
 //! | `proof` | an exactly-one run is given up only after it ends; overlaps are recorded and ended |
 //! | `rules` | no placement violates a required rule |
 //! | `brake` | nothing moves when many hosts become unresponsive at once |

@@ -34,7 +34,7 @@ fn places(step: &Step<'_>, vm: &ContainerVm) -> Vec<HostId> {
     chosen(step, vm).map_or_else(|| ends.into_iter().flatten().collect(), |host| vec![host])
 }
 
-/// Of the kinds of rules that these storms make.
+/// Covers only the kinds of rules that this simulation creates.
 fn is_against(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm, host: HostId) -> bool {
     if rule.strength != Strength::Required || !rule.selector.matches(vm.labels()) {
         return false;

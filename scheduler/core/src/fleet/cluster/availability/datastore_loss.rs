@@ -2,7 +2,7 @@
 //! runs.
 //!
 //! ```text
-//!  HostSeen ─► incident ── JudgeHost: others saw its lease there end ── FenceHost ── ConfirmFence ─► …
+//!  HostSeen ─► incident ── JudgeHost: lease there expired ── FenceHost ── ConfirmFence ─► …
 //! ```
 //!
 //! The host's report opens the incident but moves nothing. VMs move only after the host's lease on
@@ -10,8 +10,8 @@
 //! datastore for a full lease period. So nothing moves while all hosts have lost the datastore, or
 //! when it returns to one host slightly later than to the others.
 //!
-//! Guarantees: a host has an incident for a datastore loss or for being unresponsive, never both. The
-//! incident lasts while a run on the host lacks a disk.
+//! Guarantees: a host has an incident for a datastore loss or for being unresponsive, never both.
+//! The incident lasts while a run on the host lacks a disk.
 //!
 //! Does not: count towards the brake, because the host responds and other hosts confirm that the
 //! datastore works.

@@ -21,7 +21,7 @@ use berth_model::container::StopOrder;
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{ContainerId, ContainerVm, DatastoreId, Epoch, Exit, HostId, Timestamp, VmState};
 
-/// The code of a run whose machine ended without telling.
+/// The exit code of a run whose VM ended without reporting one.
 const UNKNOWN_EXIT_CODE: i32 = 255;
 const SIGKILL: u8 = 9;
 

@@ -3,14 +3,14 @@
 //!
 //! ```text
 //!  HostSilent ─► incident ── JudgeHost ─► finding ── FenceHost ─► Fenced ── ConfirmFence ─► Queued
-//!                   └─► brake                                                                 │ its turn
-//!                                                                 Restarted ◄── Restarting ◄──┘
+//!                  └─► brake                                                        its turn │
+//!                                                                Restarted ◄── Restarting ◄──┘
 //! ```
 //!
 //! | file | contents |
 //! |---|---|
 //! | `incidents` | one incident for each unresponsive period, with its diagnosis |
-//! | `datastore_loss` | incidents of connected hosts that lost a datastore; same fences and recovery |
+//! | `datastore_loss` | connected hosts that lost a datastore; same fences and recovery |
 //! | `brake` | the circuit breaker for many simultaneous failures |
 //! | `eligibility` | whether a run could restart elsewhere |
 //! | `fences` | orders to end runs, and the proofs that they ended |
@@ -241,7 +241,7 @@ impl Fleet {
         let Availability { kept, derived, changed } = &mut self.availability;
         put(&mut kept.policies, &mut derived.hash, cluster, Some(Arc::new(policy)));
         *changed = at.index;
-        // Whoever changes it on condition sees that it was changed.
+        // A conditional update of the cluster must see this change.
         let mut after = berth_model::Cluster::clone(&before);
         after.meta.modified = at.index;
         self.hash.take(hash::cluster(&before));

@@ -1,12 +1,15 @@
-//! Hosts that are to be empty: for a maintenance, or because they are about to be switched off.
+//! Drains: emptying a host for maintenance or before it is powered off.
 //!
 //! ```text
 //!  DrainHost ────► in maintenance, `mobility` moves what runs ── maintenance ends ─► over
-//!  ShutDownHost ─► the same, or what runs is stopped ─── that, or the host is back ──┘ what was frozen starts
+//!  ShutDownHost ─► the same, or what runs is stopped ─── that, or the host is back ──┘
+//!                                                               then frozen VMs start
 //! ```
 //!
-//! Guarantees: a frozen container VM is a stopped one, so nothing fails it over; whoever starts, stops or removes it
-//! meanwhile has the last word. Does not: move anything, nor switch a host off.
+//! Guarantees: a frozen container VM is stopped, so it never fails over. A start, stop or removal
+//! in the meantime takes precedence.
+//!
+//! Does not: move anything, or power off a host.
 
 use super::super::removal::is_connected;
 use super::super::restarts::PAUSE_UNASKED_MS;

@@ -7,10 +7,10 @@
 //!               └─ CancelMigration, a stop, a silent host ─► live: to be given up; cold: cancelled
 //! ```
 //!
-//! Guarantees: until a migration ends, its container VM is allocated on the source and a reservation
-//! holds the same amount on the target. Rules count it on both hosts, and quotas count it once.
-//! Only the two nodes decide the outcome of a live migration, and neither receives an order to end
-//! the run before they have.
+//! Guarantees: until a migration ends, its container VM is allocated on the source and a
+//! reservation holds the same amount on the target. Rules count it on both hosts, and quotas count
+//! it once. Only the two nodes decide the outcome of a live migration, and neither receives an
+//! order to end the run before they have.
 //!
 //! Does not: choose container VMs or targets; `mobility` does.
 

@@ -1,4 +1,4 @@
-//! What is drawn: hosts, policies, rules, wishes, and steps made of them.
+//! Generators for hosts, policies, rules, placement specs, and steps that use them.
 
 use super::{CLUSTERS, Step};
 use crate::fleet::testing::*;
@@ -154,7 +154,7 @@ pub(super) fn rule() -> impl Strategy<Value = RuleSpec> {
     })
 }
 
-/// Few shapes, so that classes are shared, and now and then a rare wish.
+/// A few common shapes, so that classes are shared, and occasionally a rare spec.
 fn wish() -> impl Strategy<Value = PlacementSpec> {
     let size = (1..4_u64, prop_oneof![Just(64_u64), Just(128), Just(512), Just(1024)]);
     let pin = prop::option::weighted(0.2, 100..104_u8);

@@ -3,14 +3,14 @@
 use super::*;
 use proptest::prelude::*;
 
-/// One random request: desk, items, quarters of a cpu, gang, dry run, wait.
+/// One random request: worker, items, quarters of a CPU, gang, dry run, wait.
 type Ask = (usize, usize, u64, bool, bool, bool);
 
 fn ask() -> impl Strategy<Value = Ask> {
     (0..3_usize, 1..5_usize, 1..9_u64, any::<bool>(), prop::bool::weighted(0.2), any::<bool>())
 }
 
-/// What happens next: a request, a turn of a desk, a delivery, an unknown fate, a release.
+/// The next step: a request, a worker's turn, a delivery, an unknown outcome or a release.
 #[derive(Clone, Debug)]
 enum Step {
     Ask(Ask),

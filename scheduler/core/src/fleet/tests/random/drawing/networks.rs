@@ -6,7 +6,7 @@ use berth_model::container::NetworkMode;
 use berth_model::{Attachments, ContainerId, Nic, PublishedPort};
 use std::net::Ipv4Addr;
 
-/// The one that is of the building, with addresses of a server or without.
+/// The external network, with or without DHCP.
 pub const BUILDING: u8 = 3;
 
 fn number() -> std::ops::Range<u8> {
