@@ -17,6 +17,7 @@
 
 mod access;
 mod clock;
+mod compat;
 pub mod controllers;
 pub mod docker;
 mod image_prefetch;
@@ -27,3 +28,6 @@ pub mod translate;
 pub mod v1;
 
 pub use listener::{Listener, ServeError, Serving};
+
+#[doc(hidden)]
+pub use crate::compat::in_root::*;

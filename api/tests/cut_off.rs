@@ -13,7 +13,7 @@ use berth_wire::tls::Role;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cell::{PATIENCE, free_address, http, identity};
+use crate::cell::{WAIT_TIMEOUT, free_address, http, identity};
 
 /// Two replicas, of which neither can do without the other. The first serves both APIs.
 struct Pair {
@@ -99,6 +99,6 @@ fn docker_s_events_are_cut_on_a_replica_that_is_cut_off() {
 
 fn in_time(story: impl Future<Output = ()>) {
     actix_rt::System::new().block_on(async {
-        tokio::time::timeout(PATIENCE, story).await.expect("the story ends in time");
+        tokio::time::timeout(WAIT_TIMEOUT, story).await.expect("the story ends in time");
     });
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::cell::{Cell, PATIENCE, SMALL, http};
+use crate::cell::{Cell, SMALL, WAIT_TIMEOUT, http};
 
 /// The replica's directory says itself how much is free.
 fn told(directory: &Path) -> io::Result<u64> {
@@ -37,7 +37,7 @@ async fn leave(cell: &Cell, bytes: u64, low: bool) {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, seen).await.unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, seen).await.unwrap();
 }
 
 async fn send(cell: &Cell, path: &str, body: Value) -> http::Answer {
@@ -91,6 +91,6 @@ fn a_nearly_full_disk_refuses_what_is_new_and_lets_the_rest_go_on() {
         assert_eq!(send(&cell, "/v1/container-vms", vm).await.status, 201);
     };
     actix_rt::System::new().block_on(async {
-        tokio::time::timeout(PATIENCE, story).await.expect("the story ends in time");
+        tokio::time::timeout(WAIT_TIMEOUT, story).await.expect("the story ends in time");
     });
 }

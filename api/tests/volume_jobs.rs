@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use crate::cell::node::{self, Node, Played};
 use crate::cell::volumes::Trouble;
-use crate::cell::{PATIENCE, SMALL, free_address, identity, with_cell};
+use crate::cell::{SMALL, WAIT_TIMEOUT, free_address, identity, with_cell};
 
 const VOLUME: VolumeId = VolumeId::from_bytes([7; 16]);
 
@@ -29,7 +29,7 @@ async fn submit(scheduler: &Scheduler, endpoint: EndpointId, body: CommandBody) 
         key: None,
         request_id: RequestId::random(&mut rand::rng()),
         traceparent: None,
-        deadline: PATIENCE,
+        deadline: WAIT_TIMEOUT,
         condition: None,
         body,
     };
@@ -169,6 +169,6 @@ fn another_leader_takes_a_job_over() {
         }
     };
     actix_rt::System::new().block_on(async {
-        tokio::time::timeout(PATIENCE, story).await.expect("the story ends in time");
+        tokio::time::timeout(WAIT_TIMEOUT, story).await.expect("the story ends in time");
     });
 }

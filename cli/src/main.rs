@@ -3,9 +3,9 @@
 //! Subcommands start the daemons, set up and check machines, run a local cell, and call `/v1`.
 //! Scheduling decisions are made in other crates.
 
-mod help;
 mod daemon;
 mod doctor;
+mod help;
 mod setup;
 mod verbs;
 

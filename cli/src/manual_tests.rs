@@ -113,7 +113,8 @@ fn section(command: &Command, global: &[&Arg], shared: &[&Arg]) -> String {
     let about = about.trim_end_matches('.');
     let mut text = format!("\n{level} {name}\n\n{about}.\n\n```text\n{usage}\n```\n");
     let is_in = |list: &[&Arg], one: &Arg| {
-        list.iter().any(|other| other.get_id() == one.get_id() && other.get_help() == one.get_help())
+        list.iter()
+            .any(|other| other.get_id() == one.get_id() && other.get_help() == one.get_help())
     };
     let mut own: Vec<_> = command.get_arguments().filter(|one| !is_in(global, one)).collect();
     own.retain(|one| !one.is_hide_set() && !matches!(one.get_long(), Some("help" | "version")));
@@ -147,7 +148,9 @@ fn row(argument: &Arg) -> String {
         });
         let defaults = argument.get_default_values().iter().filter(|value| !value.is_empty());
         let defaults = defaults.map(|value| format!("`{}`", value.display()));
-        for (title, list) in [("Values", values.collect::<Vec<_>>()), ("Default", defaults.collect())] {
+        for (title, list) in
+            [("Values", values.collect::<Vec<_>>()), ("Default", defaults.collect())]
+        {
             if !list.is_empty() {
                 write!(text, " {title}: {}.", list.join(", ")).unwrap();
             }

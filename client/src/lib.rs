@@ -51,7 +51,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest that one answer may take; writes with `wait` take as long as a start does.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(330);
 /// Longest that the answer to a read may take to begin. A backup waits for its turn and a leader first.
-const READ_PATIENCE: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Cheap to clone.
 #[derive(Clone, Debug)]
@@ -109,7 +109,7 @@ impl Client {
             .user_agent(concat!("berth-client/", env!("CARGO_PKG_VERSION")));
         builder = builder.use_preconfigured_tls(security.config().map_err(ClientError::Tls)?);
         let http = builder.build().map_err(ClientError::Setup)?;
-        Ok(Self { http, servers, authorization: None, stale: false, patience: READ_PATIENCE })
+        Ok(Self { http, servers, authorization: None, stale: false, patience: READ_TIMEOUT })
     }
 
     /// The same client, which takes what the asked scheduler has of the cell or an object, even

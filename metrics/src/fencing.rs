@@ -6,6 +6,9 @@
 use crate::node::{counter, gauge, gauges};
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 
+#[doc(hidden)]
+pub use crate::compat::in_fencing::*;
+
 /// How a host stands, as the label `standing` names it; exactly one is 1.
 pub const CONNECTIVITY_STATES: [&str; 3] = ["connected", "partitioned", "isolated"];
 

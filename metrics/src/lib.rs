@@ -6,17 +6,18 @@
 //!
 //! Does not: measure anything; the components do.
 
-#[cfg(test)]
-mod reference;
 pub mod api;
 pub mod backup;
 pub mod certificate;
 pub mod clones;
+mod compat;
 pub mod disk;
 pub mod exposition;
 pub mod fencing;
 pub mod node;
 pub mod raft;
+#[cfg(test)]
+mod reference;
 pub mod scheduler;
 pub mod vm;
 

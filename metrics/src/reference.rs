@@ -36,7 +36,9 @@ fn the_metrics_reference_is_current() {
     let mut page = INTRODUCTION.to_owned();
     let registry = Registry::new();
     let mut section = |title: &str| {
-        page += &format!("\n## {title}\n\n| Metric | Type | Labels | Description |\n|---|---|---|---|\n");
+        page += &format!(
+            "\n## {title}\n\n| Metric | Type | Labels | Description |\n|---|---|---|---|\n"
+        );
         page.extend(ROWS.take().into_values());
     };
     scheduler::SchedulerMetrics::register(&registry).unwrap();

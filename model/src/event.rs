@@ -8,6 +8,9 @@ use crate::ids::{
 use crate::units::Timestamp;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::in_event::*;
+
 /// One change of one object. Several may share an index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {

@@ -19,6 +19,9 @@ use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::in_handover::*;
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
     Offer(Box<HandoverOffer>),

@@ -11,6 +11,7 @@ pub mod availability;
 pub mod change;
 pub mod cluster;
 pub mod command;
+mod compat;
 pub mod container;
 pub mod docker_event;
 pub mod endpoint;
@@ -75,3 +76,6 @@ pub use volume::{
     JobReport, JobState, Volume, VolumeJob, VolumeMount, VolumePlace, VolumeSchedule,
     VolumeSnapshot, VolumeState, VolumeStore, VolumeWork,
 };
+
+#[doc(hidden)]
+pub use crate::compat::in_root::*;

@@ -9,6 +9,9 @@ use crate::placement::explanation::{Explanation, PlacementRefusal};
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::in_mobility::*;
+
 /// One container VM that is to go to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {

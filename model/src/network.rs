@@ -29,6 +29,9 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::in_network::*;
+
 /// Label of hosts whose nodes and switches know networks; its value is [`crate::volume::KNOWN`].
 pub const NETWORKS_LABEL: &str = "berth.networks";
 /// Label of the same hosts: their [`SwitchAddress`].

@@ -23,6 +23,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+#[doc(hidden)]
+pub use crate::compat::in_volume::*;
+
 /// Label of hosts whose nodes know volumes; its value is [`KNOWN`].
 pub const VOLUMES_LABEL: &str = "berth.volumes";
 pub const KNOWN: &str = "1";

@@ -18,6 +18,9 @@ use berth_model::{ContainerId, DatastoreId, Epoch};
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::in_assignment_diff::*;
+
 /// The agent's state for one container VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalVm {

@@ -32,6 +32,9 @@ use std::io;
 use std::path::Path;
 use tokio::sync::watch;
 
+#[doc(hidden)]
+pub use crate::compat::in_facts::*;
+
 /// Facts that do not change while the node runs.
 pub struct StaticHostFacts {
     pub accelerator: Accelerator,

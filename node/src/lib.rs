@@ -10,6 +10,7 @@
 
 pub mod agent;
 pub mod assignment_diff;
+mod compat;
 mod connectivity;
 pub mod facts;
 pub mod keeper;
@@ -31,3 +32,6 @@ pub mod volumes;
 pub mod witness;
 
 pub use run::{NodeError, run, run_with};
+
+#[doc(hidden)]
+pub use crate::compat::in_root::*;

@@ -20,7 +20,7 @@ use berth_raft::{Options, Replica, ReplicaHandle, Role, StateMachine, Status};
 use berth_wire::pki::Authority;
 use berth_wire::tls::{Identity, Role as Peer, Tls};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const STATE_BYTES: usize = 64 << 20;
 const COMMAND_BYTES: usize = 200;
 const IN_FLIGHT: usize = 64;
@@ -142,7 +142,7 @@ impl Load {
             let (handle, accepted, stop) = (handle.clone(), accepted.clone(), stop.clone());
             tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
-                    handle.propose(vec![7; COMMAND_BYTES], PATIENCE).await?;
+                    handle.propose(vec![7; COMMAND_BYTES], WAIT_TIMEOUT).await?;
                     accepted.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(())

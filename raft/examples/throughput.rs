@@ -18,7 +18,7 @@ use berth_wire::pki::Authority;
 use berth_wire::tls::{Identity, Role as Peer, Tls};
 
 const COMMAND_BYTES: usize = 200;
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Counts; so the figures are those of the log alone.
 struct Counter(u64);
@@ -122,7 +122,7 @@ async fn run(
             let mut times = Vec::new();
             while Instant::now() < end {
                 let begun = Instant::now();
-                handle.propose(vec![7; COMMAND_BYTES], PATIENCE).await?;
+                handle.propose(vec![7; COMMAND_BYTES], WAIT_TIMEOUT).await?;
                 times.push(begun.elapsed());
             }
             Ok::<_, berth_raft::ProposeError>(times)
@@ -159,7 +159,7 @@ async fn reads(
             let mut times = Vec::new();
             while Instant::now() < end {
                 let begun = Instant::now();
-                handle.read_index(PATIENCE).await?;
+                handle.read_index(WAIT_TIMEOUT).await?;
                 times.push(begun.elapsed());
             }
             Ok::<_, berth_raft::ReadError>(times)

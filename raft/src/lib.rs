@@ -20,6 +20,7 @@ mod background;
 mod batch;
 pub mod bootstrap;
 mod clock;
+mod compat;
 mod core;
 mod files;
 mod group;
@@ -49,3 +50,6 @@ pub use status::{Role, Status, StopReason};
 
 #[cfg(test)]
 mod tests;
+
+#[doc(hidden)]
+pub use crate::compat::in_root::*;

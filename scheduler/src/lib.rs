@@ -11,6 +11,7 @@
 
 pub mod actor;
 pub mod backup;
+mod compat;
 pub mod options;
 
 pub use actor::handle::{
@@ -26,7 +27,13 @@ pub use berth_scheduler_core::planner::placing::{
 pub use berth_scheduler_core::whatif::{WhatIfQuery, WhatIfResult};
 pub use options::{BootstrapOptions, Options, OptionsError, SpaceOptions};
 
+#[doc(hidden)]
+pub use crate::compat::in_root::*;
+
 /// What a cell's replicas are, and how they may change.
 pub mod replicas {
     pub use berth_raft::{Group, GroupError, Members, MembershipChange, MembershipRefusal};
+
+    #[doc(hidden)]
+    pub use crate::compat::in_replicas::*;
 }

@@ -1,6 +1,6 @@
 //! Runs one simulation with its trace, to debug a seed. A named bug is injected.
 //!
-//! `cargo run -p berth-simulate --example storm -- 52 10000 PromiseBeforeSync > trace`
+//! `cargo run -p berth-simulate --example seed -- 52 10000 PromiseBeforeSync > trace`
 
 use berth_simulate::simulation::{Options, Trace, run};
 use berth_wire::planted::{Bug, plant};

@@ -1,7 +1,7 @@
 //! Runs many simulations on all cores and reports their speed. A named bug is injected. Stops at
 //! the first failure.
 //!
-//! `cargo run --release -p berth-simulate --example storms -- 1 1000 10000 PromiseBeforeSync`:
+//! `cargo run --release -p berth-simulate --example seeds -- 1 1000 10000 PromiseBeforeSync`:
 //! first seed, number of runs, steps per run.
 
 use berth_simulate::simulation::{SimulationVerdict, run_many};

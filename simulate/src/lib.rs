@@ -19,6 +19,7 @@
 mod cell;
 mod checks;
 mod clock;
+mod compat;
 mod docker;
 pub mod drs;
 mod engine;
@@ -43,3 +44,6 @@ pub mod trace;
 
 pub use mix::host_size;
 pub use report::{BenchReport, Check, Figure, Line};
+
+#[doc(hidden)]
+pub use crate::compat::in_root::*;

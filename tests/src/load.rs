@@ -22,7 +22,7 @@ use crate::wait;
 pub type Told = History<String, u64>;
 
 /// After this timeout, a client tries another server.
-const PATIENCE: Duration = Duration::from_millis(500);
+const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// And gives up after this.
 const GIVE_UP: Duration = Duration::from_secs(15);
 /// Rounds of a client with one scheduler that answers.
@@ -136,7 +136,7 @@ impl Caller {
         call: impl FnOnce(berth_client::Client) -> F,
     ) -> Option<Result<T, ClientError>> {
         let call = call(self.apis[self.at].clone());
-        let answer = async { tokio::time::timeout(PATIENCE, call).await };
+        let answer = async { tokio::time::timeout(WAIT_TIMEOUT, call).await };
         self.doors[self.at].within(|| self.runtime.block_on(answer)).ok()
     }
 

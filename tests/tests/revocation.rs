@@ -12,7 +12,7 @@ use berth_wire::hello::Hello;
 use berth_wire::tls::{Role, Tls, TlsFiles};
 
 const HOST: &str = "host-00000000000000000000000000000001";
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
@@ -54,13 +54,13 @@ fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
     refused(&cell.admin(1, &revoke), "restart the replica with it");
     cell.stop("scheduler", "3");
     cell.start_scheduler(3);
-    wait::until(PATIENCE, "its old key is revoked", || {
+    wait::until(WAIT_TIMEOUT, "its old key is revoked", || {
         let revoked = cell.admin(1, &revoke);
         if revoked.code == Some(0) { Ok(()) } else { Err(revoked.stderr) }
     });
     await_refusal(&cell, listeners[1]);
     await_refusal(&cell, listeners[2]);
-    wait::until(PATIENCE, "all three run on", || {
+    wait::until(WAIT_TIMEOUT, "all three run on", || {
         let listed = cell.admin(3, &["replica", "list"]);
         let running = listed.stdout.lines().filter(|line| line.contains(" yes ")).count();
         if running == 3 { Ok(()) } else { Err(format!("{listed:?}")) }
@@ -88,7 +88,7 @@ fn copy(files: &Path) -> std::path::PathBuf {
 }
 
 fn await_host(cell: &Install, state: &str) {
-    wait::until(PATIENCE, &format!("the host is {state}"), || {
+    wait::until(WAIT_TIMEOUT, &format!("the host is {state}"), || {
         let listed = cell.admin(1, &["get", "hosts"]);
         let shown = listed.stdout.lines().any(|line| line.contains(state));
         if shown { Ok(()) } else { Err(format!("{listed:?}")) }
@@ -97,7 +97,7 @@ fn await_host(cell: &Install, state: &str) {
 
 /// Processes are told a moment after the command.
 fn await_refusal(cell: &Install, (address, role, files): (SocketAddr, Role, &std::path::PathBuf)) {
-    wait::until(PATIENCE, &format!("{address} refuses the old key"), || {
+    wait::until(WAIT_TIMEOUT, &format!("{address} refuses the old key"), || {
         if is_let_in(cell, address, role, files) { Err("it does not".to_owned()) } else { Ok(()) }
     });
 }

@@ -36,7 +36,10 @@ fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
         ("berth-node-squashfs", &["lz4", "tar"]),
         ("berth-node-datastore", &["model", "wire", "metrics", "node-base"]),
         ("berth-node-switch", &["model", "wire", "metrics", "node-base"]),
-        ("berth-node-hypervisor", &["model", "wire", "metrics", "lz4", "node-base", "node-squashfs"]),
+        (
+            "berth-node-hypervisor",
+            &["model", "wire", "metrics", "lz4", "node-base", "node-squashfs"],
+        ),
         (
             "berth-node-images",
             &["model", "metrics", "tar", "node-base", "node-datastore", "node-squashfs"],
@@ -69,8 +72,8 @@ fn crates_use_only_the_crates_below_them() {
             let ours = dependency.name.strip_prefix("berth-");
             if let (Some(used), true) = (ours, dependency.kind != DependencyKind::Development)
                 && !uses.iter().any(|name| {
- name.strip_suffix('*').map_or(*name == used, |start| used.starts_with(start))
-})
+                    name.strip_suffix('*').map_or(*name == used, |start| used.starts_with(start))
+                })
             {
                 wrong.push(format!("{} must not use berth-{used}", package.name));
             }
@@ -86,7 +89,8 @@ fn the_pure_crates_depend_on_no_runtime() {
         let packages = metadata.workspace_packages();
         let package = packages.iter().find(|package| package.name.as_str() == name).expect(name);
         for dependency in &package.dependencies {
-            let is_runtime = ["tokio", "actix", "raft"].iter().any(|it| dependency.name.contains(it));
+            let is_runtime =
+                ["tokio", "actix", "raft"].iter().any(|it| dependency.name.contains(it));
             let has_sockets = dependency.features.iter().any(|feature| feature == "tls");
             assert!(!is_runtime && !has_sockets, "{name} must not use {}", dependency.name);
         }
@@ -111,7 +115,11 @@ fn the_modules_of_the_node_and_the_api_form_no_cycle() {
             uses.entry(parts[0].to_string()).or_default().extend(others);
         }
         assert!(uses.get("v1").is_none_or(|used| !used.contains("docker")), "v1 uses docker");
-        while let Some(leaf) = uses.keys().find(|name| uses[*name].iter().all(|used| !uses.contains_key(used))).cloned() {
+        while let Some(leaf) = uses
+            .keys()
+            .find(|name| uses[*name].iter().all(|used| !uses.contains_key(used)))
+            .cloned()
+        {
             uses.remove(&leaf);
         }
         assert!(uses.is_empty(), "{} has a cycle among: {uses:?}", source.display());

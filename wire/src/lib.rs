@@ -14,6 +14,7 @@
 
 pub mod channel;
 pub mod codec;
+mod compat;
 pub mod envelope;
 pub mod frame;
 pub mod hello;
@@ -35,3 +36,6 @@ pub mod presence;
 pub mod tls;
 #[cfg(feature = "tls")]
 pub mod unauthenticated;
+
+#[doc(hidden)]
+pub use crate::compat::in_root::*;

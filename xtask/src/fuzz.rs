@@ -84,7 +84,10 @@ fn build(workspace: &Workspace, packages: &[String]) -> Result<Vec<Program>> {
         cargo.arg("--workspace").args(NO_PARSERS.map(|package| format!("--exclude={package}")));
     }
     cargo.args(packages.iter().map(|package| format!("--package={package}")));
-    cargo.env("RUSTFLAGS", FLAGS).env_remove("CARGO_ENCODED_RUSTFLAGS").env("CARGO_INCREMENTAL", "0");
+    cargo
+        .env("RUSTFLAGS", FLAGS)
+        .env_remove("CARGO_ENCODED_RUSTFLAGS")
+        .env("CARGO_INCREMENTAL", "0");
     let messages = capture(cargo.stdout(Stdio::piped()))?;
     let program = |line: &str| {
         let message: Value = serde_json::from_str(line).ok()?;

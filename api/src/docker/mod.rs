@@ -49,6 +49,9 @@ use event_publisher::EventPublisher;
 use std::sync::Arc;
 use tokio::sync::watch;
 
+#[doc(hidden)]
+pub use crate::compat::in_docker::*;
+
 /// What a Docker endpoint is to be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {

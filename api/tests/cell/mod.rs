@@ -37,7 +37,7 @@ pub struct Size {
 pub const SMALL: Size = Size { cpus: 4, memory: Bytes::gib(4) };
 
 /// Longest that anything here may take.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Cell {
     pub scheduler: Scheduler,
@@ -53,7 +53,7 @@ pub struct Cell {
 pub fn with_cell<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Cell) -> F) {
     actix_rt::System::new().block_on(async {
         let cell = Cell::start(hosts).await;
-        tokio::time::timeout(PATIENCE, story(cell)).await.expect("the story ends in time");
+        tokio::time::timeout(WAIT_TIMEOUT, story(cell)).await.expect("the story ends in time");
     });
 }
 

@@ -1,6 +1,6 @@
 //! Stores for volumes, and what a played node does with the disks in them: it has none.
 
-use super::{Cell, PATIENCE};
+use super::{Cell, WAIT_TIMEOUT};
 use berth_model::command::{CommandBody, Principal};
 use berth_model::stream::{FromNode, OutputStream, StreamRefusal, VolumeStreamRequest};
 use berth_model::volume::StorePlace;
@@ -118,7 +118,7 @@ impl Cell {
             key: None,
             request_id: RequestId::random(&mut rand::rng()),
             traceparent: None,
-            deadline: PATIENCE,
+            deadline: WAIT_TIMEOUT,
             condition: None,
             body: CommandBody::SetVolumeStore { endpoint, label: label.to_owned(), store },
         };

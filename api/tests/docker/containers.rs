@@ -164,7 +164,7 @@ fn a_wait_of_a_client_that_left_is_given_up() {
         let wait = http::Open::send(cell.docker, "POST", &path, &[], "").await;
         drop(wait);
         // Only the connection that asks is left.
-        let deadline = tokio::time::Instant::now() + crate::cell::PATIENCE;
+        let deadline = tokio::time::Instant::now() + crate::cell::WAIT_TIMEOUT;
         loop {
             let metrics = http::get(cell.api, "/metrics").await.text();
             let line = metrics.lines().find(|l| l.starts_with("berth_api_docker_connections "));

@@ -26,6 +26,9 @@ pub use policy::{
     MigrationLimits, ShutdownPolicy,
 };
 
+#[doc(hidden)]
+pub use crate::compat::in_availability::*;
+
 /// The label of hosts whose node reads other hosts' leases and whose keeper enforces fences. Its
 /// value is [`FENCES_STRONG`] or [`FENCES_WEAK`].
 pub const FENCES_LABEL: &str = "berth.fences";

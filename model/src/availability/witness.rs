@@ -12,6 +12,9 @@ use crate::container::NetworkMode;
 use crate::ids::{ContainerId, DatastoreId, Epoch, HostId};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::in_availability_witness::*;
+
 /// The complete lease instructions for one host. They replace earlier ones and end with the
 /// session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -45,6 +45,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::in_container::*;
+
 /// Label of a container that says how its machine begins; [`COLD_BOOT`] is its only value.
 pub const BOOT_LABEL: &str = "berth.boot";
 /// The machine boots by itself, and shares nothing with others, not even the layout of its kernel.

@@ -51,6 +51,9 @@ use crate::stream::{Sample, bytes};
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::in_guest::*;
+
 /// Versions of this protocol that this build speaks.
 pub const PROTOCOL_MIN: u16 = 3;
 pub const PROTOCOL_MAX: u16 = 6;

@@ -26,6 +26,9 @@ use crate::image::{ImageConfig, ImageLayer};
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::in_stream::*;
+
 /// Versions of this protocol that this build speaks.
 pub const PROTOCOL_MIN: u16 = 4;
 pub const PROTOCOL_MAX: u16 = 5;

@@ -63,6 +63,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
+#[doc(hidden)]
+pub use crate::compat::in_agent::*;
+
 const MAILBOX: usize = 1024;
 /// Facts on their way from the VMs; a VM that finds it full waits, and nothing is lost.
 const FACTS: usize = 1024;

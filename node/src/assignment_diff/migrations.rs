@@ -13,6 +13,9 @@ use berth_model::migration::{MigrationNumber, MigrationOrder};
 use berth_model::{ContainerId, Epoch};
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::in_assignment_diff_migrations::*;
+
 /// The agent's state for a container VM's latest migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalMigration {

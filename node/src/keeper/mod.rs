@@ -54,6 +54,9 @@ use survey::Surveyed;
 use tokio::sync::{mpsc, watch};
 use watchdog::Watchdog;
 
+#[doc(hidden)]
+pub use crate::compat::in_keeper::*;
+
 const TICK: Duration = Duration::from_millis(100);
 /// Events on their way to the keeper; who has one more waits.
 const EVENTS: usize = 64;

@@ -26,6 +26,9 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+#[doc(hidden)]
+pub use crate::compat::in_options::*;
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {

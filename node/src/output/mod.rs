@@ -37,6 +37,9 @@ use berth_wire::record::RecordError;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+#[doc(hidden)]
+pub use crate::compat::in_output::*;
+
 /// A chunk of output, as the guest wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutputChunk {

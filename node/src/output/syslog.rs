@@ -30,6 +30,9 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram, UnixStream};
 
+#[doc(hidden)]
+pub use crate::compat::in_output_syslog::*;
+
 /// Between attempts to reach a server.
 const RETRY: Duration = Duration::from_secs(2);
 /// Of these, so many after the container VM was removed.

@@ -53,6 +53,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
+#[doc(hidden)]
+pub use crate::compat::in_session::*;
+
 const MAILBOX: usize = 1024;
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// From registering to the welcome; a replica that takes longer is left for the next.

@@ -56,6 +56,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
+#[doc(hidden)]
+pub use crate::compat::in_streams::*;
+
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A scheduler may hear of a start before this node does, or be one before this node hears of it; for so
 /// long either is waited for.

@@ -57,6 +57,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::in_vm::*;
+
 /// Where facts go, in order. The actor waits where it is full.
 pub type VmFacts = tokio::sync::mpsc::Sender<berth_model::Fact>;
 

@@ -42,6 +42,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+#[doc(hidden)]
+pub use crate::compat::in_volumes::*;
+
 pub(crate) const FORMAT: JsonFormat = JsonFormat(1);
 pub(crate) const DESCRIPTION_FILE: &str = "volume.json";
 pub(crate) const OWNER_FILE: &str = "owner.json";

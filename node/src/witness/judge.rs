@@ -18,6 +18,9 @@ use berth_model::{DatastoreId, HostId};
 use berth_node_base::clock::Millis;
 use berth_node_datastore::lease::FRESH;
 
+#[doc(hidden)]
+pub use crate::compat::in_witness_judge::*;
+
 /// By how much this host's clock may be faster than another's.
 const RATE_BOUND_PERCENT: u64 = 2;
 

@@ -49,6 +49,9 @@ use crate::status::{Status, StopReason};
 use packet::PacketContent;
 pub use packet::SteppedPacket;
 
+#[doc(hidden)]
+pub use crate::compat::in_stepped::*;
+
 /// A snapshot that is not answered for this long was not delivered.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::group::{Group, PATIENCE, calm};
+use super::group::{Group, WAIT_TIMEOUT, calm};
 use crate::{ProposeError, ReadError, Role};
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn commands_beyond_the_bound_are_refused_and_the_rest_told_in_time() {
     assert_eq!((count(ProposeError::Full), count(ProposeError::NoLeader)), (2, 4));
     let read = handle.read_index(Duration::from_millis(100)).await;
     assert_eq!(read, Err(ReadError::NoLeader));
-    let large = handle.propose(vec![0; 2 << 20], PATIENCE).await;
+    let large = handle.propose(vec![0; 2 << 20], WAIT_TIMEOUT).await;
     assert_eq!(large, Err(ProposeError::TooLarge));
 }
 
@@ -110,7 +110,7 @@ async fn commands_wait_for_a_leader_until_their_deadline() {
     let mut group = Group::new(3, |_| {});
     group.start(1).await;
     let handle = group.handle(1).clone();
-    let early = tokio::spawn(async move { handle.propose(b"early".to_vec(), PATIENCE).await });
+    let early = tokio::spawn(async move { handle.propose(b"early".to_vec(), WAIT_TIMEOUT).await });
     group.start(2).await;
     early.await.unwrap().unwrap();
     assert_eq!(group.read(2).await, ["early"]);

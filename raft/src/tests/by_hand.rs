@@ -11,7 +11,7 @@ use std::time::Duration;
 use berth_metrics::Registry;
 use berth_metrics::raft::RaftMetrics;
 
-use super::group::{Journal, PATIENCE, Seen};
+use super::group::{Journal, Seen, WAIT_TIMEOUT};
 use crate::clock::{self, Moment};
 use crate::stepped::{Stepped, SteppedDisk, SteppedExit};
 use crate::{
@@ -154,8 +154,11 @@ impl ByHand {
             let before = self.applied(leader);
             let command = before.to_string().into_bytes();
             // What was applied shows whether it was taken.
-            let _answer =
-                self.replicas.get_mut(&leader).unwrap().propose(command, PATIENCE, Urgency::Need);
+            let _answer = self.replicas.get_mut(&leader).unwrap().propose(
+                command,
+                WAIT_TIMEOUT,
+                Urgency::Need,
+            );
             self.until(|group| group.applied(leader) > before);
         }
     }

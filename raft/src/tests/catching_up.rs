@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::group::{Group, PATIENCE};
+use super::group::{Group, WAIT_TIMEOUT};
 
 /// Commands that are under way all the time.
 const LOAD: usize = 32;
@@ -31,7 +31,7 @@ async fn a_follower_far_behind_catches_up_while_the_leader_accepts_a_steady_load
         load.spawn(async move {
             let mut accepted = 0;
             while !stop.load(Ordering::SeqCst) {
-                handle.propose(vec![b'y'; 100], PATIENCE).await.unwrap();
+                handle.propose(vec![b'y'; 100], WAIT_TIMEOUT).await.unwrap();
                 accepted += 1;
             }
             accepted

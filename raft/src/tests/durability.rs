@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use super::group::{Group, PATIENCE};
+use super::group::{Group, WAIT_TIMEOUT};
 use crate::log::LogStore;
 use crate::{ProposeError, StopReason, replica};
 
@@ -36,7 +36,7 @@ async fn nothing_acknowledged_is_lost_when_all_replicas_crash() {
             let handle = group.handle(number % 3 + 1).clone();
             tasks.spawn(async move {
                 let command = format!("{round}-{number}");
-                let outcome = handle.propose(command.clone().into(), PATIENCE).await;
+                let outcome = handle.propose(command.clone().into(), WAIT_TIMEOUT).await;
                 outcome.map(|_| command)
             });
         }
@@ -132,9 +132,9 @@ async fn a_replica_whose_state_differs_stops() {
     for number in 20..40 {
         group.propose(leader, &number.to_string()).await;
     }
-    let stopped = tokio::time::timeout(PATIENCE, group.handle(follower).stopped()).await;
+    let stopped = tokio::time::timeout(WAIT_TIMEOUT, group.handle(follower).stopped()).await;
     assert!(matches!(stopped.unwrap(), StopReason::Diverged { index } if index % 8 == 0));
-    let refused = group.handle(follower).propose(vec![1], PATIENCE).await;
+    let refused = group.handle(follower).propose(vec![1], WAIT_TIMEOUT).await;
     assert_eq!(refused, Err(ProposeError::Stopped));
     group.propose(leader, "the others go on").await;
 }
@@ -152,7 +152,7 @@ async fn a_leader_whose_state_differs_from_that_of_most_stops() {
     group.seen[&late].gate.open();
     let handle = group.handle(leader).clone();
     // The last may be cut off.
-    while handle.propose(b"before".to_vec(), PATIENCE).await.is_ok() {}
+    while handle.propose(b"before".to_vec(), WAIT_TIMEOUT).await.is_ok() {}
     assert!(matches!(handle.stopped().await, StopReason::Diverged { index } if index % 64 == 0));
     group.replicas.remove(&leader);
     let next = group.leader().await;
@@ -172,6 +172,6 @@ async fn a_replica_that_lost_its_directory_stops() {
     let directory = group.options(follower).directory;
     std::fs::remove_dir_all(directory).unwrap();
     group.start(follower).await;
-    let stopped = tokio::time::timeout(PATIENCE, group.handle(follower).stopped()).await;
+    let stopped = tokio::time::timeout(WAIT_TIMEOUT, group.handle(follower).stopped()).await;
     assert!(matches!(stopped.unwrap(), StopReason::LostLog { .. }));
 }

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use crate::log::FOUNDING;
 use crate::{Options, Replica, ReplicaHandle, ReplicaId, StartError, StateMachine, Status};
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// For a test in which nobody is to be elected because a thread of the leader was held up: that takes two
 /// seconds then, and not a third of one.
@@ -226,7 +226,7 @@ impl Group {
             })
         });
         let first = first_of(wait.collect());
-        tokio::time::timeout(PATIENCE, first).await.expect("a replica leads")
+        tokio::time::timeout(WAIT_TIMEOUT, first).await.expect("a replica leads")
     }
 
     pub(super) async fn follower(&self) -> ReplicaId {
@@ -235,13 +235,13 @@ impl Group {
     }
 
     pub(super) async fn propose(&self, id: ReplicaId, command: &str) -> u64 {
-        let applied = self.handle(id).propose(command.into(), PATIENCE).await.unwrap();
+        let applied = self.handle(id).propose(command.into(), WAIT_TIMEOUT).await.unwrap();
         applied.index
     }
 
     /// All commands that replica `id` has applied, as of now by any replica's knowledge.
     pub(super) async fn read(&self, id: ReplicaId) -> Vec<String> {
-        self.handle(id).read_index(PATIENCE).await.unwrap();
+        self.handle(id).read_index(WAIT_TIMEOUT).await.unwrap();
         self.seen_now(id)
     }
 
@@ -253,7 +253,7 @@ impl Group {
     /// Waits until a replica's status is as wanted.
     pub(super) async fn wait(&self, id: ReplicaId, wanted: impl FnMut(&Status) -> bool) {
         let mut status = self.handle(id).status();
-        let reached = tokio::time::timeout(PATIENCE, status.wait_for(wanted)).await;
+        let reached = tokio::time::timeout(WAIT_TIMEOUT, status.wait_for(wanted)).await;
         reached.expect("status in time").expect("replica runs");
     }
 }

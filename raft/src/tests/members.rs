@@ -1,13 +1,13 @@
 //! Replicas come and go while the group works.
 
-use super::group::{Group, PATIENCE, calm};
+use super::group::{Group, WAIT_TIMEOUT, calm};
 use crate::{
     GroupError, Members, MembershipChange, MembershipRefusal, Options, ReplicaId, StopReason,
 };
 
 impl Group {
     async fn change(&self, through: ReplicaId, change: MembershipChange) -> Result<(), GroupError> {
-        self.handle(through).change(change, PATIENCE).await
+        self.handle(through).change(change, WAIT_TIMEOUT).await
     }
 
     /// Starts a replica with an empty disk and adds it.
@@ -21,12 +21,12 @@ impl Group {
     /// Waits until the members that a replica knows are as wanted.
     async fn wait_members(&self, id: ReplicaId, wanted: impl FnMut(&Members) -> bool) {
         let mut members = self.handle(id).members();
-        let reached = tokio::time::timeout(PATIENCE, members.wait_for(wanted)).await;
+        let reached = tokio::time::timeout(WAIT_TIMEOUT, members.wait_for(wanted)).await;
         reached.expect("members in time").expect("replica runs");
     }
 
     async fn stop_reason(&self, id: ReplicaId) -> StopReason {
-        let stopped = tokio::time::timeout(PATIENCE, self.handle(id).stopped()).await;
+        let stopped = tokio::time::timeout(WAIT_TIMEOUT, self.handle(id).stopped()).await;
         stopped.expect("replica ends")
     }
 }
@@ -167,7 +167,7 @@ async fn a_replacement_goes_on_whichever_step_its_leader_is_lost_at() {
         let leader = group.leader().await;
         let address = group.invite(4);
         let replace = MembershipChange::Replace { old: 3, new: 4, address };
-        group.handle(leader).begin(replace, PATIENCE).await.unwrap();
+        group.handle(leader).begin(replace, WAIT_TIMEOUT).await.unwrap();
         if step > 0 {
             group.start(4).await;
         }
@@ -221,8 +221,8 @@ async fn a_change_that_would_stop_the_group_is_refused_with_the_reason() {
     group.crash(dead).await;
     let leader = group.leader().await;
     let other = *group.replicas.keys().find(|id| **id != leader).unwrap();
-    let missed = async { while group.handle(leader).group(PATIENCE).await.seen[&dead].runs {} };
-    tokio::time::timeout(PATIENCE, missed).await.expect("the leader misses it");
+    let missed = async { while group.handle(leader).group(WAIT_TIMEOUT).await.seen[&dead].runs {} };
+    tokio::time::timeout(WAIT_TIMEOUT, missed).await.expect("the leader misses it");
     let refused = group.change(other, MembershipChange::Remove { id: other }).await;
     let reason = MembershipRefusal::NoQuorum { id: other, voters: 2, running: 1, needed: 2 };
     assert_eq!(refused, Err(reason.into()));
@@ -250,7 +250,7 @@ async fn the_group_is_seen_through_any_replica() {
     let group = Group::started(3, calm).await;
     let (leader, follower) = (group.leader().await, group.follower().await);
     group.propose(leader, "something").await;
-    let seen = group.handle(follower).group(PATIENCE).await;
+    let seen = group.handle(follower).group(WAIT_TIMEOUT).await;
     assert_eq!((seen.leader, voters(&seen.members)), (Some(leader), vec![1, 2, 3]));
     assert!(seen.seen[&follower].runs && seen.seen.len() == 3);
     group.change(follower, MembershipChange::Transfer { to: follower }).await.unwrap();

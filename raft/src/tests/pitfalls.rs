@@ -26,7 +26,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Error, GetEntriesContext, RawNode, StateRole, Storage, StorageError};
 use tokio::time::Instant;
 
-use super::group::{Gate, Group, PATIENCE};
+use super::group::{Gate, Group, WAIT_TIMEOUT};
 use crate::log::storage::RaftStorage;
 use crate::log::{Durable, LogError, LogStore, MemoryLog, Position};
 use crate::members::Members;
@@ -132,12 +132,12 @@ async fn a_leader_that_was_paused_serves_no_old_state() {
     seen.gate.shut();
     let handle = group.handle(first).clone();
     // Its loop stands still over this one.
-    tokio::spawn(async move { handle.propose(b"stuck".to_vec(), PATIENCE).await });
+    tokio::spawn(async move { handle.propose(b"stuck".to_vec(), WAIT_TIMEOUT).await });
     let second = *group.replicas.keys().find(|id| **id != first).unwrap();
     group.wait(second, |status| status.leader.is_some_and(|leader| leader != first)).await;
     group.propose(second, "meanwhile").await;
     let handle = group.handle(first).clone();
-    let reading = tokio::spawn(async move { handle.read_index(PATIENCE).await });
+    let reading = tokio::spawn(async move { handle.read_index(WAIT_TIMEOUT).await });
     // The question lies there when the loop wakes up.
     tokio::task::yield_now().await;
     seen.gate.open();
@@ -197,7 +197,7 @@ async fn a_leader_whose_disk_hangs_stalls_no_tick_and_lets_another_lead() {
     let leader = group.leader().await;
     group
         .handle(leader)
-        .change(crate::MembershipChange::Transfer { to: 1 }, PATIENCE)
+        .change(crate::MembershipChange::Transfer { to: 1 }, WAIT_TIMEOUT)
         .await
         .unwrap();
     group.wait(1, |status| status.settled).await;
@@ -205,7 +205,7 @@ async fn a_leader_whose_disk_hangs_stalls_no_tick_and_lets_another_lead() {
     let applied = group.handle(2).status().borrow().applied;
     log.gate.shut();
     let handle = group.handle(1).clone();
-    let waiting = tokio::spawn(async move { handle.propose(b"slow".to_vec(), PATIENCE).await });
+    let waiting = tokio::spawn(async move { handle.propose(b"slow".to_vec(), WAIT_TIMEOUT).await });
     // The others have it on disk and apply it, though the leader has not.
     group.wait(2, |status| status.applied > applied).await;
     // A read takes a word of a leader that leads.
@@ -242,7 +242,7 @@ async fn a_snapshot_that_was_lost_on_its_way_is_sent_again() {
         let mut names = files.map(|file| file.file_name().to_string_lossy().into_owned());
         names.any(|name| name.ends_with(".incoming"))
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !half_there() {
         assert!(Instant::now() < deadline, "no snapshot comes");
         tokio::task::yield_now().await;

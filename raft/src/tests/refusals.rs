@@ -8,7 +8,7 @@ use berth_metrics::raft::RaftMetrics;
 use berth_wire::hello::Hello;
 use berth_wire::tls::Role as Peer;
 
-use super::group::{Group, PATIENCE};
+use super::group::{Group, WAIT_TIMEOUT};
 use crate::log::{EngineLog, LogError, LogStore, SimulatedDisk};
 use crate::{ProposeError, Replica, ReplicaId, StartError, Urgency};
 
@@ -105,7 +105,7 @@ async fn a_failed_sync_ends_the_process_and_acknowledges_nothing() {
     let store: Arc<dyn LogStore> = Arc::new(log);
     let started = Replica::start_with(options, tls, journal, metrics, Some(store), fatal);
     let handle = started.await.unwrap();
-    handle.propose(b"whole".to_vec(), PATIENCE).await.unwrap();
+    handle.propose(b"whole".to_vec(), WAIT_TIMEOUT).await.unwrap();
     disk.fail_sync();
     let outcome = handle.propose(b"broken".to_vec(), Duration::from_secs(3)).await;
     assert_eq!(outcome, Err(ProposeError::Unknown));
@@ -120,7 +120,7 @@ async fn wishes_are_refused_while_the_disks_of_most_others_are_nearly_full() {
     let group = Group::started(3, |_| {}).await;
     let leader = group.leader().await;
     let handle = group.handle(leader);
-    let wish = || handle.propose_as(Urgency::Wish, b"wish".to_vec(), PATIENCE);
+    let wish = || handle.propose_as(Urgency::Wish, b"wish".to_vec(), WAIT_TIMEOUT);
     let others: Vec<ReplicaId> = (1..=3).filter(|id| *id != leader).collect();
     for low in [true, false] {
         others.iter().for_each(|id| group.handle(*id).set_low_space(low));
@@ -129,7 +129,7 @@ async fn wishes_are_refused_while_the_disks_of_most_others_are_nearly_full() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, as_wanted).await.expect("the leader hears of it");
-        assert!(handle.propose_as(Urgency::Need, b"need".to_vec(), PATIENCE).await.is_ok());
+        tokio::time::timeout(WAIT_TIMEOUT, as_wanted).await.expect("the leader hears of it");
+        assert!(handle.propose_as(Urgency::Need, b"need".to_vec(), WAIT_TIMEOUT).await.is_ok());
     }
 }

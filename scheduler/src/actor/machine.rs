@@ -21,6 +21,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
+#[doc(hidden)]
+pub use crate::compat::in_actor_machine::*;
+
 /// The current leader, as far as this replica knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {

@@ -45,6 +45,9 @@ pub mod watchers;
 use futures_util::stream::{self, Stream};
 use tokio::sync::watch;
 
+#[doc(hidden)]
+pub use crate::compat::in_actor::*;
+
 /// What is watched has another value now.
 struct Changed;
 

@@ -30,6 +30,9 @@ use serde::{Deserialize, Serialize};
 use sha2::Digest as _;
 use std::io::{ErrorKind, Read};
 
+#[doc(hidden)]
+pub use crate::compat::in_backup::*;
+
 const MAGIC: &[u8] = b"berth backup\n";
 const HEADER: Format = Format(0x0103);
 const CHUNK: Format = Format(0x0104);

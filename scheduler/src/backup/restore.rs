@@ -16,6 +16,9 @@ use berth_scheduler_core::fleet::format::{self, FormatError};
 use std::net::SocketAddr;
 use std::path::Path;
 
+#[doc(hidden)]
+pub use crate::compat::in_backup_restore::*;
+
 /// A restored cell that is ready to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoredCell {

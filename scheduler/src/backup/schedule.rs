@@ -14,6 +14,9 @@ use berth_model::{CellId, Timestamp};
 use std::path::PathBuf;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::in_backup_schedule::*;
+
 /// What backups a replica writes of its own accord.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupOptions {

@@ -34,6 +34,9 @@ use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::in_ha::*;
+
 /// So long a run goes on after its last round.
 const AFTERMATH_SECONDS: u64 = 600;
 

@@ -28,6 +28,9 @@ pub use violation::Violation;
 use search::{NOTHING, ObservedValue, SearchOutcome, SearchStep};
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::in_history::*;
+
 /// What clients did to many keys.
 #[derive(Clone, Debug)]
 pub struct History<K, V> {

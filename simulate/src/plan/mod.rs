@@ -32,6 +32,9 @@ use crate::trace::{Source, Trace, TraceError};
 use berth_model::{Permille, Resources, Strategy};
 use std::path::Path;
 
+#[doc(hidden)]
+pub use crate::compat::in_plan::*;
+
 pub const BENCH: &str = "plan";
 const CHURN: &str = "churn";
 const CONTAINERS: &str = "container-vms";

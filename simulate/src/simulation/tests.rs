@@ -128,7 +128,7 @@ pub(super) fn first_seed(long: bool) -> u64 {
 
 /// 128 seeds, or with `BERTH_LONG=1` as many as fit into 18 minutes on all cores.
 #[test]
-fn cells_come_through_every_storm() {
+fn cells_come_through_every_seed() {
     let long = std::env::var_os("BERTH_LONG").is_some();
     let first = first_seed(long);
     tell(&format!("storms begin with seed {first}"));
@@ -139,7 +139,7 @@ fn cells_come_through_every_storm() {
             report.verdict,
             SimulationVerdict::Pass,
             "{report:?}\nagain: BERTH_SEED={seed} cargo xtask test cells_come_through\n\
-             its trace: cargo run -p berth-simulate --example storm -- {seed} {STEPS} > trace"
+             its trace: cargo run -p berth-simulate --example seed -- {seed} {STEPS} > trace"
         );
         (seeds, steps) = (seeds + 1, steps + report.steps);
         if long { began.elapsed() < Duration::from_secs(18 * 60) } else { seeds < 128 }

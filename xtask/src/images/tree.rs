@@ -113,14 +113,8 @@ impl Tree {
             }
             let header = entry.header();
             let target = || entry.link_name().ok().flatten().map(|it| it.into_owned());
-            let target = || {
-                target().with_context(|| {
-                    format!(
-                        "{}: the link has no target",
-                        path.display()
-                    )
-                })
-            };
+            let target =
+                || target().with_context(|| format!("{}: the link has no target", path.display()));
             let entry_type = header.entry_type();
             let (mode, uid, gid) = (header.mode()? & 0o7777, header.uid()?, header.gid()?);
             let modified = header.mtime()?;

@@ -49,7 +49,11 @@ const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
 /// Each is meant to end within 40 minutes on two cores.
 pub const LONG: &[Part] = &[
     UNITS,
-    Part { name: "parsers", about: "coverage-guided fuzzing: `cargo xtask fuzz`", work: Work::Fuzz },
+    Part {
+        name: "parsers",
+        about: "coverage-guided fuzzing: `cargo xtask fuzz`",
+        work: Work::Fuzz,
+    },
     Part { name: "seeds", about: "the simulator on seeds 1 to 10,000", work: Work::Seeds },
     Part { name: "agent", about: "the guest agent alone, in real guests", work: Work::AgentCases },
     cells("api", "schemathesis, with its coverage phase", &["placement_api"]),

@@ -9,13 +9,13 @@
 //!
 //! The daemons read certificates and open sockets themselves.
 
-#[cfg(test)]
-mod reference;
 mod coercion;
 pub mod keeper;
 pub mod listener;
 pub mod names;
 pub mod node;
+#[cfg(test)]
+mod reference;
 pub mod scheduler;
 pub mod switch;
 pub mod tls;

@@ -33,6 +33,9 @@ use fence_tracker::FenceTracker;
 use lease_state::OwnLeaseState;
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::in_keeper_decide::*;
+
 /// A killed process that is still there after so long is stuck.
 const KILL_TIMEOUT: Millis = 30_000;
 /// For so long a keeper that leaves waits for a lease that would thaw a run, and for a killed one to go.

@@ -55,14 +55,11 @@ const TICK: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(200);
 /// Requests that may wait for room in the channel before more are taken.
 const WAITING_MAX: usize = 32;
-const OLDER_THAN_VOLUMES: &str =
-    "the guest agent is too old to support volumes; run `berth assets` on the host and restart \
+const OLDER_THAN_VOLUMES: &str = "the guest agent is too old to support volumes; run `berth assets` on the host and restart \
      the node";
-const OLDER_THAN_NETWORKS: &str =
-    "the guest agent is too old to support networks; run `berth assets` on the host and restart \
+const OLDER_THAN_NETWORKS: &str = "the guest agent is too old to support networks; run `berth assets` on the host and restart \
      the node";
-const OLDER_THAN_DEVICES: &str =
-    "the guest agent is too old to support devices and volume subpaths; run `berth assets` on \
+const OLDER_THAN_DEVICES: &str = "the guest agent is too old to support devices and volume subpaths; run `berth assets` on \
      the host and restart the node";
 
 /// A request to the guest agent.

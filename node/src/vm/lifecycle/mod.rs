@@ -55,6 +55,9 @@ use berth_model::container::StopOrder;
 use berth_model::{Exit, Timestamp};
 use berth_node_hypervisor::Deadlines;
 
+#[doc(hidden)]
+pub use crate::compat::in_vm_lifecycle::*;
+
 /// The state of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LifecycleState {

@@ -54,6 +54,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
+#[doc(hidden)]
+pub use crate::compat::in_vm_migration::*;
+
 /// Between attempts to reach the datastore.
 const RETRY: Duration = Duration::from_millis(500);
 

@@ -34,7 +34,7 @@ const SUBNET6: Subnet6 =
     Subnet6 { address: Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0), prefix: 64 };
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 1);
 const GUEST: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 2);
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often conditions are looked at that nobody tells of.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -226,7 +226,7 @@ impl Guest {
                 }
             }
         };
-        timeout(PATIENCE, living).await.expect("it never came")
+        timeout(WAIT_TIMEOUT, living).await.expect("it never came")
     }
 }
 
@@ -321,7 +321,7 @@ async fn a_reset_reaches_the_other_end() {
             Some(())
         })
         .await;
-    let error = timeout(PATIENCE, peer.read_u8()).await.unwrap().unwrap_err();
+    let error = timeout(WAIT_TIMEOUT, peer.read_u8()).await.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 }
 

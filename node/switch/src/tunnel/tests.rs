@@ -3,7 +3,7 @@
 use super::*;
 
 const NETWORK: NetworkId = NetworkId::from_bytes([7; 32]);
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn open(directory: &Path) -> Arc<Tunnel> {
     Tunnel::open(([127, 0, 0, 1], 0).into(), directory).await.unwrap()
@@ -21,7 +21,7 @@ async fn deliver(from: &Tunnel, to: &Tunnel, frame: &[u8]) -> (SwitchAddress, Ve
             heard = from.receive() => panic!("nobody sent this: {heard:?}"),
         }
     };
-    tokio::time::timeout(PATIENCE, hearing).await.expect("the frame arrives")
+    tokio::time::timeout(WAIT_TIMEOUT, hearing).await.expect("the frame arrives")
 }
 
 #[actix_rt::test]
@@ -82,7 +82,7 @@ async fn there_are_sessions_only_with_those_to_whom_something_is_said() {
     host.send(&others[7], NETWORK, b"frame");
     assert_eq!(host.peers().all().count(), 1);
     // A greeting, for the frame waits.
-    let heard = tokio::time::timeout(PATIENCE, silent.recv(&mut [0; ROOM])).await;
+    let heard = tokio::time::timeout(WAIT_TIMEOUT, silent.recv(&mut [0; ROOM])).await;
     assert_eq!(heard.unwrap().unwrap(), 148);
 }
 
@@ -131,7 +131,7 @@ async fn damaged_and_repeated_messages_bring_nothing() {
                 heard = one.receive() => panic!("nobody sent this: {heard:?}"),
             }
         };
-        let heard = tokio::time::timeout(PATIENCE, hearing).await.expect("the frame arrives");
+        let heard = tokio::time::timeout(WAIT_TIMEOUT, hearing).await.expect("the frame arrives");
         assert_eq!(heard, (one.own(), frame.to_vec()));
     }
     meddling.abort();

@@ -2,7 +2,8 @@
 //! a failed cold migration.
 //!
 //! These texts are part of the state hash, so replicas of different releases must compute the same
-//! bytes. They are therefore frozen, while the `Display` texts may be reworded.
+//! bytes. They are therefore frozen. Before you reword a `Display` text that the test below pins,
+//! copy the old text into [`stored_text`].
 
 use berth_model::{PlacementRefusal, Rejection};
 

@@ -158,7 +158,7 @@ async fn a_state_is_as_old_as_the_last_word_of_the_cell() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, younger).await.expect("the cell says that nothing happened");
+    tokio::time::timeout(WAIT_TIMEOUT, younger).await.expect("the cell says that nothing happened");
 }
 
 /// It was away for days, knows a leader again, and has yet to get the newer state.

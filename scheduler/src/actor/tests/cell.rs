@@ -22,7 +22,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// No test waits longer for anything; none passes sooner by waiting less.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct TestCell {
     directory: TempDir,
@@ -39,7 +39,7 @@ pub(super) struct TestCell {
 impl TestCell {
     /// All of `size` schedulers run, and the cell is set up. No host is ever called silent.
     pub async fn started(size: u64) -> TestCell {
-        TestCell::with_timer(size, 4 * PATIENCE).await
+        TestCell::with_timer(size, 4 * WAIT_TIMEOUT).await
     }
 
     /// As `started`, with hosts called silent after `silent_after`.
@@ -49,7 +49,7 @@ impl TestCell {
 
     /// As `started`, with so many threads that plan.
     pub async fn with_planners(size: u64, planners: usize) -> TestCell {
-        TestCell::with(size, 4 * PATIENCE, planners).await
+        TestCell::with(size, 4 * WAIT_TIMEOUT, planners).await
     }
 
     async fn with(size: u64, silent_after: Duration, planners: usize) -> TestCell {
@@ -179,7 +179,7 @@ pub(super) fn request(body: CommandBody) -> Request {
         key: None,
         request_id: RequestId::random(&mut rand::rng()),
         traceparent: None,
-        deadline: PATIENCE,
+        deadline: WAIT_TIMEOUT,
         condition: None,
         body,
     }
@@ -201,7 +201,7 @@ pub(super) async fn try_submit(
 pub(super) async fn wait_for(scheduler: &Scheduler, wish: impl Fn(&Fleet) -> bool) -> Arc<Fleet> {
     let mut watch = scheduler.watch();
     let reached = watch.wait_for(|fleet| wish(fleet));
-    match tokio::time::timeout(PATIENCE, reached).await {
+    match tokio::time::timeout(WAIT_TIMEOUT, reached).await {
         Ok(fleet) => Arc::clone(&fleet.expect("the scheduler runs")),
         Err(_) => panic!("not reached, fleet is {:#?}", scheduler.watch().borrow()),
     }
@@ -226,7 +226,7 @@ pub(super) async fn eventually<T>(what: &str, look: impl Fn() -> Option<T>) -> T
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, looking).await.unwrap_or_else(|_| panic!("never saw {what}"))
+    tokio::time::timeout(WAIT_TIMEOUT, looking).await.unwrap_or_else(|_| panic!("never saw {what}"))
 }
 
 /// Records the image on datastore 100, which some node must have named.

@@ -2,7 +2,7 @@
 
 mod availability;
 mod cell;
-mod life;
+mod lifecycle;
 mod moving;
 mod node;
 mod places;

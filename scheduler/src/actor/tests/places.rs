@@ -38,7 +38,7 @@ fn ask(items: usize, demand: Demand) -> PlaceRequest {
         items: items.collect(),
         request_id: RequestId::random(&mut rand::rng()),
         traceparent: None,
-        deadline: PATIENCE,
+        deadline: WAIT_TIMEOUT,
         wishes: vec![Arc::new(PlacementSpec { demand, labels: Default::default() })],
         gang: None,
         mode: PlaceMode::Hold { hold_ms: None },
@@ -165,7 +165,7 @@ async fn one_that_waits_is_answered_when_room_appears_or_its_time_is_up() {
     let id = first.items[0].id;
     assert_eq!(held(&holder.place(first).await.unwrap()), 1);
     wait_for(waiter, |fleet| fleet.reservation(id).is_some()).await;
-    let waiting = PlaceRequest { wait: Some(PATIENCE / 2), ..ask(1, whole()) };
+    let waiting = PlaceRequest { wait: Some(WAIT_TIMEOUT / 2), ..ask(1, whole()) };
     let vain = PlaceRequest { wait: Some(Duration::from_millis(200)), ..ask(1, whole()) };
     let vain = waiter.place(vain).await.unwrap();
     assert_eq!(vain.items[0].as_ref().unwrap_err().refused.get(&Filter::Capacity), Some(&1));
@@ -213,7 +213,7 @@ async fn a_place_that_is_held_for_a_while_is_free_again_after_it() {
             submit(cell.any(), CommandBody::Release { ids: Vec::new() }).await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, gone).await.unwrap();
     assert_eq!(held(&cell.any().place(ask(1, whole())).await.unwrap()), 1);
 }
 
@@ -227,7 +227,7 @@ async fn a_request_ends_with_its_deadline_or_with_the_scheduler() {
     let huge = ask(1 << 17, small());
     assert!(matches!(cell.any().place(huge).await, Err(SubmitError::TooLarge)));
     cell.any().place(ask(1, whole())).await.unwrap();
-    let waiting = PlaceRequest { wait: Some(PATIENCE / 2), ..ask(1, whole()) };
+    let waiting = PlaceRequest { wait: Some(WAIT_TIMEOUT / 2), ..ask(1, whole()) };
     let scheduler = cell.any().clone();
     let (answer, ()) = tokio::join!(scheduler.place(waiting), scheduler.shutdown());
     assert!(matches!(answer, Err(SubmitError::Unknown | SubmitError::Stopped)), "{answer:?}");

@@ -53,7 +53,7 @@ async fn without_a_quorum_nobody_hears_yes_and_a_flood_is_refused_at_once() {
     cell.start_all().await;
     let asked = unknown.len().min(50);
     for n in &unknown[..asked] {
-        let answer = cell.any().submit(wish(*n, PATIENCE)).await;
+        let answer = cell.any().submit(wish(*n, WAIT_TIMEOUT)).await;
         assert!(answer.is_ok(), "asked again under its key: {answer:?}");
     }
     let fleet = linearizable(cell.any()).await;

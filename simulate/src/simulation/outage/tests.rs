@@ -25,7 +25,7 @@ fn cells_come_through_every_outage() {
     tell(&format!("{count} storms of outages from seed {first} on: {counts:?}"));
     assert!(
         failed.is_empty(),
-        "{}\nits trace: cargo run -p berth-simulate --example storm -- SEED {STEPS} > trace",
+        "{}\nits trace: cargo run -p berth-simulate --example seed -- SEED {STEPS} > trace",
         failed.join("\n")
     );
     // Each occurs several times in most runs, so that other seeds reach it too.

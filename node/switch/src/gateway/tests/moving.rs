@@ -193,7 +193,7 @@ async fn datagrams_go_on_from_the_same_address() {
     let mut seen = Vec::new();
     for _ in 0..2 {
         cell.guest.wire.gateway.take(Origin::Cable(CABLE.into()), NETWORK, &said);
-        let received = timeout(PATIENCE, peer.recv_from(&mut [0; 16])).await.unwrap();
+        let received = timeout(WAIT_TIMEOUT, peer.recv_from(&mut [0; 16])).await.unwrap();
         seen.push(received.unwrap().1);
         cell.move_on();
         // Nobody says anything meanwhile, so only a note can tell it.
@@ -202,7 +202,7 @@ async fn datagrams_go_on_from_the_same_address() {
                 sleep(PAUSE).await;
             }
         };
-        timeout(PATIENCE, told).await.expect("the first host tells what is its own");
+        timeout(WAIT_TIMEOUT, told).await.expect("the first host tells what is its own");
     }
     assert_eq!(seen[0], seen[1]);
 }

@@ -38,7 +38,7 @@ async fn connect(port: u16) -> TcpStream {
             }
         }
     };
-    timeout(PATIENCE, tried).await.expect("nobody serves the port")
+    timeout(WAIT_TIMEOUT, tried).await.expect("nobody serves the port")
 }
 
 /// Has a client say something to the guest, and the guest answer.
@@ -214,7 +214,7 @@ async fn datagrams_reach_the_guest_and_answers_come_from_whom_the_client_asked()
         let mut heard = [0; 16];
         let length = loop {
             // Refusals of the first datagrams may still be told.
-            if let Ok(length) = timeout(PATIENCE, client.recv(&mut heard)).await.unwrap() {
+            if let Ok(length) = timeout(WAIT_TIMEOUT, client.recv(&mut heard)).await.unwrap() {
                 break length;
             }
         };
@@ -261,7 +261,7 @@ async fn a_client_is_answered_by_the_host_that_it_spoke_to_last() {
     let back = Flow { guest: flow.remote, remote: flow.guest, ..flow };
     let answer = packets::udp(&back, b"answer").unwrap();
     gateway.take(Origin::Cable(CABLE.into()), NETWORK, &answer);
-    let passed = timeout(PATIENCE, packets.recv()).await.unwrap();
+    let passed = timeout(WAIT_TIMEOUT, packets.recv()).await.unwrap();
     assert_eq!(passed, Some((NETWORK, Ipv4Addr::new(203, 0, 113, 9), answer)));
 }
 

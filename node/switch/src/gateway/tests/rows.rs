@@ -146,7 +146,7 @@ fn a_host_without_a_way_out_serves_ports_still() {
 async fn said(packet: &[u8]) -> Vec<u8> {
     let (gateway, mut packets) = gateway(state(), host(1));
     gateway.take(Origin::Cable(CABLE.into()), NETWORK, packet);
-    timeout(PATIENCE, packets.recv()).await.expect("no answer").unwrap().2
+    timeout(WAIT_TIMEOUT, packets.recv()).await.expect("no answer").unwrap().2
 }
 
 /// From the guest: the other way round than the gateway writes them.
@@ -226,13 +226,13 @@ async fn datagrams_go_out_and_answers_come_back() {
         let say = |part: &[u8]| gateway.take(Origin::Cable(CABLE.into()), NETWORK, part);
         fragments::cut(&question, say).unwrap();
         let mut heard = vec![0; 65_535];
-        let received = timeout(PATIENCE, peer.recv_from(&mut heard)).await.unwrap();
+        let received = timeout(WAIT_TIMEOUT, peer.recv_from(&mut heard)).await.unwrap();
         let (heard_length, client) = received.unwrap();
         assert!(heard[..heard_length] == content, "{heard_length} of {length} bytes");
         peer.send_to(&content, client).await.unwrap();
         let parts = Fragments::default();
         let answer = loop {
-            let (_, to, part) = timeout(PATIENCE, packets.recv()).await.unwrap().unwrap();
+            let (_, to, part) = timeout(WAIT_TIMEOUT, packets.recv()).await.unwrap().unwrap();
             assert_eq!(to, GUEST);
             if let Some(whole) = parts.join(NETWORK, &part).unwrap() {
                 break whole.into_owned();
@@ -274,7 +274,7 @@ async fn a_guest_that_has_spent_its_share_leaves_others_theirs() {
 async fn what_a_guest_had_open_ends_with_it() {
     let (mut guest, mut peer) = connected().await;
     guest.wire.gateway.follow(&Fabric::new(Arc::default(), Some(host(1))));
-    let error = timeout(PATIENCE, peer.read_u8()).await.unwrap().unwrap_err();
+    let error = timeout(WAIT_TIMEOUT, peer.read_u8()).await.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
     let wires = Arc::clone(guest.wire.gateway.flows.wires());
     guest.until(|_| (wires.connections.load(Ordering::Relaxed) == 0).then_some(())).await;

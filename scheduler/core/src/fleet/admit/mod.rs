@@ -71,7 +71,7 @@ pub enum LoadBasis {
 /// One check that can refuse a host. A host is admitted if all filters return `Ok`.
 pub type HostFilter = fn(&Fleet, &Host, &AdmissionRequest<'_>) -> Result<(), PlacementRefusal>;
 
-/// In the order of `model::HostFilter::ALL`: a host is counted under the first that refuses it.
+/// In the order of `model::Filter::ALL`: a host is counted under the first that refuses it.
 pub const FILTERS: &[HostFilter] = &[
     availability,
     rules,

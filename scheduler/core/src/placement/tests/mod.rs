@@ -1,7 +1,7 @@
 //! What is chosen and why not, and that a suggested change of a refused request really helps.
 
 mod agree;
-mod giving_way;
+mod preemption;
 mod relaxing;
 
 use super::{Guides, PlacementIndex, PlacementQuery, explain, scan};

@@ -2,8 +2,8 @@
 //! order.
 
 mod confirming;
+mod failures;
 mod random;
-mod trouble;
 mod waiting;
 
 use super::*;
@@ -17,11 +17,11 @@ use berth_model::{
 };
 use std::sync::Arc;
 
-type TestDesk = PlacementWorker<&'static str>;
+type TestWorker = PlacementWorker<&'static str>;
 
 struct World {
     cell: Cell,
-    desks: Vec<TestDesk>,
+    desks: Vec<TestWorker>,
     /// Worker and command, in the order of proposal.
     log: Vec<(usize, ReserveProposal)>,
     answers: Vec<FinishedJob<&'static str>>,
@@ -327,7 +327,7 @@ fn a_request_that_cannot_stand_is_rejected() {
     let shape = world.answer("shape");
     assert!(matches!(shape, Err(PlaceFailure::Rejected(Rejection::Invalid { .. }))), "{shape:?}");
     assert_eq!(world.answer("nobody"), Err(PlaceFailure::Rejected(Rejection::NoSuchEndpoint)));
-    let mut desk: TestDesk = PlacementWorker::new(WorkerLimits::new(1, 1 << 20, Some(1000)));
+    let mut desk: TestWorker = PlacementWorker::new(WorkerLimits::new(1, 1 << 20, Some(1000)));
     for (name, hold_ms, stands) in
         [("forever", None, false), ("long", Some(1001), false), ("short", Some(1000), true)]
     {

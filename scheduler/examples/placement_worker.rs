@@ -2,7 +2,7 @@
 //! decides and encodes, one fleet decodes and applies, and the worker settles and responds.
 //! Reservations are released as others arrive, which keeps the cell about 80 % full.
 //!
-//! `cargo run --release -p berth-scheduler --example desk -- [HOSTS] [ITEMS A REQUEST] [REQUESTS AT
+//! `cargo run --release -p berth-scheduler --example placement_worker -- [HOSTS] [ITEMS A REQUEST] [REQUESTS AT
 //! A TIME] [ITEMS IN ALL]`
 
 #![expect(clippy::print_stdout, reason = "prints its measurements")]

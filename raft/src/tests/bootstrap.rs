@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::group::{Group, PATIENCE};
+use super::group::{Group, WAIT_TIMEOUT};
 use crate::bootstrap::{GroupBootstrapError, bootstrap_group, last_state, rebootstrap_group};
 use crate::{MembershipChange, MembershipRefusal, ProposeError, StateMachine};
 
@@ -54,11 +54,11 @@ async fn a_group_begins_with_a_given_state_in_an_empty_directory_only() {
     let again = bootstrap_group(&directory, "cell-1", (1, address), &past, (100, 7), &state);
     assert!(matches!(again, Err(GroupBootstrapError::Taken(_))));
     group.start(1).await;
-    let applied = group.handle(1).propose(b"new".to_vec(), PATIENCE).await.unwrap();
+    let applied = group.handle(1).propose(b"new".to_vec(), WAIT_TIMEOUT).await.unwrap();
     assert!(applied.index > 100);
     assert_eq!(group.read(1).await, ["old", "new"]);
     let address = group.invite(2);
-    let back = group.handle(1).change(MembershipChange::Add { id: 2, address }, PATIENCE).await;
+    let back = group.handle(1).change(MembershipChange::Add { id: 2, address }, WAIT_TIMEOUT).await;
     assert_eq!(
         back,
         Err(MembershipRefusal::Reused { used: 2, free: 3 }.into()),
