@@ -369,5 +369,6 @@ fn version() -> String {
 }
 
 // The manual describes the full build.
-#[cfg(all(test, feature = "bench"))]
+#[cfg(test)]
+#[cfg(feature = "bench")]
 mod manual_tests;

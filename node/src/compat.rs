@@ -87,7 +87,6 @@ pub mod in_facts {
         FactsCollector as Gatherer, FencingSafeguards as Guard, StaticHostFacts as Machine,
     };
     pub use berth_node_base::clock::boot_id;
-    pub use berth_node_hypervisor::overhead;
 }
 
 pub mod in_keeper {
@@ -106,7 +105,6 @@ pub mod in_keeper {
 
 pub mod in_options {
     pub use crate::options::BlockedDestinations as Closed;
-    pub use berth_node_base::limits::Limits;
     pub use berth_node_base::validation::OptionsError;
 }
 
@@ -133,11 +131,9 @@ pub mod in_vm {
         ExecEvents as ExecHeard, InspectionMarker as Presence, REFRESH_INTERVAL as BEAT,
         VmPhase as Phase,
     };
-    pub use crate::vm_settings::VmSettings;
 }
 
 pub mod in_volumes {
-    pub use berth_node_hypervisor::DISK_FILE;
     pub mod twins {
         pub use crate::volumes::mirror_copy::*;
         pub use crate::volumes::mirror_copy::{
@@ -163,11 +159,10 @@ pub mod in_keeper_decide {
         KeeperPolicy as Policy, KeeperStep as Step, RunSurvey as Survey, SurveyedRun as Run,
         health_changes as turns,
     };
-    pub use berth_node_base::clock::Millis;
 }
 
 pub mod in_output_syslog {
-    pub use berth_node_base::syslog::{NearServer, SyslogOptions};
+    pub use berth_node_base::syslog::SyslogOptions;
 }
 
 pub mod in_vm_lifecycle {
@@ -198,5 +193,4 @@ pub mod in_vm_migration {
 
 pub mod in_witness_judge {
     pub use crate::witness::judge::{LeaseJudge as Judge, LeaseReading as Reading};
-    pub use berth_node_datastore::lease::FRESH;
 }

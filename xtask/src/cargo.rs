@@ -131,7 +131,7 @@ impl Workspace {
         Ok(self.target.join("debug/examples").join(name))
     }
 
-    /// Runs seeds 1 to `count` of the simulator, fully optimised; see `simulate/src/storm`.
+    /// Runs seeds 1 to `count` of the simulator, fully optimised; see `simulate/src/simulation`.
     pub fn run_seeds(&self, count: u32) -> Result<()> {
         let mut cargo = self.cargo(["run", "--release", "--package=berth-simulate"]);
         succeed(cargo.args(["--example=seeds", "--", "1", &count.to_string()]))

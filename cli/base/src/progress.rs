@@ -13,6 +13,12 @@ pub struct Progress {
     step: &'static str,
 }
 
+impl Default for Progress {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Progress {
     pub fn new() -> Self {
         Self { spinner: None, step: "" }

@@ -253,7 +253,7 @@ impl Tree {
 
     /// Directories that no layer lists are made as any unpacker makes them. One replaces a file of a lower
     /// layer, as in an overlay. Fails where a file of its own layer has its name.
-    pub fn make_directories(
+    pub(crate) fn make_directories(
         &mut self,
         path: &[u8],
         source: InodeSource,

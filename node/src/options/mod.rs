@@ -13,7 +13,7 @@ mod settings;
 pub use settings::{BlockedDestinations, Settings};
 
 use berth_model::HostId;
-use berth_node_base::limits::Limits;
+pub use berth_node_base::limits::Limits;
 use berth_node_base::syslog::SyslogOptions;
 use berth_node_datastore::DatastoreOptions;
 use berth_node_hypervisor::Deadlines;

@@ -47,7 +47,7 @@ pub use handle::{VmError, VmHandle, VmPhase};
 pub use records::{RecordedExit, recorded_exit, saved_settings};
 
 use crate::networks::Networks;
-use crate::vm_settings::VmSettings;
+pub use crate::vm_settings::VmSettings;
 use actor::PendingMigration;
 use berth_metrics::vm::VmMetrics;
 use berth_model::DatastoreId;

@@ -16,7 +16,7 @@ use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::{HostConnectivity, LeaseObservation, LeaseStatus};
 use berth_model::{DatastoreId, HostId};
 use berth_node_base::clock::Millis;
-use berth_node_datastore::lease::FRESH;
+pub use berth_node_datastore::lease::FRESH;
 
 #[doc(hidden)]
 pub use crate::compat::in_witness_judge::*;

@@ -14,7 +14,7 @@ const SEEDS_MAX: u64 = 1_000;
 /// a change to the simulation invalidates a seed, the search prints its replacement.
 const RARE: [(Bug, u64); 2] = [(Bug::OlderObeyed, 358), (Bug::PromiseForgotten, 31)];
 
-fn storm(seed: u64) -> SimulationReport {
+fn simulate(seed: u64) -> SimulationReport {
     run_group(Options { seed, steps: STEPS }, Trace::default()).unwrap()
 }
 
@@ -54,7 +54,7 @@ fn one_seed_is_one_run_to_the_last_byte() {
         assert_eq!(differ, None);
         assert_eq!(first.0, second.0);
     }
-    assert_ne!(storm(7).state_hash, storm(8).state_hash);
+    assert_ne!(simulate(7).state_hash, simulate(8).state_hash);
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn volumes_and_networks_come_and_go_in_storms() {
             return;
         }
     }
-    panic!("no storm did these: {wanted:?}");
+    panic!("no simulation did these: {wanted:?}");
 }
 
 #[test]
@@ -131,7 +131,7 @@ pub(super) fn first_seed(long: bool) -> u64 {
 fn cells_come_through_every_seed() {
     let long = std::env::var_os("BERTH_LONG").is_some();
     let first = first_seed(long);
-    tell(&format!("storms begin with seed {first}"));
+    tell(&format!("simulations begin with seed {first}"));
     let (began, mut seeds, mut steps) = (crate::clock::now(), 0, 0);
     let took = run_many_of(run_group, first..u64::MAX, STEPS, |report| {
         let seed = report.seed;
@@ -147,7 +147,7 @@ fn cells_come_through_every_seed() {
     let minutes = took.unwrap().as_secs_f64() / 60.0;
     let (pace, millions) = (seeds as f64 / minutes, steps as f64 / minutes * 60.0 / 1e6);
     tell(&format!("{seeds} seeds, {pace:.0} a minute, {millions:.0} million steps an hour"));
-    assert!(seeds >= 128, "storms take too long to mean anything");
+    assert!(seeds >= 128, "simulations take too long to mean anything");
 }
 
 fn first_failure(seeds: std::ops::Range<u64>) -> Option<SimulationReport> {

@@ -28,7 +28,7 @@ pub use health::{HealthChange, KeeperHealth, LeaseState, NodeState, health_chang
 use berth_model::availability::witness::{Fence, FencedRun, HostConnectivity};
 use berth_model::availability::{FenceNumber, Promise};
 use berth_model::{ContainerId, Epoch};
-use berth_node_base::clock::Millis;
+pub use berth_node_base::clock::Millis;
 use fence_tracker::FenceTracker;
 use lease_state::OwnLeaseState;
 use std::collections::BTreeMap;

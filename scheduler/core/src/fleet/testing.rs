@@ -265,6 +265,12 @@ pub fn rule(n: u8, labels: &str, kind: RuleKind) -> CommandBody {
     }))
 }
 
+impl Default for Cell {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Cell {
     /// As if its only replica had said to read so much.
     pub fn raise_level(&mut self, to: FeatureLevel) {

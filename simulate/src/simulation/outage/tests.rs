@@ -3,7 +3,7 @@
 use super::super::tests::{Paper, STEPS, first_seed, tell};
 use super::*;
 
-fn storm(seed: u64, flaw: Option<Flaw>) -> Outcome {
+fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     run(Options { seed, steps: STEPS }, flaw, Trace::default())
 }
 
@@ -15,14 +15,14 @@ fn cells_come_through_every_outage() {
     let count = std::env::var("BERTH_SEEDS").map_or(usual, |count| count.parse().unwrap());
     let (mut counts, mut failed) = (BTreeMap::<&str, u64>::new(), Vec::new());
     for seed in first..first + count {
-        let outcome = storm(seed, None);
+        let outcome = simulate(seed, None);
         outcome
             .counts
             .into_iter()
             .for_each(|(what, count)| *counts.entry(what).or_default() += count);
         failed.extend(outcome.report.reason.map(|reason| format!("seed {seed}: {reason}")));
     }
-    tell(&format!("{count} storms of outages from seed {first} on: {counts:?}"));
+    tell(&format!("{count} simulations of outages from seed {first} on: {counts:?}"));
     assert!(
         failed.is_empty(),
         "{}\nits trace: cargo run -p berth-simulate --example seed -- SEED {STEPS} > trace",
@@ -32,7 +32,7 @@ fn cells_come_through_every_outage() {
     let wanted = "dead isolated partitioned frozen thawed fenced lease-ended obeyed locked brake \
                   datastore-lost live cold stayed drain balance lost-in-reboot";
     let missed: Vec<&str> = wanted.split(' ').filter(|what| !counts.contains_key(what)).collect();
-    assert!(count < usual || missed.is_empty(), "no storm came to these: {missed:?}");
+    assert!(count < usual || missed.is_empty(), "no simulation came to these: {missed:?}");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn each_flaw_is_found_by_the_invariant_that_is_for_it() {
     ];
     for (flaw, objection) in flaws {
         let reasons =
-            (1..=30).filter_map(|seed| Some((seed, storm(seed, Some(flaw)).report.reason?)));
+            (1..=30).filter_map(|seed| Some((seed, simulate(seed, Some(flaw)).report.reason?)));
         let found =
             reasons.inspect(|(seed, reason)| tell(&format!("{flaw:?}: seed {seed}: {reason}")));
         assert!({ found }.any(|(_, reason)| reason.contains(objection)), "{flaw:?} is not found");
