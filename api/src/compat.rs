@@ -12,6 +12,10 @@ pub mod in_root {
 }
 
 pub mod in_docker {
+    pub mod fields {
+        pub use crate::translate::fields::FieldRefusal as Verdict;
+        pub use crate::translate::fields::*;
+    }
     pub mod translate {
         pub use crate::translate::container::{
             archive, change, detach, devices, exec, expansion, frame, host_config, listing, signal,
@@ -99,8 +103,4 @@ pub mod in_docker {
             pub use crate::translate::volume::*;
         }
     }
-}
-
-pub mod in_docker_fields {
-    pub use crate::docker::fields::FieldRefusal as Verdict;
 }

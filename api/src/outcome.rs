@@ -253,3 +253,25 @@ pub fn last_exit(vm: &ContainerVm) -> Option<&Exit> {
         | VmState::Running { .. } => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::controllers::testing::{Cell, host_id, vm_id};
+    use berth_model::PlacementRefusal;
+
+    #[test]
+    fn a_rejection_names_the_objects_that_the_fleet_knows() {
+        let mut cell = Cell::new(1);
+        cell.wait_with_volume(1, true);
+        let message = |rejection| rejection_message(&cell.fleet, &rejection);
+        let name = &cell.fleet.container(vm_id(1)).unwrap().name;
+        let not_running = |name: &str| format!("container VM {name} is not running");
+        assert_eq!(message(Rejection::NotRunning(vm_id(1))), not_running(name));
+        assert_eq!(message(Rejection::NotRunning(vm_id(2))), not_running(&vm_id(2).to_string()));
+        let host = cell.fleet.host(host_id(1)).unwrap();
+        let refused = Rejection::HostRefuses { host: host.id, refusal: PlacementRefusal::Silent };
+        let text = message(Rejection::GangBroken(Box::new(refused)));
+        assert!(text.contains(&format!("host {} became unsuitable", host.facts.name)), "{text}");
+    }
+}

@@ -110,7 +110,7 @@ fn the_modules_of_the_node_and_the_api_form_no_cycle() {
             }
             let text = read(&file);
             let paths = code_lines(&text).flat_map(|(_, line)| line.split("crate::").skip(1));
-            let names = paths.filter_map(|path| path.split([':', ';']).next());
+            let names = paths.filter_map(|path| path.split([':', ';', ')']).next());
             let others = names.filter(|name| *name != parts[0]).map(str::to_owned);
             uses.entry(parts[0].to_string()).or_default().extend(others);
         }

@@ -14,6 +14,7 @@
 
 pub mod channel;
 pub mod codec;
+#[cfg(feature = "tls")]
 mod compat;
 pub mod envelope;
 pub mod frame;
@@ -38,4 +39,5 @@ pub mod tls;
 pub mod unauthenticated;
 
 #[doc(hidden)]
+#[cfg(feature = "tls")]
 pub use crate::compat::in_root::*;

@@ -1,8 +1,8 @@
 //! The tables of routes, query parameters and body fields against the document.
 
 use crate::calls::WRONG_VALUES;
-use berth_api::docker::fields::{BODIES, Field, QUERIES};
 use berth_api::docker::routes::ROUTES;
+use berth_api::translate::fields::{BODIES, Field, QUERIES};
 use serde_json::Value;
 use std::collections::BTreeSet;
 

@@ -6,7 +6,7 @@
 
 pub mod image_gc;
 #[cfg(test)]
-mod testing;
+pub mod testing;
 mod volume_jobs;
 mod volume_removal;
 pub mod volume_schedules;

@@ -31,7 +31,7 @@ const AFTER_FAILURE_MS: u64 = 15 * MINUTE_MS;
 type LastAttempts = BTreeMap<(VolumeId, String), Timestamp>;
 
 /// Runs until the controllers are stopped.
-pub(in crate::controllers) async fn run(controllers: Arc<Controllers>) {
+pub(super) async fn run(controllers: Arc<Controllers>) {
     let mut asked = LastAttempts::new();
     loop {
         tokio::select! {

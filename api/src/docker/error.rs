@@ -1,10 +1,10 @@
 //! Errors of the Docker endpoint, and the only mapping from errors to Docker's status codes.
 
-use super::fields::Refused;
 use crate::access::Denied;
 use crate::outcome::SchedulerStopping;
 use crate::streams::StreamError;
 use crate::translate::Invalid;
+use crate::translate::fields::Refused;
 use berth_model::image::registry::RegistryErrorKind;
 use berth_model::stream::StreamRefusal;
 use berth_model::{ContainerId, Explanation, Rejection};

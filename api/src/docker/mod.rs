@@ -3,11 +3,11 @@
 //! ```text
 //!  server ── a connection ──► call ──► system | images | containers | networks | volumes | events
 //!                             │                      │           │
-//!                       routes, fields           translate   scheduler, streams
+//!                           routes               translate   scheduler, streams
 //! ```
 //!
 //! Guarantees: responses follow Docker Engine's, including the texts that clients match. Every
-//! field and parameter (`fields`) and every route (`routes`) of the API document is either honoured
+//! field and parameter (`translate::fields`) and every route (`routes`) of the API document is either honoured
 //! or refused by name. The client is notified when an attached connection is interrupted.
 //!
 //! Does not: store state of its own. Any replica serves any request.
@@ -18,11 +18,8 @@ mod call;
 mod containers;
 mod disk_use;
 mod error;
-mod events;
-// Public for the tests and the example `check_api_document`, as is `routes`.
 mod event_publisher;
-#[doc(hidden)]
-pub mod fields;
+mod events;
 mod images;
 mod lookup;
 mod networks;
@@ -31,6 +28,7 @@ mod parsers;
 mod peer;
 mod query;
 mod request_line;
+// Public for the tests and the example `check_api_document`.
 #[doc(hidden)]
 pub mod routes;
 mod server;

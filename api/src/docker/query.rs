@@ -1,8 +1,8 @@
 //! Query parameters as the engine reads them.
 
 use super::error::DockerError;
-use super::fields;
 use crate::translate::Invalid;
+use crate::translate::fields;
 use std::collections::BTreeMap;
 
 /// The parameters of one request that are honoured.

@@ -6,10 +6,13 @@
 //!
 //! Guarantees: an unrecognized value is an error that names the value.
 //!
-//! Does not: decide which fields are read; `docker::fields` does that first.
+//! `fields` runs first. It lists each field of the Docker API as honoured, ignored or refused.
 
+// Public for the tests and the example `check_api_document`.
 pub mod container;
 pub mod event;
+#[doc(hidden)]
+pub mod fields;
 pub mod filter;
 #[cfg(test)]
 pub mod fixtures;
@@ -50,7 +53,7 @@ mod tests {
     use super::network::{nic, ports};
     use super::volume::{capacity, mounts};
     use super::*;
-    use crate::docker::fields;
+    use crate::translate::fields;
     use proptest::prelude::*;
     use serde_json::{Map, Value};
 

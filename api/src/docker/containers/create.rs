@@ -4,13 +4,13 @@
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::docker::fields;
 use crate::docker::networks::attaching;
 use crate::docker::volumes::mounting::MountPlan;
 use crate::docker::volumes::place;
 use crate::outcome::{self, CreateOutcome};
 use crate::translate::container::request::CreateRequest;
 use crate::translate::container::spec;
+use crate::translate::fields;
 use crate::translate::image::platform;
 use crate::translate::name;
 use berth_model::command::{CommandBody, NewContainer};

@@ -3,9 +3,9 @@
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::docker::fields;
 use crate::outcome::rejection_message;
 use crate::translate::container::update;
+use crate::translate::fields;
 use berth_model::command::CommandBody;
 use berth_model::{FeatureLevel, Rejection};
 use berth_scheduler::SubmitError;

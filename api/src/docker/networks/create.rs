@@ -4,7 +4,7 @@ use super::{BODY_MAX, attaching, expect_known};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::docker::fields;
+use crate::translate::fields;
 use crate::translate::network::{self, NetworkRequest};
 use berth_model::command::CommandBody;
 use berth_model::{NetworkId, Rejection};

@@ -8,7 +8,7 @@ use super::{place, show};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::docker::fields;
+use crate::translate::fields;
 use crate::translate::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeRequest, VolumeSettings};
 use berth_model::command::{CommandBody, NewVolume};
 use berth_model::volume::StorePlace;

@@ -229,7 +229,7 @@ pub fn read_request(vm: &ContainerVm) -> CreateRequest {
 pub fn checked_request(vm: &ContainerVm) -> Value {
     serde_json::from_str(&vm.spec.docker_request)
         .ok()
-        .and_then(|body| crate::docker::fields::check_container_create(body).ok())
+        .and_then(|body| crate::translate::fields::check_container_create(body).ok())
         .unwrap_or_default()
 }
 

@@ -2,6 +2,7 @@
 
 use super::super::page::revision;
 use super::{cell_name, cluster_name, endpoint_name, host_name};
+use crate::outcome::rejection_message;
 use berth_model::mobility::{Manner, Migration, MigrationBlocker, MigrationOutcome, Move};
 use berth_model::view::{
     AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationView,
@@ -75,9 +76,11 @@ fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
         }
         Leaving::Failed { why, .. } => (LeavingState::Failed, None, Some(why.clone())),
         Leaving::Held(rejection) if is_transient(rejection) => {
-            (LeavingState::Waiting, None, Some(rejection.to_string()))
+            (LeavingState::Waiting, None, Some(rejection_message(fleet, rejection)))
         }
-        Leaving::Held(rejection) => (LeavingState::Held, None, Some(rejection.to_string())),
+        Leaving::Held(rejection) => {
+            (LeavingState::Held, None, Some(rejection_message(fleet, rejection)))
+        }
     };
     LeavingView {
         id: id.to_string(),

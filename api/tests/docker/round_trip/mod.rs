@@ -3,7 +3,7 @@
 mod samples;
 
 use crate::cell::{Cell, http, node, with_networks};
-use berth_api::docker::fields::{CONTAINER_CREATE, Field, NETWORK_CREATE, Rule, VOLUME_CREATE};
+use berth_api::translate::fields::{CONTAINER_CREATE, Field, NETWORK_CREATE, Rule, VOLUME_CREATE};
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;

@@ -123,6 +123,15 @@ mod tests {
             Rejection::Invalid { what: name(), value: name(), rule: name() },
         ];
         let texts: Vec<_> = rejections.iter().map(stored_text).collect();
-        expect_test::expect![[""]].assert_eq(&texts.join("\n"));
+        expect_test::expect![[r#"
+            volume a is held by container a, and one container at a time writes a volume; stop that one first, or mount the volume read-only in both
+            host host-01010101010101010101010101010101 will not do any more: it is in maintenance
+            epoch 0000000003 is not the one after 0000000001
+            no such container VM: 0101010101010101010101010101010101010101010101010101010101010101
+            no such host
+            no such volume: volume-01010101010101010101010101010101
+            network a not found
+            Bind for a failed: port is already allocated to a
+            `a` is not a valid a: a"#]].assert_eq(&texts.join("\n"));
     }
 }

@@ -193,7 +193,7 @@ fn what_is_not_done_as_asked_is_warned_of() {
 fn bodies_of_stock_clients_become_specs() {
     for body in CLI_28_BODIES {
         let body: serde_json::Value = serde_json::from_str(body).unwrap();
-        let checked = crate::docker::fields::check_container_create(body).unwrap();
+        let checked = crate::translate::fields::check_container_create(body).unwrap();
         let wanted = CreateRequest::read(checked).unwrap().wanted().unwrap();
         let config = ImageConfig { command: words("sh"), ..ImageConfig::default() };
         merged(wanted, config).unwrap();

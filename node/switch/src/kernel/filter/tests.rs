@@ -209,7 +209,7 @@ fn the_kernel_has_the_rules_that_people_read() {
         let text = run("nft", "list ruleset");
         text.lines().filter(|line| !line.contains("@th,")).collect::<Vec<_>>().join("\n")
     };
-    let read = concat!(env!("CARGO_MANIFEST_DIR"), "/src/switch/kernel/filter/rules.nft");
+    let read = concat!(env!("CARGO_MANIFEST_DIR"), "/src/kernel/filter/rules.nft");
     run("nft", &format!("-f {read}"));
     let wanted = list();
     run("nft", "flush ruleset");

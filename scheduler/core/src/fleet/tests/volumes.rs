@@ -3,6 +3,7 @@
 use super::super::Fleet;
 use super::super::testing::*;
 use crate::assignment::assignment_for;
+use crate::fleet::stored_text::stored_text;
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Condition, ContainerUpdate, Decision, NewVolume};
 use berth_model::rejection::{NameKind, QuotaKind};
@@ -274,7 +275,7 @@ fn a_restart_policy_tries_again_later_while_another_has_the_volume() {
     };
     when_due(&mut cell);
     let VmState::Exited { exit, started_at: None, .. } = cell.state(1) else { panic!("no start") };
-    assert_eq!((exit.code, exit.error), (128, held("data-1", "vm-2").to_string()));
+    assert_eq!((exit.code, exit.error), (128, stored_text(&held("data-1", "vm-2"))));
     assert_eq!(cell.fleet.container(vm_id(1)).unwrap().ended_before, Some(ended), "it has run");
     cell.exited(2, 1, other, 0);
     when_due(&mut cell);

@@ -32,9 +32,6 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-#[doc(hidden)]
-pub use crate::compat::in_docker_fields::*;
-
 /// The table of each request body, by the path that it is posted to.
 pub const BODIES: &[(&str, &[Field])] = &[
     ("/containers/create", CONTAINER_CREATE),
