@@ -141,3 +141,26 @@ fn advice_moves_nothing_until_it_is_applied() {
         assert_eq!((&*moved.state, &*moved.to, moved.cause), ("moved", "host-2", Cause::Balance));
     });
 }
+
+#[test]
+fn an_exec_reaches_a_run_that_its_source_has_already_deleted() {
+    with_cell(0, |cell| async move {
+        let source = join(&cell, 1).await;
+        cell.load_busybox().await;
+        run(&cell, "web", json!({})).await;
+        join(&cell, 2).await;
+        let departure = std::sync::Arc::new(tokio::sync::Barrier::new(2));
+        *source.played.execs.departure.lock().unwrap() = Some(departure.clone());
+        let create = http::post(cell.docker, "/containers/web/exec", r#"{"Cmd": ["true"]}"#);
+        let migrate = async {
+            departure.wait().await;
+            let (anywhere, waiting) = (MigrationRequest::default(), WriteOptions::waiting());
+            assert_eq!(only(client(&cell).migrate("web", &anywhere, &waiting).await).to, "host-2");
+            departure.wait().await;
+        };
+        let (created, ()) = tokio::join!(create, migrate);
+        assert_eq!(created.status, 201, "{created:?}");
+        let inspect = format!("/exec/{}/json", created.json()["Id"].as_str().unwrap());
+        assert_eq!(http::get(cell.docker, &inspect).await.status, 200);
+    });
+}

@@ -2,28 +2,40 @@
 //! attached ends at once.
 
 use berth_model::stream::{ExecRequest, FromNode, OutputStream, StreamRefusal, ToNode};
-use berth_model::{ExecId, ExecSpec, ExecState, ExecStatus};
+use berth_model::{ContainerId, ExecId, ExecSpec, ExecState, ExecStatus};
 use berth_wire::link::{LinkReceiver, LinkSender};
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use tokio::sync::Barrier;
 
 /// Those that were created, and which of them ended.
 #[derive(Default)]
-pub struct Execs(Mutex<BTreeMap<ExecId, ExecState>>);
+pub struct Execs {
+    known: Mutex<BTreeMap<ExecId, ExecState>>,
+    /// If set, the next request waits at it twice, and is then refused as if the run had left.
+    pub departure: Mutex<Option<Arc<Barrier>>>,
+}
 
 impl Execs {
     pub async fn serve(
         &self,
-        exec: ExecId,
+        (container, exec): (ContainerId, ExecId),
         ask: ExecRequest,
         mut sender: LinkSender,
         mut receiver: LinkReceiver,
     ) {
+        let departure = self.departure.lock().unwrap().take();
+        if let Some(departure) = departure {
+            departure.wait().await;
+            departure.wait().await;
+            let _ = sender.send(&FromNode::Refused(StreamRefusal::NotHere(container))).await;
+            return;
+        }
         if let ExecRequest::Create { spec, .. } = &ask {
             let (spec, standing) = (ExecSpec::clone(spec), ExecStatus::Created);
-            self.0.lock().unwrap().insert(exec, ExecState { spec, standing });
+            self.known.lock().unwrap().insert(exec, ExecState { spec, standing });
         }
-        let known = self.0.lock().unwrap().get(&exec).cloned();
+        let known = self.known.lock().unwrap().get(&exec).cloned();
         let Some(state) = known else {
             let _ = sender.send(&FromNode::Refused(StreamRefusal::NoSuchExec(exec))).await;
             return;
@@ -42,7 +54,7 @@ impl Execs {
                     let _ = sender.send(&FromNode::Output { stream, time_ns: 1, data }).await;
                 }
                 let standing = ExecStatus::Ended { code: 0, pid: Some(7) };
-                self.0.lock().unwrap().insert(exec, ExecState { standing, ..state });
+                self.known.lock().unwrap().insert(exec, ExecState { standing, ..state });
             }
         }
         let _ = sender.send(&FromNode::End).await;

@@ -55,7 +55,7 @@ pub struct Played {
     /// Those that go together are told at once.
     facts: mpsc::UnboundedSender<Vec<Fact>>,
     pub signals: Mutex<Vec<u8>>,
-    execs: Execs,
+    pub execs: Execs,
     /// Images that it was to copy from other datastores.
     pub brought: Mutex<Vec<ImageTransferOrder>>,
     /// Where it was to delete images that nobody needs.
@@ -438,8 +438,8 @@ async fn serve(
         StreamRequest::AwaitFrozen { .. } | StreamRequest::AwaitNics { .. } => {
             answer(sender, Vec::new()).await;
         }
-        StreamRequest::Exec { exec, ask, .. } => {
-            played.execs.serve(exec, ask, sender, receiver).await;
+        StreamRequest::Exec { container, exec, ask } => {
+            played.execs.serve((container, exec), ask, sender, receiver).await;
         }
         StreamRequest::LoadImages { .. } => images::load(sender, receiver).await,
         StreamRequest::PullImages(order) => {

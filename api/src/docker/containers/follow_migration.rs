@@ -12,7 +12,7 @@
 use super::output::{ClientGone, Output};
 use crate::docker::call::Call;
 use crate::streams::{NodeStream, StreamError, StreamReceiver, StreamSender};
-use berth_model::stream::{ExecRequest, StreamRequest, ToNode};
+use berth_model::stream::{ExecRequest, StreamRefusal, StreamRequest, ToNode};
 use berth_model::{ContainerId, ExecId, Host, HostId};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -59,8 +59,22 @@ pub async fn exec(
     ask: ExecRequest,
 ) -> Result<NodeStream, StreamError> {
     let request = StreamRequest::Exec { container, exec, ask };
-    let opened = call.docker.streams.open(host, request.clone()).await;
+    let mut opened = call.docker.streams.open(host, request.clone()).await;
+    // After a storage migration the source deletes the run, and then cannot redirect.
+    if let Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::NoSuchExec(_))) =
+        opened
+        && let Some(to) = current_host(call, container).await
+        && to != host.id
+    {
+        opened = open(call, container, to, &request).await;
+    }
     follow_redirects(call, container, opened, request).await
+}
+
+/// The host that runs the container VM, according to the leader.
+async fn current_host(call: &Call, container: ContainerId) -> Option<HostId> {
+    let view = call.view().await.ok()?;
+    view.fleet.container(container)?.state.charged().map(|(host, _)| host)
 }
 
 /// Goes where it is sent, if a request about an exec was answered so.
