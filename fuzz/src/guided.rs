@@ -34,10 +34,12 @@ pub fn run<T, E: Display>(fuzz: &Fuzz, parse: &mut impl FnMut(&[u8]) -> Result<T
         dictionary += &format!("\"{escaped}\"\n");
     }
     fs::write(directory.join("dictionary"), dictionary).expect("a writable directory");
-    let mut parse = AssertUnwindSafe(parse);
-    bolero::check!().for_each(move |input: &[u8]| {
-        // Printing an error must not panic either.
-        drop(fuzz.parse_within_memory(input, &mut *parse).map(|error| error.to_string()));
-    });
-    true
+    // Printing an error must not panic either.
+    search(|input| drop(fuzz.parse_within_memory(input, parse).map(|error| error.to_string())));
+    panic!("bolero returned without running libFuzzer");
+}
+
+fn search(check: impl FnMut(&[u8])) {
+    let mut check = AssertUnwindSafe(check);
+    bolero::check!().for_each(move |input: &[u8]| (*check)(input));
 }
