@@ -100,10 +100,10 @@ async fn run_when_leader(controllers: &Arc<Controllers>) {
 /// Runs jobs while this replica is the leader, and then aborts their tasks.
 async fn lead(controllers: &Arc<Controllers>) {
     let mut fleets = controllers.scheduler.watch();
-    let mut desk = JobRunner::default();
+    let mut runner = JobRunner::default();
     while leads(controllers) {
         let fleet = fleets.borrow_and_update().clone();
-        desk.follow(controllers, &fleet);
+        runner.follow(controllers, &fleet);
         // A retry delay can expire without a change to the fleet.
         let _ = tokio::time::timeout(PERIOD, fleets.changed()).await;
         tokio::time::sleep(PAUSE).await;

@@ -49,7 +49,7 @@ struct Attach {
     stdin: bool,
     at_eof: AtEof,
     keys: Option<DetachKeys>,
-    wishes: OutputOptions,
+    output_options: OutputOptions,
 }
 
 pub async fn attach(call: Call) -> Result<Answer, DockerError> {
@@ -71,7 +71,9 @@ async fn attach_by(way: AttachTransport, mut call: Call) -> Result<Answer, Docke
     check_can_attach(vm, &call.name)?;
     let attach = read(way, &call, vm, view.fleet.index())?;
     let answer = match way {
-        AttachTransport::Upgrade => answer::upgraded(call.version.output_type(attach.wishes.raw)),
+        AttachTransport::Upgrade => {
+            answer::upgraded(call.version.output_type(attach.output_options.raw))
+        }
         AttachTransport::Plain => answer::raw(),
         AttachTransport::WebSocket => websocket::accept(call.request.headers())?,
     };
@@ -134,7 +136,7 @@ fn read(
         stdin,
         at_eof: AtEof::of(way == AttachTransport::Upgrade, stdin, closes_stdin),
         keys: vm.spec.tty.then_some(keys),
-        wishes: OutputOptions {
+        output_options: OutputOptions {
             stdout: wants("stdout"),
             stderr: wants("stderr"),
             raw: vm.spec.tty || way == AttachTransport::WebSocket,
@@ -150,7 +152,7 @@ pub fn wants_upgrade(headers: &HeaderMap) -> bool {
 
 /// Finds the run, then forwards both ways until it ends, the client leaves or detaches.
 async fn run(call: &Call, attach: Attach, sender: BodySender, stdin: mpsc::Receiver<Stdin>) {
-    let mut output = Output::new(attach.wishes.clone(), sender);
+    let mut output = Output::new(attach.output_options.clone(), sender);
     match forward(call, attach, &mut output, stdin).await {
         Ok(Ok(())) | Err(ClientGone) => {}
         Ok(Err(error)) => output.fail(&error).await,

@@ -127,8 +127,9 @@ async fn serve(
     // It was found before.
     let Ok(subject) = subject(view, &call.name) else { return };
     let (container, exec) = (subject.vm.id, subject.exec);
-    let wishes = OutputOptions { stdout: true, stderr: true, raw, ..OutputOptions::default() };
-    let mut output = Output::new(wishes, output);
+    let output_options =
+        OutputOptions { stdout: true, stderr: true, raw, ..OutputOptions::default() };
+    let mut output = Output::new(output_options, output);
     let stream = match follow_migration::exec(call, subject.host, (container, exec), ask).await {
         Ok(stream) => stream,
         Err(error) => return output.fail(&error).await,

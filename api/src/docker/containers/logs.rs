@@ -31,7 +31,7 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     }
     let raw = vm.spec.tty;
     let (answer, sender) = answer::stream(call.version.output_type(raw));
-    let wishes = OutputOptions {
+    let output_options = OutputOptions {
         stdout,
         stderr,
         raw,
@@ -41,7 +41,7 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
         since_ns,
         until_ns,
     };
-    let mut output = Output::new(wishes, sender);
+    let mut output = Output::new(output_options, sender);
     if vm.epoch == Epoch(0) {
         return Ok(answer);
     }

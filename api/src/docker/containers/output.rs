@@ -30,7 +30,7 @@ pub struct OutputOptions {
 
 /// Writes output for one client.
 pub struct Output {
-    wishes: OutputOptions,
+    output_options: OutputOptions,
     stdout: LineState,
     stderr: LineState,
     sender: BodySender,
@@ -53,9 +53,9 @@ impl LineState {
 pub struct ClientGone;
 
 impl Output {
-    pub fn new(wishes: OutputOptions, sender: BodySender) -> Self {
+    pub fn new(output_options: OutputOptions, sender: BodySender) -> Self {
         let (stdout, stderr) = (LineState::new(Channel::Stdout), LineState::new(Channel::Stderr));
-        Self { wishes, stdout, stderr, sender }
+        Self { output_options, stdout, stderr, sender }
     }
 
     /// Resolves once the client is gone.
@@ -122,16 +122,16 @@ impl Output {
         data: Bytes,
     ) -> Result<(), ClientGone> {
         let (wanted, lines) = match stream {
-            OutputStream::Stdout => (self.wishes.stdout, &mut self.stdout),
-            OutputStream::Stderr => (self.wishes.stderr, &mut self.stderr),
+            OutputStream::Stdout => (self.output_options.stdout, &mut self.stdout),
+            OutputStream::Stderr => (self.output_options.stderr, &mut self.stderr),
         };
-        let early = self.wishes.since_ns.is_some_and(|since| time_ns < since);
-        let late = self.wishes.until_ns.is_some_and(|until| time_ns > until);
+        let early = self.output_options.since_ns.is_some_and(|since| time_ns < since);
+        let late = self.output_options.until_ns.is_some_and(|until| time_ns > until);
         if !wanted || early || late {
             return Ok(());
         }
         let at = || time::show_ns(time_ns);
-        let before_line = match (self.wishes.timestamps, self.wishes.details) {
+        let before_line = match (self.output_options.timestamps, self.output_options.details) {
             (false, false) => None,
             (false, true) => Some(String::new()),
             (true, false) => Some(at()),
@@ -141,7 +141,7 @@ impl Output {
             Some(text) => lines.times.stamp(&text, &data).into(),
             None => data,
         };
-        let bytes = match (self.wishes.raw, self.wishes.by_line) {
+        let bytes = match (self.output_options.raw, self.output_options.by_line) {
             (true, _) => data,
             (false, true) => lines.frames.push(&data).into(),
             (false, false) => frame::frames(stream.into(), &data).into(),
@@ -167,7 +167,7 @@ impl Output {
     /// Tells the client that the output was cut short, then cuts its stream off.
     pub async fn fail(self, error: &StreamError) {
         let text = format!("the container's output was interrupted: {error}");
-        let told = if self.wishes.raw {
+        let told = if self.output_options.raw {
             format!("\r\nberth: {text}\r\n").into_bytes()
         } else {
             frame::frames(Channel::System, text.as_bytes())
