@@ -16,9 +16,12 @@ use crate::streams::Streams;
 use berth_model::command::{CommandBody, Condition, NewImage, Principal};
 use berth_model::event::Subject;
 use berth_model::stream::{ImageTransferOrder, StreamRequest};
-use berth_model::{DatastoreId, EndpointId, Host, HostState, Image, Rejection, RequestId};
+use berth_model::{
+    ClusterId, DatastoreId, EndpointId, Host, HostState, Image, Rejection, RequestId,
+};
 use berth_scheduler::{Consistency, Fleet, Request, Scheduler, SubmitError};
 use berth_scheduler_core::placement::{PlacementQuery, scan};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(10);
@@ -57,10 +60,14 @@ impl ImagePrefetcher<'_> {
         }
     }
 
-    /// Before one is started whose delta lies on `datastore`.
+    /// Before one is started whose delta lies on `datastore`. Its failover clusters get the image too.
     pub async fn before_start(&self, fleet: &Fleet, image: &Image, datastore: DatastoreId) {
-        if !is_everywhere(fleet, image) {
-            self.prefetch(fleet, image, datastore).await;
+        if is_everywhere(fleet, image) {
+            return;
+        }
+        self.prefetch(fleet, image, datastore).await;
+        for spare in failover_datastores(fleet, image, datastore) {
+            self.prefetch(fleet, image, spare).await;
         }
     }
 
@@ -139,18 +146,48 @@ impl ImagePrefetcher<'_> {
             layers: image.layers.clone(),
             datastore: to,
         };
-        let request = Request {
+        let condition = Some(Condition { subject: Subject::Image(image.id), modified });
+        let record = CommandBody::RecordImage(Box::new(new));
+        self.scheduler.submit(self.request(image.meta.endpoint, condition, record)).await.map(drop)
+    }
+
+    pub(crate) fn request(
+        &self,
+        endpoint: EndpointId,
+        condition: Option<Condition>,
+        body: CommandBody,
+    ) -> Request {
+        Request {
             principal: self.principal.clone(),
-            endpoint: image.meta.endpoint,
+            endpoint,
             key: None,
             request_id: RequestId::random(&mut rand::rng()),
             traceparent: None,
             deadline: SUBMIT_DEADLINE,
-            condition: Some(Condition { subject: Subject::Image(image.id), modified }),
-            body: CommandBody::RecordImage(Box::new(new)),
-        };
-        self.scheduler.submit(request).await.map(drop)
+            condition,
+            body,
+        }
     }
+}
+
+/// A datastore in each failover cluster of the clusters at `datastore`, unless a host there can read
+/// the image already. It is the one that most hosts reach.
+fn failover_datastores(
+    fleet: &Fleet,
+    image: &Image,
+    datastore: DatastoreId,
+) -> BTreeSet<DatastoreId> {
+    let homes = fleet.clusters_at(datastore).filter_map(|id| fleet.cluster(id));
+    let targets = homes.flat_map(|home| home.failover_clusters.iter().flatten().copied());
+    let lacks_image = |id: &ClusterId| {
+        fleet.allows_cluster(image.meta.endpoint, *id)
+            && fleet.hosts_of(*id).all(|host| datastore_with_image(host, image).is_none())
+    };
+    let widest = |id| {
+        let reached = fleet.hosts_of(id).flat_map(|host| host.facts.datastores.keys().copied());
+        reached.max_by_key(|id| fleet.datastore(*id).map_or(0, |it| it.hosts.len()))
+    };
+    targets.filter(lacks_image).filter_map(widest).collect()
 }
 
 /// Whether every host reaches one datastore that has it: the usual case, told without a look at hosts.

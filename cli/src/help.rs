@@ -14,7 +14,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Hosts and clusters", &["host", "maintenance", "cluster", "balance", "ha"]),
     ("Storage and networks", &["datastore", "volume", "volume-store", "network"]),
-    ("Access", &["endpoint", "token", "ca"]),
+    ("Access", &["endpoint", "token", "ca", "audit"]),
     ("Schedulers and backups", &["replica", "backup", "restore", "recover"]),
     ("Services", &["scheduler", "node", "keeper", "switch", "config"]),
     ("Other", &["bench", "simulate", "completions", "version"]),

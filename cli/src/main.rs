@@ -83,6 +83,7 @@ enum Verb {
         question: verbs::placement::ask::WhatIf,
     },
     Events(verbs::events::Arguments),
+    Audit(verbs::audit::Arguments),
     Backup(verbs::cell::backup::BackupArguments),
     Restore(verbs::cell::restore::RestoreArguments),
     Recover(verbs::cell::restore::RecoverArguments),
@@ -114,10 +115,10 @@ enum Verb {
         #[command(subcommand)]
         verb: verbs::network::Verb,
     },
-    /// Manage endpoints and their quotas.
+    /// Manage the endpoints of tenants.
     Endpoint {
         #[command(subcommand)]
-        verb: verbs::cluster::operate::EndpointVerb,
+        verb: verbs::endpoint::Verb,
     },
     /// List, add, remove and replace scheduler replicas.
     Replica {
@@ -326,8 +327,9 @@ fn run(arguments: Arguments) -> Result<()> {
             verb(start_logging("warn"), verbs::network::run(network))
         }
         Verb::Endpoint { verb: endpoint } => {
-            verb(start_logging("warn"), verbs::cluster::operate::endpoint(endpoint))
+            verb(start_logging("warn"), verbs::endpoint::run(endpoint))
         }
+        Verb::Audit(arguments) => verb(start_logging("warn"), verbs::audit::run(arguments)),
         Verb::Replica { verb: replica } => {
             verb(start_logging("warn"), verbs::cell::replica::run(replica))
         }

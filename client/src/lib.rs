@@ -18,6 +18,7 @@ mod answer;
 mod availability;
 mod backup;
 mod calls;
+mod clusters;
 mod error;
 mod events;
 mod migrations;
@@ -25,6 +26,7 @@ mod networks;
 mod options;
 mod placing;
 mod replicas;
+mod tenants;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -34,6 +36,7 @@ pub use berth_model::view;
 pub use error::ClientError;
 pub use events::EventsQuery;
 pub use options::{ListQuery, WriteOptions};
+pub use tenants::AuditQuery;
 
 use answer::{read, refuse_problems};
 use berth_model::IdempotencyKey;

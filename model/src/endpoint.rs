@@ -1,5 +1,6 @@
 //! A tenant's Docker API.
 
+use crate::EndpointPolicy;
 use crate::container::{BOOT_LABEL, COLD_BOOT};
 use crate::ids::{DatastoreId, EndpointId};
 use crate::meta::Meta;
@@ -18,6 +19,12 @@ pub struct Endpoint {
     pub image_store: Option<DatastoreId>,
     pub defaults: EndpointDefaults,
     pub quota: Quota,
+    /// Snapshots store this and the next field separately.
+    #[serde(skip)]
+    pub policy: EndpointPolicy,
+    /// A forced deletion has begun, so nothing new is created in the endpoint.
+    #[serde(skip)]
+    pub deleting: bool,
     pub meta: Meta,
 }
 

@@ -50,9 +50,12 @@ impl FeatureLevel {
     pub const CPU_LEVELS: FeatureLevel = FeatureLevel(4);
     /// Containers can have devices of the guest kernel, and mount a subpath of a volume.
     pub const DEVICES_AND_SUBPATHS: FeatureLevel = FeatureLevel(4);
+    /// Endpoints have policies and their own event history and token names. Container VMs move
+    /// between clusters.
+    pub const TENANTS: FeatureLevel = FeatureLevel(5);
     /// The highest that this build reads. Rises by one with each release that adds commands or changes
     /// what one does.
-    pub const NEWEST: FeatureLevel = FeatureLevel(4);
+    pub const NEWEST: FeatureLevel = FeatureLevel(5);
 }
 
 impl Default for FeatureLevel {

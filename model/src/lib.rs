@@ -15,6 +15,7 @@ mod compat;
 pub mod container;
 pub mod docker_event;
 pub mod endpoint;
+pub mod endpoint_policy;
 pub mod event;
 pub mod feature_level;
 pub mod guest;
@@ -51,6 +52,7 @@ pub use container::restart::{RestartPolicy, Restarts};
 pub use container::{ContainerSpec, ContainerVm, Exit, VmState};
 pub use docker_event::{DockerAction, DockerEvent, DockerEventBody, DockerEventSubject};
 pub use endpoint::{Endpoint, Quota, Usage};
+pub use endpoint_policy::{EndpointPolicy, PortRange};
 pub use event::{Event, FleetEventKind, Subject};
 pub use feature_level::FeatureLevel;
 pub use ids::{

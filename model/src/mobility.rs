@@ -166,6 +166,20 @@ pub enum MigrationBlocker {
              wait for the deletion to finish"
     )]
     Clearing { host: String },
+    #[error(
+        "cluster {to} runs guests on the CPU model {theirs}, which lacks features of {own}; use a \
+     cold migration, or give both clusters the same CPU model"
+    )]
+    OtherCpuModel { to: String, own: String, theirs: String },
+    #[error(
+        "it is pinned to its cluster; migrate it by name with --to-cluster, or drain the cluster \
+     with --move-pinned"
+    )]
+    PinnedToCluster,
+    #[error(
+        "its endpoint may not use cluster {cluster}; add it with `berth endpoint set --cluster`"
+    )]
+    ClusterNotAllowed { cluster: String },
 }
 
 impl Manner {

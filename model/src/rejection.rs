@@ -149,6 +149,10 @@ pub enum QuotaKind {
     Containers,
     /// Bytes of an endpoint's volumes in one of its stores.
     VolumeStore,
+    Images,
+    /// Bytes of an endpoint's images.
+    ImageBytes,
+    Networks,
 }
 
 impl QuotaKind {
@@ -156,10 +160,11 @@ impl QuotaKind {
     pub fn amount(self, amount: u64) -> String {
         match self {
             QuotaKind::Cpu => MilliCpus(amount).to_string(),
-            QuotaKind::Memory | QuotaKind::Disk | QuotaKind::VolumeStore => {
-                Bytes(amount).rounded_up().to_string()
-            }
-            QuotaKind::Containers => amount.to_string(),
+            QuotaKind::Memory
+            | QuotaKind::Disk
+            | QuotaKind::VolumeStore
+            | QuotaKind::ImageBytes => Bytes(amount).rounded_up().to_string(),
+            QuotaKind::Containers | QuotaKind::Images | QuotaKind::Networks => amount.to_string(),
         }
     }
 
@@ -173,6 +178,11 @@ impl QuotaKind {
             QuotaKind::Containers if amount == "1" => "1 container VM".to_owned(),
             QuotaKind::Containers => format!("{amount} container VMs"),
             QuotaKind::VolumeStore => format!("{amount} in the volume store"),
+            QuotaKind::Images if amount == "1" => "1 image".to_owned(),
+            QuotaKind::Images => format!("{amount} images"),
+            QuotaKind::ImageBytes => format!("{amount} of images"),
+            QuotaKind::Networks if amount == "1" => "1 network".to_owned(),
+            QuotaKind::Networks => format!("{amount} networks"),
         }
     }
 }

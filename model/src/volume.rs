@@ -14,6 +14,7 @@
 //! A long-running operation is a [`VolumeJob`] in the volume's record, one at a time. Only the
 //! fleet decides which job follows.
 
+use crate::DiskDemand;
 use crate::container::device::Device;
 use crate::ids::{DatastoreId, EndpointId, Epoch, VolumeId};
 use crate::meta::Meta;
@@ -338,6 +339,40 @@ pub enum StorePlace {
 }
 
 impl StorePlace {
+    /// The class of a store whose volumes can be on any datastore.
+    pub const ANY_CLASS: &str = "*";
+
+    /// Whether a store of class `own` can use a datastore of `class`.
+    pub fn class_matches(own: &str, class: &str) -> bool {
+        own == class || own == Self::ANY_CLASS
+    }
+
+    /// The demand for a new volume in this store. `None` for NFS, which needs no datastore.
+    pub fn disk_demand(&self, name: &str, size: Bytes) -> Option<DiskDemand> {
+        let disk = DiskDemand { name: name.to_owned(), size, ..DiskDemand::default() };
+        match self {
+            StorePlace::Class { class, .. } if class == Self::ANY_CLASS => Some(disk),
+            StorePlace::Class { class, .. } => {
+                let labels = BTreeMap::from([("class".to_owned(), class.clone())]);
+                Some(DiskDemand { labels, ..disk })
+            }
+            StorePlace::Datastore { datastore, .. } => {
+                Some(DiskDemand { datastore: Some(*datastore), ..disk })
+            }
+            StorePlace::Nfs(_) => None,
+        }
+    }
+
+    /// The place of a volume of this store on `datastore`. `None` for NFS.
+    pub fn on(&self, datastore: DatastoreId) -> Option<VolumePlace> {
+        match self {
+            StorePlace::Class { folder, .. } | StorePlace::Datastore { folder, .. } => {
+                Some(VolumePlace::Disk { datastore, folder: folder.clone() })
+            }
+            StorePlace::Nfs(_) => None,
+        }
+    }
+
     /// Whether a volume at `place`, on a datastore of `class`, is one of this store.
     pub fn holds(&self, place: &VolumePlace, class: &str) -> bool {
         match (self, place) {
@@ -348,7 +383,7 @@ impl StorePlace {
             (
                 StorePlace::Class { class: own, folder },
                 VolumePlace::Disk { datastore: _, folder: other },
-            ) => own == class && folder == other,
+            ) => Self::class_matches(own, class) && folder == other,
             (StorePlace::Nfs(own), VolumePlace::Nfs { export, directory: _ }) => own == export,
             (StorePlace::Nfs(_), VolumePlace::Disk { .. })
             | (StorePlace::Datastore { .. } | StorePlace::Class { .. }, VolumePlace::Nfs { .. }) => {
@@ -424,6 +459,12 @@ impl Mount {
             Mount::Device(_) => true,
         }
     }
+}
+
+/// The label of the store that holds an endpoint's volumes in one cluster if they name no store.
+/// It takes precedence over [`DEFAULT_STORE`].
+pub fn default_store_of(cluster: &str) -> String {
+    format!("{DEFAULT_STORE}.{cluster}")
 }
 
 #[cfg(test)]

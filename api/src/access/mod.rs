@@ -16,8 +16,10 @@
 //! | none, from a program on this machine | an admin of the cell |
 
 mod claim;
+mod limits;
 
 pub use claim::{Claim, Connection};
+pub use limits::{Slot, TenantLimits};
 
 use crate::clock;
 use berth_model::command::Principal;
@@ -72,6 +74,12 @@ pub enum Denied {
     TooLittle { need: &'static str, held: &'static str },
     #[error("your access is limited to the objects of your own endpoint")]
     OtherEndpoint,
+    #[error(
+        "the endpoint's limit of {per_second} requests per second is exceeded; try again later"
+    )]
+    Throttled { per_second: u32 },
+    #[error("the endpoint has {most} open {what} on this scheduler; close some, or use another")]
+    TooManyOpen { what: &'static str, most: usize },
     #[error(transparent)]
     Unread(#[from] ReadError),
 }
@@ -162,6 +170,28 @@ pub async fn identify(
     }
     let fleet = newest(scheduler, wanted).await?;
     resolve_claim(&claim, &fleet)
+}
+
+/// Applies the request rate of the claim's endpoint. It uses this replica's own state, so a flood
+/// costs the cell no read index. Returns the caller that this state knows.
+pub async fn throttle(
+    scheduler: &Scheduler,
+    limits: &TenantLimits,
+    claim: &Claim,
+) -> (Option<Caller>, Result<(), Denied>) {
+    let fleet = scheduler.watch().borrow().clone();
+    let caller = resolve_claim(claim, &fleet).ok();
+    let endpoint = caller.as_ref().and_then(|caller| fleet.endpoint(caller.endpoint?));
+    let rate = endpoint.and_then(|it| Some((it.id, it.policy.requests_per_second?)));
+    drop(fleet);
+    let now = tokio::time::Instant::now();
+    let delay = rate.map_or(Ok(Duration::ZERO), |(id, rate)| limits.delay(id, rate, now));
+    if let Ok(delay) = delay
+        && !delay.is_zero()
+    {
+        tokio::time::sleep(delay).await;
+    }
+    (caller, delay.map(drop))
 }
 
 /// What the fleet knows of a claim.

@@ -7,17 +7,20 @@ use super::query::Query;
 use super::routes::{self, Endpoint, Served};
 use super::upload::Upload;
 use super::{
-    Docker, build, containers, disk_use, event_publisher, events, images, networks, system, volumes,
+    Docker, admission, build, containers, disk_use, event_publisher, events, images, networks,
+    system, volumes,
 };
-use crate::access::{self, Caller, Claim, Denied, RequiredAccess};
+use crate::access::{Caller, Denied};
+use crate::audit::AuditRecord;
 use crate::controllers::SUBMIT_DEADLINE;
 use crate::image_prefetch::ImagePrefetcher;
 use crate::translate::version::ApiVersion;
 use berth_metrics::api::{DOCKER, NO_ROUTE};
 use berth_model::command::CommandBody;
-use berth_model::{ContainerVm, DockerAction, EndpointId, RequestId};
+use berth_model::{ContainerVm, DockerAction, EndpointId, EndpointPolicy, RequestId};
 use berth_scheduler::{Accepted, Consistency, Fleet, Request as Wish, Scheduler, SubmitError};
 use bytes::Bytes;
+use hyper::header::HeaderValue;
 use hyper::{Method, Request, StatusCode};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -27,6 +30,8 @@ pub(super) struct Call {
     pub docker: Arc<Docker>,
     pub peer: Arc<Peer>,
     pub caller: Caller,
+    /// The name of the endpoint that the request is for.
+    pub endpoint: String,
     pub version: ApiVersion,
     pub query: Query,
     /// What the path's placeholder stands for.
@@ -71,7 +76,7 @@ type Route = Option<(&'static str, &'static str)>;
 async fn respond(
     docker: Arc<Docker>,
     peer: Arc<Peer>,
-    mut request: Request<Upload>,
+    request: Request<Upload>,
 ) -> (Route, Answer) {
     let path = request.uri().path();
     let (version, path) = match ApiVersion::split(path) {
@@ -87,32 +92,54 @@ async fn respond(
         return (None, answer::error(&DockerError::not_found("page not found")));
     };
     let route = Some((matched.method, matched.template));
-    let claim = claim(&peer, &request);
+    let id = RequestId::random(&mut rand::rng());
+    let action = (matched.method, matched.template);
+    let mut record = AuditRecord::begin(&docker.shared, DOCKER, action, id, peer.address);
+    admission::note_objects(&mut record, &matched.name, &request);
+    let served = serve(docker, peer, request, (version, matched), &mut record).await;
+    let mut answer = served.unwrap_or_else(|error| answer::error(&error));
+    if let Some(Created(name)) = answer.extensions().get() {
+        record.add_object(name);
+    }
+    record.finish(answer.status().as_u16());
+    if let Ok(id) = HeaderValue::from_str(&id.to_string()) {
+        answer.headers_mut().insert("x-request-id", id);
+    }
+    (route, answer)
+}
+
+/// In the extensions of a response: the object that the request created, for the audit log.
+#[derive(Clone)]
+struct Created(String);
+
+/// The response to a request that created the object `name`.
+pub(super) fn created(name: String, body: &serde_json::Value) -> Answer {
+    let mut answer = answer::json(StatusCode::CREATED, body);
+    answer.extensions_mut().insert(Created(name));
+    answer
+}
+
+async fn serve(
+    docker: Arc<Docker>,
+    peer: Arc<Peer>,
+    mut request: Request<Upload>,
+    (version, matched): (ApiVersion, routes::Matched),
+    record: &mut AuditRecord,
+) -> Result<Answer, DockerError> {
     let served = match matched.served {
         Served::By(endpoint) => Ok(endpoint),
         Served::NotYet(reason) | Served::Never(reason) => Err(DockerError::not_yet(reason)),
         Served::Absent(reason) => Err(DockerError::unavailable(reason)),
     };
-    let identify =
-        async { access::identify(&docker.scheduler, claim?, Consistency::Linearizable).await };
-    let caller = identify.await;
+    let caller = admission::identify(&docker, &peer, &request, record).await;
     if caller.is_ok() {
         request.body_mut().authenticate();
     }
-    let endpoint = match served {
-        Ok(endpoint) => endpoint,
-        Err(error) => return (route, answer::error(&error)),
-    };
-    let caller = match caller.and_then(|caller| admit(&docker, caller, endpoint)) {
-        Ok(caller) => caller,
-        Err(denied) => return (route, answer::error(&denied.into())),
-    };
+    let (route, caller) = (served?, caller?);
+    let endpoint = admission::admit(&docker, &peer, &caller, (route, &request), record)?;
     peer.let_in();
     let key = format!("{} {}", matched.method, matched.template);
-    let query = match Query::read(&key, request.uri().query().unwrap_or_default()) {
-        Ok(query) => query,
-        Err(error) => return (route, answer::error(&error)),
-    };
+    let query = Query::read(&key, request.uri().query().unwrap_or_default())?;
     let traceparent = request
         .headers()
         .get("traceparent")
@@ -120,27 +147,11 @@ async fn respond(
         .filter(|text| text.len() <= 128)
         .map(str::to_owned);
     let name = matched.name;
-    let call = Call { docker, peer, caller, version, query, name, request, traceparent };
-    let answer = dispatch(endpoint, call).await.unwrap_or_else(|error| answer::error(&error));
-    (route, answer)
-}
-
-fn claim(peer: &Peer, request: &Request<Upload>) -> Result<Claim, Denied> {
-    let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
-    Claim::read(&peer.connection, header)
-}
-
-/// Who asks, if they may do that at this endpoint.
-fn admit(docker: &Docker, caller: Caller, asked: Endpoint) -> Result<Caller, Denied> {
-    caller.may(RequiredAccess::Endpoint(asked.access()))?;
-    if caller.endpoint.is_some() {
-        let fleet = docker.scheduler.watch().borrow().clone();
-        let served = fleet.endpoint_named(&docker.endpoint);
-        if !served.is_some_and(|served| caller.reaches(served.id)) {
-            return Err(Denied::OtherEndpoint);
-        }
-    }
-    Ok(caller)
+    dispatch(
+        route,
+        Call { docker, peer, caller, endpoint, version, query, name, request, traceparent },
+    )
+    .await
 }
 
 async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError> {
@@ -221,12 +232,32 @@ impl Call {
     /// A fleet that holds everything acknowledged before now.
     pub async fn view(&self) -> Result<View, DockerError> {
         let reading = self.docker.scheduler.read(Consistency::Linearizable).await?;
-        let name = &self.docker.endpoint;
+        let name = &self.endpoint;
         let endpoint = reading.fleet.endpoint_named(name).map(|endpoint| endpoint.id);
-        let endpoint = endpoint.ok_or_else(|| {
-            DockerError::unavailable(format!("endpoint {name} is not set up yet; try again"))
+        let endpoint = endpoint.ok_or_else(|| match *name == self.docker.endpoint {
+            true => {
+                DockerError::unavailable(format!("endpoint {name} is not set up yet; try again"))
+            }
+            false => DockerError::bad(format!(
+                "the cell has no endpoint {name:?}; see `berth get endpoints`"
+            )),
         })?;
+        // Another endpoint may have taken the name since the caller was admitted.
+        if !self.caller.reaches(endpoint) {
+            return Err(Denied::UnknownEndpoint.into());
+        }
         Ok(View { fleet: reading.fleet, endpoint })
+    }
+
+    /// The registries that the endpoint may use. Empty means all.
+    pub async fn registries(&self) -> Result<Vec<String>, DockerError> {
+        let view = self.view().await?;
+        let own = view.fleet.endpoint(view.endpoint).map(|endpoint| &endpoint.policy.registries);
+        Ok(match own.filter(|own| !own.is_empty()) {
+            Some(own) if own.iter().any(|it| it == EndpointPolicy::ANY_REGISTRY) => Vec::new(),
+            Some(own) => own.clone(),
+            None => self.docker.registries.clone(),
+        })
     }
 
     /// What this replica has applied: after a command it holds what the command did.

@@ -91,6 +91,7 @@ impl From<Denied> for DockerError {
                 StatusCode::UNAUTHORIZED
             }
             Denied::TooLittle { .. } | Denied::OtherEndpoint => StatusCode::FORBIDDEN,
+            Denied::Throttled { .. } | Denied::TooManyOpen { .. } => StatusCode::TOO_MANY_REQUESTS,
             Denied::Unread(error) => return error.into(),
         };
         Self::new(status, denied.to_string())

@@ -92,9 +92,6 @@ impl EventQuery {
         happening: &DockerEvent,
         sender: &BodySender,
     ) -> Result<(), StreamDone> {
-        if happening.endpoint != self.endpoint {
-            return Ok(());
-        }
         let wanted = |message: &Message| {
             event::is_between(message, self.since, self.until)
                 && event::passes(message, &self.filters)
@@ -119,7 +116,7 @@ impl EventQuery {
             Instant::now() + Duration::from_nanos(until.saturating_sub(now))
         });
         if self.since.is_some() || self.until.is_some() {
-            for happening in first.happenings() {
+            for happening in first.docker_events_of(self.endpoint) {
                 self.send_event(happening, sender).await.ok()?;
             }
         }
@@ -128,7 +125,7 @@ impl EventQuery {
         loop {
             let is_last = end.is_some_and(|end| end <= Instant::now());
             let fleet = fleets.borrow_and_update().clone();
-            let Ok(happenings) = fleet.happenings_after(index) else {
+            let Ok(happenings) = fleet.docker_events_after(self.endpoint, index) else {
                 return Some(
                     "the event stream fell behind, and the missed events are no longer \
                      stored",

@@ -107,7 +107,7 @@ impl View {
         });
         InspectContext {
             host,
-            cluster: host.and_then(|h| self.fleet.cluster(h.cluster)).map(|c| c.name.as_str()),
+            cluster: self.fleet.cluster_of(vm).map(|cluster| cluster.name.as_str()),
             datastore: datastore.map(|datastore| datastore.name.as_str()),
             image: self.fleet.image(self.endpoint, vm.spec.image),
             volumes: volumes.map(|found| (found, show::mountpoint(&self.fleet, found))).collect(),

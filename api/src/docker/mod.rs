@@ -12,6 +12,7 @@
 //!
 //! Does not: store state of its own. Any replica serves any request.
 
+mod admission;
 mod answer;
 mod build;
 mod call;
@@ -37,6 +38,7 @@ mod takeover;
 mod upload;
 mod volumes;
 
+use crate::SharedState;
 use crate::controllers::Controllers;
 use crate::listener::{Listener, ServeError, Serving};
 use crate::streams::Streams;
@@ -54,9 +56,9 @@ pub use crate::compat::in_docker::*;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     pub listener: Listener,
-    /// Name of the endpoint in the fleet. It need not be there yet when serving begins.
+    /// The endpoint of callers whose credential names none. It need not be there yet when serving begins.
     pub endpoint: String,
-    /// Registries that may be used; all if there are none.
+    /// The registries of endpoints that have no list of their own. Empty means all.
     pub registries: Vec<String>,
 }
 
@@ -69,14 +71,26 @@ struct Docker {
     metrics: ApiMetrics,
     teller: EventPublisher,
     controllers: Arc<Controllers>,
+    shared: Arc<SharedState>,
     /// True once the endpoint is to stop.
     stop: watch::Receiver<bool>,
 }
 
-/// Serves the Docker API of one endpoint. `tls` is the identity of this scheduler: with it nodes
+/// Serves the Docker API of all endpoints. `tls` is the identity of this scheduler: with it nodes
 /// are dialled, whether or not the listener demands TLS itself.
 pub async fn serve(
     options: Options,
+    scheduler: Scheduler,
+    tls: Tls,
+    metrics: ApiMetrics,
+) -> Result<Serving, ServeError> {
+    serve_with(options, Arc::default(), scheduler, tls, metrics).await
+}
+
+/// The same, with the state that it shares with `/v1`.
+pub async fn serve_with(
+    options: Options,
+    shared: Arc<SharedState>,
     scheduler: Scheduler,
     tls: Tls,
     metrics: ApiMetrics,
@@ -93,9 +107,12 @@ pub async fn serve(
         registries: options.registries,
         metrics,
         controllers: controllers.clone(),
+        shared: shared.clone(),
         stop: stopped,
     });
+    let has_tls = options.listener.tls;
     let serving = server::start(options.listener, docker, tls, stop).await?;
+    shared.docker.get_or_init(|| Listener { address: serving.address(), tls: has_tls });
     controllers.start();
     Ok(serving)
 }

@@ -3,7 +3,8 @@
 use crate::access::Connection;
 use berth_wire::presence::Presence;
 use berth_wire::unauthenticated::UnauthenticatedPermit;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -18,6 +19,9 @@ pub struct Peer {
     _place: Option<OwnedSemaphorePermit>,
     /// Held until the first authorized request.
     stranger: Mutex<Option<UnauthenticatedPermit>>,
+    pub address: Option<IpAddr>,
+    /// Counts it among the connections of the first tenant that used it.
+    tenant_slot: OnceLock<OwnedSemaphorePermit>,
 }
 
 impl Peer {
@@ -28,7 +32,27 @@ impl Peer {
         stranger: Option<UnauthenticatedPermit>,
     ) -> Self {
         let presence = Presence::of(socket);
-        Self { connection, presence, _place: place, stranger: Mutex::new(stranger) }
+        let address = socket.peer_addr().ok().map(|address| address.ip());
+        Self {
+            connection,
+            presence,
+            _place: place,
+            stranger: Mutex::new(stranger),
+            address,
+            tenant_slot: OnceLock::new(),
+        }
+    }
+
+    /// Takes a tenant's slot for the connection, unless it has one.
+    pub fn count_once<E>(
+        &self,
+        take: impl FnOnce() -> Result<OwnedSemaphorePermit, E>,
+    ) -> Result<(), E> {
+        if self.tenant_slot.get().is_none() {
+            let slot = take()?;
+            self.tenant_slot.get_or_init(|| slot);
+        }
+        Ok(())
     }
 
     /// Whether nobody has shown yet on this connection that they may ask here.

@@ -26,9 +26,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
-/// Open connections of one endpoint, attached ones too; those beyond are closed at once. From one
+/// Open connections of the server, attached ones too; those beyond are closed at once. From one
 /// address half as many may be open that nobody was let in on.
-const CONNECTIONS_MAX: usize = 8192;
+pub(super) const CONNECTIONS_MAX: usize = 8192;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest that a connection may take to its first request.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,11 +3,13 @@
 use super::answer::{self, Answer};
 use super::call::Call;
 use super::error::DockerError;
+use crate::access::Denied;
 use crate::clock;
 use crate::translate::container::DRIVER;
 use crate::translate::version::{API_VERSION, API_VERSION_MIN, ENGINE_VERSION};
 use crate::translate::{time, volume};
-use berth_model::{HostFacts, HostState, VmState};
+use berth_model::rejection::QuotaKind;
+use berth_model::{ClusterId, Endpoint, Host, HostFacts, HostState, VmState};
 use berth_scheduler::Fleet;
 use bollard_stubs::models::{
     SystemInfo, SystemVersion, SystemVersionComponents, SystemVersionPlatform,
@@ -88,26 +90,33 @@ pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
         paused += i64::from(vm.is_paused());
         running += i64::from(matches!(vm.state, VmState::Running { .. }) && !vm.is_paused());
     }
+    let endpoint = fleet.endpoint(view.endpoint).ok_or(Denied::UnknownEndpoint)?;
+    let hosts: Vec<&Host> =
+        fleet.clusters_of(endpoint.id).flat_map(|it| fleet.hosts_of(it.id)).collect();
+    let datastores: BTreeSet<_> = hosts.iter().flat_map(|it| it.facts.datastores.keys()).collect();
     let connected: Vec<_> =
-        fleet.hosts().filter(|host| matches!(host.state, HostState::Connected { .. })).collect();
+        hosts.iter().filter(|host| matches!(host.state, HostState::Connected { .. })).collect();
     let cpus: u64 = connected.iter().map(|host| host.facts.capacity.cpu.0).sum();
     let memory: u64 = connected.iter().map(|host| host.facts.capacity.memory.0).sum();
+    let cpus = endpoint.quota.cpu.map_or(cpus, |quota| cpus.min(quota.0.next_multiple_of(1000)));
+    let memory = endpoint.quota.memory.map_or(memory, |quota| memory.min(quota.0));
     let signed = |value: u64| Some(i64::try_from(value).unwrap_or(i64::MAX));
     let pair = |name: &str, value: String| vec![name.to_owned(), value];
-    let status = vec![
+    let mut status = vec![
         pair("Cell", fleet.cell().map(|cell| cell.to_string()).unwrap_or_default()),
-        pair("Clusters", fleet.clusters().len().to_string()),
-        pair("Hosts", format!("{} ({} connected)", fleet.hosts().len(), connected.len())),
-        pair("Datastores", fleet.datastores().len().to_string()),
+        pair("Clusters", fleet.clusters_of(endpoint.id).count().to_string()),
+        pair("Hosts", format!("{} ({} connected)", hosts.len(), connected.len())),
+        pair("Datastores", datastores.len().to_string()),
     ];
+    status.extend(limits(fleet, endpoint).into_iter().map(|(name, value)| pair(name, value)));
     let mut warnings = Vec::new();
-    let silent = fleet.hosts().len() - connected.len();
+    let silent = hosts.len() - connected.len();
     if silent > 0 {
         warnings.push(format!("WARNING: {silent} hosts are unresponsive"));
     }
     let images = fleet.images_of(view.endpoint).count();
     let info = SystemInfo {
-        id: fleet.endpoint(view.endpoint).map(|endpoint| endpoint.id.to_string()),
+        id: Some(endpoint.id.to_string()),
         containers: Some(all),
         containers_running: Some(running),
         containers_paused: Some(paused),
@@ -135,7 +144,7 @@ pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
         architecture: Some(std::env::consts::ARCH.to_owned()),
         ncpu: signed(cpus / 1000),
         mem_total: signed(memory),
-        name: Some(call.docker.endpoint.clone()),
+        name: Some(endpoint.name.clone()),
         labels: Some(Vec::new()),
         experimental_build: Some(false),
         server_version: Some(ENGINE_VERSION.to_owned()),
@@ -157,4 +166,47 @@ pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
     value["RegistryConfig"] =
         json!({"InsecureRegistryCIDRs": [], "IndexConfigs": {}, "Mirrors": []});
     Ok(answer::json(StatusCode::OK, &value))
+}
+
+/// The endpoint's quotas with its usage, and its other limits. Unlimited ones are left out.
+fn limits(fleet: &Fleet, endpoint: &Endpoint) -> Vec<(&'static str, String)> {
+    let Endpoint { id, quota, policy, .. } = endpoint;
+    let (used, (images, image_bytes)) = (fleet.usage(*id), fleet.image_usage(*id));
+    let quotas = [
+        ("CPU Quota", QuotaKind::Cpu, used.cpu.0, quota.cpu.map(|it| it.0)),
+        ("Memory Quota", QuotaKind::Memory, used.memory.0, quota.memory.map(|it| it.0)),
+        ("Disk Quota", QuotaKind::Disk, used.disk.0, quota.disk.map(|it| it.0)),
+        (
+            "Container Quota",
+            QuotaKind::Containers,
+            used.containers.into(),
+            quota.containers.map(u64::from),
+        ),
+        ("Image Quota", QuotaKind::Images, images, policy.max_images.map(u64::from)),
+        (
+            "Image Size Quota",
+            QuotaKind::ImageBytes,
+            image_bytes.0,
+            policy.max_image_bytes.map(|it| it.0),
+        ),
+        (
+            "Network Quota",
+            QuotaKind::Networks,
+            fleet.network_usage(*id),
+            policy.max_networks.map(u64::from),
+        ),
+    ];
+    let quotas = quotas.into_iter().filter_map(|(name, kind, used, limit)| {
+        Some((name, format!("{} of {}", kind.amount(used), kind.amount(limit?))))
+    });
+    let name = |id: &ClusterId| fleet.cluster(*id).map(|cluster| cluster.name.clone());
+    let lists: [(_, Vec<String>); 5] = [
+        ("Allowed Clusters", policy.clusters.iter().filter_map(name).collect()),
+        ("Default Cluster", policy.default_cluster.iter().filter_map(name).collect()),
+        ("Port Ranges", policy.ports.iter().map(ToString::to_string).collect()),
+        ("Allowed Registries", policy.registries.clone()),
+        ("Requests per Second", policy.requests_per_second.iter().map(u32::to_string).collect()),
+    ];
+    let lists = lists.into_iter().filter(|(_, values)| !values.is_empty());
+    quotas.chain(lists.map(|(name, values)| (name, values.join(", ")))).collect()
 }

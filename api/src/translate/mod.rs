@@ -8,6 +8,8 @@
 //!
 //! `fields` runs first. It lists each field of the Docker API as honoured, ignored or refused.
 
+pub mod cluster;
+pub mod cluster_reason;
 // Public for the tests and the example `check_api_document`.
 pub mod container;
 pub mod event;

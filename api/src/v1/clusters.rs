@@ -16,7 +16,7 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
 use berth_model::event::Subject;
-use berth_model::view::{ClusterRequest, ClusterView, ListView, bounds};
+use berth_model::view::{ClusterRequest, ClusterView, FailoverRequest, ListView, bounds};
 use berth_model::{Access, ClusterId, EndpointId};
 
 const NAME: Parameter =
@@ -123,6 +123,20 @@ pub const OPERATIONS: &[Operation] = &[
         links: &[],
         handler: handler!(delete),
     },
+    Operation {
+        verb: HttpMethod::Put,
+        path: "/v1/clusters/{cluster}/failover",
+        id: "putFailoverClusters",
+        needs: RequiredAccess::Cell(Access::Admin),
+        tag: "clusters",
+        summary: "Set the other clusters to which the cluster's container VMs may fail over.",
+        parameters: &[&[NAME], WRITE],
+        body: Some(Body { schema: schema_of::<FailoverRequest>, required: true, example: "{}" }),
+        answers: &[ONE],
+        problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
+        links: &[],
+        handler: handler!(put_failover),
+    },
 ];
 
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
@@ -181,4 +195,18 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let api = &call.api;
     wish.submit_if(api, EndpointId::SYSTEM, "remove cluster", condition, remove).await?;
     Ok(HttpResponse::NoContent().finish())
+}
+
+async fn put_failover(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = WriteRequest::read(&call);
+    let wanted: FailoverRequest = call.body()?;
+    let fleet = reading(&call).await?.fleet;
+    let id_of = |name: &str| lookup::cluster(&fleet, name).map(|cluster| cluster.id);
+    let cluster = id_of(call.path("cluster"))?;
+    let clusters = wanted.clusters.map(|names| names.iter().map(|name| id_of(name)).collect());
+    let set = CommandBody::SetFailoverClusters { cluster, clusters: clusters.transpose()? };
+    wish.submit(&call.api, EndpointId::SYSTEM, "set failover clusters", set).await?;
+    let fleet = newest(&call.api);
+    let view = show::cluster(&fleet, fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?);
+    Ok(write_response(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
 }

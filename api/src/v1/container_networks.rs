@@ -46,7 +46,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/container-networks",
         id: "listContainerNetworks",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "container-networks",
         summary: "List an endpoint's container networks. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<ContainerNetworkView>)]],
@@ -65,7 +65,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/container-networks/{name}",
         id: "getContainerNetwork",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "container-networks",
         summary: "Get a container network.",
         parameters: &[&[ENDPOINT, NAME, fields(schema_of::<ContainerNetworkView>)], READ],
@@ -127,7 +127,7 @@ pub const OPERATIONS: &[Operation] = &[
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let endpoint = lookup::endpoint(fleet, call.path("endpoint"))?;
+    let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let list = Page::read(&call, fleet)?.of(
         fleet,
         fleet.networks_of(endpoint.id).filter(|network| network.outer.is_some()),
@@ -141,7 +141,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let endpoint = lookup::endpoint(fleet, call.path("endpoint"))?;
+    let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let network = find(fleet, endpoint.id, call.path("name"))?;
     // Who reaches it and is on it changes without it.
     let etag = revision(fleet, fleet.index());
@@ -153,7 +153,8 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let wanted: ContainerNetworkRequest = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let (endpoint, name) = (lookup::endpoint(fleet, call.path("endpoint"))?.id, call.path("name"));
+    let (endpoint, name) =
+        (lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?.id, call.path("name"));
     let new = new_network(NetworkId::from_bytes(wish.derive("network id")), name, wanted)?;
     if !fleet.knows_networks() {
         let detail =

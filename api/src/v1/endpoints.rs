@@ -7,7 +7,7 @@ use super::operation::{
     Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
 };
 use super::page::{Page, revision};
-use super::parameter::{CHANGE, LIST, Parameter, READ, WRITE, fields};
+use super::parameter::{CHANGE, LIST, Parameter, ParameterType, READ, WRITE, fields};
 use super::request::{
     WriteRequest, condition, newest, read_response, reading, with_location, write_response,
 };
@@ -19,18 +19,19 @@ use berth_model::command::{CommandBody, Condition};
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::event::Subject;
 use berth_model::view::{
-    DockerSettings, EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, ListView,
-    QuotaPatch, QuotaView, SYSTEM_ENDPOINT, bounds,
+    DockerSettings, EndpointDeletionView, EndpointPatch, EndpointRequest, EndpointSettings,
+    EndpointView, ListView, QuotaPatch, QuotaView, SYSTEM_ENDPOINT, bounds,
 };
 use berth_model::{Access, Bytes, Endpoint, EndpointId, MilliCpus, Quota};
+use berth_scheduler_core::fleet::Fleet;
 
-const NAME: Parameter =
+pub const NAME: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
 /// An empty one, so that the example can be tried.
 const EMPTY: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "spare");
 
-const ONE: ResponseSpec = ResponseSpec {
+pub const ONE: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The endpoint.",
     content: &[Content::Json(schema_of::<EndpointView>)],
@@ -42,9 +43,9 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/endpoints",
         id: "listEndpoints",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "endpoints",
-        summary: "List endpoints.",
+        summary: "List endpoints. A tenant sees only its own.",
         parameters: &[LIST, &[fields(schema_of::<EndpointView>)]],
         body: None,
         answers: &[ResponseSpec {
@@ -97,7 +98,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}",
         id: "getEndpoint",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "endpoints",
         summary: "Get an endpoint with its usage.",
         parameters: &[&[NAME, fields(schema_of::<EndpointView>)], READ],
@@ -168,17 +169,40 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteEndpoint",
         needs: RequiredAccess::Cell(Access::Admin),
         tag: "endpoints",
-        summary: "Remove an endpoint that owns no objects.",
-        parameters: &[&[EMPTY], CHANGE],
+        summary: "Remove an endpoint that owns no objects, or with `force` any endpoint.",
+        parameters: &[
+            &[
+                EMPTY,
+                Parameter::query(
+                    "force",
+                    ParameterType::Truth,
+                    "Revoke its credentials and remove its objects. The disks of its volumes are kept.",
+                ),
+                Parameter::query(
+                    "remove_volumes",
+                    ParameterType::Truth,
+                    "With `force`, delete the disks of its volumes too.",
+                ),
+            ],
+            CHANGE,
+        ],
         body: None,
-        answers: &[ResponseSpec {
-            status: 204,
-            summary: "The object was \
+        answers: &[
+            ResponseSpec {
+                status: 204,
+                summary: "The object was \
             removed.",
-            content: &[],
-            etag: false,
-        }],
-        problems: &[ProblemKind::InUse],
+                content: &[],
+                etag: false,
+            },
+            ResponseSpec {
+                status: 202,
+                summary: "The forced deletion has not finished. Repeat the request.",
+                content: &[Content::Json(schema_of::<EndpointDeletionView>)],
+                etag: false,
+            },
+        ],
+        problems: &[ProblemKind::InUse, ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(delete),
     },
@@ -189,7 +213,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let list = Page::read(&call, fleet)?.of(
         fleet,
-        fleet.endpoints(),
+        fleet.endpoints().filter(|endpoint| call.caller.reaches(endpoint.id)),
         |endpoint| endpoint.id.to_string(),
         |endpoint| &endpoint.meta.labels,
         |endpoint| show::endpoint(fleet, endpoint),
@@ -200,7 +224,8 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let view = show::endpoint(fleet, lookup::endpoint(fleet, call.path("endpoint"))?);
+    let view =
+        show::endpoint(fleet, lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?);
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 
@@ -224,6 +249,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let api = &call.api;
     let create = CommandBody::CreateEndpoint { id, name: wanted.name, defaults: defaults.clone() };
     wish.submit(api, EndpointId::SYSTEM, "create endpoint", create).await?;
+    wish.concerns(id);
     if quota != Quota::default() || wanted.cold_boot.is_some() {
         let configure = set_up(id, (defaults, quota, wanted.cold_boot));
         wish.submit(api, EndpointId::SYSTEM, "first quota", configure).await?;
@@ -238,7 +264,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let wanted: EndpointSettings = call.body()?;
     let settings = (defaults(&wanted), quota(&wanted.quota), wanted.cold_boot);
-    configure(&call, false, |endpoint| set_up(endpoint.id, settings)).await
+    configure(&call, false, |_, endpoint| Ok(set_up(endpoint.id, settings))).await
 }
 
 async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
@@ -247,7 +273,7 @@ async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
         endpoint: endpoint.id,
         shown: wanted.placement_labels.unwrap_or(endpoint.shows_placement_labels()),
     };
-    configure(&call, false, command).await
+    configure(&call, false, |_, endpoint| Ok(command(endpoint))).await
 }
 
 /// The maximum number of attempts at a patch when concurrent changes conflict.
@@ -255,9 +281,17 @@ const PATCH_TRIES: u32 = 5;
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
     let patch: EndpointPatch = call.body()?;
+    configure_with_retries(&call, |_, it| Ok(set_up(it.id, patched(it, &patch)))).await
+}
+
+/// Applies a change that depends on the endpoint's current settings, and retries after a conflict.
+pub async fn configure_with_retries(
+    call: &Call,
+    command: impl Fn(&Fleet, &Endpoint) -> Result<CommandBody, Problem>,
+) -> Result<HttpResponse, Problem> {
     let mut tries = 0;
     loop {
-        let answer = configure(&call, true, |it| set_up(it.id, patched(it, &patch))).await;
+        let answer = configure(call, true, &command).await;
         tries += 1;
         match answer {
             Err(problem)
@@ -290,7 +324,7 @@ fn set_up(id: EndpointId, (defaults, quota, cold_boot): Settings) -> CommandBody
 async fn configure(
     call: &Call,
     on_this: bool,
-    command: impl FnOnce(&Endpoint) -> CommandBody,
+    command: impl FnOnce(&Fleet, &Endpoint) -> Result<CommandBody, Problem>,
 ) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(call);
     let reading = reading(call).await?;
@@ -301,7 +335,7 @@ async fn configure(
     if on_this {
         condition = condition.or(Some(Condition { subject, modified }));
     }
-    let configure = command(endpoint);
+    let configure = command(&reading.fleet, endpoint)?;
     let api = &call.api;
     wish.submit_if(api, EndpointId::SYSTEM, "configure endpoint", condition, configure).await?;
     let fleet = newest(api);
@@ -355,6 +389,12 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let id = endpoint.id;
     let subject = Subject::Endpoint(id);
     let condition = condition(&call, &reading.fleet, subject, endpoint.meta.modified)?;
+    if call.truth("force") {
+        return super::endpoint_policy::purge(&call, id, condition).await;
+    }
+    if call.truth("remove_volumes") {
+        return Err(Problem::new(ProblemKind::Contradiction, "remove_volumes: requires `force`"));
+    }
     let remove = CommandBody::RemoveEndpoint { id };
     let api = &call.api;
     wish.submit_if(api, EndpointId::SYSTEM, "remove endpoint", condition, remove).await?;

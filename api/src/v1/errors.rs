@@ -310,6 +310,7 @@ impl From<Denied> for Problem {
                 ProblemKind::Unauthenticated
             }
             Denied::TooLittle { .. } | Denied::OtherEndpoint => ProblemKind::Forbidden,
+            Denied::Throttled { .. } | Denied::TooManyOpen { .. } => ProblemKind::TooMany,
             Denied::Unread(error) => return error.into(),
         };
         Self::new(kind, denied.to_string())

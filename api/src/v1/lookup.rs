@@ -59,26 +59,47 @@ pub fn volume_store<'a>(
     fleet.volume_store(endpoint.id, label).ok_or_else(none)
 }
 
-pub fn reservation<'a>(fleet: &'a Fleet, id: &str) -> Result<&'a Reservation, Problem> {
+pub fn reservation<'a>(
+    caller: &Caller,
+    fleet: &'a Fleet,
+    id: &str,
+) -> Result<&'a Reservation, Problem> {
     let found = id.parse().ok().and_then(|id| fleet.reservation(id));
-    found.filter(|held| !held.is_for_migration()).ok_or_else(|| missing("placement", id))
+    let is_visible =
+        |held: &&Reservation| !held.is_for_migration() && caller.reaches(held.meta.endpoint);
+    found.filter(is_visible).ok_or_else(|| missing("placement", id))
 }
 
-pub fn token<'a>(fleet: &'a Fleet, name: &str) -> Result<&'a Token, Problem> {
-    let by_id = || name.parse().ok().and_then(|id| fleet.token(id));
-    fleet.token_named(name).or_else(by_id).ok_or_else(|| missing("token", name))
+/// By id, or by name. A token of the whole cell takes precedence over tenants' tokens of that name.
+pub fn token<'a>(caller: &Caller, fleet: &'a Fleet, name: &str) -> Result<&'a Token, Problem> {
+    let visible = || fleet.tokens().filter(|token| caller.reaches(token.meta.endpoint));
+    let id = name.parse().ok();
+    if let Some(token) = visible().find(|token| Some(token.id) == id) {
+        return Ok(token);
+    }
+    let named: Vec<&Token> = visible().filter(|token| token.name == name).collect();
+    match (named.iter().find(|token| token.meta.endpoint == EndpointId::SYSTEM), &named[..]) {
+        (Some(token), _) | (None, [token]) => Ok(token),
+        (None, []) => Err(missing("token", name)),
+        (None, _) => {
+            let detail = format!("several endpoints have a token `{name}`; use its id");
+            Err(Problem::new(ProblemKind::Ambiguous, detail))
+        }
+    }
 }
 
-/// By id, `endpoint/name`, or a name that only one endpoint has.
-pub fn rule<'a>(fleet: &'a Fleet, wanted: &str) -> Result<&'a Rule, Problem> {
+/// By id, `endpoint/name`, or a name that only one endpoint has: of those that the caller reaches.
+pub fn rule<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a Rule, Problem> {
     if let Some((owner_name, name)) = wanted.split_once('/') {
-        let owner = owner(fleet, Some(owner_name))?;
+        let owner = owner_for(caller, fleet, Some(owner_name))?;
         return fleet.rule_named(owner, name).ok_or_else(|| missing("rule", wanted));
     }
-    if let Some(rule) = wanted.parse().ok().and_then(|id| fleet.rule(id)) {
+    let by_id = wanted.parse().ok().and_then(|id| fleet.rule(id));
+    if let Some(rule) = by_id.filter(|rule| caller.reaches(rule.meta.endpoint)) {
         return Ok(rule);
     }
-    let mut named = owners(fleet).filter_map(|owner| fleet.rule_named(owner, wanted));
+    let owners = owners(caller, fleet).into_iter();
+    let mut named = owners.filter_map(|owner| fleet.rule_named(owner, wanted));
     match (named.next(), named.next()) {
         (Some(rule), None) => Ok(rule),
         (Some(_), Some(_)) => Err(ambiguous("rule", wanted)),
@@ -89,19 +110,47 @@ pub fn rule<'a>(fleet: &'a Fleet, wanted: &str) -> Result<&'a Rule, Problem> {
 /// Whose objects a call is about: the endpoint that it names, or a tenant's own. `SYSTEM` for those
 /// of all.
 pub fn asked_owner(call: &Call, fleet: &Fleet) -> Result<EndpointId, Problem> {
-    match (call.caller.endpoint, call.text("endpoint")) {
-        (None, named) => owner(fleet, named),
+    owner_for(&call.caller, fleet, call.text("endpoint"))
+}
+
+/// The same as a filter: `None` is every owner, and `SYSTEM` only the cell's own objects.
+pub fn owner_filter(call: &Call, fleet: &Fleet) -> Result<Option<EndpointId>, Problem> {
+    let is_filtered = call.caller.endpoint.is_some() || call.text("endpoint").is_some();
+    is_filtered.then(|| asked_owner(call, fleet)).transpose()
+}
+
+/// The endpoint that a request names. Without a name, a tenant's own, or else `SYSTEM`.
+pub fn owner_for(
+    caller: &Caller,
+    fleet: &Fleet,
+    name: Option<&str>,
+) -> Result<EndpointId, Problem> {
+    match (caller.endpoint, name) {
+        (None, name) => owner(fleet, name),
         (Some(own), None) => Ok(own),
-        (Some(own), Some(name)) => match endpoint(fleet, name) {
-            Ok(found) if found.id == own => Ok(own),
-            // Whether there are others is not theirs to know.
-            Ok(_) | Err(_) => Err(Denied::OtherEndpoint.into()),
-        },
+        (Some(_), Some(name)) => own_endpoint(caller, fleet, name).map(|endpoint| endpoint.id),
     }
 }
 
-fn owners(fleet: &Fleet) -> impl Iterator<Item = EndpointId> {
-    std::iter::once(EndpointId::SYSTEM).chain(fleet.endpoints().map(|endpoint| endpoint.id))
+/// A tenant gets the same error for another endpoint whether or not it exists.
+pub fn own_endpoint<'a>(
+    caller: &Caller,
+    fleet: &'a Fleet,
+    name: &str,
+) -> Result<&'a Endpoint, Problem> {
+    match endpoint(fleet, name) {
+        Ok(found) if caller.reaches(found.id) => Ok(found),
+        Err(problem) if caller.endpoint.is_none() => Err(problem),
+        Ok(_) | Err(_) => Err(Denied::OtherEndpoint.into()),
+    }
+}
+
+/// The owners whose objects the caller can reach.
+fn owners(caller: &Caller, fleet: &Fleet) -> Vec<EndpointId> {
+    let all = || fleet.endpoints().map(|endpoint| endpoint.id);
+    caller
+        .endpoint
+        .map_or_else(|| std::iter::once(EndpointId::SYSTEM).chain(all()).collect(), |own| vec![own])
 }
 
 fn ambiguous(kind: &str, name: &str) -> Problem {
@@ -123,9 +172,8 @@ pub fn container_vm<'a>(
         let owner = owner(fleet, Some(owner_name)).ok().filter(|owner| caller.reaches(*owner));
         return owner.and_then(|owner| fleet.container_named(owner, name)).ok_or_else(none);
     }
-    let mut named = owners(fleet)
-        .filter(|owner| caller.reaches(*owner))
-        .filter_map(|owner| fleet.container_named(owner, wanted));
+    let mut named =
+        owners(caller, fleet).into_iter().filter_map(|owner| fleet.container_named(owner, wanted));
     match (named.next(), named.next()) {
         (Some(vm), None) => return Ok(vm),
         (Some(_), Some(_)) => return Err(ambiguous("container VM", wanted)),
@@ -152,9 +200,8 @@ pub fn volume<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a
     if let Some(volume) = by_id {
         return if caller.reaches(volume.endpoint()) { Ok(volume) } else { Err(none()) };
     }
-    let mut named = owners(fleet)
-        .filter(|owner| caller.reaches(*owner))
-        .filter_map(|owner| fleet.volume_named(owner, wanted));
+    let mut named =
+        owners(caller, fleet).into_iter().filter_map(|owner| fleet.volume_named(owner, wanted));
     match (named.next(), named.next()) {
         (Some(volume), None) => Ok(volume),
         (Some(_), Some(_)) => Err(ambiguous("volume", wanted)),

@@ -13,6 +13,7 @@
 //! names it. The OpenAPI document and the validation are generated from the same table and views,
 //! so they always agree.
 
+mod audit;
 mod availability;
 mod backup;
 mod call;
@@ -23,6 +24,7 @@ mod container_networks;
 mod container_vms;
 mod datastores;
 mod document;
+mod endpoint_policy;
 mod endpoints;
 pub mod errors;
 mod events;
@@ -59,8 +61,8 @@ mod volume_stores;
 mod volumes;
 mod what_if;
 
-use crate::access;
 use crate::listener::{Listener, ServeError, Serving, stopped};
+use crate::{SharedState, access};
 use actix_web::{App, HttpServer, web};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
@@ -136,6 +138,9 @@ struct Api {
     /// Who this process is, and whom it trusts.
     tls: Tls,
     authority: Option<PathBuf>,
+    shared: Arc<SharedState>,
+    /// Reads of the audit log, which may scan all its files.
+    audit_reads: Arc<Semaphore>,
 }
 
 impl Api {
@@ -181,6 +186,18 @@ pub async fn serve(
     metrics: ApiMetrics,
     registry: Registry,
 ) -> Result<Serving, ServeError> {
+    serve_with(options, Arc::default(), scheduler, tls, metrics, registry).await
+}
+
+/// The same, with the state that it shares with the Docker API.
+pub async fn serve_with(
+    options: Options,
+    shared: Arc<SharedState>,
+    scheduler: Scheduler,
+    tls: Tls,
+    metrics: ApiMetrics,
+    registry: Registry,
+) -> Result<Serving, ServeError> {
     options.listener.validate()?;
     let address = options.listener.address;
     let limits = options.limits;
@@ -200,6 +217,8 @@ pub async fn serve(
         table,
         tls: tls.clone(),
         authority,
+        shared,
+        audit_reads: Arc::new(Semaphore::new(1)),
     };
     let server = HttpServer::new(move || {
         let table = api.table.clone();

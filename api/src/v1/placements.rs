@@ -57,7 +57,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/placements",
         id: "listPlacements",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "placements",
         summary: "List reservations.",
         parameters: &[
@@ -85,7 +85,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Post,
         path: "/v1/placements",
         id: "createPlacements",
-        needs: RequiredAccess::Cell(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "placements",
         summary: "Choose hosts and datastores for one request, a batch or a gang, and optionally \
                   reserve them.",
@@ -139,7 +139,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/placements/{placement}",
         id: "getPlacement",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "placements",
         summary: "Get a reservation.",
         parameters: &[
@@ -159,7 +159,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Patch,
         path: "/v1/placements/{placement}",
         id: "patchPlacement",
-        needs: RequiredAccess::Cell(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "placements",
         summary: "Set a reservation's expiry, or keep it until it is released.",
         parameters: &[&[id("reservation-00000000000000000000000000000002")], CHANGE],
@@ -177,7 +177,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Delete,
         path: "/v1/placements/{placement}",
         id: "deletePlacement",
-        needs: RequiredAccess::Cell(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "placements",
         summary: "Release a reservation.",
         parameters: &[&[id("reservation-00000000000000000000000000000003")], CHANGE],
@@ -198,7 +198,7 @@ pub const OPERATIONS: &[Operation] = &[
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let owner = call.text("endpoint").map(|name| lookup::owner(fleet, Some(name))).transpose()?;
+    let owner = lookup::owner_filter(&call, fleet)?;
     let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
     let (host, cluster) = (host.map(|host| host.id), cluster.map(|cluster| cluster.id));
@@ -224,7 +224,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let held = lookup::reservation(fleet, call.path("placement"))?;
+    let held = lookup::reservation(&call.caller, fleet, call.path("placement"))?;
     let etag = revision(fleet, held.meta.modified);
     Ok(read_response(&call, &reading, &etag.0, &show::reservation(fleet, held)))
 }
@@ -257,7 +257,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         (None, None, None) => return Err(Problem::bad("specify one of request, batch and gang")),
     };
     let resolved = |fleet: &Fleet| {
-        let owner = lookup::owner(fleet, body.endpoint.as_deref())?;
+        let owner = lookup::owner_for(&call.caller, fleet, body.endpoint.as_deref())?;
+        wish.concerns(owner);
         distinct_specs(fleet, &wish, owner, &items)
     };
     // Names change seldom, and apply looks again: what this replica has will do, unless it has yet
@@ -268,6 +269,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         }
         resolved => resolved?,
     };
+    wishes.iter().try_for_each(|spec| resolve::check_priority(&call.caller, &spec.demand))?;
     let gang = (form == PlacementForm::Gang).then(|| GangId::from_bytes(wish.derive_short("gang")));
     let explain = body.explain_hosts.unwrap_or(match form {
         PlacementForm::One => EXPLAIN_ONE,
@@ -298,7 +300,11 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     {
         return Err(refused(&fleet, refusal));
     }
-    let view = decided(&fleet, &wishes, &asked, &answer, gang.filter(|_| hold));
+    let mut view = decided(&fleet, &wishes, &asked, &answer, gang.filter(|_| hold));
+    if call.caller.endpoint.is_some() {
+        // They may belong to other tenants.
+        view.items.iter_mut().for_each(|item| item.victims.clear());
+    }
     let held = hold && view.placed > 0;
     let status = if held { StatusCode::CREATED } else { StatusCode::OK };
     Ok(HttpResponse::build(status).json(view))
@@ -405,7 +411,7 @@ async fn extend(call: Call) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(&call);
     let wanted: ExtendRequest = call.body()?;
     let reading = reading(&call).await?;
-    let held = lookup::reservation(&reading.fleet, call.path("placement"))?;
+    let held = lookup::reservation(&call.caller, &reading.fleet, call.path("placement"))?;
     let (id, owner) = (held.id, held.meta.endpoint);
     let subject = Subject::Reservation(id);
     let condition = condition(&call, &reading.fleet, subject, held.meta.modified)?;
@@ -424,7 +430,7 @@ async fn extend(call: Call) -> Result<HttpResponse, Problem> {
 async fn release(call: Call) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
-    let found = lookup::reservation(&reading.fleet, call.path("placement"));
+    let found = lookup::reservation(&call.caller, &reading.fleet, call.path("placement"));
     let Some(held) = wish.left(&reading.fleet, "release", found)? else {
         return Ok(HttpResponse::NoContent().finish());
     };

@@ -13,7 +13,7 @@ use berth_model::{EndpointId, IdempotencyKey, RequestId, Revision};
 use berth_scheduler::{Accepted, Consistency, Fleet, Reading, Request, SubmitError};
 use serde::Serialize;
 use sha2::Digest as _;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// How long a command may take to be committed.
@@ -29,7 +29,12 @@ pub struct WriteRequest {
     seed: [u8; 32],
     /// Whether the client sent a key.
     keyed: bool,
+    concerned: ConcernedEndpoint,
 }
+
+/// In the extensions of a request: the first endpoint whose objects it changes, for the audit log.
+#[derive(Clone, Debug, Default)]
+pub struct ConcernedEndpoint(pub Arc<OnceLock<EndpointId>>);
 
 impl WriteRequest {
     pub fn read(call: &Call) -> Self {
@@ -39,7 +44,20 @@ impl WriteRequest {
         let traceparent = text(call.request.headers(), "traceparent")
             .filter(|text| text.len() <= 128)
             .map(str::to_owned);
-        Self::with(principal, request_id, traceparent, call.text("Idempotency-Key"))
+        // Each tenant has its own keys. A header cannot contain the separator.
+        let key = call.text("Idempotency-Key").map(|key| match call.caller.endpoint {
+            Some(own) => format!("{own}\n{key}"),
+            None => key.to_owned(),
+        });
+        let concerned = call.request.extensions().get().cloned().unwrap_or_default();
+        Self { concerned, ..Self::with(principal, request_id, traceparent, key.as_deref()) }
+    }
+
+    /// Names the endpoint in the audit log. Submitting a command for an endpoint does that too.
+    pub fn concerns(&self, endpoint: EndpointId) {
+        if endpoint != EndpointId::SYSTEM {
+            self.concerned.0.get_or_init(|| endpoint);
+        }
     }
 
     fn with(
@@ -52,7 +70,19 @@ impl WriteRequest {
             None => sha2::Sha256::digest(request_id.as_bytes()).into(),
             Some(key) => sha2::Sha256::digest(key).into(),
         };
-        Self { principal, request_id, traceparent, seed, keyed: key.is_some() }
+        Self {
+            principal,
+            request_id,
+            traceparent,
+            seed,
+            keyed: key.is_some(),
+            concerned: ConcernedEndpoint::default(),
+        }
+    }
+
+    /// The same request, whose commands are applied every time they are sent.
+    pub fn without_key(self) -> Self {
+        Self { keyed: false, ..self }
     }
 
     /// Whether the client can ask again and mean the same.
@@ -119,6 +149,7 @@ impl WriteRequest {
     ) -> Result<Accepted, Problem> {
         tracing::debug!(request = %self.request_id, command = body.name(),
             "submitting an API command");
+        self.concerns(endpoint);
         let request = Request {
             principal: self.principal.clone(),
             endpoint,

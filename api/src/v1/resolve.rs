@@ -4,12 +4,14 @@
 use super::errors::{Problem, ProblemKind};
 use super::lookup;
 use super::request::WriteRequest;
+use crate::access::Caller;
 use crate::translate::container::signal;
 use crate::translate::container::spec::{self, ContainerOptions, DiskSize, PlacementScope};
-use crate::translate::{name, network as docker_network};
+use crate::translate::{cluster, name, network as docker_network};
 use berth_model::command::NewContainer;
 use berth_model::container::NetworkMode;
 use berth_model::endpoint::EndpointDefaults;
+use berth_model::endpoint_policy::CLUSTER_LABEL;
 use berth_model::network::DEFAULT_NETWORK;
 use berth_model::placement::demand::guest_overhead;
 use berth_model::view::{
@@ -31,6 +33,7 @@ pub fn defaults(fleet: &Fleet, owner: EndpointId) -> EndpointDefaults {
 /// What is asked of a place, disks and networks beside.
 fn demand(
     fleet: &Fleet,
+    owner: EndpointId,
     wanted: DemandRequest,
     defaults: &EndpointDefaults,
 ) -> Result<Demand, Problem> {
@@ -49,7 +52,13 @@ fn demand(
             format!("{whole} of VM memory cannot fit {memory} plus the guest's overhead"),
         ));
     }
-    let cluster = wanted.cluster.as_deref().map(|name| lookup::cluster(fleet, name));
+    let cluster = wanted.cluster.as_deref().map(|name| {
+        cluster::named(fleet, owner, name)
+            .map_err(|unknown| Problem::not_found(unknown.to_string()))
+    });
+    // A host or datastore overrides the endpoint's default cluster.
+    let is_pinned = wanted.host.is_some() || wanted.datastore.is_some();
+    let default = cluster::default_of(fleet, owner).filter(|_| !is_pinned);
     let host = wanted.host.as_deref().map(|name| lookup::host(fleet, name));
     let datastore = wanted.datastore.as_deref().map(|name| lookup::datastore(fleet, name));
     let demand = Demand {
@@ -65,7 +74,7 @@ fn demand(
         numa: wanted.numa,
         resources: wanted.resources,
         host_labels: wanted.host_labels,
-        cluster: cluster.transpose()?.map(|cluster| cluster.id),
+        cluster: cluster.transpose()?.map(|cluster| cluster.id).or(default),
         host: host.transpose()?.map(|host| host.id),
         datastore: datastore.transpose()?.map(|datastore| datastore.id),
         priority: wanted.priority.unwrap_or(0),
@@ -86,6 +95,15 @@ fn demand(
     Ok(demand)
 }
 
+/// A priority above the default would let a tenant preempt the container VMs of others.
+pub fn check_priority(caller: &Caller, demand: &Demand) -> Result<(), Problem> {
+    if caller.endpoint.is_none() || demand.priority <= 0 {
+        return Ok(());
+    }
+    let detail = "demand.priority: only an operator of the cell may set a priority above 0";
+    Err(Problem::new(ProblemKind::Forbidden, detail).at("demand.priority"))
+}
+
 fn contradiction(member: &str, detail: String) -> Problem {
     let at = format!("demand.{member}");
     Problem::new(ProblemKind::Contradiction, format!("{at}: {detail}")).at(at)
@@ -100,7 +118,7 @@ pub fn placement(
     let PlacementItem { demand: wanted, disks, networks, labels } = item;
     // A placement has the delta that it names, and none of its endpoint's.
     let defaults = EndpointDefaults { disk: Bytes::ZERO, ..defaults(fleet, owner) };
-    let mut demand = demand(fleet, wanted, &defaults)?;
+    let mut demand = demand(fleet, owner, wanted, &defaults)?;
     let mut names = BTreeSet::new();
     for disk in disks {
         if !names.insert(disk.name.clone()) {
@@ -132,11 +150,12 @@ pub struct Resolved {
 
 /// A create request as a container VM of its owner's.
 pub fn container_vm(
+    caller: &Caller,
     fleet: &Fleet,
     wish: &WriteRequest,
     body: ContainerVmRequest,
 ) -> Result<Resolved, Problem> {
-    let owner = lookup::owner(fleet, body.endpoint.as_deref())?;
+    let owner = lookup::owner_for(caller, fleet, body.endpoint.as_deref())?;
     let image = lookup::image(fleet, owner, &body.image)?.clone();
     let id = ContainerId::from_bytes(wish.derive("container id"));
     let name = match &body.name {
@@ -144,7 +163,8 @@ pub fn container_vm(
         // The id is as good as random, so names seldom meet; a repeated request makes the same.
         None => name::generate(name_seed(id), 1),
     };
-    let held = body.reservation.as_deref().map(|id| lookup::reservation(fleet, id)).transpose()?;
+    let held =
+        body.reservation.as_deref().map(|id| lookup::reservation(caller, fleet, id)).transpose()?;
     let mut defaults = defaults(fleet, owner);
     let mut asked = body.demand;
     if let Some(held) = held {
@@ -162,7 +182,22 @@ pub fn container_vm(
         asked.numa = asked.numa.or(held.numa);
         asked.priority = asked.priority.or(Some(held.priority));
     }
-    let demand = demand(fleet, asked, &defaults)?;
+    let labelled = cluster::of_labels(fleet, owner, &body.labels)?;
+    let has_cluster = asked.cluster.is_some();
+    let mut demand = demand(fleet, owner, asked, &defaults)?;
+    match labelled {
+        Some(_) if has_cluster && labelled != demand.cluster => {
+            return Err(contradiction(
+                "cluster",
+                format!("differs from the label {CLUSTER_LABEL}"),
+            ));
+        }
+        Some(_) => demand.cluster = labelled,
+        // Its reservation has chosen the host, whatever the endpoint's default is.
+        None if held.is_some() && !has_cluster => demand.cluster = None,
+        None => {}
+    }
+    check_priority(caller, &demand)?;
     let network = network(body.network, owner, fleet.knows_networks())?;
     let wanted = ContainerOptions {
         entrypoint: body.entrypoint,
@@ -235,7 +270,7 @@ mod tests {
     use super::*;
 
     fn resolved(wanted: DemandRequest) -> Result<Demand, Problem> {
-        demand(&Fleet::default(), wanted, &EndpointDefaults::default())
+        demand(&Fleet::default(), EndpointId::SYSTEM, wanted, &EndpointDefaults::default())
     }
 
     #[test]

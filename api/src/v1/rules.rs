@@ -35,6 +35,8 @@ const ONE: ResponseSpec = ResponseSpec {
     etag: true,
 };
 
+/// The number of rules beyond which a tenant cannot create more itself.
+const TENANT_RULES_MAX: usize = 256;
 const KINDS: &[&str] =
     &["together", "apart", "at-most", "spread", "near", "away", "hosts", "datastores"];
 
@@ -43,7 +45,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/rules",
         id: "listRules",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "rules",
         summary: "List rules.",
         parameters: &[
@@ -74,7 +76,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Post,
         path: "/v1/rules",
         id: "createRule",
-        needs: RequiredAccess::Cell(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "rules",
         summary: "Create a rule. Existing placements that violate it are reported.",
         parameters: &[WRITE],
@@ -103,7 +105,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/rules/{rule}",
         id: "getRule",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "rules",
         summary: "Get a rule with its subject count and violations.",
         parameters: &[&[NAME, fields(schema_of::<RuleView>)], READ],
@@ -117,7 +119,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Put,
         path: "/v1/rules/{rule}",
         id: "putRule",
-        needs: RequiredAccess::Cell(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "rules",
         summary: "Replace a rule's selector and constraint.",
         parameters: &[&[NAME], CHANGE],
@@ -141,7 +143,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Delete,
         path: "/v1/rules/{rule}",
         id: "deleteRule",
-        needs: RequiredAccess::Cell(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "rules",
         summary: "Remove a rule.",
         parameters: &[&[SPARE], CHANGE],
@@ -162,7 +164,7 @@ pub const OPERATIONS: &[Operation] = &[
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let owner = call.text("endpoint").map(|name| lookup::owner(fleet, Some(name))).transpose()?;
+    let owner = lookup::owner_filter(&call, fleet)?;
     let kind = call.text("kind");
     let wanted = |rule: &&Arc<Rule>| {
         owner.is_none_or(|owner| owner == rule.meta.endpoint)
@@ -182,7 +184,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let rule = lookup::rule(fleet, call.path("rule"))?;
+    let rule = lookup::rule(&call.caller, fleet, call.path("rule"))?;
     // What breaks it changes with what is placed, so the fleet's revision is the resource's.
     let etag = revision(fleet, fleet.index());
     Ok(read_response(&call, &reading, &etag.0, &show::rule(fleet, rule, true)))
@@ -197,7 +199,12 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let wanted: RuleRequest = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let owner = lookup::owner(fleet, wanted.endpoint.as_deref())?;
+    let owner = lookup::owner_for(&call.caller, fleet, wanted.endpoint.as_deref())?;
+    if call.caller.endpoint.is_some() && fleet.rules_of(owner).count() >= TENANT_RULES_MAX {
+        let detail =
+            format!("an endpoint can have at most {TENANT_RULES_MAX} rules; remove unused rules");
+        return Err(Problem::new(ProblemKind::Conflict, detail));
+    }
     let RuleRequest { name, labels, select, each, weight, rule, endpoint: _ } = wanted;
     let spec = show::rule_spec(select, each, weight, rule, |name| datastore(fleet, name))?;
     let id = RuleId::from_bytes(wish.derive_short("rule id"));
@@ -219,7 +226,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let RulePut { select, each, weight, rule: kind } = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let rule = lookup::rule(fleet, call.path("rule"))?;
+    let rule = lookup::rule(&call.caller, fleet, call.path("rule"))?;
     let (id, owner) = (rule.id, rule.meta.endpoint);
     let condition = condition(&call, fleet, Subject::Rule(id), rule.meta.modified)?;
     let spec = show::rule_spec(select, each, weight, kind, |name| datastore(fleet, name))?;
@@ -231,7 +238,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
-    let found = lookup::rule(&reading.fleet, call.path("rule"));
+    let found = lookup::rule(&call.caller, &reading.fleet, call.path("rule"));
     let Some(rule) = wish.left(&reading.fleet, "remove rule", found)? else {
         return Ok(HttpResponse::NoContent().finish());
     };

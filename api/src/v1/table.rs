@@ -5,17 +5,19 @@ use super::document::{self, Document};
 use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, HttpMethod, Operation};
 use super::parameter::{CompiledParameter, ParameterType};
+use super::request::{ConcernedEndpoint, newest};
 use super::schema::{self, Node};
 use super::{
-    Api, availability, backup, capacity, cell, clusters, container_networks, container_vms,
-    datastores, endpoints, events, fields, health, hosts, images, incidents, join, migrations,
-    networks, placements, policies, replicas, revocations, rules, self_service, tokens,
+    Api, audit, availability, backup, capacity, cell, clusters, container_networks, container_vms,
+    datastores, endpoint_policy, endpoints, events, fields, health, hosts, images, incidents, join,
+    migrations, networks, placements, policies, replicas, revocations, rules, self_service, tokens,
     volume_schedules, volume_stores, volumes, what_if,
 };
 use crate::access::{self, Caller, Claim, Connection, RequiredAccess};
+use crate::audit::AuditRecord;
 use actix_web::http::Method;
 use actix_web::http::header::{ALLOW, HeaderValue};
-use actix_web::{HttpRequest, HttpResponse, ResponseError as _, web};
+use actix_web::{HttpMessage, HttpRequest, HttpResponse, ResponseError as _, web};
 use berth_scheduler::Consistency;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -35,10 +37,13 @@ const OPERATIONS: &[&[Operation]] = &[
     networks::OPERATIONS,
     container_networks::OPERATIONS,
     endpoints::OPERATIONS,
+    endpoint_policy::OPERATIONS,
     images::OPERATIONS,
     container_vms::OPERATIONS,
+    container_vms::clusters::OPERATIONS,
     migrations::OPERATIONS,
     migrations::drain::OPERATIONS,
+    migrations::cluster_drain::OPERATIONS,
     migrations::balance::OPERATIONS,
     volumes::OPERATIONS,
     volumes::jobs::OPERATIONS,
@@ -52,6 +57,7 @@ const OPERATIONS: &[&[Operation]] = &[
     events::OPERATIONS,
     tokens::OPERATIONS,
     revocations::OPERATIONS,
+    audit::OPERATIONS,
     join::OPERATIONS,
     document::OPERATIONS,
     health::OPERATIONS,
@@ -175,13 +181,28 @@ async fn answer(
     payload: web::Payload,
     api: web::Data<Api>,
 ) -> Result<HttpResponse, Problem> {
-    let caller = admit(route.operation, &request, &api).await?;
-    let call = Call::read(&route, api, caller, request, payload).await?;
-    (route.operation.handler)(call).await
+    let (operation, concerned) = (route.operation, ConcernedEndpoint::default());
+    request.extensions_mut().insert(concerned.clone());
+    let mut record = audit::begin(&api, operation, &request);
+    let serve = async {
+        let caller = admit(operation, &request, &api, &mut record).await?;
+        record.audit(audit::is_audited(operation, &request));
+        audit::note_endpoint(&api, &mut record, &request);
+        let call = Call::read(&route, api.clone(), caller, request, payload).await?;
+        (operation.handler)(call).await
+    };
+    let answer = serve.await;
+    audit::finish(&api, record, operation, &concerned, &answer);
+    answer
 }
 
 /// Who asks, if they may. Before anything else of the request is looked at.
-async fn admit(operation: &Operation, request: &HttpRequest, api: &Api) -> Result<Caller, Problem> {
+async fn admit(
+    operation: &Operation,
+    request: &HttpRequest,
+    api: &Api,
+    record: &mut AuditRecord,
+) -> Result<Caller, Problem> {
     let need = operation.needs;
     if need == RequiredAccess::Nothing {
         return Ok(Caller::nobody());
@@ -193,10 +214,18 @@ async fn admit(operation: &Operation, request: &HttpRequest, api: &Api) -> Resul
         && self_service::ROLES.contains(&peer.identity.role)
         && header("authorization").is_none()
     {
-        return self_service::admit(operation.id, peer, request, api).await;
+        let caller = self_service::admit(operation.id, peer, request, api).await?;
+        record.set_caller(&newest(api), &caller);
+        return Ok(caller);
     }
     let claim = Claim::read(connection, header)?;
+    let (known, throttled) = access::throttle(&api.scheduler, &api.shared.limits, &claim).await;
+    known.iter().for_each(|caller| record.set_caller(&newest(api), caller));
+    throttled?;
     let caller = access::identify(&api.scheduler, claim, wanted(request)).await?;
+    if known.is_none() {
+        record.set_caller(&newest(api), &caller);
+    }
     caller.may(need)?;
     Ok(caller)
 }

@@ -25,7 +25,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/tokens",
         id: "listTokens",
-        needs: RequiredAccess::Cell(Access::Admin),
+        needs: RequiredAccess::Endpoint(Access::Admin),
         tag: "tokens",
         summary: "List tokens, without their secrets.",
         parameters: &[LIST, &[fields(schema_of::<TokenView>)]],
@@ -44,7 +44,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Post,
         path: "/v1/tokens",
         id: "createToken",
-        needs: RequiredAccess::Cell(Access::Admin),
+        needs: RequiredAccess::Endpoint(Access::Admin),
         tag: "tokens",
         summary: "Create a token. Its secret is returned only once.",
         // No idempotency key: the answer to a repeated request could not hold the secret again.
@@ -79,7 +79,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Delete,
         path: "/v1/tokens/{token}",
         id: "deleteToken",
-        needs: RequiredAccess::Cell(Access::Admin),
+        needs: RequiredAccess::Endpoint(Access::Admin),
         tag: "tokens",
         summary: "Revoke a token. Every replica rejects it from then on.",
         parameters: &[&[NAME]],
@@ -91,7 +91,7 @@ pub const OPERATIONS: &[Operation] = &[
             content: &[],
             etag: false,
         }],
-        problems: &[ProblemKind::Unconfirmed],
+        problems: &[ProblemKind::Ambiguous, ProblemKind::Unconfirmed],
         links: &[],
         handler: handler!(revoke),
     },
@@ -102,7 +102,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let list = Page::read(&call, fleet)?.of(
         fleet,
-        fleet.tokens(),
+        fleet.tokens().filter(|token| call.caller.reaches(token.meta.endpoint)),
         |token| token.id.to_string(),
         |token| &token.meta.labels,
         |token| show::token(fleet, token),
@@ -114,7 +114,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(&call);
     let wanted: TokenRequest = call.body()?;
     let reading = reading(&call).await?;
-    let endpoint = lookup::owner(&reading.fleet, wanted.endpoint.as_deref())?;
+    let endpoint = lookup::owner_for(&call.caller, &reading.fleet, wanted.endpoint.as_deref())?;
     let grant = granted(&wanted.grant, endpoint)?;
     let credential = Credential::random(&mut rand::rng());
     let secret = match &grant {
@@ -134,7 +134,9 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     };
     let api = &call.api;
     let create = CommandBody::CreateToken(Box::new(new));
-    wish.submit(api, EndpointId::SYSTEM, "create token", create).await?;
+    wish.concerns(endpoint);
+    let issuer = call.caller.endpoint.unwrap_or(EndpointId::SYSTEM);
+    wish.submit(api, issuer, "create token", create).await?;
     tracing::info!(token = %id, by = %wish.principal, "a token was created");
     let fleet = newest(api);
     let token = fleet.token(id).ok_or_else(|| gone("token"))?;
@@ -177,7 +179,9 @@ fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
 async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(&call);
     let reading = reading(&call).await?;
-    let id = lookup::token(&reading.fleet, call.path("token"))?.id;
+    let token = lookup::token(&call.caller, &reading.fleet, call.path("token"))?;
+    let id = token.id;
+    wish.concerns(token.meta.endpoint);
     let revoke = CommandBody::RevokeToken { id };
     wish.submit(&call.api, EndpointId::SYSTEM, "revoke token", revoke).await?;
     tracing::info!(token = %id, by = %wish.principal, "a token was revoked");

@@ -44,7 +44,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/volume-schedules",
         id: "listVolumeSchedules",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "volume-schedules",
         summary: "List an endpoint's volume schedules. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<VolumeScheduleView>)]],
@@ -63,7 +63,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/volume-schedules/{name}",
         id: "getVolumeSchedule",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "volume-schedules",
         summary: "Get a volume schedule.",
         parameters: &[&[ENDPOINT, NAME, fields(schema_of::<VolumeScheduleView>)], READ],
@@ -117,7 +117,7 @@ pub const OPERATIONS: &[Operation] = &[
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let endpoint = lookup::endpoint(fleet, call.path("endpoint"))?;
+    let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let unlabelled = BTreeMap::new();
     let own = fleet.volume_schedules().filter(|(owner, _, _)| *owner == endpoint.id);
     let list = Page::read(&call, fleet)?.of(
@@ -133,7 +133,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let endpoint = lookup::endpoint(fleet, call.path("endpoint"))?;
+    let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let name = call.path("name");
     let schedule = find(fleet, endpoint, name)?;
     let etag = revision(fleet, fleet.index());

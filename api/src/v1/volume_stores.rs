@@ -44,7 +44,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/volume-stores",
         id: "listVolumeStores",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "volume-stores",
         summary: "List an endpoint's volume stores. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<VolumeStoreView>)]],
@@ -63,7 +63,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Get,
         path: "/v1/endpoints/{endpoint}/volume-stores/{label}",
         id: "getVolumeStore",
-        needs: RequiredAccess::Cell(Access::Viewer),
+        needs: RequiredAccess::Endpoint(Access::Viewer),
         tag: "volume-stores",
         summary: "Get a volume store.",
         parameters: &[&[ENDPOINT, LABEL, fields(schema_of::<VolumeStoreView>)], READ],
@@ -116,7 +116,7 @@ pub const OPERATIONS: &[Operation] = &[
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let endpoint = lookup::endpoint(fleet, call.path("endpoint"))?;
+    let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let unlabelled = BTreeMap::new();
     let list = Page::read(&call, fleet)?.of(
         fleet,
@@ -131,7 +131,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let endpoint = lookup::endpoint(fleet, call.path("endpoint"))?;
+    let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let label = call.path("label");
     let store = lookup::volume_store(fleet, endpoint, label)?;
     let etag = revision(fleet, fleet.index());
@@ -222,6 +222,8 @@ mod tests {
             id: EndpointId::from_bytes([1; 16]),
             name: "team".to_owned(),
             image_store: None,
+            policy: Default::default(),
+            deleting: false,
             defaults: Default::default(),
             quota: Quota::default(),
             meta,

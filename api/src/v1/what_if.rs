@@ -8,7 +8,7 @@ use super::request::reading;
 use super::{lookup, show};
 use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
-use berth_model::view::{MoveView, WhatIfRequest, WhatIfView};
+use berth_model::view::{MoveView, WhatIfOptions, WhatIfView};
 use berth_model::{Access, Demand};
 use berth_scheduler::{Fleet, WhatIfQuery};
 use berth_scheduler_core::whatif::{Move, MoveSubject, WhatIfResult as Found};
@@ -19,10 +19,10 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     id: "askWhatIf",
     needs: RequiredAccess::Cell(Access::Viewer),
     tag: "capacity",
-    summary: "Simulate the failure of some hosts, or the drain of one.",
+    summary: "Simulate the failure of some hosts or of a cluster, or the drain of a host.",
     parameters: &[],
     body: Some(Body {
-        schema: schema_of::<WhatIfRequest>,
+        schema: schema_of::<WhatIfOptions>,
         required: true,
         example: r#"{"lose": ["host-1"]}"#,
     }),
@@ -38,17 +38,23 @@ pub const OPERATIONS: &[Operation] = &[Operation {
 }];
 
 async fn ask(call: Call) -> Result<HttpResponse, Problem> {
-    let wanted: WhatIfRequest = call.body()?;
+    let wanted: WhatIfOptions = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let host = |name: &String| lookup::host(fleet, name).map(|host| host.id);
-    let question = match (&wanted.lose, &wanted.drain) {
-        (Some(names), _) => {
+    let question = match (&wanted.lose, &wanted.drain, &wanted.lose_cluster) {
+        (Some(names), _, _) => {
             let hosts = names.iter().map(host).collect::<Result<_, Problem>>()?;
             WhatIfQuery::LoseHosts { hosts }
         }
-        (None, Some(name)) => WhatIfQuery::Drain { host: host(name)? },
-        (None, None) => return Err(Problem::bad("specify one of lose and drain")),
+        (None, None, Some(name)) => {
+            let hosts = fleet.hosts_of(lookup::cluster(fleet, name)?.id);
+            WhatIfQuery::LoseHosts { hosts: hosts.map(|host| host.id).collect() }
+        }
+        (None, Some(name), _) => WhatIfQuery::Drain { host: host(name)? },
+        (None, None, None) => {
+            return Err(Problem::bad("specify one of lose, lose_cluster and drain"));
+        }
     };
     let Found::Moves(found) = ask_in_turn(&call, question).await? else {
         return Err(Problem::new(

@@ -70,14 +70,18 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
     Ok(())
 }
 
-/// Creates the default volume store on the shared datastore, unless one is already configured.
+/// Creates the default volume store on the shared datastore, unless one is already configured. With
+/// several clusters, it uses any datastore.
 async fn create_default_volume_store(client: &Client) -> Result<(), String> {
     let stores = client.volume_stores(ENDPOINT, &ListQuery::default()).await.map_err(chain)?;
     if !stores.items.is_empty() {
         return Ok(());
     }
-    let shared = Some(SHARED.to_owned());
-    let request = VolumeStoreRequest { datastore: shared, ..VolumeStoreRequest::default() };
+    let mut request = VolumeStoreRequest::default();
+    match client.clusters(&ListQuery::default()).await.map_err(chain)?.items.len() {
+        ..=1 => request.datastore = Some(SHARED.to_owned()),
+        _ => request.class = Some(berth_model::volume::StorePlace::ANY_CLASS.to_owned()),
+    }
     let options = WriteOptions::default();
     let set = client.set_volume_store(ENDPOINT, DEFAULT_STORE, &request, &options).await;
     set.map(drop).map_err(chain)

@@ -112,6 +112,7 @@ fn scheduler(
     choices: &CellSettings,
 ) -> Result<SchedulerConfig> {
     Ok(SchedulerConfig {
+        audit: Default::default(),
         fence: Default::default(),
         replica: process.number.into(),
         data: plan::data_directory(state, process),

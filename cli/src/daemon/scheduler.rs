@@ -2,12 +2,15 @@
 
 use super::{Arguments, ShutdownSignal, raise_open_files, renewal};
 use anyhow::{Context, Result};
+use berth_api::SharedState;
+use berth_api::audit::{AuditLog, AuditOptions};
 use berth_cli_base::config::scheduler::BackupSection;
 use berth_cli_base::config::{self, SchedulerConfig};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
 use berth_scheduler::{BootstrapOptions, Options};
 use berth_wire::tls::Tls;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
@@ -25,17 +28,26 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let scheduler = berth_scheduler::start(options(&config)?, tls.clone(), &registry)
         .await
         .context("cannot start the scheduler")?;
+    let audit = AuditOptions {
+        directory: config.audit.directory.clone().unwrap_or_else(|| config.data.join("audit")),
+        file_bytes: config.audit.file_bytes,
+        files: config.audit.files,
+    };
+    let log = AuditLog::open(&audit, config.replica)
+        .with_context(|| format!("cannot open the audit log in {}", audit.directory.display()))?;
+    let shared = Arc::new(SharedState::with_audit(log));
     let (own, group) = (config.clone(), scheduler.clone());
     let issuer = async move || {
         let peers = group.group().await.members.addresses;
         renewal::issuer_of_scheduler(&own, peers.values().map(std::net::SocketAddr::ip))
     };
     actix_rt::spawn(renewal::keep_renewed(tls.clone(), config.tls.files(), issuer));
-    let api = berth_api::v1::serve(
+    let api = berth_api::v1::serve_with(
         berth_api::v1::Options {
             authority: config.join.as_ref().map(|join| join.authority.clone()),
             ..berth_api::v1::Options::new(listeners.0)
         },
+        shared.clone(),
         scheduler.clone(),
         tls.clone(),
         api_metrics.clone(),
@@ -43,12 +55,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     )
     .await
     .context("cannot serve /v1")?;
-    let docker = berth_api::docker::serve(
+    let docker = berth_api::docker::serve_with(
         berth_api::docker::Options {
             listener: listeners.1,
             endpoint: config.docker.endpoint.clone(),
             registries: config.docker.registries.clone(),
         },
+        shared,
         scheduler.clone(),
         tls,
         api_metrics,

@@ -71,20 +71,58 @@ fn parse_name(text: &str) -> Result<String, String> {
     is_name.then(|| text.to_owned()).ok_or_else(|| rule.to_owned())
 }
 
-struct DockerContext {
-    name: String,
+pub struct DockerContext {
+    pub name: String,
     meta: String,
-    /// By the names that Docker gives them.
-    tls: [(&'static str, String); 3],
+    /// The CA, certificate and key, as far as it has them, by the names that Docker gives them.
+    pub tls: Vec<(&'static str, String)>,
     /// Of `/v1`, for an admin.
     api: Option<String>,
+}
+
+impl DockerContext {
+    pub fn new(name: String, cell: &str, host: &str, tls: Vec<(&'static str, String)>) -> Self {
+        let meta = json!({
+            "Name": name,
+            "Metadata": { "Description": format!("berth {cell}") },
+            "Endpoints": { "docker": { "Host": format!("tcp://{host}"), "SkipTLSVerify": false } },
+        });
+        DockerContext { name, meta: meta.to_string(), tls, api: None }
+    }
+
+    /// The archive for `docker context import`.
+    pub fn archive(&self) -> Result<Vec<u8>> {
+        let mut archive = tar::Builder::new(Vec::new());
+        let tls = self.tls.iter().map(|(name, text)| (format!("tls/docker/{name}"), text));
+        for (path, text) in [("meta.json".to_owned(), &self.meta)].into_iter().chain(tls) {
+            let mut header = tar::Header::new_ustar();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o600);
+            archive.append_data(&mut header, path, text.as_bytes())?;
+        }
+        Ok(archive.into_inner()?)
+    }
+
+    /// Writes it into a Docker configuration directory. Returns the directory of its TLS files.
+    pub fn store_in(&self, docker: &Path) -> Result<PathBuf> {
+        let id = hex::encode(Sha256::digest(&self.name));
+        let tls = docker.join("contexts/tls").join(&id).join("docker");
+        for (name, text) in &self.tls {
+            write_private(&tls.join(name), text.as_bytes())?;
+        }
+        write_private(
+            &docker.join("contexts/meta").join(id).join("meta.json"),
+            self.meta.as_bytes(),
+        )?;
+        Ok(tls)
+    }
 }
 
 pub fn run(Verb::Create(create): Verb) -> Result<()> {
     create.layout.require_rights()?;
     if let Some(file) = &create.file {
         let holder = create.user.as_deref().unwrap_or(&create.name);
-        let archive = archive(&issue(&create, holder)?)?;
+        let archive = issue(&create, holder)?.archive()?;
         write_private(file, &archive)
             .with_context(|| format!("cannot write {}", file.display()))?;
         let (name, file) = (&create.name, file.display());
@@ -147,43 +185,23 @@ fn issue(create: &Create, holder: &str) -> Result<DockerContext> {
         false => Identity::new(authority.cell(), tls::Role::Endpoint, &scheduler.docker.endpoint),
     };
     let (certificate, key) = authority.issue(&identity, &[])?;
-    let host = format!("tcp://{}", reachable(scheduler.docker.listen));
-    let meta = json!({
-        "Name": create.name,
-        "Metadata": { "Description": format!("berth {}", authority.cell()) },
-        "Endpoints": { "docker": { "Host": host, "SkipTLSVerify": false } },
-    });
-    let ca = authority.certificate_pem().to_owned();
+    let host = reachable(scheduler.docker.listen).to_string();
+    let tls = vec![
+        ("ca.pem", authority.certificate_pem().to_owned()),
+        ("cert.pem", certificate),
+        ("key.pem", key),
+    ];
+    let api = create.admin.then(|| format!("https://{}", reachable(scheduler.api.listen)));
     Ok(DockerContext {
-        name: create.name.clone(),
-        meta: meta.to_string(),
-        tls: [("ca.pem", ca), ("cert.pem", certificate), ("key.pem", key)],
-        api: create.admin.then(|| format!("https://{}", reachable(scheduler.api.listen))),
+        api,
+        ..DockerContext::new(create.name.clone(), authority.cell(), &host, tls)
     })
-}
-
-fn archive(context: &DockerContext) -> Result<Vec<u8>> {
-    let mut archive = tar::Builder::new(Vec::new());
-    let tls = context.tls.iter().map(|(name, text)| (format!("tls/docker/{name}"), text));
-    for (path, text) in [("meta.json".to_owned(), &context.meta)].into_iter().chain(tls) {
-        let mut header = tar::Header::new_ustar();
-        header.set_size(text.len() as u64);
-        header.set_mode(0o600);
-        archive.append_data(&mut header, path, text.as_bytes())?;
-    }
-    Ok(archive.into_inner()?)
 }
 
 /// Returns whether it is the user's current context. It becomes that unless they use another Docker.
 fn store(context: &DockerContext, user: &User) -> Result<bool> {
-    let id = hex::encode(Sha256::digest(&context.name));
-    let tls = user.docker.join("contexts/tls").join(&id).join("docker");
-    let [ca, certificate, key] = context.tls.each_ref().map(|(name, text)| {
-        write_private(&tls.join(name), text.as_bytes()).map(|()| Some(tls.join(name)))
-    });
-    let (ca, certificate, key) = (ca?, certificate?, key?);
-    let meta = user.docker.join("contexts/meta").join(id).join("meta.json");
-    write_private(&meta, context.meta.as_bytes())?;
+    let tls = context.store_in(&user.docker)?;
+    let [ca, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| Some(tls.join(name)));
     if let Some(api) = context.api.clone() {
         let profile = toml::to_string(&Profile { api: vec![api], ca, certificate, key })?;
         write_private(&user.home.join(Profile::FILE), profile.as_bytes())?;
@@ -206,7 +224,7 @@ fn store(context: &DockerContext, user: &User) -> Result<bool> {
 }
 
 /// Replaces the file whole.
-fn write_private(file: &Path, content: &[u8]) -> std::io::Result<()> {
+pub fn write_private(file: &Path, content: &[u8]) -> std::io::Result<()> {
     if let Some(directory) = file.parent() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
@@ -280,8 +298,12 @@ mod tests {
         let user =
             User { name: "u".to_owned(), uid, gid: rustix::process::getegid(), home, docker };
         let tls = ["ca.pem", "cert.pem", "key.pem"].map(|name| (name, name.to_owned()));
-        let context =
-            DockerContext { name: "berth".to_owned(), meta: String::new(), tls, api: None };
+        let context = DockerContext {
+            name: "berth".to_owned(),
+            meta: String::new(),
+            tls: tls.into(),
+            api: None,
+        };
         let (file, theirs) = (user.docker.join("config.json"), br#"{"currentContext":"desktop"}"#);
         let is_current = user.act(|| {
             write_private(&file, theirs)?;

@@ -1,6 +1,7 @@
 //! The subcommands that call `/v1`, grouped by noun, and their shared helpers. Also `restore` and
 //! `recover`, which work on files, and `bench` and `simulate`.
 
+pub mod audit;
 pub mod auth;
 #[cfg(feature = "bench")]
 pub mod bench;
@@ -9,6 +10,7 @@ pub mod cluster;
 pub mod connection;
 pub mod container;
 pub mod drain;
+pub mod endpoint;
 pub mod events;
 pub mod get;
 pub mod mobility;

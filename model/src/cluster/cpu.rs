@@ -85,6 +85,27 @@ impl Cluster {
         }
     }
 
+    /// Its CPU model, with `auto` replaced by the current level.
+    pub fn cpu_model_name(&self) -> String {
+        let (name, flags) = split_flags(&self.policy.cpu_model);
+        format!("{}{flags}", self.cpu_level().map_or(name, |level| level.name()))
+    }
+
+    /// Whether its CPU model has all features of the model of `other`.
+    pub fn runs_guests_of(&self, other: &Cluster) -> bool {
+        let model = |cluster: &Cluster| {
+            let (name, flags) = split_flags(&cluster.policy.cpu_model);
+            let lowest = (name == CpuLevel::V2.model()).then_some(CpuLevel::V2);
+            (cluster.cpu_level().or(lowest), flags.to_owned())
+        };
+        match (model(self), model(other)) {
+            ((Some(own), flags), (Some(theirs), other_flags)) => {
+                own >= theirs && flags == other_flags
+            }
+            _ => self.policy.cpu_model == other.policy.cpu_model,
+        }
+    }
+
     /// The CPU model of a VM that starts on `host`. A host below the cluster's level is in maintenance, but may
     /// still boot a VM to copy files from a stopped container.
     pub fn cpu_model_on(&self, host: &HostFacts) -> String {

@@ -18,7 +18,24 @@ pub struct Cluster {
     /// Unique in the cell.
     pub name: String,
     pub policy: ClusterPolicy,
+    /// The other clusters to which its container VMs may fail over. `None` means any. Snapshots
+    /// store this and the next field separately.
+    #[serde(skip)]
+    pub failover_clusters: Option<BTreeSet<ClusterId>>,
+    #[serde(skip)]
+    pub drain: Option<ClusterDrain>,
     pub meta: Meta,
+}
+
+/// The drain of a whole cluster. The container VMs of its drained hosts move to other clusters.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterDrain {
+    /// The only target. `None` means the best host of any cluster.
+    pub to: Option<ClusterId>,
+    /// Whether container VMs that are pinned to the cluster move too.
+    pub move_pinned: bool,
+    /// Hosts that were already in maintenance, and stay in it after the drain.
+    pub keep_maintenance: BTreeSet<HostId>,
 }
 
 impl Cluster {

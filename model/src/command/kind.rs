@@ -80,6 +80,12 @@ impl CommandBody {
             CommandBody::DrainHost { .. } => "drain_host",
             CommandBody::ShutDownHost { .. } => "shut_down_host",
             CommandBody::SetPlacementLabels { .. } => "set_placement_labels",
+            CommandBody::SetEndpointPolicy { .. } => "set_endpoint_policy",
+            CommandBody::PurgeEndpoint { .. } => "purge_endpoint",
+            CommandBody::SetFailoverClusters { .. } => "set_failover_clusters",
+            CommandBody::DrainCluster { .. } => "drain_cluster",
+            CommandBody::UndrainCluster { .. } => "undrain_cluster",
+            CommandBody::Relocate(_) => "relocate",
         }
     }
 
@@ -107,6 +113,9 @@ impl CommandBody {
             | CommandBody::RestartContainer { .. }
             | CommandBody::SetUpEndpoint { .. }
             | CommandBody::SetPlacementLabels { .. }
+            | CommandBody::SetEndpointPolicy { .. }
+            | CommandBody::SetFailoverClusters { .. }
+            | CommandBody::Relocate(_)
             | CommandBody::CreateVolume(_)
             | CommandBody::ResizeVolume { .. }
             | CommandBody::SetVolumeStore { .. }
@@ -158,6 +167,9 @@ impl CommandBody {
             | CommandBody::CancelMigration { .. }
             | CommandBody::DrainHost { .. }
             | CommandBody::ShutDownHost { .. }
+            | CommandBody::PurgeEndpoint { .. }
+            | CommandBody::DrainCluster { .. }
+            | CommandBody::UndrainCluster { .. }
             | CommandBody::ReleaseBrake { .. } => false,
         }
     }
@@ -165,6 +177,17 @@ impl CommandBody {
     /// The cell's level must be as high for it to be taken. What a release adds names its own here,
     /// before the row for all others. There is no cell yet when one is founded, and so no level.
     pub fn level(&self) -> FeatureLevel {
+        if matches!(
+            self,
+            CommandBody::SetEndpointPolicy { .. }
+                | CommandBody::PurgeEndpoint { .. }
+                | CommandBody::SetFailoverClusters { .. }
+                | CommandBody::DrainCluster { .. }
+                | CommandBody::UndrainCluster { .. }
+                | CommandBody::Relocate(_)
+        ) {
+            return FeatureLevel::TENANTS;
+        }
         if matches!(self, CommandBody::SetPlacementLabels { .. }) {
             return FeatureLevel::PLACEMENT_LABELS;
         }

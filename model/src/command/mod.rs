@@ -14,9 +14,10 @@ mod object;
 pub use decision::{Decision, PlaceItem, Planned, Reserve, ReserveItem};
 pub use object::{
     Bootstrap, ContainerUpdate, NewContainer, NewImage, NewNetwork, NewRule, NewToken, NewVolume,
-    RemovedImage,
+    Relocation, RemovedImage,
 };
 
+use crate::EndpointPolicy;
 use crate::auth::certificate::{Certificate, CertificateSubject};
 use crate::availability::{
     AvailabilityPolicy, Evidence, FenceNumber, Finding, Proof, ShutdownPolicy,
@@ -39,7 +40,7 @@ use crate::report::Fact;
 use crate::units::{Bytes, Timestamp};
 use crate::volume::{JobReport, VolumeSchedule, VolumeStore, VolumeWork};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// One entry of intent or observation. The time is not in it: the leader stamps the batch.
@@ -403,4 +404,31 @@ pub enum CommandBody {
         endpoint: EndpointId,
         shown: bool,
     },
+    /// Replaces the endpoint's policy and image store. Existing objects stay where they are.
+    SetEndpointPolicy {
+        endpoint: EndpointId,
+        policy: Box<EndpointPolicy>,
+        image_store: Option<DatastoreId>,
+    },
+    /// One step of a forced deletion: revokes the endpoint's credentials and removes some of its
+    /// objects, or the endpoint once it is empty. The disks of volumes are kept unless `remove_volumes`.
+    PurgeEndpoint {
+        id: EndpointId,
+        remove_volumes: bool,
+    },
+    /// See [`crate::Cluster::failover_clusters`].
+    SetFailoverClusters {
+        cluster: ClusterId,
+        clusters: Option<BTreeSet<ClusterId>>,
+    },
+    /// Drains every host of the cluster. See [`crate::cluster::ClusterDrain`].
+    DrainCluster {
+        cluster: ClusterId,
+        to: Option<ClusterId>,
+        move_pinned: bool,
+    },
+    UndrainCluster {
+        cluster: ClusterId,
+    },
+    Relocate(Box<Relocation>),
 }

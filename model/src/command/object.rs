@@ -133,3 +133,12 @@ pub struct NewToken {
     /// Counted from the leader's stamp; `None` lasts until it is revoked.
     pub lifetime_ms: Option<u64>,
 }
+
+/// New datastores for disks that are allocated but not yet created. No data is copied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relocation {
+    /// A container VM that has never started, and the datastore of its delta disk.
+    pub container: Option<(ContainerId, DatastoreId)>,
+    /// Volumes that were never mounted, each with the label of its store and its datastore.
+    pub volumes: Vec<(VolumeId, String, DatastoreId)>,
+}

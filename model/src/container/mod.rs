@@ -27,6 +27,7 @@ pub mod health;
 pub mod log_driver;
 pub mod restart;
 
+use crate::ClusterId;
 use crate::cluster::host::NumaNodes;
 use crate::container::confinement::{Confinement, Limits};
 use crate::container::health::{Health, HealthCheck};
@@ -53,18 +54,25 @@ pub const BOOT_LABEL: &str = "berth.boot";
 /// The machine boots by itself, and shares nothing with others, not even the layout of its kernel.
 pub const COLD_BOOT: &str = "cold";
 
-/// A warning for each `berth.*` label that means nothing on a container. Those below `berth.ha` are checked when
-/// it is created.
+/// A warning for each `berth.*` label that has no effect on a container. The labels under `berth.ha`
+/// are validated when it is created.
 pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
-    // All but the first two are added by inspect, and come back when a client re-creates a container.
-    const KNOWN: [&str; 6] = ["boot", "ha", "host", "cluster", "datastore", "delta-replaced"];
-    let is_known = |name: &str| KNOWN.contains(&name) || name.starts_with("ha.");
+    const READ: [&str; 3] = ["boot", "cluster", "ha"];
+    // Inspect adds these. They come back together when a client re-creates a container.
+    const SHOWN: [&str; 3] = ["host", "datastore", "delta-replaced"];
+    let is_copied = labels.contains_key("berth.host") && labels.contains_key("berth.datastore");
+    let is_known = |name: &str| {
+        READ.contains(&name) || name.starts_with("ha.") || is_copied && SHOWN.contains(&name)
+    };
     let is_unknown = |label: &&String| {
         label.to_ascii_lowercase().starts_with("berth.")
             && !label.strip_prefix("berth.").is_some_and(is_known)
     };
     let warning = |label| {
-        format!("label {label:?} has no effect: berth reads {BOOT_LABEL}, berth.ha and berth.ha.*")
+        format!(
+            "label {label:?} has no effect: berth reads {BOOT_LABEL}, berth.cluster, berth.ha and \
+             berth.ha.*"
+        )
     };
     labels.keys().filter(is_unknown).map(warning).collect()
 }
@@ -106,6 +114,10 @@ pub struct ContainerVm {
     /// starts it again and its labels count that. Snapshots hold it apart.
     #[serde(skip)]
     pub failed_on: Box<[(HostId, u32)]>,
+    /// The cluster in which it was created, if it was relocated before its first start. Snapshots
+    /// store it separately.
+    #[serde(skip)]
+    pub relocated_from: Option<ClusterId>,
     pub meta: Meta,
 }
 

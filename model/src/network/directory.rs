@@ -25,7 +25,7 @@ pub struct Directory {
     /// Only of those that run or are about to.
     pub neighbours: BTreeMap<(NetworkId, Ipv4Addr), Neighbour>,
     pub ports: BTreeMap<HostPort, PortTarget>,
-    /// All hosts of its cluster. Each serves the published ports and forwards to their targets.
+    /// The hosts of its cluster, and of the clusters that serve a published port together with it.
     pub hosts: BTreeMap<HostId, SwitchAddress>,
     /// Of all hosts of the cell: no guest reaches them but by published ports.
     pub addresses: BTreeMap<HostId, HostAddresses>,

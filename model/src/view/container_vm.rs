@@ -27,6 +27,9 @@ pub struct ContainerVmView {
     /// Name of its current or last host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// Name of its cluster. Absent before its first start, if it could start in several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<String>,
     /// Indexes of the host's NUMA nodes that it is bound to.

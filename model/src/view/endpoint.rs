@@ -1,6 +1,6 @@
 //! Endpoints, the Docker APIs of tenants: defaults, quotas and usage.
 
-use super::{MetaView, bounds};
+use super::{EndpointPolicyView, MetaView, bounds};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -25,6 +25,17 @@ pub struct EndpointView {
     pub usage: UsageView,
     pub container_vms: u32,
     pub images: u32,
+    #[serde(default)]
+    pub image_bytes: u64,
+    /// The number of its networks that count against `policy.max_networks`.
+    #[serde(default)]
+    pub networks: u32,
+    /// See `PATCH /v1/endpoints/{endpoint}/policy`.
+    #[serde(default)]
+    pub policy: EndpointPolicyView,
+    /// Whether a forced deletion has begun.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deleting: bool,
 }
 
 const fn placement_labels_default() -> bool {

@@ -173,3 +173,22 @@ pub struct ProposedMoveView {
     pub to: String,
     pub manner: Manner,
 }
+
+/// The body of `POST /v1/container-vms/{container}/migrate`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+#[schemars(rename = "MigrationRequest")]
+pub struct MigrationOptions {
+    /// Name or id of the target host, in any cluster. Defaults to the best host that fits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+    pub to: Option<String>,
+    /// Name or id of the target cluster. Defaults to the container VM's own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+    pub to_cluster: Option<String>,
+    /// Stop the container VM and start it on the target, instead of migrating it live.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cold: bool,
+}

@@ -7,6 +7,7 @@
 //!
 //! All other rules of the API are in `berth-api`.
 
+mod audit;
 mod availability;
 pub mod bounds;
 mod capacity;
@@ -17,6 +18,7 @@ mod container_vm;
 mod datastore;
 mod demand;
 mod endpoint;
+mod endpoint_policy;
 mod event;
 mod explanation;
 mod host;
@@ -35,10 +37,14 @@ mod volume;
 mod volume_job;
 mod what_if;
 
+pub use audit::{AuditEntry, AuditView};
 pub use availability::{AvailabilityPatch, AvailabilityPolicyView, AvailabilityView};
 pub use capacity::{AfterLossView, CapacityRequest, CapacityView, ClusterCapacityView};
 pub use cell::{CellView, ReadinessView, ReplicaView, RollCallView};
-pub use cluster::{ClusterRequest, ClusterView};
+pub use cluster::{
+    ClusterChoiceView, ClusterDrainRequest, ClusterDrainView, ClusterFitView, ClusterRequest,
+    ClusterView, FailoverRequest,
+};
 pub use container_network::{ContainerNetworkRequest, ContainerNetworkView};
 pub use container_vm::{
     ContainerVmRequest, ContainerVmView, NetworkKind, StateView, StopRequest, TrialView,
@@ -49,6 +55,9 @@ pub use endpoint::{
     DockerSettings, EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, QuotaPatch,
     QuotaView, UsageView,
 };
+pub use endpoint_policy::{
+    DockerAddressView, EndpointDeletionView, EndpointPolicyPatch, EndpointPolicyView,
+};
 pub use event::{EventPageView, EventView, RevisionView};
 pub use explanation::{ExplanationView, HostRefusalView};
 pub use host::{DomainView, HostPatch, HostView, NumaNodeView, ResourcesView};
@@ -57,8 +66,9 @@ pub use incident::{
     CasualtyView, EvidenceView, IncidentView, LeftRunView, LossView, MilestoneView,
 };
 pub use migration::{
-    AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationRequest,
-    MigrationView, MigrationsView, ProposalView, ProposedMoveView, ShutdownRequest,
+    AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationOptions,
+    MigrationRequest, MigrationView, MigrationsView, ProposalView, ProposedMoveView,
+    ShutdownRequest,
 };
 pub use network::NetworkView;
 pub use placement::{
@@ -81,7 +91,7 @@ pub use volume_job::{
     BackupView, DrainRequest, DrainView, DrainedVolumeView, JobStateView, VolumeJobRequest,
     VolumeJobView, VolumeScheduleRequest, VolumeScheduleView, VolumeSnapshotView,
 };
-pub use what_if::{MoveView, WhatIfRequest, WhatIfView};
+pub use what_if::{MoveView, WhatIfOptions, WhatIfRequest, WhatIfView};
 
 use crate::revision::OpaqueRevision;
 use schemars::JsonSchema;

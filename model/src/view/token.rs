@@ -66,7 +66,7 @@ const fn once() -> u32 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
-    /// Unique in the cell.
+    /// Unique among the tokens of its endpoint, or of the whole cell.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub name: String,
     pub grant: GrantView,

@@ -75,7 +75,7 @@ pub struct VolumeStoreView {
     pub label: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<String>,
-    /// Any datastore of this class.
+    /// Any datastore of this class, or any datastore at all for `*`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
     /// `nfs://192.0.2.5/path?uid=0&gid=0&vers=4.2`.
@@ -110,7 +110,7 @@ pub struct VolumeStoreRequest {
         regex(pattern = bounds::NAME)
     )]
     pub datastore: Option<String>,
-    /// Any datastore of this class.
+    /// Any datastore of this class, or any datastore at all for `*`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         with = "String",

@@ -5,7 +5,7 @@ use crate::revision::OpaqueRevision;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The body of `POST /v1/what-if`.
+/// The part of [`WhatIfOptions`] that concerns hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(extend("oneOf" = [{"required": ["lose"]}, {"required": ["drain"]}]))]
@@ -47,4 +47,25 @@ pub struct MoveView {
     pub to: Option<PlaceView>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub explanation: Option<ExplanationView>,
+}
+
+/// The body of `POST /v1/what-if`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+#[schemars(rename = "WhatIfRequest")]
+#[schemars(extend("oneOf" = [{"required": ["lose"]}, {"required": ["drain"]}, {"required": ["lose_cluster"]}]))]
+pub struct WhatIfOptions {
+    /// Names or ids of hosts that fail together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "bounds::some_hosts")]
+    pub lose: Option<Vec<String>>,
+    /// Name or id of a host to drain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+    pub drain: Option<String>,
+    /// Name or id of a cluster whose hosts all fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
+    pub lose_cluster: Option<String>,
 }

@@ -1,13 +1,14 @@
 //! Computes the network directory of one host's switch from the fleet.
 //!
 //! Guarantees: incremental updates give the same result as the full directory. A host receives the
-//! networks of its container VMs, the published ports, and all hosts of its cluster. While it has a
-//! container VM on a network, it also receives the addresses of all hosts. Only changes since the
+//! networks of its container VMs, the published ports that its cluster serves, and the hosts of all
+//! clusters that serve a port together with its own. While it has a container VM on a network,
+//! it also receives the addresses of all hosts. Only changes since the
 //! last update are examined.
 //!
 //! Does not: send; the session does.
 
-use crate::fleet::{Fleet, NetworkLocations, PublishedPorts};
+use crate::fleet::{Fleet, NetworkLocations, PublishedPorts, ServingClusters};
 use berth_model::network::{DirectoryUpdate, HostAddresses, Neighbour, PortTarget};
 use berth_model::{Cluster, ClusterId, HostId, HostPort, Network, NetworkId, SwitchAddress};
 use imbl::OrdMap;
@@ -21,6 +22,8 @@ use std::sync::Arc;
 pub struct SentDirectory {
     seen: NetworkLocations,
     place: PortScope,
+    /// The clusters whose switches it was sent.
+    peers: BTreeSet<ClusterId>,
     /// Networks that its container VMs are on.
     on: BTreeSet<NetworkId>,
 }
@@ -42,8 +45,8 @@ impl PortScope {
 
     /// Where a port leads, if it is one of the cluster's.
     fn target(&self, published: Option<&Arc<PublishedPorts>>) -> Option<PortTarget> {
-        let (cluster, target) = published?.at.as_ref()?;
-        let is_known = *cluster == self.cluster;
+        let (_, target) = published?.at.as_ref()?;
+        let is_known = published?.served_by.contains(self.cluster);
         is_known.then(|| PortTarget { alone: self.alone, ..target.clone() })
     }
 }
@@ -57,11 +60,16 @@ pub fn directory_for(
 ) -> Option<DirectoryUpdate> {
     let seen = fleet.network_locations();
     let place = PortScope::of(fleet, &seen, host)?;
-    let now = SentDirectory { seen, place, on: networks_on(fleet, host) };
+    let peers = peer_clusters(&seen, place.cluster);
+    let now = SentDirectory { seen, place, peers, on: networks_on(fleet, host) };
     let before = sent.take().filter(|sent| sent.place == place);
     let whole = before.is_none();
-    let nothing =
-        || SentDirectory { seen: NetworkLocations::default(), place, on: BTreeSet::new() };
+    let nothing = || SentDirectory {
+        seen: NetworkLocations::default(),
+        place,
+        peers: BTreeSet::new(),
+        on: BTreeSet::new(),
+    };
     let before = before.unwrap_or_else(nothing);
     let update = DirectoryUpdate {
         whole,
@@ -98,24 +106,45 @@ pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<H
     ends.chain(members).collect()
 }
 
-/// Those whose hosts serve other ports than before, or speak to other switches.
+/// The clusters whose hosts serve other ports than before, or talk to other switches.
 fn clusters_concerned(before: &NetworkLocations, now: &NetworkLocations) -> BTreeSet<ClusterId> {
-    let mut clusters = BTreeSet::new();
+    let mut scopes = BTreeSet::new();
     for (port, new) in changes(&before.published, &now.published) {
-        let at = |published: Option<&Arc<PublishedPorts>>| published.and_then(|one| one.at.clone());
-        let (old, new) = (at(before.published.get(&port)), at(new));
-        if old != new {
-            clusters.extend([old, new].into_iter().flatten().map(|(cluster, _)| cluster));
-        }
+        let both = [before.published.get(&port), new].into_iter().flatten();
+        scopes.extend(both.map(|published| &published.served_by));
     }
+    let mut clusters = clusters_in(now, scopes.into_iter());
+    let mut switched = BTreeSet::new();
     for (host, new) in changes(&before.switches, &now.switches) {
         let both = [before.switches.get(&host), new].into_iter().flatten();
-        clusters.extend(both.map(|(cluster, _)| *cluster));
+        switched.extend(both.map(|(cluster, _)| *cluster));
     }
+    clusters.extend(switched.into_iter().flat_map(|cluster| peer_clusters(now, cluster)));
     for (cluster, new) in changes(&before.clusters, &now.clusters) {
         let old = before.clusters.get(&cluster).is_some_and(serves_alone);
         if old != new.is_some_and(serves_alone) {
             clusters.insert(cluster);
+        }
+    }
+    clusters
+}
+
+/// The cluster itself, and those that serve a published port together with it.
+fn peer_clusters(seen: &NetworkLocations, cluster: ClusterId) -> BTreeSet<ClusterId> {
+    let mut peers = clusters_in(seen, seen.port_scopes.keys().filter(|it| it.contains(cluster)));
+    peers.insert(cluster);
+    peers
+}
+
+fn clusters_in<'a>(
+    seen: &NetworkLocations,
+    scopes: impl Iterator<Item = &'a ServingClusters>,
+) -> BTreeSet<ClusterId> {
+    let mut clusters = BTreeSet::new();
+    for scope in scopes {
+        match scope {
+            ServingClusters::All => return seen.clusters.keys().copied().collect(),
+            ServingClusters::Only(some) => clusters.extend(some.iter()),
         }
     }
     clusters
@@ -181,15 +210,17 @@ fn ports(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostPort, Option<P
 }
 
 fn hosts(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<SwitchAddress>)> {
-    let switch = |reached: Option<&(ClusterId, SwitchAddress)>| {
-        reached.filter(|(cluster, _)| *cluster == now.place.cluster).map(|(_, switch)| *switch)
+    let switch = |sent: &SentDirectory, host: HostId| {
+        let (cluster, switch) = sent.seen.switches.get(&host)?;
+        sent.peers.contains(cluster).then_some(*switch)
     };
     let changed = changes(&before.seen.switches, &now.seen.switches);
-    let news = changed.filter_map(|(host, new)| {
-        let (old, new) = (switch(before.seen.switches.get(&host)), switch(new));
-        (old != new).then_some((host, new))
-    });
-    news.collect()
+    let mut hosts: BTreeSet<HostId> = changed.map(|(host, _)| host).collect();
+    if before.peers != now.peers {
+        hosts.extend(now.seen.switches.keys());
+    }
+    let news = hosts.into_iter().map(|host| (host, switch(now, host)));
+    news.filter(|(host, new)| switch(before, *host) != *new).collect()
 }
 
 /// Guests do not reach hosts, so a host without any need not know where they are.
@@ -197,9 +228,16 @@ fn addresses(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option
     let needed = |sent: &SentDirectory| {
         if sent.on.is_empty() { OrdMap::new() } else { sent.seen.addresses.clone() }
     };
-    let (before, now) = (needed(before), needed(now));
-    let changed = changes(&before, &now);
-    changed.map(|(host, new)| (host, new.map(|new| HostAddresses::clone(new)))).collect()
+    let (old, new) = (needed(before), needed(now));
+    let moved = changes(&before.seen.switches, &now.seen.switches).map(|(host, _)| host);
+    let changed = changes(&old, &new).map(|(host, _)| host);
+    let hosts: BTreeSet<HostId> = changed.chain(moved.filter(|it| new.contains_key(it))).collect();
+    // VXLAN is not encrypted, so traffic between clusters always takes the tunnel.
+    let shown = |host: HostId, addresses: &HostAddresses| {
+        let is_near = now.seen.switches.get(&host).is_some_and(|it| it.0 == now.place.cluster);
+        HostAddresses { all: addresses.all.clone(), vxlan: addresses.vxlan.filter(|_| is_near) }
+    };
+    hosts.into_iter().map(|host| (host, new.get(&host).map(|it| shown(host, it)))).collect()
 }
 
 /// What became of each entry that is not what it was.

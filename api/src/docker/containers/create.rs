@@ -1,8 +1,8 @@
 //! `docker create`: translates the request, creates missing volumes, commits the container, and
 //! waits until a datastore is chosen or the placement is refused.
 
-use crate::docker::answer::{self, Answer};
-use crate::docker::call::{Call, View};
+use crate::docker::answer::Answer;
+use crate::docker::call::{Call, View, created};
 use crate::docker::error::DockerError;
 use crate::docker::networks::attaching;
 use crate::docker::volumes::mounting::MountPlan;
@@ -67,7 +67,8 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let mut mounting = MountPlan::plan(&view, &request, image).map_err(not_of_the_image)?;
     wanted.volumes = mounting.texts();
     let id = ContainerId::random(&mut rand::rng());
-    let within = spec::PlacementScope::default();
+    let cluster = mounting.cluster(&view, &wanted.labels)?;
+    let within = spec::PlacementScope { cluster, ..spec::PlacementScope::default() };
     let mut merged = spec::merge(id, wanted, image, reference, &defaults, within, body)?;
     merged.warnings.extend(attaching::warning(&view, &merged.spec.network));
     let new = NewContainer {
@@ -83,10 +84,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         mounting.take_back(&call, &view).await;
         return Err(error);
     }
-    Ok(answer::json(
-        StatusCode::CREATED,
-        &json!({"Id": id.to_string(), "Warnings": merged.warnings}),
-    ))
+    Ok(created(id.to_string(), &json!({"Id": id.to_string(), "Warnings": merged.warnings})))
 }
 
 /// The request as the spec keeps it for inspect.

@@ -10,7 +10,7 @@ use super::hijack::{AtEof, SessionEnd, Stdin, feed, hijack};
 use super::output::{Output, OutputOptions};
 use super::signal::running_on;
 use crate::docker::answer::{self, Answer, BodySender};
-use crate::docker::call::{Call, View};
+use crate::docker::call::{Call, View, created};
 use crate::docker::error::DockerError;
 use crate::docker::takeover;
 use crate::streams::{NodeStream, StreamChunk, StreamError};
@@ -50,7 +50,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
             let (_sender, mut receiver) = stream.split();
             while receiver.next().await?.is_some() {}
             call.tell(vm, DockerAction::ExecCreated { exec, command }).await;
-            Ok(answer::json(StatusCode::CREATED, &json!({"Id": exec.to_string()})))
+            Ok(created(exec.to_string(), &json!({"Id": exec.to_string()})))
         }
         // It ended between our look and the node's.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {

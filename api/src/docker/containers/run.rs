@@ -69,12 +69,8 @@ async fn start_and_settle(
         epoch: vm.epoch,
         auto_remove: vm.spec.auto_remove,
     };
-    if let (Some(image), Some(delta)) =
-        (view.fleet.image(vm.endpoint(), vm.spec.image), vm.datastore)
-    {
-        call.bringing().before_start(&view.fleet, image, delta).await;
-    }
-    let mut fleets = call.docker.scheduler.watch();
+    let starter = call.bringing();
+    let turn = starter.prepare_start(&call.docker.shared, &view.fleet, vm, true).await;
     let index = match call.submit(view.endpoint, command).await {
         Ok(accepted) => accepted.revision.index,
         Err(SubmitError::Rejected(Rejection::AlreadyRunning(_))) => {
@@ -87,6 +83,7 @@ async fn start_and_settle(
         Err(SubmitError::Rejected(
             held @ (Rejection::VolumeHeld { .. }
             | Rejection::VolumeBusy { .. }
+            | Rejection::Invalid { .. }
             | Rejection::PortTaken { .. }
             | Rejection::AddressTaken { .. }
             | Rejection::NoSuchNetwork(_)),
@@ -96,7 +93,7 @@ async fn start_and_settle(
         }
         Err(error) => return Err(refused(error, &vm.name)),
     };
-    let started = outcome::settled(&mut fleets, index, |fleet| {
+    let started = starter.await_start(subject.id, index, turn, |fleet| {
         // The run before it has to end first.
         let ends = fleet.container(subject.id).is_some_and(|vm| {
             vm.comes_back || outcome::is_up(&vm.state) && vm.epoch == subject.epoch
@@ -109,7 +106,7 @@ async fn start_and_settle(
             Ok(answer::empty(StatusCode::NO_CONTENT))
         }
         Ok(Ok(StartOutcome::Refused(explanation))) => {
-            let lie = place::location_hint(&view.fleet, &vm.spec);
+            let lie = place::location_hint(&call.newest(), &vm.spec);
             let refusal = DockerError::no_room("run the container", &explanation, &lie);
             Err(start_error(refusal, cancel_start(call, view, &subject).await))
         }

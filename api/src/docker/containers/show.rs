@@ -6,6 +6,7 @@ use crate::docker::call::{Call, View};
 use crate::docker::disk_use;
 use crate::docker::error::DockerError;
 use crate::streams::StreamChunk;
+use crate::translate::cluster_reason::cluster_reason;
 use crate::translate::container::listing::{self, Listing};
 use crate::translate::container::{self, exec, health};
 use crate::translate::filter::Filters;
@@ -22,6 +23,7 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let vm = view.container(&call.name)?;
     let around = view.around(vm);
     let mut shown = container::inspect(vm, &around);
+    shown["Berth"]["ClusterReason"] = cluster_reason(&view.fleet, vm).into();
     if call.version.is_before(45) {
         let networks = &mut shown["NetworkSettings"]["Networks"];
         nic::show_to_older(networks, vm.id, !call.version.is_before(44));
@@ -30,7 +32,7 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
         shown["State"]["Health"] = health::show(&health);
     }
     if matches!(vm.state, VmState::Running { .. }) {
-        shown["ExecIDs"] = exec::running(vm.id, view.fleet.happenings());
+        shown["ExecIDs"] = exec::running(vm.id, view.fleet.docker_events_of(view.endpoint));
     }
     if let Some(incident) = delta_replaced(&view, vm) {
         let text = Value::from(format!("incident {incident}"));

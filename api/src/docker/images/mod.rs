@@ -130,7 +130,11 @@ fn image_store(view: &View) -> Result<DatastoreId, DockerError> {
     let reach = |id: DatastoreId| {
         let hosts = fleet.datastore(id).into_iter().flat_map(|found| found.hosts.iter());
         let hosts = hosts.filter_map(|id| fleet.host(*id));
-        hosts.filter(|host| is_in_service(host) && fleet.makes_disks(host, id)).count()
+        let is_own = |host: &&Host| fleet.allows_cluster(view.endpoint, host.cluster);
+        hosts
+            .filter(is_own)
+            .filter(|host| is_in_service(host) && fleet.makes_disks(host, id))
+            .count()
     };
     let most = || fleet.datastores().max_by_key(|d| (reach(d.id), std::cmp::Reverse(d.id)));
     store.or_else(|| most().map(|datastore| datastore.id)).ok_or_else(|| {

@@ -34,7 +34,7 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
     platform::check_incoming(call.query.all("platform"))?;
     let (name, wanted) = parse_target(call.query.text("fromImage"), call.query.text("tag"))?;
     let repository = reference::repository(&name);
-    registry::check_allowed(&call.docker.registries, &repository.registry)?;
+    registry::check_allowed(&call.registries().await?, &repository.registry)?;
     // As with the engine, what is no credentials is none: most images need none.
     let credentials = registry::credentials(&call).unwrap_or_default();
     let view = call.view().await?;

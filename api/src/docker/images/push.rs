@@ -21,7 +21,7 @@ pub async fn push(call: Call) -> Result<Answer, DockerError> {
     let Reference::Tag(found) = reference::parse(&call.name)? else { return Err(wrong()) };
     let name = name_of(&found).to_owned();
     let repository = reference::repository(&name);
-    registry::check_allowed(&call.docker.registries, &repository.registry)?;
+    registry::check_allowed(&call.registries().await?, &repository.registry)?;
     let credentials = registry::credentials(&call)?;
     let view = call.view().await?;
     let tag = call.query.text("tag");

@@ -104,7 +104,7 @@ pub async fn login(mut call: Call) -> Result<Answer, DockerError> {
     let auth = AuthConfig::read(&body)
         .ok_or_else(|| DockerError::bad("the request body is not a JSON authentication object"))?;
     let registry = server(&auth.server_address);
-    check_allowed(&call.docker.registries, &registry)?;
+    check_allowed(&call.registries().await?, &registry)?;
     let (path, name, credentials) = (String::new(), String::new(), auth.credentials());
     let repository = Repository { registry: registry.clone(), path, name };
     let request = StreamRequest::AskRegistry { repository, wanted: None, credentials };
@@ -128,7 +128,7 @@ pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
     };
     let repository = reference::repository(&name);
     let registry = repository.registry.clone();
-    check_allowed(&call.docker.registries, &registry)?;
+    check_allowed(&call.registries().await?, &registry)?;
     let (wanted, credentials) = (Some(wanted), credentials(call)?);
     let request = StreamRequest::AskRegistry { repository, wanted, credentials };
     let Some(StreamChunk::Distribution(found)) = query_registry(call, &registry, request).await?
@@ -157,7 +157,7 @@ pub async fn search(call: &Call) -> Result<Answer, DockerError> {
     let wishes = search::SearchFilters::read(call.query.text("filters"))?;
     let limit = search::limit(call.query.number("limit")?)?;
     let (registry, term) = search::split_term(call.query.text("term"))?;
-    check_allowed(&call.docker.registries, &registry)?;
+    check_allowed(&call.registries().await?, &registry)?;
     // As for a pull, what is no credentials is none.
     let credentials = credentials(call).unwrap_or_default();
     let order = SearchOrder { registry: registry.clone(), term, limit, credentials };

@@ -1,15 +1,15 @@
 //! `docker network create`.
 
 use super::{BODY_MAX, attaching, expect_known};
-use crate::docker::answer::{self, Answer};
-use crate::docker::call::Call;
+use crate::docker::answer::Answer;
+use crate::docker::call::{Call, created};
 use crate::docker::error::DockerError;
 use crate::translate::fields;
 use crate::translate::network::{self, NetworkRequest};
 use berth_model::command::CommandBody;
 use berth_model::{NetworkId, Rejection};
 use berth_scheduler::SubmitError;
-use hyper::StatusCode;
+
 use serde_json::{Map, Value, json};
 
 pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
@@ -42,7 +42,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     match call.submit(view.endpoint, CommandBody::CreateNetwork(Box::new(new))).await {
         Ok(_) => {
             let shown = json!({"Id": id.to_string(), "Warning": warning});
-            Ok(answer::json(StatusCode::CREATED, &shown))
+            Ok(created(shown["Id"].as_str().unwrap_or_default().to_owned(), &shown))
         }
         Err(SubmitError::Rejected(Rejection::NameTaken { .. })) => {
             Err(DockerError::conflict(format!("network with name {name} already exists")))

@@ -5,18 +5,19 @@
 //! growing it.
 
 use super::{place, show};
-use crate::docker::answer::{self, Answer};
-use crate::docker::call::{Call, View};
+use crate::docker::answer::Answer;
+use crate::docker::call::{Call, View, created};
 use crate::docker::error::DockerError;
-use crate::translate::fields;
 use crate::translate::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeRequest, VolumeSettings};
+use crate::translate::{cluster, fields};
 use berth_model::command::{CommandBody, NewVolume};
-use berth_model::volume::StorePlace;
+use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use berth_model::{
-    Bytes, Demand, EndpointId, FeatureLevel, Rejection, Volume, VolumeId, VolumePlace, VolumeStore,
+    Bytes, ClusterId, Demand, EndpointId, FeatureLevel, Rejection, Volume, VolumeId, VolumePlace,
+    VolumeStore,
 };
 use berth_scheduler::SubmitError;
-use hyper::StatusCode;
+
 use rand::Rng as _;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -28,7 +29,11 @@ const BODY_MAX: usize = 64 << 10;
 pub struct PlannedVolume {
     pub id: VolumeId,
     pub name: String,
+    /// The label of `store`.
+    pub label: String,
     pub store: VolumeStore,
+    /// The cluster that its label `berth.cluster` names.
+    pub cluster: Option<ClusterId>,
     pub size: Bytes,
     /// Removed with the container that it is for.
     pub own: bool,
@@ -45,8 +50,8 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let id = match find(&view, &wish)? {
         Some(volume) => reuse(&call, volume, &wish).await?,
         None => {
-            let new = PlannedVolume::plan(&view, wish, false)?;
-            let place = place_standalone(&call, &view, &new)?;
+            let mut new = PlannedVolume::plan(&view, wish, false)?;
+            let place = place_standalone(&call, &view, &mut new)?;
             new.make(&call, view.endpoint, place).await?
         }
     };
@@ -54,7 +59,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let volume = fleet.volume(id).ok_or_else(|| {
         DockerError::conflict("the volume was removed while it was being created")
     })?;
-    Ok(answer::json(StatusCode::CREATED, &show::summary(&fleet, volume)))
+    Ok(created(volume.name.clone(), &show::summary(&fleet, volume)))
 }
 
 /// One that is there, as large as the label says. Apply refuses what is smaller, or beyond a quota.
@@ -74,9 +79,16 @@ pub async fn reuse(
 fn place_standalone(
     call: &Call,
     view: &View,
-    new: &PlannedVolume,
+    new: &mut PlannedVolume,
 ) -> Result<VolumePlace, DockerError> {
-    let (demand, labels) = (Demand::default(), BTreeMap::new());
+    // An explicit store overrides the endpoint's default cluster.
+    let default = cluster::default_of(&view.fleet, view.endpoint);
+    let default = default.filter(|id| {
+        new.wish.store() == DEFAULT_STORE || place::serves(&view.fleet, &new.store, *id)
+    });
+    let mut demand = Demand { cluster: new.cluster.or(default), ..Demand::default() };
+    let labels = BTreeMap::new();
+    place::choose_stores(view, &mut demand, &labels, &[], std::slice::from_mut(new))?;
     let wanted = [(new.name.as_str(), &new.store, new.size)];
     let scheduler = &call.docker.scheduler;
     place::choose(scheduler, &view.fleet, view.endpoint, &demand, &labels, &[], &wanted)
@@ -112,23 +124,53 @@ impl PlannedVolume {
         wish: VolumeSettings,
         own: bool,
     ) -> Result<PlannedVolume, DockerError> {
-        let store = store(view, wish.store())?.clone();
-        let size = match (&store.place, wish.capacity) {
-            (StorePlace::Nfs(_), None) => Bytes::ZERO,
-            (StorePlace::Nfs(_), Some(_)) => {
-                return Err(DockerError::bad(format!(
-                    "volume store {} is on NFS, where volumes have no Capacity; leave it out",
-                    wish.store()
-                )));
-            }
-            (StorePlace::Datastore { .. } | StorePlace::Class { .. }, size) => {
-                size.unwrap_or(store.capacity)
-            }
+        let cluster = cluster::of_labels(&view.fleet, view.endpoint, &wish.labels)?;
+        // The store is chosen again once the cluster is known.
+        let label = match wish.store() {
+            DEFAULT_STORE => any_default_store(view).unwrap_or(DEFAULT_STORE),
+            label => label,
         };
+        let (label, store) = (label.to_owned(), store(view, label)?.clone());
+        let size = size_in(&label, &store, &wish)?;
         let own = own && wish.name.is_none();
         let id = VolumeId::random(&mut rand::rng());
         let name = wish.name.clone().unwrap_or_else(anonymous_name);
-        Ok(PlannedVolume { id, name, store, size, own, wish })
+        Ok(PlannedVolume { id, name, label, store, cluster, size, own, wish })
+    }
+
+    /// Whether its store depends on the cluster.
+    pub fn needs_cluster(&self, view: &View) -> bool {
+        let is_of_cluster = |label| label != DEFAULT_STORE && view.fleet.is_default_store(label);
+        self.wish.store() == DEFAULT_STORE
+            && view.fleet.volume_stores(view.endpoint).any(|(label, _)| is_of_cluster(label))
+    }
+
+    /// Selects its store for `cluster`. Fails if the cluster's hosts cannot reach that store.
+    pub fn use_cluster(&mut self, view: &View, cluster: ClusterId) -> Result<(), DockerError> {
+        let fleet = &view.fleet;
+        let Some(cluster) = fleet.cluster(cluster) else { return Ok(()) };
+        let is_default = self.wish.store() == DEFAULT_STORE;
+        let found = match is_default {
+            true => fleet.default_volume_store(view.endpoint, cluster),
+            false => Some((self.label.clone(), &self.store)),
+        };
+        let Some((label, store)) =
+            found.filter(|(_, store)| place::serves(fleet, store, cluster.id))
+        else {
+            let (name, store) = (&cluster.name, self.wish.store());
+            let instead = match is_default {
+                true => format!(
+                    "an admin can add one with berth volume-store set default --cluster {name}"
+                ),
+                false => "choose another store or cluster".to_owned(),
+            };
+            return Err(DockerError::bad(format!(
+                "volume store {store} is not available in cluster {name}; {instead}"
+            )));
+        };
+        (self.size, self.store, self.label) =
+            (size_in(&label, store, &self.wish)?, store.clone(), label);
+        Ok(())
     }
 
     /// Commits the volume. If a concurrent request created one with the same name, that one is
@@ -139,7 +181,7 @@ impl PlannedVolume {
         endpoint: EndpointId,
         place: VolumePlace,
     ) -> Result<VolumeId, DockerError> {
-        let PlannedVolume { id, name, size, own, wish, .. } = self;
+        let PlannedVolume { id, name, label, size, own, wish, .. } = self;
         let mut labels = wish.labels.clone();
         if wish.name.is_none() {
             labels.insert(ANONYMOUS.to_owned(), String::new());
@@ -147,7 +189,7 @@ impl PlannedVolume {
         let new = NewVolume {
             id,
             name,
-            store: wish.store().to_owned(),
+            store: label,
             place,
             size,
             options: wish.options.clone(),
@@ -165,6 +207,24 @@ impl PlannedVolume {
             Err(error) => Err(error.into()),
         }
     }
+}
+
+fn size_in(label: &str, store: &VolumeStore, wish: &VolumeSettings) -> Result<Bytes, DockerError> {
+    match (&store.place, wish.capacity) {
+        (StorePlace::Nfs(_), None) => Ok(Bytes::ZERO),
+        (StorePlace::Nfs(_), Some(_)) => Err(DockerError::bad(format!(
+            "volume store {label} is on NFS, where volumes have no Capacity; leave it out"
+        ))),
+        (StorePlace::Datastore { .. } | StorePlace::Class { .. }, size) => {
+            Ok(size.unwrap_or(store.capacity))
+        }
+    }
+}
+
+/// The endpoint's default store, or else that of one of its clusters.
+pub fn any_default_store(view: &View) -> Option<&str> {
+    let mut labels = view.fleet.volume_stores(view.endpoint).map(|(label, _)| label);
+    labels.find(|label| view.fleet.is_default_store(label))
 }
 
 fn store<'a>(view: &'a View, label: &str) -> Result<&'a VolumeStore, DockerError> {

@@ -14,18 +14,19 @@ use super::create::{self, PlannedVolume};
 use super::{place, remove_unused};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::translate::Invalid;
 use crate::translate::container::devices;
 use crate::translate::container::request::CreateRequest;
 use crate::translate::volume::mounts::{self, VolumeMountRequest};
 use crate::translate::volume::{VolumeSettings, check_driver};
+use crate::translate::{Invalid, cluster};
 use berth_model::container::NetworkMode;
 use berth_model::volume::{DEFAULT_STORE, Mount, StorePlace};
 use berth_model::{
-    ContainerSpec, ContainerVm, Demand, FeatureLevel, Image, Volume, VolumeId, VolumeMount,
-    VolumePlace,
+    ClusterId, ContainerSpec, ContainerVm, Demand, FeatureLevel, Image, Volume, VolumeId,
+    VolumeMount, VolumePlace,
 };
 use berth_scheduler::Fleet;
+use berth_scheduler_core::placement::relocation;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The mounts of a new container, and the volumes to create or grow for it.
@@ -58,7 +59,7 @@ impl MountPlan {
             planned.share(&view.fleet, view.container(name)?, name, *read_only, &wishes.memory)?;
         }
         let knows_volumes = view.fleet.feature_level() >= FeatureLevel::VOLUMES;
-        let has_store = view.fleet.volume_store(view.endpoint, DEFAULT_STORE).is_some();
+        let has_store = create::any_default_store(view).is_some();
         let driver = request.host_config.as_ref().and_then(|host| host.volume_driver.as_deref());
         let by_client = wishes.declared.into_iter().map(|path| (path, knows_volumes));
         let by_image = image.config.volumes.iter().map(|path| (mounts::clean(path), has_store));
@@ -163,6 +164,37 @@ impl MountPlan {
         Ok(())
     }
 
+    /// The cluster to pin the container to: the one that its labels or those of its new volumes name.
+    /// Otherwise the endpoint's default, unless a volume binds the container elsewhere.
+    pub fn cluster(
+        &self,
+        view: &View,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<Option<ClusterId>, DockerError> {
+        let fleet = &view.fleet;
+        let own = cluster::of_labels(fleet, view.endpoint, labels)?;
+        let mut named = own.into_iter().chain(self.new.iter().filter_map(|new| new.cluster));
+        if let Some(first) = named.next() {
+            let text = "the container and its new volumes name different clusters in berth.cluster; use one";
+            return if named.all(|other| other == first) {
+                Ok(Some(first))
+            } else {
+                Err(DockerError::bad(text))
+            };
+        }
+        let Some(default) = cluster::default_of(fleet, view.endpoint) else { return Ok(None) };
+        let existing = self.mounts.values().filter_map(|mount| match mount {
+            Mount::Volume(mount) => fleet.volume(mount.volume),
+            Mount::Own(_) | Mount::Device(_) => None,
+        });
+        let fixed = existing.filter(|volume| !relocation::is_movable(fleet, volume));
+        let is_reached = |datastore| fleet.clusters_at(datastore).any(|id| id == default);
+        let mut chosen = self.new.iter().filter(|new| new.wish.store() != DEFAULT_STORE);
+        let fits = fixed.filter_map(Volume::datastore).all(is_reached)
+            && chosen.all(|new| place::serves(fleet, &new.store, default));
+        Ok(fits.then_some(default))
+    }
+
     /// As `ContainerSpec::volumes` has them.
     pub fn texts(&self) -> Vec<String> {
         self.all().map(Mount::text).collect()
@@ -180,6 +212,11 @@ impl MountPlan {
         view: &View,
         spec: &ContainerSpec,
     ) -> Result<(), DockerError> {
+        let demand = place::demand(&view.fleet, spec);
+        if let Some(moves) = relocation::for_create(&view.fleet, view.endpoint, spec, &demand) {
+            call.bringing().commit_relocation(view.endpoint, moves).await;
+        }
+        let view = &View { fleet: call.newest(), endpoint: view.endpoint };
         let places = self.places(call, view, spec)?;
         for (volume, wish) in &self.growing {
             create::reuse(call, volume, wish).await?;
@@ -197,7 +234,7 @@ impl MountPlan {
 
     /// One for each new volume.
     fn places(
-        &self,
+        &mut self,
         call: &Call,
         view: &View,
         spec: &ContainerSpec,
@@ -206,10 +243,11 @@ impl MountPlan {
         let mounted = spec.mounted();
         let there: Vec<&Volume> = mounted.keys().filter_map(|id| fleet.volume(*id)).collect();
         self.check(&there, has_external_access(fleet, &spec.network))?;
+        // A host that reaches the volumes has to reach its networks, too.
+        let (mut demand, labels) = (fleet.demand_with_networks(spec), &spec.labels);
+        place::choose_stores(view, &mut demand, labels, &there, &mut self.new)?;
         let wanted = self.new.iter().map(|new| (new.name.as_str(), &new.store, new.size));
         let wanted: Vec<_> = wanted.collect();
-        // A host that reaches the volumes has to reach its networks, too.
-        let (demand, labels) = (fleet.demand_with_networks(spec), &spec.labels);
         place::choose(scheduler, fleet, view.endpoint, &demand, labels, &there, &wanted).map_err(
             |explanation| {
                 let lie = place::location_hint(fleet, spec);

@@ -6,15 +6,18 @@
 //!
 //! Does not: reserve the placement. Apply checks it again, and the planner chooses the host.
 
+use super::create::PlannedVolume;
+use crate::docker::call::View;
+use crate::docker::error::DockerError;
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::volume::{KNOWN, Mount, StorePlace, VOLUMES_LABEL};
 use berth_model::{
-    Bytes, ContainerSpec, Demand, DiskDemand, EndpointId, Explanation, Host, Volume, VolumePlace,
-    VolumeStore,
+    Bytes, ClusterId, ContainerSpec, Demand, DiskDemand, EndpointId, Explanation, Host, Volume,
+    VolumePlace, VolumeStore,
 };
 use berth_scheduler::{Fleet, Scheduler};
-use berth_scheduler_core::placement::PlacementQuery;
-use std::collections::BTreeMap;
+use berth_scheduler_core::placement::{Guides, PlacementQuery, scan};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Hosts that a refusal names of each datastore.
 const NAMED_MAX: usize = 4;
@@ -30,16 +33,8 @@ pub fn choose(
     beside: &[&Volume],
     wanted: &[(&str, &VolumeStore, Bytes)],
 ) -> Result<Vec<VolumePlace>, Box<Explanation>> {
-    let disk = |(name, store, size): &(&str, &VolumeStore, Bytes)| {
-        let (labels, datastore) = match &store.place {
-            StorePlace::Class { class, .. } => {
-                (BTreeMap::from([("class".to_owned(), class.clone())]), None)
-            }
-            StorePlace::Datastore { datastore, .. } => (BTreeMap::new(), Some(*datastore)),
-            StorePlace::Nfs(_) => return None,
-        };
-        Some(DiskDemand { name: (*name).to_owned(), size: *size, labels, datastore })
-    };
+    let disk =
+        |(name, store, size): &(&str, &VolumeStore, Bytes)| store.place.disk_demand(name, *size);
     let new: Vec<DiskDemand> = wanted.iter().filter_map(disk).collect();
     let mut chosen = Vec::new();
     // Where every place is given, there is nothing to ask.
@@ -65,6 +60,50 @@ pub fn choose(
         }
     });
     Ok(places.collect())
+}
+
+/// Selects the stores of new volumes for the demand's cluster. If the demand has none and a store
+/// depends on it, the best cluster is chosen first and set in the demand.
+pub fn choose_stores(
+    view: &View,
+    demand: &mut Demand,
+    labels: &BTreeMap<String, String>,
+    beside: &[&Volume],
+    new: &mut [PlannedVolume],
+) -> Result<(), DockerError> {
+    let fleet = &view.fleet;
+    if demand.cluster.is_none() && new.iter().any(|volume| volume.needs_cluster(view)) {
+        let has_store = |id: ClusterId| {
+            let own =
+                fleet.cluster(id).and_then(|it| fleet.default_volume_store(view.endpoint, it));
+            own.is_some_and(|(_, store)| serves(fleet, store, id))
+        };
+        let clusters = fleet.clusters_of(view.endpoint).map(|cluster| cluster.id);
+        let clusters: BTreeSet<ClusterId> = clusters.filter(|id| has_store(*id)).collect();
+        let is_wanted = |id| fleet.host(id).is_some_and(|host| clusters.contains(&host.cluster));
+        let disks = beside.iter().filter_map(|volume| existing_disk(volume)).collect();
+        let with_disks = Demand { disks, ..on_capable_hosts(demand) };
+        let now = PlacementQuery::run(view.endpoint, &with_disks, labels, None);
+        let ever = PlacementQuery::create(view.endpoint, &with_disks, labels, None);
+        let best = [now, ever]
+            .into_iter()
+            .find_map(|ask| scan::decide_among(fleet, &Guides::default(), &ask, is_wanted));
+        demand.cluster = best.and_then(|place| fleet.host(place.host)).map(|host| host.cluster);
+    }
+    match demand.cluster {
+        Some(cluster) => new.iter_mut().try_for_each(|volume| volume.use_cluster(view, cluster)),
+        None => Ok(()),
+    }
+}
+
+/// False if the store is on one datastore, which no host of the cluster reaches.
+pub fn serves(fleet: &Fleet, store: &VolumeStore, cluster: ClusterId) -> bool {
+    match store.place {
+        StorePlace::Datastore { datastore, .. } => {
+            fleet.clusters_at(datastore).any(|id| id == cluster)
+        }
+        StorePlace::Class { .. } | StorePlace::Nfs(_) => true,
+    }
 }
 
 /// What a container asks of a place with its volumes and networks, as apply will have it.

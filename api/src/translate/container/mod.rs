@@ -426,6 +426,7 @@ pub mod tests {
             comes_back: false,
             ended_before: None,
             failed_on: Box::default(),
+            relocated_from: None,
             id: ContainerId::from_bytes([7; 32]),
             name: "web".to_owned(),
             spec: std::sync::Arc::new(merged(wanted, config).unwrap().spec),

@@ -4,7 +4,7 @@ pub mod capacity;
 pub mod mounts;
 
 use super::{Invalid, name};
-use berth_model::volume::DEFAULT_STORE;
+use berth_model::volume::{DEFAULT_STORE, default_store_of};
 use berth_model::{Bytes, Volume};
 use serde::Deserialize;
 use serde_json::Value;
@@ -87,8 +87,12 @@ impl VolumeSettings {
     pub fn contradicts(&self, volume: &Volume) -> bool {
         let made_with = read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);
         let is_other = |size| !self.grows && size != volume.size && Some(size) != made_with;
-        self.store.as_ref().is_some_and(|store| *store != volume.store)
-            || self.capacity.is_some_and(is_other)
+        // A volume in a cluster's default store was requested in `default`.
+        let is_its_store = |store: &String| {
+            *store == volume.store
+                || store == DEFAULT_STORE && volume.store.starts_with(&default_store_of(""))
+        };
+        !self.store.as_ref().is_none_or(is_its_store) || self.capacity.is_some_and(is_other)
     }
 }
 

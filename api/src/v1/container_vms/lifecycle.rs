@@ -3,11 +3,12 @@
 
 use crate::image_prefetch::ImagePrefetcher;
 use crate::outcome::{self, CreateOutcome, StartOutcome};
+use crate::relocation::StartTurn;
 use crate::v1::Api;
 use crate::v1::errors::{Problem, ProblemKind};
 use crate::v1::request::{WriteRequest, newest};
 use actix_web::http::StatusCode;
-use berth_model::command::{CommandBody, Condition};
+use berth_model::command::{CommandBody, Condition, Principal};
 use berth_model::{ContainerId, EndpointId, Explanation, Filter};
 use berth_scheduler::Fleet;
 use std::time::Duration;
@@ -133,26 +134,33 @@ pub async fn run(
 ) -> Result<WaitOutcome, Problem> {
     let fleet = newest(api);
     let vm = fleet.container(id);
-    if let Some((vm, delta)) = vm.and_then(|vm| Some((vm, vm.datastore?)))
-        && let Some(image) = fleet.image(vm.endpoint(), vm.spec.image)
-    {
-        let streams = api.nodes();
-        let (scheduler, principal) = (&api.scheduler, &wish.principal);
-        let bringing = ImagePrefetcher { scheduler, streams: &streams, principal };
-        bringing.before_start(&fleet, image, delta).await;
-    }
+    let streams = api.nodes();
+    let starter = ImagePrefetcher {
+        scheduler: &api.scheduler,
+        streams: &streams,
+        principal: &wish.principal,
+    };
+    // A relocation changes the container VM, which would fail the client's condition.
+    let turn = match vm {
+        Some(vm) => starter.prepare_start(&api.shared, &fleet, vm, condition.is_none()).await,
+        None => StartTurn::default(),
+    };
     // Of a start that this very request has asked for before, the run may be over.
     let before = vm.filter(|_| !wish.has_done(&fleet, "start")).map(|vm| vm.epoch);
     let start = CommandBody::StartContainer { id };
     let index = wish.submit_if(api, owner, "start", condition, start).await?.revision.index;
-    let Some(wait) = wait else { return Ok(WaitOutcome::NotYet) };
-    let mut fleets = api.scheduler.watch();
+    let Some(wait) = wait else {
+        if vm.is_some_and(|vm| fleet.is_relocatable(vm)) && fleet.clusters().len() > 1 {
+            actix_rt::spawn(follow_start(api.clone(), wish.principal.clone(), id, index, turn));
+        }
+        return Ok(WaitOutcome::NotYet);
+    };
     // What this very request has taken back before shows no trace of it.
     let question = |fleet: &Fleet| match wish.has_done(fleet, TAKE_BACK) {
         true => Some(StartOutcome::TakenBack),
         false => outcome::started(fleet, id, index, before),
     };
-    let settled = outcome::settled(&mut fleets, index, question);
+    let settled = starter.await_start(id, index, turn, question);
     match tokio::time::timeout(wait, settled).await {
         Ok(Ok(StartOutcome::Ran)) => Ok(WaitOutcome::Yes),
         Ok(Ok(StartOutcome::Refused(explanation))) => {
@@ -183,6 +191,24 @@ pub async fn run(
         )),
         Ok(Err(ending)) => Err(ending.into()),
         Err(_) => Ok(WaitOutcome::NotYet),
+    }
+}
+
+/// Tries other clusters for a first start whose client does not wait.
+async fn follow_start(
+    api: Api,
+    principal: Principal,
+    id: ContainerId,
+    index: u64,
+    turn: StartTurn,
+) {
+    let streams = api.nodes();
+    let starter =
+        ImagePrefetcher { scheduler: &api.scheduler, streams: &streams, principal: &principal };
+    let started =
+        starter.await_start(id, index, turn, |fleet| outcome::started(fleet, id, index, None));
+    if tokio::time::timeout(api.limits.wait, started).await.is_err() {
+        tracing::debug!(container = %id.short(), "no longer following a slow start");
     }
 }
 

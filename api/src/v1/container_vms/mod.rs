@@ -1,5 +1,6 @@
 //! Container VM operations: create, get, list, start, stop, delete, and dry runs of placement.
 
+pub mod clusters;
 mod lifecycle;
 
 use super::call::Call;
@@ -97,7 +98,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Post,
         path: "/v1/container-vms",
         id: "createContainerVm",
-        needs: RequiredAccess::Cell(Access::Operator),
+        needs: RequiredAccess::Endpoint(Access::Operator),
         tag: "container-vms",
         summary: "Create a container VM, choose its datastore, and optionally start it.",
         parameters: &[&[DRY_RUN, WAIT], WRITE],
@@ -252,7 +253,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let of_system = call.text("endpoint").is_some() && owner == EndpointId::SYSTEM;
     let wanted = |vm: &&ContainerVm| {
         let on = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
-        let in_cluster = || on.and_then(|on| fleet.host(on)).map(|host| host.cluster);
+        let in_cluster = || fleet.cluster_of(vm).map(|cluster| cluster.id);
         (!of_system || vm.endpoint() == EndpointId::SYSTEM)
             && host.is_none_or(|host| on == Some(host))
             && cluster.is_none_or(|cluster| in_cluster() == Some(cluster))
@@ -284,10 +285,15 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let body: ContainerVmRequest = call.body()?;
     let begin = body.start;
     let reading = reading(&call).await?;
-    let resolved = resolve::container_vm(&reading.fleet, &wish, body)?;
+    let resolved = resolve::container_vm(&call.caller, &reading.fleet, &wish, body)?;
     let api = &call.api;
     if call.truth("dry_run") {
-        return Ok(HttpResponse::Ok().json(trial(api, &reading.fleet, &resolved)));
+        let mut trial = trial(api, &reading.fleet, &resolved);
+        if call.caller.endpoint.is_some() {
+            // They may belong to other tenants.
+            trial.victims.clear();
+        }
+        return Ok(HttpResponse::Ok().json(trial));
     }
     let Resolved { owner, new, image } = resolved;
     let labels = if new.labels.is_empty() { &new.spec.labels } else { &new.labels };

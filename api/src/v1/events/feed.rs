@@ -7,6 +7,7 @@ use crate::v1::show;
 use berth_model::view::{EventView, RevisionView};
 use berth_model::{EndpointId, Event, FleetEventKind, Subject};
 use berth_scheduler::Fleet;
+use berth_scheduler_core::fleet::Compacted;
 
 /// The events that a client requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -16,9 +17,20 @@ pub struct EventFeedFilter {
 }
 
 impl EventFeedFilter {
+    /// An endpoint's own history reaches further back than the shared one.
+    pub fn events_after<'a>(
+        &self,
+        fleet: &'a Fleet,
+        after: u64,
+    ) -> Result<Box<dyn Iterator<Item = &'a Event> + 'a>, Compacted> {
+        Ok(match self.owner {
+            Some(owner) => Box::new(fleet.endpoint_events_after(owner, after)?),
+            None => Box::new(fleet.events_after(after)?),
+        })
+    }
+
     fn wants(&self, event: &Event) -> bool {
-        self.owner.is_none_or(|owner| owner == event.endpoint)
-            && self.kind.is_none_or(|kind| kind == event.subject.kind())
+        self.kind.is_none_or(|kind| kind == event.subject.kind())
     }
 }
 
@@ -44,7 +56,7 @@ pub fn page(
     limit: usize,
     filter: &EventFeedFilter,
 ) -> Result<EventPage, Problem> {
-    let events = fleet.events_after(after).map_err(|_| gone(COMPACTED))?;
+    let events = filter.events_after(fleet, after).map_err(|_| gone(COMPACTED))?;
     let mut page = EventPage { events: Vec::new(), after: fleet.index().max(after), more: false };
     let mut last = after;
     for event in events.filter(|event| filter.wants(event)) {
@@ -66,7 +78,7 @@ pub fn revisions(
     most: usize,
     filter: &EventFeedFilter,
 ) -> Result<Vec<(u64, RevisionView)>, Problem> {
-    let events = fleet.events_after(after).map_err(|_| gone(COMPACTED))?;
+    let events = filter.events_after(fleet, after).map_err(|_| gone(COMPACTED))?;
     let mut revisions: Vec<(u64, RevisionView)> = Vec::new();
     for event in events.filter(|event| filter.wants(event)) {
         match revisions.last_mut() {

@@ -42,7 +42,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     verb: HttpMethod::Get,
     path: "/v1/events",
     id: "listEvents",
-    needs: RequiredAccess::Cell(Access::Viewer),
+    needs: RequiredAccess::Endpoint(Access::Viewer),
     tag: "events",
     summary: "List events after a revision, or stream them with `Accept: text/event-stream`.",
     parameters: &[&[
@@ -82,7 +82,7 @@ const LIMIT: u64 = 100;
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let owner = call.text("endpoint").map(|name| lookup::owner(fleet, Some(name))).transpose()?;
+    let owner = lookup::owner_filter(&call, fleet)?;
     let filter = EventFeedFilter { owner, kind: call.text("kind").and_then(known) };
     let after = after(&call, fleet)?;
     if wants_stream(&call) {
@@ -92,7 +92,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     // Without a revision, everything that is kept.
     let after = match after {
         Some(after) => after,
-        None => fleet.events_after(0).map_or_else(|compacted| compacted.oldest, |_| 0),
+        None => filter.events_after(fleet, 0).map_or_else(|compacted| compacted.oldest, |_| 0),
     };
     let limit = usize::try_from(call.number("limit").unwrap_or(LIMIT)).unwrap_or(1);
     let page = feed::page(fleet, after, limit, &filter)?;

@@ -5,7 +5,7 @@
 //! another replica. Streams with `consistency=stale` stay open.
 
 use super::feed::{self, EventFeedFilter};
-use crate::access::Caller;
+use crate::access::{Caller, Slot};
 use crate::v1::call::Call;
 use crate::v1::errors::{Problem, ProblemKind};
 use crate::v1::page::revision;
@@ -51,7 +51,11 @@ pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResp
     let fleets = call.api.scheduler.watch();
     // What is gone already is told as a problem, while there is a status to tell it by.
     feed::revisions(&fleets.borrow(), after, 1, &filter)?;
-    let permit = call.api.streams.enter()?;
+    // One tenant gets at most an eighth of the streams.
+    let share = call.api.limits.streams.div_ceil(8);
+    let limits = &call.api.shared.limits;
+    let slot = call.caller.endpoint.map(|own| limits.take(own, Slot::EventStream, share));
+    let permit = (slot.transpose()?, call.api.streams.enter()?);
     let metrics = call.api.metrics.clone();
     let (sender, receiver) = mpsc::channel(AHEAD);
     let caller = call.caller.clone();

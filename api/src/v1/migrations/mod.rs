@@ -4,6 +4,7 @@
 //! `berth_scheduler_core::mobility` chooses the target host, and apply validates the move.
 
 pub mod balance;
+pub mod cluster_drain;
 pub mod drain;
 
 use super::call::Call;
@@ -21,7 +22,7 @@ use actix_web::http::StatusCode;
 use berth_model::change::Change;
 use berth_model::command::CommandBody;
 use berth_model::mobility::{Cause, Migration, MigrationReason};
-use berth_model::view::{ListView, MigrationRequest, MigrationView, MigrationsView, bounds};
+use berth_model::view::{ListView, MigrationOptions, MigrationView, MigrationsView, bounds};
 use berth_model::{Access, ContainerId, EndpointId};
 use berth_scheduler::{Accepted, Fleet};
 use berth_scheduler_core::mobility;
@@ -103,7 +104,7 @@ pub const OPERATIONS: &[Operation] = &[
         tag: "migrations",
         summary: "Migrate a container VM, together with the VMs that rules keep with it.",
         parameters: &[&[container("mobile"), WAIT], WRITE],
-        body: Some(Body { schema: schema_of::<MigrationRequest>, required: false, example: "{}" }),
+        body: Some(Body { schema: schema_of::<MigrationOptions>, required: false, example: "{}" }),
         answers: &[ENDED, GOING],
         problems: &[
             ProblemKind::Ambiguous,
@@ -139,7 +140,10 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let wanted = |one: &&Migration| {
         owner.is_none_or(|owner| owner == one.endpoint)
             && host.is_none_or(|host| [one.from, one.to].contains(&host.id))
-            && cluster.is_none_or(|cluster| cluster.id == one.cluster)
+            && cluster.is_none_or(|it| {
+                it.id == one.cluster
+                    || fleet.host(one.from).is_some_and(|from| from.cluster == it.id)
+            })
             && call.text("state").is_none_or(|state| (state == "open") == one.ended.is_none())
     };
     let mut found: Vec<&Migration> = newest_first(fleet).filter(wanted).collect();
@@ -172,15 +176,25 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     const STEP: &str = "migrate";
     let wish = WriteRequest::read(&call);
-    let MigrationRequest { to, cold } = call.body_or_default()?;
+    let MigrationOptions { to, to_cluster, cold, .. } = call.body_or_default()?;
     let fleet = reading(&call).await?.fleet;
-    let id = lookup::container_vm(&call.caller, &fleet, call.path("container"))?.id;
+    let vm = lookup::container_vm(&call.caller, &fleet, call.path("container"))?;
+    let id = vm.id;
+    wish.concerns(vm.endpoint());
     if wish.has_done(&fleet, STEP) {
         // A host cannot be chosen anew for what is on its way.
         return answer(&call, fleet.index(), latest_of(&fleet, id).as_slice()).await;
     }
-    let to = to.map(|name| lookup::host(&fleet, &name).map(|host| host.id)).transpose()?;
-    let moves = mobility::moves_for(&fleet, id, to, cold)?;
+    let host = to.map(|name| lookup::host(&fleet, &name)).transpose()?;
+    let cluster = to_cluster.map(|name| lookup::cluster(&fleet, &name)).transpose()?;
+    let moves = match (host, cluster) {
+        (Some(host), Some(cluster)) if host.cluster != cluster.id => {
+            let detail = format!("to: host {} is not in cluster {}", host.facts.name, cluster.name);
+            return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
+        }
+        (None, Some(cluster)) => mobility::moves_to_cluster(&fleet, id, cluster.id, cold)?,
+        (host, _) => mobility::moves_for(&fleet, id, host.map(|host| host.id), cold)?,
+    };
     let reason = MigrationReason::new(Cause::Operator, "an operator asked for it");
     let migrate = CommandBody::Migrate { moves, reason };
     let accepted = wish.submit(&call.api, EndpointId::SYSTEM, STEP, migrate).await?;

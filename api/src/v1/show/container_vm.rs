@@ -33,6 +33,7 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
         state: state(fleet, &vm.state),
         epoch: vm.epoch.0,
         host: host.map(|id| host_name(fleet, id)),
+        cluster: fleet.cluster_of(vm).map(|cluster| cluster.name.clone()),
         datastore: vm.datastore.map(|id| datastore_name(fleet, id)),
         numa_nodes: numa_nodes(vm.numa),
         reservation: vm.reservation.map(|id| id.to_string()),

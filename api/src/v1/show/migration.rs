@@ -106,6 +106,9 @@ fn is_transient(rejection: &Rejection) -> bool {
         | MigrationBlocker::Limit { .. } => true,
         MigrationBlocker::SourceSilent
         | MigrationBlocker::Pinned
+        | MigrationBlocker::OtherCpuModel { .. }
+        | MigrationBlocker::PinnedToCluster
+        | MigrationBlocker::ClusterNotAllowed { .. }
         | MigrationBlocker::Never
         | MigrationBlocker::Paused
         | MigrationBlocker::AlreadyThere { .. }

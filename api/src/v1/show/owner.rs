@@ -1,17 +1,18 @@
 //! Clusters with their policies, endpoints, images.
 
-use super::{datastore_name, host_name, meta, resources};
+use super::{cluster_name, datastore_name, host_name, meta, resources};
 use berth_model::view::{
-    AdmissionView, ClusterPolicyView, ClusterView, EndpointView, ImageView, PolicyView, QuotaView,
-    UsageView,
+    AdmissionView, ClusterPolicyView, ClusterView, EndpointPolicyView, EndpointView, ImageView,
+    PolicyView, QuotaView, UsageView,
 };
-use berth_model::{Admission, Cluster, Endpoint, Image, Resources};
+use berth_model::{Admission, Cluster, ClusterId, Endpoint, EndpointPolicy, Image, Resources};
 use berth_scheduler::Fleet;
+use std::collections::BTreeSet;
 
 pub fn cluster(fleet: &Fleet, cluster: &Cluster) -> ClusterView {
     let (mut hosts, mut placed) = (0, 0);
     let (mut capacity, mut charged) = (Resources::default(), Resources::default());
-    for host in fleet.hosts().filter(|host| host.cluster == cluster.id) {
+    for host in fleet.hosts_of(cluster.id) {
         hosts += 1;
         let load = fleet.load_of_host(host);
         placed += load.placed;
@@ -27,6 +28,8 @@ pub fn cluster(fleet: &Fleet, cluster: &Cluster) -> ClusterView {
         placed,
         capacity: resources(capacity),
         charged: resources(charged),
+        failover_clusters: cluster.failover_clusters.as_ref().map(|ids| cluster_names(fleet, ids)),
+        draining: cluster.drain.is_some(),
     }
 }
 
@@ -83,7 +86,30 @@ pub fn endpoint(fleet: &Fleet, endpoint: &Endpoint) -> EndpointView {
         },
         container_vms: count(fleet.containers_of(endpoint.id).count()),
         images: count(fleet.images_of(endpoint.id).count()),
+        image_bytes: fleet.image_usage(endpoint.id).1.0,
+        networks: u32::try_from(fleet.network_usage(endpoint.id)).unwrap_or(u32::MAX),
+        policy: endpoint_policy(fleet, &endpoint.policy),
+        deleting: endpoint.deleting,
     }
+}
+
+fn endpoint_policy(fleet: &Fleet, policy: &EndpointPolicy) -> EndpointPolicyView {
+    EndpointPolicyView {
+        clusters: cluster_names(fleet, &policy.clusters),
+        default_cluster: policy.default_cluster.map(|id| cluster_name(fleet, id)),
+        port_ranges: policy.ports.iter().map(ToString::to_string).collect(),
+        registries: policy.registries.clone(),
+        max_images: policy.max_images,
+        max_image_bytes: policy.max_image_bytes.map(|bytes| bytes.0),
+        max_networks: policy.max_networks,
+        requests_per_second: policy.requests_per_second,
+    }
+}
+
+fn cluster_names(fleet: &Fleet, ids: &BTreeSet<ClusterId>) -> Vec<String> {
+    let mut names: Vec<String> = ids.iter().map(|id| cluster_name(fleet, *id)).collect();
+    names.sort_unstable();
+    names
 }
 
 pub fn image(fleet: &Fleet, image: &Image) -> ImageView {

@@ -104,9 +104,13 @@ async fn search(api: &Api, fleet: &Fleet, place: &StorePlace) -> Result<Vec<Volu
         StorePlace::Datastore { datastore, folder } => {
             (fleet.datastore(*datastore).into_iter().collect(), folder)
         }
-        StorePlace::Class { class, folder } => {
-            (fleet.datastores().filter(|datastore| datastore.class == *class).collect(), folder)
-        }
+        StorePlace::Class { class, folder } => (
+            fleet
+                .datastores()
+                .filter(|datastore| StorePlace::class_matches(class, &datastore.class))
+                .collect(),
+            folder,
+        ),
         StorePlace::Nfs(_) => {
             let detail = "the store is on NFS; use `docker volume create`, which reuses an \
                           existing directory of the same name with its contents";

@@ -265,7 +265,9 @@ fn folders(fleet: &Fleet, datastore: &Datastore) -> BTreeSet<String> {
     let stores = fleet.endpoints().flat_map(|endpoint| fleet.volume_stores(endpoint.id));
     let of_stores = stores.filter_map(|(_, store)| match &store.place {
         StorePlace::Datastore { datastore: at, folder } => (*at == datastore.id).then_some(folder),
-        StorePlace::Class { class, folder } => (*class == datastore.class).then_some(folder),
+        StorePlace::Class { class, folder } => {
+            StorePlace::class_matches(class, &datastore.class).then_some(folder)
+        }
         StorePlace::Nfs(_) => None,
     });
     let of_volumes = fleet.volumes().filter_map(|volume| match &volume.place {

@@ -27,6 +27,8 @@ pub struct SchedulerConfig {
     /// Planning and placement requests.
     #[serde(default)]
     pub planning: PlanningSection,
+    #[serde(default)]
+    pub audit: AuditSection,
     /// Periodic backups, which the replicas take turns to write. Disabled without this section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSection>,
@@ -137,6 +139,24 @@ pub struct PlanningSection {
     /// may last until it is released.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_hold_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct AuditSection {
+    /// Defaults to `audit` in the data directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<PathBuf>,
+    /// A file is rotated before it would exceed this size.
+    pub file_bytes: u64,
+    /// The number of files to keep, for changes and for denials each.
+    pub files: u32,
+}
+
+impl Default for AuditSection {
+    fn default() -> Self {
+        Self { directory: None, file_bytes: 32 << 20, files: 8 }
+    }
 }
 
 impl Default for PlanningSection {
@@ -371,6 +391,11 @@ impl Configuration for SchedulerConfig {
                  no more failures than one replica fewer",
                 peers.len()
             ));
+        }
+        if self.audit.file_bytes < 4096 || !(2..=1000).contains(&self.audit.files) {
+            return Err(
+                "audit.file_bytes must be at least 4096, and audit.files from 2 to 1000".to_owned()
+            );
         }
         self.nodes.validate()?;
         self.api.listener("api")?;

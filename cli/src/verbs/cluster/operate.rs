@@ -1,16 +1,14 @@
-//! `berth maintenance`, `cluster`, `datastore`, `endpoint` and `host`: the commands that administer
-//! a cell.
+//! `berth maintenance`, `cluster`, `datastore` and `host`: the commands that administer a cell.
 
 use super::incident;
 use crate::verbs::connection::Connection;
 use crate::verbs::rejection::with_host_reasons;
 use crate::verbs::{drain, get, mobility, output};
 use anyhow::{Context, Result};
-use berth_cli_base::units::{parse_bytes, parse_cpus};
+
 use berth_client::WriteOptions;
 use berth_client::view::{
-    ClusterRequest, DatastoreChange, DockerSettings, EndpointPatch, EndpointRequest, EndpointView,
-    HostPatch, PolicyRequest, QuotaPatch, QuotaView,
+    ClusterRequest, DatastoreChange, FailoverRequest, HostPatch, PolicyRequest,
 };
 
 /// Stop or resume new placements on a host.
@@ -96,6 +94,43 @@ pub enum ClusterVerb {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Move all running container VMs to other clusters, and stop new placements in this one.
+    ///
+    /// Stopped containers and unmounted volumes stay. The cluster stays drained until `berth cluster
+    /// undrain`.
+    #[command(after_help = "Examples:\n  \
+berth cluster drain east\n  \
+berth cluster drain east --to-cluster west --move-pinned")]
+    Drain(mobility::cluster_drain::Arguments),
+    /// Return a drained cluster to service.
+    Undrain {
+        /// Name or ID of the cluster.
+        cluster: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Choose the other clusters to which a cluster's container VMs may fail over.
+    ///
+    /// A container VM always stays in its cluster if that has room. By default, it may fail over to any
+    /// cluster of its endpoint that can reach its disks and image.
+    #[command(group = clap::ArgGroup::new("targets").required(true), after_help = "Examples:\n  \
+berth cluster failover east --to west\n  \
+berth cluster failover east --none")]
+    Failover {
+        /// Name or ID of the cluster.
+        cluster: String,
+        /// Allow these clusters, and copy images to them at each start (repeatable).
+        #[arg(long, value_name = "CLUSTER", value_delimiter = ',', group = "targets")]
+        to: Vec<String>,
+        /// Allow no other cluster.
+        #[arg(long, group = "targets")]
+        none: bool,
+        /// Allow any cluster.
+        #[arg(long, group = "targets")]
+        any: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
     UpgradeHosts(mobility::upgrade::Arguments),
     /// Delete a cluster that has no hosts.
     Delete {
@@ -130,107 +165,6 @@ pub enum DatastoreVerb {
         #[command(flatten)]
         connection: Connection,
     },
-}
-
-#[derive(Clone, Debug, clap::Subcommand)]
-pub enum EndpointVerb {
-    /// Create an endpoint.
-    #[command(after_help = "Examples:\n  \
-        berth endpoint create team --max-cpus 16 --max-memory 32g")]
-    Create {
-        /// Name of the endpoint, unique in the cell.
-        name: String,
-        #[command(flatten)]
-        defaults: Defaults,
-        #[command(flatten)]
-        quota: Quota,
-        #[command(flatten)]
-        connection: Connection,
-    },
-    /// Change the given settings and keep the others.
-    #[command(after_help = "Examples:\n  \
-        berth endpoint set team --default-memory 1g --max-containers 100")]
-    Set {
-        /// Name or ID of the endpoint.
-        endpoint: String,
-        #[command(flatten)]
-        defaults: Defaults,
-        #[command(flatten)]
-        quota: Quota,
-        /// Remove all quota limits, except those set by other flags.
-        #[arg(long)]
-        unlimited: bool,
-        #[command(flatten)]
-        connection: Connection,
-    },
-    /// Delete an endpoint that owns no objects.
-    Delete {
-        /// Name or ID of the endpoint.
-        endpoint: String,
-        #[command(flatten)]
-        connection: Connection,
-    },
-}
-
-/// Defaults for an endpoint's container VMs.
-#[derive(Clone, Copy, Debug, clap::Args)]
-pub struct Defaults {
-    /// Default number of CPUs of a container VM, such as 2 or 0.5.
-    #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
-    default_cpus: Option<u64>,
-    /// Default memory limit of a container VM, such as 512m.
-    #[arg(long, value_name = "MEMORY", value_parser = parse_bytes)]
-    default_memory: Option<u64>,
-    /// Default delta disk size of a container VM, such as 8g.
-    #[arg(long, value_name = "DISK", value_parser = parse_bytes)]
-    default_disk: Option<u64>,
-    /// Cold-boot new container VMs instead of starting them from a template. They start more
-    /// slowly, and share nothing with other VMs.
-    #[arg(long, value_name = "WANTED")]
-    cold_boot: Option<bool>,
-    /// Show the labels berth.host, berth.cluster and berth.datastore in `docker inspect` and
-    /// `docker ps`. Turn this off for tools that compare labels, such as Ansible with strict
-    /// comparisons.
-    #[arg(long, value_name = "SHOWN")]
-    placement_labels: Option<bool>,
-}
-
-/// Resource limits of an endpoint.
-#[derive(Clone, Copy, Debug, clap::Args)]
-pub struct Quota {
-    /// Quota for CPUs, such as 16.
-    #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
-    max_cpus: Option<u64>,
-    /// Quota for memory, such as 32g.
-    #[arg(long, value_name = "MEMORY", value_parser = parse_bytes)]
-    max_memory: Option<u64>,
-    /// Quota for disk space, such as 500g.
-    #[arg(long, value_name = "DISK", value_parser = parse_bytes)]
-    max_disk: Option<u64>,
-    /// Quota for the number of container VMs (including stopped ones) and reservations.
-    #[arg(long, value_name = "COUNT")]
-    max_containers: Option<u32>,
-}
-
-impl Quota {
-    fn view(self) -> QuotaView {
-        QuotaView {
-            cpu_millis: self.max_cpus,
-            memory_bytes: self.max_memory,
-            disk_bytes: self.max_disk,
-            container_vms: self.max_containers,
-        }
-    }
-
-    fn patch(self, unlimited: bool) -> QuotaPatch {
-        let none = unlimited.then_some(None);
-        QuotaPatch {
-            cpu_millis: self.max_cpus.map(Some).or(none),
-            memory_bytes: self.max_memory.map(Some).or(none),
-            disk_bytes: self.max_disk.map(Some).or(none),
-            container_vms: self.max_containers.map(Some).or(unlimited.then_some(None)),
-        }
-    }
 }
 
 const OPTIONS: WriteOptions = WriteOptions::NONE;
@@ -275,6 +209,21 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
             let view = with_host_reasons(answer).context("the cluster was not created")?;
             get::print(&get::CLUSTERS, &view, connection.output)
         }
+        ClusterVerb::Drain(arguments) => mobility::cluster_drain::drain(arguments).await,
+        ClusterVerb::Undrain { cluster, connection } => {
+            with_host_reasons(connection.client()?.undrain_cluster(&cluster, &OPTIONS).await)
+                .with_context(|| format!("`{cluster}` was not changed"))?;
+            output::line(&format!("{cluster} is in service"))
+        }
+        ClusterVerb::Failover { cluster, to, none: _, any, connection } => {
+            let mut request = FailoverRequest::default();
+            request.clusters = (!any).then_some(to);
+            let answer =
+                connection.client()?.set_failover_clusters(&cluster, &request, &OPTIONS).await;
+            let view = with_host_reasons(answer)
+                .with_context(|| format!("`{cluster}` was not changed"))?;
+            get::print(&get::CLUSTERS, &view, connection.output)
+        }
         ClusterVerb::UpgradeHosts(arguments) => mobility::upgrade::run(arguments).await,
         ClusterVerb::Delete { cluster, connection } => {
             with_host_reasons(connection.client()?.delete_cluster(&cluster, &OPTIONS).await)
@@ -299,59 +248,4 @@ pub async fn datastore(verb: DatastoreVerb) -> Result<()> {
     let view =
         with_host_reasons(answer).with_context(|| format!("`{datastore}` was not changed"))?;
     get::print(&get::DATASTORES, &view, connection.output)
-}
-
-async fn set_docker_settings(
-    connection: &Connection,
-    view: EndpointView,
-    flags: Defaults,
-) -> Result<EndpointView> {
-    if flags.placement_labels.is_none() {
-        return Ok(view);
-    }
-    let mut settings = DockerSettings::default();
-    settings.placement_labels = flags.placement_labels;
-    let answer = connection.client()?.patch_docker_settings(&view.id, &settings, &OPTIONS).await;
-    with_host_reasons(answer)
-        .with_context(|| format!("--placement-labels of `{}` was not set", view.name))
-}
-
-pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
-    match verb {
-        EndpointVerb::Create { name, defaults, quota, connection } => {
-            let request = EndpointRequest {
-                name,
-                default_cpu_millis: defaults.default_cpus,
-                default_memory_bytes: defaults.default_memory,
-                default_disk_bytes: defaults.default_disk,
-                cold_boot: defaults.cold_boot,
-                quota: quota.view(),
-            };
-            let answer = connection.client()?.create_endpoint(&request, &OPTIONS).await;
-            let view = with_host_reasons(answer).context("the endpoint was not created")?;
-            let view = set_docker_settings(&connection, view, defaults).await?;
-            crate::verbs::warnings::of_endpoint(&view);
-            get::print(&get::ENDPOINTS, &view, connection.output)
-        }
-        EndpointVerb::Set { endpoint, defaults, quota, unlimited, connection } => {
-            let patch = EndpointPatch {
-                default_cpu_millis: defaults.default_cpus,
-                default_memory_bytes: defaults.default_memory,
-                default_disk_bytes: defaults.default_disk,
-                cold_boot: defaults.cold_boot,
-                quota: quota.patch(unlimited),
-            };
-            let answer = connection.client()?.patch_endpoint(&endpoint, &patch, &OPTIONS).await;
-            let view = with_host_reasons(answer)
-                .with_context(|| format!("`{endpoint}` was not changed"))?;
-            let view = set_docker_settings(&connection, view, defaults).await?;
-            crate::verbs::warnings::of_endpoint(&view);
-            get::print(&get::ENDPOINTS, &view, connection.output)
-        }
-        EndpointVerb::Delete { endpoint, connection } => {
-            with_host_reasons(connection.client()?.delete_endpoint(&endpoint, &OPTIONS).await)
-                .with_context(|| format!("`{endpoint}` was not deleted"))?;
-            output::line(&format!("{endpoint} deleted"))
-        }
-    }
 }

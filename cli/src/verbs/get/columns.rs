@@ -18,7 +18,16 @@ pub struct Columns<T> {
 }
 
 pub const CLUSTERS: Columns<ClusterView> = Columns {
-    header: &["name", "strategy", "hosts", "placed", "cpu charged", "memory charged"],
+    header: &[
+        "name",
+        "strategy",
+        "hosts",
+        "placed",
+        "cpu charged",
+        "memory charged",
+        "fails over to",
+        "state",
+    ],
     row: |cluster| {
         let [cpu, memory] = units::of(&cluster.charged, &cluster.capacity);
         vec![
@@ -28,6 +37,12 @@ pub const CLUSTERS: Columns<ClusterView> = Columns {
             cluster.placed.to_string(),
             cpu,
             memory,
+            match cluster.failover_clusters.as_deref() {
+                None => "any".to_owned(),
+                Some([]) => "none".to_owned(),
+                Some(names) => names.join(","),
+            },
+            if cluster.draining { "draining" } else { "active" }.to_owned(),
         ]
     },
     name: |cluster| &cluster.name,
@@ -240,6 +255,7 @@ pub const CONTAINER_VMS: Columns<ContainerVmView> = Columns {
         "image",
         "state",
         "host",
+        "cluster",
         "datastore",
         "cpu",
         "memory",
@@ -254,6 +270,7 @@ pub const CONTAINER_VMS: Columns<ContainerVmView> = Columns {
             container.image_reference.clone(),
             state(container),
             container.host.clone().unwrap_or_default(),
+            container.cluster.clone().unwrap_or_default(),
             container.datastore.clone().unwrap_or_default(),
             units::cpus(container.demand.cpu_millis),
             units::bytes(container.demand.memory_bytes),

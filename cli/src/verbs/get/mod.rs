@@ -36,6 +36,9 @@ pub struct Arguments {
     /// volumes and images.
     #[arg(long)]
     endpoint: Option<String>,
+    /// List only objects in this cluster. Applies to container VMs, hosts, migrations and placements.
+    #[arg(long)]
+    cluster: Option<String>,
     /// Accept a possibly stale response from any replica, even if the cell has no leader.
     #[arg(long)]
     stale: bool,
@@ -100,6 +103,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     if is_one && (!arguments.labels.is_empty() || arguments.endpoint.is_some()) {
         bail!("--label and --endpoint filter lists; omit them for a single object");
     }
+    let has_cluster = matches!(
+        arguments.kind,
+        Kind::ContainerVms | Kind::Hosts | Kind::Migrations | Kind::Placements
+    );
+    if arguments.cluster.is_some() && (is_one || !has_cluster) {
+        bail!("--cluster filters lists of container VMs, hosts, migrations and placements");
+    }
     let client = arguments.connection.client()?;
     let client = if arguments.stale { client.reading_stale() } else { client };
     let format = arguments.connection.output;
@@ -107,6 +117,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let query = ListQuery {
         labels: arguments.labels,
         endpoint: arguments.endpoint,
+        cluster: arguments.cluster,
         stale: arguments.stale,
         status: arguments.kind == Kind::Rules,
         ..ListQuery::default()

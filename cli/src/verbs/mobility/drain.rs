@@ -14,7 +14,7 @@ use berth_client::{Client, WriteOptions};
 use berth_model::availability::ShutdownPolicy;
 use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
@@ -90,10 +90,7 @@ pub async fn await_empty(
     let deadline = clock::now() + Duration::from_secs(seconds.into());
     let mut before = Vec::new();
     while is_in_progress(&view) && clock::now() < deadline {
-        let news = view.left.iter().filter(|one| !before.contains(*one));
-        for one in news.filter(|one| one.state != LeavingState::Waiting) {
-            progress::line(&format!("{}: {}, {}", one.name, word(&one.state), how(one)));
-        }
+        report_changes(&before, &view.left);
         tokio::time::sleep(POLL_INTERVAL).await;
         let answer = client.host_drain(&view.host).await;
         let next =
@@ -101,6 +98,13 @@ pub async fn await_empty(
         before = std::mem::replace(&mut view, next).left;
     }
     Ok(view)
+}
+
+pub(super) fn report_changes(before: &[LeavingView], now: &[LeavingView]) {
+    let news = now.iter().filter(|one| !before.contains(*one));
+    for one in news.filter(|one| one.state != LeavingState::Waiting) {
+        progress::line(&format!("{}: {}, {}", one.name, word(&one.state), how(one)));
+    }
 }
 
 fn is_in_progress(view: &HostDrainView) -> bool {
@@ -147,7 +151,7 @@ fn summary(view: &HostDrainView) -> String {
     }
 }
 
-fn how(one: &LeavingView) -> String {
+pub(super) fn how(one: &LeavingView) -> String {
     match (&one.why, &one.to, one.manner) {
         (Some(why), _, _) => why.clone(),
         (None, Some(to), Some(manner)) => format!("{} to {to}", manner.name()),

@@ -1,10 +1,11 @@
 //! `berth migrate`. The submodules hold the commands that move many container VMs: `host drain`,
-//! `cluster upgrade-hosts` and `balance`.
+//! `cluster drain`, `cluster upgrade-hosts` and `balance`.
 //!
 //! Progress goes to standard error and results go to standard output. If a command is interrupted,
 //! the operation continues in the cell, except for an upgrade.
 
 pub mod balance;
+pub mod cluster_drain;
 pub mod drain;
 pub mod upgrade;
 
@@ -13,19 +14,20 @@ use super::get::{self, Columns};
 use super::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::{progress, units};
-use berth_client::view::{MigrationRequest, MigrationView};
+use berth_client::view::{MigrationOptions, MigrationView};
 use berth_client::{Client, WriteOptions};
 
 /// Between two lines about one that goes on.
 const PROGRESS_SECONDS: u8 = 5;
 
-/// Live-migrate a container VM to another host.
+/// Live-migrate a container VM to another host or cluster.
 ///
 /// `berth get migrations` lists all migrations.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth migrate web\n  \
     berth migrate web --to h2\n  \
+    berth migrate web --to-cluster west\n  \
     berth migrate web --cancel")]
 pub struct Arguments {
     /// Name, ID or ID prefix of the container VM.
@@ -33,11 +35,14 @@ pub struct Arguments {
     /// Name or ID of the target host [default: the best host that fits].
     #[arg(long, value_name = "HOST")]
     to: Option<String>,
+    /// Name or ID of the target cluster. Disks that it cannot reach are copied.
+    #[arg(long, value_name = "CLUSTER")]
+    to_cluster: Option<String>,
     /// Stop the container VM and start it on the target, instead of migrating it live.
     #[arg(long)]
     cold: bool,
     /// Cancel the migration in progress.
-    #[arg(long, conflicts_with_all = ["to", "cold"])]
+    #[arg(long, conflicts_with_all = ["to", "to_cluster", "cold"])]
     cancel: bool,
     /// Do not wait until the migration has finished.
     #[arg(long)]
@@ -72,12 +77,14 @@ pub const MIGRATIONS: Columns<MigrationView> = Columns {
 };
 
 pub async fn migrate(arguments: Arguments) -> Result<()> {
-    let Arguments { container, to, cold, cancel, no_wait, connection } = arguments;
+    let Arguments { container, to, to_cluster, cold, cancel, no_wait, connection } = arguments;
     let (client, options) = (connection.client()?, &WriteOptions::NONE);
     let (answer, wanted) = match cancel {
         true => (client.cancel_migration(&container, options).await, "cancelled"),
         false => {
-            (client.migrate(&container, &MigrationRequest { to, cold }, options).await, "moved")
+            let mut request = MigrationOptions::default();
+            (request.to, request.to_cluster, request.cold) = (to, to_cluster, cold);
+            (client.migrate_with(&container, &request, options).await, "moved")
         }
     };
     let mut all =

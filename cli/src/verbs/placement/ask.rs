@@ -5,7 +5,7 @@ use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::Result;
-use berth_client::view::{CapacityRequest, CapacityView, PlacementItem, WhatIfRequest, WhatIfView};
+use berth_client::view::{CapacityRequest, CapacityView, PlacementItem, WhatIfOptions, WhatIfView};
 
 /// Count how many more container VMs of a given size fit.
 ///
@@ -30,10 +30,11 @@ pub struct CapacityArguments {
     connection: Connection,
 }
 
-/// Simulate a host failure or drain without changing anything.
+/// Simulate a failure or drain without changing anything.
 #[derive(Clone, Debug, clap::Subcommand)]
 #[command(after_help = "Examples:\n  \
     berth what-if lose h1 h2\n  \
+    berth what-if lose-cluster east\n  \
     berth what-if drain h1")]
 pub enum WhatIf {
     /// Show where container VMs would go if these hosts failed together.
@@ -41,6 +42,13 @@ pub enum WhatIf {
         /// Hosts that fail.
         #[arg(required = true)]
         hosts: Vec<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Show where container VMs would go if all hosts of a cluster failed.
+    LoseCluster {
+        /// Cluster that fails.
+        cluster: String,
         #[command(flatten)]
         connection: Connection,
     },
@@ -89,15 +97,22 @@ fn show_capacity(answer: &CapacityView, format: Format) -> Result<()> {
 }
 
 pub async fn what_if(question: WhatIf) -> Result<()> {
-    let (request, connection) = match question {
+    let mut request = WhatIfOptions::default();
+    let connection = match question {
         WhatIf::Lose { hosts, connection } => {
-            (WhatIfRequest { lose: Some(hosts), drain: None }, connection)
+            request.lose = Some(hosts);
+            connection
+        }
+        WhatIf::LoseCluster { cluster, connection } => {
+            request.lose_cluster = Some(cluster);
+            connection
         }
         WhatIf::Drain { host, connection } => {
-            (WhatIfRequest { lose: None, drain: Some(host) }, connection)
+            request.drain = Some(host);
+            connection
         }
     };
-    let answer = with_host_reasons(connection.client()?.what_if(&request).await)?;
+    let answer = with_host_reasons(connection.client()?.what_if_with(&request).await)?;
     show_moves(&answer, connection.output)
 }
 

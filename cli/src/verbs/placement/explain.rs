@@ -5,7 +5,8 @@ use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use anyhow::{Context, Result};
 use berth_client::view::{
-    ContainerVmRequest, ContainerVmView, DemandView, ExplanationView, StateView, TrialView,
+    ClusterChoiceView, ContainerVmRequest, ContainerVmView, DemandView, ExplanationView, StateView,
+    TrialView,
 };
 use berth_client::{Client, ListQuery};
 
@@ -47,7 +48,14 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                     && arguments.endpoint.is_none(),
                 "pass either a container VM or the flags of a request, not both"
             );
-            existing(&client.container_vm(&container).await?, format)
+            existing(&client.container_vm(&container).await?, format)?;
+            // Schedulers of earlier releases lack this operation.
+            match client.explain_cluster(&container).await {
+                Ok(choice) if format == Format::Table && choice.clusters.len() > 1 => {
+                    show_clusters(&choice)
+                }
+                Ok(_) | Err(_) => Ok(()),
+            }
         }
         None => {
             let image = match arguments.image {
@@ -80,6 +88,19 @@ async fn any_image(client: &Client, endpoint: Option<String>) -> Result<String> 
     let none =
         || format!("{whose} has no image yet; load one, or use `berth place`, which needs none");
     image.map(|image| image.id).with_context(none)
+}
+
+fn show_clusters(choice: &ClusterChoiceView) -> Result<()> {
+    output::line(&format!(
+        "cluster {}: {}\n",
+        choice.cluster.as_deref().unwrap_or("not chosen"),
+        choice.reason
+    ))?;
+    let rows = choice
+        .clusters
+        .iter()
+        .map(|one| vec![one.name.clone(), one.why.clone().unwrap_or_else(|| "yes".to_owned())]);
+    output::table(&["cluster", "has room"], rows.collect())
 }
 
 fn existing(container: &ContainerVmView, format: Format) -> Result<()> {

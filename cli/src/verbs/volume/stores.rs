@@ -8,6 +8,7 @@ use berth_cli_base::pages;
 use berth_cli_base::units::parse_bytes;
 use berth_client::WriteOptions;
 use berth_client::view::VolumeStoreRequest;
+use berth_model::volume::{DEFAULT_STORE, default_store_of};
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Manage where an endpoint's new volumes are stored.
@@ -18,6 +19,7 @@ pub enum Verb {
     /// Create or change a volume store.
     #[command(after_help = "Examples:\n  \
         berth volume-store set default --endpoint default --datastore shared\n  \
+        berth volume-store set default --endpoint default --cluster west --datastore west-1\n  \
         berth volume-store set fast --endpoint default --class ssd --quota 1TiB")]
     Set(StoreArguments),
     /// List an endpoint's volume stores.
@@ -48,6 +50,10 @@ pub struct StoreArguments {
     /// Endpoint that owns the store.
     #[arg(long)]
     endpoint: String,
+    /// With the label `default`, make it the default store in this cluster only. Its label becomes
+    /// default.CLUSTER.
+    #[arg(long)]
+    cluster: Option<String>,
     #[command(flatten)]
     place: StoreLocation,
     /// Folder for the volumes on the datastore [default: the endpoint's name].
@@ -70,7 +76,7 @@ struct StoreLocation {
     /// Store volumes on this datastore (name or ID).
     #[arg(long)]
     datastore: Option<String>,
-    /// Store volumes on any datastore of this class.
+    /// Store volumes on any datastore of this class, or on any datastore at all for *.
     #[arg(long)]
     class: Option<String>,
     /// Store volumes on an NFS 4 export, such as `nfs://server/path?uid=0&gid=0&vers=4.2`. uid and
@@ -86,6 +92,7 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Set(StoreArguments {
             label,
             endpoint,
+            cluster,
             place: StoreLocation { datastore, class, nfs },
             folder,
             capacity: capacity_bytes,
@@ -99,6 +106,13 @@ pub async fn run(verb: Verb) -> Result<()> {
             let request =
                 VolumeStoreRequest { datastore, class, nfs, folder, capacity_bytes, quota_bytes };
             let client = connection.client()?;
+            let label = match cluster {
+                Some(_) if label != DEFAULT_STORE => {
+                    anyhow::bail!("--cluster applies only to the store `default`")
+                }
+                Some(cluster) => default_store_of(&client.cluster(&cluster).await?.name),
+                None => label,
+            };
             let answer = client.set_volume_store(&endpoint, &label, &request, &OPTIONS).await;
             let view = with_host_reasons(answer)
                 .with_context(|| format!("store `{label}` was not set"))?;

@@ -4,10 +4,11 @@
 //! fails instead of returning a gap. Events are part of snapshots, so a replica that starts from
 //! one serves watches without a gap.
 
+use super::event_reserve::EventReserve;
 use super::hash::{self, HashSum};
 use super::{ApplyContext, Fleet};
 use berth_model::event::{Event, FleetEventKind, Subject};
-use berth_model::{EndpointId, VmState};
+use berth_model::{EndpointId, FeatureLevel, VmState};
 use berth_wire::planted::{self, Bug};
 use imbl::Vector;
 
@@ -31,23 +32,27 @@ pub(super) struct EventLog {
     /// Index of the newest that was dropped.
     dropped: u64,
     hash: HashSum,
+    pub reserve: EventReserve<Event>,
 }
 
 impl EventLog {
     pub fn from_parts(ring: Vec<Event>, dropped: u64) -> Self {
         let mut hash = HashSum::default();
         ring.iter().for_each(|event| hash.add(hash::event(event)));
-        Self { ring: ring.into(), dropped, hash }
+        Self { ring: ring.into(), dropped, hash, reserve: EventReserve::empty(dropped) }
     }
 
-    pub fn push(&mut self, event: Event) {
+    /// Returns the event that it dropped to make room.
+    pub fn push(&mut self, event: Event) -> Option<Event> {
         self.hash.add(hash::event(&event));
         self.ring.push_back(event);
-        while self.ring.len() > EVENTS_MAX {
-            let Some(oldest) = self.ring.pop_front() else { break };
-            self.hash.take(hash::event(&oldest));
-            self.dropped = oldest.index;
+        if self.ring.len() <= EVENTS_MAX {
+            return None;
         }
+        let oldest = self.ring.pop_front()?;
+        self.hash.take(hash::event(&oldest));
+        self.dropped = oldest.index;
+        Some(oldest)
     }
 
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Event> {
@@ -66,13 +71,17 @@ impl EventLog {
         if index < self.dropped {
             return Err(Compacted { oldest: self.dropped });
         }
+        Ok(self.retained_after(index))
+    }
+
+    fn retained_after(&self, index: u64) -> impl Iterator<Item = &Event> {
         // Several share an index: the search ends between two indexes, never on one.
         let before = |event: &Event| match event.index <= index {
             true => std::cmp::Ordering::Less,
             false => std::cmp::Ordering::Greater,
         };
         let (Ok(first) | Err(first)) = self.ring.binary_search_by(before);
-        Ok(self.ring.focus().narrow(first..).into_iter())
+        self.ring.focus().narrow(first..).into_iter()
     }
 }
 
@@ -122,6 +131,22 @@ impl Fleet {
         self.events.after(index)
     }
 
+    /// The events of one endpoint after `index`, in order. They outlast the shared history.
+    pub fn endpoint_events_after(
+        &self,
+        owner: EndpointId,
+        index: u64,
+    ) -> Result<impl Iterator<Item = &Event>, Compacted> {
+        let log = &self.events;
+        let oldest =
+            if self.endpoint(owner).is_some() { log.reserve.dropped(owner) } else { log.dropped };
+        if index < oldest {
+            return Err(Compacted { oldest });
+        }
+        let reserved = log.reserve.of(owner).skip_while(move |event| event.index <= index);
+        Ok(reserved.chain(log.retained_after(index).filter(move |event| event.endpoint == owner)))
+    }
+
     pub(super) fn emit(
         &mut self,
         at: ApplyContext,
@@ -132,7 +157,13 @@ impl Fleet {
         if planted::is(Bug::EventDropped) && at.index.is_multiple_of(16) {
             return;
         }
-        self.events.push(Event { index: at.index, at: at.time, endpoint, subject, what });
+        let event = Event { index: at.index, at: at.time, endpoint, subject, what };
+        let Some(oldest) = self.events.push(event) else { return };
+        if self.feature_level < FeatureLevel::TENANTS {
+            self.events.reserve.skip(&oldest);
+        } else if self.endpoints.contains_key(&oldest.endpoint) {
+            self.events.reserve.keep(oldest.endpoint, oldest);
+        }
     }
 
     /// Of an object of the cell's own.

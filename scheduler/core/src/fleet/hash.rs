@@ -11,9 +11,9 @@
 
 use super::{Fleet, HostLoad};
 use berth_model::{
-    Bytes, Cluster, ContainerVm, Datastore, DatastoreId, Endpoint, EndpointId, Event, Host,
-    HostAllocations, Image, Network, PlacementSpec, Reservation, Rule, Subject, Volume,
-    VolumeSchedule, VolumeStore,
+    Bytes, Cluster, ContainerVm, Datastore, DatastoreId, Endpoint, EndpointId, EndpointPolicy,
+    Event, Host, HostAllocations, Image, Network, PlacementSpec, Reservation, Rule, Subject,
+    Volume, VolumeSchedule, VolumeStore,
 };
 use berth_wire::codec;
 use serde::Serialize;
@@ -111,11 +111,20 @@ fn encoded(kind: HashedKind, value: &impl Serialize) -> u64 {
 }
 
 pub(super) fn cluster(cluster: &Cluster) -> u64 {
-    encoded(HashedKind::Cluster, cluster)
+    let hash = encoded(HashedKind::Cluster, cluster);
+    match (&cluster.failover_clusters, &cluster.drain) {
+        (None, None) => hash,
+        extras => encoded(HashedKind::Cluster, &(hash, extras)),
+    }
 }
 
 pub(super) fn endpoint(endpoint: &Endpoint) -> u64 {
-    encoded(HashedKind::Endpoint, endpoint)
+    let hash = encoded(HashedKind::Endpoint, endpoint);
+    // Without these fields, the hash is the one that earlier releases compute.
+    match endpoint.deleting || endpoint.policy != EndpointPolicy::default() {
+        true => encoded(HashedKind::Endpoint, &(hash, &endpoint.policy, endpoint.deleting)),
+        false => hash,
+    }
 }
 
 /// Without what is charged, see [`host_charge`].
@@ -202,6 +211,8 @@ pub(super) fn container_state(vm: &ContainerVm) -> u64 {
             vm.meta.modified,
         ),
     );
+    let state =
+        vm.relocated_from.map_or(state, |from| encoded(HashedKind::ContainerState, &(state, from)));
     // A cell without any of it has the hash that replicas of the first release give it.
     match (vm.comes_back, vm.ended_before, &*vm.failed_on) {
         (false, None, []) => state,
@@ -286,7 +297,9 @@ impl Fleet {
                 self.hash
                     .0
                     .wrapping_add(self.availability.hash())
-                    .wrapping_add(self.migrations.hash()),
+                    .wrapping_add(self.migrations.hash())
+                    .wrapping_add(self.events.reserve.hash().0)
+                    .wrapping_add(self.happenings.reserve.hash().0),
             )
             .number(self.keys.hash().0)
             .number(self.departed.hash().0)

@@ -10,14 +10,14 @@ use super::accounting::waits_for_place;
 use super::events::state_code;
 use super::host_loads::HostLoadTable;
 use super::network::leases::AddressLease;
-use super::network::ports::PublishedPorts;
-use super::rules::{HostPosition, Levels};
+use super::network::ports::{PublishedPorts, ServingClusters};
+use super::rules::{HostPosition, Levels, RuleMatch};
 use super::{Fleet, hash};
 use berth_model::network::{HostAddresses, Neighbour};
 use berth_model::{
     Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Host, HostAllocations,
-    HostId, HostPort, HostState, NetworkId, Protocol, Reservation, ReservationId, Resources,
-    SwitchAddress, Timestamp, Usage, VmState, Volume, VolumeId,
+    HostId, HostPort, HostState, ImageId, NetworkId, PortRange, Protocol, Reservation,
+    ReservationId, Resources, SwitchAddress, Timestamp, Usage, VmState, Volume, VolumeId,
 };
 use imbl::{OrdMap, OrdSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -46,6 +46,14 @@ pub(super) struct Indexes {
     pub volumes_at_work: OrdSet<VolumeId>,
     /// What volumes are charged, by endpoint and label of their store; none stands at nothing.
     pub store_usage: OrdMap<(EndpointId, String), Bytes>,
+    pub containers: OrdSet<(EndpointId, ContainerId)>,
+    pub images: OrdSet<(EndpointId, ImageId)>,
+    /// The cluster scopes of endpoints that are limited to some clusters.
+    pub endpoint_scopes: OrdMap<EndpointId, RuleMatch>,
+    /// Host ports that endpoints have reserved.
+    pub port_ranges: OrdMap<PortRange, EndpointId>,
+    /// The number of published ports that each set of clusters serves.
+    pub port_scopes: OrdMap<ServingClusters, u32>,
     pub networks: OrdSet<(EndpointId, NetworkId)>,
     /// Which network has which number.
     pub numbers: OrdMap<u32, NetworkId>,
@@ -192,14 +200,16 @@ impl Indexes {
         }
     }
 
-    /// Notes which volumes a container VM names, which stay the same for its life.
+    /// Indexes a container VM by its endpoint and volumes, which never change.
     pub fn add_user(&mut self, vm: &ContainerVm) {
+        self.containers.insert((vm.endpoint(), vm.id));
         for id in vm.spec.mounted().into_keys() {
             self.volume_users.entry(id).or_default().insert(vm.id);
         }
     }
 
     pub fn take_user(&mut self, vm: &ContainerVm) {
+        self.containers.remove(&(vm.endpoint(), vm.id));
         for id in vm.spec.mounted().into_keys() {
             let Some(users) = self.volume_users.get_mut(&id) else { continue };
             users.remove(&vm.id);
@@ -354,6 +364,10 @@ impl Fleet {
         }
         for network in self.networks.values() {
             self.indexes.add_network(network);
+        }
+        self.indexes.images = self.images.keys().map(|(id, owner)| (*owner, *id)).collect();
+        for id in self.endpoints.clone().keys() {
+            self.index_policy(*id);
         }
         let containers: Vec<Arc<ContainerVm>> = self.containers.values().cloned().collect();
         for vm in containers {

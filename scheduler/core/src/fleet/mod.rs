@@ -10,8 +10,8 @@
 //! can reach the datastore to delete remaining files, and `cluster::availability` picks the restart
 //! order and the datastore of a replaced delta disk.
 //!
-//! The commands are grouped by noun: `container`, `volume`, `network`, `cluster`, `cell` and
-//! `auth`. `admit` has the placement filters. Every change of a container VM goes through
+//! The commands are grouped by noun: `container`, `volume`, `network`, `cluster`, `endpoint`,
+//! `cell` and `auth`. `admit` has the placement filters. Every change of a container VM goes through
 //! `accounting`, which maintains the sums and indexes.
 
 mod accounting;
@@ -21,6 +21,8 @@ mod cell;
 mod cluster;
 mod container;
 mod diff;
+mod endpoint;
+mod event_reserve;
 mod events;
 pub mod format;
 mod hash;
@@ -53,7 +55,7 @@ pub use host_loads::{HostLoad, LoadChange};
 pub use indexes::{ClusterLoad, HostCounts};
 pub use keys::TRANSIENT;
 pub use network::NetworkLocations;
-pub(crate) use network::ports::PublishedPorts;
+pub(crate) use network::ports::{PublishedPorts, ServingClusters};
 pub(crate) use projection::ProjectedHostLoad;
 pub use query::{Prefixed, ReservationsByHost};
 
@@ -243,6 +245,7 @@ impl Fleet {
         }
         self.check_roll_call(&body)?;
         self.check_level(body.level())?;
+        self.check_not_deleting(at.endpoint, &body)?;
         match body {
             CommandBody::Bootstrap(_) | CommandBody::FoundCell { .. } => Ok(Change::Nothing),
             CommandBody::CreateCluster { id, name, policy } => {
@@ -362,6 +365,20 @@ impl Fleet {
             CommandBody::SetPlacementLabels { endpoint, shown } => {
                 self.change_endpoint(at, endpoint, |it| it.show_placement_labels(shown))
             }
+            CommandBody::SetEndpointPolicy { endpoint, policy, image_store } => {
+                self.set_endpoint_policy(at, endpoint, *policy, image_store)
+            }
+            CommandBody::PurgeEndpoint { id, remove_volumes } => {
+                self.purge_endpoint(at, id, remove_volumes)
+            }
+            CommandBody::SetFailoverClusters { cluster, clusters } => {
+                self.set_failover_clusters(at, cluster, clusters)
+            }
+            CommandBody::DrainCluster { cluster, to, move_pinned } => {
+                self.drain_cluster(at, cluster, to, move_pinned)
+            }
+            CommandBody::UndrainCluster { cluster } => self.undrain_cluster(at, cluster),
+            CommandBody::Relocate(relocation) => self.relocate(at, *relocation),
         }
     }
 }

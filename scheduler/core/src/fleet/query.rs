@@ -137,11 +137,15 @@ impl Fleet {
 
     /// All images that `endpoint` sees; `EndpointId::SYSTEM` sees everyone's, each owner's record.
     pub fn images_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Image> {
-        self.images
-            .iter()
-            .filter(move |((_, owner), _)| endpoint == EndpointId::SYSTEM || *owner == endpoint)
-            .map(|(_, image)| image.as_ref())
-            .filter(|image| !image.removed)
+        let all = || self.images.values().map(AsRef::as_ref);
+        all_or_own(endpoint, all, self.owned_images(endpoint)).filter(|image| !image.removed)
+    }
+
+    /// Includes removed images that container VMs still use.
+    pub(super) fn owned_images(&self, owner: EndpointId) -> impl Iterator<Item = &Image> {
+        let [first, last] = [0, u8::MAX].map(|byte| (owner, ImageId::from_bytes([byte; 32])));
+        let ids = self.indexes.images.range(first..=last);
+        ids.filter_map(move |(_, id)| self.images.get(&(*id, owner))).map(AsRef::as_ref)
     }
 
     /// An image as `endpoint` has it, also one that it removed while there are container VMs of it;
@@ -194,7 +198,20 @@ impl Fleet {
 
     /// Those of one endpoint, or all for `EndpointId::SYSTEM`, without those being removed.
     pub fn containers_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &ContainerVm> {
-        self.containers().filter(move |vm| is_seen_by(vm, endpoint))
+        let vms = all_or_own(endpoint, || self.containers(), self.owned_containers(endpoint));
+        vms.filter(move |vm| is_seen_by(vm, endpoint))
+    }
+
+    /// Includes those being removed. In the order of their ids.
+    pub(super) fn owned_containers(&self, owner: EndpointId) -> impl Iterator<Item = &ContainerVm> {
+        let [first, last] = [0, u8::MAX].map(|byte| (owner, ContainerId::from_bytes([byte; 32])));
+        self.indexes.containers.range(first..=last).filter_map(|(_, id)| self.container(*id))
+    }
+
+    /// The endpoint's own rules, in the order of their names.
+    pub fn rules_of(&self, owner: EndpointId) -> impl Iterator<Item = &Rule> {
+        let names = self.names.rules.range((owner, String::new())..);
+        names.take_while(move |((it, _), _)| *it == owner).filter_map(|(_, id)| self.rule(*id))
     }
 
     /// Includes a container VM that is being removed, because waiting clients need its exit status.
@@ -352,6 +369,16 @@ impl Fleet {
     pub fn opportunity(&self) -> u64 {
         self.indexes.opportunity
     }
+}
+
+/// `all` for `EndpointId::SYSTEM`, otherwise `own`.
+pub(super) fn all_or_own<T, All: Iterator<Item = T>>(
+    endpoint: EndpointId,
+    all: impl FnOnce() -> All,
+    own: impl Iterator<Item = T>,
+) -> impl Iterator<Item = T> {
+    let is_all = endpoint == EndpointId::SYSTEM;
+    is_all.then(all).into_iter().flatten().chain((!is_all).then_some(own).into_iter().flatten())
 }
 
 fn is_seen_by(vm: &ContainerVm, endpoint: EndpointId) -> bool {

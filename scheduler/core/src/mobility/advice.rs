@@ -5,13 +5,15 @@
 
 use super::cluster_plan::{self, ClusterPlan, LoadMetric};
 use super::history::MigrationHistory;
-use super::move_group::{MoveGroup, MoveInitiator, manner_of};
+use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, manner_of};
 use super::round::{MoveAttempt, MoveProposal, Round, in_drain_order};
 use super::usage::Usage;
 use crate::fleet::{Fleet, immovable};
 use berth_model::availability::{BalancingGoal, BalancingMode};
 use berth_model::mobility::{Cause, Drain, MigrationBlocker, MigrationReason, Move};
-use berth_model::{ClusterId, ContainerId, HostId, Rejection, ReservationId, Timestamp};
+use berth_model::{
+    ClusterId, ContainerId, FeatureLevel, HostId, Rejection, ReservationId, Timestamp,
+};
 use berth_scheduler_solvers::balancing::Imbalance;
 
 /// Searches for a host in one answer.
@@ -88,23 +90,51 @@ pub fn moves_for(
     let vm = fleet.container(id).ok_or(Rejection::NoSuchContainer(id))?;
     let party = MoveGroup::of(fleet, id, MoveInitiator::Named { cold });
     let party = party.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
-    let check = |moves: &[Move]| {
-        fleet.clone().project_begun(moves, MigrationReason::new(Cause::Operator, ""))
-    };
+
     if let Some(to) = to {
         let host = fleet.host(to).ok_or(Rejection::NoSuchHost)?.facts.name.clone();
         let moves = party.sent_to(to)?;
         if moves.is_empty() {
             return Err(immovable(vm, MigrationBlocker::AlreadyThere { host }));
         }
-        return check(&moves).map(|()| moves);
+        return check(fleet, &moves).map(|()| moves);
     }
     fleet.may_leave(vm).map_err(|why| immovable(vm, why))?;
     let shunned = MigrationHistory::of(fleet, fleet.time()).failure(id).map(|failure| failure.to);
-    let mut targets = party.targets(|host| host.id != party.first().from, shunned)?;
-    let taken = targets.iter().take(TRIES_MAX).position(|target| check(&target.moves).is_ok());
+    first_accepted(fleet, party.targets(|host| host.id != party.first().from, shunned)?)
+}
+
+/// The same for the best host of another cluster. A container VM that is pinned to its cluster is
+/// pinned to the new one afterwards.
+pub fn moves_to_cluster(
+    fleet: &Fleet,
+    id: ContainerId,
+    to: ClusterId,
+    cold: bool,
+) -> Result<Vec<Move>, Rejection> {
+    fleet.check_level(FeatureLevel::TENANTS)?;
+    let vm = fleet.container(id).ok_or(Rejection::NoSuchContainer(id))?;
+    let cluster = fleet.cluster(to).ok_or_else(|| Rejection::NoSuchCluster(to.to_string()))?;
+    fleet.may_leave(vm).map_err(|why| immovable(vm, why))?;
+    let party = MoveGroup::of(fleet, id, MoveInitiator::Named { cold });
+    let mut party = party.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
+    if party.first().cluster == to {
+        let host = format!("a host of cluster {}", cluster.name);
+        return Err(immovable(vm, MigrationBlocker::AlreadyThere { host }));
+    }
+    let shunned = MigrationHistory::of(fleet, fleet.time()).failure(id).map(|failure| failure.to);
+    first_accepted(fleet, party.targets_abroad(Some(to), true, shunned)?)
+}
+
+/// The moves to the best target that apply would accept, or its rejection of the best target.
+fn first_accepted(fleet: &Fleet, mut targets: Vec<MoveTarget>) -> Result<Vec<Move>, Rejection> {
+    let taken = targets.iter().take(TRIES_MAX).position(|it| check(fleet, &it.moves).is_ok());
     let moves = targets.swap_remove(taken.unwrap_or(0)).moves;
-    check(&moves).map(|()| moves)
+    check(fleet, &moves).map(|()| moves)
+}
+
+fn check(fleet: &Fleet, moves: &[Move]) -> Result<(), Rejection> {
+    fleet.clone().project_begun(moves, MigrationReason::new(Cause::Operator, ""))
 }
 
 /// `None` if there is no such host.

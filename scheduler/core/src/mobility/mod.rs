@@ -27,7 +27,7 @@ mod tests;
 mod usage;
 mod violations;
 
-pub use advice::{Advice, DrainStatus, Leaving, advise, drain_status, moves_for};
+pub use advice::{Advice, DrainStatus, Leaving, advise, drain_status, moves_for, moves_to_cluster};
 pub use round::MoveProposal;
 pub use usage::Usage;
 

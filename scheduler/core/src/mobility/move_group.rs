@@ -12,8 +12,8 @@ use crate::placement::{Guides, PlacementQuery, scan};
 use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::{Manner, MigrationBlocker, Move};
 use berth_model::{
-    ContainerId, ContainerVm, Explanation, Host, HostId, PlacementRefusal, Rejection, Resources,
-    RuleKind,
+    ClusterId, ContainerId, ContainerVm, Explanation, Host, HostId, PlacementRefusal, Rejection,
+    Resources, RuleKind,
 };
 
 /// The authority on which a group moves.
@@ -146,9 +146,39 @@ impl MoveGroup {
         is_wanted: impl Fn(&Host) -> bool,
         shunned: Option<HostId>,
     ) -> Result<Vec<MoveTarget>, Rejection> {
+        let hosts = self.lifted.hosts_of(self.first().cluster);
+        self.best_of(hosts.filter(|host| is_wanted(host)), shunned)
+    }
+
+    /// The same in the cluster `to`, or in all other clusters of its endpoint.
+    pub fn targets_abroad(
+        &mut self,
+        to: Option<ClusterId>,
+        move_pinned: bool,
+        shunned: Option<HostId>,
+    ) -> Result<Vec<MoveTarget>, Rejection> {
+        for MoveGroupMember { traveller, .. } in &mut self.members {
+            if traveller.demand.cluster.take().is_some() && !move_pinned {
+                return Err(immovable(&traveller.vm, MigrationBlocker::PinnedToCluster));
+            }
+            let allowed =
+                to.map_or(Ok(()), |to| self.lifted.check_target_cluster(&traveller.vm, to));
+            allowed.map_err(|why| immovable(&traveller.vm, why))?;
+        }
+        let (fleet, first) = (&self.lifted, self.first());
+        let is_wanted = |id: &ClusterId| to.map_or(*id != first.cluster, |to| to == *id);
+        let clusters = fleet.clusters_of(first.vm.endpoint()).map(|it| it.id).filter(is_wanted);
+        self.best_of(clusters.flat_map(|cluster| fleet.hosts_of(cluster)), shunned)
+    }
+
+    fn best_of<'a>(
+        &self,
+        hosts: impl Iterator<Item = &'a Host>,
+        shunned: Option<HostId>,
+    ) -> Result<Vec<MoveTarget>, Rejection> {
         let (fleet, guides) = (&self.lifted, Guides::default());
         let (mut found, mut nowhere, mut held) = (Vec::new(), Explanation::default(), None);
-        for host in fleet.hosts_of(self.first().cluster).filter(|host| is_wanted(host)) {
+        for host in hosts {
             match self.screen(host, LoadBasis::Now) {
                 Ok(moves) if moves.is_empty() => {}
                 Ok(moves) => {
@@ -189,6 +219,13 @@ impl MoveGroup {
                     Some(luggage) => fleet.admits_with_copies(host, traveller, &luggage, load),
                     None => fleet.takes(host, traveller, load),
                 };
+                let copies_nothing = manner == Manner::Cold || alike.is_err();
+                if host.cluster != traveller.cluster
+                    && copies_nothing
+                    && let Some(why) = fleet.unreached_disk(host, &traveller.vm)
+                {
+                    return Err(TargetRefusal::Held(position, why));
+                }
                 taken.map_err(TargetRefusal::Refused)?;
                 let manner = match (manner, alike) {
                     (Manner::Cold, _) | (Manner::Live, Ok(())) => manner,

@@ -200,14 +200,19 @@ impl<'a> Round<'a> {
             return MoveAttempt::Waits;
         }
         self.searches_left -= 1;
-        let Some(party) = MoveGroup::of(&self.ahead, id, licence) else {
+        let Some(mut party) = MoveGroup::of(&self.ahead, id, licence) else {
             return MoveAttempt::Needless;
         };
         if party.ids().any(|member| self.record.backs_off(member, self.now)) {
             return MoveAttempt::BacksOff;
         }
         let shunned = self.record.failure(id).map(|failure| failure.to);
-        match party.targets(|host| is_wanted(self, host), shunned) {
+        let drain = self.fleet.cluster(from.cluster).and_then(|cluster| cluster.drain.as_ref());
+        let targets = match drain.filter(|_| licence == MoveInitiator::Drain) {
+            Some(drain) => party.targets_abroad(drain.to, drain.move_pinned, shunned),
+            None => party.targets(|host| is_wanted(self, host), shunned),
+        };
+        match targets {
             Ok(mut targets) => {
                 targets.retain(|target| is_good(&party, target));
                 self.offer(&party, targets, reason)

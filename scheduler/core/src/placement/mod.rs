@@ -18,6 +18,7 @@ mod guides;
 pub mod index;
 mod query;
 mod relax;
+pub mod relocation;
 pub mod scan;
 mod score;
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::fleet::Fleet;
 use crate::fleet::admit::Disks;
 use crate::fleet::rules::MatchedRules;
 use berth_model::placement::reservation::PlacementSpec;
-use berth_model::{Bytes, ContainerVm, DatastoreId, Demand, EndpointId, ReservationId};
+use berth_model::{Bytes, ClusterId, ContainerVm, DatastoreId, Demand, EndpointId, ReservationId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The demand to place, and its owner.
@@ -29,6 +29,8 @@ pub struct PlacementQuery<'a> {
     pub seed: u64,
     /// It was lost with a host: what its cluster keeps was kept for it.
     pub recovers: bool,
+    /// The cluster in which it was lost, whose failover policy applies.
+    pub lost_in: Option<ClusterId>,
 }
 
 impl<'a> PlacementQuery<'a> {
@@ -59,6 +61,7 @@ impl<'a> PlacementQuery<'a> {
             instead_of: None,
             seed: 0,
             recovers,
+            lost_in: None,
         }
     }
 
@@ -97,8 +100,9 @@ impl<'a> PlacementQuery<'a> {
             None => PlacementQuery::create(endpoint, demand, labels, image),
             Some(datastore) => PlacementQuery::start(endpoint, demand, labels, image, datastore),
         };
-        let recovers = fleet.is_recovering(vm.id);
-        PlacementQuery { instead_of: vm.reservation, recovers, ..ask }.with_id(vm.id.as_bytes())
+        let (recovers, lost_in) = (fleet.is_recovering(vm.id), fleet.lost_in(vm.id));
+        PlacementQuery { instead_of: vm.reservation, recovers, lost_in, ..ask }
+            .with_id(vm.id.as_bytes())
     }
 
     /// Whether it must leave alone what clusters keep for the loss of hosts.
@@ -137,7 +141,7 @@ impl<'a> PlacementQuery<'a> {
 
     /// The rules that speak of it.
     pub fn matched(&self, fleet: &Fleet) -> MatchedRules {
-        fleet.matched(self.endpoint, self.labels)
+        fleet.with_failover_scope(fleet.matched(self.endpoint, self.labels), self.lost_in)
     }
 
     /// As the filters take it.

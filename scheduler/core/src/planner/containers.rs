@@ -273,7 +273,7 @@ impl Planner {
             }),
             Some(_) => {
                 if let Some(place) =
-                    after_failures(mirror, &ask, vm).or_else(|| mirror.decide(&ask))
+                    after_failures(mirror, &ask, vm).or_else(|| mirror.decide_at_home(&ask))
                 {
                     if affinity_groups::is_first(&draft.fleet, &mirror.matched(&ask)) {
                         self.decide_affinity_group(vm, place, &waiting, draft);

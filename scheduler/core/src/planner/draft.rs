@@ -5,8 +5,8 @@ use crate::fleet::Fleet;
 use crate::placement::{PlacementQuery, Ticket, explain};
 use berth_model::command::{Decision, PlaceItem};
 use berth_model::{
-    ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId, ImageId,
-    Placement, ReservationId, VmState,
+    ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId,
+    ImageId, Placement, ReservationId, VmState,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(super) struct VmClass {
     demand: Demand,
     labels: BTreeMap<String, String>,
     reservation: Option<ReservationId>,
-    recovers: bool,
+    lost_in: Option<ClusterId>,
 }
 
 /// A plan whose outcome is not known yet.
@@ -156,6 +156,6 @@ pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> VmClass {
         demand: vm.spec.demand.clone(),
         labels: vm.labels().clone(),
         reservation: vm.reservation,
-        recovers: fleet.is_recovering(vm.id),
+        lost_in: fleet.lost_in(vm.id),
     }
 }

@@ -8,12 +8,13 @@
 use crate::fleet::Fleet;
 use crate::placement::failover_capacity::{self, MemberKey};
 use crate::placement::{Delta, PlacementIndex, PlacementQuery, explain};
+use berth_model::availability::HaPolicy;
 use berth_model::cluster::Admission;
 use berth_model::command::{Command, CommandBody, Planned, Principal, Reserve, ReserveItem};
 use berth_model::report::Fact;
 use berth_model::{
-    ClusterPolicy, ContainerId, ContainerVm, Demand, EndpointId, Exit, Explanation, HostId,
-    Placement, PlacementSpec, RequestId, ReservationId, Victim,
+    ClusterId, ClusterPolicy, ContainerId, ContainerVm, Demand, EndpointId, Exit, Explanation,
+    HostId, Placement, PlacementSpec, RequestId, ReservationId, Victim,
 };
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,6 +81,15 @@ pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
         if let Some((_, Some(to))) = turn.get(&mover.subject) {
             mover.planned = Some(*to);
         }
+        mover.lost_in = fleet.host(mover.from).map(|host| host.cluster);
+        if let MoveSubject::ContainerVm(id) = mover.subject
+            && let Some(vm) = fleet.container(id)
+            && let Ok(next) = ahead.fleet.next_datastore(vm, &HaPolicy::of(&vm.spec), mover.from)
+            && vm.datastore != Some(next)
+        {
+            // Its delta disk is lost too, and is replaced by an empty one.
+            (mover.delta, mover.planned) = (Delta::Placed(next), None);
+        }
     }
     Moves { revision_index: fleet.index(), moves: ahead.place_all(moves) }
 }
@@ -123,6 +133,8 @@ struct Evacuee {
     ended: Option<Fact>,
     /// Where the restart plan has it.
     planned: Option<HostId>,
+    /// See [`PlacementQuery::lost_in`].
+    lost_in: Option<ClusterId>,
 }
 
 impl Evacuee {
@@ -140,6 +152,7 @@ impl Evacuee {
             delta: Delta::Placed(datastore),
             ended: Some(Fact::VmExited { container, epoch, exit, finished_at }),
             planned: None,
+            lost_in: None,
         })
     }
 
@@ -147,6 +160,7 @@ impl Evacuee {
         let PlacementSpec { demand, labels } = &*self.wish;
         PlacementQuery {
             delta: self.delta,
+            lost_in: self.lost_in,
             ..PlacementQuery::run(self.endpoint, demand, labels, None)
         }
     }
@@ -177,6 +191,7 @@ fn movers(fleet: &Fleet, hosts: &[HostId]) -> Vec<Evacuee> {
                 delta: held.wish.demand.datastore.map_or(Delta::Anywhere, Delta::New),
                 ended: None,
                 planned: None,
+                lost_in: None,
             };
             found.push((key, mover));
         }
@@ -238,7 +253,7 @@ impl ProjectedFleet {
                 mover.planned.map(|host| Demand { host: Some(host), ..ask.demand.clone() });
             let found = match &planned {
                 Some(demand) => mirror.decide(&PlacementQuery { demand, ..ask }),
-                None => mirror.decide(&ask),
+                None => mirror.decide_at_home(&ask),
             };
             let to = match found {
                 Some(place) => {

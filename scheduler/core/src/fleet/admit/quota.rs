@@ -53,13 +53,23 @@ impl Fleet {
         label: &str,
         more: Bytes,
     ) -> Result<(), Rejection> {
+        self.check_store_quota(endpoint, label, more)?;
+        self.check_quota(endpoint, Usage { disk: more, ..Usage::default() })
+    }
+
+    pub(in super::super) fn check_store_quota(
+        &self,
+        endpoint: EndpointId,
+        label: &str,
+        more: Bytes,
+    ) -> Result<(), Rejection> {
         let quota = self.volume_store(endpoint, label).and_then(|store| store.quota);
         let used = self.volume_store_usage(endpoint, label);
         if let Some(quota) = quota.filter(|quota| used + more > *quota) {
             let (what, limit) = (QuotaKind::VolumeStore, quota.0);
             return Err(Rejection::QuotaExceeded { what, limit, used: used.0, needed: more.0 });
         }
-        self.check_quota(endpoint, Usage { disk: more, ..Usage::default() })
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tokens: creation, lookup, use, revocation and expiry.
 //!
 //! Guarantees: from the revoking command on, no command authenticated with the token is applied.
-//! Names are unique in the cell, and there are at most [`TOKENS_MAX`] tokens.
+//! Names are unique in an endpoint, and one endpoint's tokens never use up another's limit.
 //!
 //! Does not: see a token's secret.
 
@@ -11,12 +11,16 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
 use berth_model::command::{NewToken, Principal};
 use berth_model::rejection::NameKind;
-use berth_model::{Credential, EndpointId, Grant, Rejection, Timestamp, Token, TokenId};
+use berth_model::{
+    Credential, EndpointId, FeatureLevel, Grant, Rejection, Timestamp, Token, TokenId,
+};
 use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(in crate::fleet) const TOKENS_MAX: usize = 10_000;
+/// The number of tokens beyond which a tenant cannot create more itself.
+const TENANT_TOKENS_MAX: usize = 100;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct Tokens {
@@ -107,14 +111,20 @@ impl Fleet {
         if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
             return Err(Rejection::NoSuchEndpoint);
         }
-        if self.token(id).is_some() || self.token_named(&name).is_some() {
+        let is_scoped = self.feature_level >= FeatureLevel::TENANTS;
+        if is_scoped && !at.may_touch(endpoint) {
+            return Err(Rejection::NoSuchEndpoint);
+        }
+        let rivals = || self.tokens().filter(|it| !is_scoped || it.meta.endpoint == endpoint);
+        if self.token(id).is_some() || rivals().any(|token| token.name == name) {
             return Err(taken(NameKind::Token, &name));
         }
-        if self.tokens.held.len() >= TOKENS_MAX {
-            return Err(invalid(
-                name,
-                format!("a cell can have at most {TOKENS_MAX} tokens; revoke unused tokens"),
-            ));
+        let by_tenant = is_scoped && at.endpoint != EndpointId::SYSTEM;
+        let most = if by_tenant { TENANT_TOKENS_MAX } else { TOKENS_MAX };
+        if rivals().count() >= most {
+            let owner = if endpoint == EndpointId::SYSTEM { "a cell" } else { "an endpoint" };
+            let rule = format!("{owner} can have at most {most} tokens; revoke unused tokens");
+            return Err(invalid(name, rule));
         }
         if matches!(grant, Grant::Join { left: 0, .. }) || lifetime_ms == Some(0) {
             return Err(invalid(

@@ -91,6 +91,8 @@ impl Fleet {
             | CommandBody::FenceHost { .. }
             | CommandBody::ConfirmFence { .. }
             | CommandBody::DeclareDead { .. }
+            | CommandBody::PurgeEndpoint { .. }
+            | CommandBody::Relocate(_)
             | CommandBody::DisconnectContainer { .. } => {
                 let awaited = u32::try_from(call.awaited.len()).unwrap_or(u32::MAX);
                 Err(Rejection::RollCall { awaited })
@@ -112,6 +114,10 @@ impl Fleet {
             | CommandBody::ConfigureEndpoint { .. }
             | CommandBody::SetUpEndpoint { .. }
             | CommandBody::SetPlacementLabels { .. }
+            | CommandBody::SetEndpointPolicy { .. }
+            | CommandBody::SetFailoverClusters { .. }
+            | CommandBody::DrainCluster { .. }
+            | CommandBody::UndrainCluster { .. }
             | CommandBody::RemoveEndpoint { .. }
             | CommandBody::CreateRule(_)
             | CommandBody::ReplaceRule { .. }
@@ -280,6 +286,7 @@ impl Fleet {
             comes_back: false,
             ended_before: None,
             failed_on: Box::default(),
+            relocated_from: None,
             meta: at.meta(endpoint, labels),
         };
         self.add_container(at, vm);

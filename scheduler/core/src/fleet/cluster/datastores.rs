@@ -192,6 +192,9 @@ impl Fleet {
         if let Some(image) = images.find(|image| image.datastores.iter().eq([&id])) {
             return Some(format!("image {}, which is on no other datastore", image.id.short()));
         }
+        if let Some(endpoint) = self.endpoints().find(|it| it.image_store == Some(id)) {
+            return Some(format!("the image store of endpoint {}", endpoint.name));
+        }
         let named = self.volume_stores.iter().find(|(_, store)| match &store.place {
             StorePlace::Datastore { datastore, .. } => *datastore == id,
             StorePlace::Class { .. } | StorePlace::Nfs(_) => false,

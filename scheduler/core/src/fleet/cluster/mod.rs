@@ -1,24 +1,27 @@
-//! Clusters and endpoints: creation, configuration and removal.
+//! Clusters: creation, configuration and removal.
 //!
 //! `hosts` and `datastores` have a cluster's members, `loads` its totals and `cpu_levels` its CPU
-//! level. `availability` handles failures, and `placement_conflicts` detects concurrent placements.
+//! level. `scope` limits placements to some clusters, and `drain` empties one.
+//! `availability` handles failures, and `placement_conflicts` detects concurrent placements.
 
 pub(super) mod availability;
 pub(super) mod cpu_levels;
 pub(super) mod datastores;
+pub(super) mod drain;
 pub(super) mod hosts;
 pub(super) mod loads;
 pub(super) mod placement_conflicts;
+pub(super) mod scope;
 
-use super::cell::bootstrap::{check_defaults, check_policy, id_taken};
+use super::cell::bootstrap::{check_policy, id_taken};
 use super::names::{check_name, taken};
 use super::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::cluster::ClusterPolicy;
-use berth_model::endpoint::{EndpointDefaults, Quota};
+
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::rejection::NameKind;
-use berth_model::{Cluster, ClusterId, Endpoint, EndpointId, HostId, Rejection};
+use berth_model::{Cluster, ClusterId, EndpointId, HostId, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -40,28 +43,6 @@ impl Fleet {
         }
         self.add_cluster(at, id, name, policy);
         Ok(Change::ClusterCreated { cluster: id })
-    }
-
-    pub(super) fn create_endpoint(
-        &mut self,
-        at: ApplyContext,
-        id: EndpointId,
-        name: String,
-        defaults: EndpointDefaults,
-    ) -> Answer {
-        check_name(NameKind::Endpoint, &name)?;
-        check_defaults(&defaults)?;
-        if id == EndpointId::SYSTEM {
-            return Err(id_taken("endpoint id", &id));
-        }
-        if self.names.endpoints.contains_key(&name) {
-            return Err(taken(NameKind::Endpoint, &name));
-        }
-        if self.endpoints.contains_key(&id) {
-            return Err(id_taken("endpoint id", &id));
-        }
-        self.add_endpoint(at, id, name, defaults);
-        Ok(Change::EndpointCreated { endpoint: id })
     }
 
     /// What is placed against the new policy stays; nothing new is. `None` leaves it to the hosts that did
@@ -113,6 +94,9 @@ impl Fleet {
             let by = format!("host {}", host.facts.name);
             return Err(in_use(format!("cluster {}", cluster.name), by));
         }
+        if let Some(by) = self.cluster_named_by(id) {
+            return Err(in_use(format!("cluster {}", cluster.name), by));
+        }
         self.names.clusters.remove(&cluster.name);
         self.hash.take(hash::cluster(&cluster));
         self.clusters.remove(&id);
@@ -122,83 +106,6 @@ impl Fleet {
         self.topology_changed();
         self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Removed);
         Ok(Change::ClusterRemoved { cluster: id })
-    }
-
-    /// What is held above a lowered quota stays; nothing is added to it. How machines begin holds for
-    /// container VMs that are made from now on; `None` leaves it.
-    pub(super) fn set_up_endpoint(
-        &mut self,
-        at: ApplyContext,
-        id: EndpointId,
-        defaults: EndpointDefaults,
-        quota: Quota,
-        cold_boot: Option<bool>,
-    ) -> Answer {
-        self.change_endpoint(at, id, |endpoint| {
-            endpoint.defaults = defaults;
-            endpoint.quota = quota;
-            endpoint.boot_cold(cold_boot.unwrap_or(endpoint.boots_cold()));
-        })
-    }
-
-    pub(super) fn change_endpoint(
-        &mut self,
-        at: ApplyContext,
-        id: EndpointId,
-        change: impl FnOnce(&mut Endpoint),
-    ) -> Answer {
-        let Some(before) = self.endpoint(id) else { return Err(Rejection::NoSuchEndpoint) };
-        let mut endpoint = Endpoint::clone(before);
-        change(&mut endpoint);
-        if endpoint == *before {
-            return Ok(Change::Nothing);
-        }
-        check_defaults(&endpoint.defaults)?;
-        endpoint.meta.modified = at.index;
-        self.put_endpoint(endpoint);
-        self.note_opportunity(at.index);
-        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Changed);
-        Ok(Change::EndpointConfigured { endpoint: id })
-    }
-
-    pub(super) fn remove_endpoint(&mut self, at: ApplyContext, id: EndpointId) -> Answer {
-        let Some(endpoint) = self.endpoints.get(&id).cloned() else {
-            return Err(Rejection::NoSuchEndpoint);
-        };
-        if let Some(by) = self.owned_by(id) {
-            return Err(in_use(format!("endpoint {}", endpoint.name), by));
-        }
-        self.names.endpoints.remove(&endpoint.name);
-        self.revoke_endpoint(at, &endpoint.name);
-        self.hash.take(hash::endpoint(&endpoint));
-        self.endpoints.remove(&id);
-        self.tokens.forget_endpoint(id);
-        self.forget_volume_stores(id);
-        self.forget_volume_schedules(id);
-        self.forget_networks(at, id);
-        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Removed);
-        Ok(Change::EndpointRemoved { endpoint: id })
-    }
-
-    /// Something that the endpoint owns, in words.
-    fn owned_by(&self, id: EndpointId) -> Option<String> {
-        let vm = self.containers().find(|vm| vm.endpoint() == id);
-        vm.map(|vm| format!("container VM {}", vm.name))
-            .or_else(|| {
-                let volume = self.volumes().find(|volume| volume.endpoint() == id);
-                volume.map(|volume| format!("volume {}", volume.name))
-            })
-            .or_else(|| {
-                // The default one was made by itself, and goes so.
-                let network = self.networks_of(id).find(|network| !network.is_default());
-                network.map(|network| format!("network {}", network.name))
-            })
-            .or_else(|| self.reservations_of(id).next().map(|held| held.id.to_string()))
-            .or_else(|| self.images_of(id).next().map(|image| format!("image {}", image.id)))
-            .or_else(|| {
-                let mut rules = self.rules().filter(|rule| rule.meta.endpoint == id);
-                rules.next().map(|rule| format!("rule {}", rule.name))
-            })
     }
 
     pub(super) fn check_policy_of(
@@ -229,23 +136,9 @@ impl Fleet {
     ) {
         let meta = at.meta(EndpointId::SYSTEM, BTreeMap::new());
         self.names.clusters.insert(name.clone(), id);
-        self.put_cluster(Cluster { id, name, policy, meta });
+        self.put_cluster(Cluster { id, name, policy, failover_clusters: None, drain: None, meta });
         self.topology_changed();
         self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Created);
-    }
-
-    pub(super) fn add_endpoint(
-        &mut self,
-        at: ApplyContext,
-        id: EndpointId,
-        name: String,
-        defaults: EndpointDefaults,
-    ) {
-        let meta = at.meta(id, BTreeMap::new());
-        self.names.endpoints.insert(name.clone(), id);
-        let quota = Quota::default();
-        self.put_endpoint(Endpoint { id, name, image_store: None, defaults, quota, meta });
-        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Created);
     }
 
     pub(super) fn put_cluster(&mut self, cluster: Cluster) {
@@ -254,15 +147,8 @@ impl Fleet {
             self.hash.take(hash::cluster(&before));
         }
     }
-
-    fn put_endpoint(&mut self, endpoint: Endpoint) {
-        self.hash.add(hash::endpoint(&endpoint));
-        if let Some(before) = self.endpoints.insert(endpoint.id, Arc::new(endpoint)) {
-            self.hash.take(hash::endpoint(&before));
-        }
-    }
 }
 
-fn in_use(what: String, by: String) -> Rejection {
+pub(super) fn in_use(what: String, by: String) -> Rejection {
     Rejection::InUse { what, by }
 }

@@ -6,12 +6,13 @@
 //!
 //! Does not: store events of objects that belong to no endpoint.
 
+use crate::fleet::event_reserve::EventReserve;
 use crate::fleet::events::Compacted;
 use crate::fleet::hash::{self, HashSum};
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::{
     ContainerId, ContainerVm, DockerAction, DockerEvent, DockerEventBody, DockerEventSubject,
-    EndpointId, Epoch, Exit, Health, NetworkId, Timestamp, VmState,
+    EndpointId, Epoch, Exit, FeatureLevel, Health, NetworkId, Timestamp, VmState,
 };
 use imbl::Vector;
 use std::collections::BTreeSet;
@@ -32,11 +33,12 @@ pub(in crate::fleet) struct DockerEventLog {
     /// See [`TEXT_MAX`].
     text: usize,
     hash: HashSum,
+    pub reserve: EventReserve<Arc<DockerEvent>>,
 }
 
 impl DockerEventLog {
     pub fn from_parts(ring: Vec<DockerEvent>, dropped: u64) -> Self {
-        let mut log = Self { dropped, ..Self::default() };
+        let mut log = Self { dropped, reserve: EventReserve::empty(dropped), ..Self::default() };
         ring.into_iter().for_each(|happening| log.push(happening));
         log
     }
@@ -45,12 +47,18 @@ impl DockerEventLog {
         self.hash.add(hash::kept(&happening));
         self.text += happening.told.text_bytes();
         self.ring.push_back(Arc::new(happening));
-        while self.ring.len() > DOCKER_EVENTS_MAX || self.text > TEXT_MAX {
-            let Some(oldest) = self.ring.pop_front() else { break };
-            self.text -= oldest.told.text_bytes();
-            self.hash.take(hash::kept(&oldest));
-            self.dropped = oldest.index;
+    }
+
+    /// Drops and returns the oldest event, if the log is over a limit.
+    fn pop_excess(&mut self) -> Option<Arc<DockerEvent>> {
+        if self.ring.len() <= DOCKER_EVENTS_MAX && self.text <= TEXT_MAX {
+            return None;
         }
+        let oldest = self.ring.pop_front()?;
+        self.text -= oldest.told.text_bytes();
+        self.hash.take(hash::kept(&oldest));
+        self.dropped = oldest.index;
+        Some(oldest)
     }
 
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &DockerEvent> {
@@ -81,6 +89,28 @@ impl Fleet {
         Ok(log.ring.focus().narrow(first..).into_iter().map(AsRef::as_ref))
     }
 
+    /// All retained Docker events of one endpoint, oldest first. They outlast the shared history.
+    pub fn docker_events_of(&self, owner: EndpointId) -> impl Iterator<Item = &DockerEvent> {
+        let reserved = self.happenings.reserve.of(owner).map(AsRef::as_ref);
+        reserved.chain(self.happenings.iter().filter(move |event| event.endpoint == owner))
+    }
+
+    /// The same after `index`, if none of them is missing.
+    pub fn docker_events_after(
+        &self,
+        owner: EndpointId,
+        index: u64,
+    ) -> Result<Vec<&DockerEvent>, Compacted> {
+        if let Ok(shared) = self.happenings_after(index) {
+            return Ok(shared.filter(|event| event.endpoint == owner).collect());
+        }
+        let oldest = self.happenings.reserve.dropped(owner);
+        if index < oldest {
+            return Err(Compacted { oldest });
+        }
+        Ok(self.docker_events_of(owner).filter(|event| event.index > index).collect())
+    }
+
     /// How a run ended that was followed by others since, if that is remembered.
     pub fn end_of_run(&self, id: ContainerId, run: Epoch) -> Option<i32> {
         self.happenings.ring.iter().rev().find_map(|happening| {
@@ -104,6 +134,13 @@ impl Fleet {
     ) {
         if endpoint != EndpointId::SYSTEM {
             self.happenings.push(DockerEvent { index: at.index, at: at.time, endpoint, told });
+        }
+        while let Some(oldest) = self.happenings.pop_excess() {
+            if self.feature_level < FeatureLevel::TENANTS {
+                self.happenings.reserve.skip(&oldest);
+            } else if self.endpoints.contains_key(&oldest.endpoint) {
+                self.happenings.reserve.keep(oldest.endpoint, oldest);
+            }
         }
     }
 
@@ -164,6 +201,7 @@ fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) ->
     }
     // A volume that was moved is nothing to the container, and of its networks others tell.
     let is_moved = before.spec.demand.disks != after.spec.demand.disks
+        || before.spec.demand.cluster != after.spec.demand.cluster
         || before.spec.network != after.spec.network;
     if !Arc::ptr_eq(&before.spec, &after.spec) && !is_moved {
         deeds.push(DockerAction::Updated);

@@ -31,6 +31,9 @@ impl Fleet {
         }
         let id = new.id;
         let before = self.images.get(&(id, endpoint)).cloned();
+        if before.is_none() {
+            self.check_image_quota(endpoint, new.size)?;
+        }
         let seen = before.as_ref().is_some_and(|before| !before.removed);
         let mut after = match &before {
             Some(before) => Image { removed: false, ..Image::clone(before) },
@@ -128,6 +131,7 @@ impl Fleet {
                 && let Some(image) = self.images.remove(&(id, owner))
             {
                 self.hash.take(hash::image(&image));
+                self.indexes.images.remove(&(owner, id));
             }
         }
     }
@@ -211,6 +215,7 @@ impl Fleet {
     fn put_image(&mut self, image: Image) {
         self.hash.add(hash::image(&image));
         let key = (image.id, image.meta.endpoint);
+        self.indexes.images.insert((key.1, key.0));
         if let Some(before) = self.images.insert(key, Arc::new(image)) {
             self.hash.take(hash::image(&before));
         }

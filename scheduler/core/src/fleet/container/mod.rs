@@ -3,8 +3,8 @@
 //! They record only intent. The placement arrives later as `Place` (`place`), and the result as
 //! `Observe` (`observe`). A command of one endpoint never sees another endpoint's container VMs.
 //!
-//! `update` has the other client commands. `restarts`, `migrations`, `removal` and `departed` cover
-//! the rest of the lifecycle. `images` has the image records, and `docker_events` the event log.
+//! `update` has the other client commands. `relocate`, `restarts`, `migrations`, `removal` and
+//! `departed` cover the rest of the lifecycle. `images` has the image records, and `docker_events` the event log.
 
 pub(super) mod departed;
 pub(super) mod docker_events;
@@ -12,6 +12,7 @@ pub(super) mod images;
 pub(super) mod migrations;
 pub(super) mod observe;
 pub(super) mod place;
+pub(super) mod relocate;
 pub(super) mod removal;
 pub(super) mod restarts;
 pub(super) mod update;
@@ -92,6 +93,7 @@ impl Fleet {
             comes_back: false,
             ended_before: None,
             failed_on: Box::default(),
+            relocated_from: None,
             meta: at.meta(endpoint, new.labels),
         };
         self.add_container(at, vm);

@@ -139,6 +139,7 @@ impl Fleet {
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let target = self.host(host).ok_or(Rejection::NoSuchHost)?;
         let matched = self.matched(vm.endpoint(), vm.labels());
+        let matched = self.with_failover_scope(matched, self.lost_in(id));
         let demand = &vm.spec.demand;
         let wish = AdmissionRequest::start(demand, self.image_datastores(vm), datastore);
         let wish = AdmissionRequest {

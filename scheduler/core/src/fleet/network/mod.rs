@@ -34,6 +34,7 @@ use berth_model::{
     FeatureLevel, HostId, HostPort, Network, NetworkId, Rejection, Subnet, Subnet6, SwitchAddress,
 };
 use imbl::OrdMap;
+use ports::ServingClusters;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -55,6 +56,7 @@ pub struct NetworkLocations {
     pub networks: OrdMap<NetworkId, Arc<Network>>,
     pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
     pub published: OrdMap<HostPort, Arc<PublishedPorts>>,
+    pub port_scopes: OrdMap<ServingClusters, u32>,
     pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
     pub addresses: OrdMap<HostId, Arc<HostAddresses>>,
     /// They say who serves published ports.
@@ -114,6 +116,7 @@ impl Fleet {
             networks: self.networks.clone(),
             neighbours: self.indexes.neighbours.clone(),
             published: self.indexes.published.clone(),
+            port_scopes: self.indexes.port_scopes.clone(),
             switches: self.indexes.switches.clone(),
             addresses: self.indexes.host_addresses.clone(),
             clusters: self.clusters.clone(),
@@ -163,6 +166,9 @@ impl Fleet {
             outer: new.outer,
         };
         check_network(&network)?;
+        if !network.is_default() && network.outer.is_none() {
+            self.check_network_quota(endpoint)?;
+        }
         self.check_overlap(&network)?;
         self.check_range(&network)?;
         self.add_network(at, network);

@@ -18,14 +18,16 @@ use crate::fleet::indexes::Indexes;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::network::PortTarget;
 use berth_model::{
-    Attachments, ClusterId, ContainerId, ContainerVm, HostPort, Protocol, PublishedPort, Rejection,
-    SwitchAddress,
+    Attachments, ClusterId, ContainerId, ContainerVm, EndpointId, FeatureLevel, HostPort,
+    PortRange, Protocol, PublishedPort, Rejection, SwitchAddress,
 };
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 /// Linux's own for connections that name no port.
 const ANY: (u16, u16) = (32_768, 60_999);
+const OTHER_ENDPOINT: &str = "another endpoint";
 
 /// The container VM that a published port forwards to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +35,24 @@ pub struct PublishedPorts {
     pub container: ContainerId,
     /// Once it has a host, and unless all its networks are internal.
     pub at: Option<(ClusterId, PortTarget)>,
+    pub served_by: ServingClusters,
+}
+
+/// The clusters whose hosts serve a published port: those of its endpoint, and the one in which its
+/// container VM runs.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ServingClusters {
+    All,
+    Only(Arc<BTreeSet<ClusterId>>),
+}
+
+impl ServingClusters {
+    pub fn contains(&self, cluster: ClusterId) -> bool {
+        match self {
+            ServingClusters::All => true,
+            ServingClusters::Only(clusters) => clusters.contains(&cluster),
+        }
+    }
 }
 
 /// The owner of a port that is not free.
@@ -41,9 +61,27 @@ enum PortOwner {
     Container(ContainerId),
     /// They need it themselves.
     Hosts,
+    /// It is in a port range of another endpoint.
+    OtherEndpoint,
 }
 
 impl Indexes {
+    /// Sets or removes a published port.
+    fn put_port(&mut self, port: HostPort, published: Option<PublishedPorts>) {
+        let before = match published {
+            Some(published) => {
+                *self.port_scopes.entry(published.served_by.clone()).or_default() += 1;
+                self.published.insert(port, Arc::new(published))
+            }
+            None => self.published.remove(&port),
+        };
+        if let Some(before) = before
+            && let Some(count) = self.port_scopes.remove(&before.served_by).filter(|it| *it > 1)
+        {
+            self.port_scopes.insert(before.served_by.clone(), count - 1);
+        }
+    }
+
     /// Makes the port available again.
     pub fn port_freed(&mut self, port: u16) {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
@@ -119,8 +157,13 @@ impl Fleet {
         let mut ports = Vec::new();
         for port in &own.ports {
             self.check_port_address(port.address)?;
-            let from = self.first_free(id, port);
-            let taken = self.free_port(id, port, from, &ports)?;
+            let taken = match self.reserved_ports(id) {
+                [] => {
+                    let from = self.first_free(id, port);
+                    self.free_port(id, port, from, &ports)?
+                }
+                reserved => self.free_reserved_port(id, port, reserved, &ports)?,
+            };
             ports.push(PublishedPort { taken, ..port.clone() });
         }
         Ok(ports)
@@ -141,7 +184,44 @@ impl Fleet {
         if port.taken > 0 && !is_own && self.port_holder(id, &wanted).is_none() {
             return port.taken;
         }
-        self.free_port(id, port, range(port).0, &kept.ports).unwrap_or(0)
+        let free = match self.reserved_ports(id) {
+            [] => self.free_port(id, port, range(port).0, &kept.ports),
+            reserved => self.free_reserved_port(id, port, reserved, &kept.ports),
+        };
+        free.unwrap_or(0)
+    }
+
+    fn owner_of(&self, id: ContainerId) -> EndpointId {
+        self.container(id).map_or(EndpointId::SYSTEM, ContainerVm::endpoint)
+    }
+
+    /// The port ranges of the container VM's endpoint.
+    fn reserved_ports(&self, id: ContainerId) -> &[PortRange] {
+        self.endpoint(self.owner_of(id)).map_or(&[], |endpoint| &endpoint.policy.ports)
+    }
+
+    /// The first free port that is both requested and in one of the endpoint's ranges.
+    fn free_reserved_port(
+        &self,
+        id: ContainerId,
+        port: &PublishedPort,
+        reserved: &[PortRange],
+        own: &[PublishedPort],
+    ) -> Result<u16, Rejection> {
+        let (first, last) = if port.among == (0, 0) { (1, u16::MAX) } else { port.among };
+        let (wanted, mut refusal) = (PortRange { first, last }, None);
+        for range in reserved.iter().filter(|range| range.overlaps(wanted)) {
+            let among = (first.max(range.first), last.min(range.last));
+            match self.free_port(id, &PublishedPort { among, ..port.clone() }, among.0, own) {
+                Ok(taken) => return Ok(taken),
+                Err(taken) => refusal = Some(taken),
+            }
+        }
+        Err(refusal.unwrap_or_else(|| {
+            let ranges: Vec<String> = reserved.iter().map(PortRange::to_string).collect();
+            let rule = format!("this endpoint may publish only {}", ranges.join(", "));
+            invalid("host port", &wanted.to_string(), &rule)
+        }))
     }
 
     fn check_port_address(&self, address: Ipv4Addr) -> Result<(), Rejection> {
@@ -184,13 +264,15 @@ impl Fleet {
                 && (first..=last).contains(&other.taken)
         };
         let from = own.iter().rfind(alike).map_or(from, |other| other.taken);
-        let mut against = None;
+        let (mut against, endpoint) = (None, self.owner_of(id));
         for taken in (from..=last).chain(first..from) {
             let wanted = HostPort { port: taken, ..host_port(port) };
             let holder = if own.iter().any(|other| exclude(&host_port(other), &wanted)) {
                 Some(PortOwner::Container(id))
             } else if self.is_own_port(taken) {
                 Some(PortOwner::Hosts)
+            } else if self.port_reserved_by(taken).is_some_and(|owner| owner != endpoint) {
+                Some(PortOwner::OtherEndpoint)
             } else {
                 self.port_holder(id, &wanted).map(PortOwner::Container)
             };
@@ -200,7 +282,13 @@ impl Fleet {
             }
         }
         let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
+        // Apply stores this text, so it changes only with the feature level.
+        let is_foreign = |holder| {
+            self.feature_level >= FeatureLevel::TENANTS && self.owner_of(holder) != endpoint
+        };
         let holder = match against {
+            Some(PortOwner::Container(holder)) if is_foreign(holder) => OTHER_ENDPOINT.to_owned(),
+            Some(PortOwner::OtherEndpoint) => OTHER_ENDPOINT.to_owned(),
             Some(PortOwner::Container(holder)) => {
                 let name = self.container(holder).map_or("", |vm| &vm.name);
                 format!("container {name}")
@@ -237,6 +325,14 @@ impl Fleet {
             return;
         }
         let way = place.zip(way);
+        let own = self.endpoint(vm.endpoint()).map(|endpoint| &endpoint.policy.clusters);
+        let served_by = match own.filter(|clusters| !clusters.is_empty()) {
+            Some(own) => {
+                let clusters = own.iter().copied().chain(place.map(|(cluster, _)| cluster));
+                ServingClusters::Only(Arc::new(clusters.collect()))
+            }
+            None => ServingClusters::All,
+        };
         for port in attachments.ports.iter().filter(|port| port.taken > 0) {
             let at = way.and_then(|((cluster, at), nic)| {
                 let network = nic.found.as_ref()?;
@@ -252,8 +348,8 @@ impl Fleet {
                 };
                 Some((cluster, target))
             });
-            let published = PublishedPorts { container: vm.id, at };
-            self.indexes.published.insert(host_port(port), Arc::new(published));
+            let published = PublishedPorts { container: vm.id, at, served_by: served_by.clone() };
+            self.indexes.put_port(host_port(port), Some(published));
         }
     }
 
@@ -261,7 +357,7 @@ impl Fleet {
     pub(in crate::fleet) fn unpublish(&mut self, id: ContainerId, attachments: &Attachments) {
         for port in attachments.ports.iter().filter(|port| port.taken > 0).map(host_port) {
             if self.indexes.published.get(&port).is_some_and(|other| other.container == id) {
-                self.indexes.published.remove(&port);
+                self.indexes.put_port(port, None);
             }
         }
     }

@@ -4,6 +4,7 @@ use super::levels::{HostPosition, ScopeBuckets};
 use super::{Bucket, GroupCounts, GroupKey, MatchedRules, PlacementBuckets, RuleMatch, evaluate};
 use crate::fleet::Fleet;
 use crate::fleet::admit::AdmissionRequest;
+use crate::fleet::cluster::scope::is_scope;
 use crate::fleet::volume::mounts::datastores_of_vm;
 use berth_model::{
     ClusterId, Datastore, DatastoreId, EndpointId, Host, HostId, PlacementRefusal, Rule, RuleKind,
@@ -22,7 +23,11 @@ pub(in super::super) enum Way {
 impl Fleet {
     /// The rules that speak of a container VM of `endpoint` with these labels.
     pub fn matched(&self, endpoint: EndpointId, labels: &BTreeMap<String, String>) -> MatchedRules {
-        self.rules.matched(endpoint, labels)
+        let mut matched = self.rules.matched(endpoint, labels);
+        if let Some(scope) = self.indexes.endpoint_scopes.get(&endpoint) {
+            matched.required.insert(0, scope.clone());
+        }
+        matched
     }
 
     /// The counts of one rule and value of its `each`; `None` while nothing is counted.
@@ -97,6 +102,9 @@ impl Fleet {
                     evaluate::allows(spoken, group, place, least_if_spread(spoken, least))
                 }
             };
+            if !kept && is_scope(&spoken.rule) {
+                return Err(PlacementRefusal::OtherCluster);
+            }
             if !kept {
                 return Err(refusal(&spoken.rule, nowhere));
             }

@@ -7,6 +7,7 @@
 
 mod v4;
 mod v5;
+mod v6;
 
 use super::Fleet;
 use super::format::FormatError;
@@ -18,19 +19,32 @@ const SNAPSHOT: Format = Format(0x0102);
 impl Fleet {
     /// Of the bytes that [`Self::encode`] makes.
     pub fn snapshot_version(&self) -> u16 {
-        if self.feature_level < FeatureLevel::SNAPSHOT_5 { v4::VERSION } else { v5::VERSION }
+        if self.feature_level < FeatureLevel::SNAPSHOT_5 {
+            v4::VERSION
+        } else if self.feature_level < FeatureLevel::TENANTS {
+            v5::VERSION
+        } else {
+            v6::VERSION
+        }
     }
 
     pub fn encode(&self) -> Vec<u8> {
         let version = self.snapshot_version();
-        let payload = if version == v4::VERSION { v4::encode(self) } else { v5::encode(self) };
+        let payload = match version {
+            v4::VERSION => v4::encode(self),
+            v5::VERSION => v5::encode(self),
+            _ => v6::encode(self),
+        };
         envelope::seal(SNAPSHOT, version, &payload)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Fleet, FormatError> {
-        let (version, payload) = envelope::open(SNAPSHOT, v4::VERSION..=v5::VERSION, bytes)?;
-        let mut fleet =
-            if version == v4::VERSION { v4::decode(payload)? } else { v5::decode(payload)? };
+        let (version, payload) = envelope::open(SNAPSHOT, v4::VERSION..=v6::VERSION, bytes)?;
+        let mut fleet = match version {
+            v4::VERSION => v4::decode(payload)?,
+            v5::VERSION => v5::decode(payload)?,
+            _ => v6::decode(payload)?,
+        };
         fleet.rebuild();
         fleet.check_contents().map_err(FormatError::Contradiction)?;
         Ok(fleet)

@@ -16,10 +16,12 @@ use std::sync::Arc;
 
 pub(super) const VERSION: u16 = 5;
 
+pub(super) type SnapshotIn = (v4::SnapshotIn, Vec<ContainerExtras>, Storage);
+
 /// The fields of container VMs that version 4 lacks. Only container VMs that use them are listed,
 /// in id order.
 #[derive(Serialize, Deserialize)]
-struct ContainerExtras {
+pub(super) struct ContainerExtras {
     container: ContainerId,
     comes_back: bool,
     ended_before: Option<Timestamp>,
@@ -28,7 +30,7 @@ struct ContainerExtras {
 
 /// Each list in the order of its ids.
 #[derive(Serialize, Deserialize)]
-struct Storage {
+pub(super) struct Storage {
     volumes: Vec<Arc<Volume>>,
     /// Under their labels.
     stores: Vec<(EndpointId, String, Arc<VolumeStore>)>,
@@ -101,8 +103,10 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
 
 /// Without names and indexes.
 pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
-    let (read, besides, storage): (v4::SnapshotIn, Vec<ContainerExtras>, Storage) =
-        codec::decode(payload, payload.len())?;
+    fleet_of(codec::decode(payload, payload.len())?)
+}
+
+pub(super) fn fleet_of((read, besides, storage): SnapshotIn) -> Result<Fleet, FormatError> {
     let mut fleet = v4::fleet_of(read)?;
     for ContainerExtras { container, comes_back, ended_before, failed_on } in besides {
         let vm = fleet.containers.get_mut(&container).ok_or_else(|| {

@@ -22,6 +22,7 @@ use super::admit::invalid;
 use super::cell::bootstrap::id_taken;
 use super::container::docker_events::is_reported_destroyed;
 use super::names::{check_name, taken};
+use super::query::all_or_own;
 use super::rules::Way;
 use super::volume::jobs::{cancel, check_idle, valid_snapshots};
 use super::{ApplyContext, Fleet, hash};
@@ -54,10 +55,12 @@ impl Fleet {
 
     /// Those of one endpoint, or all for `EndpointId::SYSTEM`, without those being removed.
     pub fn volumes_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Volume> {
-        self.volumes().filter(move |volume| {
-            (endpoint == EndpointId::SYSTEM || volume.endpoint() == endpoint)
-                && volume.state != VolumeState::Removing
-        })
+        let own = self.names.volumes.range((endpoint, String::new())..);
+        let own = own.take_while(move |((owner, _), _)| *owner == endpoint);
+        let mut own: Vec<&Volume> = own.filter_map(|(_, id)| self.volume(*id)).collect();
+        own.sort_by_key(|volume| volume.id);
+        let all = || self.volumes().filter(|volume| volume.state != VolumeState::Removing);
+        all_or_own(endpoint, all, own.into_iter())
     }
 
     pub fn volume_named(&self, endpoint: EndpointId, name: &str) -> Option<&Volume> {
@@ -199,7 +202,7 @@ impl Fleet {
     }
 
     /// Nothing happens if it is unknown.
-    pub(super) fn change_volume(
+    pub(in crate::fleet) fn change_volume(
         &mut self,
         at: ApplyContext,
         id: VolumeId,
@@ -221,10 +224,7 @@ impl Fleet {
         }
         // Starts that a restored cell forgot had epochs too, and what they wrote is to go as well.
         let forgotten = self.incarnation.first_epoch();
-        let untouched = volume.state == VolumeState::Planned
-            && volume.epoch == Epoch(0)
-            && volume.job.is_none()
-            && volume.meta.created_at.0 >= forgotten.0;
+        let untouched = self.is_unused(&volume);
         if keep || untouched || volume.datastore().is_none() {
             self.drop_volume(at, id);
             return;

@@ -5,14 +5,33 @@ use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::event::{FleetEventKind, Subject};
-use berth_model::volume::StorePlace;
-use berth_model::{Bytes, EndpointId, Rejection, VolumeStore};
+use berth_model::volume::{DEFAULT_STORE, StorePlace, default_store_of};
+use berth_model::{Bytes, Cluster, EndpointId, Rejection, VolumeStore};
 use std::sync::Arc;
 
 impl Fleet {
     /// Where new volumes of the endpoint go under this label.
     pub fn volume_store(&self, endpoint: EndpointId, label: &str) -> Option<&VolumeStore> {
         self.volume_stores.get(&(endpoint, label.to_owned())).map(AsRef::as_ref)
+    }
+
+    /// The store for volumes in `cluster` that name no store: the cluster's own default store, or else
+    /// the endpoint's.
+    pub fn default_volume_store(
+        &self,
+        endpoint: EndpointId,
+        cluster: &Cluster,
+    ) -> Option<(String, &VolumeStore)> {
+        let labels = [default_store_of(&cluster.name), DEFAULT_STORE.to_owned()];
+        labels
+            .into_iter()
+            .find_map(|label| self.volume_store(endpoint, &label).map(|store| (label, store)))
+    }
+
+    /// Whether the store is the endpoint's default store, or that of a cluster.
+    pub fn is_default_store(&self, label: &str) -> bool {
+        let cluster = label.strip_prefix(DEFAULT_STORE).and_then(|rest| rest.strip_prefix('.'));
+        label == DEFAULT_STORE || cluster.is_some_and(|name| self.cluster_named(name).is_some())
     }
 
     /// The same of all its labels, in their order.

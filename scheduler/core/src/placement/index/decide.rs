@@ -12,7 +12,7 @@ use crate::placement::score::{DatastoreScore, worse};
 use crate::placement::{Delta, LoadBasis, PlacementQuery, datastore, scan};
 use berth_model::cluster::host::NumaNodes;
 use berth_model::placement::reservation::Placement;
-use berth_model::{Bytes, DatastoreId, HostId, RuleKind, Scope};
+use berth_model::{Bytes, DatastoreId, Demand, HostId, RuleKind, Scope};
 use std::cmp::Reverse;
 
 /// Fewer hosts than this are asked one by one: no class is made for what only they could take.
@@ -28,6 +28,16 @@ impl PlacementIndex {
         let matched = self.matched(ask);
         let (leaf, class) = self.best(ask, &matched)?;
         self.place(ask, &matched, leaf, class)
+    }
+
+    /// The same, but a container VM that fails over stays in its cluster if that has room.
+    pub fn decide_at_home(&mut self, ask: &PlacementQuery<'_>) -> Option<Placement> {
+        let may_leave = ask.demand.cluster.is_none() && self.fleet.clusters().len() > 1;
+        let at_home = ask.lost_in.filter(|_| may_leave).and_then(|home| {
+            let demand = Demand { cluster: Some(home), ..ask.demand.clone() };
+            self.decide(&PlacementQuery { demand: &demand, ..*ask })
+        });
+        at_home.or_else(|| self.decide(ask))
     }
 
     /// The same among some hosts, by a plain scan: for what is seldom asked.

@@ -111,6 +111,9 @@ impl PlacementIndex {
 
     /// The rules that speak of a request.
     pub fn matched(&mut self, ask: &PlacementQuery<'_>) -> Arc<MatchedRules> {
+        if ask.lost_in.is_some() {
+            return Arc::new(ask.matched(&self.fleet));
+        }
         let (endpoint, labels, matched) = &self.matched;
         if *endpoint == ask.endpoint && labels == ask.labels {
             return Arc::clone(matched);

@@ -92,6 +92,9 @@ impl PlacementIndex {
             self.views.clear();
             self.match_again();
             self.regroup();
+        } else {
+            // An endpoint may have other clusters.
+            self.match_again();
         }
         for (leaf, host) in leaves {
             self.dense.read_whole_host(&self.fleet, host, *leaf);

@@ -9,7 +9,7 @@ use berth_model::availability::witness::LeaseStatus;
 use berth_model::availability::{
     FailoverBlocker, Finding, HaPolicy, Incident, IsolationResponse, Promise,
 };
-use berth_model::{ContainerVm, Datastore, DatastoreId, HostId, VmState};
+use berth_model::{ContainerVm, Datastore, DatastoreId, Host, HostId, VmState};
 use std::cmp::Reverse;
 
 /// Of one whose own stop would wait for ever.
@@ -82,7 +82,7 @@ impl Fleet {
     }
 
     /// Where its delta would lie without the host `lost`: where it is, or where an empty one is made.
-    pub(super) fn next_datastore(
+    pub(crate) fn next_datastore(
         &self,
         vm: &ContainerVm,
         care: &HaPolicy,
@@ -94,7 +94,11 @@ impl Fleet {
         }
         let volumes: Vec<DatastoreId> =
             demand.disks.iter().filter_map(|disk| disk.datastore).collect();
-        let is_reached = |one: &DatastoreId| self.is_reached_without(lost, *one, &volumes);
+        let home = self.host(lost).map(|host| host.cluster);
+        let is_target = |host: &Host| {
+            host.id != lost && home.is_none_or(|home| self.may_fail_over(vm, home, host))
+        };
+        let is_reached = |one: &DatastoreId| self.is_reached_by(is_target, *one, &volumes);
         if !volumes.first().is_none_or(is_reached) {
             return Err(FailoverBlocker::VolumeLost);
         }
@@ -108,7 +112,7 @@ impl Fleet {
         if !care.delta_is_expendable || demand.datastore.is_some() {
             return Err(FailoverBlocker::DeltaLost);
         }
-        let matched = self.matched(vm.endpoint(), vm.labels());
+        let matched = self.with_failover_scope(self.matched(vm.endpoint(), vm.labels()), home);
         let wish = AdmissionRequest::create(demand, image).by(vm.endpoint(), &matched);
         let mut datastores: Vec<&Datastore> = self.datastores().collect();
         // One that is shared will not be lost with the next host.
@@ -121,16 +125,17 @@ impl Fleet {
         datastores.into_iter().find(will_do).map(|one| one.id).ok_or(FailoverBlocker::NoDatastore)
     }
 
-    /// Whether a connected host other than `lost` reaches this datastore and the others.
-    fn is_reached_without(
+    /// Whether a connected host that `is_target` reaches this datastore and the others.
+    fn is_reached_by(
         &self,
-        lost: HostId,
+        is_target: impl Fn(&Host) -> bool,
         datastore: DatastoreId,
         others: &[DatastoreId],
     ) -> bool {
         let hosts = self.datastore(datastore).into_iter().flat_map(|one| one.hosts.iter());
-        hosts.filter(|id| **id != lost).filter_map(|id| self.host(*id)).any(|host| {
-            is_connected(&host.state)
+        hosts.filter_map(|id| self.host(*id)).any(|host| {
+            is_target(host)
+                && is_connected(&host.state)
                 && others.iter().all(|id| host.facts.datastores.contains_key(id))
         })
     }

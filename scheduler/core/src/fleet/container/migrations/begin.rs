@@ -17,9 +17,9 @@ use berth_model::event::{FleetEventKind, Subject};
 use berth_model::migration::{Copies, MigrationNumber};
 use berth_model::mobility::{Cause, Manner, Migration, MigrationBlocker, MigrationReason, Move};
 use berth_model::{
-    ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, Filter, Host, HostId, NumaNodes,
-    Placement, PlacementRefusal, PlacementSpec, Rejection, Reservation, ReservationId, RuleKind,
-    VmState, VolumeId,
+    ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, FeatureLevel, Filter, Host, HostId,
+    NumaNodes, Placement, PlacementRefusal, PlacementSpec, Rejection, Reservation, ReservationId,
+    RuleKind, VmState, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +48,13 @@ impl Fleet {
         reason: MigrationReason,
     ) -> Answer {
         let passages = self.admit_moves(at, moves)?;
-        for AdmittedMove { traveller, .. } in &passages {
+        for AdmittedMove { traveller, room, .. } in &passages {
+            let leaves =
+                self.host(room.place.host).is_some_and(|to| to.cluster != traveller.cluster);
+            if leaves && !matches!(reason.cause, Cause::Operator | Cause::Drain) {
+                let rule = "only an operator or a drain moves a container VM to another cluster";
+                return Err(invalid("migration cause", reason.cause.name(), rule));
+            }
             match reason.cause {
                 Cause::Operator | Cause::Drain => {}
                 Cause::Balance | Cause::Rule | Cause::MoveBack => {
@@ -149,10 +155,15 @@ impl Fleet {
         let target = self.host(one.to).ok_or(Rejection::NoSuchHost)?;
         let refuse = |why| immovable(vm, why);
         self.may_leave(vm).map_err(refuse)?;
-        let traveller =
+        let mut traveller =
             self.migration_candidate(vm.id).ok_or_else(|| refuse(MigrationBlocker::NotRunning))?;
         if traveller.from == one.to {
             return Err(refuse(MigrationBlocker::AlreadyThere { host: target.facts.name.clone() }));
+        }
+        if target.cluster != traveller.cluster && self.feature_level >= FeatureLevel::TENANTS {
+            self.check_target_cluster(vm, target.cluster).map_err(refuse)?;
+            // It is pinned to the target's cluster on arrival.
+            traveller.demand.cluster = None;
         }
         if one.manner == Manner::Live {
             self.is_undisturbed(vm).map_err(refuse)?;
@@ -265,16 +276,38 @@ impl Fleet {
     /// Whether limits let one more migration leave the host, wherever to.
     pub(crate) fn has_turn(&self, host: &Host) -> bool {
         let limits = self.availability_policy(host.cluster).migration;
-        let near = self.migrations().filter(|one| one.cluster == host.cluster);
+        let near = self.migrations().filter(|one| self.touches(one, host.cluster));
         let own = self.migrations().filter(|one| one.from == host.id || one.to == host.id);
         near.count() < limits.per_cluster as usize && own.count() < limits.per_host as usize
+    }
+
+    /// Whether the migration leaves or enters the cluster.
+    fn touches(&self, migration: &Migration, cluster: ClusterId) -> bool {
+        migration.cluster == cluster
+            || self.host(migration.from).is_some_and(|from| from.cluster == cluster)
+    }
+
+    /// The limits that a migration counts against. One between clusters counts in both.
+    fn gates(
+        &self,
+        vm: &ContainerVm,
+        cluster: ClusterId,
+        ends: [HostId; 2],
+    ) -> Vec<MigrationLimit> {
+        let hosts = ends.iter().filter_map(|id| self.host(*id));
+        let hosts = hosts.filter(|_| self.feature_level >= FeatureLevel::TENANTS);
+        let clusters: BTreeSet<ClusterId> =
+            hosts.map(|host| host.cluster).chain([cluster]).collect();
+        let datastores = datastores_of_vm(vm).into_iter().map(MigrationLimit::Datastore);
+        let limits = ends.map(MigrationLimit::Host).into_iter().chain(datastores);
+        limits.chain(clusters.into_iter().map(MigrationLimit::Cluster)).collect()
     }
 
     fn check_limits(&self, passages: &[AdmittedMove]) -> Result<(), Rejection> {
         let mut passing: BTreeMap<MigrationLimit, u32> = BTreeMap::new();
         for open in self.migrations() {
             let Some(vm) = self.container(open.container) else { continue };
-            for gate in gates(vm, open.cluster, [open.from, open.to]) {
+            for gate in self.gates(vm, open.cluster, [open.from, open.to]) {
                 *passing.entry(gate).or_default() += 1;
             }
         }
@@ -286,7 +319,7 @@ impl Fleet {
         for AdmittedMove { traveller, room, .. } in passages {
             let MigrationCandidate { vm, cluster, from, .. } = traveller;
             let limits = self.availability_policy(*cluster).migration;
-            for gate in gates(vm, *cluster, [*from, room.place.host]) {
+            for gate in self.gates(vm, *cluster, [*from, room.place.host]) {
                 let count = passing.entry(gate).or_default();
                 *count += 1;
                 let most = match gate {
@@ -394,16 +427,4 @@ impl Fleet {
             }
         });
     }
-}
-
-fn gates(
-    vm: &ContainerVm,
-    cluster: ClusterId,
-    ends: [HostId; 2],
-) -> impl Iterator<Item = MigrationLimit> {
-    let datastores = datastores_of_vm(vm).into_iter().map(MigrationLimit::Datastore);
-    ends.map(MigrationLimit::Host)
-        .into_iter()
-        .chain(datastores)
-        .chain([MigrationLimit::Cluster(cluster)])
 }

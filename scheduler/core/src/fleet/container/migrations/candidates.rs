@@ -11,6 +11,7 @@ use crate::fleet::Fleet;
 use crate::fleet::admit::{AdmissionRequest, LoadBasis};
 use crate::fleet::cluster::loads::is_available;
 use crate::fleet::rules::{Bucket, MatchedRules, RuleMatch, Way};
+use crate::fleet::volume::mounts::datastores_of_vm;
 use berth_model::cluster::cpu::CPU_VENDOR_LABEL;
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::migration::{MIGRATES_LABEL, is_upgrade};
@@ -105,7 +106,7 @@ impl Fleet {
         let fits =
             |(own, other): (&String, &String)| own == other || tell_types && is_upgrade(own, other);
         if labels(MIGRATES_LABEL).is_some_and(fits) && !vendors_differ {
-            return Ok(());
+            return self.check_cpu_models(source, target);
         }
         Err(MigrationBlocker::Unlike { host: target.facts.name.clone() })
     }
@@ -192,6 +193,46 @@ impl Fleet {
         fleet
     }
 
+    /// The obstacle to a migration that copies no disks, if the host cannot reach one of them.
+    pub(crate) fn unreached_disk(&self, host: &Host, vm: &ContainerVm) -> Option<MigrationBlocker> {
+        let mut datastores = datastores_of_vm(vm).into_iter();
+        let beyond = datastores.find(|id| !host.facts.datastores.contains_key(id))?;
+        let why = "disks are copied only by a live migration, which needs a compatible CPU model in \
+both clusters; share a datastore between them, or stop the container and move its volumes";
+        Some(self.disk_stays(host, beyond, why.to_owned()))
+    }
+
+    /// Below the feature level, no migration leaves its cluster.
+    pub(super) fn is_out_of_reach(&self, host: &Host, one: &MigrationCandidate) -> bool {
+        host.cluster != one.cluster && self.feature_level < FeatureLevel::TENANTS
+    }
+
+    /// Whether the container VM's endpoint may use the cluster.
+    pub(crate) fn check_target_cluster(
+        &self,
+        vm: &ContainerVm,
+        cluster: ClusterId,
+    ) -> Result<(), MigrationBlocker> {
+        match self.cluster(cluster).filter(|_| !self.allows_cluster(vm.endpoint(), cluster)) {
+            Some(cluster) => {
+                Err(MigrationBlocker::ClusterNotAllowed { cluster: cluster.name.clone() })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// A guest keeps its CPU model, so every host of the target's cluster must support it.
+    fn check_cpu_models(&self, source: HostId, target: &Host) -> Result<(), MigrationBlocker> {
+        let source = self.host(source).filter(|_| self.feature_level >= FeatureLevel::TENANTS);
+        let from = source.and_then(|host| self.cluster(host.cluster));
+        let Some((from, to)) = from.zip(self.cluster(target.cluster)) else { return Ok(()) };
+        if from.id == to.id || to.runs_guests_of(from) {
+            return Ok(());
+        }
+        let (own, theirs) = (from.cpu_model_name(), to.cpu_model_name());
+        Err(MigrationBlocker::OtherCpuModel { to: to.name.clone(), own, theirs })
+    }
+
     /// Whether the filters admit one that is lifted.
     pub(crate) fn takes(
         &self,
@@ -199,7 +240,7 @@ impl Fleet {
         one: &MigrationCandidate,
         load: LoadBasis,
     ) -> Result<(), PlacementRefusal> {
-        if host.cluster != one.cluster {
+        if self.is_out_of_reach(host, one) {
             return Err(PlacementRefusal::OtherCluster);
         }
         self.admit(host, &AdmissionRequest { load, ..self.admission_request(one) })

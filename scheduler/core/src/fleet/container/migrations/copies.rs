@@ -98,7 +98,7 @@ impl Fleet {
         luggage: &DiskTransfer,
         load: LoadBasis,
     ) -> Result<(), PlacementRefusal> {
-        if host.cluster != one.cluster {
+        if self.is_out_of_reach(host, one) {
             return Err(PlacementRefusal::OtherCluster);
         }
         self.admit(host, &AdmissionRequest { load, ..self.request_with_copies(one, luggage) })

@@ -19,7 +19,7 @@ use berth_model::availability::{HaPolicy, ShutdownPolicy};
 use berth_model::change::{Answer, Change};
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::mobility::{Cause, Drain, Migration, Shutdown};
-use berth_model::{ContainerId, HostId, Rejection, VmState};
+use berth_model::{ContainerId, FeatureLevel, HostId, Rejection, VmState};
 
 impl Fleet {
     /// In place of a shutdown, it has what was frozen started elsewhere.
@@ -194,7 +194,9 @@ impl Fleet {
         });
         let returns = migration.reason.cause == Cause::Drain
             && runs
-            && self.availability_policy(cluster).move_back;
+            && self.availability_policy(cluster).move_back
+            && (self.feature_level < FeatureLevel::TENANTS
+                || self.host(from).is_none_or(|host| host.cluster == cluster));
         let home = self.migrations.homes.get(&container).copied().unwrap_or(from);
         self.migrations.put_home(container, returns.then_some(home));
     }

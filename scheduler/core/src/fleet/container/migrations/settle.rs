@@ -90,6 +90,7 @@ impl Fleet {
         }
         let Some((migration, Some(room))) = self.take_open(at, id) else { return false };
         self.take_copies(at, id, &migration.copies);
+        self.repin(at, id, migration.cluster);
         self.put_on(at, id, &room);
         self.record_outcome(at, migration, MigrationOutcome::Moved(cost));
         self.meet_shutdown(at, id);
@@ -194,8 +195,12 @@ impl Fleet {
         }
         let Some((migration, _)) = self.take_open(at, id) else { return };
         let total_ms = at.time.0.saturating_sub(migration.since.0);
-        let outcome = match self.start_on(at, id, migration.to) {
+        // It keeps its old pin if the target refuses it.
+        let mut arrived = self.clone();
+        arrived.repin(at, id, migration.cluster);
+        let outcome = match arrived.start_on(at, id, migration.to) {
             Ok(()) => {
+                *self = arrived;
                 MigrationOutcome::Moved(MigrationCost { total_ms, ..MigrationCost::default() })
             }
             Err(refused) => MigrationOutcome::Failed { why: stored_text(&refused) },

@@ -1,0 +1,85 @@
+//! Admits a Docker request: authenticates its caller, applies its endpoint's limits, and selects
+//! the endpoint.
+//!
+//! A tenant's credential selects its own endpoint. A credential for the whole cell gets the one in
+//! the header `Berth-Endpoint`, or else the configured default.
+
+use super::Docker;
+use super::error::DockerError;
+use super::peer::Peer;
+use super::routes::Endpoint;
+use super::upload::Upload;
+use crate::access::{self, Caller, Claim, Denied, RequiredAccess, Slot};
+use crate::audit::AuditRecord;
+use berth_model::Access;
+use berth_scheduler::Consistency;
+use hyper::Request;
+
+const ENDPOINT_HEADER: &str = "berth-endpoint";
+/// Of one endpoint's credentials: a quarter of the server's connections.
+const TENANT_CONNECTIONS_MAX: usize = super::server::CONNECTIONS_MAX / 4;
+/// Query parameters that name objects. Others may hold secrets, and are not audited.
+const OBJECT_PARAMETERS: [&str; 7] =
+    ["name", "names", "container", "fromImage", "repo", "tag", "path"];
+
+pub(super) async fn identify(
+    docker: &Docker,
+    peer: &Peer,
+    request: &Request<Upload>,
+    record: &mut AuditRecord,
+) -> Result<Caller, Denied> {
+    let claim = Claim::read(&peer.connection, |name| header(request, name))?;
+    let scheduler = &docker.scheduler;
+    let (known, throttled) = access::throttle(scheduler, &docker.shared.limits, &claim).await;
+    known.iter().for_each(|caller| record.set_caller(&scheduler.watch().borrow(), caller));
+    throttled?;
+    let caller = access::identify(scheduler, claim, Consistency::Linearizable).await?;
+    record.set_caller(&scheduler.watch().borrow(), &caller);
+    Ok(caller)
+}
+
+/// Authorizes the request, and returns the name of its endpoint.
+pub(super) fn admit(
+    docker: &Docker,
+    peer: &Peer,
+    caller: &Caller,
+    (route, request): (Endpoint, &Request<Upload>),
+    record: &mut AuditRecord,
+) -> Result<String, DockerError> {
+    let fleet = docker.scheduler.watch().borrow().clone();
+    let wanted = header(request, ENDPOINT_HEADER);
+    let name = match caller.endpoint {
+        None => wanted.unwrap_or(&docker.endpoint),
+        Some(own) => &fleet.endpoint(own).ok_or(Denied::UnknownEndpoint)?.name,
+    };
+    if let Some(endpoint) = fleet.endpoint_named(name) {
+        record.set_endpoint(&fleet, endpoint.id);
+    }
+    if wanted.is_some_and(|wanted| wanted != name) {
+        return Err(Denied::OtherEndpoint.into());
+    }
+    caller.may(RequiredAccess::Endpoint(route.access()))?;
+    if let Some(own) = caller.endpoint {
+        let limits = &docker.shared.limits;
+        peer.count_once(|| limits.take(own, Slot::DockerConnection, TENANT_CONNECTIONS_MAX))?;
+    }
+    // Every change, exec, attach and copy needs an operator. A terminal's size is of no interest.
+    let is_resize = matches!(route, Endpoint::ContainerResize | Endpoint::ExecResize);
+    record.audit(route.access() >= Access::Operator && !is_resize);
+    Ok(name.to_owned())
+}
+
+/// Adds the objects that the path and the query name.
+pub(super) fn note_objects(record: &mut AuditRecord, name: &str, request: &Request<Upload>) {
+    record.add_object(name);
+    for (key, value) in form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes())
+    {
+        if OBJECT_PARAMETERS.contains(&&*key) && !value.is_empty() {
+            record.add_object(&format!("{key}={value}"));
+        }
+    }
+}
+
+fn header<'a>(request: &'a Request<Upload>, name: &str) -> Option<&'a str> {
+    request.headers().get(name).map(|value| value.to_str().unwrap_or(""))
+}

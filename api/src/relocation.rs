@@ -1,0 +1,115 @@
+//! Before a container VM's first start, moves it to a cluster that can run it, and copies its image
+//! there. `placement::relocation` chooses the cluster.
+//!
+//! ```text
+//!  start ─► is another cluster necessary or better? ─► copy the image ─► Relocate ─► planner
+//!                 ▲                                                                    │
+//!                 └─────────────────── refused: concurrent starts took the room ◄──────┘
+//! ```
+//!
+//! A failure is only logged. The planner then explains why the container VM cannot start.
+
+use crate::SharedState;
+use crate::image_prefetch::ImagePrefetcher;
+use crate::outcome::{self, StartOutcome};
+use berth_model::command::Relocation;
+use berth_model::{CommandBody, ContainerId, ContainerVm, EndpointId, Scope, VmState};
+use berth_scheduler_core::fleet::Fleet;
+use berth_scheduler_core::placement::relocation;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
+
+/// Relocations of one start after refusals.
+const RETRIES_MAX: usize = 8;
+/// The longest time for which a start keeps its turn while the planner decides.
+const TURN_MAX: Duration = Duration::from_secs(10);
+
+/// Held until the container VM is placed, if a rule counts it by cluster. The endpoint's next such
+/// start then sees where it is.
+#[derive(Default)]
+pub struct StartTurn(Option<OwnedMutexGuard<()>>);
+
+impl ImagePrefetcher<'_> {
+    /// Prepares a start: relocates the container VM if that helps, and copies its image.
+    pub async fn prepare_start(
+        &self,
+        shared: &SharedState,
+        fleet: &Fleet,
+        vm: &ContainerVm,
+        may_relocate: bool,
+    ) -> StartTurn {
+        let is_counted = || {
+            let matched = fleet.matched(vm.endpoint(), vm.labels());
+            matched.iter().any(|rule| rule.scope() == Some(&Scope::Cluster))
+        };
+        let turn = match fleet.is_relocatable(vm) && is_counted() {
+            true => Some(shared.start_turn(vm.endpoint()).await),
+            false => None,
+        };
+        if may_relocate {
+            self.relocate(vm.id, false).await;
+        }
+        let fleet = self.newest();
+        if let Some(vm) = fleet.container(vm.id)
+            && let Some((image, delta)) =
+                fleet.image(vm.endpoint(), vm.spec.image).zip(vm.datastore)
+        {
+            self.before_start(&fleet, image, delta).await;
+        }
+        StartTurn(turn)
+    }
+
+    /// Waits for the outcome of the start at `index`. After a refusal, it tries other clusters.
+    pub async fn await_start(
+        &self,
+        id: ContainerId,
+        mut index: u64,
+        turn: StartTurn,
+        mut question: impl FnMut(&Fleet) -> Option<StartOutcome>,
+    ) -> Result<StartOutcome, outcome::SchedulerStopping> {
+        let mut fleets = self.scheduler.watch();
+        if let StartTurn(Some(_turn)) = turn {
+            let is_undecided =
+                |vm: &ContainerVm| matches!(vm.state, VmState::Waiting { refused: None, .. });
+            let decided =
+                |fleet: &Fleet| (!fleet.container(id).is_some_and(is_undecided)).then_some(());
+            let decided = outcome::settled(&mut fleets, index, decided);
+            tokio::time::timeout(TURN_MAX, decided).await.unwrap_or(Ok(()))?;
+        }
+        for _ in 0..RETRIES_MAX {
+            let outcome = outcome::settled(&mut fleets, index, &mut question).await?;
+            let is_refused = matches!(outcome, StartOutcome::Refused(_));
+            let retry = if is_refused { self.relocate(id, true).await } else { None };
+            let Some(relocated) = retry else { return Ok(outcome) };
+            index = relocated;
+        }
+        outcome::settled(&mut fleets, index, question).await
+    }
+
+    /// The log index of the relocation, if there was one.
+    async fn relocate(&self, id: ContainerId, was_refused: bool) -> Option<u64> {
+        let fleet = self.newest();
+        let vm = fleet.container(id)?;
+        let relocation = relocation::for_start(&fleet, vm, was_refused)?;
+        if let Some((_, datastore)) = relocation.container {
+            self.before_start(&fleet, fleet.image(vm.endpoint(), vm.spec.image)?, datastore).await;
+        }
+        self.commit_relocation(vm.endpoint(), relocation).await
+    }
+
+    pub async fn commit_relocation(
+        &self,
+        endpoint: EndpointId,
+        relocation: Relocation,
+    ) -> Option<u64> {
+        let command = CommandBody::Relocate(Box::new(relocation));
+        let accepted = self.scheduler.submit(self.request(endpoint, None, command)).await;
+        let accepted = accepted.inspect_err(|error| tracing::info!(%error, "relocation failed"));
+        accepted.ok().map(|accepted| accepted.revision.index)
+    }
+
+    fn newest(&self) -> Arc<Fleet> {
+        self.scheduler.watch().borrow().clone()
+    }
+}

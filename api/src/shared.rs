@@ -1,0 +1,31 @@
+//! The state of one replica that both APIs use. None of it is replicated.
+
+use crate::Listener;
+use crate::access::TenantLimits;
+use crate::audit::AuditLog;
+use berth_model::EndpointId;
+use dashmap::DashMap;
+use std::sync::{Arc, OnceLock};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+/// Pass the same value to both APIs of a replica. The default has no audit log.
+#[derive(Debug, Default)]
+pub struct SharedState {
+    pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) limits: TenantLimits,
+    /// Set once the Docker API is listening.
+    pub(crate) docker: OnceLock<Listener>,
+    start_turns: DashMap<EndpointId, Arc<Mutex<()>>>,
+}
+
+impl SharedState {
+    pub fn with_audit(audit: AuditLog) -> Self {
+        Self { audit: Some(Arc::new(audit)), ..Self::default() }
+    }
+
+    /// Serializes the starts of one endpoint that depend on each other's placement.
+    pub(crate) async fn start_turn(&self, endpoint: EndpointId) -> OwnedMutexGuard<()> {
+        let turn = self.start_turns.entry(endpoint).or_default().clone();
+        turn.lock_owned().await
+    }
+}

@@ -1,0 +1,162 @@
+//! The audit log in `/v1`: which requests are recorded, and the operation that reads the log.
+
+use super::call::Call;
+use super::errors::{Problem, ProblemKind};
+use super::operation::{Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
+use super::parameter::{Parameter, ParameterType, named};
+use super::request::{ConcernedEndpoint, newest};
+use super::{Api, acquire_permit};
+use super::{lookup, show};
+use crate::access::RequiredAccess;
+use crate::audit::AuditRecord;
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use actix_web::{HttpMessage, HttpRequest, ResponseError, web};
+use berth_model::view::{AuditEntry, AuditView};
+use berth_model::{Access, RequestId};
+
+const LIMIT: u64 = 100;
+const TEXT: ParameterType = ParameterType::Text { least: 1, most: 255, pattern: "^[!-~]+$" };
+const RESULTS: &[&str] = &["ok", "denied", "throttled", "failed", "interrupted"];
+/// Operations that use POST and change nothing.
+const QUERIES: [&str; 2] = ["/v1/what-if", "/v1/capacity"];
+
+pub const OPERATIONS: &[Operation] = &[Operation {
+    verb: HttpMethod::Get,
+    path: "/v1/audit",
+    id: "listAuditEntries",
+    needs: RequiredAccess::Endpoint(Access::Admin),
+    tag: "tokens",
+    summary: "List the newest entries of this replica's audit log.",
+    parameters: &[&[
+        named(
+            "endpoint",
+            "Filter by endpoint. A deleted endpoint is found by its name.",
+            "default",
+        ),
+        Parameter::query("principal", TEXT, "Filter by principal, or by the name of its token."),
+        Parameter::query("request_id", TEXT, "Filter by request id."),
+        Parameter::query("result", ParameterType::Word(RESULTS), "Filter by result."),
+        Parameter::query(
+            "since_ms",
+            ParameterType::Number { least: 0, most: 1 << 52 },
+            "Return only entries from this time on.",
+        ),
+        Parameter::query(
+            "until_ms",
+            ParameterType::Number { least: 0, most: 1 << 52 },
+            "Return only entries before this time.",
+        ),
+        Parameter::query(
+            "limit",
+            ParameterType::Number { least: 1, most: 10_000 },
+            "The number of entries. Defaults to 100.",
+        ),
+    ]],
+    body: None,
+    answers: &[ResponseSpec {
+        status: 200,
+        summary: "The entries, oldest first.",
+        content: &[Content::Json(schema_of::<AuditView>)],
+        etag: false,
+    }],
+    problems: &[ProblemKind::NotFound],
+    links: &[],
+    handler: handler!(list),
+}];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    // The log must be readable while the cell has no leader.
+    let fleet = newest(&call.api);
+    let log = call.api.shared.audit.clone();
+    let log = log.ok_or_else(|| Problem::not_found("this replica keeps no audit log"))?;
+    // A tenant is matched by id, so it does not see an earlier endpoint of the same name.
+    let own = call.caller.endpoint.map(|_| lookup::asked_owner(&call, &fleet)).transpose()?;
+    let own = own.map(|id| id.to_string());
+    let [endpoint, principal, request, result] = ["endpoint", "principal", "request_id", "result"]
+        .map(|name| call.text(name).map(str::to_owned));
+    let times = call.number("since_ms").unwrap_or(0)..call.number("until_ms").unwrap_or(u64::MAX);
+    let wanted = move |entry: &AuditEntry| {
+        times.contains(&entry.at_ms)
+            && own.as_ref().is_none_or(|id| *id == entry.endpoint_id)
+            && endpoint.as_ref().is_none_or(|it| *it == entry.endpoint || *it == entry.endpoint_id)
+            && principal
+                .as_ref()
+                .is_none_or(|it| *it == entry.principal || Some(it) == entry.token.as_ref())
+            && request.as_ref().is_none_or(|id| *id == entry.request_id)
+            && result.as_ref().is_none_or(|result| *result == entry.result)
+    };
+    let limit = usize::try_from(call.number("limit").unwrap_or(LIMIT)).unwrap_or(1);
+    let turn =
+        acquire_permit(&call.api.audit_reads, "the audit log is busy; try again later").await?;
+    let replica = log.replica();
+    let read = web::block(move || {
+        let _turn = turn;
+        log.newest(limit, wanted)
+    });
+    let (items, more) = read.await.map_err(std::io::Error::other).flatten().map_err(|error| {
+        tracing::error!(%error, "cannot read the audit log");
+        Problem::new(ProblemKind::Internal, "this scheduler cannot read its audit log; see its log")
+    })?;
+    let members = call.api.scheduler.group().await.members.addresses.len();
+    let replicas = u32::try_from(members).unwrap_or(u32::MAX);
+    Ok(HttpResponse::Ok().json(AuditView {
+        cell: show::cell_name(&fleet),
+        replica,
+        replicas,
+        items,
+        more,
+    }))
+}
+
+pub fn begin(api: &Api, operation: &Operation, request: &HttpRequest) -> AuditRecord {
+    let id = request.extensions().get::<RequestId>().copied();
+    let id = id.unwrap_or_else(|| RequestId::random(&mut rand::rng()));
+    let (action, address) = ((operation.verb.name(), operation.path), request.peer_addr());
+    let mut record = AuditRecord::begin(&api.shared, "v1", action, id, address.map(|it| it.ip()));
+    request.match_info().iter().for_each(|(_, name)| record.add_object(name));
+    record
+}
+
+/// Whether an authorized request is recorded. A backup is a copy of the whole cell.
+pub fn is_audited(operation: &Operation, request: &HttpRequest) -> bool {
+    let mut query = form_urlencoded::parse(request.query_string().as_bytes());
+    let is_dry_run = query.any(|(name, value)| name == "dry_run" && value != "false");
+    match operation.verb {
+        HttpMethod::Get => operation.path == "/v1/backup",
+        HttpMethod::Post | HttpMethod::Put | HttpMethod::Patch | HttpMethod::Delete => {
+            !is_dry_run && !QUERIES.contains(&operation.path)
+        }
+    }
+}
+
+/// Names the endpoint in the path of an authorized request, before the request can delete it.
+pub fn note_endpoint(api: &Api, record: &mut AuditRecord, request: &HttpRequest) {
+    let Some(name) = request.match_info().get("endpoint") else { return };
+    let fleet = newest(api);
+    if let Ok(endpoint) = lookup::endpoint(&fleet, name) {
+        record.set_endpoint(&fleet, endpoint.id);
+    }
+}
+
+pub fn finish(
+    api: &Api,
+    mut record: AuditRecord,
+    operation: &Operation,
+    concerned: &ConcernedEndpoint,
+    answer: &Result<HttpResponse, Problem>,
+) {
+    if let Some(endpoint) = concerned.0.get() {
+        record.set_endpoint(&newest(api), *endpoint);
+    }
+    let status = answer.as_ref().map_or_else(ResponseError::status_code, HttpResponse::status);
+    let location = answer.as_ref().ok().and_then(|answer| answer.headers().get("location"));
+    if let Some(created) = location.and_then(|path| path.to_str().ok()?.rsplit('/').next()) {
+        record.add_object(created);
+    }
+    // A placement request that reserves nothing is a query.
+    if operation.id == "createPlacements" && status == StatusCode::OK {
+        record.audit(false);
+    }
+    record.finish(status.as_u16());
+}

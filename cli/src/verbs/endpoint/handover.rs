@@ -1,0 +1,195 @@
+//! The directory that an operator hands to a tenant. It is a Docker configuration directory whose
+//! current context is the endpoint, and it has a token for `berth`.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `config.json`, `contexts/` | for `docker --config DIRECTORY` |
+//! | `context.tar` | for `docker context import`; only with a client certificate |
+//! | `token`, `ca.pem` | the endpoint's admin token, and the cell's CA, for `/v1` |
+//!
+//! A Docker context cannot carry a token. Without a client certificate, `config.json` has it.
+
+use crate::setup::context::{DockerContext, write_private};
+use anyhow::{Context, Result, ensure};
+use berth_cli_base::progress;
+use berth_client::Client;
+use berth_client::view::{
+    CertificateRequest, CertifiedRole, EndpointView, GrantView, TokenRequest,
+};
+use berth_model::Access;
+use berth_wire::pki;
+use serde_json::json;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Handover {
+    /// New or empty directory for the credential and the Docker context [default:
+    /// ~/.config/berth/endpoints/CELL/NAME].
+    #[arg(long, value_name = "DIRECTORY")]
+    directory: Option<PathBuf>,
+    /// Address at which the tenant reaches the Docker API, such as that of a load balancer
+    /// [default: the answering scheduler's].
+    #[arg(long, value_name = "HOST:PORT")]
+    docker_host: Option<String>,
+}
+
+impl Handover {
+    /// Creates an admin token named `ENDPOINT-suffix`, and writes the directory.
+    pub async fn issue(
+        &self,
+        client: &Client,
+        endpoint: &EndpointView,
+        suffix: &str,
+    ) -> Result<()> {
+        let directory = self.directory(endpoint)?;
+        let (context, has_certificate) = self.context(client, endpoint).await?;
+        let request = TokenRequest {
+            name: format!("{:.200}-{suffix}", endpoint.name),
+            grant: GrantView::Api { role: Access::Admin },
+            endpoint: Some(endpoint.id.clone()),
+            lifetime_seconds: None,
+        };
+        let token = client.create_token(&request).await.context("cannot create a token")?;
+        if let Err(error) = write(&directory, &context, has_certificate, &token.secret) {
+            let failed =
+                format!("cannot write in {}; choose another --directory", directory.display());
+            return Err(match client.revoke_token(&token.token.id).await {
+                Ok(()) => error.context(failed),
+                Err(_) => error.context(format!("{failed}, and revoke token {}", request.name)),
+            });
+        }
+        let path = directory.display();
+        progress::line(&format!("hand {path} to the tenant; it contains secrets"));
+        progress::line(&format!("  Docker: docker --config {path} ps"));
+        if has_certificate {
+            progress::line(&format!(
+                "      or: docker context import {} {path}/context.tar",
+                context.name
+            ));
+        }
+        progress::line(&format!("  berth:  berth endpoint show --token-file {path}/token"));
+        Ok(())
+    }
+
+    fn directory(&self, endpoint: &EndpointView) -> Result<PathBuf> {
+        let Some(directory) = &self.directory else {
+            let home =
+                std::env::home_dir().context("there is no home directory; use --directory")?;
+            // Both names come from the server.
+            let names = [&endpoint.meta.cell, &endpoint.name].map(|name| name.replace('/', "_"));
+            ensure!(
+                names.iter().all(|name| !name.starts_with('.')),
+                "invalid name; use --directory"
+            );
+            return Ok(home.join(".config/berth/endpoints").join(names.join("/")));
+        };
+        // It could be the user's own Docker configuration.
+        let is_empty = directory.read_dir().map_or(true, |mut entries| entries.next().is_none());
+        ensure!(is_empty, "{} is not empty; choose another --directory", directory.display());
+        Ok(directory.clone())
+    }
+
+    /// The context, and whether it has a client certificate.
+    async fn context(
+        &self,
+        client: &Client,
+        endpoint: &EndpointView,
+    ) -> Result<(DockerContext, bool)> {
+        let (own, has_tls) = docker_address(client).await?;
+        let host = self.docker_host.as_deref().unwrap_or(&own).trim_start_matches("tcp://");
+        let mut tls = Vec::new();
+        if has_tls {
+            tls.push(("ca.pem", client.authority().await?));
+            let (signing_request, key) = pki::request()?;
+            let request = CertificateRequest {
+                role: CertifiedRole::Endpoint,
+                id: endpoint.name.clone(),
+                signing_request,
+            };
+            match certificate(client, &request).await {
+                Some(certificate) => tls.extend([("cert.pem", certificate), ("key.pem", key)]),
+                None => progress::line(
+                    "no scheduler issued a certificate, so Docker will use the token",
+                ),
+            }
+        }
+        // Docker reserves `default`, and needs two characters.
+        let is_usable = endpoint.name.len() > 1 && endpoint.name != "default";
+        let name =
+            if is_usable { endpoint.name.clone() } else { format!("berth-{}", endpoint.name) };
+        let has_certificate = tls.len() > 1;
+        Ok((DockerContext::new(name, &endpoint.meta.cell, host, tls), has_certificate))
+    }
+}
+
+/// The Docker address of the first scheduler that answers, and whether it uses TLS.
+async fn docker_address(client: &Client) -> Result<(String, bool)> {
+    let mut failure = anyhow::anyhow!("no scheduler is configured");
+    for (url, server) in client.each() {
+        match server.docker_address().await {
+            Ok(view) => return Ok((reachable(view.address.parse()?, url), view.tls)),
+            Err(error) => failure = error.into(),
+        }
+    }
+    Err(failure
+        .context("cannot get the Docker address; finish the upgrade, or use --no-credential"))
+}
+
+/// A listener on all addresses is reached at the host of `/v1`.
+fn reachable(listen: SocketAddr, api: &str) -> String {
+    let authority = api.split('/').nth(2).unwrap_or(api);
+    let host = authority.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
+    match listen.ip().is_unspecified() {
+        true => format!("{}:{}", host.map_or(authority, |(host, _)| host), listen.port()),
+        false => listen.to_string(),
+    }
+}
+
+/// Only a scheduler that has the CA key can issue one, and only for an admin of the cell.
+async fn certificate(client: &Client, request: &CertificateRequest) -> Option<String> {
+    for (_, server) in client.each() {
+        if let Ok(issued) = server.issue_certificate(request).await {
+            return Some(issued.certificate);
+        }
+    }
+    None
+}
+
+fn write(
+    directory: &Path,
+    context: &DockerContext,
+    has_certificate: bool,
+    token: &str,
+) -> Result<()> {
+    write_private(&directory.join("token"), format!("{token}\n").as_bytes())?;
+    context.store_in(directory)?;
+    let mut config = json!({ "currentContext": context.name });
+    if has_certificate {
+        write_private(&directory.join("context.tar"), &context.archive()?)?;
+    } else {
+        config["HttpHeaders"] = json!({ "Authorization": format!("Bearer {token}") });
+    }
+    if let Some((name, ca)) = context.tls.first() {
+        write_private(&directory.join(name), ca.as_bytes())?;
+    }
+    Ok(write_private(&directory.join("config.json"), &serde_json::to_vec_pretty(&config)?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listener_on_all_addresses_is_reached_where_the_api_is() {
+        for (listen, api, expected) in [
+            ("0.0.0.0:2376", "https://berth.example:7101", "berth.example:2376"),
+            ("0.0.0.0:2376", "https://berth.example", "berth.example:2376"),
+            ("[::]:2376", "https://[2001:db8::1]:7101/", "[2001:db8::1]:2376"),
+            ("[::]:2376", "https://[2001:db8::1]", "[2001:db8::1]:2376"),
+            ("192.0.2.1:2376", "https://berth.example:7101", "192.0.2.1:2376"),
+        ] {
+            assert_eq!(reachable(listen.parse().unwrap(), api), expected);
+        }
+    }
+}

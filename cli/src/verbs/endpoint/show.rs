@@ -1,0 +1,103 @@
+//! `berth endpoint show`: all settings of one endpoint, and its usage.
+
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use anyhow::{Result, bail};
+use berth_cli_base::{pages, units};
+use berth_client::view::{ContainerNetworkView, EndpointView, VolumeStoreView};
+use berth_client::{Client, ListQuery};
+
+#[derive(serde::Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    endpoint: EndpointView,
+    volume_stores: Vec<VolumeStoreView>,
+    container_networks: Vec<ContainerNetworkView>,
+}
+
+pub async fn run(endpoint: Option<String>, connection: &Connection) -> Result<()> {
+    let client = connection.client()?;
+    let endpoint = match endpoint {
+        Some(name) => client.endpoint(&name).await?,
+        None => own(&client).await?,
+    };
+    let id = &endpoint.id;
+    let volume_stores = pages::all(async |query| client.volume_stores(id, &query).await).await?;
+    let container_networks =
+        pages::all(async |query| client.container_networks(id, &query).await).await?;
+    let shown = Shown { endpoint, volume_stores, container_networks };
+    if connection.output != Format::Table {
+        return output::structured(connection.output, &shown);
+    }
+    let rows = settings(&shown).into_iter().chain(usage(&shown.endpoint));
+    output::table(
+        &["setting", "value"],
+        rows.map(|(name, value)| vec![name.to_owned(), value]).collect(),
+    )
+}
+
+/// The only endpoint that the credential reaches.
+async fn own(client: &Client) -> Result<EndpointView> {
+    match <[EndpointView; 1]>::try_from(client.endpoints(&ListQuery::default()).await?.items) {
+        Ok([only]) => Ok(only),
+        Err(_) => bail!("name an endpoint; `berth get endpoints` lists them"),
+    }
+}
+
+fn settings(
+    Shown { endpoint, volume_stores, container_networks }: &Shown,
+) -> Vec<(&'static str, String)> {
+    let policy = &endpoint.policy;
+    let list = |values: &[String], none: &str| match values {
+        [] => none.to_owned(),
+        values => values.join(", "),
+    };
+    let stores: Vec<String> = volume_stores.iter().map(store).collect();
+    let networks: Vec<String> = container_networks.iter().map(|it| it.name.clone()).collect();
+    let rate = policy.requests_per_second.map(|rate| rate.to_string());
+    vec![
+        ("name", endpoint.name.clone()),
+        ("id", endpoint.id.clone()),
+        ("state", if endpoint.deleting { "being deleted" } else { "active" }.to_owned()),
+        ("clusters", list(&policy.clusters, "all")),
+        ("default cluster", list(policy.default_cluster.as_slice(), "chosen by the scheduler")),
+        ("port ranges", list(&policy.port_ranges, "any port that is not reserved")),
+        ("registries", list(&policy.registries, "as in the scheduler's configuration")),
+        ("image store", list(endpoint.image_store.as_slice(), "chosen by the scheduler")),
+        ("volume stores", list(&stores, "none")),
+        ("container networks", list(&networks, "none")),
+        ("requests per second", list(rate.as_slice(), "unlimited")),
+        ("default cpus", units::cpus(endpoint.default_cpu_millis)),
+        ("default memory", units::bytes(endpoint.default_memory_bytes)),
+        ("default disk", units::bytes(endpoint.default_disk_bytes)),
+        ("cold boot", endpoint.cold_boot.to_string()),
+        ("placement labels", endpoint.placement_labels.to_string()),
+    ]
+}
+
+fn store(store: &VolumeStoreView) -> String {
+    let class = store.class.as_ref().map(|class| match class.as_str() {
+        "*" => "any datastore".to_owned(),
+        class => format!("class {class}"),
+    });
+    let place = store.datastore.clone().or(class).or_else(|| store.nfs.clone());
+    format!("{} ({})", store.label, place.unwrap_or_default())
+}
+
+fn usage(endpoint: &EndpointView) -> [(&'static str, String); 7] {
+    let EndpointView { quota, usage, policy, .. } = endpoint;
+    let of = |used: u64, limit: Option<u64>, show: fn(u64) -> String| {
+        format!("{} of {}", show(used), limit.map_or("unlimited".to_owned(), show))
+    };
+    let count =
+        |used: u32, limit: Option<u32>| of(used.into(), limit.map(u64::from), |it| it.to_string());
+    [
+        ("cpus", of(usage.cpu_millis, quota.cpu_millis, units::cpus)),
+        ("memory", of(usage.memory_bytes, quota.memory_bytes, units::bytes)),
+        ("disk", of(usage.disk_bytes, quota.disk_bytes, units::bytes)),
+        ("containers", count(usage.container_vms, quota.container_vms)),
+        ("images", count(endpoint.images, policy.max_images)),
+        ("image size", of(endpoint.image_bytes, policy.max_image_bytes, units::bytes)),
+        ("networks", count(endpoint.networks, policy.max_networks)),
+    ]
+}

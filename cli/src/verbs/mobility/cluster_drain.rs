@@ -1,0 +1,82 @@
+//! `berth cluster drain`: empties a cluster, and reports what remains in it.
+
+use super::drain::{POLL_INTERVAL, how, report_changes};
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use crate::verbs::rejection::with_host_reasons;
+use anyhow::{Context, Result, bail, ensure};
+use berth_cli_base::units::{parse_seconds, word};
+use berth_cli_base::{clock, progress};
+use berth_client::WriteOptions;
+use berth_client::view::{ClusterDrainRequest, ClusterDrainView, LeavingState};
+use std::time::Duration;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// Name or ID of the cluster.
+    cluster: String,
+    /// Name or ID of the target cluster [default: the best host of any other cluster].
+    #[arg(long, value_name = "CLUSTER")]
+    to_cluster: Option<String>,
+    /// Also move container VMs that berth.cluster or their endpoint's default has pinned here.
+    #[arg(long)]
+    move_pinned: bool,
+    /// Do not wait until the cluster is empty.
+    #[arg(long)]
+    no_wait: bool,
+    /// Maximum time to wait, in seconds.
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds::<u32>, default_value_t = 3600, conflicts_with = "no_wait")]
+    timeout: u32,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub async fn drain(arguments: Arguments) -> Result<()> {
+    let Arguments { cluster, to_cluster, move_pinned, no_wait, timeout, connection } = arguments;
+    let (client, mut request) = (connection.client()?, ClusterDrainRequest::default());
+    (request.to_cluster, request.move_pinned) = (to_cluster, move_pinned);
+    let begun = client.drain_cluster(&cluster, &request, &WriteOptions::NONE).await;
+    let mut view =
+        with_host_reasons(begun).with_context(|| format!("`{cluster}` was not drained"))?;
+    if no_wait {
+        return show(&view, connection.output);
+    }
+    let (deadline, mut before) = (clock::now() + Duration::from_secs(timeout.into()), Vec::new());
+    while view.draining
+        && view.left.iter().any(|one| one.state != LeavingState::Held)
+        && clock::now() < deadline
+    {
+        report_changes(&before, &view.left);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let next = client.cluster_drain(&cluster).await;
+        let next = next.with_context(|| format!("cannot get the drain status of {cluster}"))?;
+        before = std::mem::replace(&mut view, next).left;
+    }
+    show(&view, connection.output)?;
+    ensure!(view.draining, "the drain of {cluster} was cancelled");
+    match view.left.first() {
+        None => Ok(()),
+        Some(first) => bail!(
+            "{cluster} is not empty ({}: {}); the drain continues until `berth cluster undrain {cluster}`",
+            first.name,
+            how(first)
+        ),
+    }
+}
+
+fn show(view: &ClusterDrainView, format: Format) -> Result<()> {
+    if format != Format::Table {
+        return output::structured(format, view);
+    }
+    if view.stopped > 0 {
+        progress::line(&format!(
+            "{} stopped containers have disks that only {} reaches, and cannot start during the drain",
+            view.stopped, view.cluster
+        ));
+    }
+    if view.left.is_empty() {
+        return output::line(&format!("nothing runs in {}", view.cluster));
+    }
+    let rows = view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), how(one)]);
+    output::table(&["name", "state", "how"], rows.collect())
+}

@@ -1,0 +1,52 @@
+//! The drain of a whole cluster: all its hosts are drained, and the migration planner may choose
+//! targets in other clusters.
+//!
+//! Does not: move stopped containers, or volumes that no running container has mounted.
+
+use crate::fleet::admit::invalid;
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::change::Answer;
+use berth_model::cluster::ClusterDrain;
+use berth_model::{Change, ClusterId, HostId, Rejection};
+
+impl Fleet {
+    /// A repeated drain replaces the options, and includes hosts that have joined since.
+    pub(in crate::fleet) fn drain_cluster(
+        &mut self,
+        at: ApplyContext,
+        id: ClusterId,
+        to: Option<ClusterId>,
+        move_pinned: bool,
+    ) -> Answer {
+        let cluster = self.cluster(id).ok_or_else(|| Rejection::NoSuchCluster(id.to_string()))?;
+        self.check_clusters(to.iter())?;
+        if to == Some(id) {
+            return Err(invalid("target cluster", &cluster.name, "must be another cluster"));
+        }
+        let keep_maintenance = match &cluster.drain {
+            Some(drain) => drain.keep_maintenance.clone(),
+            None => self.hosts_of(id).filter(|it| it.maintenance).map(|it| it.id).collect(),
+        };
+        let drain = ClusterDrain { to, move_pinned, keep_maintenance };
+        self.change_cluster(at, id, |cluster| cluster.drain = Some(drain))?;
+        let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
+        for host in hosts {
+            // A shutdown in progress keeps its policy. Otherwise the host exists, so this succeeds.
+            if self.drain_of(host).is_none() {
+                let _ = self.drain_host(at, host);
+            }
+        }
+        Ok(Change::PolicySet { cluster: id })
+    }
+
+    pub(in crate::fleet) fn undrain_cluster(&mut self, at: ApplyContext, id: ClusterId) -> Answer {
+        let cluster = self.cluster(id).ok_or_else(|| Rejection::NoSuchCluster(id.to_string()))?;
+        let Some(drain) = cluster.drain.clone() else { return Ok(Change::Nothing) };
+        let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
+        for host in hosts.into_iter().filter(|host| !drain.keep_maintenance.contains(host)) {
+            // A host below the cluster's CPU level is rejected, and stays in maintenance.
+            let _ = self.set_maintenance(at, host, false);
+        }
+        self.change_cluster(at, id, |cluster| cluster.drain = None)
+    }
+}

@@ -1,0 +1,183 @@
+//! The clusters in which a container VM may be placed: those of its endpoint, and after a host
+//! failure the failover clusters of the cluster that it ran in.
+//!
+//! Each limit becomes a required rule on hosts that is derived, never stored or listed. So the
+//! filters, the placement index and migrations enforce it like any other rule.
+
+use crate::fleet::rules::{MatchedRules, RuleMatch};
+use crate::fleet::{ApplyContext, Fleet, hash};
+use berth_model::change::Answer;
+use berth_model::placement::rule::HostSelector;
+use berth_model::{
+    Change, Cluster, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, FeatureLevel,
+    FleetEventKind, Host, Meta, Rejection, Rule, RuleId, RuleKind, RuleSpec, Selector, Strength,
+    Subject, Timestamp,
+};
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Whether the rule is a cluster scope. Stored rules have a name.
+pub(in crate::fleet) fn is_scope(rule: &Rule) -> bool {
+    rule.name.is_empty()
+}
+
+impl Fleet {
+    /// The rule that allows only these clusters. Its id follows from them, so requests with equal
+    /// scopes share a class in the placement index.
+    pub(in crate::fleet) fn cluster_scope(&self, ids: &BTreeSet<ClusterId>) -> RuleMatch {
+        let names = ids.iter().filter_map(|id| self.cluster(*id)).map(|it| it.name.clone());
+        let within = HostSelector { clusters: names.collect(), ..HostSelector::default() };
+        let mut id = [0; 16];
+        id.copy_from_slice(&Sha256::digest(berth_wire::codec::encode(&within.clusters))[..16]);
+        let rule = Rule {
+            id: RuleId::from_bytes(id),
+            name: String::new(),
+            spec: RuleSpec {
+                selector: Selector::default(),
+                each: None,
+                strength: Strength::Required,
+                kind: RuleKind::Hosts { within, not: false },
+            },
+            meta: Meta {
+                endpoint: EndpointId::SYSTEM,
+                created: 0,
+                modified: 0,
+                created_at: Timestamp(0),
+                labels: BTreeMap::new(),
+            },
+        };
+        RuleMatch {
+            rule: Arc::new(rule),
+            value: Arc::default(),
+            subject: true,
+            peer: false,
+            same: None,
+        }
+    }
+
+    /// Adds the failover scope of a container VM that was lost in the cluster `lost_in`.
+    pub fn with_failover_scope(
+        &self,
+        mut matched: MatchedRules,
+        lost_in: Option<ClusterId>,
+    ) -> MatchedRules {
+        let home = lost_in.and_then(|id| self.cluster(id));
+        if let Some(Cluster { id, failover_clusters: Some(others), .. }) = home {
+            let allowed = others.iter().copied().chain([*id]).collect();
+            matched.required.insert(0, self.cluster_scope(&allowed));
+        }
+        matched
+    }
+
+    /// The cluster in which the container VM was lost, while it is failing over.
+    pub fn lost_in(&self, id: ContainerId) -> Option<ClusterId> {
+        self.casualty(id).map(|(incident, _)| incident.cluster)
+    }
+
+    /// Whether a container VM that ran in the cluster `home` may fail over to the cluster of `host`.
+    pub(in crate::fleet) fn may_fail_over(
+        &self,
+        vm: &ContainerVm,
+        home: ClusterId,
+        host: &Host,
+    ) -> bool {
+        let to = host.cluster;
+        let others = self.cluster(home).and_then(|home| home.failover_clusters.as_ref());
+        self.feature_level < FeatureLevel::TENANTS
+            || self.allows_cluster(vm.endpoint(), to)
+                && vm.spec.demand.cluster.is_none_or(|pinned| pinned == to)
+                && (to == home || others.is_none_or(|others| others.contains(&to)))
+    }
+
+    /// The clusters that the endpoint may use.
+    pub fn clusters_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Cluster> {
+        let own = self.endpoint(endpoint).map(|it| &it.policy.clusters).filter(|it| !it.is_empty());
+        let all = own.is_none().then(|| self.clusters()).into_iter().flatten();
+        all.chain(own.into_iter().flatten().filter_map(|id| self.cluster(*id)))
+    }
+
+    /// The clusters whose hosts reach the datastore.
+    pub fn clusters_at(&self, datastore: DatastoreId) -> impl Iterator<Item = ClusterId> {
+        self.levels.clusters_at(datastore)
+    }
+
+    /// The cluster of the container VM's current or last host. Before its first start, the cluster
+    /// that it is pinned to, or the only one that can reach its delta disk.
+    pub fn cluster_of(&self, vm: &ContainerVm) -> Option<&Cluster> {
+        let host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
+        let by_host = host.and_then(|id| self.host(id)).map(|host| host.cluster);
+        let by_delta = || {
+            let allowed = |id: &ClusterId| self.allows_cluster(vm.endpoint(), *id);
+            let mut clusters = self.clusters_at(vm.datastore?).filter(allowed);
+            clusters.next().filter(|_| clusters.next().is_none())
+        };
+        self.cluster(by_host.or(vm.spec.demand.cluster).or_else(by_delta)?)
+    }
+
+    pub(in crate::fleet) fn set_failover_clusters(
+        &mut self,
+        at: ApplyContext,
+        id: ClusterId,
+        mut clusters: Option<BTreeSet<ClusterId>>,
+    ) -> Answer {
+        self.check_clusters(clusters.iter().flatten())?;
+        if let Some(clusters) = &mut clusters {
+            clusters.remove(&id);
+        }
+        self.change_cluster(at, id, |cluster| cluster.failover_clusters = clusters)
+    }
+
+    pub(super) fn change_cluster(
+        &mut self,
+        at: ApplyContext,
+        id: ClusterId,
+        change: impl FnOnce(&mut Cluster),
+    ) -> Answer {
+        let before = self.cluster(id).ok_or_else(|| Rejection::NoSuchCluster(id.to_string()))?;
+        let mut cluster = before.clone();
+        change(&mut cluster);
+        if cluster == *before {
+            return Ok(Change::Nothing);
+        }
+        cluster.meta.modified = at.index;
+        self.put_cluster(cluster);
+        self.topology_changed();
+        self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Changed);
+        Ok(Change::PolicySet { cluster: id })
+    }
+
+    pub(in crate::fleet) fn check_clusters<'a>(
+        &self,
+        mut ids: impl Iterator<Item = &'a ClusterId>,
+    ) -> Result<(), Rejection> {
+        let unknown = ids.find(|id| self.cluster(**id).is_none());
+        unknown.map_or(Ok(()), |id| Err(Rejection::NoSuchCluster(id.to_string())))
+    }
+
+    /// Names a setting that refers to the cluster.
+    pub(super) fn cluster_named_by(&self, id: ClusterId) -> Option<String> {
+        let endpoint = self.endpoints().find(|endpoint| {
+            endpoint.policy.clusters.contains(&id) || endpoint.policy.default_cluster == Some(id)
+        });
+        let cluster = self.clusters().find(|cluster| {
+            cluster.failover_clusters.as_ref().is_some_and(|others| others.contains(&id))
+                || cluster.drain.as_ref().is_some_and(|drain| drain.to == Some(id))
+        });
+        endpoint.map(|it| format!("the policy of endpoint {}", it.name)).or_else(|| {
+            cluster.map(|it| format!("the failover or drain target of cluster {}", it.name))
+        })
+    }
+
+    /// Pins a container VM that is pinned to another cluster to the cluster of its migration target.
+    pub(in crate::fleet) fn repin(&mut self, at: ApplyContext, id: ContainerId, to: ClusterId) {
+        let is_elsewhere = |vm: &&ContainerVm| vm.spec.demand.cluster.is_some_and(|own| own != to);
+        let vm = self.container(id).filter(|_| self.feature_level >= FeatureLevel::TENANTS);
+        let Some(before) = vm.filter(is_elsewhere).map(hash::container_made) else { return };
+        self.hash.take(before);
+        self.change_container(at, id, |vm| Arc::make_mut(&mut vm.spec).demand.cluster = Some(to));
+        if let Some(after) = self.container(id).map(hash::container_made) {
+            self.hash.add(after);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Endpoints: creation and configuration. `policy` has their limits, and `removal` their deletion.
+
+mod policy;
+mod removal;
+
+use super::cell::bootstrap::{check_defaults, id_taken};
+use super::names::{check_name, taken};
+use super::{ApplyContext, Fleet, hash};
+use berth_model::change::Answer;
+use berth_model::endpoint::EndpointDefaults;
+use berth_model::rejection::NameKind;
+use berth_model::{
+    Change, Endpoint, EndpointId, EndpointPolicy, FleetEventKind, Quota, Rejection, Subject,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl Fleet {
+    pub(super) fn create_endpoint(
+        &mut self,
+        at: ApplyContext,
+        id: EndpointId,
+        name: String,
+        defaults: EndpointDefaults,
+    ) -> Answer {
+        check_name(NameKind::Endpoint, &name)?;
+        check_defaults(&defaults)?;
+        if id == EndpointId::SYSTEM {
+            return Err(id_taken("endpoint id", &id));
+        }
+        if self.names.endpoints.contains_key(&name) {
+            return Err(taken(NameKind::Endpoint, &name));
+        }
+        if self.endpoints.contains_key(&id) {
+            return Err(id_taken("endpoint id", &id));
+        }
+        self.add_endpoint(at, id, name, defaults);
+        Ok(Change::EndpointCreated { endpoint: id })
+    }
+
+    /// What is held above a lowered quota stays; nothing is added to it. How machines begin holds for
+    /// container VMs that are made from now on; `None` leaves it.
+    pub(super) fn set_up_endpoint(
+        &mut self,
+        at: ApplyContext,
+        id: EndpointId,
+        defaults: EndpointDefaults,
+        quota: Quota,
+        cold_boot: Option<bool>,
+    ) -> Answer {
+        self.change_endpoint(at, id, |endpoint| {
+            endpoint.defaults = defaults;
+            endpoint.quota = quota;
+            endpoint.boot_cold(cold_boot.unwrap_or(endpoint.boots_cold()));
+        })
+    }
+
+    pub(super) fn change_endpoint(
+        &mut self,
+        at: ApplyContext,
+        id: EndpointId,
+        change: impl FnOnce(&mut Endpoint),
+    ) -> Answer {
+        let Some(before) = self.endpoint(id) else { return Err(Rejection::NoSuchEndpoint) };
+        let mut endpoint = Endpoint::clone(before);
+        change(&mut endpoint);
+        if endpoint == *before {
+            return Ok(Change::Nothing);
+        }
+        check_defaults(&endpoint.defaults)?;
+        endpoint.meta.modified = at.index;
+        self.put_endpoint(endpoint);
+        self.note_opportunity(at.index);
+        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Changed);
+        Ok(Change::EndpointConfigured { endpoint: id })
+    }
+
+    pub(super) fn add_endpoint(
+        &mut self,
+        at: ApplyContext,
+        id: EndpointId,
+        name: String,
+        defaults: EndpointDefaults,
+    ) {
+        let meta = at.meta(id, BTreeMap::new());
+        self.names.endpoints.insert(name.clone(), id);
+        let quota = Quota::default();
+        self.put_endpoint(Endpoint {
+            id,
+            name,
+            image_store: None,
+            defaults,
+            quota,
+            policy: EndpointPolicy::default(),
+            deleting: false,
+            meta,
+        });
+        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Created);
+    }
+
+    fn put_endpoint(&mut self, endpoint: Endpoint) {
+        self.hash.add(hash::endpoint(&endpoint));
+        if let Some(before) = self.endpoints.insert(endpoint.id, Arc::new(endpoint)) {
+            self.hash.take(hash::endpoint(&before));
+        }
+    }
+}

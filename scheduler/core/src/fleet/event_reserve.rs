@@ -1,0 +1,129 @@
+//! Each endpoint's own reserve of events. An event that a shared history drops moves here, so a busy
+//! endpoint cannot flush the recent events of the others.
+//!
+//! Guarantees: an endpoint's events in the reserve, followed by those in the shared history, have no
+//! gap after [`EventReserve::dropped`].
+
+use super::hash::{self, HashSum};
+use berth_model::{DockerEvent, EndpointId, Event};
+use imbl::{OrdMap, Vector};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Per endpoint. Docker Engine keeps as many events in total.
+pub(super) const RESERVE_MAX: usize = 256;
+/// Bytes of client-supplied text per endpoint.
+const TEXT_MAX: usize = 256 << 10;
+
+pub(super) trait Retained: Clone + Serialize {
+    fn index(&self) -> u64;
+    fn text_bytes(&self) -> usize;
+}
+
+impl Retained for Event {
+    fn index(&self) -> u64 {
+        self.index
+    }
+
+    fn text_bytes(&self) -> usize {
+        0
+    }
+}
+
+impl Retained for Arc<DockerEvent> {
+    fn index(&self) -> u64 {
+        self.index
+    }
+
+    fn text_bytes(&self) -> usize {
+        self.told.text_bytes()
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct EventReserve<T: Clone> {
+    /// The index of the newest event that was dropped before the cell kept reserves.
+    floor: u64,
+    shares: OrdMap<EndpointId, Share<T>>,
+    hash: HashSum,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct Share<T: Clone> {
+    events: Vector<T>,
+    /// The index of the newest event that was dropped from it.
+    dropped: u64,
+    text: usize,
+}
+
+/// A reserve in a snapshot: its floor, and each endpoint's dropped index and events.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredReserve<T>(u64, Vec<(EndpointId, u64, Vec<T>)>);
+
+impl<T: Clone> Default for EventReserve<T> {
+    fn default() -> Self {
+        Self { floor: 0, shares: OrdMap::new(), hash: HashSum::default() }
+    }
+}
+
+impl<T: Retained> EventReserve<T> {
+    /// An empty reserve of a history that has dropped the events up to `floor`.
+    pub fn empty(floor: u64) -> Self {
+        Self { floor, ..Self::default() }
+    }
+
+    /// Notes that the shared history dropped an event in a cell that keeps no reserves.
+    pub fn skip(&mut self, event: &T) {
+        self.floor = event.index();
+    }
+
+    pub fn keep(&mut self, owner: EndpointId, event: T) {
+        let empty = || Share { events: Vector::new(), dropped: 0, text: 0 };
+        let share = self.shares.entry(owner).or_insert_with(empty);
+        self.hash.add(hash::kept(&event));
+        share.text += event.text_bytes();
+        share.events.push_back(event);
+        while share.events.len() > RESERVE_MAX || share.text > TEXT_MAX {
+            let Some(oldest) = share.events.pop_front() else { break };
+            self.hash.take(hash::kept(&oldest));
+            share.text -= oldest.text_bytes();
+            share.dropped = oldest.index();
+        }
+    }
+
+    pub fn forget(&mut self, owner: EndpointId) {
+        for event in self.shares.remove(&owner).into_iter().flat_map(|share| share.events) {
+            self.hash.take(hash::kept(&event));
+        }
+    }
+
+    /// The index after which none of the endpoint's events is missing.
+    pub fn dropped(&self, owner: EndpointId) -> u64 {
+        self.floor.max(self.shares.get(&owner).map_or(0, |share| share.dropped))
+    }
+
+    /// Oldest first.
+    pub fn of(&self, owner: EndpointId) -> impl DoubleEndedIterator<Item = &T> {
+        self.shares.get(&owner).into_iter().flat_map(|share| share.events.iter())
+    }
+
+    /// Zero for an empty reserve, so that cells below its feature level keep their state hash.
+    pub fn hash(&self) -> HashSum {
+        self.hash
+    }
+
+    pub fn stored(&self) -> StoredReserve<T> {
+        let shares = self.shares.iter();
+        let shares = shares.map(|(id, it)| (*id, it.dropped, it.events.iter().cloned().collect()));
+        StoredReserve(self.floor, shares.collect())
+    }
+
+    pub fn from_stored(StoredReserve(floor, shares): StoredReserve<T>) -> Self {
+        let mut reserve = Self::empty(floor);
+        for (owner, dropped, events) in shares {
+            reserve.shares.insert(owner, Share { events: Vector::new(), dropped, text: 0 });
+            events.into_iter().for_each(|event| reserve.keep(owner, event));
+        }
+        reserve
+    }
+}

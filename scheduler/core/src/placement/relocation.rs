@@ -1,0 +1,158 @@
+//! Chooses another cluster for disks that do not exist yet: those of a container VM that has never
+//! started, and its volumes that were never mounted.
+//!
+//! Guarantees: disks stay where they are unless no host there can run the container VM, or preferred
+//! rules or the clusters' strategies rank another cluster higher. Images are disregarded, because
+//! the caller copies them.
+//!
+//! Does not: relocate anything in a cell with one cluster.
+
+use super::score::StrategyRank;
+use super::{Guides, PlacementQuery, scan};
+use crate::fleet::Fleet;
+use crate::fleet::admit::{AdmissionRequest, Delta, LoadBasis};
+use berth_model::command::Relocation;
+use berth_model::endpoint_policy::CLUSTER_LABEL;
+use berth_model::volume::DEFAULT_STORE;
+use berth_model::{
+    Cluster, ClusterId, ContainerSpec, ContainerVm, DatastoreId, Demand, EndpointId, Explanation,
+    FeatureLevel, Host, Placement, Volume,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How good a host is, as far as that is a reason to relocate. The smallest wins.
+type Rank = (u32, StrategyRank);
+
+/// The relocation to apply before the first start. `was_refused`: the planner has found no host.
+pub fn for_start(fleet: &Fleet, vm: &ContainerVm, was_refused: bool) -> Option<Relocation> {
+    let delta = vm.datastore.filter(|_| is_possible(fleet) && fleet.is_relocatable(vm))?;
+    let ask = PlacementQuery { image: None, ..PlacementQuery::of_container(fleet, vm) };
+    let here = best_rank(fleet, &ask, delta).filter(|_| !was_refused);
+    let strategies = fleet.clusters_of(vm.endpoint()).map(|it| it.policy.strategy.into());
+    if here.is_some_and(|here| Some(here) == strategies.min().map(|best| (0, best))) {
+        return None;
+    }
+    let fleet = &fleet.without_disk_quota(vm.endpoint());
+    let anywhere = PlacementQuery { delta: Delta::Anywhere, ..ask };
+    let (rank, place, volumes) = search(fleet, &anywhere, &disk_volumes(fleet, &vm.spec))?;
+    let stays = fleet.host(place.host)?.facts.datastores.contains_key(&delta);
+    let container = place.delta.filter(|_| !stays).map(|datastore| (vm.id, datastore));
+    let relocation = Relocation { container, volumes };
+    (here.is_none_or(|here| rank < here) && relocation != Relocation::default())
+        .then_some(relocation)
+}
+
+/// The relocation of unused volumes that lets one host reach all volumes of a new container.
+/// `demand` is that of `spec` with its existing volumes.
+pub fn for_create(
+    fleet: &Fleet,
+    endpoint: EndpointId,
+    spec: &ContainerSpec,
+    demand: &Demand,
+) -> Option<Relocation> {
+    let first = demand.disks.first()?.datastore.filter(|_| is_possible(fleet))?;
+    let ask = PlacementQuery::create(endpoint, demand, &spec.labels, None);
+    if best_rank(fleet, &ask, first).is_some() {
+        return None;
+    }
+    let fleet = &fleet.without_disk_quota(endpoint);
+    let volumes = disk_volumes(fleet, spec);
+    let now = PlacementQuery { load: LoadBasis::Now, ..ask };
+    let (_, _, volumes) =
+        search(fleet, &now, &volumes).or_else(|| search(fleet, &ask, &volumes))?;
+    (!volumes.is_empty()).then_some(Relocation { container: None, volumes })
+}
+
+/// Each cluster of the container VM's endpoint, and why no host there could run it now. Its pin, its
+/// disks and its quota are disregarded.
+pub fn room_by_cluster(fleet: &Fleet, vm: &ContainerVm) -> Vec<(ClusterId, Option<Explanation>)> {
+    let demand =
+        Demand { cluster: None, datastore: None, disks: Vec::new(), ..vm.spec.demand.clone() };
+    let matched = fleet.matched(vm.endpoint(), vm.labels());
+    let request = AdmissionRequest::run(&demand, None).by(EndpointId::SYSTEM, &matched);
+    let own = vm.state.charged().map(|(host, _)| host);
+    let refusal = |cluster: ClusterId| {
+        let mut explanation = Explanation::default();
+        for host in fleet.hosts_of(cluster) {
+            let refusal = fleet.admit(host, &request).err().filter(|_| own != Some(host.id))?;
+            explanation.refuse(host.id, refusal);
+        }
+        Some(explanation)
+    };
+    fleet.clusters_of(vm.endpoint()).map(|cluster| (cluster.id, refusal(cluster.id))).collect()
+}
+
+/// Whether a relocation may move the volume: it is unused, and its owner chose no cluster.
+pub fn is_movable(fleet: &Fleet, volume: &Volume) -> bool {
+    fleet.is_unused(volume) && !volume.meta.labels.contains_key(CLUSTER_LABEL)
+}
+
+fn is_possible(fleet: &Fleet) -> bool {
+    fleet.clusters().len() > 1 && fleet.feature_level() >= FeatureLevel::TENANTS
+}
+
+/// In the order of the demand's disks.
+fn disk_volumes<'a>(fleet: &'a Fleet, spec: &ContainerSpec) -> Vec<&'a Volume> {
+    let volumes = spec.mounted().into_keys().filter_map(|id| fleet.volume(id));
+    volumes.filter(|volume| volume.datastore().is_some()).collect()
+}
+
+/// The rank of the best host that reaches `datastore` and passes the filters.
+fn best_rank(fleet: &Fleet, ask: &PlacementQuery<'_>, datastore: DatastoreId) -> Option<Rank> {
+    let matched = ask.matched(fleet);
+    let hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
+    let admitted = hosts.filter(|host| fleet.admit(host, &ask.wish(&matched)).is_ok());
+    let strategy = |host: &Host| Some(fleet.cluster(host.cluster)?.policy.strategy.into());
+    admitted.filter_map(|it| Some((scan::penalty(fleet, it, ask, &matched), strategy(it)?))).min()
+}
+
+type VolumeMoves = Vec<(berth_model::VolumeId, String, DatastoreId)>;
+
+/// The best placement in any cluster, and the volumes that must move for it.
+fn search(
+    fleet: &Fleet,
+    ask: &PlacementQuery<'_>,
+    volumes: &[&Volume],
+) -> Option<(Rank, Placement, VolumeMoves)> {
+    // Clusters that would use the same volume stores are searched together.
+    let mut groups: BTreeMap<Vec<Option<String>>, BTreeSet<ClusterId>> = BTreeMap::new();
+    for cluster in fleet.clusters_of(ask.endpoint) {
+        let stores = volumes.iter().map(|volume| store_in(fleet, volume, cluster));
+        groups.entry(stores.collect()).or_default().insert(cluster.id);
+    }
+    let (guides, matched) = (Guides::default(), ask.matched(fleet));
+    let found = groups.into_iter().filter_map(|(stores, clusters)| {
+        let mut demand = ask.demand.clone();
+        for ((disk, volume), label) in demand.disks.iter_mut().zip(volumes).zip(&stores) {
+            if let Some(label) = label {
+                let store = fleet.volume_store(ask.endpoint, label)?;
+                *disk = store.place.disk_demand(&disk.name, volume.size)?;
+            }
+        }
+        let ask = PlacementQuery { demand: &demand, ..*ask };
+        let is_wanted = |id| fleet.host(id).is_some_and(|host| clusters.contains(&host.cluster));
+        let place = scan::decide_among(fleet, &guides, &ask, is_wanted)?;
+        let host = fleet.host(place.host)?;
+        let score = scan::fill_score(fleet, &guides, host, demand.charge(host.facts.vm_overhead));
+        let rank = (scan::penalty(fleet, host, &ask, &matched), score.strategy);
+        let moves = volumes.iter().zip(stores).zip(&place.disks);
+        let moves = moves.filter_map(|((volume, label), to)| Some((volume.id, label?, *to)));
+        Some((rank, score, moves.collect::<VolumeMoves>(), place))
+    });
+    let (rank, _, moves, place) = found.min_by_key(|(rank, score, ..)| (*rank, *score))?;
+    Some((rank, place, moves))
+}
+
+/// The store in which the volume would be allocated again for `cluster`. `None` if it stays.
+fn store_in(fleet: &Fleet, volume: &Volume, cluster: &Cluster) -> Option<String> {
+    let is_reached = fleet.clusters_at(volume.datastore()?).any(|id| id == cluster.id);
+    if is_reached || !is_movable(fleet, volume) {
+        return None;
+    }
+    let is_chosen =
+        volume.store != DEFAULT_STORE && volume.options.values().any(|it| *it == volume.store);
+    if is_chosen || !fleet.is_default_store(&volume.store) {
+        return Some(volume.store.clone());
+    }
+    fleet.default_volume_store(volume.endpoint(), cluster).map(|(label, _)| label)
+}
