@@ -39,6 +39,7 @@ mod revocation;
 mod rolling_upgrade;
 mod setup;
 mod soak;
+mod tenants;
 mod tidy;
 mod trust;
 mod volume_jobs;

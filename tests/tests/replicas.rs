@@ -233,7 +233,7 @@ fn nodes_follow_a_scheduler_that_their_configuration_does_not_name() {
 fn a_scheduler_lost_with_its_disk_is_replaced_in_one_command() {
     let mut schedulers = Schedulers::found(18700);
     (1..=3).for_each(|replica| schedulers.await_ready(replica));
-    schedulers.berth(&["endpoint", "create", "before"]);
+    schedulers.berth(&["endpoint", "create", "before", "--no-credential"]);
     schedulers.lose(3);
     schedulers.start(4, "");
     schedulers.berth(&["replica", "replace", "3", "4", &schedulers.raft(4)]);
@@ -244,7 +244,7 @@ fn a_scheduler_lost_with_its_disk_is_replaced_in_one_command() {
     schedulers.berth(&["replica", "transfer", "4"]);
     assert!(schedulers.replicas().contains(&(4, "leader".to_owned())));
     schedulers.lose(1);
-    schedulers.berth(&["endpoint", "create", "after"]);
+    schedulers.berth(&["endpoint", "create", "after", "--no-credential"]);
     let endpoints = schedulers.berth(&["get", "endpoints", "--api", &schedulers.api(4)]);
     assert!(endpoints.contains("before") && endpoints.contains("after"), "{endpoints}");
 
@@ -260,7 +260,7 @@ fn a_scheduler_lost_with_its_disk_is_replaced_in_one_command() {
     schedulers.await_ready(5);
     schedulers.berth(&["replica", "transfer", "5"]);
     schedulers.lose(2);
-    schedulers.berth(&["endpoint", "create", "last"]);
+    schedulers.berth(&["endpoint", "create", "last", "--no-credential"]);
     let endpoints = schedulers.berth(&["get", "endpoints", "--api", &schedulers.api(5)]);
     assert!(endpoints.contains("before") && endpoints.contains("last"), "{endpoints}");
 }

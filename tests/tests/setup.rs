@@ -131,6 +131,20 @@ fn one_command_a_machine_makes_a_cell_that_docker_reaches_over_tls() {
     let volumes = host.run("docker", &["--context", "cell", "volume", "ls", "-q"]);
     assert_eq!(volumes.expect_success("imported").trim(), "data");
 
+    // A tenant's certificate selects its endpoint, and its token reaches only that one.
+    let team = first.path("team");
+    first.berth(&["endpoint", "create", "team", "--directory", text(&team)]).expect_success("team");
+    host.run("docker", &["context", "import", "team", text(&team.join("context.tar"))])
+        .expect_success("import");
+    for selection in [["--context", "team"], ["--config", text(&team)]] {
+        let docker = |words: &[&str]| host.run("docker", &[&selection, words].concat());
+        assert_eq!(docker(&["info", "-f", "{{.Name}}"]).expect_success("info"), "team");
+        docker(&["volume", "create", "own"]).expect_success("a volume in the default store");
+        assert_eq!(docker(&["volume", "ls", "-q"]).expect_success("volumes"), "own");
+    }
+    let shown = first.berth(&["endpoint", "show", "--token-file", text(&team.join("token"))]);
+    assert!(shown.expect_success("show").contains("default (any datastore)"));
+
     refused(&first.set_up(&["init"], &[]), "already has a cell");
     refused(&host.set_up(as_host, &[]), "has already joined");
     refused(&second.local(&["context", "create"]), "authority");

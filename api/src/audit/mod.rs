@@ -45,7 +45,9 @@ impl AuditLog {
     }
 
     fn append(&self, entry: &AuditEntry) {
-        let is_denial = [record::DENIED, record::THROTTLED].contains(&entry.result.as_str());
+        // An anonymous caller's failed attempts to join must not displace changes either.
+        let is_denial = [record::DENIED, record::THROTTLED].contains(&entry.result.as_str())
+            || entry.principal == record::ANONYMOUS && entry.result != "ok";
         let mut line = serde_json::to_vec(entry).expect("an entry has only strings and numbers");
         line.push(b'\n');
         if let Err(error) =

@@ -11,7 +11,9 @@ use berth_scheduler_core::fleet::Fleet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub(super) const ANONYMOUS: &str = "anonymous";
 pub(super) const DENIED: &str = "denied";
+const FAILED: &str = "failed";
 pub(super) const THROTTLED: &str = "throttled";
 /// Characters of the object, which a client chooses.
 const OBJECT_MAX: usize = 512;
@@ -34,7 +36,7 @@ impl AuditRecord {
     ) -> AuditRecord {
         let entry = AuditEntry {
             request_id: request.to_string(),
-            principal: "anonymous".to_owned(),
+            principal: ANONYMOUS.to_owned(),
             address: address.map(|address| address.to_string()),
             endpoint: SYSTEM_ENDPOINT.to_owned(),
             endpoint_id: EndpointId::SYSTEM.to_string(),
@@ -81,12 +83,17 @@ impl AuditRecord {
         object.extend(separator.chars().chain(name.chars()).take(room));
     }
 
+    /// For a request that failed after its status was sent.
+    pub fn fail(mut self, status: u16) {
+        (self.entry.result, self.entry.status) = (FAILED.to_owned(), Some(status));
+    }
+
     pub fn finish(mut self, status: u16) {
         let result = match status {
             ..=399 => "ok",
             401 | 403 => DENIED,
             429 => THROTTLED,
-            _ => "failed",
+            _ => FAILED,
         };
         self.is_audited |= [DENIED, THROTTLED].contains(&result);
         (self.entry.result, self.entry.status) = (result.to_owned(), Some(status));

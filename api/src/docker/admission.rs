@@ -1,10 +1,11 @@
 //! Admits a Docker request: authenticates its caller, applies its endpoint's limits, and selects
-//! the endpoint.
+//! the endpoint. Also completes its audit entry.
 //!
 //! A tenant's credential selects its own endpoint. A credential for the whole cell gets the one in
 //! the header `Berth-Endpoint`, or else the configured default.
 
 use super::Docker;
+use super::answer::Answer;
 use super::error::DockerError;
 use super::peer::Peer;
 use super::routes::Endpoint;
@@ -14,6 +15,7 @@ use crate::audit::AuditRecord;
 use berth_model::Access;
 use berth_scheduler::Consistency;
 use hyper::Request;
+use tokio::sync::watch;
 
 const ENDPOINT_HEADER: &str = "berth-endpoint";
 /// Of one endpoint's credentials: a quarter of the server's connections.
@@ -82,4 +84,31 @@ pub(super) fn note_objects(record: &mut AuditRecord, name: &str, request: &Reque
 
 fn header<'a>(request: &'a Request<Upload>, name: &str) -> Option<&'a str> {
     request.headers().get(name).map(|value| value.to_str().unwrap_or(""))
+}
+
+/// In the extensions of a response: the object that the request created.
+#[derive(Clone)]
+pub(super) struct Created(pub String);
+
+/// In the extensions of a response that streams progress: whether the operation succeeded in the end.
+#[derive(Clone)]
+pub(super) struct LateOutcome(pub watch::Receiver<Option<bool>>);
+
+/// Writes the audit entry, once the result of the request is known.
+pub(super) fn finish(mut record: AuditRecord, answer: &Answer) {
+    if let Some(Created(name)) = answer.extensions().get() {
+        record.add_object(name);
+    }
+    let status = answer.status().as_u16();
+    let Some(LateOutcome(mut outcome)) = answer.extensions().get().cloned() else {
+        return record.finish(status);
+    };
+    tokio::spawn(async move {
+        match outcome.wait_for(Option::is_some).await.map(|succeeded| *succeeded) {
+            Ok(Some(true)) => record.finish(status),
+            Ok(_) => record.fail(status),
+            // The client has disconnected, which cancels the operation.
+            Err(_) => drop(record),
+        }
+    });
 }

@@ -98,24 +98,17 @@ async fn respond(
     admission::note_objects(&mut record, &matched.name, &request);
     let served = serve(docker, peer, request, (version, matched), &mut record).await;
     let mut answer = served.unwrap_or_else(|error| answer::error(&error));
-    if let Some(Created(name)) = answer.extensions().get() {
-        record.add_object(name);
-    }
-    record.finish(answer.status().as_u16());
+    admission::finish(record, &answer);
     if let Ok(id) = HeaderValue::from_str(&id.to_string()) {
         answer.headers_mut().insert("x-request-id", id);
     }
     (route, answer)
 }
 
-/// In the extensions of a response: the object that the request created, for the audit log.
-#[derive(Clone)]
-struct Created(String);
-
 /// The response to a request that created the object `name`.
 pub(super) fn created(name: String, body: &serde_json::Value) -> Answer {
     let mut answer = answer::json(StatusCode::CREATED, body);
-    answer.extensions_mut().insert(Created(name));
+    answer.extensions_mut().insert(admission::Created(name));
     answer
 }
 

@@ -14,6 +14,7 @@ use actix_web::http::StatusCode;
 use actix_web::{HttpMessage, HttpRequest, ResponseError, web};
 use berth_model::view::{AuditEntry, AuditView};
 use berth_model::{Access, RequestId};
+use percent_encoding::percent_decode_str;
 
 const LIMIT: u64 = 100;
 const TEXT: ParameterType = ParameterType::Text { least: 1, most: 255, pattern: "^[!-~]+$" };
@@ -114,7 +115,10 @@ pub fn begin(api: &Api, operation: &Operation, request: &HttpRequest) -> AuditRe
     let id = id.unwrap_or_else(|| RequestId::random(&mut rand::rng()));
     let (action, address) = ((operation.verb.name(), operation.path), request.peer_addr());
     let mut record = AuditRecord::begin(&api.shared, "v1", action, id, address.map(|it| it.ip()));
-    request.match_info().iter().for_each(|(_, name)| record.add_object(name));
+    request
+        .match_info()
+        .iter()
+        .for_each(|(_, name)| record.add_object(&percent_decode_str(name).decode_utf8_lossy()));
     record
 }
 

@@ -50,6 +50,28 @@ pub fn datastore<'a>(fleet: &'a Fleet, name: &str) -> Result<&'a Datastore, Prob
     fleet.datastore_named(name).or_else(by_id).ok_or_else(|| missing("datastore", name))
 }
 
+/// A host in one of the endpoint's clusters.
+pub fn own_host<'a>(fleet: &'a Fleet, owner: EndpointId, name: &str) -> Result<&'a Host, Problem> {
+    let found = host(fleet, name).ok().filter(|host| fleet.allows_cluster(owner, host.cluster));
+    found.ok_or_else(|| missing("host", name))
+}
+
+/// A datastore, unless only clusters that the endpoint may not use reach it.
+pub fn own_datastore<'a>(
+    fleet: &'a Fleet,
+    owner: EndpointId,
+    name: &str,
+) -> Result<&'a Datastore, Problem> {
+    let is_foreign = |datastore: &Datastore| {
+        let mut clusters = fleet.clusters_at(datastore.id).peekable();
+        clusters.peek().is_some() && !clusters.any(|id| fleet.allows_cluster(owner, id))
+    };
+    datastore(fleet, name)
+        .ok()
+        .filter(|it| !is_foreign(it))
+        .ok_or_else(|| missing("datastore", name))
+}
+
 pub fn volume_store<'a>(
     fleet: &'a Fleet,
     endpoint: &Endpoint,

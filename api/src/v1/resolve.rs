@@ -59,8 +59,9 @@ fn demand(
     // A host or datastore overrides the endpoint's default cluster.
     let is_pinned = wanted.host.is_some() || wanted.datastore.is_some();
     let default = cluster::default_of(fleet, owner).filter(|_| !is_pinned);
-    let host = wanted.host.as_deref().map(|name| lookup::host(fleet, name));
-    let datastore = wanted.datastore.as_deref().map(|name| lookup::datastore(fleet, name));
+    let host = wanted.host.as_deref().map(|name| lookup::own_host(fleet, owner, name));
+    let datastore =
+        wanted.datastore.as_deref().map(|name| lookup::own_datastore(fleet, owner, name));
     let demand = Demand {
         cpu: wanted.cpu_millis.map_or(defaults.cpu, MilliCpus),
         memory,
@@ -125,14 +126,14 @@ pub fn placement(
             let detail = format!("disks: `{}` is given twice", disk.name);
             return Err(Problem::new(ProblemKind::Contradiction, detail).at("disks"));
         }
-        demand.disks.push(disk_demand(fleet, disk)?);
+        demand.disks.push(disk_demand(fleet, owner, disk)?);
     }
     demand.networks = networks.into_iter().collect();
     Ok(PlacementSpec { demand, labels })
 }
 
-fn disk_demand(fleet: &Fleet, disk: DiskRequest) -> Result<DiskDemand, Problem> {
-    let datastore = disk.datastore.as_deref().map(|name| lookup::datastore(fleet, name));
+fn disk_demand(fleet: &Fleet, owner: EndpointId, disk: DiskRequest) -> Result<DiskDemand, Problem> {
+    let datastore = disk.datastore.as_deref().map(|name| lookup::own_datastore(fleet, owner, name));
     Ok(DiskDemand {
         name: disk.name,
         size: Bytes(disk.size_bytes),

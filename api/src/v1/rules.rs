@@ -18,7 +18,7 @@ use actix_web::http::StatusCode;
 use berth_model::command::{CommandBody, NewRule};
 use berth_model::event::Subject;
 use berth_model::view::{ListView, RulePut, RuleRequest, RuleView};
-use berth_model::{Access, DatastoreId, Rule, RuleId};
+use berth_model::{Access, DatastoreId, EndpointId, Rule, RuleId};
 use berth_scheduler::Fleet;
 use std::sync::Arc;
 
@@ -190,8 +190,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     Ok(read_response(&call, &reading, &etag.0, &show::rule(fleet, rule, true)))
 }
 
-fn datastore(fleet: &Fleet, name: &str) -> Result<DatastoreId, Problem> {
-    lookup::datastore(fleet, name).map(|datastore| datastore.id)
+fn datastore(fleet: &Fleet, owner: EndpointId, name: &str) -> Result<DatastoreId, Problem> {
+    lookup::own_datastore(fleet, owner, name).map(|datastore| datastore.id)
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
@@ -206,7 +206,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         return Err(Problem::new(ProblemKind::Conflict, detail));
     }
     let RuleRequest { name, labels, select, each, weight, rule, endpoint: _ } = wanted;
-    let spec = show::rule_spec(select, each, weight, rule, |name| datastore(fleet, name))?;
+    let spec = show::rule_spec(select, each, weight, rule, |name| datastore(fleet, owner, name))?;
     let id = RuleId::from_bytes(wish.derive_short("rule id"));
     let create = CommandBody::CreateRule(Box::new(NewRule { id, name, spec, labels }));
     wish.submit(&call.api, owner, "create rule", create).await?;
@@ -229,7 +229,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let rule = lookup::rule(&call.caller, fleet, call.path("rule"))?;
     let (id, owner) = (rule.id, rule.meta.endpoint);
     let condition = condition(&call, fleet, Subject::Rule(id), rule.meta.modified)?;
-    let spec = show::rule_spec(select, each, weight, kind, |name| datastore(fleet, name))?;
+    let spec = show::rule_spec(select, each, weight, kind, |name| datastore(fleet, owner, name))?;
     let replace = CommandBody::ReplaceRule { id, spec };
     wish.submit_if(&call.api, owner, "replace rule", condition, replace).await?;
     answer(&call, id, StatusCode::OK)

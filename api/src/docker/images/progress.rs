@@ -3,11 +3,13 @@
 //! Guarantees: an error before the first line becomes the HTTP status, and a later error becomes a
 //! line. The operation is cancelled when the client disconnects.
 
+use crate::docker::admission::LateOutcome;
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::error::DockerError;
 use crate::translate::image::transfer;
 use bytes::Bytes;
 use serde_json::Value;
+use tokio::sync::watch;
 
 /// Progress lines to send, and whether more will follow.
 pub struct ProgressLines {
@@ -34,14 +36,23 @@ pub trait ProgressSource: Send + 'static {
 /// Answers once there is something to tell.
 pub async fn stream_progress(mut story: impl ProgressSource) -> Result<Answer, DockerError> {
     let first = story.next().await?;
-    let (answer, sender) = answer::stream("application/json");
+    let (mut answer, sender) = answer::stream("application/json");
+    let (outcome, succeeded) = watch::channel(None);
+    answer.extensions_mut().insert(LateOutcome(succeeded));
     tokio::spawn(async move {
-        let mut next = first;
-        while send(&sender, &next).await && next.more {
+        let (mut next, mut succeeded) = (first, true);
+        loop {
+            if !next.more {
+                outcome.send_replace(Some(succeeded));
+            }
+            if !send(&sender, &next).await || !next.more {
+                return;
+            }
             let told = tokio::select! {
                 told = story.next() => told,
                 () = sender.closed() => return,
             };
+            succeeded = told.is_ok();
             next = told.unwrap_or_else(|error| {
                 ProgressLines::last(vec![transfer::error_line(&error.message)])
             });

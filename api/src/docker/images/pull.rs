@@ -39,6 +39,14 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
     let credentials = registry::credentials(&call).unwrap_or_default();
     let view = call.view().await?;
     let datastore = image_store(&view)?;
+    // An image of a known name may be up to date, and then needs no quota.
+    let references = view.fleet.images_of(view.endpoint).flat_map(|image| &image.references);
+    if !references.map(|it| crate::translate::container::removal::name_of(it)).any(|it| it == name)
+    {
+        view.fleet
+            .check_image_quota(view.endpoint, berth_model::Bytes(1))
+            .map_err(DockerError::from)?;
+    }
     // Pulls of one name meet on one host, which does the work once.
     let host = host_on(&view.fleet, &[datastore], &name)?;
     let held = view

@@ -37,7 +37,7 @@ pub enum Verb {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Create {
-    /// Name of the token, unique in the cell.
+    /// Name of the token, unique in its endpoint.
     name: String,
     /// Role that the token grants in the API.
     #[arg(long, value_enum, required_unless_present = "join")]

@@ -35,6 +35,10 @@ pub struct Handover {
 }
 
 impl Handover {
+    pub fn is_default(&self) -> bool {
+        self.directory.is_none() && self.docker_host.is_none()
+    }
+
     /// Creates an admin token named `ENDPOINT-suffix`, and writes the directory.
     pub async fn issue(
         &self,
@@ -51,7 +55,8 @@ impl Handover {
             lifetime_seconds: None,
         };
         let token = client.create_token(&request).await.context("cannot create a token")?;
-        if let Err(error) = write(&directory, &context, has_certificate, &token.secret) {
+        let ca = client.authority().await.ok();
+        if let Err(error) = write(&directory, &context, has_certificate, &token.secret, ca) {
             let failed =
                 format!("cannot write in {}; choose another --directory", directory.display());
             return Err(match client.revoke_token(&token.token.id).await {
@@ -68,7 +73,12 @@ impl Handover {
                 context.name
             ));
         }
-        progress::line(&format!("  berth:  berth endpoint show --token-file {path}/token"));
+        let api = client.each().next().map_or("", |(url, _)| url);
+        let ca =
+            if api.starts_with("https:") { format!(" --ca {path}/ca.pem") } else { String::new() };
+        progress::line(&format!(
+            "  berth:  berth endpoint show --api {api}{ca} --token-file {path}/token"
+        ));
         Ok(())
     }
 
@@ -161,6 +171,7 @@ fn write(
     context: &DockerContext,
     has_certificate: bool,
     token: &str,
+    ca: Option<String>,
 ) -> Result<()> {
     write_private(&directory.join("token"), format!("{token}\n").as_bytes())?;
     context.store_in(directory)?;
@@ -170,8 +181,8 @@ fn write(
     } else {
         config["HttpHeaders"] = json!({ "Authorization": format!("Bearer {token}") });
     }
-    if let Some((name, ca)) = context.tls.first() {
-        write_private(&directory.join(name), ca.as_bytes())?;
+    if let Some(ca) = ca {
+        write_private(&directory.join("ca.pem"), ca.as_bytes())?;
     }
     Ok(write_private(&directory.join("config.json"), &serde_json::to_vec_pretty(&config)?)?)
 }

@@ -186,8 +186,17 @@ async fn equip(
     if is_upgraded || store.datastore.is_some() {
         with_host_reasons(client.set_volume_store(id, DEFAULT_STORE, &store, &OPTIONS).await)?;
     }
-    if !arguments.no_credential {
-        arguments.handover.issue(client, &view, "admin").await?;
+    if arguments.no_credential {
+        return Ok(view);
+    }
+    match arguments.handover.issue(client, &view, "admin").await {
+        // A caller that asked for no directory may have no use for a credential.
+        Err(error) if arguments.handover.is_default() => {
+            progress::line(&format!(
+                "warning: no credential: {error:#}; see `berth endpoint context`"
+            ));
+        }
+        issued => issued?,
     }
     Ok(view)
 }

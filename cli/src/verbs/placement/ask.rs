@@ -46,6 +46,9 @@ pub enum WhatIf {
         connection: Connection,
     },
     /// Show where container VMs would go if all hosts of a cluster failed.
+    ///
+    /// A real loss of several hosts at once engages the brake. These failovers then wait for `berth ha
+    /// release-brake`.
     LoseCluster {
         /// Cluster that fails.
         cluster: String,

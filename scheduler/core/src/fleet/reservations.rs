@@ -79,7 +79,8 @@ impl Fleet {
         (gang, again): (Option<GangId>, bool),
     ) -> Result<ReservationId, Rejection> {
         let ReserveItem { id, wish, endpoint, place, hold_ms, victims } = item;
-        let known = endpoint == EndpointId::SYSTEM || self.endpoints.contains_key(&endpoint);
+        let known = endpoint == EndpointId::SYSTEM
+            || self.endpoint(endpoint).is_some_and(|endpoint| !endpoint.deleting);
         if !known || !at.may_touch(endpoint) {
             return Err(Rejection::NoSuchEndpoint);
         }

@@ -29,7 +29,8 @@ pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Exp
         FailoverCapacity::default()
     };
     let mut kept_from = 0_u32;
-    for host in fleet.hosts() {
+    // Hosts outside the endpoint's clusters are not its concern.
+    for host in fleet.hosts().filter(|host| fleet.allows_cluster(ask.endpoint, host.cluster)) {
         let judged = fleet.admit(host, &wish).and_then(|()| {
             let judged = kept(&mut keeping, &fleet, host, ask, &matched);
             kept_from += u32::from(judged.is_err());

@@ -376,6 +376,14 @@ mod tests {
         assert_eq!(told(&cell, since), "paused unpaused renamed:vm-1 unhealthy");
     }
 
+    /// Adds an event as a cell without reserves does.
+    fn record(log: &mut DockerEventLog, event: DockerEvent) {
+        log.push(event);
+        while let Some(oldest) = log.pop_excess() {
+            log.reserve.skip(&oldest);
+        }
+    }
+
     #[test]
     fn long_names_make_others_go_sooner() {
         let mut log = DockerEventLog::default();
@@ -384,7 +392,7 @@ mod tests {
         let mut one = cell.fleet.happenings().next().unwrap().clone();
         one.told.deed = DockerAction::PathRead { path: "x".repeat(TEXT_MAX / 4) };
         for index in 1..=9 {
-            log.push(DockerEvent { index, ..one.clone() });
+            record(&mut log, DockerEvent { index, ..one.clone() });
         }
         assert_eq!((log.iter().len(), log.dropped()), (3, 6));
         let copy = DockerEventLog::from_parts(log.iter().cloned().collect(), log.dropped());
@@ -398,7 +406,7 @@ mod tests {
         cell.run(1, 1);
         let one = cell.fleet.happenings().next().unwrap().clone();
         for index in 1..=DOCKER_EVENTS_MAX as u64 + 2 {
-            log.push(DockerEvent { index, ..one.clone() });
+            record(&mut log, DockerEvent { index, ..one.clone() });
         }
         let copy = DockerEventLog::from_parts(log.iter().cloned().collect(), log.dropped());
         assert_eq!(copy, log);

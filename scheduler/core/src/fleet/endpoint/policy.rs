@@ -65,6 +65,17 @@ impl Fleet {
                 let rule = format!("it overlaps {other} of endpoint {owner}");
                 return Err(invalid("port range", &range.to_string(), &rule));
             }
+            let published = self.indexes.published.iter().filter(|(it, _)| range.contains(it.port));
+            let mut holders = published.filter_map(|(_, it)| self.container(it.container));
+            if let Some(vm) = holders.find(|vm| vm.endpoint() != id) {
+                let owner =
+                    self.endpoint(vm.endpoint()).map_or("system", |endpoint| &endpoint.name);
+                let rule = format!(
+                    "container {owner}/{} publishes a port in it; stop that first",
+                    vm.name
+                );
+                return Err(invalid("port range", &range.to_string(), &rule));
+            }
         }
         Ok(())
     }
@@ -108,11 +119,8 @@ impl Fleet {
             as u64
     }
 
-    pub(in crate::fleet) fn check_image_quota(
-        &self,
-        id: EndpointId,
-        size: Bytes,
-    ) -> Result<(), Rejection> {
+    /// Whether the endpoint may add an image of this size.
+    pub fn check_image_quota(&self, id: EndpointId, size: Bytes) -> Result<(), Rejection> {
         let Some(Endpoint { policy, .. }) = self.endpoint(id) else { return Ok(()) };
         let (count, used) = self.image_usage(id);
         within(QuotaKind::Images, policy.max_images.map(u64::from), count, 1)?;

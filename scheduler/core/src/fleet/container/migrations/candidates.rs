@@ -198,7 +198,8 @@ impl Fleet {
         let mut datastores = datastores_of_vm(vm).into_iter();
         let beyond = datastores.find(|id| !host.facts.datastores.contains_key(id))?;
         let why = "disks are copied only by a live migration, which needs a compatible CPU model in \
-both clusters; share a datastore between them, or stop the container and move its volumes";
+both clusters; share a datastore between them, or recreate the container there and restore its \
+                   volumes from backups";
         Some(self.disk_stays(host, beyond, why.to_owned()))
     }
 

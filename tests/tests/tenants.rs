@@ -1,0 +1,201 @@
+//! Two tenants run the same Compose file over two clusters, and one's database migrates between the
+//! clusters under load.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use berth_tests::cell::{Cell, few_starts};
+use berth_tests::claims::{Claims, claim};
+use berth_tests::docker::Docker;
+use berth_tests::hosts::Host;
+use berth_tests::install::{refused, text};
+use berth_tests::islands::ran_as_root;
+use berth_tests::redis::Counter;
+use berth_tests::{command_line, from_environment, wait};
+use serde_json::Value;
+
+const PORT_BASE: u16 = 28100;
+const LIMIT: Duration = Duration::from_secs(60);
+
+const SERVICES: &str = r#"
+services:
+  db:
+    image: redis
+    command: redis-server --protected-mode no --dir /data --appendonly yes --appendfsync always
+    labels: {berth.cluster: east}
+    mem_limit: 128m
+    ports: ["6379"]
+    volumes: ["data:/data"]
+  client:
+    image: redis
+    command: sleep 3600
+    labels: {berth.cluster: west}
+    mem_limit: 64m
+volumes:
+  data: {}
+"#;
+
+struct Tenant {
+    name: &'static str,
+    docker: Docker,
+    /// The first of its port range.
+    port: u16,
+}
+
+#[test]
+fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
+    if ran_as_root("two_tenants_share_two_clusters_and_a_database_migrates_between_them") {
+        return;
+    }
+    let _claims = Claims::begin();
+    let shape = ["--hosts", "2", "--cluster", "east", "--cluster", "west"];
+    let cell = Cell::up_with("tn", PORT_BASE, &[&shape, few_starts()].concat());
+    let berth = |arguments: &[&str]| command_line::ok(&cell, 1, arguments);
+
+    claim("each new endpoint works at once, on any replica");
+    let red = Tenant::create(&cell, "red", 2, PORT_BASE + 80);
+    let blue = Tenant::create(&cell, "blue", 3, PORT_BASE + 90);
+
+    claim("both run the same Compose file, and names lead across clusters to their own database");
+    for tenant in [&red, &blue] {
+        tenant.compose(&cell, &["up", "-d"]);
+    }
+    for tenant in [&red, &blue] {
+        wait::until(LIMIT, "the database answers", || {
+            match tenant.redis(&["set", "owner", tenant.name]) {
+                answer if answer == "OK" => Ok(()),
+                answer => Err(answer),
+            }
+        });
+    }
+    for tenant in [&red, &blue] {
+        assert_eq!(tenant.redis(&["get", "owner"]), tenant.name);
+        assert_eq!(tenant.docker.ok(&["ps", "-q"]).lines().count(), 2);
+        assert_eq!(
+            [tenant.cluster_of("shop-db-1"), tenant.cluster_of("shop-client-1")],
+            ["east", "west"]
+        );
+    }
+    assert_eq!(cell.docker(1).ok(&["ps", "-aq"]), "");
+    let in_west = berth(&["get", "container-vms", "--cluster", "west"]);
+    assert_eq!(
+        (in_west.matches("shop-client-1").count(), in_west.matches("shop-db-1").count()),
+        (2, 0)
+    );
+
+    claim("the published port answers in both clusters");
+    let at = |host: &Host| {
+        Counter::start(&host.name, vec![SocketAddr::new(host.address, red.port)], LIMIT)
+    };
+    let hosts = Host::all(&cell);
+    let clients: Vec<Counter> = hosts.iter().map(at).collect();
+    clients.iter().for_each(Counter::await_more);
+
+    claim("the database migrates with its disks, and no connection breaks");
+    let mount_point =
+        || red.docker.ok(&["volume", "inspect", "-f", "{{.Mountpoint}}", "shop_data"]);
+    let before = mount_point();
+    berth(&["migrate", "red/shop-db-1", "--to-cluster", "west"]);
+    assert_eq!(red.cluster_of("shop-db-1"), "west");
+    assert_ne!(mount_point(), before);
+    assert!(berth(&["explain", "red/shop-db-1"]).contains("migrated from east"));
+    clients.iter().for_each(Counter::await_more);
+    assert_eq!(red.redis(&["get", "owner"]), "red");
+
+    claim("a drain moves it back, but only if it may move pinned containers");
+    for tenant in [&red, &blue] {
+        tenant.docker.ok(&["kill", "shop-client-1"]);
+    }
+    refused(&command_line::run(&cell, 1, &["cluster", "drain", "west"]), "pinned");
+    berth(&["cluster", "drain", "west", "--move-pinned"]);
+    assert_eq!(red.cluster_of("shop-db-1"), "east");
+    berth(&["cluster", "undrain", "west"]);
+    clients.iter().for_each(Counter::await_more);
+    let tallies: Vec<_> = clients.into_iter().map(|client| client.tally()).collect();
+    for tally in &tallies {
+        assert_eq!((tally.connections, tally.answers), (1, tally.count), "{tally:?}");
+    }
+
+    claim("a forced deletion revokes the credential, and leaves the other tenant alone");
+    berth(&["endpoint", "delete", "red", "--force"]);
+    refused(&red.docker.run(&["ps"]), "unknown token");
+    assert_eq!(blue.docker.ok(&["exec", "shop-db-1", "redis-cli", "get", "owner"]), "blue");
+
+    claim("its volume was kept, with every acknowledged write");
+    let red = Tenant::create(&cell, "red", 1, red.port);
+    berth(&["volume", "adopt", "--endpoint", "red", "--store", "default"]);
+    let count = format!("cat /data/appendonlydir/*.aof | grep -c '^{}'", hosts[0].name);
+    let writes = red.docker.ok(&[
+        "run",
+        "--rm",
+        "-m",
+        "64m",
+        "-v",
+        "shop_data:/data",
+        "redis",
+        "sh",
+        "-c",
+        &count,
+    ]);
+    assert!(writes.parse::<u64>().unwrap() >= tallies[0].count, "{writes}: {tallies:?}");
+
+    claim("the audit log has the exec and the denial, and a tenant reads only its own entries");
+    let all = [1, 2, 3].map(|replica| cell.api(replica)).join(",");
+    let audit = |more: &[&str]| -> Vec<Value> {
+        let lines = berth(&[&["audit", "--api", &all, "-n", "1000", "-o", "json"], more].concat());
+        lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    };
+    assert!(audit(&["--result", "denied"]).iter().any(|it| it["action"] == "GET /containers/json"));
+    let own = audit(&["--token-file", text(&blue.docker.config.join("token"))]);
+    assert!(
+        own.iter().any(|it| it["action"] == "POST /exec/{id}/start" && it["token"] == "blue-admin")
+    );
+    assert!(own.iter().all(|entry| entry["endpoint"] == "blue"), "{own:?}");
+}
+
+impl Tenant {
+    /// Creates the endpoint on the first replica, and uses it on `replica`.
+    fn create(cell: &Cell, name: &'static str, replica: u16, port: u16) -> Tenant {
+        let config = tempfile::tempdir_in(cell.state.path()).unwrap().keep();
+        let ports = format!("{port}-{}", port + 9);
+        let create =
+            ["endpoint", "create", name, "--directory", text(&config), "--port-range", &ports];
+        command_line::ok(cell, 1, &[&create[..], &["--max-containers", "4"]].concat());
+        install_compose(&config);
+        let docker = Docker { config, ..cell.docker(replica) };
+
+        // The directory alone is enough: its context has the address.
+        let mut by_context = docker.command(&["info", "-f", "{{.Name}} {{.DriverStatus}}"]);
+        let info = by_context.env_remove("DOCKER_HOST").output().unwrap();
+        let info = String::from_utf8(info.stdout).unwrap();
+        assert!(info.starts_with(name) && info.contains("Container Quota 0 of 4"), "{info}");
+
+        docker.ok(&["load", "-i", text(&Cell::image_archive("redis"))]);
+        Tenant { name, docker, port }
+    }
+
+    fn compose(&self, cell: &Cell, arguments: &[&str]) {
+        let file = cell.state.path().join("compose.yaml");
+        std::fs::write(&file, SERVICES).unwrap();
+        self.docker.ok(&[&["compose", "-f", text(&file), "-p", "shop"], arguments].concat());
+    }
+
+    /// The output of a command that the client container sends to the service `db`.
+    fn redis(&self, command: &[&str]) -> String {
+        let exec = ["exec", "shop-client-1", "redis-cli", "-h", "db"];
+        let outcome = self.docker.run(&[&exec, command].concat());
+        format!("{}{}", outcome.stdout, outcome.stderr).trim().to_owned()
+    }
+
+    fn cluster_of(&self, container: &str) -> String {
+        self.docker.ok(&["inspect", "-f", "{{.Berth.Cluster}}", container])
+    }
+}
+
+fn install_compose(config: &Path) {
+    let plugins = config.join("cli-plugins");
+    std::fs::create_dir(&plugins).unwrap();
+    let plugin = from_environment("DOCKER_COMPOSE");
+    std::os::unix::fs::symlink(plugin, plugins.join("docker-compose")).unwrap();
+}
