@@ -255,8 +255,18 @@ fn changes<'a, K: Ord + Copy, V: PartialEq>(
 mod tests {
     use super::*;
     use crate::fleet::testing::*;
-    use berth_model::CommandBody;
     use berth_model::network::Directory;
+    use berth_model::{CommandBody, EndpointPolicy, FeatureLevel};
+
+    /// The endpoint may use only the cluster `main`. `fleet::tests::clusters` covers wider scopes.
+    fn limited_to_main(hosts: u8) -> Cell {
+        let mut cell = Cell::with_networks(hosts);
+        cell.raise_level(FeatureLevel::TENANTS);
+        let policy = Box::new(EndpointPolicy { clusters: [CLUSTER].into(), ..Default::default() });
+        let body = CommandBody::SetEndpointPolicy { endpoint: ENDPOINT, policy, image_store: None };
+        cell.apply_as_system(body).unwrap();
+        cell
+    }
 
     #[derive(Default)]
     struct Switch {
@@ -283,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_host_hears_of_the_networks_that_it_has_and_of_all_ports_and_hosts_of_its_cluster() {
-        let mut cell = Cell::with_networks(2);
+        let mut cell = limited_to_main(2);
         cell.host(3, switched(3, facts(3, "side", &[100])));
         let mut switches = [Switch::default(), Switch::default(), Switch::default()];
         let mut tell = |cell: &Cell| [1, 2, 3].map(|n| switches[n - 1].tell(cell, n as u8));
@@ -335,7 +345,7 @@ mod tests {
 
     #[test]
     fn those_are_concerned_who_share_a_network_and_a_cluster_by_its_ports_and_hosts() {
-        let mut cell = Cell::with_networks(3);
+        let mut cell = limited_to_main(3);
         cell.host(5, switched(5, facts(5, "side", &[100])));
         let mut seen = cell.fleet.network_locations();
         let mut concerned = |cell: &Cell| hosts_concerned(&cell.fleet, &mut seen).len();
@@ -345,7 +355,7 @@ mod tests {
         cell.run(1, 1);
         assert_eq!(concerned(&cell), 1);
         cell.apply(CommandBody::StartContainer { id: vm_id(2) }).unwrap();
-        assert_eq!(concerned(&cell), 0, "it leads nowhere yet");
+        assert_eq!(concerned(&cell), 3, "a new port may give the cluster other peers");
         let host =
             berth_model::command::Decision::Host { host: host_id(2), epoch: berth_model::Epoch(1) };
         cell.place(2, host).unwrap();

@@ -205,7 +205,8 @@ mod tests {
         assert_eq!(after(&log, 10), Ok(EVENTS_MAX - 21));
         assert_eq!(after(&log, 0), Ok(EVENTS_MAX - 1));
         for index in 0..10 {
-            log.push(event(most + index));
+            let oldest = log.push(event(most + index)).unwrap();
+            log.reserve.skip(&oldest);
         }
         assert_eq!(after(&log, 4), Err(Compacted { oldest: 5 }));
         assert_eq!(after(&log, 5), Ok(EVENTS_MAX - 1));

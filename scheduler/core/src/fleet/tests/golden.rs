@@ -1,6 +1,8 @@
 //! Bytes that must never change: a log and a snapshot written by the first release are read by
 //! every later one.
 
+mod tenants;
+
 use super::super::format::{decode_command, encode_command};
 use super::super::testing::*;
 use super::super::{Fleet, format::FormatError, hash};

@@ -102,7 +102,6 @@ fn what_cannot_move_is_told_why() {
     let mut cell = Cell::mobile(2);
     cell.host(3, storing(3, &[100]));
     cell.host(4, migrating(storing(4, &[104])));
-    cell.host(5, migrating(facts(5, "side", &[100])));
     cell.create(1, 100, demand());
     let to = |cell: &mut Cell, host| obstacle(cell, migrate(&[(1, host)], Live));
     assert_eq!(to(&mut cell, 2), MigrationBlocker::NotRunning);
@@ -112,10 +111,6 @@ fn what_cannot_move_is_told_why() {
     assert!(matches!(to(&mut cell, 1), MigrationBlocker::AlreadyThere { .. }));
     assert!(to(&mut cell, 3).to_string().contains("use a cold migration"));
     assert!(to(&mut cell, 4).to_string().starts_with("host-4 cannot reach store-100"));
-    assert!(matches!(
-        to(&mut cell, 5),
-        MigrationBlocker::Refused { refusal: PlacementRefusal::OtherCluster, .. }
-    ));
     cell.apply(CommandBody::PauseContainer { id: vm_id(1), paused: true }).unwrap();
     assert_eq!(to(&mut cell, 2), MigrationBlocker::Paused);
     cell.apply(CommandBody::PauseContainer { id: vm_id(1), paused: false }).unwrap();

@@ -4,20 +4,29 @@
 use super::super::Fleet;
 use super::super::testing::*;
 use super::oracle;
-use super::random::drawing::{about_migrations, aimed, numbered, step};
+use super::random::drawing::{about_migrations, about_tenants, aimed, numbered, step};
 use crate::mobility::{Mover, Usage, advise, drain_status};
 use berth_model::availability::BalancingMode;
-use berth_model::{CommandBody, Timestamp};
+use berth_model::command::Command;
+use berth_model::{CommandBody, EndpointId, HostFacts, Timestamp};
 use proptest::prelude::*;
+
+fn focused() -> impl Strategy<Value = Command> {
+    prop_oneof![
+        5 => about_migrations().prop_map(|body| command(ENDPOINT, body)),
+        1 => about_tenants().prop_map(|body| command(EndpointId::SYSTEM, body)),
+    ]
+}
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
     fn whatever_comes_while_things_move_the_fleet_stays_whole_and_takes_what_is_planned(
-        steps in prop::collection::vec((step(), prop::option::of(about_migrations())), 1..50),
+        steps in prop::collection::vec((step(), prop::option::of(focused())), 1..50),
     ) {
-        let mut cell = Cell::mobile(4);
+        let mut cell = Cell::mobile(3);
+        cell.host(4, HostFacts { cluster: "side".to_owned(), ..Cell::mobile_facts(4) });
         for (n, labels) in (1..).zip(["a=x", "a=x,b=y", "b=y", "a=y", "berth.ha.move=cold"]) {
             cell.run_under(n, 1 + n / 4, labels);
         }
@@ -27,7 +36,7 @@ proptest! {
         });
         let (mut mover, usage) = (Mover::default(), Usage::default());
         for ((drawn, pass, plans), moving) in steps {
-            let drawn = moving.map_or(drawn, |body| command(ENDPOINT, body));
+            let drawn = moving.unwrap_or(drawn);
             let drawn = numbered(&cell.fleet, aimed(&cell.fleet, drawn));
             cell.time += pass;
             let (before, mut idle) = (cell.fleet.clone(), cell.fleet.clone());

@@ -1,6 +1,7 @@
 //! What apply promises, kind by kind, and against random commands.
 
 mod backups;
+mod clusters;
 mod containers;
 mod datastore_states;
 mod drains;
@@ -23,6 +24,7 @@ mod revocations;
 mod rules;
 mod rules_random;
 mod switches;
+mod tenants;
 mod tokens;
 mod volume_jobs;
 mod volume_schedules;

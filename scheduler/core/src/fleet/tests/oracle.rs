@@ -75,6 +75,15 @@ fn quotas(before: &Fleet, after: &Fleet) -> Outcome {
         prop_assert!(quota.memory.is_none_or(|most| is.memory <= was.memory.max(most)));
         prop_assert!(quota.disk.is_none_or(|most| is.disk <= was.disk.max(most)));
         prop_assert!(quota.containers.is_none_or(|most| is.containers <= was.containers.max(most)));
+        let (id, policy) = (endpoint.id, &endpoint.policy);
+        let within =
+            |most: Option<u32>, was: u64, is| most.is_none_or(|it| is <= was.max(it.into()));
+        prop_assert!(within(policy.max_images, before.image_usage(id).0, after.image_usage(id).0));
+        prop_assert!(within(
+            policy.max_networks,
+            before.network_usage(id),
+            after.network_usage(id)
+        ));
     }
     Ok(())
 }
@@ -117,9 +126,13 @@ fn matching(fleet: &Fleet) -> Outcome {
         let found = fleet.matched(vm.endpoint(), vm.labels());
         let theirs = |owner: EndpointId| owner == EndpointId::SYSTEM || owner == vm.endpoint();
         let all = fleet.rules().filter(|rule| theirs(rule.meta.endpoint));
-        let (required, preferred): (Vec<RuleMatch>, Vec<RuleMatch>) = all
+        let (mut required, preferred): (Vec<RuleMatch>, Vec<RuleMatch>) = all
             .filter_map(|rule| RuleMatch::of(rule, vm.labels()))
             .partition(|spoken| spoken.rule.spec.strength == Strength::Required);
+        let clusters = fleet.endpoint(vm.endpoint()).map(|endpoint| &endpoint.policy.clusters);
+        if let Some(clusters) = clusters.filter(|clusters| !clusters.is_empty()) {
+            required.insert(0, fleet.cluster_scope(clusters));
+        }
         prop_assert_eq!(&found.required, &required);
         prop_assert_eq!(&found.preferred, &preferred);
     }

@@ -16,7 +16,7 @@ use berth_model::endpoint::Quota;
 use berth_model::placement::reservation::{Placement, PlacementSpec};
 use berth_model::placement::rule::RuleSpec;
 use berth_model::{
-    ClusterId, DatastoreId, EndpointId, HostFacts, ReservationId, RuleId, Timestamp,
+    ClusterId, DatastoreId, EndpointId, EndpointPolicy, HostFacts, ReservationId, RuleId, Timestamp,
 };
 use drawing::{host, rule, step};
 use proptest::prelude::*;
@@ -36,6 +36,9 @@ enum Step {
     Forget(u8),
     Policy(u8, ClusterPolicy),
     Quota(Quota),
+    /// The clusters that `ENDPOINT` may use.
+    Scope(BTreeSet<ClusterId>),
+    Failover(ClusterId, Option<BTreeSet<ClusterId>>),
     /// Decided, and on its way.
     Take(PlacementSpec),
     TakeDatastore(PlacementSpec),
@@ -189,6 +192,9 @@ impl World {
         let start = PlacementQuery::start(ENDPOINT, demand, labels, Some(&image), store_id(100));
         self.check(&start)?;
         self.check(&PlacementQuery { recovers: true, ..start })?;
+        for home in [CLUSTER, THIRD] {
+            self.check(&PlacementQuery { recovers: true, lost_in: Some(home), ..start })?;
+        }
         self.check(&PlacementQuery::start(ENDPOINT, demand, labels, None, store_id(101)))?;
         self.check(&PlacementQuery::run(ENDPOINT, demand, labels, Some(&image)))?;
         let create = PlacementQuery::create(ENDPOINT, demand, labels, Some(&image));
@@ -256,6 +262,14 @@ fn run(world: &mut World, step: Step) -> Result<(), TestCaseError> {
             defaults: Default::default(),
             quota,
         }),
+        Step::Scope(clusters) => world.change(CommandBody::SetEndpointPolicy {
+            endpoint: ENDPOINT,
+            policy: Box::new(EndpointPolicy { clusters, ..EndpointPolicy::default() }),
+            image_store: None,
+        }),
+        Step::Failover(cluster, clusters) => {
+            world.change(CommandBody::SetFailoverClusters { cluster, clusters });
+        }
         Step::Take(wish) => world.take(wish)?,
         Step::TakeDatastore(wish) => world.take_datastore(&wish)?,
         Step::Commit => world.commit(),

@@ -2,9 +2,11 @@
 
 mod migrations;
 mod networks;
+mod tenants;
 mod volumes;
 
 pub use migrations::{about_migrations, numbered};
+pub use tenants::about_tenants;
 pub use volumes::aimed;
 
 use super::super::super::testing::*;
@@ -44,6 +46,7 @@ fn body() -> impl Strategy<Value = CommandBody> {
         4 => volumes::about_volumes(),
         4 => networks::about_networks(),
         4 => about_migrations(),
+        5 => about_tenants(),
     ]
 }
 
@@ -446,7 +449,10 @@ pub fn step() -> impl Strategy<Value = (Command, u64, bool)> {
             let key = key.map(|key| IdempotencyKey::from_bytes([key; 16]));
             let for_operators = matches!(
                 body,
-                CommandBody::SetVolumeStore { .. } | CommandBody::SetVolumeSchedule { .. }
+                CommandBody::SetVolumeStore { .. }
+                    | CommandBody::SetVolumeSchedule { .. }
+                    | CommandBody::SetEndpointPolicy { .. }
+                    | CommandBody::PurgeEndpoint { .. }
             );
             let endpoint = if for_operators { EndpointId::SYSTEM } else { endpoint };
             let principal = holder.map_or(Principal::Local, Principal::Token);

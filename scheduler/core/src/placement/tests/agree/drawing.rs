@@ -231,6 +231,14 @@ fn class_labels(ssd: bool) -> BTreeMap<String, String> {
     if ssd { BTreeMap::from([("class".to_owned(), "ssd".to_owned())]) } else { BTreeMap::new() }
 }
 
+fn cluster() -> impl Strategy<Value = ClusterId> {
+    (1..4_u8).prop_map(|n| ClusterId::from_bytes([n; 16]))
+}
+
+fn clusters() -> impl Strategy<Value = BTreeSet<ClusterId>> {
+    prop::collection::btree_set(cluster(), 0..3)
+}
+
 pub(super) fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => host().prop_map(|(n, facts)| Step::Host(n, facts)),
@@ -246,6 +254,9 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
                 disk: None,
                 containers,
             })),
+        2 => clusters().prop_map(Step::Scope),
+        2 => (cluster(), prop::option::weighted(0.8, clusters()))
+            .prop_map(|(cluster, others)| Step::Failover(cluster, others)),
         12 => wish().prop_map(Step::Take),
         1 => wish().prop_map(Step::TakeDatastore),
         3 => Just(Step::Commit),

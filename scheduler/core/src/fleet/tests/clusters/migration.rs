@@ -1,0 +1,263 @@
+//! Migrations to another cluster, and the drain of a whole cluster.
+
+use super::*;
+use crate::mobility::{Leaving, Mover, Usage, drain_status, moves_for, moves_to_cluster};
+use berth_model::mobility::Manner::{Cold, Live};
+use berth_model::mobility::{Cause, Manner, Migration, MigrationBlocker, MigrationReason, Move};
+use berth_model::{ClusterPolicy, ContainerSpec, Timestamp};
+
+/// Plans and begins the migration of container 1, as `berth migrate --to-cluster` does.
+fn begin(cell: &mut Cell, to: ClusterId, cold: bool) -> Result<(u8, Manner), Rejection> {
+    let moves = moves_to_cluster(&cell.fleet, vm_id(1), to, cold)?;
+    let first = (moves[0].to.as_bytes()[0], moves[0].manner);
+    let reason = MigrationReason::new(Cause::Operator, "asked");
+    cell.apply_as_system(CommandBody::Migrate { moves, reason }).unwrap();
+    Ok(first)
+}
+
+/// The nodes complete all open migrations.
+fn complete(cell: &mut Cell) {
+    let open: Vec<Migration> = cell.fleet.migrations().cloned().collect();
+    for Migration { container, from, to, epoch, manner, .. } in open {
+        let (n, from, to) = (container.as_bytes()[0], from.as_bytes()[0], to.as_bytes()[0]);
+        match manner {
+            Live => cell.moved(n, to),
+            Cold => {
+                cell.exited(n, from, epoch, 143);
+                cell.started(n, to, epoch.next())
+            }
+        };
+    }
+}
+
+fn run_mover(cell: &mut Cell) {
+    let mut mover = Mover::default();
+    for _ in 0..8 {
+        cell.time += 10_000;
+        for proposal in mover.plan(&cell.fleet, &Usage::default(), Timestamp(cell.time)) {
+            cell.apply_as_system(proposal.command()).unwrap();
+        }
+        complete(cell);
+    }
+}
+
+fn blocker<T: std::fmt::Debug>(answer: Result<T, Rejection>) -> MigrationBlocker {
+    let Err(Rejection::Immovable { why, .. }) = answer else { panic!("{answer:?}") };
+    *why
+}
+
+fn pin_of(cell: &Cell, n: u8) -> Option<ClusterId> {
+    cell.fleet.container(vm_id(n)).unwrap().spec.demand.cluster
+}
+
+fn set_cpu_model(cell: &mut Cell, cluster: ClusterId, model: &str) {
+    let before = cell.fleet.cluster(cluster).unwrap().policy.clone();
+    let policy = ClusterPolicy { cpu_model: model.to_owned(), ..before };
+    cell.apply_as_system(CommandBody::SetPolicy { cluster, policy }).unwrap();
+}
+
+fn drain(to: Option<ClusterId>, move_pinned: bool) -> CommandBody {
+    CommandBody::DrainCluster { cluster: CLUSTER, to, move_pinned }
+}
+
+#[test]
+fn a_live_migration_copies_the_disks_to_the_other_cluster() {
+    let mut cell = cell_of(&[1, 2, 3], Storage::PerCluster);
+    cell.create_volume(new_volume(1, 101)).unwrap();
+    cell.create_spec(1, 101, ContainerSpec { demand: pinned(CLUSTER), ..mounting(&[(1, true)]) });
+    cell.run(1, 1);
+    assert_eq!(begin(&mut cell, OTHER_CLUSTER, false), Ok((3, Live)));
+    reload(&mut cell);
+    assert_eq!(pin_of(&cell, 1), Some(CLUSTER));
+    complete(&mut cell);
+    assert_eq!((cell.host_of(1), cell.state_name(1)), (Some(3), "running"));
+    assert_eq!((delta_of(&cell, 1), datastore_of_volume(&cell, 1)), (Some(102), Some(102)));
+    assert_eq!(pin_of(&cell, 1), Some(OTHER_CLUSTER));
+    reload(&mut cell);
+}
+
+#[test]
+fn a_migration_on_a_shared_datastore_changes_only_an_existing_pin() {
+    for (manner, pin) in [(Live, None), (Cold, None), (Live, Some(CLUSTER)), (Cold, Some(CLUSTER))]
+    {
+        let mut cell = cell_of(&[1, 3, 5], Storage::Shared);
+        cell.create(1, 100, Demand { cluster: pin, ..demand() });
+        cell.run(1, 1);
+        assert_eq!(begin(&mut cell, THIRD_CLUSTER, manner == Cold), Ok((5, manner)));
+        complete(&mut cell);
+        assert_eq!((cell.host_of(1), cell.state_name(1)), (Some(5), "running"));
+        assert_eq!(
+            (delta_of(&cell, 1), pin_of(&cell, 1)),
+            (Some(100), pin.and(Some(THIRD_CLUSTER)))
+        );
+        reload(&mut cell);
+    }
+}
+
+#[test]
+fn a_failed_migration_keeps_the_old_pin() {
+    let mut cell = cell_of(&[1, 3], Storage::Shared);
+    cell.create(1, 100, pinned(CLUSTER));
+    cell.run(1, 1);
+    begin(&mut cell, OTHER_CLUSTER, false).unwrap();
+    cell.stayed(1, 1);
+    assert_eq!((cell.host_of(1), pin_of(&cell, 1)), (Some(1), Some(CLUSTER)));
+}
+
+#[test]
+fn a_live_migration_needs_a_cpu_model_with_all_features_of_the_old_one() {
+    let mut cell = cell_of(&[1, 3, 5], Storage::Shared);
+    set_cpu_model(&mut cell, CLUSTER, "x86-64-v3");
+    set_cpu_model(&mut cell, THIRD_CLUSTER, "x86-64-v4");
+    cell.run(1, 1);
+    let direct = blocker(cell.apply_as_system(migrate(&[(1, 3)], Live)));
+    assert!(matches!(&direct, MigrationBlocker::OtherCpuModel { to, .. } if to == "side"));
+    assert_eq!(blocker(begin(&mut cell, OTHER_CLUSTER, false)), direct);
+    assert_eq!(begin(&mut cell, THIRD_CLUSTER, false), Ok((5, Live)));
+    complete(&mut cell);
+    assert_eq!(begin(&mut cell, OTHER_CLUSTER, true), Ok((3, Cold)));
+}
+
+#[test]
+fn a_migration_to_an_unsuitable_cluster_is_refused_with_the_reason() {
+    let mut cell = cell_of(&[1, 3, 5], Storage::PerCluster);
+    allow(&mut cell, &[CLUSTER, OTHER_CLUSTER]);
+    cell.create(1, 101, demand());
+    assert_eq!(blocker(begin(&mut cell, OTHER_CLUSTER, false)), MigrationBlocker::NotRunning);
+    cell.run(1, 1);
+    let forbidden = MigrationBlocker::ClusterNotAllowed { cluster: "third".to_owned() };
+    assert_eq!(blocker(begin(&mut cell, THIRD_CLUSTER, false)), forbidden);
+    assert_eq!(blocker(cell.apply_as_system(migrate(&[(1, 5)], Live))), forbidden);
+    let own = blocker(begin(&mut cell, CLUSTER, false));
+    assert!(matches!(own, MigrationBlocker::AlreadyThere { .. }), "{own}");
+    let planned = blocker(begin(&mut cell, OTHER_CLUSTER, true));
+    for cold in [planned, blocker(cell.apply_as_system(migrate(&[(1, 3)], Cold)))] {
+        assert!(cold.to_string().contains("host-3 cannot reach"), "{cold}");
+    }
+    let unknown = begin(&mut cell, ClusterId::from_bytes([9; 16]), false);
+    assert!(matches!(unknown, Err(Rejection::NoSuchCluster(_))), "{unknown:?}");
+}
+
+#[test]
+fn nothing_leaves_its_cluster_unless_an_operator_asks_for_that() {
+    let mut cell = cell_of(&[1, 3], Storage::Shared);
+    cell.run(1, 1);
+    for cause in [Cause::Balance, Cause::Rule, Cause::MoveBack] {
+        let moves = vec![Move { container: vm_id(1), to: host_id(3), manner: Live }];
+        let body = CommandBody::Migrate { moves, reason: MigrationReason::new(cause, "") };
+        let refusal = cell.apply_as_system(body).unwrap_err().to_string();
+        assert!(refusal.contains("only an operator or a drain"), "{refusal}");
+    }
+    assert!(moves_for(&cell.fleet, vm_id(1), None, false).is_err());
+    cell.apply_as_system(CommandBody::DrainHost { host: host_id(1) }).unwrap();
+    run_mover(&mut cell);
+    assert_eq!(cell.host_of(1), Some(1));
+}
+
+#[test]
+fn below_level_5_no_migration_leaves_its_cluster() {
+    let mut cell = Cell::new();
+    cell.raise_level(FeatureLevel(4));
+    [1, 3].into_iter().for_each(|n| cell.host(n, host_facts(n, Storage::Shared)));
+    cell.run(1, 1);
+    let (host, refusal) = ("host-3".to_owned(), PlacementRefusal::OtherCluster);
+    let refused = MigrationBlocker::Refused { host, refusal };
+    for manner in [Live, Cold] {
+        assert_eq!(blocker(cell.apply_as_system(migrate(&[(1, 3)], manner))), refused);
+    }
+    assert!(matches!(begin(&mut cell, OTHER_CLUSTER, false), Err(Rejection::LevelTooLow { .. })));
+}
+
+#[test]
+fn a_migration_counts_against_the_limit_of_the_cluster_that_it_leaves() {
+    let mut cell = cell_of(&[1, 2, 3, 5], Storage::Shared);
+    cell.change_availability(|policy| policy.migration.per_cluster = 1);
+    cell.run(1, 1);
+    cell.run(2, 2);
+    cell.apply_as_system(migrate(&[(1, 3)], Live)).unwrap();
+    let second = blocker(cell.apply_as_system(migrate(&[(2, 5)], Live)));
+    assert!(matches!(second, MigrationBlocker::Limit { most: 1, .. }), "{second}");
+}
+
+#[test]
+fn a_drain_empties_the_cluster_into_the_named_or_an_allowed_one() {
+    for (to, allowed) in [(Some(THIRD_CLUSTER), &[][..]), (None, &[CLUSTER, THIRD_CLUSTER][..])] {
+        let mut cell = cell_of(&[1, 2, 3, 5], Storage::PerCluster);
+        allow(&mut cell, allowed);
+        cell.change_availability(|policy| policy.move_back = true);
+        for (n, host) in [(1, 1), (2, 1), (3, 2)] {
+            cell.create(n, 101, demand());
+            cell.run(n, host);
+        }
+        cell.apply_as_system(drain(to, false)).unwrap();
+        reload(&mut cell);
+        run_mover(&mut cell);
+        let places = |cell: &Cell| [1, 2, 3].map(|n| (cell.host_of(n), delta_of(cell, n)));
+        assert_eq!(places(&cell), [(Some(5), Some(103)); 3]);
+        cell.apply_as_system(CommandBody::UndrainCluster { cluster: CLUSTER }).unwrap();
+        assert_eq!(cell.fleet.homes().count(), 0, "nothing moves back between clusters");
+    }
+}
+
+#[test]
+fn a_drain_moves_pinned_containers_only_if_told_to() {
+    let mut cell = cell_of(&[1, 3], Storage::Shared);
+    cell.create(1, 100, pinned(CLUSTER));
+    cell.run(1, 1);
+    cell.run(2, 1);
+    cell.apply_as_system(drain(None, false)).unwrap();
+    run_mover(&mut cell);
+    assert_eq!([1, 2].map(|n| cell.host_of(n)), [Some(1), Some(3)]);
+    let left = drain_status(&cell.fleet, host_id(1), Timestamp(cell.time)).unwrap().left;
+    let [(_, Leaving::Held(why))] = &left[..] else { panic!("{left:?}") };
+    assert_eq!(blocker::<()>(Err(why.clone())), MigrationBlocker::PinnedToCluster);
+    cell.apply_as_system(drain(None, true)).unwrap();
+    run_mover(&mut cell);
+    assert_eq!((cell.host_of(1), pin_of(&cell, 1)), (Some(3), Some(OTHER_CLUSTER)));
+}
+
+#[test]
+fn a_drain_restarts_a_container_that_cannot_migrate_live() {
+    let mut cell = cell_of(&[1, 3], Storage::Shared);
+    set_cpu_model(&mut cell, CLUSTER, "x86-64-v3");
+    cell.run(1, 1);
+    cell.apply_as_system(drain(None, false)).unwrap();
+    run_mover(&mut cell);
+    let manners: Vec<Manner> = cell.fleet.ended_migrations().map(|it| it.manner).collect();
+    assert_eq!((cell.host_of(1), manners), (Some(3), vec![Cold]));
+}
+
+#[test]
+fn an_undrain_leaves_only_earlier_maintenance_in_place() {
+    let mut cell = cell_of(&[1, 2, 3], Storage::Shared);
+    let maintenance = |cell: &Cell| cell.fleet.hosts().map(|it| it.maintenance).collect::<Vec<_>>();
+    let undrain = || CommandBody::UndrainCluster { cluster: CLUSTER };
+    set_maintenance(&mut cell, 2, true);
+    cell.apply_as_system(drain(None, false)).unwrap();
+    cell.apply_as_system(drain(Some(THIRD_CLUSTER), false)).unwrap();
+    assert_eq!(maintenance(&cell), [true, true, false]);
+    let removal = cell.apply_as_system(CommandBody::RemoveCluster { cluster: THIRD_CLUSTER });
+    assert!(matches!(removal, Err(Rejection::InUse { .. })), "{removal:?}");
+    reload(&mut cell);
+    cell.apply_as_system(undrain()).unwrap();
+    assert_eq!(maintenance(&cell), [false, true, false]);
+    assert_eq!(cell.fleet.cluster(CLUSTER).unwrap().drain, None);
+    assert_eq!(cell.fleet.drains().count(), 0, "maintenance alone moves nothing");
+    assert_eq!(cell.apply_as_system(undrain()), Ok(Change::Nothing));
+}
+
+#[test]
+fn a_drain_needs_clusters_that_exist_and_differ() {
+    let mut cell = cell_of(&[1], Storage::Shared);
+    let unknown = ClusterId::from_bytes([9; 16]);
+    for (body, text) in [
+        (drain(Some(CLUSTER), false), "must be another cluster"),
+        (drain(Some(unknown), false), "no cluster named"),
+        (CommandBody::DrainCluster { cluster: unknown, to: None, move_pinned: true }, "no cluster"),
+        (CommandBody::UndrainCluster { cluster: unknown }, "no cluster named"),
+    ] {
+        let refusal = cell.apply_as_system(body).unwrap_err().to_string();
+        assert!(refusal.contains(text), "{refusal}");
+    }
+    assert_eq!(cell.fleet.drains().count(), 0);
+}

@@ -1,0 +1,124 @@
+//! The network directories of hosts in several clusters.
+
+use super::*;
+use crate::directory::{SentDirectory, directory_for, hosts_concerned};
+use crate::fleet::NetworkLocations;
+use berth_model::mobility::Manner;
+use berth_model::network::Directory;
+use std::collections::BTreeMap;
+
+const HOSTS: [u8; 4] = [1, 2, 3, 5];
+
+/// A cell, and the directories that its hosts have built from incremental updates.
+struct Switches {
+    cell: Cell,
+    seen: NetworkLocations,
+    sent: BTreeMap<u8, Option<SentDirectory>>,
+    directories: BTreeMap<u8, Directory>,
+}
+
+impl Switches {
+    /// Container 1 runs on host 1, and publishes port 80.
+    fn new(clusters: &[ClusterId]) -> Switches {
+        let mut cell = cell_of(&HOSTS, Storage::Shared);
+        allow(&mut cell, clusters);
+        cell.create_network(new_network(1)).unwrap();
+        cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
+        let (seen, sent, directories) = Default::default();
+        let mut switches = Switches { cell, seen, sent, directories };
+        switches.update();
+        switches.cell.run(1, 1);
+        switches
+    }
+
+    /// Updates every directory, and checks what must always hold. Returns the hosts that serve the
+    /// port, each with the host that it forwards to.
+    fn update(&mut self) -> Vec<(u8, u8)> {
+        let fleet = &self.cell.fleet;
+        let concerned = hosts_concerned(fleet, &mut self.seen);
+        for n in HOSTS {
+            let directory = self.directories.entry(n).or_default();
+            if let Some(update) = directory_for(fleet, host_id(n), self.sent.entry(n).or_default())
+            {
+                let is_silent = update.ports.is_empty() && update.hosts.is_empty();
+                assert!(is_silent || concerned.contains(&host_id(n)), "host {n} misses {update:?}");
+                directory.update(update);
+            }
+            let mut whole = Directory::default();
+            whole.update(directory_for(fleet, host_id(n), &mut None).unwrap());
+            assert_eq!(*directory, whole, "host {n}");
+        }
+        let mut served = Vec::new();
+        for (n, directory) in &self.directories {
+            for peer in self.peers(*n) {
+                assert!(self.peers(peer).contains(n), "host {peer} does not know host {n}");
+            }
+            for target in directory.ports.values() {
+                assert!(directory.hosts.values().any(|switch| *switch == target.at));
+                served.push((*n, target.at.key[0]));
+            }
+        }
+        served
+    }
+
+    fn peers(&self, host: u8) -> Vec<u8> {
+        self.directories[&host].hosts.keys().map(|id| id.as_bytes()[0]).collect()
+    }
+
+    fn vxlan_peers(&self, host: u8) -> Vec<u8> {
+        let addresses = self.directories[&host].addresses.iter();
+        addresses.filter(|(_, it)| it.vxlan.is_some()).map(|(id, _)| id.as_bytes()[0]).collect()
+    }
+}
+
+#[test]
+fn a_port_is_served_by_the_clusters_of_its_endpoint_and_no_others() {
+    let mut switches = Switches::new(&[CLUSTER, OTHER_CLUSTER]);
+    assert_eq!(switches.update(), [(1, 1), (2, 1), (3, 1)]);
+    assert_eq!([3, 5].map(|n| switches.peers(n)), [vec![1, 2, 3], vec![5]]);
+    allow(&mut switches.cell, &[]);
+    assert_eq!(switches.update(), [(1, 1), (2, 1), (3, 1), (5, 1)]);
+    // The cluster in which the container runs serves the port in any case.
+    allow(&mut switches.cell, &[THIRD_CLUSTER]);
+    assert_eq!(switches.update(), [(1, 1), (2, 1), (5, 1)]);
+    reload(&mut switches.cell);
+    assert_eq!(switches.update(), [(1, 1), (2, 1), (5, 1)]);
+    switches.cell.exited(1, 1, berth_model::Epoch(1), 0);
+    assert_eq!(switches.update(), []);
+    assert_eq!([1, 3, 5].map(|n| switches.peers(n)), [vec![1, 2], vec![3], vec![5]]);
+}
+
+#[test]
+fn vxlan_is_used_only_within_a_cluster() {
+    let mut switches = Switches::new(&[]);
+    switches.cell.create_spec(2, 100, attached(vec![nic(1)], Vec::new()));
+    switches.cell.run(2, 3);
+    switches.update();
+    assert_eq!([1, 3].map(|n| switches.vxlan_peers(n)), [vec![1, 2], vec![3]]);
+    assert_eq!([1, 3].map(|n| switches.directories[&n].neighbours.len()), [2, 2]);
+    let moved = HostFacts { cluster: "side".to_owned(), ..host_facts(2, Storage::Shared) };
+    switches.cell.host(2, moved);
+    switches.update();
+    assert_eq!([1, 3].map(|n| switches.vxlan_peers(n)), [vec![1], vec![2, 3]]);
+}
+
+#[test]
+fn the_same_hosts_serve_a_port_after_a_failover_to_another_cluster() {
+    let mut switches = Switches::new(&[CLUSTER, OTHER_CLUSTER]);
+    switches.update();
+    set_maintenance(&mut switches.cell, 2, true);
+    switches.cell.lose(1);
+    switches.update();
+    plan(&mut switches.cell);
+    switches.cell.started(1, 3, berth_model::Epoch(2));
+    assert_eq!(switches.update(), [(1, 3), (2, 3), (3, 3)]);
+}
+
+#[test]
+fn the_same_hosts_serve_a_port_during_and_after_a_migration_to_another_cluster() {
+    let mut switches = Switches::new(&[CLUSTER, OTHER_CLUSTER]);
+    switches.cell.apply_as_system(migrate(&[(1, 3)], Manner::Live)).unwrap();
+    assert_eq!(switches.update(), [(1, 1), (2, 1), (3, 1)]);
+    switches.cell.moved(1, 3);
+    assert_eq!(switches.update(), [(1, 3), (2, 3), (3, 3)]);
+}
