@@ -216,7 +216,8 @@ fn the_docker_endpoint_holds_its_callers_to_the_same_roles() {
         let refused = ask(&viewer, "POST", "/v1.50/containers/create").await;
         assert_eq!(refused.status, 403);
         assert!(refused.message().contains("an operator"), "{refused:?}");
-        assert_eq!(ask(&stranger, "GET", "/v1.50/containers/json").await.status, 403);
+        assert_eq!(ask(&viewer, "GET", "/v1.50/images/busybox/json").await.status, 200);
+        assert_eq!(ask(&stranger, "GET", "/v1.50/images/busybox/json").await.status, 404);
         assert_eq!(ask("berth-x", "GET", "/v1.50/_ping").await.status, 401);
         let headers = [("origin", "http://evil.example")];
         let page = http::request(cell.docker, "GET", "/v1.50/info", &headers, "").await;
@@ -382,7 +383,8 @@ fn a_process_may_ask_only_about_itself_and_not_once_it_is_revoked() {
         node.shut_down_host(&own.id, &shutdown, &none).await.unwrap();
         assert!(node.host_drain(&own.name).await.unwrap().since_ms.is_some());
 
-        let third = ReplicaRequest { id: 3, address: "127.0.0.1:1".to_owned() };
+        let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let third = ReplicaRequest { id: 3, address: unused.local_addr().unwrap().to_string() };
         assert_eq!(
             code(client(Role::Scheduler, "2").add_replica(&third, &none).await),
             "forbidden"

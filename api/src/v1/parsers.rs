@@ -13,12 +13,13 @@ use actix_web::test::TestRequest;
 use berth_fuzz::Fuzz;
 use berth_model::auth::token::JoinToken;
 use berth_model::view::{
-    AvailabilityPatch, CapacityRequest, CertificateRequest, ClusterRequest,
+    AvailabilityPatch, CapacityRequest, CertificateRequest, ClusterDrainRequest, ClusterRequest,
     ContainerNetworkRequest, ContainerVmRequest, DatastoreChange, DockerSettings, DrainRequest,
-    EndpointPatch, EndpointRequest, EndpointSettings, ExtendRequest, HostPatch, JoinRequest,
-    MigrationRequest, PlacementRequest, PolicyRequest, ReplicaRequest, RevocationRequest, RulePut,
-    RuleRequest, ShutdownRequest, StopRequest, TokenRequest, VolumeAdoption, VolumeChange,
-    VolumeJobRequest, VolumeScheduleRequest, VolumeStoreRequest, WhatIfRequest,
+    EndpointPatch, EndpointPolicyPatch, EndpointRequest, EndpointSettings, ExtendRequest,
+    FailoverRequest, HostPatch, JoinRequest, MigrationOptions, PlacementRequest, PolicyRequest,
+    ReplicaRequest, RevocationRequest, RulePut, RuleRequest, ShutdownRequest, StopRequest,
+    TokenRequest, VolumeAdoption, VolumeChange, VolumeJobRequest, VolumeScheduleRequest,
+    VolumeStoreRequest, WhatIfOptions,
 };
 use berth_model::{CellId, Credential, Incarnation, Revision};
 use berth_scheduler::Fleet;
@@ -32,7 +33,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// Operations by id, and the type of each one's body.
-const READERS: [(&str, Reader); 32] = [
+const READERS: [(&str, Reader); 35] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<ContainerVmRequest>),
@@ -47,7 +48,7 @@ const READERS: [(&str, Reader); 32] = [
     ("putPolicy", read::<PolicyRequest>),
     ("createRule", read::<RuleRequest>),
     ("putRule", read::<RulePut>),
-    ("askWhatIf", read::<WhatIfRequest>),
+    ("askWhatIf", read::<WhatIfOptions>),
     ("createToken", read::<TokenRequest>),
     ("revokeCertificates", read::<RevocationRequest>),
     ("join", read::<JoinRequest>),
@@ -64,7 +65,10 @@ const READERS: [(&str, Reader); 32] = [
     ("putContainerNetwork", read::<ContainerNetworkRequest>),
     ("patchAvailability", read::<AvailabilityPatch>),
     ("shutDownHost", read::<ShutdownRequest>),
-    ("migrateContainerVm", read::<MigrationRequest>),
+    ("migrateContainerVm", read::<MigrationOptions>),
+    ("patchEndpointPolicy", read::<EndpointPolicyPatch>),
+    ("putFailoverClusters", read::<FailoverRequest>),
+    ("drainCluster", read::<ClusterDrainRequest>),
 ];
 
 #[test]

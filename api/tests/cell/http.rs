@@ -20,6 +20,20 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
+    /// The JSON body, or null if the body is empty. Panics on any other status.
+    #[track_caller]
+    pub fn expect(&self, status: u16) -> serde_json::Value {
+        assert_eq!(self.status, status, "{}", self.text());
+        if self.body.is_empty() { serde_json::Value::Null } else { self.json() }
+    }
+
+    /// Panics unless the response has this status and its body contains `text`.
+    #[track_caller]
+    pub fn expect_text(&self, status: u16, text: &str) {
+        let (actual, body) = (self.status, self.text());
+        assert!(actual == status && body.contains(text), "not {status} {text:?}: {actual} {body}");
+    }
+
     pub fn message(&self) -> String {
         self.json()["message"].as_str().unwrap_or_default().to_owned()
     }

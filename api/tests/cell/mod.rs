@@ -2,6 +2,7 @@
 
 #![allow(dead_code, reason = "the tests and the example `serve` each use their own part")]
 
+pub mod caller;
 mod errand;
 mod exec;
 pub mod http;
@@ -11,20 +12,22 @@ pub mod program;
 pub mod restless;
 pub mod volumes;
 
+use berth_api::audit::{AuditLog, AuditOptions};
 use berth_api::v1::Limits;
-use berth_api::{Listener, Serving, docker, v1};
+use berth_api::{Listener, Serving, SharedState, docker, v1};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, CellId, HostFacts, HostState};
-use berth_scheduler::{BootstrapOptions, Options, Scheduler, SpaceOptions};
+use berth_scheduler::{BootstrapOptions, Fleet, Options, Scheduler, SpaceOptions};
 use berth_wire::pki::Authority;
 use berth_wire::tls::{Identity, Role, Tls};
 use node::Node;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// What a host of the cell gives.
@@ -116,15 +119,28 @@ impl Cell {
         let at_address = Listener { address: at.parse().unwrap(), tls: false };
         let docker_options =
             docker::Options { listener, endpoint: "default".to_owned(), registries: Vec::new() };
-        let docker = docker::serve(docker_options, scheduler.clone(), tls.clone(), metrics.clone())
-            .await
-            .unwrap();
-        let api = v1::serve(
+        let audit = AuditOptions {
+            directory: directory.path().join("audit"),
+            file_bytes: 8 << 20,
+            files: 2,
+        };
+        let shared = Arc::new(SharedState::with_audit(AuditLog::open(&audit, 1).unwrap()));
+        let docker = docker::serve_with(
+            docker_options,
+            shared.clone(),
+            scheduler.clone(),
+            tls.clone(),
+            metrics.clone(),
+        )
+        .await
+        .unwrap();
+        let api = v1::serve_with(
             v1::Options {
                 listener: at_address,
                 limits,
                 authority: Some(directory.path().join("ca")),
             },
+            shared,
             scheduler.clone(),
             tls,
             metrics,
@@ -164,6 +180,18 @@ impl Cell {
     /// Where the scheduler's log and snapshots are.
     pub fn replica_directory(&self) -> PathBuf {
         self.directory.path().join("raft")
+    }
+
+    pub fn audit_directory(&self) -> PathBuf {
+        self.directory.path().join("audit")
+    }
+
+    pub fn fleet(&self) -> Arc<Fleet> {
+        self.scheduler.watch().borrow().clone()
+    }
+
+    pub async fn until(&self, condition: impl Fn(&Fleet) -> bool) {
+        self.scheduler.watch().wait_for(|fleet| condition(fleet)).await.unwrap();
     }
 
     /// A certificate of the cell.

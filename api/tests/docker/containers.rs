@@ -232,15 +232,15 @@ fn a_stop_returns_when_its_run_has_ended_although_a_restart_brings_another() {
 fn a_misspelt_berth_label_is_warned_of() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        for (label, warned) in [
-            ("berth.boot", false),
-            ("berth.host", false),
-            ("berth.bot", true),
-            ("Berth.boot", true),
-        ] {
+        for (label, warned) in
+            [("berth.boot", false), ("berth.host", true), ("berth.bot", true), ("Berth.boot", true)]
+        {
             let body = json!({"Image": "busybox", "Cmd": ["true"], "Labels": {label: "cold"}});
             let made = cell.create("", body).await;
             assert_eq!((made.status, made.text().contains(label)), (201, warned), "{made:?}");
         }
+        let copied = json!({"berth.host": "host-1", "berth.datastore": "shared"});
+        let made = cell.create("", json!({"Image": "busybox", "Labels": copied})).await;
+        assert!(made.status == 201 && !made.text().contains("berth."), "{}", made.text());
     });
 }

@@ -230,7 +230,9 @@ fn an_endpoint_turns_placement_labels_off_and_the_field_stays() {
         ] {
             let set = http::request(cell.api, "PATCH", "/v1/endpoints/default/docker", &json, body);
             assert_eq!(set.await.json()["placement_labels"], shown);
-            let one = cell.get("/containers/other/json").await.json();
+            let mut one = cell.get("/containers/other/json").await.json();
+            // Only inspect explains the cluster.
+            one["Berth"].as_object_mut().unwrap().remove("ClusterReason").unwrap();
             let listed = cell.get("/containers/json").await.json()[0].take();
             assert!(one["Berth"]["Host"].is_string() && one["Berth"] == listed["Berth"], "{one}");
             for labels in [&one["Config"]["Labels"], &listed["Labels"]] {

@@ -1,0 +1,130 @@
+//! A client of both APIs with one credential: the local admin's, or a tenant's token.
+
+use super::Cell;
+use super::http::{self, Answer, Open};
+use berth_model::FeatureLevel;
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+
+/// For a request without a body.
+pub const EMPTY: Value = Value::Null;
+
+#[derive(Clone)]
+pub struct Caller {
+    docker: SocketAddr,
+    api: SocketAddr,
+    headers: Vec<(&'static str, String)>,
+    /// Empty for the local admin.
+    pub secret: String,
+}
+
+impl Cell {
+    /// The local user, once the cell has the feature level of tenants.
+    pub async fn admin(&self) -> Caller {
+        self.until(|fleet| fleet.feature_level() >= FeatureLevel::TENANTS).await;
+        let headers = vec![("content-type", "application/json".to_owned())];
+        Caller { docker: self.docker, api: self.api, headers, secret: String::new() }
+    }
+
+    /// Creates an endpoint with `busybox` and a default volume store on any datastore. Returns the
+    /// holder of its admin token, which is named `admin`.
+    pub async fn tenant(&self, name: &str) -> Caller {
+        let admin = self.admin().await;
+        admin.v1("POST /endpoints", json!({"name": name})).await.expect(201);
+        let store = format!("PUT /endpoints/{name}/volume-stores/default");
+        admin.v1(&store, json!({"class": "*"})).await.expect(200);
+        let token =
+            json!({"name": "admin", "endpoint": name, "grant": {"kind": "api", "role": "admin"}});
+        let tenant = admin.with_token(&admin.v1("POST /tokens", token).await.expect(201));
+        tenant.load("busybox:latest").await;
+        tenant
+    }
+}
+
+impl Caller {
+    /// `token` is the response that created it.
+    pub fn with_token(&self, token: &Value) -> Caller {
+        let secret = token["secret"].as_str().unwrap().to_owned();
+        Caller { secret: secret.clone(), ..self.with("authorization", &format!("Bearer {secret}")) }
+    }
+
+    /// The same caller, whose requests have this header.
+    pub fn with(&self, name: &'static str, value: &str) -> Caller {
+        let mut caller = self.clone();
+        caller.headers.retain(|(other, _)| *other != name);
+        caller.headers.push((name, value.to_owned()));
+        caller
+    }
+
+    /// `line` is a method and a path without the version. A string body is sent as it is.
+    pub async fn docker(&self, line: &str, body: Value) -> Answer {
+        self.send(self.docker, "/v1.50", line, &body).await
+    }
+
+    /// `line` is a method and a path below `/v1`.
+    pub async fn v1(&self, line: &str, body: Value) -> Answer {
+        self.send(self.api, "/v1", line, &body).await
+    }
+
+    pub async fn send(&self, to: SocketAddr, prefix: &str, line: &str, body: &Value) -> Answer {
+        let (method, path) = line.split_once(' ').unwrap();
+        let body = match body {
+            Value::Null => String::new(),
+            Value::String(text) => text.clone(),
+            json => json.to_string(),
+        };
+        http::request(to, method, &format!("{prefix}{path}"), &self.headers(), &body).await
+    }
+
+    /// Returns once the response's head has arrived.
+    pub async fn open(&self, to: SocketAddr, method: &str, path: &str) -> Open {
+        Open::send(to, method, path, &self.headers(), "").await
+    }
+
+    fn headers(&self) -> Vec<(&str, &str)> {
+        self.headers.iter().map(|(name, value)| (*name, value.as_str())).collect()
+    }
+
+    pub async fn load(&self, image: &str) {
+        let loaded = self.docker("POST /images/load?quiet=1", json!(image)).await;
+        loaded.expect_text(200, "Loaded image");
+    }
+
+    /// `docker create` of a container that runs until it is stopped, with `more` in the body.
+    pub async fn create(&self, name: &str, more: Value) -> Answer {
+        let mut body = json!({"Image": "busybox", "Cmd": ["sleep"]});
+        for (key, value) in more.as_object().into_iter().flatten() {
+            body[key] = value.clone();
+        }
+        self.docker(&format!("POST /containers/create?name={name}"), body).await
+    }
+
+    pub async fn start(&self, name: &str) -> Answer {
+        self.docker(&format!("POST /containers/{name}/start"), EMPTY).await
+    }
+
+    /// Creates and starts a container, and returns its id.
+    pub async fn run(&self, name: &str, more: Value) -> String {
+        let created = self.create(name, more).await.expect(201);
+        self.start(name).await.expect(204);
+        created["Id"].as_str().unwrap().to_owned()
+    }
+
+    /// The object at a path below `/v1`.
+    pub async fn get(&self, path: &str) -> Value {
+        self.v1(&format!("GET {path}"), EMPTY).await.expect(200)
+    }
+
+    /// One field of each item of a list below `/v1`, sorted.
+    pub async fn list(&self, path: &str, field: &str) -> Vec<String> {
+        let list = self.get(path).await;
+        let items = list["items"].as_array().unwrap().iter();
+        let mut values: Vec<_> = items.map(|it| it[field].as_str().unwrap().to_owned()).collect();
+        values.sort();
+        values
+    }
+
+    pub async fn set_policy(&self, endpoint: &str, patch: Value) -> Answer {
+        self.v1(&format!("PATCH /endpoints/{endpoint}/policy"), patch).await
+    }
+}
