@@ -13,7 +13,7 @@ mod group;
 mod keys;
 mod networks;
 mod once;
-mod quotas;
+pub(super) mod quotas;
 mod reports;
 mod rules;
 mod sums;

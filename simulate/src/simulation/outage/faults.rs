@@ -1,7 +1,6 @@
 //! Injects the faults of the outage simulation: their kind, target and duration. Faults overlap,
 //! and are biased towards hosts that take part in a migration.
 
-use super::fixture::DATASTORES;
 use super::host::Host;
 use super::world::OutageContext;
 use berth_model::HostId;
@@ -128,7 +127,7 @@ impl Faults {
                 let hangs = around.dice.permille(500);
                 self.begin(Some(hosts[first].body.id), Fault::Cut, 20_000..40_000, around);
                 for host in from_first.take(hosts.len()) {
-                    for datastore in 0..DATASTORES.len() {
+                    for datastore in around.layout.mounts(host) {
                         let fault = Fault::Store { datastore, hangs };
                         self.begin(Some(host), fault, 22_000..26_000, around);
                     }
@@ -143,12 +142,14 @@ impl Faults {
     /// A third are over about when timers run out, or before.
     fn inject_on_host(&mut self, host: HostId, around: &mut OutageContext) {
         let ms = around.dice.within(1_000..48_000);
-        let (datastore, hangs) = (around.dice.within(0..2) as usize, around.dice.permille(500));
+        let mounts = around.layout.mounts(host);
+        let datastore = mounts[around.dice.within(0..mounts.len() as u64) as usize];
+        let hangs = around.dice.permille(500);
         let store = |datastore| Fault::Store { datastore, hangs };
         let faults = match around.dice.within(0..11) {
             0 | 1 => vec![Fault::Death],
             2 => vec![Fault::Cut],
-            3 | 4 => vec![Fault::Cut, store(0), store(1)],
+            3 | 4 => [Fault::Cut].into_iter().chain(mounts.into_iter().map(store)).collect(),
             5 => vec![Fault::Cut, store(datastore)],
             6 => vec![Fault::Partition],
             7 => vec![Fault::NodeDown],

@@ -1,9 +1,13 @@
-//! The initial state of the outage simulation: hosts in two racks on two shared datastores, rules,
-//! volumes, and a dozen container VMs that cover all label settings.
+//! The initial state of the outage simulation: hosts in two racks, rules, volumes, and container VMs
+//! that cover all label settings. `layout` chooses the clusters and datastores.
 
 use super::super::fixture as first;
 use super::super::rng::SimRng;
-use crate::cell::{self, CLUSTER, ENDPOINT, ENDPOINT_NAME};
+use super::layout::{
+    CELL_WIDE, FIRST_LOCAL, Layout, cluster_id, cluster_name, datastore_id, shared_in,
+};
+use super::tenants::{Request, SECOND_TENANT};
+use crate::cell::{self, ENDPOINT, ENDPOINT_NAME};
 use crate::synthetic;
 use berth_model::availability::{
     AvailabilityPolicy, BalancingGoal, BalancingMode, FENCES_LABEL, FENCES_WEAK, IsolationResponse,
@@ -13,18 +17,15 @@ use berth_model::command::{Bootstrap, CommandBody, NewContainer, NewRule, NewVol
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::migration::MIGRATES_LABEL;
 use berth_model::placement::rule::{HostSelector, Term};
-use berth_model::volume::{KNOWN, StorePlace, VOLUMES_LABEL};
+use berth_model::volume::{KNOWN, StorePlace, VOLUMES_LABEL, default_store_of};
 use berth_model::{
-    Bytes, CellId, ContainerId, ContainerSpec, DatastoreId, FeatureLevel, HostFacts, MilliCpus,
-    Resources, RestartPolicy, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength, VolumeId,
-    VolumeMount, VolumePlace, VolumeStore,
+    Bytes, CellId, ContainerId, ContainerSpec, DatastoreId, EndpointId, FeatureLevel, HostFacts,
+    MilliCpus, Resources, RestartPolicy, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength,
+    VolumeId, VolumeMount, VolumePlace, VolumeStore,
 };
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-pub use first::CLUSTER_ID;
-
-pub const DATASTORES: [DatastoreId; 2] =
-    [DatastoreId::from_bytes([1; 16]), DatastoreId::from_bytes([2; 16])];
 const RACK: &str = "rack";
 /// The label that rules select by.
 const KIND: &str = "kind";
@@ -32,7 +33,7 @@ const KIND: &str = "kind";
 pub const SHARES: &str = "shares";
 
 /// Labels of each container VM, and which volume it writes.
-const KINDS: [(&str, Option<u8>); 12] = [
+const KINDS: [(&str, Option<u8>); 15] = [
     ("kind=apart", Some(0)),
     ("kind=apart berth.ha=exactly-one berth.ha.isolation=leave", None),
     ("kind=apart berth.ha.move=cold", None),
@@ -45,22 +46,25 @@ const KINDS: [(&str, Option<u8>); 12] = [
     ("berth.ha.isolation=leave", None),
     ("shares=yes", Some(3)),
     ("shares=yes berth.ha.move=never", Some(3)),
+    ("berth.ha=exactly-one", None),
+    ("berth.ha.delta=expendable", None),
+    ("berth.ha.delta=expendable berth.ha.move=cold", None),
 ];
-pub const VMS: usize = KINDS.len();
+/// The numbers of the first tenant's container VMs.
+pub const VMS: Range<usize> = 0..12;
+/// These exist only in a cell with several clusters.
+pub const SECOND_TENANTS_VMS: Range<usize> = VMS.end..KINDS.len();
 
-pub fn position(datastore: DatastoreId) -> usize {
-    usize::from(datastore != DATASTORES[0])
-}
-
-pub fn host(number: u32) -> HostFacts {
+pub fn host(number: u32, layout: &Layout) -> HostFacts {
     let capacity = Resources { cpu: MilliCpus::whole(4), memory: Bytes::gib(4) };
     let mut facts = cell::facts(format!("host-{number}"), capacity, Bytes::ZERO);
-    for id in DATASTORES {
+    facts.cluster = cluster_name(layout.cluster_of(number as usize));
+    for position in layout.mounts(cell::host_id(number)) {
         let (capacity, class, labels) = (Bytes::gib(100), String::new(), BTreeMap::new());
-        let name = format!("shared-{}", position(id));
-        facts
-            .datastores
-            .insert(id, DatastoreFacts { name, capacity, free: capacity, class, labels });
+        let name =
+            format!("{}-{position}", if position < FIRST_LOCAL { "shared" } else { "local" });
+        let datastore = DatastoreFacts { name, capacity, free: capacity, class, labels };
+        facts.datastores.insert(datastore_id(position), datastore);
     }
     let labels =
         [(FENCES_LABEL, FENCES_WEAK), (MIGRATES_LABEL, "simulated"), (VOLUMES_LABEL, KNOWN)];
@@ -69,32 +73,42 @@ pub fn host(number: u32) -> HostFacts {
     facts
 }
 
-pub fn bootstrap_command() -> CommandBody {
+pub fn bootstrap_command(layout: &Layout) -> CommandBody {
+    let cluster = |number| (cluster_id(number), cluster_name(number), first::policy());
+    let endpoint = |(id, name): (_, &str)| (id, name.to_owned(), EndpointDefaults::default());
     let bootstrap = Bootstrap {
         cell: CellId::from_bytes([1; 16]),
-        clusters: vec![(CLUSTER_ID, CLUSTER.to_owned(), first::policy())],
-        endpoints: vec![(ENDPOINT, ENDPOINT_NAME.to_owned(), EndpointDefaults::default())],
+        clusters: (0..layout.clusters).map(cluster).collect(),
+        endpoints: tenants(layout).map(endpoint).collect(),
     };
     CommandBody::FoundCell { bootstrap, level: FeatureLevel::NEWEST }
 }
 
-/// The image and a store of volumes, once hosts have shown the datastore.
-pub fn image_and_store(datastore: DatastoreId) -> [CommandBody; 2] {
-    let place = StorePlace::Datastore { datastore, folder: ENDPOINT_NAME.to_owned() };
-    let store = Some(Box::new(VolumeStore { place, capacity: Bytes::gib(1), quota: None }));
-    [
-        CommandBody::RecordImage(Box::new(synthetic::image(datastore))),
-        CommandBody::SetVolumeStore { endpoint: ENDPOINT, label: store_on(datastore), store },
-    ]
+pub fn tenants(layout: &Layout) -> impl Iterator<Item = (EndpointId, &'static str)> + use<> {
+    let second = layout.is_multi_cluster().then_some((SECOND_TENANT, "second"));
+    [(ENDPOINT, ENDPOINT_NAME)].into_iter().chain(second)
 }
 
-pub fn volumes() -> impl Iterator<Item = CommandBody> {
-    (0..4).map(|number| {
-        let datastore = DATASTORES[usize::from(number % 2)];
+/// Each tenant's image and the first tenant's volume stores, once hosts have shown the datastores.
+pub fn images_and_stores(layout: &Layout) -> Vec<Request> {
+    let mut requests = Vec::new();
+    for (datastore, label) in stores(layout) {
+        let image = CommandBody::RecordImage(Box::new(synthetic::image(datastore)));
+        requests.extend(tenants(layout).map(|(tenant, _)| (tenant, image.clone())));
+        let place = StorePlace::Datastore { datastore, folder: ENDPOINT_NAME.to_owned() };
+        let store = Some(Box::new(VolumeStore { place, capacity: Bytes::gib(1), quota: None }));
+        let body = CommandBody::SetVolumeStore { endpoint: ENDPOINT, label, store };
+        requests.push((EndpointId::SYSTEM, body));
+    }
+    requests
+}
+
+pub fn volumes(layout: &Layout) -> impl Iterator<Item = CommandBody> + use<> {
+    (0..4).zip(stores(layout).into_iter().cycle()).map(|(number, (datastore, store))| {
         CommandBody::CreateVolume(Box::new(NewVolume {
             id: volume_id(number),
             name: format!("volume-{number}"),
-            store: store_on(datastore),
+            store,
             place: VolumePlace::Disk { datastore, folder: ENDPOINT_NAME.to_owned() },
             size: Bytes::gib(1),
             options: BTreeMap::new(),
@@ -155,7 +169,7 @@ pub fn name(number: usize) -> String {
 }
 
 /// Some have no restart policy: only the loss of their host brings them back.
-pub fn container(id: ContainerId, number: usize) -> CommandBody {
+pub fn container(id: ContainerId, number: usize) -> NewContainer {
     let (labels, volume) = KINDS[number];
     let mounts = volume.map(|number| VolumeMount {
         volume: volume_id(number),
@@ -169,17 +183,11 @@ pub fn container(id: ContainerId, number: usize) -> CommandBody {
     let restart = if number % 5 == 1 { RestartPolicy::No } else { RestartPolicy::Always };
     let labels = labels.split(' ').filter_map(|label| label.split_once('='));
     let labels = labels.map(|(label, value)| (label.to_owned(), value.to_owned())).collect();
-    let image = synthetic::image(DATASTORES[0]).id;
+    let image = synthetic::IMAGE;
     let spec =
         ContainerSpec { image, labels, ..first::spec(false, Vec::from_iter(mounts), restart) };
     let (name, labels) = (name(number), BTreeMap::new());
-    CommandBody::CreateContainer(Box::new(NewContainer {
-        id,
-        name,
-        spec,
-        labels,
-        reservation: None,
-    }))
+    NewContainer { id, name, spec, labels, reservation: None }
 }
 
 fn rule(number: u8, name: &str, strength: Strength, kind: RuleKind) -> NewRule {
@@ -193,6 +201,9 @@ fn volume_id(number: u8) -> VolumeId {
     VolumeId::from_bytes([number + 1; 16])
 }
 
-fn store_on(datastore: DatastoreId) -> String {
-    format!("store-{}", position(datastore))
+/// The shared datastores, each with the label of its volume store.
+fn stores(layout: &Layout) -> Vec<(DatastoreId, String)> {
+    let cell_wide = layout.has_cell_wide.then(|| (datastore_id(CELL_WIDE), "wide".to_owned()));
+    let own = |number| (datastore_id(shared_in(number)), default_store_of(&cluster_name(number)));
+    cell_wide.into_iter().chain((0..layout.clusters).map(own)).collect()
 }

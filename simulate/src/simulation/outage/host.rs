@@ -2,7 +2,8 @@
 
 use super::super::rng::SimRng;
 use super::faults::{Fault, Faults};
-use super::fixture::{self, DATASTORES};
+use super::fixture;
+use super::layout::{Layout, datastore_id};
 use super::leader::Leader;
 use super::node::Node;
 use super::run::{Machine, Run};
@@ -37,6 +38,8 @@ pub struct Host {
 pub struct HostHardware {
     pub id: HostId,
     pub facts: HostFacts,
+    /// The positions of its datastores. The keeper knows each by its index in this list.
+    pub mounts: Vec<usize>,
     pub clock: Millis,
     pub faults: Vec<Fault>,
     pub runs: BTreeMap<ContainerId, Run>,
@@ -45,7 +48,7 @@ pub struct HostHardware {
     /// What the keeper asks of the node.
     pub stops: Vec<FencedRun>,
     /// The fences that the keeper has seen, by datastore.
-    copies: [Vec<Fence>; DATASTORES.len()],
+    copies: BTreeMap<usize, Vec<Fence>>,
 }
 
 /// What comes of a call to datastores; the worst of several counts.
@@ -64,10 +67,11 @@ struct KeeperProcess {
 }
 
 impl Host {
-    pub fn new(number: u32, dice: &mut SimRng) -> Host {
-        let (id, facts) = (host_id(number), fixture::host(number));
+    pub fn new(number: u32, layout: &Layout, dice: &mut SimRng) -> Host {
+        let (id, facts) = (host_id(number), fixture::host(number, layout));
+        let mounts = layout.mounts(id);
         let (faults, runs, gone, stops, copies) = Default::default();
-        let body = HostHardware { id, facts, clock: 0, faults, runs, gone, stops, copies };
+        let body = HostHardware { id, facts, mounts, clock: 0, faults, runs, gone, stops, copies };
         Host { body, node: None, keeper: None, reset_at: None, rate: dice.within(991..1010) }
     }
 
@@ -87,7 +91,7 @@ impl Host {
         }
         if !body.has(Fault::KeeperDown) {
             keeper.get_or_insert_with(|| KeeperProcess {
-                keeper: Keeper::new(KEEPER, DATASTORES.len(), body.clock),
+                keeper: Keeper::new(KEEPER, body.mounts.len(), body.clock),
                 renewals: Vec::new(),
             });
             if !body.has(Fault::NodeDown) {
@@ -102,7 +106,7 @@ impl Host {
             keeping.renew(body, around);
             self.reset_at = Some(keeping.decide(body, around));
         }
-        for datastore in (0..DATASTORES.len()).filter(|one| body.reach(&[*one]) == Reach::Answers) {
+        for &datastore in body.mounts.iter().filter(|one| body.reach(&[**one]) == Reach::Answers) {
             let needs = |id: &ContainerId| {
                 body.runs.get(id).is_some_and(|run| run.machine == Machine::Running)
             };
@@ -148,7 +152,7 @@ impl HostHardware {
     pub fn greeting(&self) -> CommandBody {
         let mut facts = Box::new(self.facts.clone());
         for position in &self.gone {
-            let Some(gone) = facts.datastores.remove(&DATASTORES[*position]) else { continue };
+            let Some(gone) = facts.datastores.remove(&datastore_id(*position)) else { continue };
             let trouble = DatastoreFault::Gone.name().to_owned();
             facts.labels.insert(format!("{DATASTORE_LABEL}{}", gone.name), trouble);
         }
@@ -156,6 +160,9 @@ impl HostHardware {
     }
 
     pub fn reach(&self, datastores: &[usize]) -> Reach {
+        if !datastores.iter().all(|one| self.mounts.contains(one)) {
+            return Reach::Fails;
+        }
         let of = |fault: &Fault| {
             let Fault::Store { datastore, hangs } = fault else { return None };
             datastores.contains(datastore).then_some(if *hangs {
@@ -171,7 +178,7 @@ impl HostHardware {
     pub fn is_fenced(&self, run: &Run, around: &OutageContext) -> bool {
         let there =
             run.datastores.iter().filter_map(|one| around.store.fences.get(&(self.id, *one)));
-        let mut named = there.chain(&self.copies).flatten().flat_map(|fence| &fence.runs);
+        let mut named = there.chain(self.copies.values()).flatten().flat_map(|fence| &fence.runs);
         named.any(|named| RunId::of(named) == run.id)
     }
 
@@ -188,10 +195,11 @@ impl KeeperProcess {
     fn renew(&mut self, body: &mut HostHardware, around: &mut OutageContext) {
         self.renewals.extend(self.keeper.renewals(body.clock));
         for renewal in std::mem::take(&mut self.renewals) {
-            let (datastore, store) = (renewal.datastore, &mut around.store);
+            let (index, store) = (renewal.datastore, &mut around.store);
+            let datastore = body.mounts[index];
             match body.reach(&[datastore]) {
                 Reach::Hangs => self.renewals.push(renewal),
-                Reach::Fails => self.keeper.renewed(datastore, None, body.clock),
+                Reach::Fails => self.keeper.renewed(index, None, body.clock),
                 Reach::Answers => {
                     let Renewal { lease_ms, standing, obeyed, spent, .. } = renewal;
                     let (key, counter) = ((body.id, datastore), around.now);
@@ -201,8 +209,8 @@ impl KeeperProcess {
                     }));
                     let fences = store.fences.entry(key).or_default();
                     fences.retain(|fence| !spent.contains(&fence.number));
-                    body.copies[datastore].clone_from(fences);
-                    self.keeper.renewed(datastore, Some(fences), body.clock);
+                    body.copies.entry(datastore).or_default().clone_from(fences);
+                    self.keeper.renewed(index, Some(fences), body.clock);
                 }
             }
         }
@@ -210,8 +218,8 @@ impl KeeperProcess {
 
     /// Answers when the watchdog is to reset the host.
     fn decide(&mut self, body: &mut HostHardware, around: &mut OutageContext) -> Millis {
-        let survey =
-            RunSurvey { began: body.clock, runs: body.runs.values().map(Run::surveyed).collect() };
+        let runs = body.runs.values().map(|run| run.surveyed(&body.mounts)).collect();
+        let survey = RunSurvey { began: body.clock, runs };
         let decision = self.keeper.decide(&survey, body.clock);
         for (id, step) in decision.steps {
             let Some(run) = body.runs.get_mut(&id.container) else { continue };

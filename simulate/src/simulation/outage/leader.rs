@@ -5,15 +5,15 @@
 //! A node hears only of what the fleet says has changed for it.
 
 use super::faults::{Fault, Faults};
-use super::fixture::CLUSTER_ID;
 use super::host::{BOOT_MS, Host, HostHardware};
 use super::link::{Down, Link, Queue, Up};
+use super::tenants::Request;
 use super::world::{CommittedState, OutageContext};
 use super::{Flaw, TICK_MS};
 use berth_model::availability::Proof;
 use berth_model::change::Answer;
 use berth_model::command::{CommandBody, Planned, Principal};
-use berth_model::{Bytes, Change, HostId, HostState, MilliCpus, Resources, Timestamp};
+use berth_model::{Bytes, Change, EndpointId, HostId, HostState, MilliCpus, Resources, Timestamp};
 use berth_node_base::clock::Millis;
 use berth_scheduler::{Fleet, Options};
 use berth_scheduler_core::assignment::assignment_for;
@@ -50,7 +50,7 @@ pub struct Leader {
 /// Who hears what came of a command.
 enum Waiter {
     Nobody,
-    Operator,
+    Operator(EndpointId),
     Silence(HostId),
     Greeting(HostId, u64),
     Report { host: HostId, session: u64, facts: usize },
@@ -92,13 +92,13 @@ impl Leader {
         while let Some((body, waiter)) = self.log.take(Millis::MAX)
             && around.dice.permille(600)
         {
-            drop(truth.apply(waiter.principal(), body, around)?);
+            drop(truth.apply(waiter.principal(), (waiter.endpoint(), body), around)?);
         }
         Ok(())
     }
 
-    pub fn ask(&mut self, body: CommandBody, around: &mut OutageContext) {
-        self.log.send((body, Waiter::Operator), around);
+    pub fn ask(&mut self, (endpoint, body): Request, around: &mut OutageContext) {
+        self.log.send((body, Waiter::Operator(endpoint)), around);
     }
 
     pub fn admit(&mut self, body: &HostHardware, around: &mut OutageContext) -> Link {
@@ -166,7 +166,7 @@ impl Leader {
         self.switch_off(&truth.fleet, faults, around);
         self.plan(&truth.fleet, around);
         while let Some((body, waiter)) = self.log.take(around.now) {
-            let answer = truth.apply(waiter.principal(), body, around)?;
+            let answer = truth.apply(waiter.principal(), (waiter.endpoint(), body), around)?;
             self.answer(waiter, &answer, hosts, &truth.fleet, around);
         }
         if self.seen < truth.fleet.index() {
@@ -185,9 +185,10 @@ impl Leader {
         if fleet.next_expiry().is_some_and(|due| due.0 <= now) {
             self.log.send((CommandBody::Release { ids: Vec::new() }, Waiter::Nobody), around);
         }
-        if around.flaw == Some(Flaw::BrakeSlips) && fleet.brakes() > 0 {
-            self.log
-                .send((CommandBody::ReleaseBrake { cluster: CLUSTER_ID }, Waiter::Nobody), around);
+        if around.flaw == Some(Flaw::BrakeSlips) {
+            for cluster in around.layout.cluster_ids().filter(|id| fleet.is_braked(*id)) {
+                self.log.send((CommandBody::ReleaseBrake { cluster }, Waiter::Nobody), around);
+            }
         }
         let (quiet, sessions) = (self.liveness.quiet(QUIET_MS / TICK_MS), &self.sessions);
         for step in self.detector.look(fleet, now, &quiet, |host| sessions.contains_key(&host)) {
@@ -251,7 +252,7 @@ impl Leader {
         around: &mut OutageContext,
     ) {
         match waiter {
-            Waiter::Nobody | Waiter::Operator => {}
+            Waiter::Nobody | Waiter::Operator(_) => {}
             Waiter::Silence(host) => {
                 if !self.sessions.contains_key(&host) {
                     self.liveness.forget(host);
@@ -295,9 +296,13 @@ impl Leader {
 }
 
 impl Waiter {
+    fn endpoint(&self) -> EndpointId {
+        if let Waiter::Operator(endpoint) = self { *endpoint } else { EndpointId::SYSTEM }
+    }
+
     fn principal(&self) -> Principal {
         match self {
-            Waiter::Operator => Principal::Local,
+            Waiter::Operator(_) => Principal::Local,
             Waiter::Greeting(host, _) | Waiter::Report { host, .. } => Principal::Node(*host),
             Waiter::Nobody | Waiter::Silence(_) | Waiter::Planner(_) | Waiter::Mover(_) => {
                 Principal::Scheduler(1)

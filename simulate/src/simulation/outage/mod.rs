@@ -10,19 +10,22 @@
 //!
 //! The production code makes all decisions: the fleet, planner, liveness, detector and mover. On
 //! hosts it runs both assignment diffs, the migration state machine, the keeper and the witness's
-//! lease evaluation. Time (in ticks of 250 ms), VMs, two shared datastores and the actors between
-//! these parts are simulated.
+//! lease evaluation. Time (in ticks of 250 ms), VMs, datastores and the actors between these parts
+//! are simulated. Half of the seeds have several clusters, local datastores and two tenants: see
+//! `layout` and `tenants`.
 //!
 //! The assumptions are those of docs/availability.md: clock rates within 2 % of each other, and a
 //! watchdog on each host. In addition, a keeper resumes from a host stall no later than the VMs do.
 //!
-//! Does not: replicate, or model local datastores. A failed leader loses its memory, its sessions
-//! and the tail of its log. The group simulation verifies that model.
+//! Does not: copy disks, so a migration needs a datastore that both hosts mount. Nor does it
+//! replicate. A failed leader loses its memory, its sessions and the tail of its log. The group
+//! simulation verifies that model.
 
 mod faults;
 mod fixture;
 mod host;
 mod invariants;
+mod layout;
 mod leader;
 mod link;
 mod migration;
@@ -30,6 +33,7 @@ mod node;
 mod operator;
 mod run;
 mod store;
+mod tenants;
 #[cfg(test)]
 mod tests;
 mod witness;

@@ -4,8 +4,8 @@
 //! one has kept it; without a session it follows no assignment.
 
 use super::faults::Fault;
-use super::fixture::{DATASTORES, position};
 use super::host::{HostHardware, Reach};
+use super::layout::position;
 use super::leader::Leader;
 use super::link::{Down, Link, Up};
 use super::run::{Actor, Ended, Run};
@@ -121,7 +121,7 @@ impl Node {
         if !(around.now - self.since).is_multiple_of(SURVEY_MS) {
             return;
         }
-        let gone = (0..DATASTORES.len()).filter(|one| body.reach(&[*one]) != Reach::Answers);
+        let gone = body.mounts.iter().copied().filter(|one| body.reach(&[*one]) != Reach::Answers);
         let gone: Vec<usize> = gone.collect();
         if std::mem::replace(&mut body.gone, gone) != body.gone
             && let Some(link) = &mut self.link

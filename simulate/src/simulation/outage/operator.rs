@@ -1,14 +1,17 @@
 //! Clients and operators: they keep a dozen container VMs, and order what they please, whatever is under way.
 //!
-//! Guarantees: who says that a host is off has seen it so. In the calm they arm the cluster and leave one host drained.
+//! Guarantees: who says that a host is off has seen it so. In the calm they arm the clusters and leave one host drained.
 
 use super::faults::{Fault, Faults};
-use super::fixture::{self, CLUSTER_ID, VMS};
+use super::fixture::{self, VMS};
 use super::host::{BOOT_MS, Host};
+use super::layout::cluster_id;
+use super::tenants::Request;
 use super::world::OutageContext;
+use crate::cell::ENDPOINT;
 use berth_model::availability::{AvailabilityPolicy, Proof};
 use berth_model::mobility::{Cause, MigrationReason};
-use berth_model::{CommandBody, ContainerId, HostId, VmState};
+use berth_model::{CommandBody, ContainerId, EndpointId, HostId, VmState};
 use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
 use berth_scheduler_core::mobility::moves_for;
@@ -70,13 +73,27 @@ impl Operator {
         if fleet.drain_of(drained).is_none_or(|drain| drain.shutdown.is_some()) {
             bodies.push(CommandBody::DrainHost { host: drained });
         }
-        let policy = fleet.availability_policy(CLUSTER_ID);
-        if !policy.armed {
-            let policy = Box::new(AvailabilityPolicy { armed: true, ..policy.clone() });
-            bodies.push(CommandBody::SetAvailability { cluster: CLUSTER_ID, policy });
+        for cluster in around.layout.cluster_ids() {
+            let policy = fleet.availability_policy(cluster);
+            if !policy.armed {
+                let policy = Box::new(AvailabilityPolicy { armed: true, ..policy.clone() });
+                bodies.push(CommandBody::SetAvailability { cluster, policy });
+            }
         }
         bodies
     }
+}
+
+/// Creates objects for the first tenant, and sends all other commands as the cell's operator.
+pub fn request(body: CommandBody) -> Request {
+    let is_tenants = matches!(
+        body,
+        CommandBody::CreateContainer(_)
+            | CommandBody::CreateVolume(_)
+            | CommandBody::CreateRule(_)
+            | CommandBody::RemoveRule { .. }
+    );
+    (if is_tenants { ENDPOINT } else { EndpointId::SYSTEM }, body)
 }
 
 /// Makes those that are missing, and starts the new ones; now and then also one that is down.
@@ -84,7 +101,8 @@ fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<CommandBody> {
     let supply = |number| {
         let name = fixture::name(number);
         let Some(vm) = fleet.containers().find(|vm| vm.name == name) else {
-            return Some(fixture::container(ContainerId::random(around.dice.source()), number));
+            let new = fixture::container(ContainerId::random(around.dice.source()), number);
+            return Some(CommandBody::CreateContainer(Box::new(new)));
         };
         let is_down = matches!(vm.state, VmState::Exited { .. }) && vm.restarts.due.is_none();
         // Those that are down by a mistake of the cell are to show in the calm.
@@ -93,7 +111,7 @@ fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<CommandBody> {
         (is_new || is_down && around.mishap(30))
             .then_some(CommandBody::StartContainer { id: vm.id })
     };
-    (0..VMS).filter_map(supply).collect()
+    VMS.filter_map(supply).collect()
 }
 
 /// A host that is to be shut down is, once it is empty.
@@ -132,7 +150,8 @@ fn end(id: ContainerId, around: &mut OutageContext) -> CommandBody {
 }
 
 fn order_cluster(hosts: &[Host], fleet: &Fleet, around: &mut OutageContext) -> Option<CommandBody> {
-    let (cluster, host) = (CLUSTER_ID, any_of(hosts, around).body.id);
+    let number = around.dice.within(0..hosts.len() as u64) as usize;
+    let (cluster, host) = (cluster_id(around.layout.cluster_of(number)), hosts[number].body.id);
     Some(match around.dice.within(0..10) {
         0..4 => match fleet.hosts().find(|host| host.maintenance) {
             Some(out) => CommandBody::SetMaintenance { host: out.id, maintenance: false },

@@ -4,8 +4,8 @@
 //! launched; whatever would end a run waits while it is open whose it is.
 
 use super::Flaw;
-use super::fixture::position;
 use super::host::{HostHardware, Reach};
+use super::layout::position;
 use super::migration::SimulatedMigration;
 use super::world::OutageContext;
 use berth_model::availability::{DISK_IS_LOCKED, HaPolicy, Promise};
@@ -100,16 +100,18 @@ impl Run {
         self.started_at.map(|started_at| Fact::VmStarted { container, epoch, started_at })
     }
 
-    pub fn surveyed(&self) -> decide::SurveyedRun {
+    /// As the keeper of a host with these datastores sees it.
+    pub fn surveyed(&self, mounts: &[usize]) -> decide::SurveyedRun {
         let activity = match (self.machine, self.is_frozen) {
             (Machine::None, _) => Activity::Absent,
             (Machine::Halted | Machine::Running, true) => Activity::Frozen,
             (Machine::Halted | Machine::Running, false) => Activity::Executing,
         };
+        let index = |one| mounts.iter().position(|mount| mount == one);
         decide::SurveyedRun {
             id: self.id,
             promise: self.promise,
-            datastores: self.datastores.clone(),
+            datastores: self.datastores.iter().filter_map(index).collect(),
             activity,
         }
     }

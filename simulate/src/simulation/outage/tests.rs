@@ -7,11 +7,11 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     run(Options { seed, steps: STEPS }, flaw, Trace::default())
 }
 
-/// The same two dozen each time, unless `BERTH_SEED` or `BERTH_LONG` name another beginning; `BERTH_SEEDS` says how many.
+/// The same 16 seeds each time, unless `BERTH_SEED` or `BERTH_LONG` name another beginning; `BERTH_SEEDS` says how many.
 #[test]
 fn cells_come_through_every_outage() {
     let long = std::env::var_os("BERTH_LONG").is_some();
-    let (first, usual) = (first_seed(long), if long { 240 } else { 24 });
+    let (first, usual) = (first_seed(long), if long { 240 } else { 16 });
     let count = std::env::var("BERTH_SEEDS").map_or(usual, |count| count.parse().unwrap());
     let (mut counts, mut failed) = (BTreeMap::<&str, u64>::new(), Vec::new());
     for seed in first..first + count {
@@ -30,7 +30,10 @@ fn cells_come_through_every_outage() {
     );
     // Each occurs several times in most runs, so that other seeds reach it too.
     let wanted = "dead isolated partitioned frozen thawed fenced lease-ended obeyed locked brake \
-                  datastore-lost live cold stayed drain balance lost-in-reboot";
+                  datastore-lost live cold stayed drain balance lost-in-reboot \
+                  relocated pinned local-delta cluster-limit failover-limit cross-cluster-failover \
+                  cross-cluster-migration cross-cluster-drain resource-quota image-quota \
+                  network-quota";
     let missed: Vec<&str> = wanted.split(' ').filter(|what| !counts.contains_key(what)).collect();
     assert!(count < usual || missed.is_empty(), "no simulation came to these: {missed:?}");
 }

@@ -1,8 +1,8 @@
 //! A node's witness: it writes fences and reads leases, and the shipped judge says what they come to.
 
 use super::Flaw;
-use super::fixture::position;
 use super::host::{HostHardware, Reach};
+use super::layout::position;
 use super::world::OutageContext;
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::{LeaseObservation, LeaseStatus, WatchedLease};

@@ -7,16 +7,17 @@ use super::super::rng::SimRng;
 use super::faults::Faults;
 use super::host::Host;
 use super::invariants::{self, Memory, Step};
+use super::layout::Layout;
 use super::leader::Leader;
 use super::migration::SimulatedMigrationLink;
-use super::operator::Operator;
+use super::operator::{self, Operator};
 use super::store::Store;
+use super::tenants::{self, Request};
 use super::{Flaw, TICK_MS, Trace, fixture};
-use crate::cell::ENDPOINT;
 use berth_model::change::Answer;
 use berth_model::command::{Command, CommandBody, Principal};
 use berth_model::migration::MigrationNumber;
-use berth_model::{EndpointId, HostId, RequestId, Timestamp};
+use berth_model::{HostId, RequestId, Timestamp};
 use berth_node::keeper::decide::RunId;
 use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
@@ -47,6 +48,7 @@ pub struct OutageContext {
     pub now: Millis,
     pub dice: SimRng,
     pub flaw: Option<Flaw>,
+    pub layout: Layout,
     pub is_calm: bool,
     pub store: Store,
     pub conduits: BTreeMap<MigrationNumber, SimulatedMigrationLink>,
@@ -69,13 +71,15 @@ impl OutageWorld {
     pub fn new(seed: u64, flaw: Option<Flaw>, trace: Trace) -> OutageWorld {
         let mut dice = SimRng::new(seed);
         let store = Store::of(seed);
-        let hosts = (0..dice.within(5..7) as u32).map(|number| Host::new(number, &mut dice));
+        let layout = Layout::of(seed, &mut dice);
+        let hosts = (0..layout.hosts as u32).map(|number| Host::new(number, &layout, &mut dice));
         let hosts = hosts.collect();
         let (conduits, troubled, lost_power, counts) = Default::default();
         let around = OutageContext {
             now: 0,
             dice,
             flaw,
+            layout,
             is_calm: false,
             store,
             conduits,
@@ -120,17 +124,24 @@ impl OutageWorld {
     fn set_up(&mut self) -> Result<(), String> {
         let OutageWorld { around, truth, hosts, .. } = self;
         let seen = |host: &Host| host.body.greeting();
-        let policy = Box::new(fixture::policy(&mut around.dice));
-        let system = std::iter::once(fixture::bootstrap_command())
-            .chain(hosts.iter().map(seen))
-            .chain(fixture::DATASTORES.into_iter().flat_map(fixture::image_and_store))
-            .chain([CommandBody::SetAvailability { cluster: fixture::CLUSTER_ID, policy }]);
-        let rules = fixture::rules().into_iter().filter(|_| around.flaw != Some(Flaw::RulesUntold));
-        let rules = rules.map(|rule| CommandBody::CreateRule(Box::new(rule)));
-        let all: Vec<CommandBody> = system.chain(rules).chain(fixture::volumes()).collect();
-        for body in all {
+        let OutageContext { layout, dice, flaw, .. } = around;
+        let mut all = vec![operator::request(fixture::bootstrap_command(layout))];
+        all.extend(hosts.iter().map(seen).map(operator::request));
+        all.extend(fixture::images_and_stores(layout));
+        let mut bodies = Vec::new();
+        for cluster in layout.cluster_ids() {
+            let policy = Box::new(fixture::policy(dice));
+            bodies.push(CommandBody::SetAvailability { cluster, policy });
+        }
+        let rules = fixture::rules().into_iter().filter(|_| *flaw != Some(Flaw::RulesUntold));
+        bodies.extend(rules.map(|rule| CommandBody::CreateRule(Box::new(rule))));
+        bodies.extend(fixture::volumes(layout));
+        let limited = fixture::tenants(layout).filter(|_| layout.is_multi_cluster());
+        bodies.extend(limited.map(|(tenant, _)| tenants::set_policy(tenant, layout, dice)));
+        all.extend(bodies.into_iter().map(operator::request));
+        for (endpoint, body) in all {
             let name = body.name();
-            let answer = truth.apply(Principal::Local, body, around)?;
+            let answer = truth.apply(Principal::Local, (endpoint, body), around)?;
             answer.map_err(|refused| format!("{name} is refused: {refused}"))?;
         }
         Ok(())
@@ -151,8 +162,11 @@ impl OutageWorld {
             host.turn(faults, reached, &truth.fleet, around);
         }
         if let Some(leader) = leader.as_mut().filter(|_| !reign.is_stalled) {
-            for body in operator.turn(hosts, &truth.fleet, faults, around) {
-                leader.ask(body, around);
+            // A relocation must precede the start that it prepares.
+            let requests = tenants::turn(&truth.fleet, around);
+            let bodies = operator.turn(hosts, &truth.fleet, faults, around);
+            for request in requests.into_iter().chain(bodies.into_iter().map(operator::request)) {
+                leader.ask(request, around);
             }
             leader.turn(hosts, truth, faults, around)?;
         }
@@ -182,21 +196,13 @@ impl CommittedState {
     pub fn apply(
         &mut self,
         principal: Principal,
-        body: CommandBody,
+        (endpoint, body): Request,
         around: &mut OutageContext,
     ) -> Result<Answer, String> {
-        let is_tenants = matches!(
-            body,
-            CommandBody::CreateContainer(_)
-                | CommandBody::CreateVolume(_)
-                | CommandBody::CreateRule(_)
-                | CommandBody::RemoveRule { .. }
-                | CommandBody::RecordImage(_)
-        );
         let (index, before) = (self.fleet.index() + 1, Arc::clone(&self.fleet));
         let command = Command {
             principal,
-            endpoint: if is_tenants { ENDPOINT } else { EndpointId::SYSTEM },
+            endpoint,
             request: RequestId::from_bytes([0; 16]),
             traceparent: None,
             key: None,

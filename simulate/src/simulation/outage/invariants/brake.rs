@@ -1,16 +1,16 @@
-//! No mass restarts. The brake engages when more than half of the hosts become unresponsive within
-//! a minute. It stays engaged until at most half are unresponsive or an operator releases it. While
-//! it is engaged, or the cluster is disarmed, nothing is fenced or moved automatically. A host
-//! without a fault of its own loses nothing, whatever happens to the leader.
+//! No mass restarts. The brake engages when more than half of a cluster's hosts become unresponsive
+//! within a minute. It stays engaged until at most half are unresponsive or an operator releases it.
+//! While it is engaged, or the cluster is disarmed, nothing there is fenced or moved automatically.
+//! A host without a fault of its own loses nothing, whatever happens to the leader.
 
-use super::super::fixture::CLUSTER_ID;
 use super::super::world::OutageContext;
 use super::Step;
 use berth_model::availability::Proof;
 use berth_model::command::Principal;
 use berth_model::mobility::Cause;
-use berth_model::{CommandBody, HostState};
+use berth_model::{ClusterId, CommandBody, HostState};
 use berth_node_base::clock::Millis;
+use berth_scheduler::Fleet;
 
 const WINDOW_MS: Millis = 60_000;
 
@@ -18,22 +18,32 @@ const WINDOW_MS: Millis = 60_000;
 pub type Memory = Option<Millis>;
 
 pub fn check(step: &Step<'_>, released: &mut Memory, around: &OutageContext) -> Option<String> {
+    around.layout.cluster_ids().find_map(|cluster| check_cluster(step, cluster, released, around))
+}
+
+fn check_cluster(
+    step: &Step<'_>,
+    cluster: ClusterId,
+    released: &mut Memory,
+    around: &OutageContext,
+) -> Option<String> {
     let Step { before, after, command, .. } = *step;
     let now = around.now;
     let too_many = |from: Millis| {
-        let lost = after.hosts().filter(|host| match host.state {
+        let lost = after.hosts_of(cluster).filter(|host| match host.state {
             HostState::Silent { since } => !host.maintenance && since.0 >= from,
             HostState::Connected { .. } => false,
         });
-        2 * lost.count() > after.hosts().len()
+        2 * lost.count() > after.hosts_of(cluster).count()
     };
-    let is_new_silence = after.silences().count() > before.silences().count();
-    if is_new_silence && after.brakes() == 0 && too_many(now.saturating_sub(WINDOW_MS)) {
+    let silences = |fleet: &Fleet| fleet.silences().filter(|it| it.cluster == cluster).count();
+    let is_new_silence = silences(after) > silences(before);
+    if is_new_silence && !after.is_braked(cluster) && too_many(now.saturating_sub(WINDOW_MS)) {
         return Some(
             "most hosts became unresponsive at once, but the brake did not engage".to_owned(),
         );
     }
-    if after.brakes() < before.brakes() {
+    if before.is_braked(cluster) && !after.is_braked(cluster) {
         if matches!(command.body, CommandBody::ReleaseBrake { .. })
             && command.principal == Principal::Local
         {
@@ -42,16 +52,18 @@ pub fn check(step: &Step<'_>, released: &mut Memory, around: &OutageContext) -> 
             return Some("the brake was released while most hosts are unresponsive".to_owned());
         }
     }
-    let is_held = before.brakes() > 0 || !before.availability_policy(CLUSTER_ID).armed;
-    if let CommandBody::Migrate { reason, .. } = &command.body
+    let is_held = before.is_braked(cluster) || !before.availability_policy(cluster).armed;
+    if let CommandBody::Migrate { moves, reason } = &command.body
         && is_held
+        && moves.iter().any(|one| after.host(one.to).is_some_and(|to| to.cluster == cluster))
         && step.answer.is_ok()
         && ![Cause::Operator, Cause::Drain].contains(&reason.cause)
     {
         return Some(format!("moves for {} began against the brake", reason.cause.name()));
     }
     let is_recent = |then: Option<Millis>| then.is_some_and(|then| now <= then + WINDOW_MS);
-    after.silences().chain(after.cuts()).find_map(|incident| {
+    let incidents = after.silences().chain(after.cuts());
+    incidents.filter(|incident| incident.cluster == cluster).find_map(|incident| {
         let had = before.incident(incident.number).map_or(0, |earlier| earlier.casualties.len());
         if incident.casualties.len() == had || incident.off == Some(Proof::Operator) {
             return None;

@@ -5,7 +5,7 @@
 //! A container VM should run, until a client says otherwise, if it has run with `--restart always`
 //! or was lost with its host.
 
-use super::super::fixture::{CLUSTER_ID, SHARES};
+use super::super::fixture::SHARES;
 use super::super::run::Machine;
 use super::super::world::{OutageContext, OutageWorld};
 use super::Step;
@@ -113,8 +113,9 @@ pub fn unhealed_reason(world: &OutageWorld) -> Option<String> {
             return Some(format!("{} is on a drained host: {leaving:?}", id.short()));
         }
     }
-    let advice = advise(fleet, &Usage::default(), CLUSTER_ID, now)?;
-    let repair = advice.proposals.into_iter().find(|one| one.reason.cause == Cause::Rule);
+    let advice = fleet.clusters().filter_map(|it| advise(fleet, &Usage::default(), it.id, now));
+    let repair =
+        advice.flat_map(|advice| advice.proposals).find(|one| one.reason.cause == Cause::Rule);
     repair.map(|repair| repair.reason.text)
 }
 

@@ -6,19 +6,23 @@
 //! | `single_instance` | one run of an exactly-one VM, one writer per volume, increasing epochs |
 //! | `proof` | an exactly-one run is given up only after it ends; overlaps are recorded and ended |
 //! | `rules` | no placement violates a required rule |
+//! | `clusters` | placements obey cluster limits, pins and the failover policy |
 //! | `brake` | nothing moves when many hosts become unresponsive at once |
 //! | `healing` | after the faults, VMs run, drains finish or report why, migrations end |
 
 mod brake;
+mod clusters;
 mod healing;
 mod proof;
 mod rules;
 mod single_instance;
+#[cfg(test)]
+mod tests;
 
 pub use super::super::invariants::Step;
 pub use healing::unhealed_reason;
 
-use super::super::invariants::{capacity, volumes};
+use super::super::invariants::{capacity, quotas, volumes};
 use super::host::Host;
 use super::world::{CommittedState, OutageContext};
 
@@ -41,12 +45,17 @@ pub fn after_command(
     around: &mut OutageContext,
 ) -> Option<String> {
     healing::note(step, &mut memory.healing, around);
+    if around.layout.is_multi_cluster() {
+        clusters::note(step, around);
+    }
     let recount = || step.after.check_invariants().err();
     single_instance::check_epochs(step)
         .or_else(|| proof::check_records(step, &memory.proof, around))
         .or_else(|| rules::check(step))
+        .or_else(|| clusters::check(step))
         .or_else(|| brake::check(step, &mut memory.brake, around))
         .or_else(|| capacity::check(step))
+        .or_else(|| quotas::check(step))
         .or_else(|| volumes::check(step))
         .or_else(|| step.index.is_multiple_of(RECOUNT_EVERY).then(recount).flatten())
 }

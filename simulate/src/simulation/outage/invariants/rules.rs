@@ -3,10 +3,13 @@
 
 use super::super::fixture;
 use super::Step;
+use crate::cell::ENDPOINT;
 use berth_model::{ContainerVm, HostId, RuleKind, RuleSpec, Scope, Strength};
 
 pub fn check(step: &Step<'_>) -> Option<String> {
-    let mut arrivals = step.after.containers().filter_map(|vm| Some((vm, chosen(step, vm)?)));
+    // The rules are those of the first tenant.
+    let mut arrivals =
+        step.after.containers_of(ENDPOINT).filter_map(|vm| Some((vm, chosen(step, vm)?)));
     arrivals.find_map(|(vm, host)| {
         let late = Some(fixture::late_rule())
             .filter(|late| step.before.rules().any(|rule| rule.id == late.id));
@@ -17,7 +20,7 @@ pub fn check(step: &Step<'_>) -> Option<String> {
 }
 
 /// The host that this command has chosen for it.
-fn chosen(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
+pub fn chosen(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     let (host, _) = vm.state.charged()?;
     if step.before.container(vm.id).is_none_or(|before| before.epoch != vm.epoch) {
         return Some(host);
@@ -48,7 +51,7 @@ fn is_against(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm, host: HostId) 
     };
     let others = step
         .after
-        .containers()
+        .containers_of(ENDPOINT)
         .filter(|other| other.id != vm.id && rule.selector.matches(other.labels()));
     let others: Vec<_> =
         others.map(|other| places(step, other)).filter(|places| !places.is_empty()).collect();

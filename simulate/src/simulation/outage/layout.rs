@@ -1,0 +1,75 @@
+//! The clusters and datastores of one seed.
+//!
+//! An even seed has one cluster on two shared datastores. An odd seed has two or three clusters.
+//! Each of those has a shared datastore, and each host has a local one. In two of three such cells,
+//! one more datastore is shared by all clusters.
+
+use super::super::rng::SimRng;
+use crate::cell::host_id;
+use berth_model::{ClusterId, DatastoreId, HostId};
+
+/// The position of a datastore that all hosts mount, if there is one.
+pub const CELL_WIDE: usize = 0;
+/// The position of the first host's local datastore. Those of the clusters come before it.
+pub const FIRST_LOCAL: usize = 4;
+/// Hosts of a cell with several clusters.
+const HOSTS: usize = 6;
+
+pub struct Layout {
+    pub clusters: usize,
+    pub hosts: usize,
+    pub has_cell_wide: bool,
+}
+
+impl Layout {
+    pub fn of(seed: u64, dice: &mut SimRng) -> Layout {
+        if seed.is_multiple_of(2) {
+            return Layout { clusters: 1, hosts: dice.within(5..7) as usize, has_cell_wide: true };
+        }
+        let clusters = dice.within(2..4) as usize;
+        Layout { clusters, hosts: HOSTS, has_cell_wide: dice.permille(667) }
+    }
+
+    pub fn is_multi_cluster(&self) -> bool {
+        self.clusters > 1
+    }
+
+    pub fn cluster_ids(&self) -> impl Iterator<Item = ClusterId> + use<> {
+        (0..self.clusters).map(cluster_id)
+    }
+
+    /// The number of the cluster of the host with this number.
+    pub fn cluster_of(&self, host: usize) -> usize {
+        host * self.clusters / self.hosts
+    }
+
+    /// The positions of the datastores that the host mounts.
+    pub fn mounts(&self, host: HostId) -> Vec<usize> {
+        let number = (0..self.hosts).find(|number| host_id(*number as u32) == host);
+        let number = number.expect("all hosts come from the layout");
+        let cell_wide = self.has_cell_wide.then_some(CELL_WIDE);
+        let local = self.is_multi_cluster().then_some(FIRST_LOCAL + number);
+        cell_wide.into_iter().chain([shared_in(self.cluster_of(number))]).chain(local).collect()
+    }
+}
+
+pub fn cluster_id(number: usize) -> ClusterId {
+    ClusterId::from_bytes([number as u8 + 1; 16])
+}
+
+pub fn cluster_name(number: usize) -> String {
+    format!("cluster-{number}")
+}
+
+/// The position of the datastore that only the hosts of this cluster share.
+pub fn shared_in(cluster: usize) -> usize {
+    cluster + 1
+}
+
+pub fn datastore_id(position: usize) -> DatastoreId {
+    DatastoreId::from_bytes([position as u8 + 1; 16])
+}
+
+pub fn position(datastore: DatastoreId) -> usize {
+    usize::from(datastore.as_bytes()[0]) - 1
+}
