@@ -2,7 +2,8 @@
 //!
 //! - In memory: `plan` (the whole planning process), `rules` (the cost and correctness of rules),
 //!   `failover` (admission control), `drs` (balancing) and `pack` (packing).
-//! - With replicas in separate processes, fsync, mutual TLS and simulated nodes: `place`.
+//! - With replicas in separate processes, fsync, mutual TLS and simulated nodes: `place`, which
+//!   also compares a cell of many tenants with a cell of one.
 //! - On a running cell: `storage` and `network`.
 //!
 //! Each benchmark returns a [`BenchReport`]: figures, and checks that must pass for the figures to

@@ -52,6 +52,8 @@ const DEMANDS: [(u64, u64, u64); SHAPES as usize] = [
 pub struct SyntheticCell {
     seed: u64,
     hosts: u32,
+    /// `None`: as many as the hosts fill.
+    clusters: Option<u32>,
     capacity: Resources,
     datastore: Bytes,
 }
@@ -74,7 +76,16 @@ impl SyntheticCell {
         };
         let disk: Bytes = (0..vms.max(1)).map(|number| demand(number).disk).sum();
         let datastore = Bytes(disk.0.max(Bytes::gib(64).0));
-        Self { seed, hosts, capacity, datastore }
+        Self { seed, hosts, clusters: None, capacity, datastore }
+    }
+
+    /// The same hosts, divided evenly among this many clusters.
+    pub fn with_clusters(self, clusters: u32) -> Self {
+        Self { clusters: Some(clusters), ..self }
+    }
+
+    fn cluster_count(&self) -> u32 {
+        self.clusters.unwrap_or(self.hosts.div_ceil(CLUSTER_HOSTS))
     }
 
     /// Of each host.
@@ -84,9 +95,7 @@ impl SyntheticCell {
 
     pub fn clusters(&self) -> Vec<(String, ClusterPolicy)> {
         let policy = cell::policy(Strategy::Spread);
-        (0..self.hosts.div_ceil(CLUSTER_HOSTS))
-            .map(|number| (cluster_name(number), policy.clone()))
-            .collect()
+        (0..self.cluster_count()).map(|number| (cluster_name(number), policy.clone())).collect()
     }
 
     pub fn hosts(&self) -> impl Iterator<Item = (HostId, HostFacts)> {
@@ -94,7 +103,7 @@ impl SyntheticCell {
     }
 
     fn facts(&self, number: u32) -> HostFacts {
-        let cluster = number / CLUSTER_HOSTS;
+        let cluster = self.clusters.map_or(number / CLUSTER_HOSTS, |count| number % count);
         let datastores = (0..CLUSTER_DATASTORES).map(|which| {
             let facts = DatastoreFacts {
                 name: format!("store-{cluster}-{which}"),
@@ -125,7 +134,7 @@ impl SyntheticCell {
 
     /// The one image, once a datastore that it lies on: one of each cluster.
     pub fn images(&self) -> impl Iterator<Item = NewImage> {
-        (0..self.hosts.div_ceil(CLUSTER_HOSTS)).map(|cluster| image(datastore_id(cluster, 0)))
+        (0..self.cluster_count()).map(|cluster| image(datastore_id(cluster, 0)))
     }
 
     /// The container VM with this number.
@@ -169,7 +178,7 @@ fn labels(number: u32) -> BTreeMap<String, String> {
     flash.then(|| (FLASH.to_owned(), "yes".to_owned())).into_iter().collect()
 }
 
-fn cluster_name(number: u32) -> String {
+pub fn cluster_name(number: u32) -> String {
     format!("cluster-{number}")
 }
 

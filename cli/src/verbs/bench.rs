@@ -4,6 +4,7 @@
 //! The exit status is non-zero if a check fails, because the figures of such a run are invalid.
 
 mod network;
+mod tenants;
 
 use super::output;
 use anyhow::{Context, Result, ensure};
@@ -42,6 +43,10 @@ pub enum Case {
     Restart(RestartArguments),
     /// Compare API writes with the same writes to etcd.
     Etcd(EtcdArguments),
+    /// Compare a tenant's latencies among many endpoints and clusters with those in a cell of its own.
+    ///
+    /// Measures `docker ps` and placements. Fails if a median is more than 1.5 times as long.
+    Tenants(tenants::Arguments),
     /// Measure disks, volumes and snapshots of a running cell.
     ///
     /// Compares them with the host and, optionally, a Docker Engine.
@@ -312,6 +317,7 @@ pub async fn run(case: Case) -> Result<()> {
             let directory = directory.unwrap_or_else(std::env::temp_dir);
             show(&place::run_beside_etcd(writes, &program()?, &etcd, &directory).await?, json)
         }
+        Case::Tenants(arguments) => tenants::run(arguments).await,
         Case::Storage(StorageArguments { docker, engine, directory, volumes, seconds, json }) => {
             let directory = directory.unwrap_or_else(std::env::temp_dir);
             let options = storage::Options { docker, engine, directory, volumes, seconds };
@@ -404,6 +410,7 @@ mod tests {
         for case in ["plan", "rules", "failover", "drs", "place"] {
             parse(&format!("{case} --hosts 1 --vms 2 --seed 3 --json")).unwrap();
         }
+        parse("tenants --endpoints 10 --clusters 2 --hosts 4 --json").unwrap();
         parse("pack --trace azure:x.csv --first 50000 --host 40,112").unwrap();
         parse("storage --docker tcp://127.0.0.1:7111 --volumes 10 --json").unwrap();
         parse("network --pair switch=h1,h2 --pair kernel=h3,h4 --networks 10 --json").unwrap();

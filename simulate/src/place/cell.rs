@@ -3,9 +3,11 @@
 //! Guarantees: everything lies in one directory, and no process outlives this one: replicas end with
 //! their standard input.
 
+use super::image_streams::{self, NodeStreams};
 use super::node::{Node, NodeTotals};
 use super::orders::{Checked, Configuration, ReplicaCommand, ReplicaResponse};
 use super::{Options, PlaceError};
+use crate::synthetic::SyntheticCell;
 use crate::{clock, memory};
 use berth_model::CellId;
 use berth_wire::pki::Authority;
@@ -79,7 +81,14 @@ impl Cell {
         }
         let tally = Rc::new(NodeTotals::default());
         if options.has_sessions() {
-            start_nodes(options, &authority, directory, &nodes, &tally)?;
+            start_nodes(
+                &options.made_up(),
+                NodeStreams::None,
+                &authority,
+                directory,
+                &nodes,
+                &tally,
+            )?;
         }
         Ok(Cell { replicas, tally, directory: directory.to_owned() })
     }
@@ -204,17 +213,22 @@ impl Replica {
 
 /// Simulated nodes, each with a certificate and a session of its own.
 pub fn start_nodes(
-    options: Options,
+    cell: &SyntheticCell,
+    streams: NodeStreams,
     authority: &Authority,
     directory: &Path,
     schedulers: &BTreeMap<u64, SocketAddr>,
     tally: &Rc<NodeTotals>,
 ) -> Result<(), PlaceError> {
     let folder = directory.join("nodes");
-    for (id, facts) in options.made_up().hosts() {
+    for (id, mut facts) in cell.hosts() {
         let identity = Identity::new(authority.cell(), Role::Node, id.to_string());
         let files = authority.issue_files(&identity, &[], &folder, &id.to_string())?;
-        let node = Node::new(Tls::load(&files)?, facts, schedulers.clone(), Rc::clone(tally));
+        let tls = Tls::load(&files)?;
+        if streams == NodeStreams::Images {
+            facts.stream_address = image_streams::listen(tls.clone())?.to_string();
+        }
+        let node = Node::new(tls, facts, schedulers.clone(), Rc::clone(tally));
         actix_rt::spawn(node.run());
     }
     Ok(())

@@ -21,6 +21,7 @@
 
 mod cell;
 mod http;
+mod image_streams;
 mod lifecycle;
 mod load;
 mod many;
@@ -31,6 +32,7 @@ mod placing;
 mod replica;
 mod restart;
 
+pub use http::tenants::TenantsOptions;
 pub use replica::run as run_replica;
 
 use crate::report::BenchReport;
@@ -137,6 +139,8 @@ pub enum PlaceError {
     Stopped(String),
     #[error("cannot start a scheduler")]
     Scheduler(#[from] berth_scheduler::StartError),
+    #[error("{hosts} hosts cannot fill {clusters} clusters; raise --hosts or lower --clusters")]
+    EmptyClusters { hosts: u32, clusters: u32 },
 }
 
 impl PlaceError {
@@ -242,6 +246,15 @@ pub async fn run_beside_etcd(
 ) -> Result<BenchReport, PlaceError> {
     within(directory, async |own| http::comparison::run_bench(writes, program, etcd, own).await)
         .await
+}
+
+/// Compares a tenant's latencies in a cell of many endpoints and clusters with a cell of one each.
+pub async fn run_tenants(
+    options: TenantsOptions,
+    program: &Path,
+    directory: &Path,
+) -> Result<BenchReport, PlaceError> {
+    within(directory, async |own| http::tenants::run_bench(options, program, own).await).await
 }
 
 /// Does `work` in a directory made for it below `directory`. Neither that nor a process that was

@@ -2,6 +2,7 @@
 
 use super::super::PlaceError;
 use berth_model::view::{CellView, ListView, ReservationView};
+use reqwest::{Method, RequestBuilder};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -59,6 +60,10 @@ impl Client {
         answer.json().await.map_err(|error| trouble(error.to_string()))
     }
 
+    pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        self.http.request(method, format!("{}{path}", self.server))
+    }
+
     pub async fn cell(&self) -> Result<CellView, PlaceError> {
         self.get("/v1/cell").await
     }
@@ -83,16 +88,28 @@ impl Client {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, PlaceError> {
-        let trouble = |why: String| PlaceError::Http(format!("GET {path}: {why}"));
-        let answer = self.http.get(format!("{}{path}", self.server)).send().await;
-        let answer = answer.map_err(|error| trouble(format!("{error:?}")))?;
-        let status = answer.status();
-        let bytes = answer.bytes().await.map_err(|error| trouble(error.to_string()))?;
-        if !status.is_success() {
-            return Err(trouble(format!("{status}: {}", text(&bytes))));
-        }
-        serde_json::from_slice(&bytes).map_err(|error| trouble(error.to_string()))
+        parse(&send(self.request(Method::GET, path)).await?)
     }
+}
+
+/// The body of a successful response.
+pub async fn send(request: RequestBuilder) -> Result<bytes::Bytes, PlaceError> {
+    let (http, request) = request.build_split();
+    let request = request.map_err(|error| PlaceError::Http(error.to_string()))?;
+    let (method, url) = (request.method().clone(), request.url().clone());
+    let trouble = |why: String| PlaceError::Http(format!("{method} {}: {why}", url.path()));
+    let answer = http.execute(request).await.map_err(|error| trouble(format!("{error:?}")))?;
+    let status = answer.status();
+    let bytes = answer.bytes().await.map_err(|error| trouble(error.to_string()))?;
+    if !status.is_success() {
+        return Err(trouble(format!("{status}: {}", text(&bytes))));
+    }
+    Ok(bytes)
+}
+
+pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, PlaceError> {
+    serde_json::from_slice(body)
+        .map_err(|error| PlaceError::Http(format!("{error}: {}", text(body))))
 }
 
 fn text(bytes: &[u8]) -> String {

@@ -12,6 +12,7 @@ mod etcd;
 mod flood;
 mod grpc;
 mod servers;
+pub mod tenants;
 
 use super::phases::{BENCH, placings};
 use super::placing::{Placings, Wave};

@@ -3,10 +3,12 @@
 //! Guarantees: everything lies in one directory; a process that does not end at SIGTERM is killed.
 
 use super::super::cell::{free_addresses, is_on_disk, raise_open_files, start_nodes};
+use super::super::image_streams::NodeStreams;
 use super::super::node::NodeTotals;
 use super::super::{ENDPOINT, Options, PlaceError};
 use super::client::Client;
 use crate::clock;
+use crate::synthetic::SyntheticCell;
 use berth_model::CellId;
 use berth_wire::pki::Authority;
 use berth_wire::tls::{Identity, Role, TlsFiles};
@@ -36,6 +38,7 @@ struct Replica {
     id: u64,
     child: Child,
     api: SocketAddr,
+    docker: SocketAddr,
     log: PathBuf,
 }
 
@@ -53,6 +56,18 @@ impl Servers {
         program: &Path,
         directory: &Path,
     ) -> Result<Servers, PlaceError> {
+        Servers::start_with(options, &options.made_up(), NodeStreams::None, program, directory)
+            .await
+    }
+
+    /// With the clusters and hosts of `synthetic`.
+    pub async fn start_with(
+        options: Options,
+        synthetic: &SyntheticCell,
+        streams: NodeStreams,
+        program: &Path,
+        directory: &Path,
+    ) -> Result<Servers, PlaceError> {
         let connections = options.in_flight.max(options.batches());
         raise_open_files(u64::from(options.hosts) + u64::from(connections) + 200)?;
         let cell = CellId::random(&mut rand::rng()).to_string();
@@ -65,8 +80,14 @@ impl Servers {
             std::fs::create_dir_all(&folder).map_err(PlaceError::file_error("make", &folder))?;
             let identity = Identity::new(authority.cell(), Role::Scheduler, id.to_string());
             let tls = authority.issue_files(&identity, &["127.0.0.1"], &folder, "scheduler")?;
-            let text = configuration(options, *id, &addresses, &folder, &tls);
-            replicas.push(Replica::start(*id, *api, &text, &folder, program)?);
+            let text = configuration(options, synthetic, *id, &addresses, &folder, &tls);
+            replicas.push(Replica::start(
+                *id,
+                [*api, addresses.docker[id]],
+                &text,
+                &folder,
+                program,
+            )?);
         }
         let directory = directory.to_owned();
         let servers = Servers { replicas, tally: Rc::default(), directory };
@@ -74,7 +95,7 @@ impl Servers {
             replica.until_ready().await?;
         }
         let path = &servers.directory;
-        start_nodes(options, &authority, path, &addresses.nodes, &servers.tally)?;
+        start_nodes(synthetic, streams, &authority, path, &addresses.nodes, &servers.tally)?;
         let all = async || servers.tally.sessions.get() >= u64::from(options.hosts);
         until(all, "not all hosts have a session").await?;
         Ok(servers)
@@ -87,6 +108,12 @@ impl Servers {
 
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.replicas.iter().map(|replica| replica.api)
+    }
+
+    /// The addresses of `/v1` and of the Docker API on the first replica.
+    pub fn first(&self) -> Result<[SocketAddr; 2], PlaceError> {
+        let replica = self.replicas.first().ok_or(PlaceError::NoLeader)?;
+        Ok([replica.api, replica.docker])
     }
 
     /// Where the leader serves.
@@ -130,7 +157,7 @@ pub async fn end(mut child: Child) {
 impl Replica {
     fn start(
         id: u64,
-        api: SocketAddr,
+        [api, docker]: [SocketAddr; 2],
         configuration: &str,
         folder: &Path,
         program: &Path,
@@ -148,7 +175,7 @@ impl Replica {
             .kill_on_drop(true)
             .spawn()
             .map_err(|source| PlaceError::Spawn(id, source))?;
-        Ok(Replica { id, child, api, log })
+        Ok(Replica { id, child, api, docker, log })
     }
 
     async fn until_ready(&self) -> Result<(), PlaceError> {
@@ -182,6 +209,7 @@ pub async fn until(is_so: impl AsyncFn() -> bool, otherwise: &str) -> Result<(),
 /// What `berth scheduler` reads.
 fn configuration(
     options: Options,
+    synthetic: &SyntheticCell,
     id: u64,
     addresses: &Addresses,
     folder: &Path,
@@ -208,7 +236,7 @@ fn configuration(
         at(&addresses.docker).unwrap_or_default(),
         options.planners,
     );
-    for (name, policy) in options.made_up().clusters() {
+    for (name, policy) in synthetic.clusters() {
         // Writing to a text cannot fail.
         let _ = write!(
             text,
