@@ -71,7 +71,9 @@ impl Caller {
         let body = match body {
             Value::Null => String::new(),
             Value::String(text) => text.clone(),
-            json => json.to_string(),
+            Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => {
+                body.to_string()
+            }
         };
         http::request(to, method, &format!("{prefix}{path}"), &self.headers(), &body).await
     }

@@ -217,6 +217,6 @@ fn replace_addresses(value: &mut Value, with: SocketAddr) {
         Value::String(text) if text.parse::<SocketAddr>().is_ok() => *text = with.to_string(),
         Value::Array(items) => items.iter_mut().for_each(|it| replace_addresses(it, with)),
         Value::Object(members) => members.values_mut().for_each(|it| replace_addresses(it, with)),
-        _ => {}
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
