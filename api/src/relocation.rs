@@ -79,10 +79,14 @@ impl ImagePrefetcher<'_> {
         }
         for _ in 0..RETRIES_MAX {
             let outcome = outcome::settled(&mut fleets, index, &mut question).await?;
-            let is_refused = matches!(outcome, StartOutcome::Refused(_));
-            let retry = if is_refused { self.relocate(id, true).await } else { None };
-            let Some(relocated) = retry else { return Ok(outcome) };
-            index = relocated;
+            if !matches!(outcome, StartOutcome::Refused(_)) {
+                return Ok(outcome);
+            }
+            match self.relocate(id, true).await {
+                Some(relocated) => index = relocated,
+                // The planner may have found room meanwhile.
+                None => break,
+            }
         }
         outcome::settled(&mut fleets, index, question).await
     }

@@ -3,9 +3,10 @@
 use crate::Listener;
 use crate::access::TenantLimits;
 use crate::audit::AuditLog;
+use crate::controllers::Controllers;
 use berth_model::EndpointId;
 use dashmap::DashMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// Pass the same value to both APIs of a replica. The default has no audit log.
@@ -15,6 +16,8 @@ pub struct SharedState {
     pub(crate) limits: TenantLimits,
     /// Set once the Docker API is listening.
     pub(crate) docker: OnceLock<Listener>,
+    /// Set once the Docker API has started them.
+    pub(crate) controllers: OnceLock<Weak<Controllers>>,
     start_turns: DashMap<EndpointId, Arc<Mutex<()>>>,
 }
 

@@ -49,7 +49,7 @@ fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
         return;
     }
     let _claims = Claims::begin();
-    let shape = ["--hosts", "2", "--cluster", "east", "--cluster", "west"];
+    let shape = ["--hosts", "2", "--cluster", "east", "--cluster", "west", "--ports-at-hosts"];
     let cell = Cell::up_with("tn", PORT_BASE, &[&shape, few_starts()].concat());
     let berth = |arguments: &[&str]| command_line::ok(&cell, 1, arguments);
 
@@ -157,7 +157,7 @@ fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
 impl Tenant {
     /// Creates the endpoint on the first replica, and uses it on `replica`.
     fn create(cell: &Cell, name: &'static str, replica: u16, port: u16) -> Tenant {
-        let config = tempfile::tempdir_in(cell.state.path()).unwrap().keep();
+        let config = tempfile::tempdir_in(cell.state.path()).expect("a directory").keep();
         let ports = format!("{port}-{}", port + 9);
         let create =
             ["endpoint", "create", name, "--directory", text(&config), "--port-range", &ports];
@@ -167,8 +167,8 @@ impl Tenant {
 
         // The directory alone is enough: its context has the address.
         let mut by_context = docker.command(&["info", "-f", "{{.Name}} {{.DriverStatus}}"]);
-        let info = by_context.env_remove("DOCKER_HOST").output().unwrap();
-        let info = String::from_utf8(info.stdout).unwrap();
+        let info = by_context.env_remove("DOCKER_HOST").output().expect("docker runs");
+        let info = String::from_utf8(info.stdout).expect("text");
         assert!(info.starts_with(name) && info.contains("Container Quota 0 of 4"), "{info}");
 
         docker.ok(&["load", "-i", text(&Cell::image_archive("redis"))]);
@@ -177,7 +177,7 @@ impl Tenant {
 
     fn compose(&self, cell: &Cell, arguments: &[&str]) {
         let file = cell.state.path().join("compose.yaml");
-        std::fs::write(&file, SERVICES).unwrap();
+        std::fs::write(&file, SERVICES).expect("a Compose file");
         self.docker.ok(&[&["compose", "-f", text(&file), "-p", "shop"], arguments].concat());
     }
 
@@ -195,7 +195,7 @@ impl Tenant {
 
 fn install_compose(config: &Path) {
     let plugins = config.join("cli-plugins");
-    std::fs::create_dir(&plugins).unwrap();
+    std::fs::create_dir(&plugins).expect("a directory for plugins");
     let plugin = from_environment("DOCKER_COMPOSE");
-    std::os::unix::fs::symlink(plugin, plugins.join("docker-compose")).unwrap();
+    std::os::unix::fs::symlink(plugin, plugins.join("docker-compose")).expect("a link");
 }

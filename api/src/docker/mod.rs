@@ -113,6 +113,7 @@ pub async fn serve_with(
     let has_tls = options.listener.tls;
     let serving = server::start(options.listener, docker, tls, stop).await?;
     shared.docker.get_or_init(|| Listener { address: serving.address(), tls: has_tls });
+    shared.controllers.get_or_init(|| Arc::downgrade(&controllers));
     controllers.start();
     Ok(serving)
 }

@@ -14,6 +14,7 @@ use berth_model::command::{CommandBody, Condition};
 use berth_model::view::{DockerAddressView, EndpointDeletionView, EndpointPolicyPatch};
 use berth_model::{Access, Bytes, Endpoint, EndpointId, EndpointPolicy};
 use berth_scheduler_core::fleet::Fleet;
+use std::sync::Weak;
 use std::time::Duration;
 
 /// Steps of a forced deletion that one request takes.
@@ -131,6 +132,9 @@ pub async fn purge(
                 Err(_) if is_gone(&newest(api)) => break,
                 Err(problem) => return Err(problem),
             };
+        if let Some(controllers) = api.shared.controllers.get().and_then(Weak::upgrade) {
+            controllers.removals.notify_one();
+        }
         let mut fleets = api.scheduler.watch();
         let progressed =
             |fleet: &Fleet| (is_gone(fleet) || fleet.owned_by(id) != before).then_some(());

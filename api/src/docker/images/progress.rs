@@ -40,10 +40,11 @@ pub async fn stream_progress(mut story: impl ProgressSource) -> Result<Answer, D
     let (outcome, succeeded) = watch::channel(None);
     answer.extensions_mut().insert(LateOutcome(succeeded));
     tokio::spawn(async move {
-        let (mut next, mut succeeded) = (first, true);
+        let mut next = first;
         loop {
             if !next.more {
-                outcome.send_replace(Some(succeeded));
+                outcome
+                    .send_replace(Some(next.lines.iter().all(|line| line.get("error").is_none())));
             }
             if !send(&sender, &next).await || !next.more {
                 return;
@@ -52,7 +53,7 @@ pub async fn stream_progress(mut story: impl ProgressSource) -> Result<Answer, D
                 told = story.next() => told,
                 () = sender.closed() => return,
             };
-            succeeded = told.is_ok();
+
             next = told.unwrap_or_else(|error| {
                 ProgressLines::last(vec![transfer::error_line(&error.message)])
             });

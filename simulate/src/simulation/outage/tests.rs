@@ -7,11 +7,11 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     run(Options { seed, steps: STEPS }, flaw, Trace::default())
 }
 
-/// The same 16 seeds each time, unless `BERTH_SEED` or `BERTH_LONG` name another beginning; `BERTH_SEEDS` says how many.
+/// The same 24 seeds each time, unless `BERTH_SEED` or `BERTH_LONG` name another beginning; `BERTH_SEEDS` says how many.
 #[test]
 fn cells_come_through_every_outage() {
     let long = std::env::var_os("BERTH_LONG").is_some();
-    let (first, usual) = (first_seed(long), if long { 240 } else { 16 });
+    let (first, usual) = (first_seed(long), if long { 240 } else { 24 });
     let count = std::env::var("BERTH_SEEDS").map_or(usual, |count| count.parse().unwrap());
     let (mut counts, mut failed) = (BTreeMap::<&str, u64>::new(), Vec::new());
     for seed in first..first + count {

@@ -43,9 +43,13 @@ impl Fleet {
         let cluster = self.cluster(id).ok_or_else(|| Rejection::NoSuchCluster(id.to_string()))?;
         let Some(drain) = cluster.drain.clone() else { return Ok(Change::Nothing) };
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
-        for host in hosts.into_iter().filter(|host| !drain.keep_maintenance.contains(host)) {
-            // A host below the cluster's CPU level is rejected, and stays in maintenance.
-            let _ = self.set_maintenance(at, host, false);
+        for host in hosts {
+            if !drain.keep_maintenance.contains(&host) {
+                // A host below the cluster's CPU level is rejected, and stays in maintenance.
+                let _ = self.set_maintenance(at, host, false);
+            } else if self.drain_of(host).is_some_and(|drain| drain.shutdown.is_none()) {
+                self.end_drain(host);
+            }
         }
         self.change_cluster(at, id, |cluster| cluster.drain = None)
     }

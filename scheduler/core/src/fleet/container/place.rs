@@ -60,6 +60,9 @@ impl Fleet {
                 )
             }),
             Decision::Displace { host, victims } => self.displace(at, container, host, &victims),
+            Decision::Nowhere(_) if self.may_have_relocated(container, planned.at) => {
+                Err(Rejection::NotWaiting(container))
+            }
             Decision::Nowhere(explanation) => self.refuse(at, container, explanation),
         }
     }

@@ -11,8 +11,8 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::Answer;
 use berth_model::command::Relocation;
 use berth_model::{
-    Change, ContainerId, ContainerVm, DatastoreId, EndpointId, Epoch, Meta, PlacementRefusal,
-    Rejection, VmState, Volume, VolumeId, VolumeState,
+    Change, ContainerId, ContainerVm, DatastoreId, EndpointId, Epoch, FeatureLevel, Meta,
+    PlacementRefusal, Rejection, VmState, Volume, VolumeId, VolumeState,
 };
 use std::sync::Arc;
 
@@ -24,6 +24,15 @@ impl Fleet {
             && !vm.visited
             && vm.spec.demand.datastore.is_none()
             && self.is_newer_than_restore(&vm.meta)
+    }
+
+    /// Whether a relocation may have followed `index`. A refusal that was planned then is outdated.
+    pub(super) fn may_have_relocated(&self, id: ContainerId, index: u64) -> bool {
+        self.feature_level >= FeatureLevel::TENANTS
+            && self.clusters.len() > 1
+            && self
+                .container(id)
+                .is_some_and(|vm| vm.meta.modified > index && self.is_relocatable(vm))
     }
 
     /// Whether the volume was never mounted, and no job has run on it.

@@ -207,13 +207,25 @@ impl ShapeClasses {
         }
     }
 
+    /// Whether a class for this request would replace another.
+    pub fn would_evict(&self, ask: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
+        self.all.len() >= CLASSES_MAX && self.known(ask, matched, false).is_none()
+    }
+
+    fn known(
+        &self,
+        ask: &PlacementQuery<'_>,
+        matched: &MatchedRules,
+        seeks: bool,
+    ) -> Option<usize> {
+        let candidates = self.by_hash.get(&RequestShape::hash_of(ask, matched))?;
+        let mut numbers = candidates.iter().map(|number| *number as usize);
+        numbers.find(|number| self.all[*number].shape.is_of(ask, matched, seeks))
+    }
+
     fn find(&mut self, ask: &PlacementQuery<'_>, matched: &MatchedRules, seeks: bool) -> usize {
-        let hash = RequestShape::hash_of(ask);
-        let candidates = self.by_hash.get(&hash);
-        let known = candidates.into_iter().flatten().map(|number| *number as usize);
-        let mut known = known.into_iter();
-        let known = known.find(|number| self.all[*number].shape.is_of(ask, matched, seeks));
-        known.unwrap_or_else(|| {
+        self.known(ask, matched, seeks).unwrap_or_else(|| {
+            let hash = RequestShape::hash_of(ask, matched);
             self.add(ShapeClass::new(RequestShape::of(ask, matched, seeks), hash))
         })
     }

@@ -78,7 +78,7 @@ impl PlacementIndex {
         ask: &PlacementQuery<'_>,
         matched: &MatchedRules,
     ) -> Option<(usize, Option<usize>)> {
-        let few = self.few(ask);
+        let few = self.few(ask).or_else(|| self.scope_leaves(ask, matched));
         let class = if few.is_some() { None } else { Some(self.classes.of(ask, matched, false)) };
         if let Some(class) = class {
             let class = self.classes.get_mut(class);
@@ -187,6 +187,20 @@ impl PlacementIndex {
         let Some(store) = store else { return Some(Vec::new()) };
         let leaves = &self.dense.stores[store].leaves;
         (leaves.len() <= FEW).then(|| leaves.iter().map(|leaf| *leaf as usize).collect())
+    }
+
+    /// The leaves of the endpoint's clusters, if asking them one by one is cheaper than a class. With
+    /// many different scopes, each class would be evicted before its next use.
+    fn scope_leaves(&self, ask: &PlacementQuery<'_>, matched: &MatchedRules) -> Option<Vec<usize>> {
+        if matched.required.is_empty() {
+            return None;
+        }
+        let clusters = &self.fleet.endpoint(ask.endpoint)?.policy.clusters;
+        let ranges = || clusters.iter().map(|id| self.dense.layout.cluster_range(*id));
+        let count: usize = ranges().map(|range| range.len()).sum();
+        let is_cheaper =
+            count <= FEW || count < self.dense.rows.len() && self.classes.would_evict(ask, matched);
+        (!clusters.is_empty() && is_cheaper).then(|| ranges().flatten().collect())
     }
 
     fn range(&self, ask: &PlacementQuery<'_>) -> std::ops::Range<usize> {

@@ -115,18 +115,19 @@ impl RequestShape {
     }
 
     /// Equal for requests of one shape; seldom for others.
-    pub fn hash_of(ask: &PlacementQuery<'_>) -> u64 {
+    pub fn hash_of(ask: &PlacementQuery<'_>, matched: &MatchedRules) -> u64 {
         let Demand { cpu, memory, machine_memory, disk, memory_reservation, .. } = ask.demand;
         let machine = machine_memory.map_or(0, |memory| memory.0.rotate_left(32) | 1);
         let delta = match ask.delta {
             Delta::Anywhere => 0,
-            Delta::New(id) => word(&id) | 1,
-            Delta::Placed(id) => word(&id) << 1 | 1,
+            Delta::New(id) => word(id.as_bytes()) | 1,
+            Delta::Placed(id) => word(id.as_bytes()) << 1 | 1,
         };
         let load = u64::from(ask.load == LoadBasis::Ever);
         let words = [cpu.0, memory.0, machine, disk.0, memory_reservation.0, delta, load];
         // Of the FNV family: cheap, and the same everywhere.
-        words.iter().fold(0xcbf2_9ce4_8422_2325, |hash, word| {
+        let rules = fixed(matched).map(|rule| word(identity(rule).as_bytes()));
+        words.into_iter().chain(rules).fold(0xcbf2_9ce4_8422_2325, |hash, word| {
             (hash ^ word).wrapping_mul(0x0100_0000_01b3).rotate_left(23)
         })
     }
@@ -351,8 +352,8 @@ fn host_broken(spoken: &RuleMatch, fleet: &Fleet, dense: &Dense, leaf: usize) ->
     host.map_or(0, |host| host_breaks(spoken, host, cluster))
 }
 
-fn word(id: &DatastoreId) -> u64 {
+fn word(id: &[u8; 16]) -> u64 {
     let mut bytes = [0; 8];
-    bytes.copy_from_slice(&id.as_bytes()[..8]);
+    bytes.copy_from_slice(&id[..8]);
     u64::from_le_bytes(bytes)
 }

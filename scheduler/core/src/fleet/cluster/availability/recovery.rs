@@ -13,7 +13,8 @@ use crate::fleet::volume::mounts::datastores_of_vm;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::{DISK_IS_LOCKED, Dependency, HaPolicy, Readiness, RecoveryState};
 use berth_model::{
-    ClusterId, ContainerId, ContainerVm, DatastoreId, Exit, Health, Timestamp, VmState,
+    ClusterId, ContainerId, ContainerVm, DatastoreId, Exit, FeatureLevel, Health, Timestamp,
+    VmState,
 };
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -164,7 +165,7 @@ impl Fleet {
     fn has_room(&self, starts: &RestartsInFlight, cluster: ClusterId, vm: &ContainerVm) -> bool {
         let Some((count, highest)) = starts.in_clusters.get(&cluster) else { return true };
         let policy = self.availability_policy(cluster);
-        let most = policy.restarts_per_host.saturating_mul(self.load_of_cluster(cluster).hosts);
+        let most = policy.restarts_per_host.saturating_mul(self.restart_hosts(cluster));
         let is_free = |datastore: &DatastoreId| {
             starts
                 .on_datastores
@@ -174,6 +175,17 @@ impl Fleet {
         *count < most
             && *highest <= vm.spec.demand.priority
             && datastores_of_vm(vm).iter().all(is_free)
+    }
+
+    /// The hosts that are left in the cluster. If there are none, those of its failover clusters.
+    fn restart_hosts(&self, id: ClusterId) -> u32 {
+        let own = self.load_of_cluster(id).hosts;
+        if own > 0 || self.feature_level < FeatureLevel::TENANTS {
+            return own;
+        }
+        let allowed = self.cluster(id).and_then(|home| home.failover_clusters.as_ref());
+        let others = self.clusters().filter(|it| allowed.is_none_or(|ids| ids.contains(&it.id)));
+        others.map(|cluster| self.load_of_cluster(cluster.id).hosts).sum()
     }
 
     /// When all that it names are ready; `None` while that is not known.
