@@ -82,9 +82,16 @@ pub fn room_by_cluster(fleet: &Fleet, vm: &ContainerVm) -> Vec<(ClusterId, Optio
     fleet.clusters_of(vm.endpoint()).map(|cluster| (cluster.id, refusal(cluster.id))).collect()
 }
 
-/// Whether a relocation may move the volume: it is unused, and its owner chose no cluster.
+/// Whether a relocation may move the volume: it is unused, and neither it nor a container
+/// that mounts it is pinned.
 pub fn is_movable(fleet: &Fleet, volume: &Volume) -> bool {
-    fleet.is_unused(volume) && !volume.meta.labels.contains_key(CLUSTER_LABEL)
+    let is_pinned = |vm: &ContainerVm| {
+        let Demand { cluster, host, datastore, .. } = &vm.spec.demand;
+        cluster.is_some() || host.is_some() || datastore.is_some()
+    };
+    fleet.is_unused(volume)
+        && !volume.meta.labels.contains_key(CLUSTER_LABEL)
+        && !fleet.volume_users(volume.id).any(is_pinned)
 }
 
 fn is_possible(fleet: &Fleet) -> bool {

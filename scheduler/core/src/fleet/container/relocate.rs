@@ -17,12 +17,14 @@ use berth_model::{
 use std::sync::Arc;
 
 impl Fleet {
-    /// Whether the container VM has no files yet, and is not pinned to its datastore.
+    /// Whether the container VM has no files yet, and neither a pin nor a reservation binds it to
+    /// a host or datastore.
     pub fn is_relocatable(&self, vm: &ContainerVm) -> bool {
         matches!(vm.state, VmState::Created | VmState::Waiting { .. })
             && vm.epoch == Epoch(0)
             && !vm.visited
             && vm.spec.demand.datastore.is_none()
+            && vm.spec.demand.host.is_none()
             && self.is_newer_than_restore(&vm.meta)
     }
 

@@ -29,11 +29,11 @@ use super::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewVolume;
 use berth_model::rejection::NameKind;
-use berth_model::volume::{SIZE_MAX, SIZE_MIN};
+use berth_model::volume::{SIZE_MAX, SIZE_MIN, StorePlace};
 use berth_model::{
     Bytes, ContainerVm, DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, EndpointId,
-    Epoch, HostId, JobState, PlacementRefusal, Rejection, Usage, Volume, VolumeId, VolumePlace,
-    VolumeState,
+    Epoch, FeatureLevel, HostId, JobState, PlacementRefusal, Rejection, Usage, Volume, VolumeId,
+    VolumePlace, VolumeState, VolumeStore,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -288,7 +288,11 @@ impl Fleet {
             }
             VolumePlace::Nfs { .. } => "",
         };
+        // Below the feature level, `*` is an ordinary class name.
+        let is_wildcard = |store: &VolumeStore| matches!(&store.place, StorePlace::Class { class: own, .. } if own != class);
         let store = self.volume_store(endpoint, &new.store);
+        let store =
+            store.filter(|it| self.feature_level >= FeatureLevel::TENANTS || !is_wildcard(it));
         if !store.is_some_and(|store| store.place.holds(&new.place, class)) {
             let rule = "must be the label of one of the endpoint's volume stores, and that store \
                         must include the volume's location";

@@ -203,3 +203,37 @@ fn a_spread_rule_distributes_containers_that_were_created_in_one_cluster() {
         assert_eq!(hosts, [1, 1, 3, 3, 5, 5].map(Some), "{strength:?}");
     }
 }
+
+#[test]
+fn a_container_that_is_bound_to_its_host_is_not_relocated() {
+    let mut cell = main_is_full();
+    cell.create(1, 101, Demand { host: Some(crate::fleet::testing::host_id(1)), ..demand() });
+    assert!(!cell.fleet.is_relocatable(cell.fleet.container(vm_id(1)).unwrap()));
+    assert!(cell.apply(relocate(Some((1, 102)), None)).is_err());
+}
+
+#[test]
+fn a_volume_stays_with_a_pinned_container_that_mounts_it() {
+    let mut cell = main_is_full();
+    cell.create_volume(new_volume(1, 101)).unwrap();
+    let mut pinned = mounting(&[(1, true)]);
+    pinned.demand.cluster = Some(CLUSTER);
+    cell.create_spec(1, 101, pinned);
+    cell.create_spec(2, 101, mounting(&[(1, true)]));
+    assert_eq!(launch(&mut cell, 2), None);
+    assert_eq!(datastore_of_volume(&cell, 1), Some(101));
+}
+
+#[test]
+fn a_store_uses_any_datastore_only_once_every_replica_agrees() {
+    use berth_model::FeatureLevel;
+    for (level, is_accepted) in [(FeatureLevel(4), false), (FeatureLevel::TENANTS, true)] {
+        let mut cell = cell_of(&[1, 3], Storage::PerCluster);
+        cell.fleet.feature_level = level;
+        let place =
+            StorePlace::Class { class: StorePlace::ANY_CLASS.into(), folder: "main".into() };
+        cell.apply_as_system(set_store("any", Some(place))).unwrap();
+        let created = cell.create_volume(NewVolume { store: "any".into(), ..new_volume(1, 101) });
+        assert_eq!(created.is_ok(), is_accepted, "level {level}: {created:?}");
+    }
+}
