@@ -1,5 +1,5 @@
 //! Limits on what one endpoint's credentials can use of a replica: its request rate, and a share of
-//! the connections and event streams.
+//! the connections, event streams and placement queue.
 //!
 //! A request above the rate is delayed, because Docker clients do not retry. It is refused only if
 //! it would wait longer than [`DELAY_MAX`].
@@ -16,17 +16,29 @@ use tokio::time::Instant;
 const BURST: Duration = Duration::from_secs(2);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 
+/// Of one endpoint's requests that take time in proportion to the size of the cell.
+const COSTLY_PER_SECOND: u32 = 10;
+
+/// The requests that a rate counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Requests {
+    All,
+    Costly,
+}
+
 /// A resource of which one endpoint gets only a share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Slot {
     DockerConnection,
     EventStream,
+    /// An item of a placement request that is in progress or waiting for room.
+    PlacementItem,
 }
 
 #[derive(Debug, Default)]
 pub struct TenantLimits {
     /// The theoretical arrival time of each endpoint's next request (GCRA).
-    arrivals: DashMap<EndpointId, Instant>,
+    arrivals: DashMap<(EndpointId, Requests), Instant>,
     slots: DashMap<(EndpointId, Slot), Arc<Semaphore>>,
 }
 
@@ -34,11 +46,11 @@ impl TenantLimits {
     /// Counts a request at `now`, and returns how long it must wait.
     pub(super) fn delay(
         &self,
-        endpoint: EndpointId,
+        counted: (EndpointId, Requests),
         per_second: u32,
         now: Instant,
     ) -> Result<Duration, Denied> {
-        let mut arrival = self.arrivals.entry(endpoint).or_insert(now);
+        let mut arrival = self.arrivals.entry(counted).or_insert(now);
         let next = (*arrival).max(now) + Duration::from_secs(1) / per_second.max(1);
         let delay = (next - now).saturating_sub(BURST);
         if delay > DELAY_MAX {
@@ -48,11 +60,21 @@ impl TenantLimits {
         Ok(delay)
     }
 
-    /// One of the endpoint's `most` slots of this kind. It is free again when the permit is dropped.
+    /// Applies the rate of costly requests, which every endpoint has.
+    pub async fn pace_costly(&self, endpoint: EndpointId) -> Result<(), Denied> {
+        let delay = self.delay((endpoint, Requests::Costly), COSTLY_PER_SECOND, Instant::now())?;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        Ok(())
+    }
+
+    /// Takes `count` of the endpoint's `most` slots of this kind, until the permit is dropped.
     pub fn take(
         &self,
         endpoint: EndpointId,
         slot: Slot,
+        count: u32,
         most: usize,
     ) -> Result<OwnedSemaphorePermit, Denied> {
         let slots = self
@@ -63,8 +85,9 @@ impl TenantLimits {
         let what = match slot {
             Slot::DockerConnection => "connections",
             Slot::EventStream => "event streams",
+            Slot::PlacementItem => "placement requests",
         };
-        slots.try_acquire_owned().map_err(|_| Denied::TooManyOpen { what, most })
+        slots.try_acquire_many_owned(count).map_err(|_| Denied::TooManyOpen { what, most })
     }
 }
 
@@ -78,22 +101,34 @@ mod tests {
     #[test]
     fn a_flood_is_delayed_and_then_refused_and_costs_others_nothing() {
         let (limits, now) = (TenantLimits::default(), Instant::now());
-        let delays: Vec<_> = (0..50).map(|_| limits.delay(ONE, 10, now)).collect();
+        let delays: Vec<_> = (0..50).map(|_| limits.delay((ONE, Requests::All), 10, now)).collect();
         assert!(delays[..20].iter().all(|delay| *delay == Ok(Duration::ZERO)));
         assert_eq!(delays[20], Ok(Duration::from_millis(100)));
         assert_eq!(delays[39], Ok(DELAY_MAX));
         assert!(delays[40..].iter().all(|it| *it == Err(Denied::Throttled { per_second: 10 })));
-        assert_eq!(limits.delay(OTHER, 10, now), Ok(Duration::ZERO));
-        assert_eq!(limits.delay(ONE, 10, now + Duration::from_secs(3)), Ok(Duration::ZERO));
+        assert_eq!(limits.delay((OTHER, Requests::All), 10, now), Ok(Duration::ZERO));
+        assert_eq!(
+            limits.delay((ONE, Requests::All), 10, now + Duration::from_secs(3)),
+            Ok(Duration::ZERO)
+        );
+    }
+
+    #[test]
+    fn one_request_can_take_many_slots() {
+        let limits = TenantLimits::default();
+        let _held = limits.take(ONE, Slot::PlacementItem, 6, 10).unwrap();
+        let refused = limits.take(ONE, Slot::PlacementItem, 5, 10).unwrap_err();
+        assert_eq!(refused, Denied::TooManyOpen { what: "placement requests", most: 10 });
+        assert!(limits.take(ONE, Slot::PlacementItem, 4, 10).is_ok());
     }
 
     #[test]
     fn slots_are_counted_by_endpoint() {
         let limits = TenantLimits::default();
-        let held = limits.take(ONE, Slot::EventStream, 1).unwrap();
-        assert!(limits.take(ONE, Slot::EventStream, 1).is_err());
-        assert!(limits.take(OTHER, Slot::EventStream, 1).is_ok());
+        let held = limits.take(ONE, Slot::EventStream, 1, 1).unwrap();
+        assert!(limits.take(ONE, Slot::EventStream, 1, 1).is_err());
+        assert!(limits.take(OTHER, Slot::EventStream, 1, 1).is_ok());
         drop(held);
-        assert!(limits.take(ONE, Slot::EventStream, 1).is_ok());
+        assert!(limits.take(ONE, Slot::EventStream, 1, 1).is_ok());
     }
 }

@@ -78,7 +78,7 @@ pub enum Denied {
         "the endpoint's limit of {per_second} requests per second is exceeded; try again later"
     )]
     Throttled { per_second: u32 },
-    #[error("the endpoint has {most} open {what} on this scheduler; close some, or use another")]
+    #[error("the endpoint may have {most} open {what} on one scheduler; wait, or use another")]
     TooManyOpen { what: &'static str, most: usize },
     #[error(transparent)]
     Unread(#[from] ReadError),
@@ -185,7 +185,9 @@ pub async fn throttle(
     let rate = endpoint.and_then(|it| Some((it.id, it.policy.requests_per_second?)));
     drop(fleet);
     let now = tokio::time::Instant::now();
-    let delay = rate.map_or(Ok(Duration::ZERO), |(id, rate)| limits.delay(id, rate, now));
+    let delay = rate.map_or(Ok(Duration::ZERO), |(id, rate)| {
+        limits.delay((id, limits::Requests::All), rate, now)
+    });
     if let Ok(delay) = delay
         && !delay.is_zero()
     {

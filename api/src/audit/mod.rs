@@ -1,7 +1,8 @@
 //! The audit log of one replica: a JSON line for each change, denial, exec, attach and copy.
 //!
 //! Guarantees: an entry has no body, header or secret. A request whose client disconnects is
-//! recorded too. Denials have their own files, so a flood of them cannot rotate changes away.
+//! recorded too. Requests with a 4xx status have their own files, so a flood of them cannot
+//! rotate changes away.
 //!
 //! Does not: replicate entries, or sync each one to disk.
 
@@ -45,9 +46,7 @@ impl AuditLog {
     }
 
     fn append(&self, entry: &AuditEntry) {
-        // An anonymous caller's failed attempts to join must not displace changes either.
-        let is_denial = [record::DENIED, record::THROTTLED].contains(&entry.result.as_str())
-            || entry.principal == record::ANONYMOUS && entry.result != "ok";
+        let is_denial = entry.status.is_some_and(|status| (400..500).contains(&status));
         let mut line = serde_json::to_vec(entry).expect("an entry has only strings and numbers");
         line.push(b'\n');
         if let Err(error) =
@@ -85,7 +84,8 @@ mod tests {
     use super::*;
 
     fn entry(at_ms: u64, result: &str) -> AuditEntry {
-        AuditEntry { at_ms, result: result.to_owned(), ..AuditEntry::default() }
+        let status = Some(if result == "ok" { 200 } else { 403 });
+        AuditEntry { at_ms, status, result: result.to_owned(), ..AuditEntry::default() }
     }
 
     fn times(log: &AuditLog, limit: usize, result: &str) -> (Vec<u64>, bool) {

@@ -11,10 +11,9 @@ use berth_scheduler_core::fleet::Fleet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub(super) const ANONYMOUS: &str = "anonymous";
-pub(super) const DENIED: &str = "denied";
+const DENIED: &str = "denied";
 const FAILED: &str = "failed";
-pub(super) const THROTTLED: &str = "throttled";
+const THROTTLED: &str = "throttled";
 /// Characters of the object, which a client chooses.
 const OBJECT_MAX: usize = 512;
 
@@ -36,7 +35,7 @@ impl AuditRecord {
     ) -> AuditRecord {
         let entry = AuditEntry {
             request_id: request.to_string(),
-            principal: ANONYMOUS.to_owned(),
+            principal: "anonymous".to_owned(),
             address: address.map(|address| address.to_string()),
             endpoint: SYSTEM_ENDPOINT.to_owned(),
             endpoint_id: EndpointId::SYSTEM.to_string(),

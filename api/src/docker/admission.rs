@@ -63,7 +63,7 @@ pub(super) fn admit(
     caller.may(RequiredAccess::Endpoint(route.access()))?;
     if let Some(own) = caller.endpoint {
         let limits = &docker.shared.limits;
-        peer.count_once(|| limits.take(own, Slot::DockerConnection, TENANT_CONNECTIONS_MAX))?;
+        peer.count_once(|| limits.take(own, Slot::DockerConnection, 1, TENANT_CONNECTIONS_MAX))?;
     }
     // Every change, exec, attach and copy needs an operator. A terminal's size is of no interest.
     let is_resize = matches!(route, Endpoint::ContainerResize | Endpoint::ExecResize);

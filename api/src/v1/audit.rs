@@ -88,8 +88,11 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
             && result.as_ref().is_none_or(|result| *result == entry.result)
     };
     let limit = usize::try_from(call.number("limit").unwrap_or(LIMIT)).unwrap_or(1);
-    let turn =
-        acquire_permit(&call.api.audit_reads, "the audit log is busy; try again later").await?;
+    let turn = acquire_permit(
+        &call.api.audit_reads[usize::from(call.caller.endpoint.is_some())],
+        "the audit log is busy; try again later",
+    )
+    .await?;
     let replica = log.replica();
     let read = web::block(move || {
         let _turn = turn;
@@ -124,14 +127,17 @@ pub fn begin(api: &Api, operation: &Operation, request: &HttpRequest) -> AuditRe
 
 /// Whether an authorized request is recorded. A backup is a copy of the whole cell.
 pub fn is_audited(operation: &Operation, request: &HttpRequest) -> bool {
-    let mut query = form_urlencoded::parse(request.query_string().as_bytes());
-    let is_dry_run = query.any(|(name, value)| name == "dry_run" && value != "false");
     match operation.verb {
         HttpMethod::Get => operation.path == "/v1/backup",
         HttpMethod::Post | HttpMethod::Put | HttpMethod::Patch | HttpMethod::Delete => {
-            !is_dry_run && !QUERIES.contains(&operation.path)
+            !is_dry_run(request) && !QUERIES.contains(&operation.path)
         }
     }
+}
+
+pub fn is_dry_run(request: &HttpRequest) -> bool {
+    let mut query = form_urlencoded::parse(request.query_string().as_bytes());
+    query.any(|(name, value)| name == "dry_run" && value != "false")
 }
 
 /// Names the endpoint in the path of an authorized request, before the request can delete it.

@@ -139,8 +139,9 @@ struct Api {
     tls: Tls,
     authority: Option<PathBuf>,
     shared: Arc<SharedState>,
-    /// Reads of the audit log, which may scan all its files.
-    audit_reads: Arc<Semaphore>,
+    /// Reads of the audit log, which may scan all its files: one by an admin of the cell, and one by a
+    /// tenant.
+    audit_reads: [Arc<Semaphore>; 2],
 }
 
 impl Api {
@@ -218,7 +219,7 @@ pub async fn serve_with(
         tls: tls.clone(),
         authority,
         shared,
-        audit_reads: Arc::new(Semaphore::new(1)),
+        audit_reads: [1, 1].map(|most| Arc::new(Semaphore::new(most))),
     };
     let server = HttpServer::new(move || {
         let table = api.table.clone();

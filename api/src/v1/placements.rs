@@ -11,7 +11,7 @@ use super::page::{Page, revision};
 use super::parameter::{CHANGE, DRY_RUN, LIST, Parameter, READ, WAIT, WRITE, fields, named};
 use super::request::{WriteRequest, condition, newest, read_response, reading, write_response};
 use super::{lookup, resolve, show};
-use crate::access::RequiredAccess;
+use crate::access::{RequiredAccess, Slot};
 use crate::clock;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -33,6 +33,8 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// Hosts whose own reasons are told if the request does not say: of one, and of each of many.
 const EXPLAIN_ONE: u32 = 32;
 const EXPLAIN_MANY: u32 = 0;
+/// Items of one endpoint's credentials that are in progress: an eighth of the default queue.
+const TENANT_ITEMS_MAX: usize = 8192;
 
 const fn id(example: &'static str) -> Parameter {
     Parameter::path("placement", "^reservation-[0-9a-f]{32}$", "Id of a reservation.", example)
@@ -270,6 +272,10 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         resolved => resolved?,
     };
     wishes.iter().try_for_each(|spec| resolve::check_priority(&call.caller, &spec.demand))?;
+    let count = u32::try_from(items.len()).unwrap_or(u32::MAX);
+    let slots =
+        |own| call.api.shared.limits.take(own, Slot::PlacementItem, count, TENANT_ITEMS_MAX);
+    let _slots = call.caller.endpoint.map(slots).transpose()?;
     let gang = (form == PlacementForm::Gang).then(|| GangId::from_bytes(wish.derive_short("gang")));
     let explain = body.explain_hosts.unwrap_or(match form {
         PlacementForm::One => EXPLAIN_ONE,

@@ -37,6 +37,8 @@ const ONE: ResponseSpec = ResponseSpec {
 
 /// The number of rules beyond which a tenant cannot create more itself.
 const TENANT_RULES_MAX: usize = 256;
+/// The label of a rule that its tenant may change. Any other may be a limit that an operator set.
+const TENANT_MANAGED: &str = "berth.tenant-managed";
 const KINDS: &[&str] =
     &["together", "apart", "at-most", "spread", "near", "away", "hosts", "datastores"];
 
@@ -190,6 +192,16 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     Ok(read_response(&call, &reading, &etag.0, &show::rule(fleet, rule, true)))
 }
 
+fn check_manager(call: &Call, rule: &Rule) -> Result<(), Problem> {
+    if call.caller.endpoint.is_none()
+        || rule.meta.labels.get(TENANT_MANAGED).is_some_and(|it| it == "true")
+    {
+        return Ok(());
+    }
+    let detail = format!("an operator of the cell set rule {}; ask one to change it", rule.name);
+    Err(Problem::new(ProblemKind::Forbidden, detail))
+}
+
 fn datastore(fleet: &Fleet, owner: EndpointId, name: &str) -> Result<DatastoreId, Problem> {
     lookup::own_datastore(fleet, owner, name).map(|datastore| datastore.id)
 }
@@ -205,8 +217,11 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
             format!("an endpoint can have at most {TENANT_RULES_MAX} rules; remove unused rules");
         return Err(Problem::new(ProblemKind::Conflict, detail));
     }
-    let RuleRequest { name, labels, select, each, weight, rule, endpoint: _ } = wanted;
+    let RuleRequest { name, mut labels, select, each, weight, rule, endpoint: _ } = wanted;
     let spec = show::rule_spec(select, each, weight, rule, |name| datastore(fleet, owner, name))?;
+    if call.caller.endpoint.is_some() {
+        labels.insert(TENANT_MANAGED.to_owned(), "true".to_owned());
+    }
     let id = RuleId::from_bytes(wish.derive_short("rule id"));
     let create = CommandBody::CreateRule(Box::new(NewRule { id, name, spec, labels }));
     wish.submit(&call.api, owner, "create rule", create).await?;
@@ -227,6 +242,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let rule = lookup::rule(&call.caller, fleet, call.path("rule"))?;
+    check_manager(&call, rule)?;
     let (id, owner) = (rule.id, rule.meta.endpoint);
     let condition = condition(&call, fleet, Subject::Rule(id), rule.meta.modified)?;
     let spec = show::rule_spec(select, each, weight, kind, |name| datastore(fleet, owner, name))?;
@@ -242,6 +258,7 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let Some(rule) = wish.left(&reading.fleet, "remove rule", found)? else {
         return Ok(HttpResponse::NoContent().finish());
     };
+    check_manager(&call, rule)?;
     let (id, owner) = (rule.id, rule.meta.endpoint);
     let condition = condition(&call, &reading.fleet, Subject::Rule(id), rule.meta.modified)?;
     let remove = CommandBody::RemoveRule { id };

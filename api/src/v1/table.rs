@@ -227,7 +227,19 @@ async fn admit(
         record.set_caller(&newest(api), &caller);
     }
     caller.may(need)?;
+    if let Some(own) = caller.endpoint.filter(|_| is_costly(operation, request)) {
+        api.shared.limits.pace_costly(own).await?;
+    }
     Ok(caller)
+}
+
+/// Whether a request that a tenant may send scans all hosts, all containers or the audit log.
+fn is_costly(operation: &Operation, request: &HttpRequest) -> bool {
+    match operation.id {
+        "createRule" | "putRule" | "deleteRule" | "explainCluster" | "listAuditEntries" => true,
+        "createContainerVm" => audit::is_dry_run(request),
+        _ => false,
+    }
 }
 
 /// How new an answer must be. An operation that knows no such parameter refuses it later.

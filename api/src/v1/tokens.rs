@@ -11,12 +11,14 @@ use super::parameter::{LIST, Parameter, fields};
 use super::request::{WriteRequest, newest, read_response, reading, with_location, write_response};
 use super::{lookup, show};
 use crate::access::RequiredAccess;
+use crate::clock;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::auth::token::{JoinToken, Joiner};
-use berth_model::command::{CommandBody, NewToken};
+use berth_model::command::{CommandBody, NewToken, Principal};
 use berth_model::view::{GrantView, ListView, NewTokenView, TokenRequest, TokenView, bounds};
-use berth_model::{Access, Credential, EndpointId, Grant};
+use berth_model::{Access, Credential, EndpointId, FeatureLevel, Grant};
+use berth_scheduler_core::fleet::Fleet;
 
 const NAME: Parameter = Parameter::path("token", bounds::NAME, "Name or id of a token.", "spare");
 
@@ -130,7 +132,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         endpoint,
         grant,
         digest: credential.digest(),
-        lifetime_ms: wanted.lifetime_seconds.map(|seconds| seconds * 1000),
+        lifetime_ms: lifetime_ms(&call, &reading.fleet, wanted.lifetime_seconds)?,
     };
     let api = &call.api;
     let create = CommandBody::CreateToken(Box::new(new));
@@ -146,6 +148,26 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         write_response(StatusCode::CREATED, &etag.0, &view),
         &format!("/v1/tokens/{id}"),
     ))
+}
+
+/// A tenant's token cannot create one that outlives it.
+fn lifetime_ms(call: &Call, fleet: &Fleet, seconds: Option<u64>) -> Result<Option<u64>, Problem> {
+    let wanted = seconds.map(|seconds| seconds * 1000);
+    let (Some(_), Principal::Token(own)) = (call.caller.endpoint, &call.caller.principal) else {
+        return Ok(wanted);
+    };
+    // Below this level, names and limits of tokens are those of the whole cell.
+    fleet.check_level(FeatureLevel::TENANTS)?;
+    let Some(end) = fleet.token(*own).and_then(|token| token.expires_at) else { return Ok(wanted) };
+    let left = end.0.saturating_sub(clock::now().0);
+    if wanted.is_some_and(|wanted| wanted <= left) {
+        return Ok(wanted);
+    }
+    let detail = format!(
+        "lifetime_seconds: your own token expires in {} seconds; ask for at most that",
+        left / 1000
+    );
+    Err(Problem::new(ProblemKind::Forbidden, detail).at("lifetime_seconds"))
 }
 
 fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {

@@ -14,7 +14,7 @@ use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
 use berth_model::view::{ListView, VolumeStoreRequest, VolumeStoreView, bounds};
 use berth_model::volume::StorePlace;
-use berth_model::{Access, Bytes, Endpoint, EndpointId, VolumeStore};
+use berth_model::{Access, Bytes, Endpoint, EndpointId, FeatureLevel, VolumeStore};
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 
@@ -183,7 +183,12 @@ fn store(
         (Some(name), _) => {
             StorePlace::Datastore { datastore: lookup::datastore(fleet, &name)?.id, folder }
         }
-        (None, Some(class)) => StorePlace::Class { class, folder },
+        (None, Some(class)) => {
+            if class == StorePlace::ANY_CLASS {
+                fleet.check_level(FeatureLevel::TENANTS)?;
+            }
+            StorePlace::Class { class, folder }
+        }
         (None, None) => return Err(wrong("datastore", "specify one of datastore, class and nfs")),
     };
     let capacity = capacity_bytes.map_or(CAPACITY, Bytes);

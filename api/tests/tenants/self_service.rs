@@ -146,3 +146,35 @@ fn idempotency_keys_of_two_tenants_do_not_collide() {
         assert_ne!(ids[0], ids[1]);
     });
 }
+
+#[test]
+fn a_rule_that_an_operator_set_for_an_endpoint_binds_its_tenant() {
+    with_cell(1, |cell| async move {
+        let (admin, red) = (cell.admin().await, cell.tenant("red").await);
+        let mut limit = rule("limit");
+        limit["endpoint"] = json!("red");
+        admin.v1("POST /rules", limit).await.expect(201);
+        assert_eq!(red.list("/rules", "name").await, ["limit"]);
+        let put = json!({"rule": {"kind": "apart", "scope": "cluster"}});
+        red.v1("PUT /rules/limit", put).await.expect_text(403, "an operator of the cell");
+        red.v1("DELETE /rules/limit", EMPTY).await.expect_text(403, "an operator of the cell");
+        admin.v1("DELETE /rules/red%2Flimit", EMPTY).await.expect(204);
+    });
+}
+
+#[test]
+fn a_tenants_token_cannot_create_one_that_outlives_it() {
+    with_cell(1, |cell| async move {
+        let lasting = |name, seconds: u64| {
+            let mut request = token(name, "admin");
+            request["lifetime_seconds"] = json!(seconds);
+            request
+        };
+        let red = cell.tenant("red").await;
+        let hour = red.with_token(&red.v1("POST /tokens", lasting("hour", 3600)).await.expect(201));
+        for longer in [token("forever", "viewer"), lasting("day", 86_400)] {
+            hour.v1("POST /tokens", longer).await.expect_text(403, "your own token expires");
+        }
+        hour.v1("POST /tokens", lasting("minute", 60)).await.expect(201);
+    });
+}

@@ -54,7 +54,7 @@ pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResp
     // One tenant gets at most an eighth of the streams.
     let share = call.api.limits.streams.div_ceil(8);
     let limits = &call.api.shared.limits;
-    let slot = call.caller.endpoint.map(|own| limits.take(own, Slot::EventStream, share));
+    let slot = call.caller.endpoint.map(|own| limits.take(own, Slot::EventStream, 1, share));
     let permit = (slot.transpose()?, call.api.streams.enter()?);
     let metrics = call.api.metrics.clone();
     let (sender, receiver) = mpsc::channel(AHEAD);

@@ -255,12 +255,12 @@ pub const CONTAINER_VMS: Columns<ContainerVmView> = Columns {
         "image",
         "state",
         "host",
-        "cluster",
         "datastore",
         "cpu",
         "memory",
         "addresses",
         "ports",
+        "cluster",
     ],
     row: |container| {
         vec![
@@ -270,12 +270,12 @@ pub const CONTAINER_VMS: Columns<ContainerVmView> = Columns {
             container.image_reference.clone(),
             state(container),
             container.host.clone().unwrap_or_default(),
-            container.cluster.clone().unwrap_or_default(),
             container.datastore.clone().unwrap_or_default(),
             units::cpus(container.demand.cpu_millis),
             units::bytes(container.demand.memory_bytes),
             container.addresses.join(","),
             container.ports.join(","),
+            container.cluster.clone().unwrap_or_default(),
         ]
     },
     name: |container| &container.name,
