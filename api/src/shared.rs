@@ -4,10 +4,22 @@ use crate::Listener;
 use crate::access::TenantLimits;
 use crate::audit::AuditLog;
 use crate::controllers::Controllers;
-use berth_model::EndpointId;
+use crate::streams::Streams;
+use berth_model::command::Principal;
+use berth_model::{ContainerId, EndpointId};
+use berth_scheduler::Scheduler;
 use dashmap::DashMap;
+use futures_util::future::BoxFuture;
 use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::{Mutex, OwnedMutexGuard};
+
+/// Brings a container's bind mounts up to date before its start.
+pub(crate) type PrepareFiles = for<'a> fn(
+    &'a Scheduler,
+    &'a Streams,
+    &'a Principal,
+    ContainerId,
+) -> BoxFuture<'a, Result<(), String>>;
 
 /// Pass the same value to both APIs of a replica. The default has no audit log.
 #[derive(Debug, Default)]
@@ -18,6 +30,8 @@ pub struct SharedState {
     pub(crate) docker: OnceLock<Listener>,
     /// Set once the Docker API has started them.
     pub(crate) controllers: OnceLock<Weak<Controllers>>,
+    /// Set once the Docker API, which owns pushed files, is listening.
+    pub(crate) prepare_files: OnceLock<PrepareFiles>,
     start_turns: DashMap<EndpointId, Arc<Mutex<()>>>,
 }
 

@@ -10,6 +10,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
         "Inspect",
         &["status", "ui", "get", "describe", "events", "incident", "monitoring", "support-bundle"],
     ),
+    ("Projects", &["compose", "files", "pod"]),
     ("Container VMs", &["create", "start", "stop", "delete", "migrate"]),
     (
         "Placement",

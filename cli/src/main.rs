@@ -6,6 +6,7 @@
 mod daemon;
 mod doctor;
 mod help;
+mod project;
 mod setup;
 mod verbs;
 
@@ -114,6 +115,15 @@ enum Verb {
     Volume {
         #[command(subcommand)]
         verb: verbs::volume::Verb,
+    },
+    Files {
+        #[command(subcommand)]
+        verb: project::files::Verb,
+    },
+    Compose(project::compose::Arguments),
+    Pod {
+        #[command(subcommand)]
+        verb: project::pod::Verb,
     },
     VolumeStore {
         #[command(subcommand)]
@@ -265,6 +275,9 @@ fn run(arguments: Arguments) -> Result<()> {
             start_logging("warn")?;
             actix_rt::System::new().block_on(berth_local_cell::down::down(arguments))
         }
+        Verb::Files { verb } => project::files::run(verb),
+        Verb::Compose(arguments) => project::compose::run(arguments),
+        Verb::Pod { verb } => project::pod::run(verb),
         Verb::Get(arguments) => verb(start_logging("warn"), verbs::get::run(*arguments)),
         Verb::Status(arguments) => {
             verb(start_logging("warn"), verbs::inspect::status::run(arguments))

@@ -47,7 +47,15 @@ pub fn limit(limits: &Limits) -> Result<(), AgentError> {
 
 /// Moves the calling process into the group.
 pub fn join() -> Result<(), AgentError> {
-    set(&format!("{CONTAINER}/cgroup.procs"), "0")
+    match fs::write(format!("{CONTAINER}/cgroup.procs"), "0") {
+        // A privileged container has delegated controllers, so only its leaves take processes.
+        Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
+            let leaf = format!("{CONTAINER}/berth-exec");
+            fs::create_dir_all(&leaf).during(|| format!("create {leaf}"))?;
+            set(&format!("{leaf}/cgroup.procs"), "0")
+        }
+        joined => joined.during(|| "join the container's cgroup"),
+    }
 }
 
 /// Halts all processes of the group, or lets them go on; [`frozen`] tells when it is so.
@@ -67,7 +75,15 @@ pub fn frozen() -> bool {
 
 /// The container's processes, in the agent's numbering.
 pub fn processes() -> Vec<u32> {
-    read("cgroup.procs").lines().filter_map(|line| line.parse().ok()).collect()
+    let (mut groups, mut all) = (vec![std::path::PathBuf::from(CONTAINER)], Vec::new());
+    while let Some(group) = groups.pop() {
+        let pids = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
+        all.extend(pids.lines().filter_map(|line| line.parse::<u32>().ok()));
+        let entries = fs::read_dir(&group).into_iter().flatten().flatten();
+        let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        groups.extend(children.map(|entry| entry.path()));
+    }
+    all
 }
 
 /// Whether the kernel killed a process of the container for want of memory.
@@ -94,9 +110,8 @@ pub fn largest_process() -> Option<Pid> {
         let text = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
         text.split_whitespace().nth(1).map_or(0, number)
     };
-    let pids = read("cgroup.procs");
-    let largest =
-        pids.lines().filter_map(|line| line.parse().ok()).max_by_key(|pid| resident(*pid));
+    let pids = processes().into_iter().filter_map(|pid| i32::try_from(pid).ok());
+    let largest = pids.max_by_key(|pid| resident(*pid));
     largest.and_then(Pid::from_raw)
 }
 

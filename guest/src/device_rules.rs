@@ -33,9 +33,13 @@ const ACCESS: u8 = 5;
 pub fn requested(spec: &GuestSpec) -> Vec<Device> {
     let devices = spec.volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Device(device) => Some(device),
-        Mount::Own(_) | Mount::Volume(_) => None,
+        Mount::Own(_) | Mount::Volume(_) | Mount::Copy(_) => None,
     });
     devices.collect()
+}
+
+pub fn is_privileged(spec: &GuestSpec) -> bool {
+    requested(spec).contains(&Device::privileged())
 }
 
 /// Allows an access if any one rule allows all of it.

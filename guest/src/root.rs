@@ -1,8 +1,8 @@
 //! The container's root: an overlay of the delta disk on the base disk.
 //!
-//! Besides the overlay's `upper` and `work`, the delta disk holds three entries. `etc/` has the
-//! files that are mounted over the container's. `exit` records how the last run ended. `filled`
-//! marks that the volumes were populated from the image.
+//! Besides the overlay's `upper` and `work`, the delta disk holds four entries. `etc/` has the
+//! files that are mounted over the container's, and `files/` the copies of pushed files. `exit`
+//! records how the last run ended. `filled` marks that the volumes were populated from the image.
 
 use crate::devices::{self, Uevents};
 use crate::error::{AgentError, ErrorContext as _};
@@ -21,6 +21,8 @@ pub const ROOT: &str = "/container";
 pub const UPPER: &str = "/delta/upper";
 /// Directory of the files that are mounted over the container's.
 pub const HOST_FILES: &str = "/delta/etc";
+/// The copies of pushed files, under their absolute paths.
+pub const COPIES: &str = "/delta/files";
 const EXIT: &str = "/delta/exit";
 
 /// The mounted disks.

@@ -37,7 +37,7 @@ pub fn home(volume: VolumeId) -> PathBuf {
 /// Where and how the container mounts volumes, and what the fleet has of each.
 pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, AgentError> {
     let mounts = spec.volumes.iter().filter_map(|text| match Mount::read(text) {
-        Mount::Own(_) | Mount::Device(_) => None,
+        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
         Mount::Volume(mount) => Some(mount),
     });
     mounts

@@ -8,7 +8,9 @@ use crate::units::{Bytes, MilliCpus};
 use serde::{Deserialize, Serialize};
 
 /// Label of an endpoint that has turned placement labels off.
-const PLACEMENT_LABELS: &str = "berth.placement-labels";
+pub const PLACEMENT_LABELS: &str = "berth.placement-labels";
+/// Label of an endpoint that allows privileged containers.
+pub const PRIVILEGED_LABEL: &str = "berth.privileged";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
@@ -38,6 +40,11 @@ impl Endpoint {
     /// Whether `docker inspect` and `docker ps` add the labels `berth.host`, `berth.cluster` and `berth.datastore`.
     pub fn shows_placement_labels(&self) -> bool {
         !self.meta.labels.contains_key(PLACEMENT_LABELS)
+    }
+
+    /// Whether `--privileged` is accepted. It gives full rights over the container's guest kernel.
+    pub fn allows_privileged(&self) -> bool {
+        self.meta.labels.contains_key(PRIVILEGED_LABEL)
     }
 
     pub fn show_placement_labels(&mut self, shown: bool) {

@@ -57,9 +57,11 @@ impl FeatureLevel {
     pub const API_ADDRESSES: FeatureLevel = FeatureLevel(6);
     /// Disk volumes can be shared through file servers.
     pub const SHARED_VOLUMES: FeatureLevel = FeatureLevel(7);
+    /// Pushed files can be mounted, and endpoints can allow privileged containers.
+    pub const FILES_AND_PODS: FeatureLevel = FeatureLevel(8);
     /// The highest that this build reads. Rises by one with each release that adds commands or changes
     /// what one does.
-    pub const NEWEST: FeatureLevel = FeatureLevel(7);
+    pub const NEWEST: FeatureLevel = FeatureLevel(8);
 }
 
 impl Default for FeatureLevel {

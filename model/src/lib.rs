@@ -8,6 +8,7 @@
 pub mod assignment;
 pub mod auth;
 pub mod availability;
+pub mod builder;
 pub mod change;
 pub mod cluster;
 pub mod command;
@@ -18,6 +19,7 @@ pub mod endpoint;
 pub mod endpoint_policy;
 pub mod event;
 pub mod feature_level;
+pub mod files;
 pub mod guest;
 pub mod handover;
 pub mod ids;

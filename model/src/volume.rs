@@ -16,6 +16,7 @@
 
 use crate::DiskDemand;
 use crate::container::device::Device;
+use crate::files::FileCopy;
 use crate::ids::{DatastoreId, EndpointId, Epoch, VolumeId};
 use crate::meta::Meta;
 use crate::placement::rule::Selector;
@@ -401,6 +402,7 @@ pub enum Mount {
     Own(String),
     Volume(VolumeMount),
     Device(Device),
+    Copy(FileCopy),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -425,7 +427,7 @@ pub struct VolumeMount {
 }
 
 impl Mount {
-    /// Total: what is neither a volume nor a device is a directory.
+    /// Total: any text that is no other kind of mount is a directory.
     pub fn read(text: &str) -> Mount {
         // A path is not parsed in vain: it begins with a slash.
         if !text.starts_with('{') {
@@ -434,6 +436,7 @@ impl Mount {
         serde_json::from_str(text)
             .map(Mount::Volume)
             .or_else(|_| serde_json::from_str(text).map(Mount::Device))
+            .or_else(|_| serde_json::from_str(text).map(Mount::Copy))
             .unwrap_or_else(|_| Mount::Own(text.to_owned()))
     }
 
@@ -442,6 +445,7 @@ impl Mount {
             Mount::Own(path) => return path.clone(),
             Mount::Volume(mount) => serde_json::to_string(mount),
             Mount::Device(device) => serde_json::to_string(device),
+            Mount::Copy(copy) => serde_json::to_string(copy),
         };
         json.expect("texts and numbers under names")
     }
@@ -452,13 +456,19 @@ impl Mount {
             Mount::Own(path) => path,
             Mount::Volume(mount) => &mount.path,
             Mount::Device(device) => &device.path,
+            Mount::Copy(copy) => &copy.path,
         }
     }
 
-    /// Whether schedulers, nodes and guest agents of earlier releases would misread it.
+    /// Whether it needs feature level 8.
+    pub fn is_copy_or_privileged(&self) -> bool {
+        matches!(self, Mount::Copy(_)) || *self == Mount::Device(Device::privileged())
+    }
+
+    /// Whether it needs feature level 4.
     pub fn is_device_or_subpath(&self) -> bool {
         match self {
-            Mount::Own(_) => false,
+            Mount::Own(_) | Mount::Copy(_) => false,
             Mount::Volume(mount) => !mount.subpath.is_empty(),
             Mount::Device(_) => true,
         }

@@ -59,6 +59,9 @@ impl VmSettings {
     }
 }
 
+/// The base disk of a VM without an image, in its run directory. [`save_settings`] writes it.
+pub(crate) const EMPTY_BASE: &str = "empty.squashfs";
+
 pub(crate) fn settings_path(run_directory: &Path) -> PathBuf {
     run_directory.join(SETTINGS_FILE)
 }

@@ -1,10 +1,11 @@
 //! The stock `docker` command line against one Docker endpoint.
 
 use std::io::{Read, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use crate::cell::Cell;
 use crate::wait;
 
 /// A Docker client with a configuration directory of its own.
@@ -51,6 +52,25 @@ impl Docker {
         command
     }
 
+    /// Gives the client Compose and buildx.
+    pub fn install_plugins(&self) {
+        install_plugins(&self.config);
+    }
+
+    /// Loads test images.
+    pub fn load(&self, images: &[&str]) {
+        for image in images {
+            self.ok(&["load", "-i", Cell::image_archive(image).to_str().expect("a text path")]);
+        }
+    }
+
+    /// Runs a client, such as `berth` or `docker`, in `directory`. It has time for a builder to start.
+    pub fn run_in(&self, directory: &Path, program: &str, line: &str) -> Outcome {
+        let mut command = self.client(program);
+        command.current_dir(directory).args(line.split(' '));
+        finish_within(spawn(command), line, Duration::from_secs(600))
+    }
+
     /// Runs to its end, at most 120 s.
     pub fn run(&self, arguments: &[&str]) -> Outcome {
         self.run_with_input(arguments, None)
@@ -81,6 +101,13 @@ impl Docker {
     }
 }
 
+/// Links Compose and buildx into a client's configuration directory.
+pub fn install_plugins(config: &Path) {
+    let compose = PathBuf::from(crate::from_environment("DOCKER_COMPOSE"));
+    let plugins = compose.parent().expect("the directory of the plugins");
+    std::os::unix::fs::symlink(plugins, config.join("cli-plugins")).expect("a link");
+}
+
 /// Starts a client that is given no input; see [`finish`].
 pub fn spawn(mut command: Command) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -88,10 +115,14 @@ pub fn spawn(mut command: Command) -> Child {
 }
 
 /// Collects both outputs of `child` while it runs, and kills it after 120 s.
-pub fn finish(mut child: Child, what: &str) -> Outcome {
+pub fn finish(child: Child, what: &str) -> Outcome {
+    finish_within(child, what, Duration::from_secs(120))
+}
+
+pub fn finish_within(mut child: Child, what: &str, limit: Duration) -> Outcome {
     let stdout = child.stdout.take().map(collect);
     let stderr = child.stderr.take().map(collect);
-    let deadline = wait::now() + Duration::from_secs(120);
+    let deadline = wait::now() + limit;
     let status = loop {
         if let Some(status) = child.try_wait().expect("a child of ours can be waited for") {
             break Some(status);
@@ -109,7 +140,7 @@ pub fn finish(mut child: Child, what: &str) -> Outcome {
     };
     let outcome =
         Outcome { code: status.and_then(|s| s.code()), stdout: text(stdout), stderr: text(stderr) };
-    assert!(status.is_some(), "{what}: still running after 120 s: {outcome:?}");
+    assert!(status.is_some(), "{what}: still running after {limit:?}: {outcome:?}");
     outcome
 }
 

@@ -69,7 +69,8 @@ class Check:
 
 Shell = Callable[[str, Path, dict[str, str]], tuple[int | str, str]]
 
-REFUSAL = "build elsewhere, then docker save and docker load"
+# This scenario is not recorded, because the replay has no builder.
+BUILDS = "buildx and other builds"
 OTHER_PLATFORM = r"does not provide the specified platform \(linux/arm64\)"
 LOAD = Check("load", 'docker load -q --platform linux/amd64 -i "$BUSYBOX"', "^Loaded image: busybox:latest$")
 IDS = "docker compose ps -q store > store.{0} && docker compose ps -q web > web.{0}"
@@ -98,7 +99,6 @@ SCENARIOS = {
         Check("images marks one in use", "docker images", r"^ *busybox:latest .* U *$"),
         Check("system df", "docker system df", r"^Containers +1 +0 "),
         Check("rm", "docker rm failed", "^failed$"),
-        Check("the classic builder is refused", "DOCKER_BUILDKIT=0 docker build app", REFUSAL, 1),
     ],
     "compose": [
         LOAD,
@@ -117,19 +117,23 @@ SCENARIOS = {
               "! cmp -s store.1 store.3 && cmp web.1 web.3", "shop-store-1 +Recreated"),
         Check("run reaches a service, whose volume was kept",
               "RELEASE=2 docker compose run --rm -T web wget -qO- http://store/note", "^kept$"),
-        # Not through buildx: conda-forge's build of it reports version 0.0.0, which Compose rejects.
-        Check("build is refused", "DOCKER_BUILDKIT=0 docker compose -f app/compose.yaml build", REFUSAL, 1),
         Check("down", "docker compose down -v", r"Volume shop_data +Removed"),
         Check("nothing is left", "for kind in 'container ls -a' 'network ls' 'volume ls'; do "
               "docker $kind -qf label=com.docker.compose.project=shop || exit; done", r"\A\Z"),
     ],
+    BUILDS: [
+        Check("load the builder", 'docker load -qi "$DOCKERD" && docker tag dockerd docker:dind', "^Loaded"),
+        Check("classic", "DOCKER_BUILDKIT=0 docker build -t app:1 app && docker rmi app:1", "^Deleted"),
+        Check("docker build", "docker build -t app:2 app && docker rmi app:2", "^Deleted"),
+        Check("bake", "cd app && docker buildx bake --set app.tags=app:3 && docker rmi app:3", "^Deleted"),
+        # Not through buildx: conda-forge's build of it reports version 0.0.0, which Compose rejects.
+        Check("compose", "cd app && DOCKER_BUILDKIT=0 docker compose build && docker rmi app-app", "^Deleted"),
+    ],
     "buildx": [
         Check("version", "docker buildx version", r"buildx v?\d+\.\d+"),
-        Check("ls", "docker buildx ls", rf"(?s)^default\*? .*{REFUSAL}"),
-        Check("inspect", "docker buildx inspect", rf"(?s)^Driver: +docker$.*{REFUSAL}"),
-        Check("prune", "docker builder prune -f", r"^Total:\s+0B$"),
-        Check("docker build is refused", "docker build app", REFUSAL, 1),
-        Check("bake is refused", "cd app && docker buildx bake", REFUSAL, 1),
+        Check("ls", "docker buildx ls", r"(?s)^default\*? .*running"),
+        Check("inspect", "docker buildx inspect", r"(?s)^Driver: +docker$.*^Status: +running$"),
+        Check("prune", "docker builder prune -f", r"^Total:\s+[\d.]+\w?B$"),
     ],
 }
 
@@ -175,6 +179,7 @@ def run(arguments: Namespace, environment: dict[str, str], shell: Shell) -> Iter
         "PATH": f"{programs}:{environment['PATH']}", "DOCKER_CONFIG": str(config), "NO_COLOR": "1",
         "DOCKER_HOST": recorder.host if recorder else arguments.host,
         "BUSYBOX": str(arguments.images.resolve() / "busybox.tar"),
+        "DOCKERD": str(arguments.images.resolve() / "dockerd.tar"),
         "ADDRESS": urlsplit(arguments.host).hostname or "127.0.0.1"}
     for scenario, checks in SCENARIOS.items():
         if arguments.only not in scenario:
@@ -187,6 +192,6 @@ def run(arguments: Namespace, environment: dict[str, str], shell: Shell) -> Iter
             all_passed &= passed
             recorded += [{"step": check.name} | request for request in recorder.take()] if recorder else []
             yield f"{scenario}: {check.name}", passed, reason
-        if recorder and all_passed:
+        if recorder and all_passed and scenario != BUILDS:
             text = "".join(json.dumps(request, separators=(",", ":")) + "\n" for request in recorded)
             (FIXTURES / f"{scenario}.jsonl").write_text(text.replace(str(project), "/project"))

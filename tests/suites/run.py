@@ -190,6 +190,9 @@ def load_images(arguments, environment):
         archive = arguments.cache / f"image-{number}.tar"
         write_image(arguments.images / "busybox.tar", archive, tags, files, changes)
         run("docker", "load", "-q", "-i", archive, env=environment, stdout=sys.stderr)
+    # The default builder image.
+    run("docker", "load", "-q", "-i", arguments.images / "dockerd.tar", env=environment, stdout=sys.stderr)
+    run("docker", "tag", "dockerd", "docker:dind", env=environment)
 
 
 def push_images(registry, environment):

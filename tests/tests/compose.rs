@@ -8,7 +8,7 @@ use std::time::Duration;
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::Docker;
-use berth_tests::{command_line, from_environment, shell, wait};
+use berth_tests::{command_line, shell, wait};
 
 /// Where the service `door` takes orders; `DOOR` in the file.
 const PORT: u16 = 26480;
@@ -62,10 +62,7 @@ fn compose_brings_up_services_that_find_each_other() {
     for image in ["busybox", "nginx", "redis", "postgres"] {
         docker.ok(&["load", "-i", Cell::image_archive(image).to_str().expect("a text path")]);
     }
-    let plugins = docker.config.join("cli-plugins");
-    std::fs::create_dir(&plugins).expect("a directory for plugins");
-    let plugin = from_environment("DOCKER_COMPOSE");
-    std::os::unix::fs::symlink(plugin, plugins.join("docker-compose")).expect("a link");
+    docker.install_plugins();
     let file = cell.state.path().join("compose.yaml");
     std::fs::write(&file, SERVICES).expect("a file of services");
     let file = file.to_str().expect("a text path");

@@ -6,6 +6,7 @@
 mod access;
 mod availability;
 mod bench;
+mod builds;
 mod chaos;
 mod compose;
 mod container_networks;
@@ -29,8 +30,10 @@ mod networks;
 mod out_of_memory;
 mod placement;
 mod placement_api;
+mod pods;
 mod preload;
 mod programs;
+mod projects;
 mod refusals;
 mod released_names;
 mod released_state;

@@ -79,7 +79,7 @@ fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
 
 fn docker_refuses_options(docker: &Docker) {
     let cases: &[(&[&str], &[&str])] = &[
-        (&["-v", "/etc:/x"], &["Binds", "host paths"]),
+        (&["-v", "/etc:/x"], &["berth files push /etc"]),
         (&["--privileged"], &["Privileged"]),
         (&["--network", "host"], &["NetworkMode"]),
         (&["--pid", "host"], &["PidMode"]),

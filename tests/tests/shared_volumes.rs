@@ -5,7 +5,7 @@ use std::time::Duration;
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::Docker;
-use berth_tests::{command_line, from_environment, wait};
+use berth_tests::{command_line, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -53,10 +53,7 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
     for image in ["debian", "busybox"] {
         docker.ok(&["load", "-i", Cell::image_archive(image).to_str().expect("a text path")]);
     }
-    let plugins = docker.config.join("cli-plugins");
-    std::fs::create_dir(&plugins).expect("a directory for plugins");
-    let plugin = from_environment("DOCKER_COMPOSE");
-    std::os::unix::fs::symlink(plugin, plugins.join("docker-compose")).expect("a link");
+    docker.install_plugins();
     let file = cell.state.path().join("compose.yaml");
     std::fs::write(&file, PROJECT).expect("a Compose file");
     let compose = ["compose", "-f", file.to_str().expect("a text path"), "-p", "app"];

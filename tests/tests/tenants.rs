@@ -2,7 +2,6 @@
 //! clusters under load.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, few_starts};
@@ -12,7 +11,7 @@ use berth_tests::hosts::Host;
 use berth_tests::install::{refused, text};
 use berth_tests::islands::ran_as_root;
 use berth_tests::redis::Counter;
-use berth_tests::{command_line, from_environment, wait};
+use berth_tests::{command_line, wait};
 use serde_json::Value;
 
 const PORT_BASE: u16 = 28100;
@@ -162,7 +161,7 @@ impl Tenant {
         let create =
             ["endpoint", "create", name, "--directory", text(&config), "--port-range", &ports];
         command_line::ok(cell, 1, &[&create[..], &["--max-containers", "4"]].concat());
-        install_compose(&config);
+        berth_tests::docker::install_plugins(&config);
         let docker = Docker { config, ..cell.docker(replica) };
 
         // The directory alone is enough: its context has the address.
@@ -191,11 +190,4 @@ impl Tenant {
     fn cluster_of(&self, container: &str) -> String {
         self.docker.ok(&["inspect", "-f", "{{.Berth.Cluster}}", container])
     }
-}
-
-fn install_compose(config: &Path) {
-    let plugins = config.join("cli-plugins");
-    std::fs::create_dir(&plugins).expect("a directory for plugins");
-    let plugin = from_environment("DOCKER_COMPOSE");
-    std::os::unix::fs::symlink(plugin, plugins.join("docker-compose")).expect("a link");
 }

@@ -365,7 +365,6 @@ fn no_banned_crate_comes_in() {
         ("openssl-sys", "rustls carries TLS"),
         ("native-tls", "rustls carries TLS"),
         ("aws-lc-sys", "ring is the provider; this one compiles C for minutes"),
-        ("prost", "protobuf never meets network bytes"),
         ("tonic", "links are our own framing"),
         ("rocksdb", "raft-engine is the log"),
     ];
@@ -376,6 +375,15 @@ fn no_banned_crate_comes_in() {
         .map(|(name, reason)| format!("{name}: {reason}"))
         .collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// BuildKit's API is protobuf. No link of berth's own is.
+#[test]
+fn only_the_build_proxy_depends_on_prost() {
+    let metadata = metadata();
+    let users = metadata.workspace_packages().into_iter();
+    let users = users.filter(|package| package.dependencies.iter().any(|it| it.name == "prost"));
+    assert_eq!(users.map(|package| package.name.to_string()).collect::<Vec<_>>(), ["berth-api"]);
 }
 
 fn resolved_packages(metadata: &Metadata) -> Vec<String> {

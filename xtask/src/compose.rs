@@ -1,5 +1,5 @@
-//! Compose as a plugin of the `docker` client. Debian has it since its release 13, where the package of 12 is
-//! still `docker-compose` 1; so it is taken from there, unpacked into the cache and not installed.
+//! Compose and buildx, as plugins of the `docker` client. Debian 12 has neither, so they are taken
+//! from Debian 13, unpacked into the cache and not installed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,25 +13,27 @@ use crate::steps::say;
 
 const SUITE: &str = "trixie";
 /// As the archive of the packages names it.
-const PLUGIN: &str = "./usr/libexec/docker/cli-plugins/docker-compose";
+const PLUGINS: &str = "./usr/libexec/docker/cli-plugins";
 
-/// The plugin's file.
+/// Compose's file. buildx is beside it.
 pub fn prepare(cache: &Cache) -> Result<PathBuf> {
-    let entry = Path::new("compose").join(SUITE);
+    let entry = Path::new("cli-plugins").join(SUITE);
     let there = cache.path(&entry);
     if !there.is_dir() {
-        say("fetching Compose 2 (into the cache, not installed)");
-        cache.publish(&entry, unpack).context("cannot fetch Debian's package docker-compose")?;
+        say("fetching Compose 2 and buildx (into the cache, not installed)");
+        cache
+            .publish(&entry, unpack)
+            .context("cannot fetch Debian's packages docker-compose and docker-buildx")?;
     }
-    Ok(there.join(PLUGIN))
+    Ok(there.join(PLUGINS).join("docker-compose"))
 }
 
 fn unpack(folder: &Path) -> Result<()> {
     let packages = folder.join("packages.tar");
     let mut fetch = command("mmdebstrap");
     fetch.args(["--quiet", "--variant=extract", "--architectures=amd64"]);
-    fetch.args(["--include=docker-compose", SUITE]).arg(&packages);
+    fetch.args(["--include=docker-compose,docker-buildx", SUITE]).arg(&packages);
     succeed(fetch.stdin(Stdio::null()).stdout(Stdio::from(std::io::stderr())))?;
-    succeed(command("tar").arg("-xf").arg(&packages).arg("-C").arg(folder).arg(PLUGIN))?;
+    succeed(command("tar").arg("-xf").arg(&packages).arg("-C").arg(folder).arg(PLUGINS))?;
     Ok(fs::remove_file(&packages)?)
 }

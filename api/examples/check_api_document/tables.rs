@@ -25,6 +25,14 @@ pub fn check_routes(document: &Value) {
     }
     // `/grpc` is not in the document: BuildKit's clients use it all the same.
     in_document.insert("POST /grpc".to_owned());
+    in_document.insert("POST /build/cancel".to_owned());
+    let own = [
+        "GET /berth/files",
+        "POST /berth/files",
+        "DELETE /berth/files",
+        "GET /berth/files/archive",
+    ];
+    in_document.extend(own.map(str::to_owned));
     let routes: BTreeSet<String> =
         ROUTES.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
     assert_eq!(routes, in_document);

@@ -7,14 +7,14 @@ use super::query::Query;
 use super::routes::{self, Endpoint, Served};
 use super::upload::Upload;
 use super::{
-    Docker, admission, build, containers, disk_use, event_publisher, events, images, networks,
-    system, volumes,
+    Docker, admission, build, containers, disk_use, event_publisher, events, files, images,
+    networks, system, volumes,
 };
 use crate::access::{Caller, Denied};
 use crate::audit::AuditRecord;
 use crate::controllers::SUBMIT_DEADLINE;
 use crate::image_prefetch::ImagePrefetcher;
-use crate::translate::version::ApiVersion;
+use crate::translate::version::{self, ApiVersion};
 use berth_metrics::api::{DOCKER, NO_ROUTE};
 use berth_model::command::CommandBody;
 use berth_model::{ContainerVm, DockerAction, EndpointId, EndpointPolicy, RequestId};
@@ -39,12 +39,15 @@ pub(super) struct Call {
     pub request: Request<Upload>,
     /// W3C trace context of the client.
     pub traceparent: Option<String>,
+    /// Made by the endpoint itself, for a build. Only such calls see and create the builder.
+    pub is_internal: bool,
 }
 
 /// A fleet as of a read index, and the endpoint that the call is for.
 pub(super) struct View {
     pub fleet: Arc<Fleet>,
     pub endpoint: EndpointId,
+    pub shows_builder: bool,
 }
 
 /// Answers one request, with the engine's headers, and counts it.
@@ -142,7 +145,18 @@ async fn serve(
     let name = matched.name;
     dispatch(
         route,
-        Call { docker, peer, caller, endpoint, version, query, name, request, traceparent },
+        Call {
+            docker,
+            peer,
+            caller,
+            endpoint,
+            version,
+            query,
+            name,
+            request,
+            traceparent,
+            is_internal: false,
+        },
     )
     .await
 }
@@ -191,14 +205,21 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::ContainerUpdate => containers::update::update(call).await,
         Endpoint::ContainerPrune => containers::prune::prune(&call).await,
         Endpoint::NetworkPrune => networks::prune::prune(&call).await,
-        Endpoint::BuildPrune => disk_use::prune_builds(&call),
-        Endpoint::BuildGrpc => build::grpc(call),
+        Endpoint::Build => build::classic::build(call).await,
+        Endpoint::BuildCancel => build::cancel(call).await,
+        Endpoint::BuildSession => build::session(call).await,
+        Endpoint::BuildPrune => build::prune(call).await,
+        Endpoint::BuildGrpc => build::buildkit::connect(call),
         Endpoint::VolumeList => volumes::list(&call).await,
         Endpoint::VolumeCreate => volumes::create::create(call).await,
         Endpoint::VolumeInspect => volumes::inspect(&call).await,
         Endpoint::VolumeDelete => volumes::delete(&call).await,
         Endpoint::VolumePrune => volumes::prune(&call).await,
         Endpoint::DiskUse => disk_use::show(&call).await,
+        Endpoint::FileList => files::list(call).await,
+        Endpoint::FilePull => files::pull(call).await,
+        Endpoint::FilePush => files::push(call).await,
+        Endpoint::FileDelete => files::remove(call).await,
         Endpoint::NetworkList => networks::show::list(&call).await,
         Endpoint::NetworkInspect => networks::show::inspect(&call).await,
         Endpoint::NetworkCreate => networks::create::create(call).await,
@@ -217,6 +238,32 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
 }
 
 impl Call {
+    /// An empty request that the endpoint makes for the same caller.
+    pub fn internal(&self) -> Call {
+        Call {
+            docker: self.docker.clone(),
+            peer: self.peer.clone(),
+            caller: self.caller.clone(),
+            endpoint: self.endpoint.clone(),
+            version: version::NEWEST,
+            query: Query::default(),
+            name: String::new(),
+            request: Request::new(Upload::empty()),
+            traceparent: self.traceparent.clone(),
+            is_internal: true,
+        }
+    }
+
+    /// An internal request for the handler of `route`, such as `POST /containers/{id}/start`.
+    pub fn request_to(&self, route: &str, name: &str, query: &str) -> Result<Call, DockerError> {
+        Ok(Call { query: Query::read(route, query)?, name: name.to_owned(), ..self.internal() })
+    }
+
+    pub fn with_json(mut self, body: &serde_json::Value) -> Call {
+        *self.request.body_mut() = Upload::new(http_body_util::Full::from(body.to_string()));
+        self
+    }
+
     /// Resolves when the caller's token has ended: a stream must not outlive it.
     pub async fn dismissed(&self) {
         self.caller.ended(&self.docker.scheduler).await;
@@ -239,7 +286,7 @@ impl Call {
         if !self.caller.reaches(endpoint) {
             return Err(Denied::UnknownEndpoint.into());
         }
-        Ok(View { fleet: reading.fleet, endpoint })
+        Ok(View { fleet: reading.fleet, endpoint, shows_builder: self.is_internal })
     }
 
     /// The registries that the endpoint may use. Empty means all.

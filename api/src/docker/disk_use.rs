@@ -9,7 +9,7 @@ use super::volumes;
 use crate::clock;
 use crate::streams::StreamChunk;
 use crate::translate::container::listing;
-use crate::translate::filter::Filters;
+
 use crate::translate::image;
 use berth_model::stream::StreamRequest;
 use berth_model::{Bytes, ContainerId, ContainerVm, DatastoreId, HostId, Volume};
@@ -20,19 +20,6 @@ use std::collections::BTreeMap;
 
 /// What of the answer can be asked for.
 const TYPES: [&str; 4] = ["container", "image", "volume", "build-cache"];
-/// Names that `POST /build/prune` can filter by; `docker system prune` sends it the labels of its others, too.
-const BUILD_FILTERS: &[&str] = &[
-    "description",
-    "id",
-    "inuse",
-    "label",
-    "label!",
-    "parent",
-    "private",
-    "shared",
-    "type",
-    "until",
-];
 /// Asked of one host at once.
 const BATCH_MAX: usize = 4096;
 
@@ -121,18 +108,9 @@ pub(super) async fn show(call: &Call) -> Result<Answer, DockerError> {
         shown.insert("Volumes".to_owned(), Value::Array(found.iter().map(line).collect()));
     }
     if asked("build-cache") {
-        shown.insert("BuildCache".to_owned(), json!([]));
+        shown.insert("BuildCache".to_owned(), super::build::cache_records(call, &view).await);
     }
     Ok(answer::json(StatusCode::OK, &Value::Object(shown)))
-}
-
-/// Nothing is built here, so that there is no cache to let go of. `docker system prune` asks.
-pub(super) fn prune_builds(call: &Call) -> Result<Answer, DockerError> {
-    Filters::parse(call.query.text("filters"), BUILD_FILTERS)?;
-    for size in ["keep-storage", "reserved-space", "max-used-space", "min-free-space"] {
-        call.query.number::<i64>(size)?;
-    }
-    Ok(answer::json(StatusCode::OK, &json!({"CachesDeleted": null, "SpaceReclaimed": 0})))
 }
 
 /// `SizeRw` and `SizeRootFs`, where they are known.

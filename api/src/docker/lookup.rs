@@ -16,12 +16,16 @@ impl View {
     /// of an id.
     pub fn container(&self, name: &str) -> Result<&ContainerVm, DockerError> {
         let vm = self.container_vm(name)?;
-        if vm.spec.is_file_server() { Err(DockerError::no_such_container(name)) } else { Ok(vm) }
+        if self.shows(vm) { Ok(vm) } else { Err(DockerError::no_such_container(name)) }
     }
 
-    /// The endpoint's containers. Docker clients do not see file servers.
     pub fn containers(&self) -> impl Iterator<Item = &ContainerVm> {
-        self.fleet.containers_of(self.endpoint).filter(|vm| !vm.spec.is_file_server())
+        self.fleet.containers_of(self.endpoint).filter(|vm| self.shows(vm))
+    }
+
+    /// Docker clients see neither file servers nor the builder.
+    pub fn shows(&self, vm: &ContainerVm) -> bool {
+        !vm.spec.is_file_server() && (self.shows_builder || !vm.is_builder())
     }
 
     fn container_vm(&self, name: &str) -> Result<&ContainerVm, DockerError> {

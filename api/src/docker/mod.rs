@@ -21,6 +21,7 @@ mod disk_use;
 mod error;
 mod event_publisher;
 mod events;
+mod files;
 mod images;
 mod lookup;
 mod networks;
@@ -114,6 +115,14 @@ pub async fn serve_with(
     let serving = server::start(options.listener, docker, tls, stop).await?;
     shared.docker.get_or_init(|| Listener { address: serving.address(), tls: has_tls });
     shared.controllers.get_or_init(|| Arc::downgrade(&controllers));
+    shared.prepare_files.get_or_init(|| {
+        |scheduler, streams, principal, id| {
+            Box::pin(async move {
+                let cell = crate::image_prefetch::ImagePrefetcher { scheduler, streams, principal };
+                files::prepare_start(&cell, id).await.map_err(|error| error.message)
+            })
+        }
+    });
     controllers.start();
     Ok(serving)
 }

@@ -68,6 +68,9 @@ pub enum Endpoint {
     NetworkPrune,
     BuildPrune,
     BuildGrpc,
+    Build,
+    BuildCancel,
+    BuildSession,
     ContainerArchiveInfo,
     ContainerArchiveRead,
     ContainerArchiveWrite,
@@ -87,6 +90,10 @@ pub enum Endpoint {
     VolumeDelete,
     VolumePrune,
     DiskUse,
+    FileList,
+    FilePull,
+    FilePush,
+    FileDelete,
 }
 
 impl Endpoint {
@@ -112,7 +119,6 @@ impl Endpoint {
             | Endpoint::NetworkInspect
             | Endpoint::VolumeList
             | Endpoint::VolumeInspect
-            | Endpoint::BuildGrpc
             | Endpoint::DiskUse => Access::Viewer,
             Endpoint::ImageLoad
             | Endpoint::ImageCreate
@@ -149,20 +155,27 @@ impl Endpoint {
             | Endpoint::VolumeCreate
             | Endpoint::VolumeDelete
             | Endpoint::VolumePrune
+            | Endpoint::Build
+            | Endpoint::BuildCancel
+            | Endpoint::BuildSession
+            | Endpoint::BuildGrpc
             | Endpoint::BuildPrune
             | Endpoint::ContainerArchiveInfo
             | Endpoint::ContainerArchiveRead
             | Endpoint::ContainerArchiveWrite
             | Endpoint::ExecCreate
             | Endpoint::ExecStart
+            | Endpoint::FileList
+            | Endpoint::FilePull
+            | Endpoint::FilePush
+            | Endpoint::FileDelete
             | Endpoint::ExecResize => Access::Operator,
         }
     }
 }
 
-use Served::{Absent, By, Never, NotYet};
+use Served::{Absent, By, Never};
 
-pub(super) const BUILD: &str = "docker build is not supported yet; build elsewhere, then docker save and docker load the image";
 const SWARM: &str = "swarm mode is not supported: berth places containers itself, see /v1";
 const PLUGINS: &str =
     "plugins are not supported; berth has its own volumes, networks and log drivers";
@@ -197,7 +210,7 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("PUT", "/containers/{id}/archive", By(Endpoint::ContainerArchiveWrite)),
     ("POST", "/containers/prune", By(Endpoint::ContainerPrune)),
     ("GET", "/images/json", By(Endpoint::ImageList)),
-    ("POST", "/build", NotYet(BUILD)),
+    ("POST", "/build", By(Endpoint::Build)),
     ("POST", "/build/prune", By(Endpoint::BuildPrune)),
     ("POST", "/images/create", By(Endpoint::ImageCreate)),
     ("GET", "/images/{name}/json", By(Endpoint::ImageInspect)),
@@ -277,8 +290,14 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("DELETE", "/configs/{id}", Never(SWARM)),
     ("POST", "/configs/{id}/update", Never(SWARM)),
     ("GET", "/distribution/{name}/json", By(Endpoint::Distribution)),
-    ("POST", "/session", NotYet(BUILD)),
+    ("POST", "/session", By(Endpoint::BuildSession)),
     ("POST", "/grpc", By(Endpoint::BuildGrpc)),
+    // Not in the document.
+    ("POST", "/build/cancel", By(Endpoint::BuildCancel)),
+    ("GET", "/berth/files", By(Endpoint::FileList)),
+    ("POST", "/berth/files", By(Endpoint::FilePush)),
+    ("DELETE", "/berth/files", By(Endpoint::FileDelete)),
+    ("GET", "/berth/files/archive", By(Endpoint::FilePull)),
 ];
 
 /// Of the placeholders, those that take several segments: names of images hold slashes.

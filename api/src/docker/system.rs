@@ -25,8 +25,8 @@ const ARCHITECTURE: &str = if cfg!(target_arch = "x86_64") { "amd64" } else { "a
 pub(super) fn ping(call: &Call) -> Answer {
     let mut answer = answer::text(StatusCode::OK, if call.is_head() { "" } else { "OK" });
     let headers = answer.headers_mut();
-    // 1 is the classic builder: clients then do not try BuildKit, which is not there.
-    headers.insert(HeaderName::from_static("builder-version"), HeaderValue::from_static("1"));
+    // 2 is BuildKit.
+    headers.insert(HeaderName::from_static("builder-version"), HeaderValue::from_static("2"));
     headers.insert(HeaderName::from_static("swarm"), HeaderValue::from_static("inactive"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, no-store, must-revalidate"));
     headers.insert(PRAGMA, HeaderValue::from_static("no-cache"));

@@ -41,6 +41,10 @@ impl Upload {
         Upload { rest, idle, timer: None, authenticated: false }
     }
 
+    pub fn empty() -> Upload {
+        Upload { rest: None, idle: IDLE, timer: None, authenticated: false }
+    }
+
     /// From now on the rest is discarded for as long as the client keeps sending.
     pub fn authenticate(&mut self) {
         self.authenticated = true;

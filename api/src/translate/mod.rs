@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod cluster_reason;
 // Public for the tests and the example `check_api_document`.
 pub mod container;
+pub(crate) mod dockerfile;
 pub mod event;
 #[doc(hidden)]
 pub mod fields;

@@ -10,7 +10,7 @@ pub const ENGINE_VERSION: &str = "28.2.0";
 /// The oldest that it serves.
 pub const API_VERSION_MIN: &str = "1.24";
 
-const NEWEST: ApiVersion = ApiVersion { major: 1, minor: 50 };
+pub const NEWEST: ApiVersion = ApiVersion { major: 1, minor: 50 };
 const OLDEST: ApiVersion = ApiVersion { major: 1, minor: 24 };
 /// From here on output that is multiplexed says so in its media type.
 const MULTIPLEXED: ApiVersion = ApiVersion { major: 1, minor: 42 };

@@ -15,8 +15,9 @@ use super::{lookup, show};
 use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
+use berth_model::builder;
 use berth_model::command::{CommandBody, Condition};
-use berth_model::endpoint::EndpointDefaults;
+use berth_model::endpoint::{EndpointDefaults, PLACEMENT_LABELS, PRIVILEGED_LABEL};
 use berth_model::event::Subject;
 use berth_model::view::{
     DockerSettings, EndpointDeletionView, EndpointPatch, EndpointRequest, EndpointSettings,
@@ -270,9 +271,25 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
     let wanted: DockerSettings = call.body()?;
-    let command = |endpoint: &Endpoint| CommandBody::SetPlacementLabels {
-        endpoint: endpoint.id,
-        shown: wanted.placement_labels.unwrap_or(endpoint.shows_placement_labels()),
+    let text = |number: Option<u64>| number.map(|number| Some(number.to_string()));
+    let labels = [
+        (PRIVILEGED_LABEL, wanted.privileged.map(|allowed| allowed.then(|| true.to_string()))),
+        (builder::IMAGE_LABEL, wanted.builder_image.map(Some)),
+        (builder::CPU_LABEL, text(wanted.builder_cpu_millis)),
+        (builder::MEMORY_LABEL, text(wanted.builder_memory_bytes)),
+    ];
+    let labels = labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    let labels: Vec<_> = labels.collect();
+    let command = |endpoint: &Endpoint| {
+        if labels.is_empty() {
+            // A cell that is being upgraded has only this command.
+            let shown = wanted.placement_labels.unwrap_or(endpoint.shows_placement_labels());
+            return CommandBody::SetPlacementLabels { endpoint: endpoint.id, shown };
+        }
+        let mut labels = labels.clone();
+        let hidden = wanted.placement_labels.map(|shown| (!shown).then(|| false.to_string()));
+        labels.extend(hidden.map(|value| (PLACEMENT_LABELS.to_owned(), value)));
+        CommandBody::SetEndpointLabels { endpoint: endpoint.id, labels }
     };
     configure(&call, false, |_, endpoint| Ok(command(endpoint))).await
 }

@@ -219,6 +219,7 @@ pub fn container_vm(
     };
     let within = PlacementScope::default();
     let merged = spec::merge(id, wanted, &image, &body.image, &defaults, within, String::new())?;
+    spec::check_not_builder(&merged.spec)?;
     let mut spec = merged.spec;
     spec.demand = demand;
     let reservation = held.map(|held| held.id);

@@ -38,6 +38,8 @@ pub fn found(errand: &GuestOperation) -> Vec<FromNode> {
         GuestOperation::Pack { .. }
         | GuestOperation::Unpack { .. }
         | GuestOperation::Export
+        | GuestOperation::Files(_)
+        | GuestOperation::Connect { .. }
         | GuestOperation::PackChanges => {
             return Vec::new();
         }

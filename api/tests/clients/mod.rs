@@ -51,8 +51,6 @@ fn the_cli_lists_inspects_and_runs_images() {
         let usage = cli.step("system df").await.last("GET /system/df").json();
         assert_eq!(usage["Containers"][0]["Names"], json!(["/failed"]));
         cli.step("rm").await;
-        let build = cli.step("the classic builder is refused").await;
-        assert!(build.last("POST /build").message().contains("docker save and docker load"));
         cli.assert_done();
     });
 }
@@ -97,8 +95,6 @@ fn compose_brings_two_services_up_recreates_one_and_takes_them_down() {
 
         let run = compose.step("run reaches a service, whose volume was kept").await;
         assert_eq!(outcome(&run), ("output of wget\n".to_owned(), json!(0)));
-        let build = compose.step("build is refused").await;
-        assert!(build.last("POST /build").message().contains("docker save and docker load"));
         compose.step("down").await;
         let left = compose.step("nothing is left").await;
         assert_eq!(
@@ -115,7 +111,7 @@ fn compose_brings_two_services_up_recreates_one_and_takes_them_down() {
 fn buildx_gets_its_upgrade_to_grpc() {
     with_networks(1, |cell| async move {
         let mut buildx = Replay::new(&cell, BUILDX);
-        for step in ["ls", "inspect", "prune", "docker build is refused", "bake is refused"] {
+        for step in ["ls", "inspect", "prune"] {
             let step = buildx.step(step).await;
             assert_eq!(step.last("POST /grpc").header("upgrade"), Some("h2c"));
         }

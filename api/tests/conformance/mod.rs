@@ -10,10 +10,18 @@ use berth_api::docker::routes::{ROUTES, Served};
 use calls::{CALLS, WRONG_VALUES, check};
 
 /// These take no input that could be wrong.
-const HARMLESS: [&str; 4] = ["GET /_ping", "HEAD /_ping", "GET /info", "GET /version"];
+const HARMLESS: [&str; 5] =
+    ["POST /build/cancel", "GET /_ping", "HEAD /_ping", "GET /info", "GET /version"];
 /// These take their connection over; tests of their own do that.
-const TAKEN_OVER: [&str; 3] =
-    ["POST /containers/{id}/attach", "GET /containers/{id}/attach/ws", "POST /grpc"];
+const TAKEN_OVER: [&str; 4] = [
+    "POST /containers/{id}/attach",
+    "GET /containers/{id}/attach/ws",
+    "POST /grpc",
+    "POST /session",
+];
+/// These succeed only with real guests, in `tests/tests/projects.rs` and `builds.rs`.
+const NEED_GUESTS: [&str; 4] =
+    ["POST /build", "POST /berth/files", "DELETE /berth/files", "GET /berth/files/archive"];
 
 #[test]
 fn every_answer_decodes_as_its_model() {
@@ -31,7 +39,8 @@ fn every_served_route_is_called_with_good_and_with_bad_input() {
         let operation = &*format!("{method} {path}");
         let calls = || CALLS.iter().chain(WRONG_VALUES).filter(|call| call.0 == operation);
         let (good, bad) = (calls().any(|call| call.3 < 400), calls().any(|call| call.3 >= 400));
-        assert!(good || TAKEN_OVER.contains(&operation), "{operation} never succeeds");
+        let is_elsewhere = TAKEN_OVER.contains(&operation) || NEED_GUESTS.contains(&operation);
+        assert!(good || is_elsewhere, "{operation} never succeeds");
         assert!(bad || HARMLESS.contains(&operation), "{operation} never fails");
     }
 }

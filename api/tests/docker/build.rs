@@ -1,38 +1,69 @@
-//! Builds are refused, and both kinds of client see why.
+//! Builds on an endpoint whose builder cannot start. Tests with guests cover the builds themselves.
 
 use crate::cell::{http, with_cell};
 use hyper::Request;
 
-const ALTERNATIVE: &str = "build elsewhere, then docker save and docker load";
+const ADVICE: &str = "berth endpoint set default --builder-image IMAGE";
 
 #[test]
-fn the_classic_builder_can_send_its_whole_context_before_it_reads_the_refusal() {
+fn the_classic_builder_can_send_its_whole_context_before_it_reads_the_error() {
     with_cell(0, |cell| async move {
         // More than the socket buffers hold.
         let context = "x".repeat(32 << 20);
         let answer = http::post(cell.docker, "/v1.50/build", &context).await;
-        assert_eq!(answer.status, 501);
-        assert!(answer.message().contains(ALTERNATIVE), "{answer:?}");
+        assert_eq!(answer.status, 500);
+        assert!(answer.message().contains(ADVICE), "{answer:?}");
     });
 }
 
 #[test]
-fn every_grpc_call_of_buildx_but_prune_is_refused_with_the_alternative() {
+fn an_invalid_build_is_refused_before_a_builder_starts() {
+    with_cell(0, |cell| async move {
+        for (query, status, reason) in [
+            ("t=Upper", 400, "must be lowercase"),
+            ("buildargs=[", 400, "error reading build args"),
+            ("networkmode=absent", 404, "network absent not found"),
+            ("platform=linux/arm64", 400, "linux/arm64"),
+        ] {
+            let answer = http::post(cell.docker, &format!("/build?{query}"), "").await;
+            assert!(answer.status == status && answer.message().contains(reason), "{answer:?}");
+        }
+    });
+}
+
+#[test]
+fn buildx_sees_the_error_but_needs_no_builder_for_an_empty_cache() {
     with_cell(0, |cell| async move {
         let headers = [("connection", "Upgrade"), ("upgrade", "h2c")];
         let open = http::Open::send(cell.docker, "POST", "/grpc", &headers, "").await;
         assert_eq!(open.status, 101);
         let (mut client, connection) = h2::client::handshake(open.stream).await.unwrap();
         tokio::spawn(connection);
-        for (method, status) in [("ListWorkers", "9"), ("Solve", "9"), ("Prune", "0")] {
+        for (method, status) in
+            [("ListWorkers", "9"), ("Solve", "9"), ("Prune", "0"), ("DiskUsage", "0")]
+        {
             let uri = format!("http://docker/moby.buildkit.v1.Control/{method}");
             client = client.ready().await.unwrap();
             let request = Request::post(uri).body(()).unwrap();
             let (response, _body) = client.send_request(request, false).unwrap();
-            let response = response.await.unwrap();
-            assert_eq!(response.headers()["grpc-status"], status, "{method}");
-            let message = response.headers().get("grpc-message").map(|text| text.to_str().unwrap());
-            assert_eq!(message.is_some_and(|text| text.contains(ALTERNATIVE)), status != "0");
+            let (mut head, mut body) = response.await.unwrap().into_parts();
+            if method == "DiskUsage" {
+                assert_eq!(body.data().await.unwrap().unwrap(), [0; 5][..]);
+                head.headers = body.trailers().await.unwrap().unwrap();
+            }
+            assert_eq!(head.headers["grpc-status"], status, "{method}");
+            let message = head.headers.get("grpc-message").map(|text| text.to_str().unwrap());
+            assert_eq!(message.is_some_and(|text| text.contains(ADVICE)), status != "0");
         }
+    });
+}
+
+#[test]
+fn a_client_cannot_create_the_builder() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        let body = r#"{"Image": "busybox", "Labels": {"berth.builder": "true"}}"#;
+        let answer = http::post(cell.docker, "/containers/create?name=berth-builder", body).await;
+        assert!(answer.status == 400 && answer.message().contains("reserved"), "{answer:?}");
     });
 }

@@ -12,7 +12,7 @@ fn a_ping_says_what_clients_look_for() {
             ("api-version", "1.50"),
             ("ostype", "linux"),
             ("docker-experimental", "false"),
-            ("builder-version", "1"),
+            ("builder-version", "2"),
             ("swarm", "inactive"),
         ] {
             assert_eq!(answer.header(name), Some(value), "{name}");

@@ -62,7 +62,7 @@ pub struct Create {
 }
 
 /// As Docker has them.
-fn parse_name(text: &str) -> Result<String, String> {
+pub fn parse_name(text: &str) -> Result<String, String> {
     let is_name = text.len() > 1
         && text != "default"
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())

@@ -15,6 +15,7 @@
 //! agent.
 
 pub mod child_report;
+mod copies;
 mod exec_child;
 mod file_server;
 mod init;

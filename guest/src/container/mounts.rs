@@ -5,6 +5,7 @@
 //! SYS_ADMIN can unmount its root and see the initramfs, which holds only the agent's executable.
 //! All further mounts are made from inside the root, so links in the image cannot escape it.
 
+use super::copies::{self, DetachedCopy};
 use super::volumes::{DetachedVolume, Volumes};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
@@ -61,6 +62,8 @@ pub fn enter(spec: &GuestSpec) -> Result<(), AgentError> {
     mount_change("/", private).during(|| "make mounts private")?;
     let files = detached_host_files()?;
     let mut volumes = Volumes::take(spec)?;
+    let copies = copies::take(spec)?;
+    let is_privileged = device_rules::is_privileged(spec);
     let has_own_table = fs::symlink_metadata(format!("{UPPER}{MOUNT_TABLE}")).is_ok();
     std::env::set_current_dir(ROOT).during(|| "enter the container's root")?;
     for target in ["/sys/fs/cgroup", "/sys", "/proc", "/dev", DELTA, BASE] {
@@ -71,20 +74,28 @@ pub fn enter(spec: &GuestSpec) -> Result<(), AgentError> {
     std::env::set_current_dir("/").during(|| "enter the new root")?;
 
     volumes.look_at_image();
-    kernel_file_systems(spec)?;
+    kernel_file_systems(spec, is_privileged)?;
+    if is_privileged {
+        all_devices()?;
+    }
     devices()?;
     // A full disk must not keep a container from starting.
     docker_files(has_own_table).unwrap_or_else(|trouble| say(&trouble.text()));
-    for (path, place) in outer_first(mount_points(spec, &volumes)) {
+    for (path, place) in outer_first(mount_points(spec, &volumes, &copies)) {
         match place {
             MountSource::Tmpfs(wanted) => mount_tmpfs(wanted)?,
             MountSource::Directory => make_directory(path)?,
             MountSource::Volume(taken) => taken.mount()?,
+            MountSource::Copy(copy) => copy.mount()?,
         }
     }
     device_rules::requested(spec).iter().try_for_each(make_device)?;
     for (name, file) in host_files::NAMES.iter().zip(&files) {
         let path = format!("/etc/{name}");
+        // A bind mount of the file takes its place.
+        if spec.volumes.iter().any(|text| Mount::read(text).path() == path) {
+            continue;
+        }
         // It may be there in a volume that cannot be written.
         if !Path::new(&path).exists() {
             make_file(&path)?;
@@ -99,15 +110,21 @@ enum MountSource<'a> {
     Tmpfs(&'a TmpfsMount),
     Directory,
     Volume(&'a DetachedVolume),
+    Copy(&'a DetachedCopy),
 }
 
-fn mount_points<'a>(spec: &'a GuestSpec, volumes: &'a Volumes) -> Vec<(&'a str, MountSource<'a>)> {
+fn mount_points<'a>(
+    spec: &'a GuestSpec,
+    volumes: &'a Volumes,
+    copies: &'a [DetachedCopy],
+) -> Vec<(&'a str, MountSource<'a>)> {
     let tmpfs = spec.confinement.tmpfs.iter();
     let tmpfs = tmpfs.map(|wanted| (wanted.path.as_str(), MountSource::Tmpfs(wanted)));
     let own = spec.volumes.iter().filter(|text| matches!(Mount::read(text), Mount::Own(_)));
     let own = own.map(|path| (path.as_str(), MountSource::Directory));
     let taken = volumes.mounts.iter().map(|taken| (taken.path(), MountSource::Volume(taken)));
-    tmpfs.chain(own).chain(taken).collect()
+    let copies = copies.iter().map(|copy| (copy.path.as_str(), MountSource::Copy(copy)));
+    tmpfs.chain(own).chain(taken).chain(copies).collect()
 }
 
 /// Whatever is mounted at a path hides what is below it, so that comes later.
@@ -207,27 +224,66 @@ pub fn make_directory(path: &str) -> Result<(), AgentError> {
     fs::create_dir_all(path).during(|| format!("mkdir {path}"))
 }
 
-fn kernel_file_systems(spec: &GuestSpec) -> Result<(), AgentError> {
+fn kernel_file_systems(spec: &GuestSpec, is_privileged: bool) -> Result<(), AgentError> {
     let no_suid_exec = MountFlags::NOSUID | MountFlags::NOEXEC;
-    let read_only = MountFlags::RDONLY | NO_SUID_DEV_EXEC;
+    let mut sys = NO_SUID_DEV_EXEC;
+    sys.set(MountFlags::RDONLY, !is_privileged);
     let shm = c_string(format!("mode=1777,size={},nr_inodes={TMPFS_INODES}", spec.shm_size.0))?;
     let mounts: [(&str, &str, MountFlags, &CStr); 7] = [
         ("proc", "/proc", NO_SUID_DEV_EXEC, c""),
         ("tmpfs", "/dev", MountFlags::NOSUID | MountFlags::STRICTATIME, c"mode=755,size=65536k"),
         ("devpts", "/dev/pts", no_suid_exec, c"newinstance,ptmxmode=0666,mode=0620,gid=5"),
-        ("sysfs", "/sys", read_only, c""),
-        ("cgroup2", "/sys/fs/cgroup", read_only, c""),
+        ("sysfs", "/sys", sys, c""),
+        ("cgroup2", "/sys/fs/cgroup", sys, c""),
         ("mqueue", "/dev/mqueue", NO_SUID_DEV_EXEC, c""),
         ("tmpfs", "/dev/shm", NO_SUID_DEV_EXEC, &shm),
     ];
     for (kind, target, flags, data) in mounts {
-        // /sys is mounted read-only, and has the directory.
+        // /sys has the directory.
         if target != "/sys/fs/cgroup" {
             make_directory(target)?;
         }
         mount(kind, target, kind, flags, data).during(|| format!("mount {target}"))?;
     }
     Ok(())
+}
+
+/// The guest kernel's devices, except those that the agent uses and those that [`devices`] creates.
+fn all_devices() -> Result<(), AgentError> {
+    // Opening one of these loads its module.
+    let on_demand = [("fuse", 229), ("net/tun", 200), ("loop-control", 237)];
+    let mut all =
+        on_demand.map(|(name, minor)| (DeviceKind::Character, name.to_owned(), 10, minor)).to_vec();
+    all.extend((0..8).map(|minor| (DeviceKind::Block, format!("loop{minor}"), 7, minor)));
+    for (kind, class) in [(DeviceKind::Block, "block"), (DeviceKind::Character, "char")] {
+        for entry in fs::read_dir(format!("/sys/dev/{class}")).during(|| "list devices")?.flatten()
+        {
+            let text = fs::read_to_string(entry.path().join("uevent")).unwrap_or_default();
+            let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
+            let number = |name| field(name)?.parse().ok();
+            if let (Some(name), Some(major), Some(minor)) =
+                (field("DEVNAME="), number("MAJOR="), number("MINOR="))
+            {
+                all.push((kind, name.to_owned(), major, minor));
+            }
+        }
+    }
+    let is_reserved = |name: &str| {
+        DEVICES.iter().any(|(own, ..)| *own == name)
+            || ["ptmx", "console", "vport", "hvc", "tty", "vcs"]
+                .iter()
+                .any(|it| name.starts_with(it))
+    };
+    all.into_iter().filter(|(_, name, ..)| !is_reserved(name)).try_for_each(
+        |(kind, name, major, minor)| {
+            let (major, minor, path) = (Some(major), Some(minor), format!("/dev/{name}"));
+            make_device(&Device { kind, major, minor, access: Device::FULL_ACCESS, path })?;
+            // As on a host, disks and kernel memory are for root only.
+            let is_public = on_demand[..2].iter().any(|(public, _)| *public == name);
+            let mode = Mode::from_raw_mode(if is_public { 0o666 } else { 0o600 });
+            chmod(format!("/dev/{name}"), mode).during(|| format!("set the mode of /dev/{name}"))
+        },
+    )
 }
 
 fn devices() -> Result<(), AgentError> {

@@ -30,6 +30,8 @@ pub struct Volumes {
     pub mounts: Vec<DetachedVolume>,
     /// The delta disk, if it is yet to be told [`FILLED`].
     delta: Option<OwnedFd>,
+    /// An inspection has no shared volumes, so it cannot populate them all.
+    is_inspection: bool,
     /// Of NFS directories, which others may want to fill too.
     _locks: Vec<File>,
 }
@@ -82,7 +84,7 @@ impl Volumes {
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
             Some(open(DELTA, flags, Mode::empty()).during(|| format!("open {DELTA}"))?)
         };
-        Ok(Volumes { mounts, delta, _locks: locks })
+        Ok(Volumes { mounts, delta, is_inspection: spec.visit, _locks: locks })
     }
 
     /// In the new root, before anything hides what the image has.
@@ -98,7 +100,9 @@ impl Volumes {
 
     /// Notes that all are mounted, and lets others have theirs.
     pub fn filled(self) -> Result<(), AgentError> {
-        let Some(delta) = &self.delta else { return Ok(()) };
+        let Some(delta) = self.delta.as_ref().filter(|_| !self.is_inspection) else {
+            return Ok(());
+        };
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
         openat(delta, FILLED, flags, Mode::RUSR | Mode::WUSR)
             .map(drop)

@@ -8,7 +8,9 @@
 //! output, or ends the process with a message on stderr and a non-zero exit code.
 
 mod changes;
+mod connect;
 mod export;
+mod files;
 mod pack;
 mod processes;
 mod unpack;
@@ -99,7 +101,21 @@ fn prepare(errand: GuestOperation, main: &OwnedFd) -> Result<Work, StartFailure>
             let name = last_part(&path).into_bytes();
             Ok(Box::new(move || pack::pack(&path, name, whole(rustix::stdio::stdout())?)))
         }
+        GuestOperation::Connect { path } => {
+            enter()?;
+            let socket = connect::connect(&absolute(&path))?;
+            Ok(Box::new(move || {
+                connect::relay(
+                    socket,
+                    whole(rustix::stdio::stdin())?,
+                    whole(rustix::stdio::stdout())?,
+                )
+            }))
+        }
         // These look from outside too.
+        GuestOperation::Files(operation) => Ok(Box::new(move || {
+            files::run(operation, whole(rustix::stdio::stdin())?, whole(rustix::stdio::stdout())?)
+        })),
         GuestOperation::Export => pack_whole(crate::root::ROOT, export::ExportScope::All),
         GuestOperation::PackChanges => pack_whole(crate::root::UPPER, export::ExportScope::Changes),
         GuestOperation::Unpack { path, keep_kinds, owner } => {

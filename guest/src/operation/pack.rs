@@ -8,7 +8,7 @@ use std::fs::{self, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tar::{Builder, EntryType, Header, HeaderMode};
 
 /// What a name or link target may be long in a header; longer ones go before it.
@@ -17,9 +17,13 @@ const SHORT: usize = 99;
 /// `name` is what `path` is called in the archive; nameless, only what is in it is there. What is mounted
 /// below `path` is an empty directory unless it is a volume: it is not the container's, or has no end.
 pub fn pack(path: &Path, name: Vec<u8>, out: impl Write) -> Result<(), AgentError> {
+    pack_all(vec![(path.to_path_buf(), name)], out)
+}
+
+/// The same for several paths on one file system, the last one first.
+pub fn pack_all(mut waiting: Vec<(PathBuf, Vec<u8>)>, out: impl Write) -> Result<(), AgentError> {
     let mut packer = Packer::new(out);
     // Depth first, each directory before what is in it, in the order of names.
-    let mut waiting = vec![(path.to_path_buf(), name)];
     let mut device = None;
     while let Some((path, name)) = waiting.pop() {
         let found = match fs::symlink_metadata(&path) {
@@ -188,7 +192,6 @@ pub(super) fn attributes(path: &Path) -> Vec<(String, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::PathBuf;
 
     #[test]
     fn an_archive_holds_links_long_names_and_what_is_asked_for() {

@@ -37,8 +37,11 @@ pub fn instruction(code: u8, target: u8, source: u8, offset: i16, value: u32) ->
 pub fn attach_device_filter(cgroup: &impl AsFd, program: &[u64]) -> Result<()> {
     const TYPE_CGROUP_DEVICE: u32 = 15;
     const ATTACH_CGROUP_DEVICE: u32 = 6;
+    /// A nested engine may add filters. An access must then pass all of them.
+    const ALLOW_MULTI: u32 = 2;
     let loaded = load(TYPE_CGROUP_DEVICE, 0, program)?;
-    let attributes = [pair(number(cgroup), number(&loaded)), pair(ATTACH_CGROUP_DEVICE, 0)];
+    let attributes =
+        [pair(number(cgroup), number(&loaded)), pair(ATTACH_CGROUP_DEVICE, ALLOW_MULTI)];
     // SAFETY: the attributes hold no pointer.
     unsafe { call(PROGRAM_ATTACH, &attributes) }.map(drop)
 }

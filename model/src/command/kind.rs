@@ -90,6 +90,9 @@ impl CommandBody {
             CommandBody::AdvertiseApi { .. } => "advertise_api",
             CommandBody::ShareVolume { .. } => "share_volume",
             CommandBody::ReconcileFileServer { .. } => "reconcile_file_server",
+            CommandBody::InspectVolume { .. } => "inspect_volume",
+            CommandBody::MountFilesLive { .. } => "mount_files_live",
+            CommandBody::SetEndpointLabels { .. } => "set_endpoint_labels",
         }
     }
 
@@ -131,6 +134,8 @@ impl CommandBody {
             | CommandBody::SetUpCluster { .. }
             | CommandBody::Migrate { .. }
             | CommandBody::ShareVolume { .. }
+            | CommandBody::MountFilesLive { .. }
+            | CommandBody::SetEndpointLabels { .. }
             | CommandBody::SetUpContainer { .. } => true,
             CommandBody::Bootstrap(_)
             | CommandBody::FoundCell { .. }
@@ -177,6 +182,7 @@ impl CommandBody {
             | CommandBody::DrainCluster { .. }
             | CommandBody::UndrainCluster { .. }
             | CommandBody::ReconcileFileServer { .. }
+            | CommandBody::InspectVolume { .. }
             | CommandBody::ReleaseBrake { .. } => false,
         }
     }
@@ -184,6 +190,14 @@ impl CommandBody {
     /// The cell's level must be as high for it to be taken. What a release adds names its own here,
     /// before the row for all others. There is no cell yet when one is founded, and so no level.
     pub fn level(&self) -> FeatureLevel {
+        if matches!(
+            self,
+            CommandBody::InspectVolume { .. }
+                | CommandBody::MountFilesLive { .. }
+                | CommandBody::SetEndpointLabels { .. }
+        ) {
+            return FeatureLevel::FILES_AND_PODS;
+        }
         if matches!(self, CommandBody::ShareVolume { .. } | CommandBody::ReconcileFileServer { .. })
             || matches!(self, CommandBody::CreateVolume(new) if has_shared_option(&new.options))
         {

@@ -444,4 +444,18 @@ pub enum CommandBody {
     ReconcileFileServer {
         volume: VolumeId,
     },
+    /// Gives a shared volume without a running file server its next epoch, for an offline inspection.
+    InspectVolume {
+        id: VolumeId,
+    },
+    /// Turns a stopped container's copies of these pushed paths into live mounts.
+    MountFilesLive {
+        id: ContainerId,
+        sources: Vec<String>,
+    },
+    /// Sets labels of an endpoint, which hold its Docker settings. `None` removes a label.
+    SetEndpointLabels {
+        endpoint: EndpointId,
+        labels: Vec<(String, Option<String>)>,
+    },
 }

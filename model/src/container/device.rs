@@ -32,4 +32,10 @@ impl Device {
     pub const READ: u8 = 2;
     pub const WRITE: u8 = 4;
     pub const FULL_ACCESS: u8 = Self::MKNOD | Self::READ | Self::WRITE;
+
+    /// The entry of a privileged container. It has all devices, and can write `/sys` and its cgroup.
+    pub fn privileged() -> Device {
+        let (kind, access) = (DeviceKind::All, Device::FULL_ACCESS);
+        Device { kind, major: None, minor: None, access, path: "/dev".to_owned() }
+    }
 }

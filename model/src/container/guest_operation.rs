@@ -31,6 +31,11 @@ pub enum GuestOperation {
     Export,
     /// Writes what differs from the image as a tar archive, as a layer of images has it.
     PackChanges,
+    /// An operation on pushed files.
+    Files(crate::files::FilesOperation),
+    /// Relays its input and output to a Unix socket, once that accepts connections. It updates the
+    /// socket's modification time, so that the server can tell when it was last used.
+    Connect { path: String },
 }
 
 /// A process of the container.

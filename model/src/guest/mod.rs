@@ -56,7 +56,7 @@ pub use crate::compat::in_guest::*;
 
 /// Versions of this protocol that this build speaks.
 pub const PROTOCOL_MIN: u16 = 3;
-pub const PROTOCOL_MAX: u16 = 7;
+pub const PROTOCOL_MAX: u16 = 8;
 /// The first version whose agents know `Halt`.
 pub const HALTS_SINCE: u16 = 4;
 /// The first version whose agents take a `Clock` gently while their container runs. Those before set the
@@ -70,6 +70,8 @@ pub const NICS_SINCE: u16 = 5;
 pub const DEVICES_SINCE: u16 = 6;
 /// The first version whose agents serve and mount shared volumes.
 pub const SHARED_VOLUMES_SINCE: u16 = 7;
+/// The first version with pushed files and privileged containers.
+pub const FILES_SINCE: u16 = 8;
 
 /// Name of the virtio-serial port that carries the channel.
 pub const AGENT_PORT: &str = "berth.agent";

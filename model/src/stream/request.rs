@@ -170,6 +170,11 @@ impl StreamRequest {
     /// The first version of the protocol that has it.
     pub const fn since(&self) -> u16 {
         match self {
+            StreamRequest::Errand {
+                errand: GuestOperation::Files(_) | GuestOperation::Connect { .. },
+                ..
+            }
+            | StreamRequest::Visit { errand: GuestOperation::Files(_), .. } => 6,
             StreamRequest::Attach { from: OutputFrom::Offset(_), .. }
             | StreamRequest::Exec { ask: ExecRequest::Follow { .. }, .. } => 5,
             StreamRequest::Attach { .. }

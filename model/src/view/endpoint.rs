@@ -21,6 +21,16 @@ pub struct EndpointView {
     /// See `PATCH /v1/endpoints/{endpoint}/docker`.
     #[serde(default = "placement_labels_default")]
     pub placement_labels: bool,
+    /// See `PATCH /v1/endpoints/{endpoint}/docker`.
+    #[serde(default)]
+    pub privileged: bool,
+    /// See `PATCH /v1/endpoints/{endpoint}/docker`.
+    #[serde(default)]
+    pub builder_image: String,
+    #[serde(default)]
+    pub builder_cpu_millis: u64,
+    #[serde(default)]
+    pub builder_memory_bytes: u64,
     pub quota: QuotaView,
     pub usage: UsageView,
     pub container_vms: u32,
@@ -143,6 +153,22 @@ pub struct DockerSettings {
     /// `berth.datastore`. True by default. The member `Berth` of their output has the same facts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement_labels: Option<bool>,
+    /// Whether new containers may use `--privileged`, which gives them full rights over their own
+    /// guest kernel. False by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub privileged: Option<bool>,
+    /// The image of the builder VM. It must have `dockerd` and `sh`. `docker:dind` by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = bounds::IMAGE_MAX), regex(pattern = bounds::IMAGE))]
+    pub builder_image: Option<String>,
+    /// The CPUs of the builder VM. 1000 by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 10, max = bounds::CPU_MAX))]
+    pub builder_cpu_millis: Option<u64>,
+    /// The memory of the builder VM. 2 GiB by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = crate::builder::MEMORY_MIN, max = bounds::MEMORY_MAX))]
+    pub builder_memory_bytes: Option<u64>,
 }
 
 /// Limits to change. Null removes a limit, and omitted fields are unchanged.

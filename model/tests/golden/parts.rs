@@ -70,6 +70,7 @@ fn of_processes() {
 
 #[test]
 fn of_errands() {
+    use berth_model::files::{FilesOperation, StoreRequest};
     let path = || "/p".to_owned();
     let errands = [
         GuestOperation::Processes,
@@ -79,7 +80,26 @@ fn of_errands() {
         GuestOperation::Unpack { path: path(), keep_kinds: true, owner: Some("o".to_owned()) },
         GuestOperation::Export,
         GuestOperation::PackChanges,
+        GuestOperation::Files(FilesOperation::UpdateCopies { paths: vec![path()] }),
+        GuestOperation::Connect { path: path() },
     ];
+    let requests = [
+        StoreRequest::List { paths: vec![path()], pushed_only: true },
+        StoreRequest::Resolve { paths: vec![(path(), true)] },
+        StoreRequest::Push,
+        StoreRequest::Pack { paths: vec![path()] },
+        StoreRequest::Remove { paths: vec![path()], force: true },
+    ];
+    check(
+        &requests,
+        &expect![[r#"
+        List 0001022f7001
+        Resolve 0101022f7001
+        Push 02
+        Pack 0301022f70
+        Remove 0401022f7001
+    "#]],
+    );
     check(
         &errands,
         &expect![[r#"
@@ -90,6 +110,8 @@ fn of_errands() {
         Unpack 04022f700101016f
         Export 05
         PackChanges 06
+        Files 070101022f70
+        Connect 08022f70
     "#]],
     );
     check(

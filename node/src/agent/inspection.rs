@@ -18,7 +18,7 @@ use super::Agent;
 use crate::assignment_diff::LocalVm;
 use crate::mailbox::Posted;
 use crate::vm::{self, InspectionMarker, VmHandle, VmPhase};
-use crate::vm_settings::VmSettings;
+use crate::vm_settings::{EMPTY_BASE, VmSettings};
 use crate::volumes;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, Handler, Message, WrapFuture as _};
 use berth_model::container::StopOrder;
@@ -204,7 +204,10 @@ impl Agent {
             epoch: Epoch(0),
             directory: run_directory.join("visit"),
             visits: Some(own.container(container)),
-            base: image.base(order.spec.image),
+            base: match order.spec.is_file_server() {
+                true => run_directory.join(EMPTY_BASE),
+                false => image.base(order.spec.image),
+            },
             run_directory,
             volumes: volumes::disks(&reached, &order.spec)?,
             order: bare(order),

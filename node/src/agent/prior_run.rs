@@ -69,8 +69,7 @@ pub fn settings_of(
         |id| reached.get(&id).ok_or_else(|| format!("this host cannot reach datastore {id}"));
     let run_directory = run_directory.join(format!("{container}/{}", epoch.0));
     let base = match order.spec.is_file_server() {
-        // `save_settings` writes it.
-        true => run_directory.join("empty.squashfs"),
+        true => run_directory.join(crate::vm_settings::EMPTY_BASE),
         false => reach(order.image_datastore)?.base(order.spec.image),
     };
     Ok(VmSettings {

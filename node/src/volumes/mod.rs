@@ -146,6 +146,7 @@ pub fn remove(
     let turn = turn.ok_or_else(|| io::Error::other("a job on the volume is still running"))?;
     let directory = datastore.volume(folder, id);
     refuse_later(&directory, epoch)?;
+    delete(datastore.throw_away(&datastore.container(ContainerId::of_volume_inspection(id)))?)?;
     let grave = datastore.throw_away(&directory)?;
     turn.end();
     Ok(grave)

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::images::recipes::{EPOCH, SUITE};
+use crate::images::recipes::EPOCH;
 use crate::images::tree::Tree;
 use crate::process::{command, succeed};
 use crate::steps::say;
@@ -30,7 +30,7 @@ const LINKED: &str = r#"mkdir -p "$1/usr/share/man/man1" "$1/usr/share/man/man7"
 const TRACES: [&str; 3] = ["etc/hostname", "etc/resolv.conf", "var/cache/ldconfig/aux-cache"];
 
 /// Makes the file system with these packages and all that they need.
-pub fn bootstrap(work: &Path, packages: &[&str]) -> Result<Tree> {
+pub fn bootstrap(work: &Path, suite: &str, packages: &[&str]) -> Result<Tree> {
     let name = if packages.is_empty() { "base".to_owned() } else { packages.join("-") };
     let tar = work.join(format!("{name}.tar"));
     let log = work.join(format!("{name}.log"));
@@ -42,7 +42,7 @@ pub fn bootstrap(work: &Path, packages: &[&str]) -> Result<Tree> {
         run.arg(format!("--include={}", packages.join(",")));
         run.arg(format!("--essential-hook={LINKED}"));
     }
-    run.arg(SUITE).arg(&tar).env("SOURCE_DATE_EPOCH", EPOCH.to_string());
+    run.arg(suite).arg(&tar).env("SOURCE_DATE_EPOCH", EPOCH.to_string());
     let out = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
     say(&format!("building a Debian file system ({name})"));
     succeed(run.stdin(std::process::Stdio::null()).stdout(out.try_clone()?).stderr(out))

@@ -22,7 +22,7 @@ use anyhow::{Context, Result, anyhow};
 use sha2::{Digest, Sha256};
 
 use crate::cache::Cache;
-use crate::images::recipes::{Content, RECIPES, Recipe};
+use crate::images::recipes::{Content, NEWER_SUITE, RECIPES, Recipe, SUITE};
 use crate::images::tree::Tree;
 use crate::packages::Apt;
 use crate::steps::say;
@@ -83,17 +83,19 @@ struct Bootstraps {
 
 impl Bootstraps {
     fn run(work: &Path, recipes: &[&Recipe]) -> Result<Bootstraps> {
-        let mut wanted: BTreeSet<&'static [&'static str]> = BTreeSet::new();
+        let mut wanted: BTreeSet<(&str, &'static [&'static str])> = BTreeSet::new();
         for recipe in recipes {
             if let Content::Debian { packages, .. } = recipe.content {
-                wanted.extend([&[], packages]);
+                wanted.extend([(SUITE, &[][..]), (SUITE, packages)]);
+            } else if let Content::Newer { packages } = recipe.content {
+                wanted.insert((NEWER_SUITE, packages));
             }
         }
         let made = thread::scope(|scope| {
             let runs: Vec<_> = wanted
                 .into_iter()
-                .map(|packages| {
-                    let run = scope.spawn(move || debian::bootstrap(work, packages));
+                .map(|(suite, packages)| {
+                    let run = scope.spawn(move || debian::bootstrap(work, suite, packages));
                     (packages, run)
                 })
                 .collect();
@@ -120,6 +122,7 @@ fn layers(recipe: &Recipe, bootstraps: &Bootstraps, busybox: &Path) -> Result<Ve
     Ok(match recipe.content {
         Content::Busybox => vec![busybox::tree(busybox)?],
         Content::Hello => vec![hello::tree()],
+        Content::Newer { packages } => vec![bootstraps.with(packages)?.clone()],
         Content::Debian { packages, adjust } => {
             let base = bootstraps.with(&[])?;
             let mut layers = vec![base.clone()];

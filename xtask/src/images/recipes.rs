@@ -22,10 +22,14 @@ pub enum Content {
     Hello,
     /// Debian as the lower layer; if there are packages, they and what `adjust` does are the upper.
     Debian { packages: &'static [&'static str], adjust: fn(&mut Tree) },
+    /// One layer of a newer Debian with these packages.
+    Newer { packages: &'static [&'static str] },
 }
 
 /// The release of Debian inside; not the machine's, so that the images are the same everywhere.
 pub const SUITE: &str = "bookworm";
+/// It has a Docker Engine that current clients and buildx can use.
+pub const NEWER_SUITE: &str = "trixie";
 
 /// In seconds; every file that would be younger, and every date in the images.
 pub const EPOCH: u64 = 1_700_000_000;
@@ -97,6 +101,12 @@ pub const RECIPES: &[Recipe] = &[
         name: "qperf",
         content: Content::Debian { packages: &["qperf"], adjust: |_| {} },
         command: &["qperf"],
+        ..PLAIN
+    },
+    Recipe {
+        name: "dockerd",
+        content: Content::Newer { packages: &["docker.io", "docker-cli", "ca-certificates"] },
+        command: &["dockerd"],
         ..PLAIN
     },
 ];

@@ -79,6 +79,7 @@ pub const LONG: &[Part] = &[
         "races for volumes, backups, moves and NFS",
         &["shared_volumes", "volumes", "volume_jobs", "volumes_on_nfs"],
     ),
+    cells("projects", "the example projects, builds and pods", &["projects", "builds", "pods"]),
     cells("databases", "50 power cuts of PostgreSQL", &["databases"]),
     cells("crowds", "50 containers at once and 1,000 in a row", &["crowds"]),
     tests("containers", "all other tests with guests", Tests::OtherCells),

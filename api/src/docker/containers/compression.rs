@@ -11,6 +11,17 @@ const GZIP: &[u8] = b"\x1f\x8b\x08";
 /// bzip2, xz and zstd. A tar archive begins with a name, which none of these is.
 const OTHERS: [&[u8]; 3] = [b"BZh9", b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd"];
 
+/// By the first bytes of an archive.
+pub fn is_gzip(start: &[u8]) -> Result<bool, DockerError> {
+    if OTHERS.iter().any(|magic| start.starts_with(magic)) {
+        return Err(DockerError::bad(
+            "archives compressed with bzip2, xz or zstd are not supported; send a plain or \
+             gzip-compressed tar archive",
+        ));
+    }
+    Ok(start.starts_with(GZIP))
+}
+
 /// The compression of an archive, detected from its first bytes.
 #[derive(Default)]
 pub enum ArchiveCompression {
@@ -28,15 +39,9 @@ impl ArchiveCompression {
             return Ok(Vec::new());
         }
         if matches!(self, ArchiveCompression::Unknown) {
-            *self = if data.starts_with(GZIP) {
-                ArchiveCompression::Gzip(Box::new(MultiGzDecoder::new(Vec::new())))
-            } else if OTHERS.iter().any(|magic| data.starts_with(magic)) {
-                return Err(DockerError::bad(
-                    "archives compressed with bzip2, xz or zstd are not supported; send a plain or \
-                     gzip-compressed tar archive",
-                ));
-            } else {
-                ArchiveCompression::Plain
+            *self = match is_gzip(data)? {
+                true => ArchiveCompression::Gzip(Box::new(MultiGzDecoder::new(Vec::new()))),
+                false => ArchiveCompression::Plain,
             };
         }
         let ArchiveCompression::Gzip(decoder) = self else { return Ok(vec![data.to_vec()]) };

@@ -53,6 +53,9 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         return Err(DockerError::bad("no image specified"));
     }
     let view = call.view().await?;
+    if request.is_privileged() && !call.is_internal {
+        check_privileged(&view)?;
+    }
     let image = view.image(reference)?;
     platform::check_stored(call.query.all("platform"), reference)?;
     let defaults = view
@@ -64,12 +67,16 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         let network = attaching::plan(&view, &request, image, call.version);
         wanted.network = Some(network.map_err(not_of_the_image)?);
     }
-    let mut mounting = MountPlan::plan(&view, &request, image).map_err(not_of_the_image)?;
+    let mut mounting =
+        MountPlan::plan(&call, &view, &request, image).await.map_err(not_of_the_image)?;
     wanted.volumes = mounting.texts();
     let id = ContainerId::random(&mut rand::rng());
     let cluster = mounting.cluster(&view, &wanted.labels)?;
     let within = spec::PlacementScope { cluster, ..spec::PlacementScope::default() };
     let mut merged = spec::merge(id, wanted, image, reference, &defaults, within, body)?;
+    if !call.is_internal {
+        spec::check_not_builder(&merged.spec)?;
+    }
     merged.warnings.extend(attaching::warning(&view, &merged.spec.network));
     let new = NewContainer {
         id,
@@ -85,6 +92,18 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         return Err(error);
     }
     Ok(created(id.to_string(), &json!({"Id": id.to_string(), "Warnings": merged.warnings})))
+}
+
+fn check_privileged(view: &View) -> Result<(), DockerError> {
+    match view.fleet.endpoint(view.endpoint) {
+        Some(endpoint) if !endpoint.allows_privileged() => Err(DockerError::bad(format!(
+            "HostConfig.Privileged is refused: endpoint {0} does not allow --privileged; add the \
+             capabilities that you need with --cap-add, or ask an admin to run `berth endpoint set \
+             {0} --privileged true`",
+            endpoint.name
+        ))),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// The request as the spec keeps it for inspect.

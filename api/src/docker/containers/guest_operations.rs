@@ -11,6 +11,7 @@ use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::upload::unreadable;
 use crate::docker::volumes::{place, sharing};
+use crate::image_prefetch::ImagePrefetcher;
 use crate::streams::{NodeStream, StreamChunk, StreamError};
 use crate::translate::container::{archive, top};
 use berth_model::command::CommandBody;
@@ -18,6 +19,7 @@ use berth_model::container::guest_operation::{ChangeKind, GuestOperation, PathIn
 use berth_model::guest::{STDIN_DATA_MAX, StartFailure};
 use berth_model::stream::{StreamRefusal, StreamRequest};
 use berth_model::{ContainerVm, DockerAction, Host, VmState};
+use berth_scheduler::Fleet;
 use berth_scheduler_core::assignment::run_order;
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
@@ -158,7 +160,7 @@ pub async fn open(
 ) -> Result<NodeStream, DockerError> {
     let host = match &vm.state {
         VmState::Created | VmState::Exited { .. } if !vm.is_restarting() => {
-            return inspect_offline(call, view, vm, errand).await;
+            return inspect_offline(&call.bringing(), &view.fleet, vm, errand).await;
         }
         VmState::Created
         | VmState::Exited { .. }
@@ -201,19 +203,19 @@ async fn open_on_host(
 
 /// Runs a guest operation offline: a host that reaches the container's disks boots a VM with them.
 /// The volumes are reopened each time for exclusive use, and the order carries their new epochs.
-async fn inspect_offline(
-    call: &Call,
-    view: &View,
+pub async fn inspect_offline(
+    cell: &ImagePrefetcher<'_>,
+    fleet: &Fleet,
     vm: &ContainerVm,
     errand: GuestOperation,
 ) -> Result<NodeStream, DockerError> {
-    sharing::check_offline_access(&view.fleet, vm, &errand)?;
-    let has_volumes = !vm.spec.mounted().is_empty();
-    if has_volumes || vm.epoch.0 == 0 && !vm.visited {
-        call.submit(view.endpoint, CommandBody::VisitContainer { id: vm.id }).await?;
+    sharing::check_offline_access(fleet, vm, &errand)?;
+    if !vm.spec.mounted().is_empty() || vm.epoch.0 == 0 && !vm.visited {
+        let command = CommandBody::VisitContainer { id: vm.id };
+        cell.scheduler.submit(cell.request(vm.endpoint(), None, command)).await?;
     }
-    let fleet = if has_volumes { call.newest() } else { view.fleet.clone() };
-    let vm = fleet.container(vm.id).ok_or_else(|| DockerError::no_such_container(&call.name))?;
+    let fleet = cell.scheduler.watch().borrow().clone();
+    let vm = fleet.container(vm.id).ok_or_else(|| DockerError::no_such_container(&vm.name))?;
     let reaches = |host: &Host| place::reaches(&fleet, host, &vm.spec);
     let (host, datastore) = logs::source_matching(&fleet, vm, reaches).map_err(|error| {
         DockerError::new(error.status, format!("{error}{}", place::location_hint(&fleet, &vm.spec)))
@@ -223,7 +225,7 @@ async fn inspect_offline(
     order.spec = sharing::without_shared_volumes(&order.spec).into();
     let request =
         StreamRequest::Visit { container: vm.id, datastore, order: Box::new(order), errand };
-    Ok(call.docker.streams.open(host, request).await?)
+    Ok(cell.streams.open(host, request).await?)
 }
 
 /// Runs a guest operation and returns its complete reply.
@@ -240,6 +242,8 @@ async fn request_reply<T: guest_replies::GuestReply>(
         GuestOperation::Processes
         | GuestOperation::Changes
         | GuestOperation::Export
+        | GuestOperation::Files(_)
+        | GuestOperation::Connect { .. }
         | GuestOperation::PackChanges => String::new(),
     };
     let (_kept, mut receiver) = open(call, view, vm, errand).await?.split();

@@ -4,6 +4,7 @@
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
+use crate::docker::files;
 use crate::docker::volumes::{self, place};
 use crate::outcome::{self, StartOutcome};
 use crate::translate::container::{self, signal};
@@ -72,6 +73,11 @@ async fn start_and_settle(
     volumes::sharing::share_within_project(call, view, vm).await?;
     let starter = call.bringing();
     let turn = starter.prepare_start(&call.docker.shared, &view.fleet, vm, true).await;
+    if let Err(refusal) = files::prepare_start(&starter, vm.id).await {
+        let cancelled =
+            if subject.auto_remove { cancel_start(call, view, &subject).await } else { Ok(()) };
+        return Err(start_error(refusal, cancelled));
+    }
     let index = match call.submit(view.endpoint, command).await {
         Ok(accepted) => accepted.revision.index,
         Err(SubmitError::Rejected(Rejection::AlreadyRunning(_))) => {

@@ -84,6 +84,7 @@ fn mounts(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
     vm.spec.mounts().any(|mount| match mount {
         Mount::Own(path) => path == wanted,
         Mount::Volume(mount) => mount.path == wanted || Some(mount.volume) == named,
+        Mount::Copy(copy) => copy.path == wanted || copy.source == wanted,
         Mount::Device(_) => false,
     })
 }

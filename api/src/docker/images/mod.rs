@@ -197,7 +197,7 @@ impl Committer {
 }
 
 /// As Docker writes ids of images.
-fn format_id(id: ImageId) -> String {
+pub fn format_id(id: ImageId) -> String {
     format!("sha256:{id}")
 }
 

@@ -14,10 +14,11 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use berth_model::image::registry::{Credentials, PullSelector, Repository, SearchOrder};
 use berth_model::stream::StreamRequest;
 use hyper::StatusCode;
+use hyper::header::{HeaderName, HeaderValue};
 use serde_json::{Map, Value, json};
 
 const BODY_MAX: usize = 64 << 10;
-const HEADER: &str = "x-registry-auth";
+pub const HEADER: HeaderName = HeaderName::from_static("x-registry-auth");
 
 /// As clients send it, in a header or a body.
 #[derive(Default)]
@@ -72,13 +73,24 @@ pub fn credentials(call: &Call) -> Result<Credentials, DockerError> {
     read(header.as_bytes()).map(AuthConfig::credentials)
 }
 
-/// Both alphabets of base64, padded or not, are about.
-fn read(header: &[u8]) -> Result<AuthConfig, DockerError> {
-    let wrong = || DockerError::bad("invalid X-Registry-Auth header: not base64-encoded JSON");
+/// From a build's `X-Registry-Config`, the `X-Registry-Auth` for one registry.
+pub fn credentials_for(all: &HeaderValue, registry: &str) -> Option<HeaderValue> {
+    let all: Map<String, Value> = serde_json::from_slice(&decode(all.as_bytes())?).ok()?;
+    let (_, found) = all.iter().find(|(address, _)| server(address) == registry)?;
+    base64::engine::general_purpose::URL_SAFE.encode(found.to_string()).try_into().ok()
+}
+
+/// Clients use both alphabets of base64, with and without padding.
+fn decode(header: &[u8]) -> Option<Vec<u8>> {
     let config =
         GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let decode = |alphabet| GeneralPurpose::new(alphabet, config).decode(header);
-    let text = decode(&URL_SAFE).or_else(|_| decode(&STANDARD)).map_err(|_| wrong())?;
+    decode(&URL_SAFE).or_else(|_| decode(&STANDARD)).ok()
+}
+
+fn read(header: &[u8]) -> Result<AuthConfig, DockerError> {
+    let wrong = || DockerError::bad("invalid X-Registry-Auth header: not base64-encoded JSON");
+    let text = decode(header).ok_or_else(wrong)?;
     if text.is_empty() {
         return Ok(AuthConfig::default());
     }

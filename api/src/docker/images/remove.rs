@@ -108,7 +108,7 @@ fn plan(
     reference: Option<&str>,
     force: bool,
 ) -> Result<Removal, DockerError> {
-    let users = view.containers().filter(|vm| vm.spec.image == image.id);
+    let users = view.fleet.containers_of(view.endpoint).filter(|vm| vm.spec.image == image.id);
     let others = view.fleet.images_of(view.endpoint).filter(|other| other.id != image.id);
     let around = RemovalContext {
         users: users.collect(),

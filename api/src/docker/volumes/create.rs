@@ -50,17 +50,24 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let id = match find(&view, &wish)? {
         Some(volume) => reuse(&call, volume, &wish).await?,
-        None => {
-            let mut new = PlannedVolume::plan(&view, wish, false)?;
-            let place = place_standalone(&call, &view, &mut new)?;
-            new.make(&call, view.endpoint, place).await?
-        }
+        None => standalone(&call, &view, wish).await?,
     };
     let fleet = call.newest();
     let volume = fleet.volume(id).ok_or_else(|| {
         DockerError::conflict("the volume was removed while it was being created")
     })?;
     Ok(created(volume.name.clone(), &show::summary(&fleet, volume)))
+}
+
+/// Creates a volume that is for no container yet.
+pub async fn standalone(
+    call: &Call,
+    view: &View,
+    settings: VolumeSettings,
+) -> Result<VolumeId, DockerError> {
+    let mut new = PlannedVolume::plan(view, settings, false)?;
+    let place = place_standalone(call, view, &mut new)?;
+    new.make(call, view.endpoint, place).await
 }
 
 /// One that is there, as large as the label says. Apply refuses what is smaller, or beyond a quota.

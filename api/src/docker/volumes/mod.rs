@@ -91,6 +91,13 @@ pub(super) async fn delete(call: &Call) -> Result<Answer, DockerError> {
         false => Err(no_such_volume(&call.name)),
     };
     let Some(volume) = view.fleet.volume_named(view.endpoint, &call.name) else { return missing() };
+    let is_files = view.fleet.files_volume(view.endpoint).is_some_and(|it| it.id == volume.id);
+    let has_copies =
+        |vm: &&berth_model::ContainerVm| vm.spec.file_copies().any(|it| !it.is_time_zone());
+    if is_files && let Some(vm) = view.containers().find(has_copies) {
+        let (name, id) = (&call.name, vm.id);
+        return Err(DockerError::conflict(format!("remove {name}: volume is in use - [{id}]")));
+    }
     match remove(call, &view, volume.id).await {
         Ok(()) => Ok(answer::empty(StatusCode::NO_CONTENT)),
         Err(SubmitError::Rejected(Rejection::NoSuchVolume(_))) => missing(),
@@ -110,9 +117,12 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
     // Clients of before API 1.42 mean those with names, too.
     let all = filters.truth("all")?.unwrap_or(false) || call.version.is_before(42);
     let view = call.view().await?;
+    // It holds all pushed files, including those that containers mount as copies.
+    let files = view.fleet.files_volume(view.endpoint).map(|volume| volume.id);
     let goes = |volume: &&Volume| {
         (all || volume.meta.labels.contains_key(ANONYMOUS))
             && !is_used(&view.fleet, volume)
+            && Some(volume.id) != files
             && filters.pass_labels(&volume.meta.labels)
     };
     let volumes: Vec<&Volume> = view.fleet.volumes_of(view.endpoint).filter(goes).collect();

@@ -14,12 +14,14 @@ use super::create::{self, PlannedVolume};
 use super::{place, remove_unused};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
+use crate::docker::files::binds;
 use crate::translate::container::devices;
 use crate::translate::container::request::CreateRequest;
 use crate::translate::volume::mounts::{self, VolumeMountRequest};
 use crate::translate::volume::{VolumeSettings, check_driver};
 use crate::translate::{Invalid, cluster};
 use berth_model::container::NetworkMode;
+use berth_model::container::device::Device;
 use berth_model::shared_volume::has_shared_option;
 use berth_model::volume::{DEFAULT_STORE, Mount, StorePlace};
 use berth_model::{
@@ -45,13 +47,15 @@ pub struct MountPlan {
 }
 
 impl MountPlan {
-    pub fn plan(
+    pub async fn plan(
+        call: &Call,
         view: &View,
         request: &CreateRequest,
         image: &Image,
     ) -> Result<MountPlan, DockerError> {
         let wishes = mounts::read(request)?;
-        let mut planned = MountPlan::default();
+        let mounts = binds::resolve(call, view, &wishes.binds).await?;
+        let mut planned = MountPlan { mounts, ..MountPlan::default() };
         for (path, wish) in wishes.volumes {
             planned.mount(view, path, wish)?;
         }
@@ -77,6 +81,9 @@ impl MountPlan {
         }
         let devices = request.host_config.as_ref().map(devices::read).transpose()?;
         planned.devices = devices.into_iter().flatten().map(Mount::Device).collect();
+        if request.is_privileged() {
+            planned.devices.push(Mount::Device(Device::privileged()));
+        }
         if view.fleet.feature_level() < FeatureLevel::DEVICES_AND_SUBPATHS
             && planned.all().any(Mount::is_device_or_subpath)
         {
@@ -153,6 +160,10 @@ impl MountPlan {
             let mount = match mount {
                 Mount::Volume(mount) => mount,
                 Mount::Device(_) => continue,
+                Mount::Copy(copy) => {
+                    self.mounts.insert(copy.path.clone(), Mount::Copy(copy));
+                    continue;
+                }
                 Mount::Own(path) => {
                     return Err(DockerError::bad(format!(
                         "container {name} stores {path} in its delta disk, which other containers \
@@ -189,8 +200,9 @@ impl MountPlan {
         }
         let Some(default) = cluster::default_of(fleet, view.endpoint) else { return Ok(None) };
         let existing = self.mounts.values().filter_map(|mount| match mount {
-            Mount::Volume(mount) => fleet.volume(mount.volume),
-            Mount::Own(_) | Mount::Device(_) => None,
+            // A shared volume is reached from every cluster.
+            Mount::Volume(mount) => fleet.volume(mount.volume).filter(|it| !it.is_shared()),
+            Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
         });
         let fixed = existing.filter(|volume| !relocation::is_movable(fleet, volume));
         let is_reached = |datastore| fleet.clusters_at(datastore).any(|id| id == default);
@@ -221,7 +233,7 @@ impl MountPlan {
         if let Some(moves) = relocation::for_create(&view.fleet, view.endpoint, spec, &demand) {
             call.bringing().commit_relocation(view.endpoint, moves).await;
         }
-        let view = &View { fleet: call.newest(), endpoint: view.endpoint };
+        let view = &View { fleet: call.newest(), ..*view };
         let places = self.places(call, view, spec)?;
         for (volume, wish) in &self.growing {
             create::reuse(call, volume, wish).await?;

@@ -6,7 +6,7 @@ use crate::docker::error::DockerError;
 use berth_model::command::CommandBody;
 use berth_model::container::NetworkMode;
 use berth_model::container::guest_operation::GuestOperation;
-use berth_model::guest::TmpfsMount;
+
 use berth_model::shared_volume::SHARED_VOLUMES_LABEL;
 use berth_model::volume::Mount;
 use berth_model::{ContainerSpec, ContainerVm, FeatureLevel, Rejection};
@@ -72,6 +72,8 @@ pub fn check_offline_access(
         GuestOperation::Processes
         | GuestOperation::Changes
         | GuestOperation::Export
+        | GuestOperation::Files(_)
+        | GuestOperation::Connect { .. }
         | GuestOperation::PackChanges => return Ok(()),
     };
     let path = crate::translate::volume::mounts::clean(path);
@@ -92,21 +94,15 @@ pub fn check_offline_access(
     Ok(())
 }
 
-/// The spec for an offline inspection. Each shared volume is replaced by an empty read-only
-/// directory, so that a write through a link fails and is not lost.
+/// The spec for an offline inspection, which is on no storage network.
 pub fn without_shared_volumes(spec: &ContainerSpec) -> ContainerSpec {
-    let (mut spec, mut confinement) = (spec.clone(), spec.confinement().clone());
-    spec.volumes.retain(|text| match Mount::read(text) {
-        Mount::Volume(mount) if mount.link.is_some() => {
-            confinement.tmpfs.push(TmpfsMount { read_only: true, ..TmpfsMount::new(&mount.path) });
-            false
-        }
-        Mount::Volume(_) | Mount::Own(_) | Mount::Device(_) => true,
-    });
+    let mut spec = spec.clone();
+    spec.volumes
+        .retain(|text| !matches!(Mount::read(text), Mount::Volume(it) if it.link.is_some()));
     if let NetworkMode::Attached(attachments) = &mut spec.network {
         attachments.nics.retain(|nic| nic.network.shared_volume().is_none());
     }
-    ContainerSpec { confinement: confinement.boxed(), ..spec }
+    spec
 }
 
 #[cfg(test)]

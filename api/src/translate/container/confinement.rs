@@ -32,7 +32,7 @@ pub fn read(host: &HostConfig) -> Result<Confinement, Invalid> {
             return Err(Invalid::bad(format!("{path:?} is not an absolute path")));
         }
     }
-    Ok(Confinement {
+    let confinement = Confinement {
         capabilities: capabilities(
             host.cap_add.as_deref().unwrap_or_default(),
             host.cap_drop.as_deref().unwrap_or_default(),
@@ -50,6 +50,16 @@ pub fn read(host: &HostConfig) -> Result<Confinement, Invalid> {
         read_only_paths: host.readonly_paths.clone(),
         dns_options: words("DnsOptions", host.dns_options.clone().unwrap_or_default())?,
         init: host.init.unwrap_or(false),
+    };
+    if host.privileged != Some(true) {
+        return Ok(confinement);
+    }
+    let (masked_paths, read_only_paths) = (Some(Vec::new()), Some(Vec::new()));
+    Ok(Confinement {
+        capabilities: Capabilities::ALL,
+        masked_paths,
+        read_only_paths,
+        ..confinement
     })
 }
 

@@ -9,7 +9,7 @@ use berth_model::{ContainerVm, MilliCpus};
 use serde_json::{Value, json};
 
 /// Shown as the client wrote them; nothing changes them after create.
-const ECHOED: [&str; 32] = [
+const ECHOED: [&str; 33] = [
     "Annotations",
     "Binds",
     "CapAdd",
@@ -32,6 +32,7 @@ const ECHOED: [&str; 32] = [
     "Mounts",
     "OomScoreAdj",
     "PortBindings",
+    "Privileged",
     "PublishAllPorts",
     "ReadonlyRootfs",
     "Runtime",

@@ -29,6 +29,7 @@ use super::network::nic;
 use super::time;
 use super::volume::{self, mounts};
 use berth_model::container::FinishedRun;
+use berth_model::files::FILES_VOLUME;
 use berth_model::network::DEFAULT_NETWORK;
 use berth_model::volume::Mount;
 use berth_model::{
@@ -257,11 +258,25 @@ fn memory(vm: &ContainerVm, request: &CreateRequest) -> Vec<Value> {
     mounts.collect()
 }
 
-/// Its volumes, among `Mounts`.
+fn bind(source: &str, path: &str, read_only: bool) -> Value {
+    json!({
+        "Type": "bind", "Source": source, "Destination": path,
+        "Mode": if read_only { "ro" } else { "" }, "RW": !read_only, "Propagation": "rprivate",
+    })
+}
+
+/// Its volumes and bind mounts, among `Mounts`.
 pub fn volumes(vm: &ContainerVm, around: &InspectContext<'_>) -> Vec<Value> {
     let shown = vm.spec.mounts().filter_map(|mount| {
-        let Mount::Volume(mount) = mount else { return None };
+        let mount = match mount {
+            Mount::Volume(mount) => mount,
+            Mount::Copy(copy) => return Some(bind(&copy.source, &copy.path, true)),
+            Mount::Own(_) | Mount::Device(_) => return None,
+        };
         let (found, source) = around.volumes.iter().find(|(found, _)| found.id == mount.volume)?;
+        if let Some(source) = mount.pushed_path().filter(|_| found.name == FILES_VOLUME) {
+            return Some(bind(source, &mount.path, mount.read_only));
+        }
         Some(json!({
             "Type": "volume", "Name": found.name, "Source": source, "Destination": mount.path,
             "Driver": volume::DRIVER, "Mode": if mount.read_only { "ro" } else { "z" },
@@ -278,7 +293,7 @@ fn declared(vm: &ContainerVm, request: &CreateRequest, around: &InspectContext<'
     let by_image = around.image.iter().flat_map(|image| &image.config.volumes);
     let own = vm.spec.mounts().filter_map(|mount| match mount {
         Mount::Own(path) => Some(path),
-        Mount::Volume(_) | Mount::Device(_) => None,
+        Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) => None,
     });
     let mut paths: BTreeSet<String> = by_client.chain(by_image).cloned().collect();
     let clean: BTreeSet<String> = paths.iter().map(|path| mounts::clean(path)).collect();

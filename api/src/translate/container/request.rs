@@ -73,6 +73,7 @@ pub struct HostConfig {
     pub links: Option<Vec<String>>,
     pub port_bindings: Option<BTreeMap<String, Option<Vec<Binding>>>>,
     pub publish_all_ports: Option<bool>,
+    pub privileged: Option<bool>,
     pub auto_remove: Option<bool>,
     pub console_size: Option<[u16; 2]>,
     pub dns: Option<Vec<String>>,
@@ -141,6 +142,10 @@ impl CreateRequest {
     pub fn read(checked: Value) -> Result<Self, Invalid> {
         serde_json::from_value(checked)
             .map_err(|error| Invalid::bad(format!("invalid container configuration: {error}")))
+    }
+
+    pub fn is_privileged(&self) -> bool {
+        self.host_config.as_ref().is_some_and(|host| host.privileged == Some(true))
     }
 
     /// What it asks for, in our terms; volumes apart, which `mounts` reads, and the image's part not yet

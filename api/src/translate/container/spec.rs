@@ -308,7 +308,7 @@ fn volumes(wanted: &ContainerOptions, image: &ImageConfig) -> Vec<String> {
 fn warnings(volumes: &[String]) -> Vec<String> {
     let own = volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Own(path) => Some(path),
-        Mount::Volume(_) | Mount::Device(_) => None,
+        Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) => None,
     });
     own.map(|path| {
         format!(
@@ -325,6 +325,15 @@ fn first_of(wanted: &str, image: &str) -> String {
 
 fn union(one: &[String], other: &[String]) -> Vec<String> {
     one.iter().chain(other).collect::<BTreeSet<_>>().into_iter().cloned().collect()
+}
+
+/// A client's container must not pass for the builder, which is hidden and gets the endpoint's builds.
+pub(crate) fn check_not_builder(spec: &ContainerSpec) -> Result<(), Invalid> {
+    let label = berth_model::builder::BUILDER_LABEL;
+    match spec.labels.contains_key(label) {
+        true => Err(Invalid::bad(format!("the label {label} is reserved; use another name"))),
+        false => Ok(()),
+    }
 }
 
 #[cfg(test)]

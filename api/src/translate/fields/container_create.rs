@@ -11,13 +11,13 @@ const MEMORY_SET: &str = "a container VM has one memory node, number 0; leave --
 const REALTIME: &str = "real-time scheduling is not available; leave the --cpu-rt options out";
 const WINDOWS: &str = "berth runs Linux containers; leave this Windows option out";
 const SHARED_KERNEL: &str = "a container VM has its own kernel and shares no namespace with its \
-     host or with other container VMs; leave this option out";
+     host or with other container VMs; leave this option out, or use a pod, see `berth pod create`";
 const MOUNTS: &str = "mounts of this type are not implemented; put the data into the image or into \
      a volume";
 
-/// What a host path in `Binds` or `Mounts` is told.
-const HOST_PATH: &str = "host paths cannot be mounted: a container VM does not share a file system \
-     with its host; create a volume and fill it with docker cp";
+const SHARED_NETWORK: &str = "containers in separate VMs cannot share a network namespace; connect \
+     them to one network, or run them in a pod, see `berth pod create`";
+const NAMED_PIPE: &str = "named pipes exist only on Windows; use a published port";
 
 pub const CONTAINER_CREATE: &[Field] = &[
     Field("Hostname", Honoured),
@@ -124,7 +124,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.CpuPercent", Ignored),
     Field("HostConfig.IOMaximumIOps", Never(WINDOWS, &[])),
     Field("HostConfig.IOMaximumBandwidth", Never(WINDOWS, &[])),
-    Field("HostConfig.Binds", Weighed(check_binds)),
+    Field("HostConfig.Binds", Honoured),
     Field("HostConfig.ContainerIDFile", Honoured),
     Field("HostConfig.LogConfig", Honoured),
     Field("HostConfig.LogConfig.Type", Honoured),
@@ -177,14 +177,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.Links", Honoured),
     Field("HostConfig.OomScoreAdj", Honoured),
     Field("HostConfig.PidMode", Never(SHARED_KERNEL, &[])),
-    Field(
-        "HostConfig.Privileged",
-        Never(
-            "--privileged grants access to the host's kernel, which a container VM does not share; \
-             add the capabilities that you need with --cap-add",
-            &[],
-        ),
-    ),
+    Field("HostConfig.Privileged", Honoured),
     Field("HostConfig.PublishAllPorts", Honoured),
     Field("HostConfig.ReadonlyRootfs", Honoured),
     Field("HostConfig.SecurityOpt", Honoured),
@@ -242,18 +235,12 @@ fn check_runtime(value: &Value) -> Result<(), FieldRefusal> {
     }
 }
 
-fn check_binds(value: &Value) -> Result<(), FieldRefusal> {
-    let mut binds = value.as_array().into_iter().flatten().filter_map(Value::as_str);
-    let is_host_path = |bind: &str| bind.starts_with(['/', '.', '~']) && bind.contains(':');
-    if binds.any(is_host_path) { Err(FieldRefusal::Never(HOST_PATH)) } else { Ok(()) }
-}
-
 fn check_mounts(value: &Value) -> Result<(), FieldRefusal> {
     for mount in value.as_array().into_iter().flatten() {
         match mount.get("Type").and_then(Value::as_str) {
             // Without a type it is refused as the engine refuses it.
-            Some("tmpfs" | "volume") | None => {}
-            Some("bind" | "npipe") => return Err(FieldRefusal::Never(HOST_PATH)),
+            Some("bind" | "tmpfs" | "volume") | None => {}
+            Some("npipe") => return Err(FieldRefusal::Never(NAMED_PIPE)),
             Some(_) => return Err(FieldRefusal::NotYet(MOUNTS)),
         }
     }
@@ -266,7 +253,7 @@ fn check_network_mode(value: &Value) -> Result<(), FieldRefusal> {
             "a container VM cannot share its host's network: it has its own kernel; use the \
              default network",
         )),
-        mode if mode.starts_with("container:") => Err(FieldRefusal::Never(SHARED_KERNEL)),
+        mode if mode.starts_with("container:") => Err(FieldRefusal::Never(SHARED_NETWORK)),
         _ => Ok(()),
     }
 }

@@ -88,33 +88,22 @@ fn check(body: Value) -> String {
 }
 
 #[test]
-fn host_rights_and_host_paths_are_refused_by_name() {
-    expect![
-        "HostConfig.Privileged is refused: --privileged grants access to the host's kernel, \
-         which a container VM does not share; add the capabilities that you need with --cap-add"
-    ]
-    .assert_eq(&check(json!({"HostConfig": {"Privileged": true}})));
-    expect![
-        "HostConfig.Binds is refused: host paths cannot be mounted: a container VM does not \
-         share a file system with its host; create a volume and fill it with docker cp"
-    ]
-    .assert_eq(&check(json!({"HostConfig": {"Binds": ["/etc:/h"]}})));
+fn a_namespace_of_the_host_is_refused_by_name() {
     expect![
         "HostConfig.PidMode is refused: a container VM has its own kernel and shares no \
-         namespace with its host or with other container VMs; leave this option out"
+         namespace with its host or with other container VMs; leave this option out, or use a \
+         pod, see `berth pod create`"
     ]
     .assert_eq(&check(json!({"HostConfig": {"PidMode": "host"}})));
 }
 
 #[test]
-fn volumes_are_let_through_and_a_host_path_beside_them_is_not() {
-    let volumes = json!({"HostConfig": {"Binds": ["v:/x"], "VolumesFrom": ["web"]}});
+fn volumes_and_binds_are_let_through_and_an_image_mount_is_not() {
+    let volumes = json!({"HostConfig": {"Binds": ["v:/x", "/etc:/h"], "VolumesFrom": ["web"]}});
     assert_eq!(check(volumes.clone()), volumes.to_string());
-    let both = check(json!({"HostConfig": {"Binds": ["v:/x", "/etc:/h"]}}));
-    assert!(both.contains("is refused: host paths"), "{both}");
     let mount = |kind: &str| check(json!({"HostConfig": {"Mounts": [{"Type": kind}]}}));
     assert!(mount("volume").starts_with('{'));
-    assert!(mount("bind").contains("fill it with docker cp"));
+    assert!(mount("bind").starts_with('{'));
     assert!(mount("image").contains("not supported yet"));
 }
 
@@ -180,7 +169,7 @@ fn an_update_changes_what_can_change_and_refuses_the_rest_by_name() {
 
 #[test]
 fn names_are_matched_without_regard_to_case_as_the_engine_does() {
-    assert!(check(json!({"hostconfig": {"privileged": true}})).contains("HostConfig.Privileged"));
+    assert!(check(json!({"hostconfig": {"pidmode": "host"}})).contains("HostConfig.PidMode"));
     assert_eq!(check(json!({"image": "a"})), r#"{"Image":"a"}"#);
 }
 

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One of `HostConfig.Mounts`. Those of host paths were refused before.
+/// One of `HostConfig.Mounts`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Mount {
@@ -48,12 +48,28 @@ pub struct DriverConfig {
 pub struct MountRequests {
     /// By path.
     pub volumes: BTreeMap<String, VolumeMountRequest>,
+    /// By path.
+    pub binds: BTreeMap<String, BindRequest>,
     /// Containers whose volumes are wanted too, and whether only to be read.
     pub from: Vec<(String, bool)>,
     /// Where there is to be a volume of the container's own, unless something else is there.
     pub declared: BTreeSet<String>,
     /// Where memory is.
     pub memory: BTreeSet<String>,
+}
+
+/// A request to mount a pushed path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BindRequest {
+    pub source: String,
+    pub read_only: bool,
+    /// A missing source below a pushed directory is created as a directory.
+    pub create: bool,
+}
+
+enum Requested {
+    Volume(VolumeMountRequest),
+    Bind(BindRequest),
 }
 
 /// A request to mount one volume at a path.
@@ -89,10 +105,16 @@ pub fn read(request: &CreateRequest) -> Result<MountRequests, Invalid> {
     let mounts = host.mounts.iter().flatten().filter(|mount| !mount.is_memory()).map(of_mount);
     for wish in binds.chain(mounts) {
         let (path, wish) = wish?;
-        if wishes.memory.contains(&path) || wishes.volumes.contains_key(&path) {
+        if wishes.memory.contains(&path)
+            || wishes.volumes.contains_key(&path)
+            || wishes.binds.contains_key(&path)
+        {
             return Err(Invalid::bad(format!("Duplicate mount point: {path}")));
         }
-        wishes.volumes.insert(path, wish);
+        match wish {
+            Requested::Volume(volume) => drop(wishes.volumes.insert(path, volume)),
+            Requested::Bind(bind) => drop(wishes.binds.insert(path, bind)),
+        }
     }
     let others = host.volumes_from.iter().flatten().map(|other| of_other(other));
     wishes.from = others.collect::<Result<_, _>>()?;
@@ -101,8 +123,8 @@ pub fn read(request: &CreateRequest) -> Result<MountRequests, Invalid> {
     Ok(wishes)
 }
 
-/// `name:/path`, `name:/path:ro,nocopy`, or a path alone.
-fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, VolumeMountRequest), Invalid> {
+/// `name:/path`, `name:/path:ro,nocopy`, `/source:/path`, or a path alone.
+fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Invalid> {
     let parts: Vec<&str> = bind.split(':').collect();
     let (name, path, modes) = match parts.as_slice() {
         [path] => (None, *path, ""),
@@ -110,26 +132,91 @@ fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, VolumeMountReque
         [name, path, modes] => (Some(*name), *path, *modes),
         _ => return Err(Invalid::bad(format!("invalid volume specification: '{bind}'"))),
     };
+    if let Some(source) = name.filter(|name| name.starts_with(['/', '.', '~'])) {
+        let (mut read_only, wrong) = (false, || Invalid::bad(format!("invalid mode: {modes}")));
+        for mode in modes.split(',') {
+            match mode {
+                "ro" => read_only = true,
+                "" | "rw" | "z" | "Z" | "cached" | "consistent" | "delegated" => {}
+                "shared" | "rshared" | "slave" | "rslave" | "private" | "rprivate" => {
+                    check_propagation(mode)?
+                }
+                _ => return Err(wrong()),
+            }
+        }
+        return of_source(source, path, read_only, true);
+    }
     let (name, driver) = (name.map(str::to_owned), driver.map(str::to_owned));
     let request = VolumeRequest { name, driver, ..VolumeRequest::default() };
     let (read_only, copy) = read_modes(modes)?;
     Ok((
         target(path)?,
-        VolumeMountRequest {
+        Requested::Volume(VolumeMountRequest {
             volume: request.wish()?,
             read_only,
             copy,
             ..VolumeMountRequest::default()
-        },
+        }),
     ))
 }
 
-fn of_mount(mount: &Mount) -> Result<(String, VolumeMountRequest), Invalid> {
-    if mount.kind.as_deref() != Some("volume") {
+fn of_source(
+    source: &str,
+    path: &str,
+    read_only: bool,
+    create: bool,
+) -> Result<(String, Requested), Invalid> {
+    if !source.starts_with('/') || source.contains('\0') {
+        return Err(Invalid::bad(format!(
+            "invalid mount path: '{source}' mount path must be absolute"
+        )));
+    }
+    let source = clean(source);
+    if source.ends_with("/docker.sock") {
+        return Err(Invalid::bad(format!(
+            "{source} cannot be mounted: a container VM has no access to a host's sockets; run the \
+             container in a pod, which has its own Docker Engine, see `berth pod create`"
+        )));
+    }
+    if ["", "dev", "proc", "sys"].contains(&source.split('/').nth(1).unwrap_or_default()) {
+        return Err(Invalid::bad(format!(
+            "{source} cannot be mounted: a container VM has its own kernel and never sees a host's \
+             files; mount a directory that you have uploaded with `berth files push`"
+        )));
+    }
+    Ok((target(path)?, Requested::Bind(BindRequest { source, read_only, create })))
+}
+
+/// Nothing else mounts anything below a pushed path, so only `shared` would make a difference.
+fn check_propagation(mode: &str) -> Result<(), Invalid> {
+    match mode {
+        "" | "private" | "rprivate" | "slave" | "rslave" => Ok(()),
+        _ => Err(Invalid::bad(format!(
+            "mount propagation {mode} is refused: mounts do not propagate between container VMs; \
+             leave it out, or use a pod, see `berth pod create`"
+        ))),
+    }
+}
+
+fn of_bind_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
+    mount.check_options("BindOptions")?;
+    let source = mount.source.as_deref().filter(|source| !source.is_empty());
+    let source = source.ok_or_else(|| mount.wrong("field Source must not be empty"))?;
+    let options = mount.bind_options.as_ref().unwrap_or(&Value::Null);
+    check_propagation(options["Propagation"].as_str().unwrap_or_default())?;
+    let create = options["CreateMountpoint"] == true;
+    of_source(source, &mount.target, mount.read_only.unwrap_or(false), create)
+}
+
+fn of_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
+    if !matches!(mount.kind.as_deref(), Some("bind" | "volume")) {
         return Err(mount.wrong("mount type unknown"));
     }
     if mount.target.is_empty() {
         return Err(mount.wrong("field Target must not be empty"));
+    }
+    if mount.kind.as_deref() == Some("bind") {
+        return of_bind_mount(mount);
     }
     mount.check_options("VolumeOptions")?;
     let name = mount.source.clone().filter(|name| !name.is_empty());
@@ -148,7 +235,10 @@ fn of_mount(mount: &Mount) -> Result<(String, VolumeMountRequest), Invalid> {
         options.driver_config.unwrap_or_default();
     let volume = VolumeRequest { name, driver, driver_opts, labels: options.labels }.wish()?;
     let copy = !options.no_copy.unwrap_or(false);
-    Ok((target(&mount.target)?, VolumeMountRequest { volume, read_only, copy, subpath }))
+    Ok((
+        target(&mount.target)?,
+        Requested::Volume(VolumeMountRequest { volume, read_only, copy, subpath }),
+    ))
 }
 
 /// The clean form of a relative path that never leaves its root.

@@ -145,6 +145,15 @@ pub async fn run(
         Some(vm) => starter.prepare_start(&api.shared, &fleet, vm, condition.is_none()).await,
         None => StartTurn::default(),
     };
+    if !wish.has_done(&fleet, "start")
+        && vm.is_some_and(|vm| vm.spec.file_copies().next().is_some())
+    {
+        let prepared = match api.shared.prepare_files.get() {
+            Some(prepare) => prepare(&api.scheduler, &streams, &wish.principal, id).await,
+            None => Err("bind mounts need a scheduler that serves the Docker API".to_owned()),
+        };
+        prepared.map_err(|reason| Problem::new(ProblemKind::StartFailed, reason))?;
+    }
     // Of a start that this very request has asked for before, the run may be over.
     let before = vm.filter(|_| !wish.has_done(&fleet, "start")).map(|vm| vm.epoch);
     let start = CommandBody::StartContainer { id };

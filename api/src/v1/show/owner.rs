@@ -72,6 +72,10 @@ pub fn endpoint(fleet: &Fleet, endpoint: &Endpoint) -> EndpointView {
         default_disk_bytes: endpoint.defaults.disk.0,
         cold_boot: endpoint.boots_cold(),
         placement_labels: endpoint.shows_placement_labels(),
+        privileged: endpoint.allows_privileged(),
+        builder_image: endpoint.builder().image,
+        builder_cpu_millis: endpoint.builder().cpu.0,
+        builder_memory_bytes: endpoint.builder().memory.0,
         quota: QuotaView {
             cpu_millis: endpoint.quota.cpu.map(|cpu| cpu.0),
             memory_bytes: endpoint.quota.memory.map(|memory| memory.0),

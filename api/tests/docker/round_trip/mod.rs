@@ -79,6 +79,11 @@ fn copy_of(shown: &Value) -> Value {
 
 async fn prepare(cell: &Cell) {
     cell.load_busybox().await;
+    let body = r#"{"privileged": true}"#;
+    let headers = [("content-type", "application/json")];
+    let allowed =
+        http::request(cell.api, "PATCH", "/v1/endpoints/default/docker", &headers, body).await;
+    assert_eq!(allowed.status, 200, "{allowed:?}");
     let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
     cell.set_store(DEFAULT_STORE, place).await;
     let front = json!({"Name": "front", "IPAM": {"Config": [{"Subnet": "10.9.0.0/24"}]}});

@@ -57,6 +57,7 @@ pub fn containers() -> Groups {
         "Sysctls": [{"net.core.somaxconn": "1024"}], "Runtime": ["runc"], "Isolation": ["default"],
         "MaskedPaths": [[], ["/proc/kcore"]], "ReadonlyPaths": [[], ["/proc/sys"]],
     });
+
     let memory = [
         json!({"Memory": 64 << 20}),
         json!({"Memory": 64 << 20, "MemorySwap": 64 << 20}),
@@ -95,6 +96,8 @@ pub fn containers() -> Groups {
         memory.map(host).into(),
         cpu.map(host).into(),
         ending.map(host).into(),
+        // It masks no paths, whatever an earlier part says.
+        vec![host(json!({"Privileged": true, "MaskedPaths": [], "ReadonlyPaths": []}))],
         networks,
     ]);
     groups

@@ -140,7 +140,7 @@ pub async fn run(verb: Verb) -> Result<()> {
 }
 
 async fn create(arguments: Create) -> Result<()> {
-    let (client, defaults) = (arguments.connection.client()?, arguments.defaults);
+    let (client, defaults) = (arguments.connection.client()?, &arguments.defaults);
     let request = EndpointRequest {
         name: arguments.name.clone(),
         default_cpu_millis: defaults.default_cpus,
@@ -177,7 +177,7 @@ async fn equip(
     if is_upgraded {
         policy.requests_per_second.get_or_insert(Some(REQUESTS_PER_SECOND));
     }
-    let view = set_policy(client, created.clone(), &policy, arguments.defaults).await?;
+    let view = set_policy(client, created.clone(), &policy, &arguments.defaults).await?;
     let mut store =
         VolumeStoreRequest { datastore: arguments.volume_datastore.clone(), ..Default::default() };
     store.class = store.datastore.is_none().then(|| StorePlace::ANY_CLASS.to_owned());
@@ -214,8 +214,9 @@ async fn set(arguments: Set) -> Result<()> {
         unset.extend(&Setting::QUOTAS[..if has_more { 7 } else { 4 }]);
     }
     // The policy goes first, because its names are the likeliest to be rejected.
-    let view =
-        set_policy(&client, view, &policy.patch(&unset), defaults).await.with_context(unchanged)?;
+    let view = set_policy(&client, view, &policy.patch(&unset), &defaults)
+        .await
+        .with_context(unchanged)?;
     let patch = EndpointPatch {
         default_cpu_millis: defaults.default_cpus,
         default_memory_bytes: defaults.default_memory,
@@ -234,14 +235,18 @@ async fn set_policy(
     client: &Client,
     mut view: EndpointView,
     policy: &EndpointPolicyPatch,
-    defaults: Defaults,
+    defaults: &Defaults,
 ) -> Result<EndpointView> {
     if *policy != EndpointPolicyPatch::default() {
         view = with_host_reasons(client.patch_endpoint_policy(&view.id, policy, &OPTIONS).await)?;
     }
-    if defaults.placement_labels.is_some() {
-        let mut settings = DockerSettings::default();
-        settings.placement_labels = defaults.placement_labels;
+    let mut settings = DockerSettings::default();
+    settings.placement_labels = defaults.placement_labels;
+    settings.privileged = defaults.privileged;
+    settings.builder_image.clone_from(&defaults.builder_image);
+    settings.builder_cpu_millis = defaults.builder_cpus;
+    settings.builder_memory_bytes = defaults.builder_memory;
+    if settings != DockerSettings::default() {
         view =
             with_host_reasons(client.patch_docker_settings(&view.id, &settings, &OPTIONS).await)?;
     }

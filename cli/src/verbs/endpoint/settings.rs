@@ -5,7 +5,7 @@ use berth_client::view::{EndpointPolicyPatch, QuotaPatch, QuotaView};
 use berth_model::PortRange;
 
 /// Defaults for an endpoint's container VMs.
-#[derive(Clone, Copy, Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Defaults {
     /// Default number of CPUs of a container VM, such as 2 or 0.5.
     #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
@@ -25,6 +25,20 @@ pub struct Defaults {
     /// comparisons.
     #[arg(long, value_name = "SHOWN")]
     pub placement_labels: Option<bool>,
+    /// Allow `docker run --privileged` and pods. A privileged container has full rights over its own
+    /// guest kernel, and none on the host.
+    #[arg(long, value_name = "ALLOWED")]
+    pub privileged: Option<bool>,
+    /// Image of the VM that runs `docker build`. It must have dockerd and sh. The default is
+    /// docker:dind.
+    #[arg(long, value_name = "IMAGE")]
+    pub builder_image: Option<String>,
+    /// Number of CPUs of the builder VM. The default is 1.
+    #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
+    pub builder_cpus: Option<u64>,
+    /// Memory of the builder VM. The default is 2g.
+    #[arg(long, value_name = "MEMORY", value_parser = parse_bytes)]
+    pub builder_memory: Option<u64>,
 }
 
 /// Resource limits of an endpoint.

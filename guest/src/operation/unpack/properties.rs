@@ -71,7 +71,12 @@ impl Properties {
             let file = rustix::fs::open(target, flags, Mode::empty())?;
             // By its name it might be another one by now.
             let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-            rustix::fs::chmod(path, Mode::from_raw_mode(mode & 0o7777))?;
+            let mode = Mode::from_raw_mode(mode & 0o7777);
+            match rustix::fs::chmod(path, mode) {
+                // A process that is confined to a volume has no /proc.
+                Err(Errno::NOENT) => rustix::fs::chmod(target, mode)?,
+                changed => changed?,
+            }
         }
         self.set_time(target)
     }

@@ -30,8 +30,8 @@ mod outbound;
 use super::exec::{ExecReceivers, ExecSink, ExecSinks};
 use berth_model::container::exec::ToExec;
 use berth_model::guest::{
-    CLOCKS_SINCE, DEVICES_SINCE, ExitStatus, GuestNics, GuestStatus, HostToGuest, NICS_SINCE,
-    PROTOCOL_MAX, PROTOCOL_MIN, SHARED_VOLUMES_SINCE, StartFailure, VOLUMES_SINCE,
+    CLOCKS_SINCE, DEVICES_SINCE, ExitStatus, FILES_SINCE, GuestNics, GuestStatus, HostToGuest,
+    NICS_SINCE, PROTOCOL_MAX, PROTOCOL_MIN, SHARED_VOLUMES_SINCE, StartFailure, VOLUMES_SINCE,
 };
 use berth_model::handover::AgentLink;
 use berth_model::migration::MigrationNumber;
@@ -65,6 +65,9 @@ const OLDER_THAN_DEVICES: &str = "the guest agent is too old to support devices 
 
 const OLDER_THAN_SHARED_VOLUMES: &str = "the guest agent is too old to support shared volumes; run `berth assets` on the host and \
      restart the node";
+
+const OLDER_THAN_FILES: &str = "the guest agent is too old to support bind mounts and privileged containers; run `berth assets` \
+     on the host and restart the node";
 
 /// A request to the guest agent.
 #[derive(Debug)]
@@ -323,6 +326,10 @@ impl GuestLinkTask {
         }
         if self.is_older_than(SHARED_VOLUMES_SINCE) && !storage_links(mounts).is_empty() {
             return Some(OLDER_THAN_SHARED_VOLUMES);
+        }
+        let is_newer = |text: &String| Mount::read(text).is_copy_or_privileged();
+        if self.is_older_than(FILES_SINCE) && mounts.iter().any(is_newer) {
+            return Some(OLDER_THAN_FILES);
         }
         let has_nics = !self.nics.is_empty();
         (self.is_older_than(NICS_SINCE) && has_nics).then_some(OLDER_THAN_NETWORKS)

@@ -1,8 +1,11 @@
 //! Outbound messages to the guest agent: requests in order, and stdin within its credit.
 
-use super::{GuestLinkRequest, GuestLinkTask, Stdin, time};
+use super::{GuestLinkRequest, GuestLinkTask, OLDER_THAN_FILES, Stdin, time};
+use berth_model::container::exec::{FromExec, ToExec};
+use berth_model::container::guest_operation::GuestOperation;
 use berth_model::guest::{
-    HALTS_SINCE, HostToGuest, NICS_SINCE, STDIN_DATA_MAX, Stdio, VOLUMES_SINCE,
+    FILES_SINCE, HALTS_SINCE, HostToGuest, NICS_SINCE, STDIN_DATA_MAX, StartFailure, Stdio,
+    VOLUMES_SINCE,
 };
 use berth_wire::codec;
 use bytes::Bytes;
@@ -18,6 +21,13 @@ impl GuestLinkTask {
                     (*rows, *columns) = size;
                 }
                 self.waiting.push_back(HostToGuest::Setup(spec));
+            }
+            GuestLinkRequest::Say(HostToGuest::Exec {
+                exec,
+                say: ToExec::Errand(GuestOperation::Files(_) | GuestOperation::Connect { .. }),
+            }) if self.is_older_than(FILES_SINCE) => {
+                let failure = StartFailure { code: 128, text: OLDER_THAN_FILES.to_owned() };
+                self.listeners.hear(exec, FromExec::StartFailed(failure));
             }
             GuestLinkRequest::Say(message) => {
                 if let HostToGuest::Exec { exec, say } = &message {

@@ -202,7 +202,7 @@ impl Indexes {
         }
     }
 
-    /// Indexes a container VM by its endpoint and volumes, which never change.
+    /// Indexes a container VM by its endpoint and volumes. It never loses a volume.
     pub fn add_user(&mut self, vm: &ContainerVm) {
         self.containers.insert((vm.endpoint(), vm.id));
         for id in vm.spec.all_volumes() {

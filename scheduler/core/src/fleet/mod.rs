@@ -329,6 +329,11 @@ impl Fleet {
             CommandBody::RemoveVolume { id, keep } => self.remove_volume(at, id, keep),
             CommandBody::VolumeGone { id } => self.volume_gone(at, id),
             CommandBody::ShareVolume { id } => self.share_volume(at, id),
+            CommandBody::InspectVolume { id } => self.inspect_volume(at, id),
+            CommandBody::MountFilesLive { id, sources } => self.mount_files_live(at, id, &sources),
+            CommandBody::SetEndpointLabels { endpoint, labels } => {
+                self.set_endpoint_labels(at, endpoint, labels)
+            }
             CommandBody::ReconcileFileServer { volume } => self.reconcile_file_server(at, volume),
             CommandBody::ResizeVolume { id, size } => self.resize_volume(at, id, size),
             CommandBody::SetVolumeStore { endpoint, label, store } => {

@@ -1,5 +1,6 @@
 //! Command-line options that depend on the accelerator, KVM or TCG. Pure.
 
+use berth_model::Bytes;
 use berth_model::cluster::host::Accelerator;
 
 /// The guest kernel's command line.
@@ -24,21 +25,39 @@ pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> St
     line
 }
 
-/// Settings for TCG. The translation cache has a fixed size in MiB, because QEMU's default, a
-/// quarter of the guest's memory, is not accounted to any VM. When the cache overflows, it is
-/// flushed and all code is translated again.
+/// Settings for TCG. The translation cache is bounded, because QEMU's default, a quarter of the
+/// guest's memory, is not accounted to any VM. When the cache overflows, it is flushed and all code
+/// is translated again.
 #[derive(Clone, Copy, Debug)]
 pub enum TcgOptions {
-    /// The code of a boot is not needed again, and an ordinary container's fits.
-    Boot = 32,
+    /// The code of a boot is not needed again, and an ordinary container's fits in 32 MiB.
+    Boot,
     /// The warm-up deliberately leaves 30 MiB of translated code. The container's own code needs
     /// additional space.
-    Clone = 64,
+    Clone,
+    /// A guest with this much memory, more than 1 GiB, runs large programs such as Docker Engine.
+    Large(Bytes),
+}
+
+impl TcgOptions {
+    pub fn of_guest(memory: Bytes) -> TcgOptions {
+        if memory > Bytes::gib(1) { TcgOptions::Large(memory) } else { TcgOptions::Boot }
+    }
+
+    pub fn cache(self) -> Bytes {
+        match self {
+            TcgOptions::Boot => Bytes::mib(32),
+            TcgOptions::Clone => Bytes::mib(64),
+            TcgOptions::Large(memory) => Bytes::mib((memory.as_mib() / 12).min(256)),
+        }
+    }
 }
 
 pub fn accelerator(accelerator: Accelerator, translated: TcgOptions) -> String {
     match accelerator {
         Accelerator::Kvm => "kvm".to_owned(),
-        Accelerator::Tcg | Accelerator::Simulated => format!("tcg,tb-size={}", translated as u32),
+        Accelerator::Tcg | Accelerator::Simulated => {
+            format!("tcg,tb-size={}", translated.cache().as_mib())
+        }
     }
 }

@@ -114,7 +114,13 @@ pub fn arguments_from(
     listeners: ListenerFds,
 ) -> Vec<OsString> {
     let mut words = QemuArguments::default();
-    words.machine(machine, &plan.name(), &plan.cpu_model, &plan.numa, TcgOptions::Boot);
+    words.machine(
+        machine,
+        &plan.name(),
+        &plan.cpu_model,
+        &plan.numa,
+        TcgOptions::of_guest(plan.memory),
+    );
     match beginning {
         BootSource::Boot => words.kernel(machine, plan.memory),
         BootSource::Arrival { .. } => {

@@ -96,6 +96,8 @@ impl Fleet {
             | CommandBody::DeclareDead { .. }
             | CommandBody::PurgeEndpoint { .. }
             | CommandBody::Relocate(_)
+            | CommandBody::InspectVolume { .. }
+            | CommandBody::MountFilesLive { .. }
             | CommandBody::DisconnectContainer { .. } => {
                 let awaited = u32::try_from(call.awaited.len()).unwrap_or(u32::MAX);
                 Err(Rejection::RollCall { awaited })
@@ -117,6 +119,7 @@ impl Fleet {
             | CommandBody::ConfigureEndpoint { .. }
             | CommandBody::SetUpEndpoint { .. }
             | CommandBody::SetPlacementLabels { .. }
+            | CommandBody::SetEndpointLabels { .. }
             | CommandBody::SetEndpointPolicy { .. }
             | CommandBody::SetFailoverClusters { .. }
             | CommandBody::DrainCluster { .. }

@@ -150,7 +150,7 @@ impl Fleet {
         vm: &ContainerVm,
         deed: DockerAction,
     ) {
-        if vm.endpoint() == EndpointId::SYSTEM || vm.spec.is_file_server() {
+        if vm.endpoint() == EndpointId::SYSTEM || vm.spec.is_file_server() || vm.is_builder() {
             return;
         }
         self.emit_docker_event(at, vm.endpoint(), DockerEventBody { subject: named(vm), deed });

@@ -55,6 +55,22 @@ impl Fleet {
         })
     }
 
+    pub(super) fn set_endpoint_labels(
+        &mut self,
+        at: ApplyContext,
+        id: EndpointId,
+        labels: Vec<(String, Option<String>)>,
+    ) -> Answer {
+        self.change_endpoint(at, id, |endpoint| {
+            for (name, value) in labels {
+                match value {
+                    Some(value) => endpoint.meta.labels.insert(name, value),
+                    None => endpoint.meta.labels.remove(&name),
+                };
+            }
+        })
+    }
+
     pub(super) fn change_endpoint(
         &mut self,
         at: ApplyContext,

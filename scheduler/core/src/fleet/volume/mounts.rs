@@ -16,6 +16,7 @@ use crate::fleet::names::check_name;
 use crate::fleet::{ApplyContext, Fleet, ORPHAN_OF};
 use berth_model::container::NetworkMode;
 use berth_model::container::device::DEVICES_LABEL;
+use berth_model::files::FILES_LABEL;
 use berth_model::migration::Copies;
 use berth_model::rejection::NameKind;
 use berth_model::shared_volume::client_place;
@@ -53,9 +54,7 @@ impl Fleet {
 
     /// What a node is told of the container: its spec, with its volumes and networks as they are now.
     pub(crate) fn spec_for_node(&self, vm: &ContainerVm) -> Arc<ContainerSpec> {
-        let spec = with_volumes(&vm.spec, |id| {
-            self.mountable(vm.endpoint(), id).ok().map(without_volatile_fields)
-        });
+        let spec = self.with_found_volumes(vm.endpoint(), &vm.spec);
         let mut all = spec.network.attachments().cloned();
         for nic in spec.storage_nics() {
             all.get_or_insert_default().nics.push(nic);
@@ -69,7 +68,15 @@ impl Fleet {
         Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) })
     }
 
-    /// The same for the target of a migration, which has these copies of its volumes.
+    pub(super) fn with_found_volumes(
+        &self,
+        endpoint: EndpointId,
+        spec: &Arc<ContainerSpec>,
+    ) -> Arc<ContainerSpec> {
+        with_volumes(spec, |id| self.mountable(endpoint, id).ok().map(without_volatile_fields))
+    }
+
+    /// [`Self::spec_for_node`] for the target of a migration, which has these copies of its volumes.
     pub(crate) fn spec_for_target(&self, vm: &ContainerVm, copies: &Copies) -> Arc<ContainerSpec> {
         with_volumes(&self.spec_for_node(vm), |id| {
             let mut volume = without_volatile_fields(self.mountable(vm.endpoint(), id).ok()?);
@@ -94,6 +101,11 @@ impl Fleet {
             && spec.mounts().any(|mount| mount.is_device_or_subpath())
         {
             spec.demand.host_labels.insert(DEVICES_LABEL.to_owned(), KNOWN.to_owned());
+        }
+        if self.feature_level >= FeatureLevel::FILES_AND_PODS
+            && spec.mounts().any(|mount| mount.is_copy_or_privileged())
+        {
+            spec.demand.host_labels.insert(FILES_LABEL.to_owned(), KNOWN.to_owned());
         }
         for id in spec.shared_volumes() {
             self.mountable(endpoint, id)?;
@@ -284,7 +296,7 @@ fn with_volumes(
         return Arc::clone(spec);
     }
     let told = spec.mounts().map(|mount| match mount {
-        Mount::Own(_) | Mount::Device(_) => mount.text(),
+        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => mount.text(),
         Mount::Volume(mount) => {
             let is_client = mount.link.is_some_and(|link| link.is_client());
             let found =

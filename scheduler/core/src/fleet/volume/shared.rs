@@ -150,7 +150,7 @@ impl Fleet {
         }
     }
 
-    fn replace_spec(&mut self, at: ApplyContext, id: ContainerId, spec: ContainerSpec) {
+    pub(super) fn replace_spec(&mut self, at: ApplyContext, id: ContainerId, spec: ContainerSpec) {
         let Some(before) = self.container(id).map(hash::container_made) else { return };
         self.hash.take(before);
         self.change_container(at, id, |vm| vm.spec = Arc::new(spec));
@@ -269,13 +269,7 @@ impl Fleet {
         // Clients reclaim their locks after a failover only if the delta disk survives it.
         let datastore = volume.datastore().and_then(|id| self.datastore(id));
         let datastore = datastore.filter(|it| it.hosts.len() > 1).map(|it| it.id);
-        let demand = Demand {
-            cpu: SERVER_CPU,
-            memory: SERVER_MEMORY,
-            disk: SERVER_DISK,
-            datastore,
-            ..Demand::default()
-        };
+        let demand = Demand { datastore, ..server_demand() };
         let digest = Sha256::new()
             .chain_update(id.as_bytes())
             .chain_update(at.index.to_be_bytes())
@@ -301,12 +295,12 @@ impl Fleet {
     }
 }
 
-fn set_link(spec: &mut ContainerSpec, volume: VolumeId, link: StorageLink) {
+pub(super) fn set_link(spec: &mut ContainerSpec, volume: VolumeId, link: StorageLink) {
     let linked = spec.mounts().map(|mount| match mount {
         Mount::Volume(it) if it.volume == volume => {
             Mount::Volume(VolumeMount { link: Some(link), ..it })
         }
-        other @ (Mount::Volume(_) | Mount::Own(_) | Mount::Device(_)) => other,
+        other @ (Mount::Volume(_) | Mount::Own(_) | Mount::Device(_) | Mount::Copy(_)) => other,
     });
     spec.volumes = linked.map(|mount| mount.text()).collect();
 }
@@ -328,7 +322,11 @@ pub(in crate::fleet) fn too_many_nics() -> Rejection {
     invalid("number of networks and shared volumes", &(NICS_MAX + 1).to_string(), &rule)
 }
 
-fn server_spec(volume: &Volume, demand: Demand) -> ContainerSpec {
+pub(super) fn server_demand() -> Demand {
+    Demand { cpu: SERVER_CPU, memory: SERVER_MEMORY, disk: SERVER_DISK, ..Demand::default() }
+}
+
+pub(super) fn server_spec(volume: &Volume, demand: Demand) -> ContainerSpec {
     let mount = VolumeMount {
         volume: volume.id,
         path: format!("/{}", shared_volume::DIRECTORY),

@@ -230,6 +230,7 @@ impl Fleet {
         }
         self.change_container(at, vm.id, |vm| vm.datastore = Some(next));
         self.put_leftover(at, host, vm.id, Some(lost));
+        self.replace_lost_copies(at, vm.id);
         self.emit(at, vm.endpoint(), Subject::ContainerVm(vm.id), FleetEventKind::DeltaReplaced);
         true
     }

@@ -1,0 +1,200 @@
+//! `POST /build`: a build whose context is the request's body.
+
+use super::builder;
+use super::context::Context;
+use super::engine::{Engine, forwarded, query};
+use super::images::{self, Lines, Sourcing};
+use crate::docker::admission::LateOutcome;
+use crate::docker::answer::{self, Answer, BodySender};
+use crate::docker::call::Call;
+use crate::docker::containers::hijack::cut_off;
+use crate::docker::error::DockerError;
+use crate::docker::networks::connect;
+use crate::docker::upload::Upload;
+use crate::translate::dockerfile::{self, BuildOptions};
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::image::{platform, transfer};
+use hyper::body::Incoming;
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub async fn build(mut call: Call) -> Result<Answer, DockerError> {
+    let options = options(&call)?;
+    let network = match call.query.text("networkmode") {
+        "" | "default" | "bridge" | "host" | "none" => None,
+        name => Some(call.view().await?.network(name)?.id.to_string()),
+    };
+    let upload = std::mem::replace(call.request.body_mut(), Upload::empty());
+    let engine = Arc::new(builder::start(&call).await?);
+    let attachment = match network {
+        Some(network) => Some(Attachment::new(engine.clone(), network).await?),
+        None => None,
+    };
+    let progress = begin(&call, &engine, upload, options, attachment.is_some()).await?;
+    let (mut answer, client) = answer::stream("application/json");
+    let (outcome, succeeded) = tokio::sync::watch::channel(None);
+    answer.extensions_mut().insert(LateOutcome(succeeded));
+    tokio::spawn(async move {
+        let built = tokio::select! {
+            built = relay(&call, &engine, progress, &client) => built,
+            () = call.peer.hung_up() => Ok(false),
+            () = cut_off(&call) => Err(DockerError::unavailable("the endpoint ended the build")),
+        };
+        // Before the answer ends, because the client may remove the network next.
+        if let Some(attachment) = attachment {
+            attachment.end().await;
+        }
+        outcome.send_replace(Some(built == Ok(true)));
+        if let Err(error) = built {
+            let line = format!("{}\r\n", transfer::error_line(&error.message));
+            // The client may have left.
+            let _ = client.send(Ok(line.into())).await;
+        }
+    });
+    Ok(answer)
+}
+
+/// Checks the request as far as that needs no builder.
+fn options(call: &Call) -> Result<BuildOptions, DockerError> {
+    platform::check_incoming(call.query.all("platform"))?;
+    for tag in tags(call) {
+        if !matches!(reference::parse(&tag)?, Reference::Tag(_)) {
+            return Err(DockerError::bad("build tag cannot contain a digest"));
+        }
+    }
+    let arguments: Option<BTreeMap<String, Option<String>>> = match call.query.text("buildargs") {
+        "" => None,
+        text => serde_json::from_str(text)
+            .map_err(|error| DockerError::bad(format!("error reading build args: {error}")))?,
+    };
+    let arguments =
+        arguments.into_iter().flatten().filter_map(|(name, value)| Some((name, value?)));
+    Ok(BuildOptions {
+        arguments: arguments.collect(),
+        target: call.query.text("target").to_owned(),
+        contexts: BTreeMap::new(),
+        is_buildkit: call.query.text("version") == "2",
+    })
+}
+
+fn tags(call: &Call) -> Vec<String> {
+    call.query.all("t").iter().filter(|tag| !tag.is_empty()).cloned().collect()
+}
+
+/// Sends the context and the images, and returns the build's progress.
+async fn begin(
+    call: &Call,
+    engine: &Engine,
+    upload: Upload,
+    options: BuildOptions,
+    uses_builder_network: bool,
+) -> Result<Incoming, DockerError> {
+    let given = call.request.uri().query().unwrap_or_default();
+    let mut pairs: Vec<_> = form_urlencoded::parse(given.as_bytes()).into_owned().collect();
+    pairs.retain(|(name, _)| name != "pull" && !(uses_builder_network && name == "networkmode"));
+    pairs.extend(uses_builder_network.then(|| ("networkmode".into(), "host".into())));
+    let target = format!("/build?{}", query(pairs.iter().map(|(name, value)| (&**name, &**value))));
+    let headers = forwarded(call.request.headers(), "x-registry-config");
+    let credentials = headers.values().next();
+    let sourcing = Sourcing { pulls: call.query.truth("pull"), credentials };
+    let (body, sender) = answer::stream("application/x-tar");
+    let context = Context::new(upload, sender);
+    let request = engine.send((Method::POST, &target), headers.clone(), body.into_body());
+    if !call.query.text("remote").is_empty() {
+        images::provide(engine, None, sourcing).await?;
+        return Ok(tokio::try_join!(request, context.release())?.0.into_body());
+    }
+    let feed = async {
+        let (context, text) = context.scan(call.query.text("dockerfile").to_owned()).await?;
+        let needed = text.and_then(|text| dockerfile::needed_images(&text, &options));
+        images::provide(engine, needed, sourcing).await?;
+        provide_cache_sources(call, engine).await?;
+        context.release().await
+    };
+    Ok(tokio::try_join!(feed, request)?.1.into_body())
+}
+
+/// `--cache-from`. Docker Engine skips images that it does not have.
+async fn provide_cache_sources(call: &Call, engine: &Engine) -> Result<(), DockerError> {
+    let names: Vec<String> = serde_json::from_str(call.query.text("cachefrom")).unwrap_or_default();
+    let view = call.view().await?;
+    let present = names.into_iter().filter(|name| view.image(name).is_ok()).collect();
+    images::provide(engine, Some(present), Sourcing::default()).await.map(drop)
+}
+
+/// Passes the progress on, then publishes the image. False if the build failed.
+async fn relay(
+    call: &Call,
+    engine: &Engine,
+    progress: Incoming,
+    client: &BodySender,
+) -> Result<bool, DockerError> {
+    let mut lines = Lines::new(progress);
+    let mut built = None;
+    while let Some(line) = lines.next().await? {
+        let message: Value = serde_json::from_slice(&line).unwrap_or_default();
+        if client.send(Ok(line.into())).await.is_err() || images::error_in(&message).is_some() {
+            return Ok(false);
+        }
+        // Each stage reports its image. A quiet build prints only the last.
+        let printed = message["stream"].as_str().filter(|_| call.query.truth("q"));
+        if let Some(id) = message["aux"]["ID"].as_str().or(printed) {
+            built = Some(id.trim().to_owned());
+        }
+    }
+    // With `outputs` there may be no image.
+    if let Some(id) = built.filter(|id| !id.is_empty()) {
+        images::publish(engine, &id, &tags(call)).await?;
+    }
+    Ok(true)
+}
+
+/// `--network NAME`: the builder is on that network of the endpoint while the build runs.
+struct Attachment {
+    engine: Arc<Engine>,
+    /// `None` if another build connected the builder, or this one has disconnected it.
+    network: Option<String>,
+}
+
+impl Attachment {
+    async fn new(engine: Arc<Engine>, network: String) -> Result<Attachment, DockerError> {
+        let request = engine.call.request_to("POST /networks/{id}/connect", &network, "")?;
+        let network = match connect::connect(request.with_json(&membership(&engine))).await {
+            Ok(_) => Some(network),
+            Err(error)
+                if error.status == StatusCode::FORBIDDEN && error.message.contains("exists") =>
+            {
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(Attachment { engine, network })
+    }
+
+    async fn end(mut self) {
+        disconnect(self.engine.clone(), self.network.take()).await;
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        tokio::spawn(disconnect(self.engine.clone(), self.network.take()));
+    }
+}
+
+async fn disconnect(engine: Arc<Engine>, network: Option<String>) {
+    let Some(network) = network else { return };
+    let disconnected = async {
+        let request = engine.call.request_to("POST /networks/{id}/disconnect", &network, "")?;
+        connect::disconnect(request.with_json(&membership(&engine))).await
+    };
+    if let Err(error) = disconnected.await {
+        tracing::warn!(%error, "cannot disconnect a builder from a build's network");
+    }
+}
+
+fn membership(engine: &Engine) -> Value {
+    json!({"Container": engine.id.to_string()})
+}

@@ -1,0 +1,145 @@
+//! An HTTP client for the Docker Engine in a builder. Each request has its own connection, which
+//! goes through the builder's node and guest agent, not over a network.
+
+use crate::docker::answer::Body;
+use crate::docker::call::{Call, View};
+use crate::docker::containers::guest_operations;
+use crate::docker::error::DockerError;
+use crate::streams::{NodeStream, StreamChunk};
+use berth_model::builder::BUILDER_NAME;
+use berth_model::container::guest_operation::GuestOperation;
+use berth_model::{ContainerId, VmState};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Limited};
+use hyper::body::Incoming;
+use hyper::header::{CONNECTION, HOST, HeaderName, HeaderValue, UPGRADE};
+use hyper::upgrade::Upgraded;
+use hyper::{HeaderMap, Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use serde_json::Value;
+use std::fmt::Display;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+
+pub const SOCKET: &str = "/run/builder.sock";
+const BUFFER: usize = 256 << 10;
+/// Longest answer that is read whole.
+pub const ANSWER_MAX: usize = 16 << 20;
+
+pub struct Engine {
+    /// An internal call for the client's endpoint.
+    pub call: Call,
+    pub id: ContainerId,
+}
+
+impl Engine {
+    pub fn of(call: &Call, id: ContainerId) -> Engine {
+        Engine { call: call.internal(), id }
+    }
+
+    pub fn running(call: &Call, view: &View) -> Option<Engine> {
+        let vm = view.fleet.container_named(view.endpoint, BUILDER_NAME)?;
+        let runs = vm.is_builder() && matches!(vm.state, VmState::Running { .. });
+        runs.then(|| Engine::of(call, vm.id))
+    }
+
+    /// An error status becomes an error with the engine's message.
+    pub async fn send(
+        &self,
+        (method, target): (Method, &str),
+        headers: HeaderMap,
+        body: Body,
+    ) -> Result<Response<Incoming>, DockerError> {
+        let mut request = Request::new(body);
+        *request.method_mut() = method;
+        *request.uri_mut() = target.parse().map_err(|_| DockerError::bad("invalid parameters"))?;
+        *request.headers_mut() = headers;
+        request.headers_mut().insert(HOST, HeaderValue::from_static("builder"));
+        let io = TokioIo::new(self.connect().await?);
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(io).await.map_err(lost)?;
+        tokio::spawn(connection.with_upgrades());
+        let response = sender.send_request(request).await.map_err(lost)?;
+        let status = response.status();
+        if status.as_u16() < 400 {
+            return Ok(response);
+        }
+        let text = read(response.into_body()).await?;
+        let error: Value = serde_json::from_slice(&text).unwrap_or_default();
+        Err(match error["message"].as_str() {
+            Some(message) => DockerError::new(status, message),
+            None => DockerError::new(status, String::from_utf8_lossy(&text).trim()),
+        })
+    }
+
+    /// A request without a body. An empty answer is `null`.
+    pub async fn json(&self, method: Method, target: &str) -> Result<Value, DockerError> {
+        let response = self.send((method, target), HeaderMap::new(), Body::default()).await?;
+        let text = read(response.into_body()).await?;
+        if text.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&text).map_err(lost) }
+    }
+
+    /// A connection that has switched to HTTP/2.
+    pub async fn upgrade(
+        &self,
+        target: &str,
+        client_headers: &HeaderMap,
+    ) -> Result<TokioIo<Upgraded>, DockerError> {
+        let mut headers = forwarded(client_headers, "x-docker-expose-session-");
+        headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        headers.insert(UPGRADE, HeaderValue::from_static("h2c"));
+        let response = self.send((Method::POST, target), headers, Body::default()).await?;
+        Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(lost)?))
+    }
+
+    async fn connect(&self) -> Result<DuplexStream, DockerError> {
+        let view = self.call.view().await?;
+        let vm = view.fleet.container(self.id);
+        let vm = vm.filter(|vm| matches!(vm.state, VmState::Running { .. }));
+        let vm = vm.ok_or_else(|| lost("it has stopped"))?;
+        let connect = GuestOperation::Connect { path: SOCKET.to_owned() };
+        let stream = guest_operations::open(&self.call, &view, vm, connect).await.map_err(lost)?;
+        let (ours, theirs) = tokio::io::duplex(BUFFER);
+        tokio::spawn(relay(stream, theirs));
+        Ok(ours)
+    }
+}
+
+/// Ends when either side closes. Docker Engine takes a half-closed connection for a closed one.
+async fn relay(stream: NodeStream, io: DuplexStream) {
+    let (mut sender, mut receiver) = stream.split();
+    let (mut reader, mut writer) = tokio::io::split(io);
+    let up = async {
+        let mut buffer = vec![0; BUFFER];
+        while let Ok(length @ 1..) = reader.read(&mut buffer).await {
+            // The engine may answer before it has read the request. The other direction ends then.
+            let _ = sender.data(&buffer[..length]).await;
+        }
+    };
+    let down = async {
+        while let Ok(Some(StreamChunk::Output { data, .. })) = receiver.next().await
+            && writer.write_all(&data).await.is_ok()
+        {}
+    };
+    tokio::select! {
+        () = up => {}
+        () = down => {}
+    }
+}
+
+/// The headers whose names start with `prefix`. The client's credentials for berth stay here.
+pub fn forwarded(headers: &HeaderMap, prefix: &str) -> HeaderMap {
+    let is_wanted = |(name, _): &(&HeaderName, _)| name.as_str().starts_with(prefix);
+    headers.iter().filter(is_wanted).map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+pub async fn read(body: Incoming) -> Result<Bytes, DockerError> {
+    Ok(Limited::new(body, ANSWER_MAX).collect().await.map_err(lost)?.to_bytes())
+}
+
+pub fn query<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish()
+}
+
+pub fn lost(error: impl Display) -> DockerError {
+    DockerError::internal(format!("the connection to the builder failed: {error}"))
+}

@@ -1,0 +1,248 @@
+//! Copies images between an endpoint and its builder. The builder's images are a cache: a tag there
+//! is corrected from the endpoint before a build uses it.
+
+use super::engine::{ANSWER_MAX, Engine, lost, query};
+use crate::docker::call::Call;
+use crate::docker::error::DockerError;
+use crate::docker::images::{format_id, load, pull, registry, remove, save};
+use crate::docker::upload::Upload;
+use crate::translate::container::removal::name_of;
+use crate::translate::image::reference::{self, Reference};
+use berth_model::ImageId;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::header::HeaderValue;
+use hyper::{HeaderMap, Method, StatusCode};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+/// The repository under which the builder has the images that a Dockerfile names by digest.
+const PINNED: &str = "localhost/berth-pinned";
+
+/// How a build gets its images.
+#[derive(Clone, Copy, Default)]
+pub struct Sourcing<'a> {
+    /// `--pull`: from their registries, even if the endpoint has them.
+    pub pulls: bool,
+    /// The header `X-Registry-Config`.
+    pub credentials: Option<&'a HeaderValue>,
+}
+
+/// Prepares the builder for a build. `needed` is `None` if its Dockerfile could not be read.
+/// Returns, for each image that is named by digest, its tag in the builder.
+pub async fn provide(
+    engine: &Engine,
+    needed: Option<BTreeSet<String>>,
+    sourcing: Sourcing<'_>,
+) -> Result<Vec<(String, String)>, DockerError> {
+    let mut pinned = Vec::new();
+    let Some(needed) = needed else {
+        check_unrestricted(&engine.call).await?;
+        remove_stale_tags(engine, sourcing.pulls).await?;
+        return Ok(pinned);
+    };
+    for name in needed {
+        // The builder reports an invalid reference, with its line.
+        let Ok(reference) = reference::parse(&name) else { continue };
+        let Some((id, has_name)) = find_or_pull(&engine.call, &name, &reference, sourcing).await?
+        else {
+            if let Reference::Tag(tag) = &reference {
+                untag(engine, tag).await?;
+            }
+            continue;
+        };
+        copy_to_builder(engine, id).await?;
+        let tag = match reference {
+            Reference::Tag(tag) if has_name => tag,
+            Reference::Digest(_) => {
+                pinned.push((name, format!("{PINNED}:{id}")));
+                format!("{PINNED}:{id}")
+            }
+            Reference::Tag(_) | Reference::Id(_) => continue,
+        };
+        let (repo, tag) = tag.rsplit_once(':').unwrap_or_default();
+        let target =
+            format!("/images/{}/tag?{}", format_id(id), query([("repo", repo), ("tag", tag)]));
+        engine.json(Method::POST, &target).await?;
+    }
+    Ok(pinned)
+}
+
+/// For a build whose images are unknown, which the builder then pulls itself.
+pub async fn check_unrestricted(call: &Call) -> Result<(), DockerError> {
+    if call.registries().await?.is_empty() {
+        return Ok(());
+    }
+    Err(DockerError::forbidden(
+        "this endpoint allows only some registries, and berth cannot tell which images this build \
+         needs; build a valid Dockerfile from a local directory",
+    ))
+}
+
+/// The image, and whether it has this name. `None` if its registry needs the client's credentials,
+/// which only the builder can ask for.
+async fn find_or_pull(
+    call: &Call,
+    name: &str,
+    reference: &Reference,
+    sourcing: Sourcing<'_>,
+) -> Result<Option<(ImageId, bool)>, DockerError> {
+    let find = async || {
+        let (Reference::Tag(whole) | Reference::Digest(whole) | Reference::Id(whole)) = reference;
+        let view = call.view().await?;
+        view.image(name).map(|image| Some((image.id, image.references.contains(whole))))
+    };
+    let found = find().await;
+    let (Reference::Tag(whole) | Reference::Digest(whole)) = reference else { return found };
+    if found.is_ok() && !sourcing.pulls {
+        return found;
+    }
+    let host = reference::repository(name_of(whole)).registry;
+    let named = |error: DockerError| DockerError::new(error.status, format!("{name}: {error}"));
+    registry::check_allowed(&call.registries().await?, &host).map_err(named)?;
+    let credentials = sourcing.credentials.and_then(|all| registry::credentials_for(all, &host));
+    match pull(call, whole, credentials).await {
+        Ok(()) => find().await,
+        Err(error) if matches!(error.status.as_u16(), 401 | 404) => Ok(None),
+        Err(error) => Err(named(error)),
+    }
+}
+
+/// `credentials` are a value of `X-Registry-Auth`.
+pub async fn pull(
+    call: &Call,
+    name: &str,
+    credentials: Option<HeaderValue>,
+) -> Result<(), DockerError> {
+    let (Reference::Tag(name) | Reference::Digest(name) | Reference::Id(name)) =
+        reference::parse(name)?;
+    let mut request =
+        call.request_to("POST /images/create", "", &query([("fromImage", &*name)]))?;
+    request.request.headers_mut().extend(credentials.map(|it| (registry::HEADER, it)));
+    finish(pull::create(request).await?.into_body()).await
+}
+
+pub async fn copy_to_builder(engine: &Engine, id: ImageId) -> Result<(), DockerError> {
+    let id = format_id(id);
+    match engine.json(Method::GET, &format!("/images/{id}/json")).await {
+        Err(error) if error.status == StatusCode::NOT_FOUND => {}
+        found => return found.map(drop),
+    }
+    let archive = save::one(engine.call.request_to("GET /images/{name}/get", &id, "")?).await?;
+    let load = (Method::POST, "/images/load?quiet=1");
+    finish(engine.send(load, HeaderMap::new(), archive.into_body()).await?.into_body()).await
+}
+
+/// Loads a built image on the endpoint, and tags it there.
+pub async fn publish(engine: &Engine, id: &str, tags: &[String]) -> Result<(), DockerError> {
+    let call = &engine.call;
+    let Ok(Reference::Id(digits)) = reference::parse(id) else {
+        return Err(lost("it reported an invalid image ID"));
+    };
+    let id = format!("sha256:{digits}");
+    if call.view().await?.image(&id).is_err() {
+        let save = (Method::GET, &*format!("/images/{id}/get"));
+        let archive = engine.send(save, HeaderMap::new(), Default::default()).await?;
+        let mut request = call.request_to("POST /images/load", "", "quiet=1")?;
+        *request.request.body_mut() = Upload::new(archive.into_body());
+        finish(load::load(request).await?.into_body()).await?;
+    }
+    for tag in tags {
+        remove::tag(&call.request_to(
+            "POST /images/{name}/tag",
+            &id,
+            &query([("repo", &**tag)]),
+        )?)
+        .await?;
+    }
+    Ok(())
+}
+
+async fn remove_stale_tags(engine: &Engine, all: bool) -> Result<(), DockerError> {
+    let listed = engine.json(Method::GET, "/images/json").await?;
+    let view = engine.call.view().await?;
+    for image in listed.as_array().into_iter().flatten() {
+        for tag in image["RepoTags"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+            let is_current = view.image(tag).is_ok_and(|own| image["Id"] == format_id(own.id));
+            if (all || !is_current) && reference::parse(tag).is_ok() {
+                untag(engine, tag).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn untag(engine: &Engine, tag: &str) -> Result<(), DockerError> {
+    match engine.json(Method::DELETE, &format!("/images/{tag}?force=1&noprune=1")).await {
+        Err(error) if error.status == StatusCode::NOT_FOUND => Ok(()),
+        removed => removed.map(drop),
+    }
+}
+
+/// Removes the builder's images, which are also the classic builder's cache. Returns the bytes freed.
+pub async fn prune(engine: &Engine) -> Result<u64, DockerError> {
+    prune_matching(engine, r#"{"dangling": ["false"]}"#).await
+}
+
+/// BuildKit limits its own cache, but results that lost their tag would pile up.
+pub async fn prune_old(engine: &Engine) {
+    if let Err(error) = prune_matching(engine, r#"{"dangling": ["true"], "until": ["24h"]}"#).await
+    {
+        tracing::warn!(%error, "cannot remove a builder's untagged images");
+    }
+}
+
+async fn prune_matching(engine: &Engine, filters: &str) -> Result<u64, DockerError> {
+    let target = format!("/images/prune?{}", query([("filters", filters)]));
+    Ok(engine.json(Method::POST, &target).await?["SpaceReclaimed"].as_u64().unwrap_or(0))
+}
+
+/// The lines of a progress stream.
+pub struct Lines<B> {
+    body: B,
+    buffer: Vec<u8>,
+}
+
+impl<B: hyper::body::Body<Data = Bytes, Error: Display> + Unpin> Lines<B> {
+    pub fn new(body: B) -> Self {
+        Lines { body, buffer: Vec::new() }
+    }
+
+    /// With its line end.
+    pub async fn next(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
+        let mut searched = 0;
+        loop {
+            if let Some(end) = self.buffer[searched..].iter().position(|byte| *byte == b'\n') {
+                return Ok(Some(self.buffer.drain(..=searched + end).collect()));
+            }
+            searched = self.buffer.len();
+            if searched > ANSWER_MAX {
+                return Err(lost("a line of its output is too long"));
+            }
+            let Some(frame) = self.body.frame().await else {
+                return Ok((searched > 0).then(|| std::mem::take(&mut self.buffer)));
+            };
+            self.buffer.extend(frame.map_err(lost)?.into_data().unwrap_or_default());
+        }
+    }
+}
+
+/// The error that a progress line reports.
+pub fn error_in(line: &Value) -> Option<&str> {
+    line["errorDetail"]["message"].as_str().or(line["error"].as_str())
+}
+
+/// Reads a progress stream to its end.
+async fn finish<B>(body: B) -> Result<(), DockerError>
+where
+    B: hyper::body::Body<Data = Bytes, Error: Display> + Unpin,
+{
+    let mut lines = Lines::new(body);
+    while let Some(line) = lines.next().await? {
+        if let Some(error) = error_in(&serde_json::from_slice(&line).unwrap_or_default()) {
+            return Err(DockerError::internal(error));
+        }
+    }
+    Ok(())
+}

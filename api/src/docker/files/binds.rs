@@ -1,0 +1,87 @@
+//! Resolves the bind mounts of a new container against the pushed files.
+
+use super::{check_level, store};
+use crate::docker::call::{Call, View};
+use crate::docker::error::DockerError;
+use crate::translate::volume::mounts::BindRequest;
+use berth_model::files::{BindSource, FileCopy, StoreRequest, TIME_ZONE_FILES, TREE};
+use berth_model::volume::Mount;
+use berth_model::{ContainerSpec, VolumeId, VolumeMount};
+use std::collections::BTreeMap;
+
+/// A container's mount of a pushed path.
+pub struct Bind {
+    pub source: String,
+    pub writes: bool,
+}
+
+/// The copies and live mounts of a container. `volume` holds the pushed files.
+pub fn of(spec: &ContainerSpec, volume: Option<VolumeId>) -> Vec<Bind> {
+    let binds = spec.mounts().filter_map(|mount| match mount {
+        Mount::Copy(copy) if !copy.is_time_zone() => {
+            Some(Bind { source: copy.source, writes: false })
+        }
+        Mount::Volume(mount) if Some(mount.volume) == volume => {
+            let is_whole = mount.subpath.is_empty() || mount.subpath == TREE;
+            let source = mount.pushed_path().or(is_whole.then_some("/"))?.to_owned();
+            Some(Bind { source, writes: !mount.read_only })
+        }
+        Mount::Copy(_) | Mount::Volume(_) | Mount::Own(_) | Mount::Device(_) => None,
+    });
+    binds.collect()
+}
+
+/// Returns the mounts by their paths. Read-only ones are copies until a start finds a reason to
+/// make them live.
+pub(in crate::docker) async fn resolve(
+    call: &Call,
+    view: &View,
+    binds: &BTreeMap<String, BindRequest>,
+) -> Result<BTreeMap<String, Mount>, DockerError> {
+    let copy = |path: &String, source| {
+        (path.clone(), Mount::Copy(FileCopy { source, path: path.clone() }))
+    };
+    let (zones, pushed): (Vec<_>, Vec<_>) =
+        binds.iter().partition(|(_, bind)| TIME_ZONE_FILES.contains(&bind.source.as_str()));
+    let mut mounts: BTreeMap<_, _> =
+        zones.into_iter().map(|(path, bind)| copy(path, bind.source.clone())).collect();
+    if let Some((_, first)) = pushed.first() {
+        let volume = view.fleet.files_volume(view.endpoint);
+        let volume = volume.ok_or_else(|| not_pushed(&first.source))?.id;
+        let paths = pushed.iter().map(|(_, bind)| (bind.source.clone(), bind.create)).collect();
+        let reply = store::ask(&call.bringing(), volume, StoreRequest::Resolve { paths }).await?;
+        let mut sources = store::decode::<Vec<BindSource>>(&reply)?.into_iter();
+        for (path, bind) in pushed {
+            let source = match sources.next() {
+                Some(BindSource::Found { path, .. }) => path,
+                Some(BindSource::NotPushed | BindSource::Missing) | None => {
+                    return Err(not_pushed(&bind.source));
+                }
+            };
+            mounts.extend([match bind.read_only {
+                true => copy(path, source),
+                false => {
+                    let mount = VolumeMount::of_pushed(volume, &source, path.clone(), false);
+                    (path.clone(), Mount::Volume(mount))
+                }
+            }]);
+        }
+    }
+    if !mounts.is_empty() {
+        check_level(view)?;
+    }
+    Ok(mounts)
+}
+
+/// It begins with Docker Engine's text, which clients match.
+pub fn not_pushed(source: &str) -> DockerError {
+    let is_plain = source.chars().all(|it| it.is_ascii_alphanumeric() || "/._-+".contains(it));
+    let quoted = match is_plain {
+        true => source.to_owned(),
+        false => format!("'{}'", source.replace('\'', r"'\''")),
+    };
+    DockerError::bad(format!(
+        "bind source path does not exist: {source}: a container VM cannot mount files of a host; \
+         upload them with `berth files push {quoted}`, or use `berth compose`"
+    ))
+}

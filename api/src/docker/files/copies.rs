@@ -1,0 +1,120 @@
+//! Keeps containers' copies of pushed files current: before a client starts a container, and
+//! after a push. Restarts by a policy or by HA use the copy that is on the delta disk.
+
+use super::{binds, store};
+use crate::docker::containers::guest_operations;
+use crate::docker::error::DockerError;
+use crate::image_prefetch::ImagePrefetcher;
+use crate::streams::StreamError;
+use berth_model::command::CommandBody;
+use berth_model::container::guest_operation::GuestOperation;
+use berth_model::files::{
+    BindSource, FilesOperation, StoreRequest, TIME_ZONE_FILES, is_within, overlap,
+};
+use berth_model::stream::StreamRequest;
+use berth_model::{ContainerId, ContainerVm, EndpointId, VmState, VolumeId};
+use futures_util::{StreamExt as _, stream};
+use std::collections::BTreeSet;
+
+const CONCURRENT_REFRESHES: usize = 4;
+
+/// Makes live mounts of the sources that are large or that containers write, and copies the others.
+pub async fn prepare_start(cell: &ImagePrefetcher<'_>, id: ContainerId) -> Result<(), DockerError> {
+    let fleet = cell.scheduler.watch().borrow().clone();
+    // A running container that is restarted has had every push.
+    let is_stopped =
+        |vm: &&ContainerVm| matches!(vm.state, VmState::Created | VmState::Exited { .. });
+    let Some(vm) = fleet.container(id).filter(is_stopped) else { return Ok(()) };
+    let sources: BTreeSet<String> = vm.spec.file_copies().map(|copy| copy.source).collect();
+    let volume = fleet.files_volume(vm.endpoint()).filter(|_| !sources.is_empty());
+    let Some(volume) = volume.map(|volume| volume.id) else { return Ok(()) };
+    let paths = sources.iter().map(|source| (source.clone(), false)).collect();
+    let reply = store::ask(cell, volume, StoreRequest::Resolve { paths }).await?;
+    let found: Vec<BindSource> = store::decode(&reply)?;
+    let others = fleet.volume_users(volume).flat_map(|vm| binds::of(&vm.spec, Some(volume)));
+    let written: Vec<String> = others.filter(|bind| bind.writes).map(|bind| bind.source).collect();
+    let (mut live, mut copied) = (Vec::new(), BTreeSet::new());
+    for (source, found) in sources.into_iter().zip(found) {
+        let is_time_zone = TIME_ZONE_FILES.contains(&source.as_str());
+        match found {
+            BindSource::Found { is_small, .. } => {
+                if is_time_zone || is_small && !written.iter().any(|it| overlap(it, &source)) {
+                    copied.insert(source);
+                } else {
+                    live.push(source);
+                }
+            }
+            // An earlier run may have a copy of a time zone that has been removed since.
+            _ if is_time_zone => copied.extend((vm.epoch.0 > 0).then_some(source)),
+            BindSource::NotPushed | BindSource::Missing => return Err(binds::not_pushed(&source)),
+        }
+    }
+    if !live.is_empty() {
+        let command = CommandBody::MountFilesLive { id, sources: live };
+        cell.scheduler.submit(cell.request(vm.endpoint(), None, command)).await?;
+    }
+    match copied.is_empty() {
+        true => Ok(()),
+        false => update(cell, volume, id, &copied).await,
+    }
+}
+
+/// Updates the running containers that have copies of the changed paths. Returns a warning for
+/// each that keeps its old copy.
+pub async fn refresh(
+    cell: &ImagePrefetcher<'_>,
+    endpoint: EndpointId,
+    changed: &[String],
+) -> Vec<String> {
+    let fleet = cell.scheduler.watch().borrow().clone();
+    let Some(volume) = fleet.files_volume(endpoint).map(|it| it.id) else { return Vec::new() };
+    let active = |vm: &&ContainerVm| crate::outcome::is_up(&vm.state) || vm.is_restarting();
+    let mut stale = Vec::new();
+    for vm in fleet.containers_of(endpoint).filter(active) {
+        let sources = vm.spec.file_copies().map(|copy| copy.source);
+        let sources: BTreeSet<String> =
+            sources.filter(|source| changed.iter().any(|it| overlap(it, source))).collect();
+        if !sources.is_empty() {
+            stale.push((vm.id, vm.name.clone(), sources));
+        }
+    }
+    let updates = stream::iter(stale).map(|(id, name, sources)| async move {
+        let error = update(cell, volume, id, &sources).await.err()?;
+        Some(format!("container {name} keeps its old files until you stop and start it: {error}"))
+    });
+    let warnings: Vec<_> = updates.buffered(CONCURRENT_REFRESHES).collect().await;
+    warnings.into_iter().flatten().collect()
+}
+
+/// Tries twice, because the file server or the container may be stopping.
+async fn update(
+    cell: &ImagePrefetcher<'_>,
+    volume: VolumeId,
+    id: ContainerId,
+    sources: &BTreeSet<String>,
+) -> Result<(), DockerError> {
+    let is_outermost =
+        |path: &&String| !sources.iter().any(|other| other != *path && is_within(path, other));
+    let paths: Vec<String> = sources.iter().filter(is_outermost).cloned().collect();
+    let once = || async {
+        let fleet = cell.scheduler.watch().borrow().clone();
+        let Some(vm) = fleet.container(id) else { return Ok(()) };
+        let errand = GuestOperation::Files(FilesOperation::UpdateCopies { paths: paths.clone() });
+        // The archive is small. It is read first, so that the volume is not held while a VM boots.
+        let archive = store::ask(cell, volume, StoreRequest::Pack { paths: paths.clone() }).await?;
+        let target = if let VmState::Running { host, .. } = vm.state {
+            let host = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;
+            let request = StreamRequest::Errand { container: id, epoch: vm.epoch, errand };
+            cell.streams.open(host, request).await?
+        } else if matches!(vm.state, VmState::Created | VmState::Exited { .. }) {
+            guest_operations::inspect_offline(cell, &fleet, vm, errand).await?
+        } else {
+            return Err(DockerError::conflict("it is starting"));
+        };
+        store::exchange(target, stream::iter([Ok(archive.into())])).await.map(drop)
+    };
+    match once().await {
+        Err(_) => once().await,
+        done => done,
+    }
+}

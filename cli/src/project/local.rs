@@ -1,0 +1,127 @@
+//! Local paths and files, as a push sees them.
+
+use anyhow::{Context, Result, ensure};
+use berth_model::files::{FILES_MAX, FileKind, FileVersion, is_within};
+use sha2::{Digest as _, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+
+pub struct LocalFile {
+    pub version: FileVersion,
+    pub size: u64,
+}
+
+/// The path as Docker clients name it: absolute, without `..`, and with its links unresolved.
+pub fn absolute(path: &Path) -> Result<String> {
+    let mut clean = PathBuf::from("/");
+    let whole = if path.is_absolute() { path.to_owned() } else { working_directory()?.join(path) };
+    for part in whole.components() {
+        match part {
+            Component::Normal(name) => clean.push(name),
+            Component::ParentDir => drop(clean.pop()),
+            Component::Prefix(_) | Component::RootDir | Component::CurDir => {}
+        }
+    }
+    text(&clean)
+}
+
+/// Docker clients and shells use `$PWD`, which keeps the links that lead there.
+fn working_directory() -> Result<PathBuf> {
+    let real = std::env::current_dir().context("cannot get the working directory")?;
+    let named = std::env::var_os("PWD").map(PathBuf::from).filter(|it| it.is_absolute());
+    Ok(named.filter(|it| it.canonicalize().is_ok_and(|it| it == real)).unwrap_or(real))
+}
+
+fn text(path: &Path) -> Result<String> {
+    let text = path.to_str().map(str::to_owned);
+    text.with_context(|| format!("{} is not valid UTF-8; rename it", path.display()))
+}
+
+/// The paths that are below no other of them.
+pub fn outermost(paths: &BTreeSet<String>) -> BTreeSet<String> {
+    let is_inner =
+        |path: &String| paths.iter().any(|other| other != path && is_within(path, other));
+    paths.iter().filter(|path| !is_inner(path)).cloned().collect()
+}
+
+/// Everything at and below the roots, except sockets, pipes and devices. Only a root that is a
+/// link is followed.
+pub fn scan(roots: &BTreeSet<String>) -> Result<BTreeMap<String, LocalFile>> {
+    let mut found = BTreeMap::new();
+    let mut waiting = Vec::from_iter(roots.iter().cloned());
+    while let Some(path) = waiting.pop() {
+        let is_root = roots.contains(&path);
+        let metadata = if is_root { fs::metadata(&path) } else { fs::symlink_metadata(&path) };
+        let unreadable = || format!("cannot read {path}");
+        let metadata = metadata.with_context(unreadable)?;
+        if metadata.is_dir() {
+            for entry in fs::read_dir(&path).with_context(unreadable)? {
+                waiting.push(text(&entry.with_context(unreadable)?.path())?);
+            }
+        }
+        ensure!(
+            found.len() + waiting.len() < FILES_MAX,
+            "more than {FILES_MAX} files cannot be pushed; name fewer paths, or use a volume"
+        );
+        let version = version(Path::new(&path), &metadata).with_context(unreadable)?;
+        if version.kind == FileKind::Other {
+            ensure!(!is_root, "{path} is a socket, pipe or device, which cannot be pushed");
+            continue;
+        }
+        let size = if metadata.is_file() { metadata.len() } else { 0 };
+        found.insert(path, LocalFile { version, size });
+    }
+    Ok(found)
+}
+
+pub fn version(path: &Path, metadata: &Metadata) -> io::Result<FileVersion> {
+    let mut hash = Sha256::new();
+    let kind = if metadata.is_file() {
+        io::copy(&mut File::open(path)?, &mut hash)?;
+        FileKind::File
+    } else if metadata.is_symlink() {
+        hash.update(fs::read_link(path)?.as_os_str().as_bytes());
+        FileKind::Link
+    } else if metadata.is_dir() {
+        FileKind::Directory
+    } else {
+        FileKind::Other
+    };
+    let digest = if metadata.is_dir() { String::new() } else { hex::encode(hash.finalize()) };
+    let (mode, uid, gid) = (metadata.mode() & 0o7777, metadata.uid(), metadata.gid());
+    Ok(FileVersion { kind, digest, mode, uid, gid })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn only_a_root_is_followed_and_sockets_are_skipped() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
+        fs::create_dir(at("real")).unwrap();
+        symlink("/etc", at("real/outside")).unwrap();
+        symlink("real", at("root")).unwrap();
+        let _socket = std::os::unix::net::UnixListener::bind(at("real/socket")).unwrap();
+        let found = scan(&[at("root")].into()).unwrap();
+        let kinds: Vec<_> = found.into_iter().map(|(path, it)| (path, it.version.kind)).collect();
+        assert_eq!(
+            kinds,
+            [(at("root"), FileKind::Directory), (at("root/outside"), FileKind::Link)]
+        );
+        assert!(scan(&[at("real/socket")].into()).is_err());
+    }
+
+    #[test]
+    fn paths_are_normalized_and_nested_ones_are_dropped() {
+        assert_eq!(absolute(Path::new("/a/./b/../c/")).unwrap(), "/a/c");
+        let paths = ["/a", "/a/b", "/ab"].map(str::to_owned).into();
+        assert_eq!(outermost(&paths), ["/a", "/ab"].map(str::to_owned).into());
+    }
+}

@@ -1,0 +1,67 @@
+//! Operations on pushed files: on their volume, and on a container's copies of them.
+//!
+//! ```text
+//!  files/       the pushed paths
+//!  roots.json   the paths that were named in pushes
+//!  index.json   the version of each file at its last push
+//!  staging/     an upload in progress
+//! ```
+//!
+//! Guarantees: a push changes nothing until its upload is complete. Without `force`, no operation
+//! overwrites or deletes what a container wrote. No operation writes through a symbolic link.
+
+mod copies;
+mod push;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use crate::error::{AgentError, ErrorContext as _};
+use crate::{root, volumes};
+use berth_model::files::{FilesOperation, StoreRequest};
+use serde::Serialize;
+use std::io::{BufWriter, Read, Write};
+use std::path::Path;
+use store::Store;
+
+pub fn run(operation: FilesOperation, input: impl Read, out: impl Write) -> Result<(), AgentError> {
+    match operation {
+        FilesOperation::UpdateCopies { paths } => {
+            copies::update(Path::new(root::DELTA), &paths, input)
+        }
+        FilesOperation::Store { volume, request } => {
+            rustix::process::chroot(volumes::home(volume)).during(|| "enter the volume")?;
+            serve(&Store::at(Path::new("/")), request, input, out)
+        }
+    }
+}
+
+fn serve(
+    store: &Store,
+    request: StoreRequest,
+    input: impl Read,
+    out: impl Write,
+) -> Result<(), AgentError> {
+    let mut out = BufWriter::with_capacity(64 << 10, out);
+    match request {
+        StoreRequest::List { paths, pushed_only } => {
+            store.list(&paths, pushed_only, |file| write_line(&mut out, &file))?;
+        }
+        StoreRequest::Resolve { paths } => {
+            let sources = paths.iter().map(|(path, create)| store.resolve(path, *create));
+            write_line(&mut out, &sources.collect::<Result<Vec<_>, _>>()?)?;
+        }
+        StoreRequest::Push => write_line(&mut out, &push::push(store, input)?)?,
+        StoreRequest::Pack { paths } => {
+            let named = |path: &String| Some((store.locate(path)?, path.as_bytes()[1..].to_vec()));
+            super::pack::pack_all(paths.iter().rev().filter_map(named).collect(), &mut out)?;
+        }
+        StoreRequest::Remove { paths, force } => store.remove(&paths, force)?,
+    }
+    out.flush().during(|| "write the response")
+}
+
+fn write_line(out: &mut impl Write, value: &impl Serialize) -> Result<(), AgentError> {
+    let written = serde_json::to_writer(&mut *out, value).map_err(std::io::Error::from);
+    written.and_then(|()| out.write_all(b"\n")).during(|| "write the response")
+}

@@ -1,0 +1,304 @@
+//! The volume of pushed files: its index, and the operations that only read or remove.
+
+use crate::error::{AgentError, ErrorContext as _};
+use berth_model::files::{
+    BindSource, FileKind, FileState, FileVersion, StoredFile, TREE, is_valid_path, is_within,
+};
+use rustix::fs::{FlockOperation, flock, syncfs};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Metadata};
+use std::io::{self, BufWriter, ErrorKind, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+const ROOTS: &str = "roots.json";
+const INDEX: &str = "index.json";
+/// Of the format of those two files.
+const VERSION: u32 = 1;
+/// A larger source is not copied to each container.
+const SMALL_BYTES: u64 = 32 << 20;
+const SMALL_FILES: u64 = 2000;
+const LINKS_MAX: usize = 40;
+
+pub struct Store {
+    pub directory: PathBuf,
+    tree: PathBuf,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored<T> {
+    version: u32,
+    entries: T,
+}
+
+pub type Roots = BTreeSet<String>;
+pub type Index = BTreeMap<String, Record>;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Record {
+    /// The client's version.
+    pub version: FileVersion,
+    /// The file's change time after the push. `None` if its content came from a container.
+    pub ctime: Option<(i64, i64)>,
+}
+
+impl Record {
+    /// Whether the file still has the content that a push gave it.
+    pub fn is_intact(&self, file: &Path, found: &Metadata) -> bool {
+        self.ctime.is_some_and(|ctime| {
+            let is_untouched = ctime == (found.ctime(), found.ctime_nsec());
+            is_untouched && kind(found) == self.version.kind
+                || has_content(file, found, &self.version)
+        })
+    }
+}
+
+impl Store {
+    pub fn at(directory: &Path) -> Store {
+        Store { directory: directory.to_owned(), tree: directory.join(TREE) }
+    }
+
+    /// Excludes other changes until the result is dropped.
+    pub fn lock(&self) -> Result<File, AgentError> {
+        let directory = File::open(&self.directory).during(|| "open the volume")?;
+        flock(&directory, FlockOperation::LockExclusive).during(|| "lock the volume")?;
+        Ok(directory)
+    }
+
+    pub fn roots(&self) -> Result<Roots, AgentError> {
+        self.read(ROOTS)
+    }
+
+    pub fn index(&self) -> Result<Index, AgentError> {
+        self.read(INDEX)
+    }
+
+    fn read<T: DeserializeOwned + Default>(&self, name: &str) -> Result<T, AgentError> {
+        match fs::read(self.directory.join(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(T::default()),
+            read => read.and_then(|bytes| {
+                let Stored { version, .. } = serde_json::from_slice::<Stored<IgnoredAny>>(&bytes)?;
+                if version != VERSION {
+                    return Err(io::Error::other(format!(
+                        "it has version {version}; upgrade this host"
+                    )));
+                }
+                Ok(serde_json::from_slice::<Stored<T>>(&bytes)?.entries)
+            }),
+        }
+        .during(|| format!("read {name}"))
+    }
+
+    /// The files are on the disk before the index that describes them.
+    pub fn save(&self, roots: &Roots, index: &Index) -> Result<(), AgentError> {
+        let new = |name: &str| self.directory.join(format!("{name}.new"));
+        let save = || {
+            let volume = File::open(&self.directory)?;
+            write_json(&new(INDEX), index)?;
+            write_json(&new(ROOTS), roots)?;
+            syncfs(&volume)?;
+            for name in [INDEX, ROOTS] {
+                fs::rename(new(name), self.directory.join(name))?;
+            }
+            volume.sync_all()
+        };
+        save().during(|| "write the index")
+    }
+
+    /// Where a pushed path is stored. `None` if it is invalid, or leads through a link or a file.
+    pub fn locate(&self, path: &str) -> Option<PathBuf> {
+        let file = self.tree.join(path.get(1..).filter(|_| is_valid_path(path))?);
+        let mut parents = file.ancestors().skip(1).take_while(|parent| *parent != self.tree);
+        let is_passable = |parent| fs::symlink_metadata(parent).map_or(true, |it| it.is_dir());
+        parents.all(is_passable).then_some(file)
+    }
+
+    pub fn find(&self, path: &str) -> Option<(PathBuf, Metadata)> {
+        let file = self.locate(path)?;
+        let found = fs::symlink_metadata(&file).ok()?;
+        Some((file, found))
+    }
+
+    /// Visits `path` and all below it in the order of names, until `visit` returns false.
+    fn walk(
+        &self,
+        path: &str,
+        mut visit: impl FnMut(String, &Path, &Metadata) -> Result<bool, AgentError>,
+    ) -> Result<bool, AgentError> {
+        let mut waiting = Vec::from_iter(self.locate(path));
+        while let Some(file) = waiting.pop() {
+            // A container may have deleted it meanwhile.
+            let Ok(found) = fs::symlink_metadata(&file) else { continue };
+            let name = format!("/{}", file.strip_prefix(&self.tree).unwrap_or(&file).display());
+            if !visit(name, &file, &found)? {
+                return Ok(false);
+            }
+            if found.is_dir() {
+                let entries = fs::read_dir(&file).into_iter().flatten().flatten();
+                let children: BTreeSet<PathBuf> = entries.map(|entry| entry.path()).collect();
+                waiting.extend(children.into_iter().rev());
+            }
+        }
+        Ok(true)
+    }
+
+    pub fn list(
+        &self,
+        paths: &[String],
+        pushed_only: bool,
+        mut emit: impl FnMut(StoredFile) -> Result<(), AgentError>,
+    ) -> Result<(), AgentError> {
+        let (roots, index) = (self.roots()?, self.index()?);
+        let show = |path: &str| describe(path, self.find(path), index.get(path));
+        if paths.is_empty() {
+            return roots.iter().filter_map(|root| show(root)).try_for_each(emit);
+        }
+        for top in paths {
+            if !pushed_only {
+                self.walk(top, |path, file, found| {
+                    let found = Some((file.to_owned(), found.clone()));
+                    let shown = describe(&path, found, index.get(&path));
+                    shown.filter(|_| is_pushed(&roots, &path)).map_or(Ok(()), &mut emit)?;
+                    Ok(true)
+                })?;
+            }
+            let recorded = index.keys().filter(|path| is_within(path, top));
+            let recorded = recorded.filter(|path| pushed_only || self.find(path).is_none());
+            recorded.filter_map(|path| show(path)).try_for_each(&mut emit)?;
+        }
+        Ok(())
+    }
+
+    pub fn resolve(&self, path: &str, create: bool) -> Result<BindSource, AgentError> {
+        let roots = self.roots()?;
+        let Some(path) = self.follow_links(path).filter(|path| is_pushed(&roots, path)) else {
+            return Ok(BindSource::NotPushed);
+        };
+        if self.find(&path).is_none() {
+            let Some(missing) = self.locate(&path).filter(|_| create) else {
+                return Ok(BindSource::Missing);
+            };
+            fs::create_dir_all(missing).during(|| format!("create {path}"))?;
+        }
+        let (mut bytes, mut files) = (0_u64, 0);
+        let is_small = self.walk(&path, |_, _, found| {
+            (bytes, files) = (bytes.saturating_add(found.len()), files + 1);
+            Ok(bytes <= SMALL_BYTES && files <= SMALL_FILES)
+        })?;
+        Ok(BindSource::Found { path, is_small })
+    }
+
+    /// Resolves links with the tree as the root.
+    fn follow_links(&self, path: &str) -> Option<String> {
+        let mut waiting: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
+        let (mut done, mut links) = (Vec::new(), 0);
+        while let Some(name) = waiting.pop() {
+            match name.as_str() {
+                "" | "." => continue,
+                ".." => drop(done.pop()),
+                _ => done.push(name),
+            }
+            if let Ok(target) = fs::read_link(self.tree.join(done.join("/"))) {
+                links += 1;
+                let target = target.to_str().filter(|_| links <= LINKS_MAX)?;
+                done.truncate(if target.starts_with('/') { 0 } else { done.len() - 1 });
+                waiting.extend(target.rsplit('/').map(str::to_owned));
+            }
+        }
+        Some(format!("/{}", done.join("/")))
+    }
+
+    pub fn remove(&self, paths: &[String], force: bool) -> Result<(), AgentError> {
+        let _lock = self.lock()?;
+        let (mut roots, mut index) = (self.roots()?, self.index()?);
+        for top in paths {
+            if self.find(top).is_none() && !index.contains_key(top) {
+                return Err(AgentError::new(format!("{top} has not been pushed")));
+            }
+            self.walk(top, |path, file, found| {
+                let is_intact = || index.get(&path).is_some_and(|it| it.is_intact(file, found));
+                if force || found.is_dir() || is_intact() {
+                    return Ok(!force);
+                }
+                Err(AgentError::new(format!(
+                    "a container wrote {path}; save it with berth files pull, and remove it with \
+                     --force"
+                )))
+            })?;
+        }
+        for top in paths {
+            if let Some((file, found)) = self.find(top) {
+                remove_all(&file, &found).during(|| format!("remove {top}"))?;
+            }
+            index.retain(|path, _| !is_within(path, top));
+            roots.retain(|path| !is_within(path, top));
+        }
+        self.save(&roots, &index)
+    }
+}
+
+fn write_json(file: &Path, value: &impl Serialize) -> io::Result<()> {
+    let mut out = BufWriter::new(File::create(file)?);
+    serde_json::to_writer(&mut out, &Stored { version: VERSION, entries: value })?;
+    out.flush()
+}
+
+pub fn is_pushed(roots: &Roots, path: &str) -> bool {
+    Path::new(path).ancestors().filter_map(Path::to_str).any(|path| roots.contains(path))
+}
+
+fn describe(
+    path: &str,
+    found: Option<(PathBuf, Metadata)>,
+    record: Option<&Record>,
+) -> Option<StoredFile> {
+    let (path, pushed) = (path.to_owned(), record.map(|record| record.version.clone()));
+    let Some((file, found)) = found else {
+        let FileVersion { kind, mode, uid, gid, .. } = record?.version;
+        let state = FileState::Deleted;
+        return Some(StoredFile { path, kind, state, size: 0, mode, uid, gid, pushed });
+    };
+    let is_intact = record.is_some_and(|record| record.is_intact(&file, &found));
+    Some(StoredFile {
+        path,
+        kind: kind(&found),
+        state: if is_intact { FileState::Pushed } else { FileState::Written },
+        size: if found.is_dir() { 0 } else { found.len() },
+        mode: found.mode() & 0o7777,
+        uid: found.uid(),
+        gid: found.gid(),
+        pushed,
+    })
+}
+
+pub fn kind(found: &Metadata) -> FileKind {
+    match found.file_type() {
+        kind if kind.is_file() => FileKind::File,
+        kind if kind.is_dir() => FileKind::Directory,
+        kind if kind.is_symlink() => FileKind::Link,
+        _ => FileKind::Other,
+    }
+}
+
+/// Whether a file has the kind and digest of `version`. A file that cannot be read has not.
+pub fn has_content(file: &Path, found: &Metadata, version: &FileVersion) -> bool {
+    let mut hash = Sha256::new();
+    let read = match kind(found) {
+        kind if kind != version.kind => return false,
+        FileKind::Other => return false,
+        FileKind::Directory => return true,
+        FileKind::Link => fs::read_link(file).map(|to| hash.update(to.as_os_str().as_bytes())),
+        FileKind::File => {
+            File::open(file).and_then(|mut it| io::copy(&mut it, &mut hash)).map(drop)
+        }
+    };
+    read.is_ok() && hex::encode(hash.finalize()) == version.digest
+}
+
+pub fn remove_all(file: &Path, found: &Metadata) -> io::Result<()> {
+    if found.is_dir() { fs::remove_dir_all(file) } else { fs::remove_file(file) }
+}

@@ -1,0 +1,159 @@
+//! Pushes, removals and copies, in a temporary directory.
+
+use super::*;
+use berth_model::files::{BindSource, FileKind, FileState, FileVersion, PushPlan, PushReport};
+use sha2::{Digest as _, Sha256};
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::path::PathBuf;
+
+struct Volume {
+    directory: tempfile::TempDir,
+    store: Store,
+}
+
+fn archive(files: &[(&str, &str)]) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (path, text) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        header.set_uid(rustix::process::getuid().as_raw().into());
+        header.set_gid(rustix::process::getgid().as_raw().into());
+        archive.append_data(&mut header, &path[1..], text.as_bytes()).unwrap();
+    }
+    archive.into_inner().unwrap()
+}
+
+impl Volume {
+    fn new() -> Volume {
+        let directory = tempfile::tempdir().unwrap();
+        Volume { store: Store::at(directory.path()), directory }
+    }
+
+    fn file(&self, path: &str) -> PathBuf {
+        self.directory.path().join(format!("files{path}"))
+    }
+
+    fn text(&self, path: &str) -> String {
+        fs::read_to_string(self.file(path)).unwrap()
+    }
+
+    /// The request for a push of `/app`.
+    fn upload(&self, files: &[(&str, &str)], mut plan: PushPlan) -> Vec<u8> {
+        let own = self.directory.path().metadata().unwrap();
+        plan.roots.insert("/app".into());
+        for (path, text) in files {
+            let (digest, uid, gid) = (hex::encode(Sha256::digest(text)), own.uid(), own.gid());
+            let version = FileVersion { kind: FileKind::File, digest, mode: 0o640, uid, gid };
+            plan.files.insert((*path).to_owned(), version);
+        }
+        [serde_json::to_vec(&plan).unwrap(), b"\n".into(), archive(files)].concat()
+    }
+
+    fn push(&self, files: &[(&str, &str)], plan: PushPlan) -> PushReport {
+        push::push(&self.store, &self.upload(files, plan)[..]).unwrap()
+    }
+
+    fn states(&self) -> Vec<(String, FileState)> {
+        let mut all = Vec::new();
+        let note = |file: berth_model::files::StoredFile| {
+            all.extend((file.kind == FileKind::File).then_some((file.path, file.state)));
+            Ok(())
+        };
+        self.store.list(&["/app".into()], false, note).unwrap();
+        all
+    }
+}
+
+#[test]
+fn a_second_push_rewrites_a_file_in_place_and_removes_what_the_client_lost() {
+    let volume = Volume::new();
+    volume.push(&[("/app/a", "a long first text"), ("/app/b", "b")], PushPlan::default());
+    let before = volume.file("/app/a").metadata().unwrap();
+    assert_eq!(before.mode() & 0o777, 0o640);
+    let plan = PushPlan { removed: ["/app/b".into()].into(), ..PushPlan::default() };
+    let report = volume.push(&[("/app/a", "second")], plan);
+    assert_eq!((report.written, report.removed), (1, 1));
+    assert_eq!(volume.text("/app/a"), "second");
+    assert_eq!(volume.file("/app/a").metadata().unwrap().ino(), before.ino());
+    assert_eq!(volume.states(), [("/app/a".into(), FileState::Pushed)]);
+}
+
+#[test]
+fn what_a_container_wrote_is_overwritten_or_removed_only_by_force() {
+    let volume = Volume::new();
+    volume.push(&[("/app/a", "a"), ("/app/b", "b")], PushPlan::default());
+    for path in ["/app/a", "/app/b", "/app/new"] {
+        // A write within the clock tick of the push would keep the change time.
+        fs::write(volume.file("/next"), "container").unwrap();
+        while volume.file("/next").metadata().unwrap().modified().unwrap()
+            <= volume.directory.path().join("index.json").metadata().unwrap().modified().unwrap()
+        {
+            fs::write(volume.file("/next"), "container").unwrap();
+        }
+        fs::rename(volume.file("/next"), volume.file(path)).unwrap();
+    }
+    assert!(volume.states().iter().all(|(_, state)| *state == FileState::Written));
+    let changes = [("/app/a", "client"), ("/app/new", "client")];
+    let plan = PushPlan { removed: ["/app/b".into()].into(), ..PushPlan::default() };
+    assert_eq!(volume.push(&changes, plan).kept, ["/app/a", "/app/new"]);
+    let refusal = volume.store.remove(&["/app".into()], false).unwrap_err().text();
+    assert!(refusal.contains("a container wrote /app/a"), "{refusal}");
+    assert_eq!(["/app/a", "/app/b", "/app/new"].map(|path| volume.text(path)), ["container"; 3]);
+    assert!(volume.push(&changes, PushPlan { force: true, ..PushPlan::default() }).kept.is_empty());
+    assert_eq!(volume.text("/app/new"), "client");
+    volume.store.remove(&["/app".into()], true).unwrap();
+    assert_eq!(volume.store.resolve("/app", false).unwrap(), BindSource::NotPushed);
+}
+
+#[test]
+fn an_interrupted_push_changes_nothing() {
+    let volume = Volume::new();
+    volume.push(&[("/app/a", "old")], PushPlan::default());
+    let upload = volume.upload(&[("/app/a", "new"), ("/app/b", "new")], PushPlan::default());
+    for lost in [1024 + 511, 2048] {
+        assert!(push::push(&volume.store, &upload[..upload.len() - lost]).is_err());
+        assert_eq!(volume.text("/app/a"), "old");
+    }
+}
+
+#[test]
+fn a_link_never_leads_out_of_the_pushed_paths() {
+    let (volume, outside) = (Volume::new(), tempfile::tempdir().unwrap());
+    volume.push(&[("/app/a", "a")], PushPlan::default());
+    symlink(outside.path(), volume.file("/app/out")).unwrap();
+    symlink("../app/a", volume.file("/app/in")).unwrap();
+    let plan = PushPlan { force: true, ..PushPlan::default() };
+    assert_eq!(volume.push(&[("/app/out/x", "x")], plan).kept, ["/app/out/x"]);
+    assert_eq!(outside.path().read_dir().unwrap().count(), 0);
+    let resolve = |path| volume.store.resolve(path, false).unwrap();
+    assert_eq!(resolve("/app/out"), BindSource::NotPushed);
+    assert_eq!(resolve("/app/none"), BindSource::Missing);
+    assert_eq!(resolve("/app/in"), BindSource::Found { path: "/app/a".into(), is_small: true });
+}
+
+#[test]
+fn a_copy_mirrors_its_source_and_keeps_the_inodes_that_are_mounted() {
+    let delta = Volume::new();
+    let update = |files: &[(&str, &str)]| {
+        copies::update(delta.directory.path(), &["/app".into()], &archive(files)[..]).unwrap();
+        ["/app", "/app/a"].map(|path| delta.file(path).metadata().unwrap().ino())
+    };
+    assert_eq!(update(&[("/app/a", "first"), ("/app/b", "b")]), update(&[("/app/a", "2")]));
+    assert_eq!(delta.text("/app/a"), "2");
+    assert!(!delta.file("/app/b").exists());
+}
+
+#[test]
+fn an_index_of_version_1_opens_and_a_newer_one_is_refused() {
+    let volume = Volume::new();
+    let write = |name, text: &str| fs::write(volume.directory.path().join(name), text).unwrap();
+    let version = r#"{"kind":"file","digest":"ab","mode":416,"uid":1,"gid":2}"#;
+    let entry = format!(r#""/app/a":{{"version":{version},"ctime":[3,4]}}"#);
+    write("index.json", &format!(r#"{{"version":1,"entries":{{{entry}}}}}"#));
+    write("roots.json", r#"{"version":1,"entries":["/app"]}"#);
+    assert_eq!(volume.states(), [("/app/a".into(), FileState::Deleted)]);
+    write("roots.json", r#"{"version":2,"entries":7}"#);
+    assert!(volume.store.roots().unwrap_err().text().contains("version 2"));
+}

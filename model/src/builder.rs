@@ -1,0 +1,58 @@
+//! An endpoint's builder: a container VM with a Docker Engine that runs the endpoint's builds.
+//!
+//! Its settings are labels of the endpoint.
+
+use crate::container::ContainerVm;
+use crate::endpoint::Endpoint;
+use crate::units::{Bytes, MilliCpus};
+
+/// The name of the builder's container VM.
+pub const BUILDER_NAME: &str = "berth-builder";
+/// The label that tells it from a client's container of that name.
+pub const BUILDER_LABEL: &str = "berth.builder";
+/// The name of the volume with the builder's images and cache.
+pub const CACHE_VOLUME: &str = "berth-build-cache";
+
+pub const IMAGE_LABEL: &str = "berth.builder.image";
+pub const CPU_LABEL: &str = "berth.builder.cpu-millis";
+pub const MEMORY_LABEL: &str = "berth.builder.memory-bytes";
+/// Docker Engine does not start with less.
+pub const MEMORY_MIN: u64 = 256 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BuilderSettings {
+    /// An image that has `dockerd` and `sh`.
+    pub image: String,
+    pub cpu: MilliCpus,
+    pub memory: Bytes,
+}
+
+impl Endpoint {
+    pub fn builder(&self) -> BuilderSettings {
+        let labels = &self.meta.labels;
+        let number = |label| labels.get(label).and_then(|text| text.parse().ok());
+        BuilderSettings {
+            image: labels.get(IMAGE_LABEL).map_or("docker:dind", String::as_str).to_owned(),
+            cpu: MilliCpus(number(CPU_LABEL).unwrap_or(1000)),
+            memory: number(MEMORY_LABEL).map_or(Bytes::gib(2), Bytes),
+        }
+    }
+}
+
+impl ContainerVm {
+    pub fn is_builder(&self) -> bool {
+        self.name == BUILDER_NAME && self.spec.labels.contains_key(BUILDER_LABEL)
+    }
+}
+
+/// Shell commands that prepare a privileged container for `dockerd`. cgroup v2 delegates
+/// controllers only from a group without processes.
+pub const PREPARE_ENGINE: &str = r#"set -e
+cd /sys/fs/cgroup
+mkdir -p init
+for pid in $(cat cgroup.procs); do echo $pid 2>/dev/null >init/cgroup.procs || true; done
+for name in $(cat cgroup.controllers); do echo +$name >cgroup.subtree_control; done
+cd /
+if command -v mount >/dev/null; then mount --make-rshared /; fi
+mtu=$(cat /sys/class/net/eth0/mtu)
+"#;

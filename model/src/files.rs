@@ -1,0 +1,227 @@
+//! Pushed files: the sources of bind mounts, which a client uploads to its endpoint.
+//!
+//! They are stored in one shared volume per endpoint, under their absolute paths. The replicated
+//! log has neither their contents nor their digests. A bind mount takes one of two forms:
+//!
+//! - A *live mount* is a [`VolumeMount`] with a subpath of that volume. It needs the file server.
+//! - A [`FileCopy`] is read-only, and is served from a copy on the container's delta disk.
+//!
+//! The guest agent performs every [`FilesOperation`]. Requests and replies are JSON.
+
+use crate::container::ContainerSpec;
+use crate::ids::{ContainerId, VolumeId};
+use crate::volume::{Mount, VolumeMount};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+/// The name of an endpoint's volume of pushed files.
+pub const FILES_VOLUME: &str = "berth-files";
+/// The directory of that volume that stands for `/`.
+pub const TREE: &str = "files";
+/// Label of hosts whose nodes support bind mounts and privileged containers. Its value is
+/// [`crate::volume::KNOWN`].
+pub const FILES_LABEL: &str = "berth.files";
+/// These can always be mounted. They are UTC unless they were pushed.
+pub const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+/// The limit on the pushed files and directories of an endpoint.
+pub const FILES_MAX: usize = 100_000;
+/// The limit on the size of an encoded [`PushPlan`].
+pub const PLAN_MAX: u64 = 32 << 20;
+
+/// A read-only bind mount that is served from a copy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileCopy {
+    /// The pushed path.
+    pub source: String,
+    /// The mount point in the container.
+    pub path: String,
+}
+
+impl FileCopy {
+    pub fn is_time_zone(&self) -> bool {
+        TIME_ZONE_FILES.contains(&self.source.as_str())
+    }
+}
+
+impl VolumeMount {
+    /// A live mount of the pushed path `source`.
+    pub fn of_pushed(volume: VolumeId, source: &str, path: String, read_only: bool) -> Self {
+        let subpath = format!("{TREE}{source}");
+        let (copy, keep, link, found) = (false, false, None, None);
+        VolumeMount { volume, path, read_only, copy, keep, subpath, link, found }
+    }
+
+    /// The inverse of [`Self::of_pushed`], for a mount of [`FILES_VOLUME`].
+    pub fn pushed_path(&self) -> Option<&str> {
+        self.subpath.strip_prefix(TREE).filter(|rest| rest.starts_with('/'))
+    }
+}
+
+impl ContainerSpec {
+    pub fn file_copies(&self) -> impl Iterator<Item = FileCopy> + '_ {
+        // Searching is faster than parsing.
+        let texts = self.volumes.iter().filter(|text| text.starts_with(r#"{"source":"#));
+        texts.filter_map(|text| match Mount::read(text) {
+            Mount::Copy(copy) => Some(copy),
+            Mount::Own(_) | Mount::Volume(_) | Mount::Device(_) => None,
+        })
+    }
+}
+
+impl ContainerId {
+    /// The ID of the VM that inspects a volume while it has no file server.
+    pub fn of_volume_inspection(volume: VolumeId) -> ContainerId {
+        let mut bytes = [0; 32];
+        bytes[..16].copy_from_slice(volume.as_bytes());
+        ContainerId::from_bytes(bytes)
+    }
+}
+
+/// Whether `path` is `directory` or lies below it.
+pub fn is_within(path: &str, directory: &str) -> bool {
+    Path::new(path).starts_with(directory)
+}
+
+pub fn overlap(one: &str, other: &str) -> bool {
+    is_within(one, other) || is_within(other, one)
+}
+
+/// Whether a path is absolute, normalized and not `/`.
+pub fn is_valid_path(path: &str) -> bool {
+    let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains('\0');
+    path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_name))
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FilesOperation {
+    /// On the volume of pushed files.
+    Store { volume: VolumeId, request: StoreRequest },
+    /// Reads the archive of a [`StoreRequest::Pack`] of these paths, and updates the container's copies.
+    UpdateCopies { paths: Vec<String> },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StoreRequest {
+    /// Writes one [`StoredFile`] per line, for all that is at or below the paths. Without paths, it
+    /// lists only the paths that were named in pushes.
+    List { paths: Vec<String>, pushed_only: bool },
+    /// Writes a [`BindSource`] for each path. With `true`, a missing one is created as a directory.
+    Resolve { paths: Vec<(String, bool)> },
+    /// Reads a [`PushPlan`] on one line, then a tar archive of its files. Writes a [`PushReport`].
+    Push,
+    /// Writes a tar archive of those of the paths that exist. Its names are relative to `/`.
+    Pack { paths: Vec<String> },
+    /// Without `force`, it fails if containers wrote any of the files.
+    Remove { paths: Vec<String>, force: bool },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BindSource {
+    NotPushed,
+    /// It is below a pushed directory, but does not exist.
+    Missing,
+    /// `path` has no symbolic links.
+    Found {
+        path: String,
+        is_small: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FileKind {
+    File,
+    Directory,
+    Link,
+    /// A socket, pipe or device, which only containers create.
+    Other,
+}
+
+/// What a client compares to decide whether to send a file again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileVersion {
+    pub kind: FileKind,
+    /// SHA-256 of the content or the link's target, in hex. Empty for a directory.
+    pub digest: String,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FileState {
+    /// It has the content that was pushed.
+    Pushed,
+    /// A container created or changed it.
+    Written,
+    /// It was pushed, and a container deleted it.
+    Deleted,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredFile {
+    pub path: String,
+    pub kind: FileKind,
+    pub state: FileState,
+    pub size: u64,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+    /// The client's version at its last push or pull.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pushed: Option<FileVersion>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PushPlan {
+    /// The paths that the user named. They and all below them can be mounted.
+    pub roots: BTreeSet<String>,
+    /// New and changed entries. The archive has the regular files and links.
+    pub files: BTreeMap<String, FileVersion>,
+    /// Entries of earlier pushes that the client no longer has.
+    pub removed: BTreeSet<String>,
+    /// The client's versions of the files that it pulled, so that it need not send them back.
+    pub pulled: BTreeMap<String, FileVersion>,
+    /// The total size of `files`.
+    pub bytes: u64,
+    /// Overwrite what containers wrote.
+    pub force: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PushReport {
+    pub written: u64,
+    pub removed: u64,
+    /// The paths that were not changed because containers wrote them.
+    pub kept: Vec<String>,
+    /// The plan's roots, if anything changed.
+    pub changed: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_copy_keeps_its_text() {
+        let text = r#"{"source":"/app/nginx.conf","path":"/etc/nginx.conf"}"#;
+        assert!(matches!(Mount::read(text), Mount::Copy(_)));
+        assert_eq!(Mount::read(text).text(), text);
+    }
+
+    #[test]
+    fn paths_are_compared_by_their_components() {
+        assert!(overlap("/app", "/app/conf") && overlap("/app/conf", "/app"));
+        assert!(!overlap("/app", "/apple"));
+        assert!(is_valid_path("/a b/..c"));
+        for path in ["", "/", "a", "/a/", "//a", "/a/../b", "/./a", "/a\0"] {
+            assert!(!is_valid_path(path), "{path:?}");
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The fleet's part in pushed files: inspections of their volume, and the change from a copy to a
+//! live mount. See [`berth_model::files`].
+
+use super::jobs::check_content;
+use super::shared::{server_demand, server_spec, set_link};
+use crate::fleet::{ApplyContext, Fleet};
+use berth_model::change::{Answer, Change};
+use berth_model::files::FILES_VOLUME;
+use berth_model::shared_volume::storage_links;
+use berth_model::volume::Mount;
+use berth_model::{
+    ContainerId, ContainerSpec, EndpointId, Host, Rejection, RunOrder, VmState, Volume, VolumeId,
+    VolumeMount,
+};
+use std::sync::Arc;
+
+impl Fleet {
+    /// The volume of an endpoint's pushed files.
+    pub fn files_volume(&self, endpoint: EndpointId) -> Option<&Volume> {
+        self.volume_named(endpoint, FILES_VOLUME).filter(|volume| volume.is_shared())
+    }
+
+    /// The order for a VM on `host` that has nothing but the volume's disk.
+    pub fn volume_inspection(&self, volume: &Volume, host: &Host) -> Option<RunOrder> {
+        let spec = Arc::new(server_spec(volume, server_demand()));
+        Some(RunOrder {
+            name: volume.name.clone(),
+            spec: self.with_found_volumes(volume.endpoint(), &spec),
+            image_datastore: volume.datastore()?,
+            cpu_model: self.cluster(host.cluster)?.cpu_model_on(&host.facts),
+            numa: Vec::new(),
+            endpoint: volume.endpoint(),
+            ran: false,
+        })
+    }
+
+    pub(in crate::fleet) fn inspect_volume(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
+        let volume = self.touchable_volume(at, id)?;
+        if self.files_volume(volume.endpoint()).is_none_or(|files| files.id != id) {
+            return Err(Rejection::NoSuchVolume(id));
+        }
+        check_content(volume)?;
+        if let Some((holder, _)) = self.volume_holders(id).next() {
+            let (volume, holder) = (volume.name.clone(), holder.name.clone());
+            return Err(Rejection::VolumeHeld { volume, holder });
+        }
+        self.open_volumes(at, &server_spec(volume, server_demand()));
+        Ok(Change::VolumeChanged { volume: id })
+    }
+
+    pub(in crate::fleet) fn mount_files_live(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        sources: &[String],
+    ) -> Answer {
+        match self.touchable(at, id)?.state {
+            VmState::Created | VmState::Exited { .. } => {}
+            VmState::Removing { .. } => return Err(Rejection::BeingRemoved(id)),
+            VmState::Pending { .. } => return Err(Rejection::NotPlaced(id)),
+            VmState::Waiting { .. } | VmState::Starting { .. } | VmState::Running { .. } => {
+                return Err(Rejection::AlreadyRunning(id));
+            }
+        }
+        self.make_copies_live(at, id, sources)
+    }
+
+    /// The copies were lost with the delta disk, and no client is there to have them made again.
+    pub(in crate::fleet) fn replace_lost_copies(&mut self, at: ApplyContext, id: ContainerId) {
+        let copies = self.container(id).into_iter().flat_map(|vm| vm.spec.file_copies());
+        // A time zone may never have been pushed, and is UTC without its copy.
+        let copies = copies.filter(|copy| !copy.is_time_zone());
+        let sources: Vec<String> = copies.map(|copy| copy.source).collect();
+        // If this is refused, the start fails with the name of the missing copy.
+        let _ = self.make_copies_live(at, id, &sources);
+    }
+
+    fn make_copies_live(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        sources: &[String],
+    ) -> Answer {
+        let vm = self.container(id).cloned().ok_or(Rejection::NoSuchContainer(id))?;
+        let Some(volume) = self.files_volume(vm.endpoint()).map(|volume| volume.id) else {
+            return Ok(Change::Nothing);
+        };
+        if !vm.spec.file_copies().any(|copy| sources.contains(&copy.source)) {
+            return Ok(Change::Nothing);
+        }
+        let mounts = vm.spec.mounts().map(|mount| match mount {
+            Mount::Copy(copy) if sources.contains(&copy.source) => {
+                Mount::Volume(VolumeMount::of_pushed(volume, &copy.source, copy.path, true))
+            }
+            Mount::Copy(_) | Mount::Own(_) | Mount::Volume(_) | Mount::Device(_) => mount,
+        });
+        let volumes = mounts.map(|mount| mount.text()).collect();
+        let mut spec = ContainerSpec { volumes, ..ContainerSpec::clone(&vm.spec) };
+        match storage_links(&spec.volumes).remove(&volume) {
+            Some(link) => set_link(&mut spec, volume, link),
+            None => self.link_shared_volumes(at, vm.endpoint(), &mut spec)?,
+        }
+        self.replace_spec(at, id, spec);
+        if let Some(vm) = self.container(id).cloned() {
+            self.indexes.add_user(&vm);
+        }
+        Ok(Change::ContainerChanged { container: id })
+    }
+}

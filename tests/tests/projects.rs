@@ -1,0 +1,182 @@
+//! The Compose projects in `examples/`, and bind mounts of pushed files.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use berth_tests::cell::{Cell, fetch, files_below};
+use berth_tests::claims::{Claims, claim};
+use berth_tests::docker::{Docker, Outcome};
+use berth_tests::{command_line, from_environment, wait};
+
+const TIMEOUT: Duration = Duration::from_secs(240);
+const NGINX_PORT: u16 = 25980;
+const APP_PORT: u16 = 25981;
+
+/// The test image lacks the official image's entry point, which sets the password.
+const POSTGRES_ENTRY_POINT: &str = r#"
+services:
+  db:
+    init: true
+    command:
+      - sh
+      - -c
+      - |
+        pg_ctlcluster 15 main start
+        echo "alter user postgres password '$$(cat $$POSTGRES_PASSWORD_FILE)'" | su postgres -c psql
+        sleep infinity
+"#;
+
+struct Projects {
+    cell: Cell,
+    docker: Docker,
+    /// A copy of `examples/`.
+    directory: tempfile::TempDir,
+}
+
+#[test]
+fn the_example_projects_come_up_as_they_are_written() {
+    let _claims = Claims::begin();
+    let cell = Cell::up_with("ex", 25900, &["--replicas", "1", "--hosts", "2"]);
+    let docker = cell.docker(1);
+    docker.install_plugins();
+    docker.load(&["busybox", "nginx", "postgres", "dockerd"]);
+    docker.ok(&["tag", "nginx", "nginx:stable"]);
+    docker.ok(&["tag", "postgres", "postgres:17"]);
+    command_line::ok(&cell, 1, &["endpoint", "set", "default", "--builder-image", "dockerd"]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/.");
+    let copied = Command::new("cp").arg("-r").arg(examples).arg(directory.path()).status();
+    assert!(copied.expect("cp").success());
+    let projects = Projects { cell, docker, directory };
+    projects.nginx_follows_its_files();
+    projects.postgres_reads_its_secret();
+    projects.workers_share_a_volume();
+    projects.a_push_keeps_what_containers_wrote();
+    projects.an_app_is_built();
+}
+
+impl Projects {
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        std::fs::write(self.path(name), text).expect("a project's file");
+    }
+
+    fn berth(&self, project: &str, line: &str) -> Outcome {
+        self.docker.run_in(&self.path(project), &from_environment("BERTH_BIN"), line)
+    }
+
+    fn ok(&self, project: &str, line: &str) -> String {
+        self.berth(project, line).expect_success(line)
+    }
+
+    fn nginx_follows_its_files(&self) {
+        let project = "nginx-config";
+        claim("a path that was not pushed is refused, with the command that pushes it");
+        self.write("nginx-config/.env", &format!("PORT={NGINX_PORT}"));
+        let refused =
+            self.docker.run_in(&self.path(project), "docker", "compose up -d --pull never");
+        let advice = format!("berth files push {}", self.path(project).display());
+        assert!(refused.stderr.contains(&advice), "{refused:?}");
+
+        claim("nginx serves pushed files, and no file server runs for them");
+        self.ok(project, "compose up -d --pull never");
+        await_page(NGINX_PORT, "Served from a pushed directory");
+        let vms = command_line::ok(&self.cell, 1, &["get", "container-vms"]);
+        assert!(!vms.contains("file-server"), "{vms}");
+
+        claim("a second push sends only the change, which the container sees after a migration");
+        let web = "nginx-config-web-1";
+        let away = if command_line::host_of(&self.cell, web) == "h1" { "h2" } else { "h1" };
+        command_line::ok(&self.cell, 1, &["migrate", web, "--to", away]);
+        self.write("nginx-config/site/index.html", "changed");
+        let pushed = self.berth(project, "files push site nginx.conf");
+        assert!(pushed.stderr.contains("pushed 1 file (7 B)"), "{pushed:?}");
+        await_page(NGINX_PORT, "changed");
+        self.ok(project, "compose down -t 0");
+    }
+
+    fn postgres_reads_its_secret(&self) {
+        let project = "postgres-secret";
+        claim("PostgreSQL takes its password from a secret");
+        self.write("postgres-secret/compose.override.yaml", POSTGRES_ENTRY_POINT);
+        self.ok(project, "compose up -d --pull never");
+        let password = std::fs::read_to_string(self.path("postgres-secret/password.txt"));
+        let password = password.expect("the secret").trim().to_owned();
+        // On stdin, because an exec's arguments are in its event.
+        let script =
+            format!("PGPASSWORD={password} psql -h 127.0.0.1 -U postgres -Atc 'select 6 * 7'");
+        wait::until(TIMEOUT, "the password is accepted", || {
+            let exec = ["exec", "-i", "postgres-secret-db-1", "sh"];
+            let outcome = self.docker.run_with_input(&exec, Some(script.as_bytes()));
+            if outcome.stdout.trim() == "42" { Ok(()) } else { Err(format!("{outcome:?}")) }
+        });
+
+        claim("the secret is in no Raft log and no log file");
+        let is_disk = |file: &PathBuf| file.starts_with(self.cell.state.path().join("datastores"));
+        let files: Vec<_> =
+            files_below(self.cell.state.path()).into_iter().filter(|it| !is_disk(it)).collect();
+        let holders = |text: &str| {
+            let found =
+                Command::new("grep").args(["-lsF", "-D", "skip", text]).args(&files).output();
+            String::from_utf8_lossy(&found.expect("grep").stdout).into_owned()
+        };
+        assert_ne!(holders("POSTGRES_PASSWORD_FILE"), "");
+        assert_eq!(holders(&password), "");
+        self.ok(project, "compose down -v -t 0");
+    }
+
+    fn workers_share_a_volume(&self) {
+        claim("one worker consumes what the other produces");
+        self.ok("shared-workers", "compose up -d --pull never");
+        wait::until(TIMEOUT, "the consumer takes jobs", || {
+            let log = self.docker.ok(&["logs", "shared-workers-consumer-1"]);
+            if log.contains("job 1\n") && log.contains("job 2") { Ok(()) } else { Err(log) }
+        });
+        self.ok("shared-workers", "compose down -v -t 0");
+    }
+
+    fn a_push_keeps_what_containers_wrote(&self) {
+        claim("a container writes a bind mount, and a push keeps that");
+        std::fs::create_dir(self.path("data")).expect("a directory");
+        self.write("data/note", "client");
+        self.ok("", "files push data");
+        let mount = format!("{}:/data", self.path("data").display());
+        let script = "cat /data/note; printf container > /data/note";
+        let run = ["run", "--rm", "-m", "128m", "-v", &mount, "busybox", "sh", "-c", script];
+        assert_eq!(self.docker.ok(&run), "client");
+        self.write("data/note", "edited");
+        let kept = self.berth("", "files push data");
+        assert!(kept.stderr.contains("data/note") && kept.stderr.contains("--force"), "{kept:?}");
+        assert!(self.ok("", "files ls data").contains("written"));
+        assert_ne!(self.berth("", "files rm data").code, Some(0));
+
+        claim("a pull brings it to the client");
+        std::fs::remove_file(self.path("data/note")).expect("the local file");
+        self.ok("", "files pull data");
+        assert_eq!(std::fs::read_to_string(self.path("data/note")).expect("the file"), "container");
+        self.ok("", "files rm --force data");
+        assert!(self.docker.run(&run).stderr.contains("berth files push"));
+    }
+
+    fn an_app_is_built(&self) {
+        claim(
+            "an app is built from an image of the endpoint, in a builder that Docker does not show",
+        );
+        self.write("built-app/.env", &format!("PORT={APP_PORT}"));
+        self.ok("built-app", "compose up -d");
+        await_page(APP_PORT, "Hello from a built image");
+        assert_eq!(self.docker.ok(&["ps", "-a", "--format", "{{.Names}}"]), "built-app-app-1");
+        self.ok("built-app", "compose down -t 0");
+    }
+}
+
+fn await_page(port: u16, text: &str) {
+    wait::until(TIMEOUT, text, || {
+        let page = fetch(&format!("http://127.0.0.1:{port}/"))?;
+        if page.contains(text) { Ok(()) } else { Err(page) }
+    });
+}
