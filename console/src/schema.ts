@@ -233,6 +233,9 @@ export interface components {
             requests_per_second?: number | null;
         };
         EndpointView: {
+            builder_cpu_millis: number;
+            builder_image: string;
+            builder_memory_bytes: number;
             cell: string;
             cold_boot: boolean;
             container_vms: number;
@@ -255,6 +258,7 @@ export interface components {
             networks: number;
             placement_labels: boolean;
             policy: components["schemas"]["EndpointPolicyView"];
+            privileged: boolean;
             quota: components["schemas"]["QuotaView"];
             usage: components["schemas"]["UsageView"];
         };

@@ -88,6 +88,10 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
         assert_eq!(client.build(dockerfile, &quiet).expect_success("a rebuild"), first);
         assert_eq!(id("team/app:2"), first);
 
+        claim("an image may have no layers");
+        client.build("FROM scratch", &["--label", "a=b", "-t", "empty"]).expect_success("a build");
+        assert_eq!(docker.ok(&["image", "inspect", "-f", "{{.Config.Labels.a}}", "empty"]), "b");
+
         claim("FROM follows a tag that moves on the endpoint");
         for image in ["busybox", "hello-world"] {
             docker.ok(&["tag", image, "base"]);

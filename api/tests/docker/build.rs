@@ -67,3 +67,15 @@ fn a_client_cannot_create_the_builder() {
         assert!(answer.status == 400 && answer.message().contains("reserved"), "{answer:?}");
     });
 }
+
+#[test]
+fn an_image_without_triggers_has_a_null_on_build_before_api_1_50() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        for (version, expected) in [("1.49", Some(&serde_json::Value::Null)), ("1.50", None)] {
+            let path = format!("/v{version}/images/busybox/json");
+            let image = http::request(cell.docker, "GET", &path, &[], "").await.json();
+            assert_eq!(image["Config"].get("OnBuild"), expected, "{version}");
+        }
+    });
+}

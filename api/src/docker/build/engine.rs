@@ -91,13 +91,22 @@ impl Engine {
         Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(lost)?))
     }
 
-    async fn connect(&self) -> Result<DuplexStream, DockerError> {
+    /// A tar archive of a small file in the builder.
+    pub async fn pack(&self, path: String) -> Result<Vec<u8>, DockerError> {
+        let stream = self.open(GuestOperation::Pack { path }).await?;
+        crate::docker::files::store::exchange(stream, futures_util::stream::empty()).await
+    }
+
+    async fn open(&self, operation: GuestOperation) -> Result<NodeStream, DockerError> {
         let view = self.call.view().await?;
         let vm = view.fleet.container(self.id);
         let vm = vm.filter(|vm| matches!(vm.state, VmState::Running { .. }));
         let vm = vm.ok_or_else(|| lost("it has stopped"))?;
-        let connect = GuestOperation::Connect { path: SOCKET.to_owned() };
-        let stream = guest_operations::open(&self.call, &view, vm, connect).await.map_err(lost)?;
+        guest_operations::open(&self.call, &view, vm, operation).await.map_err(lost)
+    }
+
+    async fn connect(&self) -> Result<DuplexStream, DockerError> {
+        let stream = self.open(GuestOperation::Connect { path: SOCKET.to_owned() }).await?;
         let (ours, theirs) = tokio::io::duplex(BUFFER);
         tokio::spawn(relay(stream, theirs));
         Ok(ours)

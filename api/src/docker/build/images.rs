@@ -10,15 +10,17 @@ use crate::translate::container::removal::name_of;
 use crate::translate::image::reference::{self, Reference};
 use berth_model::ImageId;
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, Full};
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method, StatusCode};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
 /// The repository under which the builder has the images that a Dockerfile names by digest.
 const PINNED: &str = "localhost/berth-pinned";
+
+const CONFIGS: &str = "/var/lib/docker/image/overlay2/imagedb/content/sha256";
 
 /// How a build gets its images.
 #[derive(Clone, Copy, Default)]
@@ -142,10 +144,8 @@ pub async fn publish(engine: &Engine, id: &str, tags: &[String]) -> Result<(), D
     };
     let id = format!("sha256:{digits}");
     if call.view().await?.image(&id).is_err() {
-        let save = (Method::GET, &*format!("/images/{id}/get"));
-        let archive = engine.send(save, HeaderMap::new(), Default::default()).await?;
         let mut request = call.request_to("POST /images/load", "", "quiet=1")?;
-        *request.request.body_mut() = Upload::new(archive.into_body());
+        *request.request.body_mut() = export(engine, &digits).await?;
         finish(load::load(request).await?.into_body()).await?;
     }
     for tag in tags {
@@ -157,6 +157,25 @@ pub async fn publish(engine: &Engine, id: &str, tags: &[String]) -> Result<(), D
         .await?;
     }
     Ok(())
+}
+
+/// An archive for `docker load`.
+async fn export(engine: &Engine, id: &str) -> Result<Upload, DockerError> {
+    let image = engine.json(Method::GET, &format!("/images/sha256:{id}/json")).await?;
+    if image["RootFS"]["Layers"].as_array().is_some_and(|layers| !layers.is_empty()) {
+        let save = (Method::GET, &*format!("/images/sha256:{id}/get"));
+        let archive = engine.send(save, HeaderMap::new(), Default::default()).await?;
+        return Ok(Upload::new(archive.into_body()));
+    }
+    // Docker Engine cannot save an image without layers, so its config is read from the disk.
+    let manifest = json!([{"Config": id, "Layers": []}]).to_string();
+    let mut header = tar::Header::new_ustar();
+    header.set_size(manifest.len() as u64);
+    header.set_mode(0o644);
+    let mut start = tar::Builder::new(Vec::new());
+    start.append_data(&mut header, "manifest.json", manifest.as_bytes()).map_err(lost)?;
+    let rest = engine.pack(format!("{CONFIGS}/{id}")).await?;
+    Ok(Upload::new(Full::from([&start.get_ref()[..], &rest].concat())))
 }
 
 async fn remove_stale_tags(engine: &Engine, all: bool) -> Result<(), DockerError> {

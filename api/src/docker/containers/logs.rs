@@ -10,8 +10,9 @@ use crate::outcome;
 use crate::streams::reader::disk_reader;
 use crate::translate::time;
 use berth_model::stream::StreamRequest;
-use berth_model::{ContainerVm, DatastoreId, Epoch, Host, LogDriver, Timestamp};
+use berth_model::{ContainerVm, DatastoreId, Epoch, Host, LogDriver, Timestamp, VmState};
 use berth_scheduler::Fleet;
+use std::time::Duration;
 
 pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     let (stdout, stderr) = (call.query.truth("stdout"), call.query.truth("stderr"));
@@ -22,7 +23,10 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     let until_ns = time::parse_ns("until", call.query.text("until"))?;
     // As the engine does it, whatever is no number of lines means all.
     let tail = call.query.text("tail").parse::<u64>().ok();
-    let view = call.view().await?;
+    let mut view = call.view().await?;
+    if !call.query.truth("follow") && await_short_run(&call, view.container(&call.name)?).await {
+        view.fleet = call.newest();
+    }
     let vm = view.container(&call.name)?;
     if vm.spec.log == LogDriver::None {
         let text = "configured logging driver does not support reading";
@@ -79,6 +83,25 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
         }
     });
     Ok(answer)
+}
+
+/// Under Docker Engine a short command has ended before its client can ask for the log, and scripts
+/// rely on that. A guest gets until `SHORT_RUN` after its start. True if it had to be awaited.
+async fn await_short_run(call: &Call, vm: &ContainerVm) -> bool {
+    const SHORT_RUN: Duration = Duration::from_secs(1);
+    let VmState::Running { started_at, .. } = vm.state else { return false };
+    let age = Duration::from_millis(crate::clock::now().0.saturating_sub(started_at.0));
+    // One that removes itself would take its log with it.
+    let Some(rest) = SHORT_RUN.checked_sub(age).filter(|_| !vm.spec.auto_remove) else {
+        return false;
+    };
+    let mut fleets = call.docker.scheduler.watch();
+    let ended = outcome::settled(&mut fleets, 0, |fleet| {
+        fleet.container(vm.id).is_none_or(|now| !outcome::is_up(&now.state)).then_some(())
+    });
+    // If it still runs, its log so far is the answer.
+    let _ = tokio::time::timeout(rest, ended).await;
+    true
 }
 
 /// A host that can read the container's output, and the datastore that holds it: where it runs or

@@ -5,7 +5,7 @@
 
 pub(super) mod binds;
 mod copies;
-mod store;
+pub(super) mod store;
 
 use super::answer::{self, Answer};
 use super::call::{Call, View};

@@ -88,6 +88,9 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     {
         shown["Parent"] = json!(format_id(parent));
     }
+    if call.version.is_before(50) && shown["Config"].get("OnBuild").is_none() {
+        shown["Config"]["OnBuild"] = Value::Null;
+    }
     // Compose 1 asks for the newest version, and cannot make a service anew without what that has dropped.
     let client = call.request.headers().get(hyper::header::USER_AGENT);
     let is_old_compose =
