@@ -27,7 +27,9 @@ pub fn ran_as_root(test: &str) -> bool {
     let mut sudo = Command::new("sudo");
     sudo.args(["-n", "env"]);
     let needed = ["BERTH_BIN", "BERTH_LONG", "BERTH_PREVIOUS", "BERTH_ASSETS", "BERTH_IMAGES"];
-    for variable in needed.into_iter().chain(["BERTH_ACCELERATOR", "PATH", "NFS_GANESHA"]) {
+    for variable in
+        needed.into_iter().chain(["BERTH_ACCELERATOR", "PATH", "NFS_GANESHA", "DOCKER_COMPOSE"])
+    {
         sudo.args(std::env::var(variable).map(|value| format!("{variable}={value}")));
     }
     sudo.arg(std::env::current_exe().expect("a test is a program"));

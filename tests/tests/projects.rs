@@ -7,6 +7,7 @@ use std::time::Duration;
 use berth_tests::cell::{Cell, fetch, files_below};
 use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, Outcome};
+use berth_tests::islands::ran_as_root;
 use berth_tests::{command_line, from_environment, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
@@ -37,7 +38,12 @@ struct Projects {
 #[test]
 fn the_example_projects_come_up_as_they_are_written() {
     let _claims = Claims::begin();
-    let cell = Cell::up_with("ex", 25900, &["--replicas", "1", "--hosts", "2"]);
+    if ran_as_root("the_example_projects_come_up_as_they_are_written") {
+        return;
+    }
+    // `shared_volumes` tests file servers with the default driver.
+    let options = ["--replicas", "1", "--hosts", "2", "--network-driver", "kernel"];
+    let cell = Cell::up_with("ex", 25900, &options);
     let docker = cell.docker(1);
     docker.install_plugins();
     docker.load(&["busybox", "nginx", "postgres", "dockerd"]);

@@ -124,7 +124,13 @@ pub fn plan(
     }
     plan.add_local_vms(fabric);
     plan.add_remote_vms(fabric, &afar);
-    for bridge in plan.bridges.values() {
+    let firsts = plan.machines.values().filter(|it| it.first == FirstNicNetwork::Ours);
+    let with_first_nics: BTreeSet<u32> = firsts.map(|it| it.number).collect();
+    for bridge in plan.bridges.values_mut() {
+        // A bridge answers ARP without a tag, which only a first NIC receives. A file server has none.
+        if !with_first_nics.contains(&bridge.number) {
+            bridge.neighbours.clear();
+        }
         let trunk = trunk_name(bridge.number);
         if bridge.ports.contains_key(&trunk) {
             plan.guards.trunks.insert(trunk);

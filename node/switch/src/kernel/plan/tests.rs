@@ -148,3 +148,17 @@ fn each_tap_has_its_guard() {
     assert_eq!(c.ports, [((Protocol::Tcp, 8080), 80)].into());
     assert_eq!([a.asks, c.asks], [false, true]);
 }
+
+#[test]
+fn a_bridge_with_only_tagged_nics_leaves_arp_to_the_switch() {
+    let mut state = NetworkState::clone(fabric().state());
+    state.cables.get_mut(&word('a')).unwrap().nics[0].slot = 1;
+    let plan = plan(
+        &Fabric::new(Arc::new(state), Some(host(1))),
+        &[tap('a')].into(),
+        None,
+        &BTreeMap::new(),
+    );
+    assert_eq!(plan.machines[&word('a')].number, 7);
+    assert!(plan.bridges["bn7"].neighbours.is_empty());
+}
