@@ -127,6 +127,7 @@ const DOCKER_INPUTS: &[(&str, &str, &str)] = &[
     ("POST /images/prune", "?filters=%7B%22dangling%22:[%22false%22]%7D", ""),
     ("GET /images/get", "?names=$image", ""),
     ("POST /images/load", "", "loaded:1"),
+    ("POST /berth/files", "", "{}"),
     ("POST /auth", "", r#"{"serveraddress": "registry.test", "password": "right"}"#),
     ("POST /commit", "?container=$container&repo=committed", ""),
     ("GET /events", "?since=0&until=$now", ""),
