@@ -13,7 +13,7 @@ use crate::process::{self, capture, succeed};
 /// Modules of `tests/tests` that start no guests and need no fixtures.
 const LIGHT_MODULES: [&str; 3] = ["tidy", "manual", "released_names"];
 /// Tests of `tests/tests` that keep a core busy for minutes. The ordinary run has no time for them.
-const LONG_ONLY: [&str; 8] = [
+const LONG_ONLY: [&str; 9] = [
     "builds::builds_use_the_endpoints_images_registries_and_quota",
     "container_networks::with_the_kernel_no_process_is_needed_for_them",
     "pods::containers_in_a_pod_share_a_network_and_a_directory_through_a_migration",
@@ -22,6 +22,7 @@ const LONG_ONLY: [&str; 8] = [
     "databases::no_commit_that_was_told_is_lost",
     "bench::a_bench_of_storage_leaves_no_container_and_no_volume",
     "programs::languages_pass_their_own_tests",
+    "programs::servers_withstand_their_benchmarks",
 ];
 /// Test programs of the node that need the guest's kernel.
 const NODE_GUESTS: [&str; 2] = ["real_guest", "power_cut"];
