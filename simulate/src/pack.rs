@@ -26,6 +26,8 @@ use std::collections::BTreeMap;
 const BENCH: &str = "pack";
 /// Hosts that are there, over what best fit takes, in thousandths: nobody may run out of them.
 const THERE: Permille = Permille(1250);
+/// Smaller move budgets that are reported too, in percent of the container VMs.
+const BUDGETS: [u32; 3] = [1, 2, 5];
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -80,6 +82,11 @@ pub fn run(options: &Options) -> Result<BenchReport, PackError> {
     let there = (best_fit * u64::from(THERE.0)).div_ceil(1000) + 1;
     let mut online = Online::place(&demands, size, there, options)?;
     let used = hosts_used(online.engine.fleet());
+    for percent in BUDGETS.into_iter().filter(|percent| percent * 10 < options.moves.0) {
+        let (plan, case) = (online.plan(Permille(percent * 10)), format!("budget-{percent}%"));
+        sheet.figure(&case, "budget_moves", plan.moves.len() as f64, "count");
+        sheet.figure(&case, "hosts_saved", plan.emptied.len() as f64, "hosts");
+    }
     let began = clock::process_cpu();
     let moved = online.plan(options.moves);
     let cpu = clock::process_cpu().saturating_sub(began);
@@ -90,6 +97,7 @@ pub fn run(options: &Options) -> Result<BenchReport, PackError> {
     sheet.figure(case, "hosts_used", used, "hosts");
     sheet.figure(case, "hosts_after_moves", after as f64, "hosts");
     sheet.figure(case, "moves", moved.moves.len() as f64, "count");
+    sheet.figure(case, "hosts_saved", used - after as f64, "hosts");
     sheet.figure(case, "lower_bound", bound as f64, "hosts");
     sheet.figure(case, "first_fit", first_fit as f64, "hosts");
     sheet.figure(case, "best_fit", best_fit as f64, "hosts");

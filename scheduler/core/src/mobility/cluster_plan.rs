@@ -199,7 +199,9 @@ pub(super) fn pack(round: &Round<'_>, cluster: ClusterId, any: bool) -> ClusterP
         });
     let (hosts, vms): (Vec<_>, Vec<_>) = (hosts.collect(), vms.collect());
     let budget = Budget { moves: MOVES_MAX, memory: Bytes(u64::MAX) };
-    let (guide, settings) = (Guide::best_fit(), packing::Settings::default());
+    let sizes: Vec<_> = hosts.iter().map(|host| (host.limit, 1)).collect();
+    let mix: Vec<_> = vms.iter().map(|vm| (vm.charge, 1)).collect();
+    let (guide, settings) = (Guide::learn(&sizes, &mix), packing::Settings::default());
     let allowed = |vm, host, _: &[usize]| rows.allows(vm, host);
     let plan = packing::plan_moves(&hosts, &vms, budget, &guide, &settings, allowed);
     let (mut steps, after) = rows.replay(plan.moves.iter().map(|one| (one.vm, one.to)));

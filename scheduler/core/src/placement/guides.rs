@@ -50,7 +50,7 @@ impl Guides {
         Guides::default().learn_again(fleet)
     }
 
-    /// Learns anew where sizes or mix moved by more than a twentieth, else keeps what was learned;
+    /// Learns anew where sizes or mix moved by more than a fiftieth, else keeps what was learned;
     /// weighs it by what lies idle now.
     pub fn learn_again(mut self, fleet: &Fleet) -> Guides {
         let packing = packing_clusters(fleet);
@@ -72,6 +72,10 @@ impl Guides {
         self.adapted = Some(guide.adapt(rooms, &Settings::default()));
         self.learned = Some((seen, guide));
         self
+    }
+
+    pub(crate) fn has_learned(&self) -> bool {
+        self.learned.is_some()
     }
 
     /// For any cluster that packs.
@@ -116,12 +120,12 @@ fn look(fleet: &Fleet, packing: &BTreeSet<ClusterId>) -> Option<WorkloadSample> 
     (seen.mix.values().sum::<u64>() >= PLACED_MIN).then_some(seen)
 }
 
-/// Whether less than a twentieth of both hosts and shapes is of another kind.
+/// Whether less than a fiftieth of both hosts and shapes is of another kind.
 fn near(old: &WorkloadSample, new: &WorkloadSample) -> bool {
     let sizes = |seen: &WorkloadSample| {
         seen.sizes.iter().map(|(key, count)| (*key, u64::from(*count))).collect::<BTreeMap<_, _>>()
     };
-    moved(&sizes(old), &sizes(new)) < 50 && moved(&old.mix, &new.mix) < 50
+    moved(&sizes(old), &sizes(new)) < 20 && moved(&old.mix, &new.mix) < 20
 }
 
 /// How far apart two mixes are, in thousandths of all there is: half the sum of the differences of

@@ -88,21 +88,9 @@ impl FreeCapacityIndex {
         best.map(|(_, host)| host)
     }
 
-    /// Open hosts where `charge` does not fit, but would once something small left: the ones that
-    /// lack least first.
-    pub fn nearly(&self, charge: Resources, most: usize) -> Vec<usize> {
-        let lack = |free: &(u64, u64)| {
-            share(charge.cpu.0.saturating_sub(free.0), charge.cpu.0)
-                + share(charge.memory.0.saturating_sub(free.1), charge.memory.0)
-        };
-        let mut near: Vec<(u64, &BTreeSet<usize>)> = self
-            .by_free
-            .iter()
-            .map(|(free, hosts)| (lack(free), hosts))
-            .filter(|(lack, _)| *lack > 0)
-            .collect();
-        near.sort_by_key(|(lack, _)| *lack);
-        near.into_iter().flat_map(|(_, hosts)| hosts.iter().copied()).take(most).collect()
+    /// The number of distinct free vectors among the open hosts.
+    pub fn distinct(&self) -> usize {
+        self.by_free.len()
     }
 
     fn set(&mut self, host: usize, free: Resources) {
@@ -126,12 +114,6 @@ impl FreeCapacityIndex {
     }
 }
 
-fn key(free: Resources) -> (u64, u64) {
+pub fn key(free: Resources) -> (u64, u64) {
     (free.cpu.0, free.memory.0)
-}
-
-/// `part` of `whole` in millionths.
-fn share(part: u64, whole: u64) -> u64 {
-    let share = (u128::from(part) * 1_000_000).checked_div(u128::from(whole)).unwrap_or(0);
-    u64::try_from(share).unwrap_or(u64::MAX)
 }

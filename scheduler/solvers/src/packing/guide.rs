@@ -8,6 +8,10 @@
 //! empty ones, as best fit does. That room is measured in shares of both dimensions, not by price:
 //! what the mix of today leaves unused is worth nothing today, and the mix of tomorrow may need it.
 //!
+//! The mix drifts, so prices and worth are averaged over three forecasts: the present mix, one
+//! with twice its memory-heavy VMs, and one with twice its CPU-heavy VMs. A dimension that is
+//! nearly scarce thus has a price, and hosts keep room for the shapes that would use it.
+//!
 //! How much weight depends on how much lies idle. While a fleet grows, hosts that wait for what
 //! they lack are few and soon filled, and avoiding waste is all. Once container VMs leave as often
 //! as they come, holes are many, arrivals cannot fill them all, and each host opened is one that
@@ -102,24 +106,22 @@ impl Guide {
             gap_millionths: settings.gap_millionths,
             only_present: false,
         };
-        let prices = price(&kinds, &shapes, effort, ONE);
         let cells = u64::from(settings.cells);
         let amounts: Vec<_> = shapes.iter().map(|&(charge, n)| (charge.cpu.0, n)).collect();
         let cpu = GridStep::choose(largest.cpu.0, cells.isqrt(), &amounts);
         let amounts: Vec<_> = shapes.iter().map(|&(charge, n)| (charge.memory.0, n)).collect();
         let memory = GridStep::choose(largest.memory.0, cells / (cpu.most as u64 + 1), &amounts);
-        let items: Vec<(usize, usize, u32)> = prices
-            .iter()
-            .map(|row| {
-                let price = u32::try_from(row.price).unwrap_or(u32::MAX);
-                (cpu.up(row.charge.cpu.0), memory.up(row.charge.memory.0), price)
-            })
-            .collect();
+        let value = |mix: &[(Resources, u64)]| {
+            let prices = price(&kinds, mix, effort, ONE);
+            (fill_table(cpu, memory, &prices), prices)
+        };
+        let [more_cpu, more_memory] = forecasts(&shapes).map(|mix| value(&mix));
+        let (worth, prices) = mean(value(&shapes), mean(more_cpu, more_memory));
         Guide {
             learned: Some(Arc::new(Learned {
                 cpu,
                 memory,
-                worth: FillTable::new(cpu.most, memory.most, &items),
+                worth,
                 prices,
                 largest,
                 sizes: kinds.into_iter().map(|(size, _)| size).collect(),
@@ -225,6 +227,46 @@ impl Learned {
     }
 }
 
+/// The worth of free vectors, and the prices behind it.
+type Valuation = (FillTable, Vec<Priced>);
+
+fn mean((table, mut prices): Valuation, (other_table, other_prices): Valuation) -> Valuation {
+    for (row, other) in prices.iter_mut().zip(other_prices) {
+        row.price = row.price.midpoint(other.price);
+    }
+    (table.mean(&other_table), prices)
+}
+
+/// The mix with twice its CPU-heavy VMs, and with twice its memory-heavy VMs.
+fn forecasts(mix: &[(Resources, u64)]) -> [Vec<(Resources, u64)>; 2] {
+    let total = |of: fn(Resources) -> u64| -> f64 {
+        mix.iter().map(|&(charge, count)| of(charge) as f64 * count as f64).sum()
+    };
+    let (cpu, memory) = (total(|charge| charge.cpu.0), total(|charge| charge.memory.0));
+    [false, true].map(|doubled| {
+        let scaled = |&(charge, count): &(Resources, u64)| {
+            let is_memory_heavy = charge.memory.0 as f64 * cpu > charge.cpu.0 as f64 * memory;
+            (charge, if is_memory_heavy == doubled { count.saturating_mul(2) } else { count })
+        };
+        mix.iter().map(scaled).collect()
+    })
+}
+
+/// A table assumes unlimited copies of each shape, so it leaves out the rare ones. Otherwise a gap
+/// that only they fit would look as good as any other.
+fn fill_table(cpu: GridStep, memory: GridStep, prices: &[Priced]) -> FillTable {
+    /// A shape is rare below this fraction of the mix's worth.
+    const RARE: u128 = 40;
+    let worth = |row: &Priced| u128::from(row.count) * u128::from(row.price);
+    // With many shapes, those of average worth still count.
+    let least = prices.iter().map(worth).sum::<u128>() / RARE.max(prices.len() as u128);
+    let items = prices.iter().filter(|row| worth(row) >= least).map(|row| {
+        let price = u32::try_from(row.price).unwrap_or(u32::MAX);
+        (cpu.up(row.charge.cpu.0), memory.up(row.charge.memory.0), price)
+    });
+    FillTable::new(cpu.most, memory.most, &items.collect::<Vec<_>>())
+}
+
 /// One, in the unit of the weights.
 const WEIGHT_ONE: u32 = 256;
 
@@ -266,6 +308,24 @@ mod tests {
         // Best fit would put the second one beside the first.
         let plain = Guide::best_fit();
         assert!(plain.cost(beside_hungry, hungry) < plain.cost(host, hungry));
+    }
+
+    #[test]
+    fn a_gap_that_only_a_rare_shape_fits_is_worthless() {
+        let guide = Guide::learn(&[(shape(32, 128), 10)], &[(shape(1, 1), 5), (shape(4, 8), 900)]);
+        assert_eq!(guide.worth(shape(6, 6)), 0);
+        assert!(guide.worth(shape(4, 8)) > 0);
+    }
+
+    #[test]
+    fn memory_has_a_price_only_if_it_is_nearly_scarce() {
+        let (host, heavy, lean) = (shape(32, 128), shape(4, 32), shape(4, 8));
+        let premium = |heavy_count| {
+            let guide = Guide::learn(&[(host, 100)], &[(heavy, heavy_count), (lean, 100)]);
+            f64::from(guide.price(heavy).unwrap()) / f64::from(guide.price(lean).unwrap())
+        };
+        assert!(premium(10) < 1.01, "{}", premium(10));
+        assert!(premium(30) > 1.1, "{}", premium(30));
     }
 
     #[test]

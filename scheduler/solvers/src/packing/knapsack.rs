@@ -247,6 +247,14 @@ impl FillTable {
         FillTable { cpu_steps, memory_steps, values }
     }
 
+    /// The cell-wise mean of two tables over the same grid.
+    pub fn mean(mut self, other: &FillTable) -> FillTable {
+        for (value, other) in self.values.iter_mut().zip(&other.values) {
+            *value = value.midpoint(*other);
+        }
+        self
+    }
+
     /// The value of the best fill of so many steps; what lies beyond the grid counts as its edge.
     pub fn value(&self, cpu: u64, memory: u64) -> u32 {
         let cpu = usize::try_from(cpu).map_or(self.cpu_steps, |cpu| cpu.min(self.cpu_steps));

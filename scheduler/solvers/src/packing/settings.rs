@@ -38,7 +38,7 @@ pub struct Settings {
     pub open_hosts: u32,
     /// Moving plan: hosts in a row that could not be emptied before it gives up, 1 to 100,000.
     pub tries: u32,
-    /// Moving plan: how many smaller container VMs may be moved on to make room for one, 0 to 4.
+    /// Moving plan: how deep displacements may nest, 0 to 4.
     pub chain: u32,
     /// Moving plan: hosts looked at for making room, per container VM, 0 to 10,000.
     pub neighbours: u32,
@@ -56,15 +56,15 @@ impl Default for Settings {
             gap_millionths: 500,
             cells: 1 << 17,
             stay_weight: 6,
-            stay_slope: 4_800,
+            stay_slope: 100,
             stay_most: 64,
             opening_weight: 0,
-            opening_slope: 4_096,
+            opening_slope: 1_000,
             opening_most: 32,
             open_hosts: 2,
             tries: 200,
             chain: 2,
-            neighbours: 50,
+            neighbours: 256,
             looks: 2_000,
         }
     }

@@ -12,7 +12,7 @@ use berth_model::{DatastoreId, Host, HostAllocations, HostFacts};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Packing learns again when this many were placed since, or a quarter of what was placed then.
+/// Packing learns again when this many were placed since, or a fraction of what was placed then.
 const LEARN_AFTER: u64 = 256;
 
 impl PlacementIndex {
@@ -203,7 +203,9 @@ impl PlacementIndex {
     }
 
     fn learning_is_due(&self) -> bool {
-        self.arrivals >= LEARN_AFTER.max(self.learned_at / 4)
+        // A guide keeps opening hosts for its forecasts until its weights reflect the idle capacity.
+        let part = if self.guides.has_learned() { 32 } else { 4 };
+        self.arrivals >= LEARN_AFTER.max(self.learned_at / part)
     }
 
     fn learn(&mut self) {

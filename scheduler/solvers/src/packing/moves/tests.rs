@@ -64,6 +64,32 @@ fn what_cannot_move_keeps_its_host() {
     assert_eq!(plan.emptied, [1]);
 }
 
+#[test]
+fn one_vm_displaces_several() {
+    let hosts = [host(10, 10); 4];
+    let fixed = |host, size| VmRow { movable: false, ..vm(host, size, size) };
+    let vms = [vm(0, 4, 4), vm(1, 2, 2), vm(1, 2, 2), fixed(1, 6), fixed(2, 8), fixed(3, 8)];
+    let order: Vec<_> = plan(&hosts, &vms, PLENTY).moves.iter().map(|it| (it.vm, it.to)).collect();
+    assert_eq!(order, [(1, 2), (2, 3), (0, 1)]);
+}
+
+#[test]
+fn exchanges_mix_hosts_that_lack_memory_with_hosts_that_lack_cpu() {
+    // One heavy and six lean VMs fill a host exactly. Only the last host has usable capacity.
+    let (hosts, heavy, lean) = ([host(32, 96); 51], (8, 48), (4, 8));
+    let fill = |at| match at {
+        0..20 => vec![vm(at, heavy.0, heavy.1); 2],
+        20..50 => vec![vm(at, lean.0, lean.1); 8],
+        _ => vec![vm(at, lean.0, lean.1); 6],
+    };
+    let vms: Vec<VmRow> = (0..hosts.len()).flat_map(fill).collect();
+    let mix: Vec<_> = vms.iter().map(|vm| (vm.charge, 1)).collect();
+    let guide = Guide::learn(&[(hosts[0].limit, 51)], &mix);
+    let plan = plan_moves(&hosts, &vms, PLENTY, &guide, &Settings::default(), |_, _, _| true);
+    assert_eq!(hosts.len() - plan.emptied.len(), 41);
+    assert!(plan.moves.len() <= 100, "{}", plan.moves.len());
+}
+
 fn fleet() -> impl Strategy<Value = (Vec<HostRow>, Vec<VmRow>, Vec<bool>)> {
     let hosts = prop::collection::vec(
         (4_u64..20, 4_u64..20, 0_u64..3, any::<bool>(), prop::bool::weighted(0.9)),

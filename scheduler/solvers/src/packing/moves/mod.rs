@@ -1,0 +1,217 @@
+//! The background consolidation plan: which container VMs to migrate so that hosts become empty.
+//!
+//! Two steps alternate until the budget is spent:
+//!
+//! 1. *Emptying* moves every VM off a host, the cheapest host first, or leaves the host unchanged.
+//! 2. *Exchanges* free stranded capacity, such as idle CPUs on a host without free memory. They
+//!    move hosts toward the fill patterns of the guide's linear programme, which waste nothing at
+//!    its prices. A plan has exchanges only if it empties more hosts with them.
+//!
+//! In both steps, a VM may displace other VMs from its target; see `relocation`.
+//!
+//! Guarantees: in the returned order, every move fits and is allowed. No container VM moves twice,
+//! and no empty host is filled. The moves and their memory stay within the budget. The result is
+//! deterministic.
+//!
+//! Does not: balance load, or handle a move that is rejected later (the caller plans again).
+//!
+//! Sources: server consolidation by least-cost emptying (Beloglazov and Buyya, "Energy Efficient
+//! Allocation of Virtual Machines in Cloud Data Centers", 2010); making room by ejection chains
+//! (Glover, "Ejection Chains, Reference Structures and Alternating Path Methods", 1996).
+
+mod relocation;
+
+use super::Settings;
+use super::free_capacity::key;
+use super::guide::Guide;
+use berth_model::{Bytes, Resources};
+use relocation::{MOVE_COST, Packer};
+use std::cmp::Reverse;
+
+/// One host. Rows are dense: a host is its place in the slice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostRow {
+    /// What may be charged to it, after overcommit and reserves.
+    pub limit: Resources,
+    /// What is charged to it by anything that is no row of the container VMs.
+    pub held: Resources,
+    /// Its container VMs may be moved away.
+    pub may_give: bool,
+    pub may_receive: bool,
+}
+
+/// One container VM on a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VmRow {
+    pub host: usize,
+    pub charge: Resources,
+    /// What a live migration has to copy.
+    pub memory: Bytes,
+    pub movable: bool,
+}
+
+/// How much may be moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Budget {
+    pub moves: u32,
+    /// Memory of all that is moved together.
+    pub memory: Bytes,
+}
+
+/// One live migration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Move {
+    pub vm: usize,
+    pub from: usize,
+    pub to: usize,
+    pub memory: Bytes,
+}
+
+/// Moves in the order in which they fit, and the hosts that are empty after them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    pub moves: Vec<Move>,
+    pub emptied: Vec<usize>,
+}
+
+/// Plans at most `budget`. `allowed(vm, host, at)` says whether rules let a container VM move there
+/// while each container VM `v` is on host `at[v]`.
+pub fn plan_moves(
+    hosts: &[HostRow],
+    vms: &[VmRow],
+    budget: Budget,
+    guide: &Guide,
+    settings: &Settings,
+    allowed: impl Fn(usize, usize, &[usize]) -> bool,
+) -> Plan {
+    let [plain, exchanging] = [false, true].map(|exchanges| {
+        Packer::new(hosts, vms, budget, guide, settings, &allowed).plan(exchanges)
+    });
+    if exchanging.emptied.len() > plain.emptied.len() { exchanging } else { plain }
+}
+
+/// The VMs to exchange next, the best last.
+#[derive(Default)]
+struct ExchangeQueue {
+    vms: Vec<usize>,
+    /// The length of the journal when the queue was filled.
+    filled_at: Option<usize>,
+}
+
+impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
+    fn plan(mut self, exchanges: bool) -> Plan {
+        let (mut emptied, mut kept, mut failures) = (Vec::new(), 0, 0);
+        let (mut queue, mut consumed) = (ExchangeQueue::default(), 0);
+        for host in self.candidates() {
+            if failures >= self.settings.tries || self.is_spent() {
+                break;
+            }
+            let whole = self.worth(self.hosts[host].limit);
+            if exchanges {
+                // Exchanges need free capacity too, so they stay ahead of what emptying consumes.
+                self.exchange(&mut queue, consumed + whole * 3 / 2);
+            }
+            // No VM moves twice.
+            if self.arrivals[host] > 0 {
+                continue;
+            }
+            if self.empty(host) {
+                (failures, kept) = (0, self.journal.len());
+                emptied.push(host);
+            } else {
+                failures += 1;
+            }
+            consumed += whole;
+        }
+        self.journal.truncate(kept);
+        Plan { moves: self.journal, emptied }
+    }
+
+    /// The hosts that could be emptied, the cheapest first.
+    fn candidates(&self) -> Vec<usize> {
+        let can_empty = |&host: &usize| {
+            let (row, on) = (&self.hosts[host], &self.on[host]);
+            row.may_give
+                && row.held == Resources::default()
+                && !on.is_empty()
+                && on.iter().all(|&vm| self.vms[vm].movable)
+        };
+        let mut candidates: Vec<usize> = (0..self.hosts.len()).filter(can_empty).collect();
+        candidates.sort_by_cached_key(|&host| {
+            let rows = || self.on[host].iter().map(|&vm| &self.vms[vm]);
+            let cost: i64 = rows().map(|row| self.price(row.charge) + MOVE_COST).sum();
+            (cost, rows().map(|row| row.memory).sum::<Bytes>())
+        });
+        candidates
+    }
+
+    /// Moves everything off `host`, or nothing.
+    fn empty(&mut self, host: usize) -> bool {
+        let (start, was_open) = (self.journal.len(), self.rooms.is_open(host));
+        self.rooms.close(host);
+        self.looks = self.settings.looks;
+        let mut vms = self.on[host].clone();
+        vms.sort_by_key(|&vm| (Reverse(self.bulk(self.vms[vm].charge, host)), vm));
+        let is_empty = vms.into_iter().all(|vm| self.relocate(vm, self.settings.chain));
+        if !is_empty {
+            self.undo(start);
+            if was_open {
+                self.rooms.open(host);
+            }
+        }
+        is_empty
+    }
+
+    /// Makes exchanges until free capacity has gained the `wanted` worth, or none is left.
+    fn exchange(&mut self, queue: &mut ExchangeQueue, wanted: i64) {
+        while self.gained < wanted {
+            let filled_at = Some(self.journal.len());
+            if queue.vms.is_empty() && queue.filled_at != filled_at {
+                *queue = ExchangeQueue { vms: self.stranding(), filled_at };
+            }
+            let Some(vm) = queue.vms.pop() else { return };
+            let host = self.vms[vm].host;
+            if self.at[vm] != host || self.stranded_by(vm) <= MOVE_COST {
+                continue;
+            }
+            let (start, gained) = (self.journal.len(), self.gained);
+            self.rooms.close(host);
+            self.looks = self.settings.looks;
+            self.relocate(vm, self.settings.chain);
+            self.rooms.open(host);
+            if self.gained - gained <= MOVE_COST * (self.journal.len() - start) as i64 {
+                self.undo(start);
+            }
+        }
+    }
+
+    /// One VM of each shape and host that strands capacity, the worst last.
+    fn stranding(&mut self) -> Vec<usize> {
+        if !self.spend(self.vms.len()) {
+            return Vec::new();
+        }
+        let mut found = Vec::new();
+        for host in (0..self.hosts.len()).filter(|&host| self.rooms.is_open(host)) {
+            let mut vms: Vec<usize> = self.movable_on(host).collect();
+            vms.dedup_by_key(|vm| key(self.vms[*vm].charge));
+            found.extend(vms.into_iter().map(|vm| (Reverse(self.stranded_by(vm)), vm)));
+        }
+        found.retain(|(stranded, _)| stranded.0 > MOVE_COST);
+        found.sort_unstable();
+        found.into_iter().rev().map(|(_, vm)| vm).collect()
+    }
+
+    /// The worth that a VM's host would gain without it, beyond the VM's price. It is zero for a
+    /// host's only VM, which is left to [`Self::empty`].
+    fn stranded_by(&self, vm: usize) -> i64 {
+        let VmRow { host, charge, .. } = self.vms[vm];
+        if self.on[host].len() + self.arrivals[host] < 2 {
+            return 0;
+        }
+        let free = self.rooms.free(host);
+        self.worth(free + charge) - self.worth(free) - self.price(charge)
+    }
+}
+
+#[cfg(test)]
+mod tests;
