@@ -2,7 +2,7 @@
 //! The switch brings it up and connects it.
 
 use crate::readiness::register;
-use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
+use rustix::ioctl::{IntegerSetter, Opcode, Updater, ioctl, opcode};
 use std::collections::HashSet;
 use std::fs::File;
 use std::io;
@@ -14,6 +14,8 @@ use tokio::io::unix::AsyncFd;
 const DEVICE: &str = "/dev/net/tun";
 /// `TUNSETIFF`. Its opcode declares an integer argument, but it reads and writes a [`TapRequest`].
 const SET_INTERFACE: Opcode = opcode::write::<i32>(b'T', 202);
+/// `TUNSETOFFLOAD`.
+const SET_OFFLOADS: Opcode = opcode::write::<u32>(b'T', 208);
 /// `IFF_TAP | IFF_NO_PI`: Ethernet frames without a packet information prefix.
 const FRAMES: u16 = 0x1002;
 /// `IFF_VNET_HDR`.
@@ -73,6 +75,19 @@ impl Trunk {
     /// Opens the tap without `virtio_net_hdr`. Must be called inside a runtime.
     pub fn open(name: &str) -> io::Result<Trunk> {
         Ok(Trunk(register(open(name, false)?)?))
+    }
+
+    /// Opens the tap with checksum and TCP segmentation offloads. A `virtio_net_hdr` precedes each
+    /// frame in both directions.
+    pub fn with_offloads(name: &str) -> io::Result<Trunk> {
+        const OFFLOADS: u32 = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
+        let tap = open(name, true)?;
+        // SAFETY: the argument of this ioctl is a bit mask, not a pointer.
+        #[expect(unsafe_code, reason = "only an ioctl enables offloads")]
+        unsafe {
+            ioctl(&tap, IntegerSetter::<SET_OFFLOADS>::new_usize(OFFLOADS as usize))?;
+        }
+        Ok(Trunk(register(tap)?))
     }
 
     /// Reads the next frame and returns its length. Cancellation-safe.

@@ -145,6 +145,14 @@ impl Datapath {
         self.drivers().for_each(|driver| driver.follow(&fabric));
     }
 
+    /// Waits until the drivers have applied the state, for at most a second.
+    pub async fn applied(&self) {
+        for mut progress in self.drivers().filter_map(|driver| driver.progress()) {
+            let _late =
+                tokio::time::timeout(Duration::from_secs(1), progress.wait_for(|done| *done)).await;
+        }
+    }
+
     /// Hears other hosts for as long as the task lives.
     pub fn hear(self: &Arc<Self>) -> Option<Task> {
         let tunnel = Arc::clone(self.tunnel.as_ref()?);

@@ -13,12 +13,21 @@
 use super::fabric::{DropReason, Fabric, FrameRoute};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Longer frames from a VM are dropped, unless they are to be segmented.
+pub const FRAME_MAX: usize = 4096;
 
 /// One that serves a machine has it alone: whichever comes first in [`super::datapath::Datapath::drive`].
 pub trait Driver: Send + Sync {
     /// Serves exactly this driver's NIC sockets in the state. Called every second, so failures are
     /// retried.
     fn follow(&self, fabric: &Arc<Fabric>);
+
+    /// For a driver that follows in the background: turns true when it has finished or failed.
+    fn progress(&self) -> Option<watch::Receiver<bool>> {
+        None
+    }
 
     /// Whether the machine with this word is its own.
     fn serves(&self, word: &str) -> bool;

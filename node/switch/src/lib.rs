@@ -24,11 +24,13 @@ mod fabric;
 mod gateway;
 pub(crate) mod kernel;
 mod link;
+mod offload;
 mod sockets;
 mod state;
 mod state_file;
 mod tunnel;
 
+pub use kernel::probe::{firewall_sees_bridges, probe_kernel_driver};
 pub use link::{DhcpLease, LeaseRequest, SwitchStatus, run_switch_client};
 pub use state::{
     Configuration, Counts, FromSwitch, NetworkState, NetworkStateChange, NicSocketSpec, SwitchInfo,
@@ -369,7 +371,10 @@ async fn answer(
         return Ok(());
     };
     let Some(link) = link else { return Ok(()) };
-    for part in switch.answer(message) {
+    let parts = switch.answer(message);
+    // The node starts a container once it has the answer, and its first frame must not be lost.
+    switch.wires.applied().await;
+    for part in parts {
         link.send(&part).await?;
     }
     Ok(())

@@ -128,6 +128,22 @@ fn frames() {
 }
 
 #[test]
+fn offloaded_frames() {
+    use crate::offload::tests::{merged, stream};
+    use crate::offload::{Coalesced, segment};
+    let seed = |is_ipv4| merged(&stream(is_ipv4, &[7; 50], 20)).with_vnet_header().to_vec();
+    Fuzz::new([true, false].map(seed)).run(|input| {
+        let mut all = Coalesced::new(input);
+        let merge = |frame: Vec<u8>| {
+            if !all.append(&frame) {
+                all = Coalesced::new(&frame);
+            }
+        };
+        segment(input, merge).map(|()| all.plain().len()).map_err(DropReason::name)
+    });
+}
+
+#[test]
 fn frames_of_the_building() {
     let mut state = state();
     for network in state.directory.networks.values_mut() {

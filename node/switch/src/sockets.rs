@@ -11,9 +11,10 @@
 //! A rate-limited NIC also delays the other NICs of its VM, because they share the socket.
 
 use super::datapath::{Datapath, Task};
-use super::driver::Driver;
+use super::driver::{Driver, FRAME_MAX};
 use super::fabric::rate::NicRateLimiters;
 use super::fabric::{DropReason, Fabric, FrameRoute, slot};
+use super::offload::Coalesced;
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -27,10 +28,10 @@ use tokio::net::UnixDatagram;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// What is longer is cut, and then dropped, for it is shorter than it says.
-const FRAME_MAX: usize = 4096;
 /// Frames that wait for one machine: the kernel holds few, and a burst of TCP is longer.
-const WAITING_MAX: usize = 512;
+const WAITING_MAX: usize = 1024;
+/// How long a TCP segment waits for the rest of its burst.
+const BURST_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// The driver that uses datagram sockets.
 pub struct SocketDriver {
@@ -72,7 +73,7 @@ impl SocketDriver {
         let serving = Task::spawn(async move {
             let machine = place.join(format!("{word}.vm"));
             tokio::select! {
-                () = read(&socket, &word, &wires) => {}
+                () = read(&socket, &word, &machine, &wires) => {}
                 () = write(&socket, &word, &machine, frames, &wires) => {}
             }
         });
@@ -134,7 +135,8 @@ impl Driver for SocketDriver {
 }
 
 /// Takes the frames of one machine.
-async fn read(socket: &UnixDatagram, word: &str, wires: &Weak<Datapath>) {
+async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datapath>) {
+    let mut is_connected = false;
     let machine = format!("{word}.vm");
     let mut buffer = vec![0; FRAME_MAX];
     let (mut buckets, began) = (NicRateLimiters::default(), Instant::now());
@@ -146,6 +148,9 @@ async fn read(socket: &UnixDatagram, word: &str, wires: &Weak<Datapath>) {
             Ok((length, sender))
                 if sender.as_pathname().is_some_and(|path| path.ends_with(&machine)) =>
             {
+                // Between unconnected sockets, the kernel queues only a few datagrams and reports a
+                // full queue as writable, so both senders would spin.
+                is_connected = is_connected || socket.connect(peer).is_ok();
                 let frame = buffer[..length].to_vec();
                 let slot = slot(&frame);
                 let rate = wires.fabric().gate(word, slot).map_or(0, |gate| gate.rates.out);
@@ -173,12 +178,21 @@ async fn write(
 ) {
     let mut is_told = false;
     let (mut buckets, began) = (NicRateLimiters::default(), Instant::now());
-    while let Some(frame) = frames.recv().await {
+    let mut next = None;
+    loop {
+        if next.is_none() {
+            next = frames.recv().await;
+        }
+        let Some(frame) = next.take() else { return };
         let slot = slot(&frame);
         let fabric = wires.upgrade().map(|wires| wires.fabric());
         let rate = fabric.map_or(0, |it| it.gate(word, slot).map_or(0, |gate| gate.rates.into));
         wait(buckets.pause(slot, rate, frame.len(), began.elapsed())).await;
-        match socket.send_to(&frame, machine).await {
+        let mut merged = Coalesced::new(&frame);
+        if rate == 0 && merged.is_tcp_over_ipv4() {
+            next = coalesce(&mut merged, &mut frames).await;
+        }
+        match socket.send_to(merged.plain(), machine).await {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 wires.upgrade().iter().for_each(|wires| wires.lose(DropReason::Refused));
                 if !std::mem::replace(&mut is_told, true) {
@@ -191,6 +205,23 @@ async fn write(
             }
             // One that is not there yet, or no longer, misses it.
             Ok(_) | Err(_) => {}
+        }
+    }
+}
+
+/// Appends the segments that follow. Returns the first frame that is none of them.
+async fn coalesce(merged: &mut Coalesced, frames: &mut mpsc::Receiver<Vec<u8>>) -> Option<Vec<u8>> {
+    let deadline = Instant::now() + BURST_TIMEOUT;
+    loop {
+        let frame = match frames.try_recv() {
+            Ok(frame) => frame,
+            Err(_) if merged.expects_more() => {
+                tokio::time::timeout_at(deadline, frames.recv()).await.ok()??
+            }
+            Err(_) => return None,
+        };
+        if !merged.append(&frame) {
+            return Some(frame);
         }
     }
 }

@@ -119,9 +119,11 @@ impl Account {
 
 /// The buffer sizes of one connection, given `left` bytes of remaining budget. The buffer towards
 /// the guest is smaller, because all of it may be in flight at once and a NIC socket queues few
-/// frames.
+/// frames. It has room for a large window on the first four connections.
 fn buffers(left: usize) -> (usize, usize) {
-    if left > BUFFERS_MAX / 2 {
+    if left > BUFFERS_MAX - (2 << 20) {
+        (256 << 10, 256 << 10)
+    } else if left > BUFFERS_MAX / 2 {
         (256 << 10, 64 << 10)
     } else if left > BUFFERS_MAX / 4 {
         (16 << 10, 16 << 10)

@@ -51,7 +51,7 @@ const REMOTE_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const REMOTE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const REMOTE_KEEPALIVE_PROBES: u32 = 4;
 /// Packets that are said in one go. A guest may ask for small ones, and would hold up all others.
-const AT_ONCE_MAX: usize = 128;
+const AT_ONCE_MAX: usize = 256;
 
 /// A connection with a guest, which has one of its ends here.
 pub struct Connection {

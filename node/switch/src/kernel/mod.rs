@@ -12,11 +12,13 @@
 //! | `plan` | the desired kernel state; pure |
 //! | `links`, `observed` | configure and read bridges, ports and neighbours |
 //! | `filter` | nftables rules |
-//! | `packet_socket` | frame I/O on interfaces; taps are in [`berth_node_base::tap`] |
+//! | `output`, `packet_socket` | frame I/O on interfaces; taps are in [`berth_node_base::tap`] |
+//! | `probe` | checks whether this machine supports the driver |
 //! | `limits` | rate limits for frames that `filter` does not see |
 //!
 //! Guarantees:
-//! - VMs whose first NICs share a network can communicate while no berth process is running.
+//! - VMs whose first NICs share a network can communicate while no berth process is running. New
+//!   ARP requests need the switch if a VM on their bridge has left its first network.
 //! - Filter rules are in place before a tap joins a bridge.
 //!
 //! The driver knows nothing of gateways, DNS or published ports.
@@ -25,20 +27,24 @@ pub mod filter;
 mod limits;
 pub mod links;
 mod observed;
+mod output;
 mod packet_socket;
 pub mod plan;
+pub mod probe;
 
 use super::UplinkOptions;
 use super::datapath::{Datapath, Task};
 use super::driver::Driver;
 use super::external::bridge_of;
 use super::fabric::{self, DropReason, Fabric, FrameRoute};
+use super::offload;
 use berth_node_base::error_chain::with_causes;
 use berth_node_base::nic::tap_name;
 use berth_node_base::tap::Trunk;
 use filter::{FilterSpec, NftFilter};
 use limits::{TapRateLimits, TrafficDirection};
 use links::Links;
+use output::{Output, Target};
 use packet_socket::PacketSocket;
 use plan::{FirstNicNetwork, KernelPlan, Port, trunk_name};
 use std::collections::btree_map::Entry;
@@ -46,12 +52,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-/// What is longer is cut, and then dropped, for it is shorter than it says.
-const FRAME_MAX: usize = 4096;
-/// Whether rules for packets also see frames that pass a bridge.
-const BRIDGES_ARE_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+/// After this many frames, a trunk's reader yields to their receivers and to other networks.
+const FRAMES_PER_TURN: usize = 32;
 
 /// The driver that configures kernel forwarding.
 pub struct KernelDriver {
@@ -64,13 +68,15 @@ pub struct KernelDriver {
     /// The host's bridges, by external network name.
     uplinks: BTreeMap<String, String>,
     links: Links,
-    packets: PacketSocket,
+    output: Arc<Output>,
     limits: TapRateLimits,
     wanted: Mutex<DesiredKernelState>,
     guarding: Mutex<FilterState>,
     /// By numbers of their networks.
     trunks: Mutex<BTreeMap<u32, TrunkReader>>,
     news: Arc<Notify>,
+    /// Whether the newest plan has been applied, or has failed.
+    attempted: watch::Sender<bool>,
     /// Ends with the driver.
     _working: Task,
 }
@@ -120,12 +126,13 @@ impl KernelDriver {
             vxlan,
             uplinks,
             links,
-            packets,
+            output: Output::new(packets, Arc::downgrade(wires)),
             limits: TapRateLimits::new(),
             wanted: Mutex::default(),
             guarding: Mutex::default(),
             trunks: Mutex::default(),
             news: Arc::clone(&news),
+            attempted: watch::Sender::new(true),
             _working: Task::spawn(work(Weak::clone(own), news)),
         }))
     }
@@ -187,7 +194,7 @@ impl KernelDriver {
         trunks.retain(|number, line| numbers.contains(number) && !line.reading.is_over());
         for number in numbers {
             if let Entry::Vacant(vacant) = trunks.entry(number) {
-                let trunk = Arc::new(Trunk::open(&trunk_name(number))?);
+                let trunk = Arc::new(Trunk::with_offloads(&trunk_name(number))?);
                 let reading = Task::spawn(read(Arc::clone(&trunk), number, Weak::clone(&self.own)));
                 vacant.insert(TrunkReader { trunk, reading });
             }
@@ -196,11 +203,11 @@ impl KernelDriver {
     }
 
     /// A frame that nobody on the bridge of this number took.
-    fn take(&self, number: u32, frame: &[u8]) {
+    fn take(&self, number: u32, frame: Vec<u8>) {
         let source = frame.get(6..).and_then(|rest| rest.first_chunk::<6>());
         let (Some(wires), Some(source)) = (self.wires.upgrade(), source) else { return };
         let plan = Arc::clone(&lock(&self.wanted).plan);
-        let slot = fabric::slot(frame);
+        let slot = fabric::slot(&frame);
         let fabric = wires.fabric();
         let sender = fabric.machine(number, slot, *source);
         if let Some((word, home)) = sender.and_then(|word| Some((word, plan.machines.get(word)?))) {
@@ -211,7 +218,7 @@ impl KernelDriver {
                 return; // It is on its way into the building.
             }
             if self.limits.passes(word, slot, TrafficDirection::Others, rate, frame.len()) {
-                wires.take_from_machine(word, frame.to_vec());
+                wires.take_from_machine(word, frame);
             } else {
                 wires.lose(DropReason::Full);
             }
@@ -223,7 +230,7 @@ impl KernelDriver {
             && let Some(network) = network.as_bytes().first_chunk()
         {
             // By vxlan, to one of ours that has no tap there.
-            wires.take_from_host(*host, *network, frame.to_vec());
+            wires.take_from_host(*host, *network, frame);
         }
         // Any other frame comes from a device on the external network, or from the host itself.
     }
@@ -235,7 +242,7 @@ impl Driver for KernelDriver {
         let names: Vec<String> = names.collect();
         let names = berth_node_base::tap::existing(names.iter().cloned()).unwrap_or(names);
         let taps = names.into_iter().filter_map(|tap| {
-            let index = self.packets.index(&tap)?;
+            let index = self.output.packets.index(&tap)?;
             Some((tap, index))
         });
         let taps: BTreeMap<String, u32> = taps.collect();
@@ -248,6 +255,7 @@ impl Driver for KernelDriver {
             // Most of what is new is nothing to the kernel.
             if wanted.taps != taps || *wanted.plan != plan {
                 (wanted.plan, wanted.is_done) = (Arc::new(plan), false);
+                self.attempted.send_replace(false);
             }
             (wanted.fabric, wanted.taps) = (Some(Arc::clone(fabric)), taps);
         }
@@ -258,6 +266,10 @@ impl Driver for KernelDriver {
         if !wanted.is_done || is_open || is_cut {
             self.news.notify_one();
         }
+    }
+
+    fn progress(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.attempted.subscribe())
     }
 
     fn serves(&self, word: &str) -> bool {
@@ -274,20 +286,18 @@ impl Driver for KernelDriver {
         // neither what has a tag nor what is for all.
         let by_bridge = slot == 0 && !is_for_all && home.first == FirstNicNetwork::Ours;
         let trunks = lock(&self.trunks);
-        let given = if let Some(line) = trunks.get(&home.number).filter(|_| by_bridge) {
-            line.trunk.write(&frame)
-        } else {
-            let gate = wanted.fabric.as_ref().and_then(|fabric| fabric.gate(word, slot));
-            let rate = gate.map_or(0, |gate| gate.rates.into);
-            if !self.limits.passes(word, slot, TrafficDirection::Guest, rate, frame.len()) {
-                return Err(DropReason::Full);
-            }
-            self.packets.send(tap, &frame)
-        };
-        given.map_err(|error| match error.raw_os_error() {
-            Some(libc::ENOBUFS | libc::EAGAIN) => DropReason::Full,
-            Some(_) | None => DropReason::Unplugged,
-        })
+        let trunk = trunks.get(&home.number).filter(|_| by_bridge).map(|it| Arc::clone(&it.trunk));
+        let gate = wanted.fabric.as_ref().and_then(|fabric| fabric.gate(word, slot));
+        let rate = gate.map_or(0, |gate| gate.rates.into);
+        if trunk.is_none()
+            && !self.limits.passes(word, slot, TrafficDirection::Guest, rate, frame.len())
+        {
+            return Err(DropReason::Full);
+        }
+        // A merged frame could exceed the burst of a rate limit. The guest also trusts its checksum,
+        // so frames that crossed an external network are not merged.
+        let coalesce = rate == 0 && gate.is_some_and(|gate| gate.uplink.is_none());
+        self.output.send(Target { tap, trunk }, &frame, coalesce)
     }
 
     /// True only for routes to external networks. Any other frame on the trunk has not been
@@ -313,6 +323,7 @@ async fn work(kernel: Weak<KernelDriver>, news: Arc<Notify>) {
         news.notified().await;
         let Some(kernel) = kernel.upgrade() else { return };
         let trouble = kernel.apply_plan().await.err();
+        kernel.attempted.send_replace(trouble.is_some() || lock(&kernel.wanted).is_done);
         if let Some(trouble) = &trouble
             && said.as_ref() != Some(trouble)
         {
@@ -324,7 +335,8 @@ async fn work(kernel: Weak<KernelDriver>, news: Arc<Notify>) {
 
 /// Takes what comes out of a trunk.
 async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
-    let mut room = vec![0; FRAME_MAX];
+    let mut room = vec![0; offload::READ_MAX];
+    let mut frames = 0;
     loop {
         let length = match trunk.read(&mut room).await {
             Ok(length) => length,
@@ -334,13 +346,26 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
             }
         };
         let Some(kernel) = kernel.upgrade() else { return };
-        kernel.take(number, &room[..length]);
+        let take = |frame| {
+            frames += 1;
+            kernel.take(number, frame);
+        };
+        if let Err(reason) = offload::segment(&room[..length], take)
+            && let Some(datapath) = kernel.wires.upgrade()
+        {
+            datapath.lose(reason);
+        }
+        drop(kernel);
+        if frames >= FRAMES_PER_TURN {
+            frames = 0;
+            tokio::task::yield_now().await;
+        }
     }
 }
 
 /// Docker Engine's, for one: they drop what they do not know.
 fn warn_of_other_rules() {
-    if std::fs::read_to_string(BRIDGES_ARE_FILTERED).is_ok_and(|text| text.trim() == "1") {
+    if probe::firewall_sees_bridges() {
         tracing::info!(
             "this host's iptables rules apply to traffic between container VMs; if they drop it, \
              allow it with `iptables -I FORWARD -m physdev --physdev-is-bridged -j ACCEPT`"

@@ -12,7 +12,15 @@ impl PacketSocket {
     /// Only who may do so gets one.
     pub fn open() -> io::Result<PacketSocket> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        Ok(PacketSocket(socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?))
+        let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
+        let (yes, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);
+        let (number, yes) = (socket.as_raw_fd(), (&raw const yes).cast());
+        // SAFETY: the kernel reads one integer, which outlives the call.
+        #[expect(unsafe_code, reason = "rustix does not know this option")]
+        let set = unsafe {
+            libc::setsockopt(number, libc::SOL_PACKET, libc::PACKET_VNET_HDR, yes, length)
+        };
+        if set == 0 { Ok(PacketSocket(socket)) } else { Err(io::Error::last_os_error()) }
     }
 
     /// Of the interface with this name, if there is one.
@@ -20,7 +28,7 @@ impl PacketSocket {
         netdevice::name_to_index(&self.0, name).ok()
     }
 
-    /// Never waits.
+    /// Sends a frame that starts with a `virtio_net_hdr`. Never waits.
     pub fn send(&self, index: u32, frame: &[u8]) -> io::Result<()> {
         let to = libc::sockaddr_ll {
             sll_family: u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?,

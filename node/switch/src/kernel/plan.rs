@@ -124,11 +124,14 @@ pub fn plan(
     }
     plan.add_local_vms(fabric);
     plan.add_remote_vms(fabric, &afar);
-    let firsts = plan.machines.values().filter(|it| it.first == FirstNicNetwork::Ours);
-    let with_first_nics: BTreeSet<u32> = firsts.map(|it| it.number).collect();
+    let mut answers_arp = BTreeMap::new();
+    for tap in plan.machines.values() {
+        *answers_arp.entry(tap.number).or_insert(true) &= tap.first == FirstNicNetwork::Ours;
+    }
     for bridge in plan.bridges.values_mut() {
-        // A bridge answers ARP without a tag, which only a first NIC receives. A file server has none.
-        if !with_first_nics.contains(&bridge.number) {
+        // A bridge answers ARP without a tag, which only a first NIC receives. A file server has none,
+        // nor has a VM that left its first network. The switch then answers for the whole bridge.
+        if answers_arp.get(&bridge.number) != Some(&true) {
             bridge.neighbours.clear();
         }
         let trunk = trunk_name(bridge.number);

@@ -110,7 +110,7 @@ fn ask(from: u8, wanted: u8) -> Vec<u8> {
 
 /// What comes to a machine next, but for what the host says of itself.
 pub async fn next(machine: &Trunk) -> Vec<u8> {
-    let mut room = vec![0; FRAME_MAX];
+    let mut room = vec![0; crate::driver::FRAME_MAX];
     let next = async {
         loop {
             let length = machine.read(&mut room).await.unwrap();

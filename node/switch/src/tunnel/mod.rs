@@ -20,6 +20,7 @@
 
 mod key;
 mod peers;
+mod socket;
 
 use berth_model::{NetworkId, SwitchAddress};
 use boringtun::noise::handshake::parse_handshake_anon;
@@ -27,14 +28,13 @@ use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use peers::Peers;
+use socket::BatchSocket;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
-use tokio::net::UdpSocket;
 
 /// More than any datagram of ours: a frame has at most 1,414 bytes.
 const ROOM: usize = 2048;
@@ -50,13 +50,9 @@ const GREETINGS: u64 = 500;
 /// For this long after a handshake, an unreadable message does not trigger a new handshake, because
 /// its source address may be spoofed.
 const QUIET: Duration = Duration::from_secs(10);
-/// Bursts of many hosts wait here and not in the senders.
-const RECEIVE_BUFFER: usize = 4 << 20;
 
 pub struct Tunnel {
-    socket: UdpSocket,
-    /// The same socket. What finds no room in it is lost at once, as on any wire.
-    sender: std::net::UdpSocket,
+    socket: Arc<BatchSocket>,
     own: SwitchAddress,
     secret: StaticSecret,
     gate: RateLimiter,
@@ -68,13 +64,10 @@ impl Tunnel {
     pub async fn open(address: SocketAddr, state_directory: &Path) -> io::Result<Arc<Tunnel>> {
         let secret = key::load_or_make(state_directory)?;
         let public = PublicKey::from(&secret);
-        let socket = UdpSocket::bind(address).await?;
-        let sender = std::net::UdpSocket::from(socket.as_fd().try_clone_to_owned()?);
-        enlarge(&socket);
+        let socket = BatchSocket::bind(address).await?;
         let tunnel = Arc::new(Tunnel {
-            own: SwitchAddress { address: socket.local_addr()?, key: public.to_bytes() },
+            own: SwitchAddress { address: socket.address()?, key: public.to_bytes() },
             socket,
-            sender,
             gate: RateLimiter::new(&public, GREETINGS),
             peers: Mutex::new(Peers::new(secret.clone())),
             secret,
@@ -105,11 +98,12 @@ impl Tunnel {
 
     /// The next frame, who sent it, and the first bytes of its network's id. May be dropped while it waits.
     pub async fn receive(&self) -> (SwitchAddress, [u8; 16], Vec<u8>) {
-        let mut datagram = [0; ROOM];
         loop {
-            match self.socket.recv_from(&mut datagram).await {
-                Ok((length, from)) => {
-                    if let Some(received) = self.take(from, &datagram[..length]) {
+            match self.socket.receive().await {
+                // The library panics if a message exceeds the buffer that it decrypts into.
+                Ok((datagram, _)) if datagram.len() > ROOM => {}
+                Ok((datagram, from)) => {
+                    if let Some(received) = self.take(from, &datagram) {
                         return received;
                     }
                 }
@@ -192,7 +186,7 @@ impl Tunnel {
                 Some(caller.peer_static_public)
             }
             Err(TunnResult::WriteToNetwork(cookie)) => {
-                let _lost = self.sender.send_to(cookie, from);
+                self.socket.send(cookie, from);
                 None
             }
             Ok(_) | Err(_) => None,
@@ -201,7 +195,7 @@ impl Tunnel {
 
     fn transmit(&self, to: SwitchAddress, result: TunnResult<'_>) {
         if let TunnResult::WriteToNetwork(datagram) = result {
-            let _lost = self.sender.send_to(datagram, to.address);
+            self.socket.send(datagram, to.address);
         }
     }
 
@@ -230,13 +224,6 @@ async fn beat(tunnel: Weak<Tunnel>) {
             None => return,
         }
     }
-}
-
-/// As far as this process may: without rights up to `net.core.rmem_max`.
-fn enlarge(socket: &UdpSocket) {
-    use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
-    let _as_it_is = set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER)
-        .or_else(|_| set_socket_recv_buffer_size(socket, RECEIVE_BUFFER));
 }
 
 /// `None` if it is longer than any frame that a switch takes.

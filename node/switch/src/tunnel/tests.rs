@@ -1,6 +1,7 @@
 //! Tests of tunnels over loopback, including one through an intermediary.
 
 use super::*;
+use tokio::net::UdpSocket;
 
 const NETWORK: NetworkId = NetworkId::from_bytes([7; 32]);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);

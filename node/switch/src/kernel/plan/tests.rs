@@ -150,15 +150,13 @@ fn each_tap_has_its_guard() {
 }
 
 #[test]
-fn a_bridge_with_only_tagged_nics_leaves_arp_to_the_switch() {
+fn a_bridge_with_a_tagged_nic_leaves_arp_to_the_switch() {
     let mut state = NetworkState::clone(fabric().state());
     state.cables.get_mut(&word('a')).unwrap().nics[0].slot = 1;
-    let plan = plan(
-        &Fabric::new(Arc::new(state), Some(host(1))),
-        &[tap('a')].into(),
-        None,
-        &BTreeMap::new(),
-    );
-    assert_eq!(plan.machines[&word('a')].number, 7);
-    assert!(plan.bridges["bn7"].neighbours.is_empty());
+    let fabric = Fabric::new(Arc::new(state), Some(host(1)));
+    for vms in ["a", "ab"] {
+        let plan = plan(&fabric, &vms.chars().map(tap).collect(), None, &BTreeMap::new());
+        assert!(vms.chars().all(|vm| plan.machines[&word(vm)].number == 7));
+        assert!(plan.bridges["bn7"].neighbours.is_empty());
+    }
 }

@@ -1,0 +1,76 @@
+//! Does the work that a sender left to its NIC: TCP segmentation and checksums.
+
+use super::{
+    CHECKSUM, CWR, FIN, FLAGS, GSO_NONE, GSO_TCP4, GSO_TCP6, Layout, NEEDS_CHECKSUM, PSH, SEQUENCE,
+    VNET_HEADER, be16, set16, sum,
+};
+use crate::driver::FRAME_MAX;
+use crate::fabric::DropReason;
+
+/// Bounds the work that a guest can cause with a tiny segment size.
+const SEGMENTS_MAX: usize = 1024;
+
+/// Turns a frame with a `virtio_net_hdr` into ordinary frames. On an error, none is emitted.
+pub fn segment(read: &[u8], mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropReason> {
+    let (header, frame) = read.split_first_chunk::<VNET_HEADER>().ok_or(DropReason::Malformed)?;
+    let [size, start, offset] = [4, 6, 8].map(|at| usize::from(be16(header, at).swap_bytes()));
+    let start = (header[0] & NEEDS_CHECKSUM != 0).then_some(start);
+    match header[1] {
+        GSO_NONE if frame.len() <= FRAME_MAX => {
+            let mut frame = frame.to_vec();
+            if let Some(start) = start {
+                // The sender is identified by the Ethernet header and its tag, which must not change.
+                if start < 18 || start + offset + 2 > frame.len() {
+                    return Err(DropReason::Malformed);
+                }
+                complete_checksum(&mut frame, start, offset);
+            }
+            emit(frame);
+            Ok(())
+        }
+        GSO_TCP4 | GSO_TCP6 => {
+            split(frame, Layout::of(frame, start).ok_or(DropReason::Malformed)?, size, emit)
+        }
+        _ => Err(DropReason::Malformed),
+    }
+}
+
+fn split(
+    frame: &[u8],
+    layout: Layout,
+    size: usize,
+    mut emit: impl FnMut(Vec<u8>),
+) -> Result<(), DropReason> {
+    let (headers, payload) = frame.split_at(layout.payload);
+    if !(1..=size * SEGMENTS_MAX).contains(&payload.len()) || headers.len() + size > FRAME_MAX {
+        return Err(DropReason::Malformed);
+    }
+    let Layout { ip, tcp, .. } = layout;
+    for (number, piece) in payload.chunks(size).enumerate() {
+        let mut segment = [headers, piece].concat();
+        if layout.is_ipv4 {
+            set16(&mut segment, ip + 4, be16(frame, ip + 4).wrapping_add(number as u16));
+        }
+        layout.finish_ip(&mut segment);
+        let sequence = layout.sequence(frame).wrapping_add((number * size) as u32);
+        segment[tcp + SEQUENCE..][..4].copy_from_slice(&sequence.to_be_bytes());
+        if number > 0 {
+            segment[tcp + FLAGS] &= !CWR;
+        }
+        if (number + 1) * size < payload.len() {
+            segment[tcp + FLAGS] &= !(FIN | PSH);
+        }
+        let pseudo_header = layout.pseudo_header_sum(&segment);
+        set16(&mut segment, tcp + CHECKSUM, pseudo_header);
+        complete_checksum(&mut segment, tcp, CHECKSUM);
+        emit(segment);
+    }
+    Ok(())
+}
+
+/// The checksum field holds the sum of the pseudo-header.
+fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) {
+    let checksum = !sum(&frame[start..]);
+    // In UDP, zero means that there is no checksum.
+    set16(frame, start + offset, if checksum == 0 { 0xffff } else { checksum });
+}
