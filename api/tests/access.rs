@@ -352,6 +352,33 @@ fn a_machine_joins_once_with_a_token_that_names_the_authority() {
 }
 
 #[test]
+fn a_joining_machine_learns_which_network_driver_most_hosts_have() {
+    with_cell(0, |cell| async move {
+        let mut nodes = Vec::new();
+        for (number, driver, clusters) in [(1, "switch", 0), (2, "kernel", 1), (3, "switch", 0)] {
+            let mut facts = node::facts(number, SMALL);
+            let label = format!("qemu.pc-q35-7.2.kvm.{driver}.balloon");
+            facts.labels.insert("berth.migrates".to_owned(), label);
+            nodes.push(cell.join(facts).await);
+            cell.until(|fleet| fleet.hosts().len() == number).await;
+            let serving = serve(&cell).await;
+            let body = json!({"name": format!("host-{number}"), "grant": {"kind": "join-node"}});
+            let made = http::post(cell.api, "/v1/tokens", &body.to_string()).await.json();
+            let token: JoinToken = made["secret"].as_str().unwrap().parse().unwrap();
+            let request = JoinRequest {
+                token: token.credential.reveal(),
+                signing_request: pki::request().unwrap().0,
+            };
+            let (servers, trust) =
+                ([format!("https://{}", serving.address())], Trust::anybody().unwrap());
+            let client = Client::with(&servers, Security::Authority(&trust)).unwrap();
+            assert_eq!(client.join(&request).await.unwrap().kernel_driver_clusters.len(), clusters);
+            serving.shutdown().await;
+        }
+    });
+}
+
+#[test]
 fn a_process_may_ask_only_about_itself_and_not_once_it_is_revoked() {
     use berth_model::view::{CertificateRequest, ReplicaRequest, ShutdownRequest};
     with_cell(2, |cell| async move {

@@ -62,7 +62,8 @@ install() {
     [ -s /usr/share/man/man1/berth-init.1.gz ]
     [ -s /usr/share/bash-completion/completions/berth ]
     # Nested guests take minutes to boot.
-    berth init --advertise cell.example --datastore shared=/mnt/shared --watchdog /dev/watchdog \
+    # h2 joins on this machine too, and only one node can use its kernel's bridges.
+    berth init --set network_driver=switch --advertise cell.example --datastore shared=/mnt/shared --watchdog /dev/watchdog \
         --set deadlines.boot_seconds=600 --set deadlines.setup_seconds=300 --set accelerator=kvm \
         --set clones.idle=1 --set clones.most=1
     berth ha set default --lease-seconds $LEASE > /dev/null

@@ -21,7 +21,10 @@ impl Templates {
     /// node deletes the templates of the other driver when it starts.
     pub fn shared(arguments: &[String]) -> Option<Templates> {
         let mut drivers = arguments.windows(2).filter(|pair| pair[0] == "--network-driver");
-        let driver = drivers.next().map_or("switch", |pair| &pair[1]);
+        let has_namespaces =
+            rustix::process::geteuid().is_root() && !arguments.iter().any(|it| it == "processes");
+        let default = if has_namespaces { "kernel" } else { "switch" };
+        let driver = drivers.next().map_or(default, |pair| &pair[1]);
         let directory = std::env::var_os("BERTH_TEMPLATES").filter(|_| drivers.count() == 0)?;
         Some(Templates(Path::new(&directory).join(driver)))
     }

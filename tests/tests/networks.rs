@@ -61,7 +61,7 @@ struct Story {
 fn networks_reach_over_hosts_and_no_further() {
     let _claims = Claims::begin();
     if !ran_as_root("networks_reach_over_hosts_and_no_further") {
-        story("nw", 26300, &[]);
+        story("nw", 26300, &["switch"]);
     }
 }
 
@@ -69,7 +69,7 @@ fn networks_reach_over_hosts_and_no_further() {
 fn networks_that_the_kernel_carries_reach_as_far() {
     let _claims = Claims::begin();
     if !ran_as_root("networks_that_the_kernel_carries_reach_as_far") {
-        story("nk", 26500, &["kernel"]);
+        story("nk", 26500, &[]);
     }
 }
 
@@ -81,7 +81,7 @@ fn hosts_with_different_drivers_share_networks() {
     }
 }
 
-/// `drivers` are dealt to the hosts; without any they have the default one.
+/// `drivers` are dealt to the hosts; without any they have the default of a root host, `kernel`.
 fn story(name: &str, port_base: u16, drivers: &[&str]) {
     let is_mixed = drivers.len() > 1;
     let mut arguments: Vec<&str> =
@@ -111,10 +111,11 @@ fn story(name: &str, port_base: u16, drivers: &[&str]) {
         story.run(name, &[&["--network", network][..], more.as_slice()].concat(), Some(host));
     }
 
-    independently(|| story.the_kernel_carries_what_it_was_given(drivers.contains(&"kernel")));
+    independently(|| story.the_kernel_carries_what_it_was_given(drivers != ["switch"]));
     independently(|| story.guests_reach_their_own_networks());
     independently(|| story.each_host_serves_a_published_port());
     independently(|| story.ports_that_are_drawn_lead_to_their_guests());
+    independently(|| story.large_transfers_arrive_whole_in_large_frames());
     // The rest has been told for each driver alone.
     if is_mixed && !is_long() {
         return;
@@ -169,6 +170,21 @@ impl Story {
             let carried = targets.sum_over_nodes("berth_node_switch_kernel_networks")?;
             if (carried > 0.0) == some { Ok(()) } else { Err(format!("{carried} networks")) }
         });
+    }
+
+    fn large_transfers_arrive_whole_in_large_frames(&self) {
+        claim("large transfers arrive whole, in frames that are longer than the MTU");
+        let host = &self.cell.description()["hosts"][0]["address"];
+        let published = format!("{} {}", host.as_str().expect("an address"), self.port);
+        let count = "cat /sys/class/net/eth0/statistics/rx_packets";
+        for (client, server) in [("one", "far 7"), ("far", "one 7"), ("other", &published)] {
+            let script = format!(
+                "before=$({count}); echo cat /bin/sh | nc {server} >/copy && cmp /copy /bin/sh && \
+                 echo $(($(stat -c %s /copy) / ($({count}) - before)))"
+            );
+            let per_frame: u32 = self.within(client, &script).parse().expect("a number");
+            assert!(per_frame > 1500, "{client} received {per_frame} bytes per frame");
+        }
     }
 
     fn guests_reach_their_own_networks(&self) {

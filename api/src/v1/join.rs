@@ -20,6 +20,7 @@ use crate::clock;
 use actix_web::{HttpResponse, web};
 use berth_model::auth::token::Joiner;
 use berth_model::command::{CommandBody, Principal};
+use berth_model::migration::MIGRATES_LABEL;
 use berth_model::view::{CertificateRequest, CertificateView, JoinRequest, JoinedView};
 use berth_model::{Access, Credential, EndpointId, Grant, HostId, Token};
 use berth_scheduler::Fleet;
@@ -125,6 +126,15 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let schedulers = reading.fleet.schedulers().map(|known| known.addresses).unwrap_or_default();
     view.schedulers = schedulers.iter().map(|(id, at)| (id.to_string(), at.to_string())).collect();
     view.clusters = reading.fleet.clusters().map(|cluster| cluster.name.clone()).collect();
+    let suitable = reading.fleet.clusters().filter(|cluster| {
+        let labels = reading
+            .fleet
+            .hosts_of(cluster.id)
+            .filter_map(|host| host.facts.labels.get(MIGRATES_LABEL));
+        let (switch, others): (Vec<_>, Vec<_>) = labels.partition(|it| it.contains(".switch"));
+        switch.len() <= others.len()
+    });
+    view.kernel_driver_clusters = suitable.map(|cluster| cluster.name.clone()).collect();
     let mut wish = WriteRequest::read(&call);
     wish.principal = Principal::Token(id);
     let spend = CommandBody::SpendToken { id };
@@ -226,6 +236,7 @@ fn certified(
         authorities: authority.certificate_pem().to_owned(),
         schedulers: Default::default(),
         clusters: Vec::new(),
+        kernel_driver_clusters: Vec::new(),
     })
 }
 

@@ -66,8 +66,8 @@ pub struct UpArguments {
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(..=1000))]
     pub spares: u16,
     /// Network driver for traffic between container VMs (repeatable). Drivers are assigned to hosts
-    /// round-robin.
-    #[arg(long = "network-driver", value_enum, default_value = "switch", value_name = "DRIVER")]
+    /// round-robin [default: kernel if hosts have network namespaces and it works, else switch].
+    #[arg(long = "network-driver", value_enum, value_name = "DRIVER")]
     pub network_drivers: Vec<NetworkDriver>,
     /// External network for container VMs and its bridge on each host, such as `lan=br-lan`
     /// (repeatable). The cell's own bridge acts as the external network.
@@ -189,6 +189,15 @@ impl UpArguments {
             bail!("--preload {}: no such file", archive.display());
         }
         uplinks::check(&self.uplinks)
+    }
+
+    /// The drivers that were requested, or else the fastest that works.
+    pub(crate) fn drivers(&self, has_namespaces: bool) -> Vec<berth_node::options::NetworkDriver> {
+        let may_choose = self.network_drivers.is_empty() && has_namespaces;
+        if may_choose && berth_node_switch::probe_kernel_driver().is_ok() {
+            return vec![NetworkDriver::Kernel.into()];
+        }
+        self.network_drivers.iter().map(|driver| (*driver).into()).collect()
     }
 
     /// Some things take hosts with networks of their own.

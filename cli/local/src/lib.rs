@@ -304,7 +304,7 @@ async fn start(
         host_cpu_milli: share.cpu_milli,
         host_memory_mib: share.memory_mib,
         registries: arguments.registries(),
-        network_drivers: arguments.network_drivers.iter().map(|driver| (*driver).into()).collect(),
+        network_drivers: arguments.drivers(run.cell.subnet.is_some()),
         uplinks: arguments.uplinks.clone(),
         vxlan: arguments.vxlan,
         ports_at_hosts: arguments.ports_at_hosts,

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use berth_cli_base::config::{self, Role, names};
 use berth_cli_base::files::replace_file;
 use berth_model::HostId;
+use berth_node_switch::{firewall_sees_bridges, probe_kernel_driver};
 use berth_wire::tls::TlsFiles;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -71,6 +72,8 @@ pub struct Cell {
     /// Their listeners for nodes, by replica.
     pub schedulers: BTreeMap<String, String>,
     pub api: String,
+    /// At most half of its hosts have the driver `switch`. VMs cannot migrate live between drivers.
+    pub suits_kernel_driver: bool,
 }
 
 /// Texts of files, by role.
@@ -146,6 +149,15 @@ impl Plan {
             "guest_egress": "allow",
             "datastores": datastores,
         });
+        let is_chosen = self.options.set.iter().any(|it| it.starts_with("network_driver="));
+        if cell.suits_kernel_driver && !is_chosen {
+            match self.check_kernel_driver() {
+                Ok(()) => node["network_driver"] = json!("kernel"),
+                Err(reason) => crate::verbs::output::line(&format!(
+                    "Using the slower network driver `switch`: {reason:#}."
+                ))?,
+            }
+        }
         for setting in &self.options.set {
             set(&mut node, setting).with_context(|| format!("--set {setting}"))?;
         }
@@ -172,12 +184,22 @@ impl Plan {
         ])
     }
 
+    fn check_kernel_driver(&self) -> Result<()> {
+        ensure!(
+            self.layout.root.as_os_str() == "/",
+            "with --root, another node may own the bridges"
+        );
+        ensure!(!firewall_sees_bridges(), "this machine's firewall filters bridged traffic");
+        probe_kernel_driver().context("cannot create taps and nftables rules")
+    }
+
     /// As its own files would be, with a cell and an id that are not known yet.
     pub fn some_host(&self) -> Result<Files> {
         let cell = Cell {
             cluster: self.options.cluster.clone().unwrap_or_else(|| DEFAULT.to_owned()),
             schedulers: [("1".to_owned(), self.at(NODES).to_string())].into(),
             api: format!("https://{}", self.at(API)),
+            suits_kernel_driver: false,
         };
         self.host(HostId::from_bytes([1; 16]), &cell)
     }

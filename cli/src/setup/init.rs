@@ -100,6 +100,7 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
         cluster: cluster.to_owned(),
         schedulers: [("1".to_owned(), plan.at(NODES).to_string())].into(),
         api: format!("https://{}", plan.at(API)),
+        suits_kernel_driver: true,
     };
     let mut files = if arguments.no_host { Vec::new() } else { plan.host(id, &cell)? };
     files.extend(plan.scheduler(1, cluster, None)?);

@@ -175,7 +175,8 @@ fn cell(plan: &Plan, joined: JoinedView, api: &str) -> Result<Cell> {
         (None, [only]) => only.clone(),
         (_, all) => bail!("choose a cluster with --cluster: {}", all.join(", ")),
     };
-    Ok(Cell { cluster, schedulers: joined.schedulers, api: api.to_owned() })
+    let suits_kernel_driver = joined.kernel_driver_clusters.contains(&cluster);
+    Ok(Cell { cluster, suits_kernel_driver, schedulers: joined.schedulers, api: api.to_owned() })
 }
 
 async fn add_replica(client: &Client, replica: &ReplicaRequest) -> Result<()> {

@@ -113,6 +113,10 @@ pub struct JoinedView {
     /// Names of the cell's clusters.
     #[serde(default)]
     pub clusters: Vec<String>,
+    /// Names of the clusters in which no host has the network driver `switch`. A new host of
+    /// another cluster needs that driver to take part in live migrations.
+    #[serde(default)]
+    pub kernel_driver_clusters: Vec<String>,
 }
 
 /// The body of `POST /v1/certificates`.
