@@ -74,6 +74,11 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// Waits for a turn to boot, first come, first served. Held until the agent is heard.
     async fn boot_slot(&self) -> BootSlot;
 
+    /// Announces a start, and waits for a bounded time until the plan's template exists.
+    async fn begin_start(&self, _plan: &LaunchPlan) -> StartGuard {
+        StartGuard::default()
+    }
+
     /// Starts the machine; answers when its hypervisor is there and the guest is about to boot.
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError>;
 
@@ -126,6 +131,17 @@ pub struct GuestCpu {
 /// A turn to boot, given back when it is dropped.
 #[derive(Debug, Default)]
 pub struct BootSlot(pub Option<tokio::sync::OwnedSemaphorePermit>);
+
+/// Counts a start as in progress until it is dropped. The warm pool is not refilled during a burst.
+#[derive(Clone, Debug, Default)]
+pub struct StartGuard(Arc<()>);
+
+impl StartGuard {
+    /// The number of this guard's clones.
+    fn others(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
 
 /// Both directions of a byte stream.
 pub trait GuestStream: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -134,6 +134,30 @@ async fn a_clone_is_bound_to_its_numa_node() {
 }
 
 #[actix_rt::test]
+async fn a_burst_of_large_vms_waits_for_its_template() {
+    let mut host = host().await;
+    let script = "awk '/MemTotal/ { print int($2 / 1048576) }' /proc/meminfo; \
+                  cat /proc/sys/kernel/random/boot_id; read line";
+    let runs = [1, 2, 3].map(|container| {
+        let mut settings = host.settings_of(container, 1, &["sh", "-c", script]);
+        Arc::make_mut(&mut settings.order.spec).demand.memory = Bytes::gib(4);
+        (host.start(&settings), settings)
+    });
+    for _ in &runs {
+        host.started().await;
+    }
+    let mut outputs = std::collections::BTreeSet::new();
+    for (handle, settings) in &runs {
+        handle.write_stdin("\n".into()).await.unwrap();
+        assert_eq!(host.ended(handle).await.code, 0);
+        outputs.insert(whole_output(settings).await);
+    }
+    assert!(outputs.len() == 3 && outputs.iter().all(|it| it.starts_with("4\n")), "{outputs:?}");
+    assert!(host.counted("berth_node_vm_boots_total{boot=\"cold\"} 0"));
+    host.hypervisor.close().await;
+}
+
+#[actix_rt::test]
 async fn a_second_kind_has_clones_though_the_spares_of_the_first_take_all_places() {
     let mut host = host().await;
     for container in [1, 2] {
@@ -142,7 +166,7 @@ async fn a_second_kind_has_clones_though_the_spares_of_the_first_take_all_places
         host.output_of(&settings).await;
         stocked(&host.hypervisor).await;
     }
-    assert!(host.counted("berth_node_vm_boots_total{boot=\"cold\"} 1"), "the first alone");
+    assert!(host.counted("berth_node_vm_boots_total{boot=\"cold\"} 0"), "the first waited");
     assert_eq!(spares(host.root.path()).len(), 2);
     host.hypervisor.close().await;
 }

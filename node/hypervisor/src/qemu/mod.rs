@@ -296,6 +296,10 @@ impl Hypervisor for Qemu {
         BootSlot(self.boots.clone().acquire_owned().await.ok())
     }
 
+    async fn begin_start(&self, plan: &LaunchPlan) -> crate::StartGuard {
+        self.clones.begin_start(plan, self.options.deadlines.boot).await
+    }
+
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
         let vm = self.begin(&self.machine, plan, BootSource::Boot).await?;
         let file = self.options.state_directory.join(CPU_MODEL_FILE);

@@ -100,11 +100,12 @@ impl VmActor {
 
     pub(super) fn queue(&mut self, context: &mut Context<Self>) {
         self.took("delta");
-        let hypervisor = self.hypervisor.clone();
-        let wait = async move { hypervisor.boot_slot().await };
-        context.spawn(wait.into_actor(self).map(|slot, actor, context| {
+        let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
+        let wait =
+            async move { (hypervisor.begin_start(&plan).await, hypervisor.boot_slot().await) };
+        context.spawn(wait.into_actor(self).map(|(start, slot), actor, context| {
             // Given back at once if the run does not want it any more, see `show`.
-            actor.slot = Some(slot);
+            (actor.start, actor.slot) = (Some(start), Some(slot));
             actor.event(LifecycleEvent::Machine(HypervisorEvent::SlotTaken), context);
         }));
     }

@@ -28,7 +28,7 @@ use berth_metrics::vm::VmMetrics;
 use berth_model::guest::{ExitStatus, HostToGuest};
 use berth_model::migration::MigrationNumber;
 use berth_model::{Attachments, Fact, Health, HealthReport, NetworkId, Timestamp};
-use berth_node_hypervisor::{BootSlot, Deadlines, Hypervisor, LaunchPlan, RunningVm};
+use berth_node_hypervisor::{BootSlot, Deadlines, Hypervisor, LaunchPlan, RunningVm, StartGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +103,7 @@ pub fn spawn(
         queues: Some(Queues { requests: requests_end, stdin: stdin_end, inherited: None }),
         link: None,
         slot: None,
+        start: None,
         timers: BTreeMap::new(),
         outbox: VecDeque::new(),
         telling: false,
@@ -154,6 +155,7 @@ struct VmActor {
     queues: Option<Queues>,
     link: Option<tokio::task::JoinHandle<()>>,
     slot: Option<BootSlot>,
+    start: Option<StartGuard>,
     timers: BTreeMap<Timer, SpawnHandle>,
     outbox: VecDeque<Fact>,
     telling: bool,
@@ -376,6 +378,7 @@ impl VmActor {
     fn show(&mut self) {
         if !matches!(self.state, LifecycleState::Launching { .. } | LifecycleState::Booting) {
             self.slot = None;
+            self.start.take_if(|_| !matches!(self.state, LifecycleState::SettingUp { .. }));
         }
         let phase = phase_of(&self.state);
         self.phase.send_if_modified(|shown| std::mem::replace(shown, phase) != phase);

@@ -29,9 +29,11 @@ impl fmt::Display for TemplateKind {
     }
 }
 
-/// A page that any clone touches is given to its template first, which keeps it: in the end a template takes as
-/// much of its host as one of its machines has. Larger machines boot.
-const MEMORY_MAX: Bytes = Bytes::gib(1);
+/// A shared template keeps every page that any clone touches, and grows to the size of a whole VM.
+/// Larger VMs therefore load a private copy of the pages in use.
+const SHARED_MAX: Bytes = Bytes::gib(1);
+/// That copy grows by a 64th of the VM's memory. Beyond this size, it takes more than a GiB.
+const MEMORY_MAX: Bytes = Bytes::gib(64);
 
 /// The reason a VM boots instead of starting as a clone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +67,20 @@ impl ColdBootReason {
 }
 
 impl TemplateKind {
+    /// Whether clones map their template's memory copy-on-write.
+    pub fn shares_memory(&self) -> bool {
+        self.memory <= SHARED_MAX
+    }
+
+    /// The approximate memory that an unassigned spare uses.
+    pub fn spare_cost(&self) -> Bytes {
+        if self.shares_memory() {
+            Bytes::mib(64)
+        } else {
+            Bytes::mib(256 + self.memory.as_mib() / 64)
+        }
+    }
+
     /// `None` if such machines boot.
     pub fn expected(kind: &MachineKind) -> Option<TemplateKind> {
         (kind.memory <= MEMORY_MAX).then(|| TemplateKind {
@@ -125,6 +141,8 @@ mod tests {
         let plain = crate::testing::scripted("true");
         let mut large = plain.clone();
         large.demand.memory = Bytes::gib(1);
+        assert!(!check(large.clone(), &[]).unwrap().shares_memory());
+        large.demand.memory = MEMORY_MAX;
         assert_eq!(check(large, &[]), Err(ColdBootReason::Large));
         let kind = check(plain.clone(), &[3]).unwrap();
         assert_eq!((kind.vcpus, kind.memory), (1, Bytes::mib(128)));

@@ -1,7 +1,7 @@
 //! Clones: VMs that start from a template instead of booting.
 //!
 //! ```text
-//!  first start of a kind ──► boots cold, while its template is created
+//!  first start of a kind ──► waits while its template is created
 //!                                │ boot, warm up, pause, save
 //!                                ▼
 //!                            template ──restore, warm up, pause──► spares
@@ -25,7 +25,7 @@
 //! | `pool_manager` | creates and stops templates and spares in the background |
 //!
 //! Guarantees:
-//! - Clones are isolated from each other. Memory is copy-on-write, and the node reseeds the guest's
+//! - Clones are isolated from each other. Memory is private or copy-on-write, and the node reseeds the guest's
 //!   RNG before the container starts.
 //! - A VM that cannot be cloned boots cold, and the reason is counted.
 //! - Every running VM belongs to a run or is in `<run>/spares`.
@@ -53,7 +53,7 @@ use super::jail::Jail;
 use super::process::QemuProcess;
 use super::qmp::Monitor;
 use super::{QemuOptions, running};
-use crate::{LaunchError, LaunchPlan};
+use crate::{LaunchError, LaunchPlan, StartGuard};
 use berth_metrics::clones::CloneMetrics;
 use berth_model::availability::witness::MachineKind;
 use pool_manager::KindPool;
@@ -65,7 +65,9 @@ use std::ffi::OsString;
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use template::Template;
 use tokio::sync::{Notify, watch};
 use warm_up::WarmUpDisks;
@@ -94,6 +96,12 @@ pub struct Clones {
     shelves: Mutex<BTreeMap<TemplateKind, KindPool>>,
     /// Notified when a pool changes.
     changed: Notify,
+    /// Notified after each task of the pool manager.
+    task_done: Notify,
+    /// Each start in progress holds a clone.
+    starts: StartGuard,
+    /// Set when starts overlap, until none is in progress.
+    in_burst: AtomicBool,
     /// Nothing is to be made.
     settled: watch::Sender<bool>,
     keeper: Mutex<Option<tokio::task::JoinHandle<()>>>,
@@ -103,7 +111,7 @@ pub struct Clones {
 #[derive(Debug)]
 struct CloneFactory {
     program: PathBuf,
-    monitor_timeout: std::time::Duration,
+    monitor_timeout: Duration,
     machine: MachineConfig,
     surroundings: String,
     templates: PathBuf,
@@ -155,6 +163,9 @@ impl Clones {
             metrics,
             shelves,
             changed,
+            task_done: Notify::new(),
+            starts: StartGuard::default(),
+            in_burst: AtomicBool::new(false),
             settled,
             keeper: Mutex::default(),
         });
@@ -163,6 +174,28 @@ impl Clones {
             *clones.keeper.lock().unwrap_or_else(PoisonError::into_inner) = Some(keeper);
         }
         Ok(clones)
+    }
+
+    /// Counts a start as in progress, and waits up to `timeout` for its template. Creating one costs
+    /// little more than one cold boot.
+    pub async fn begin_start(&self, plan: &LaunchPlan, timeout: Duration) -> StartGuard {
+        self.in_burst.fetch_or(self.starts.others() > 0, Relaxed);
+        let guard = self.starts.clone();
+        let (Ok(kind), Some(_)) = (TemplateKind::of(plan), self.limits) else { return guard };
+        self.lock_pools().entry(kind.clone()).or_insert_with(KindPool::new).request();
+        self.settled.send_replace(false);
+        self.changed.notify_one();
+        let deadline = tokio::time::Instant::now() + timeout;
+        loop {
+            let done = tokio::time::timeout_at(deadline, self.task_done.notified());
+            let waits = {
+                let pools = self.lock_pools();
+                pools.get(&kind).is_some_and(|pool| pool.is_worth_waiting_for(pools.values()))
+            };
+            if !waits || done.await.is_err() {
+                return guard;
+            }
+        }
     }
 
     /// A machine for a plan that has begun to run, or why it has to boot. An error says that booting would
@@ -296,7 +329,7 @@ impl CloneFactory {
     }
 }
 
-/// Memory is not part of a machine's state, and events tell when that has moved.
+/// Shared memory is not part of a machine's state, and events tell when that has moved.
 fn capabilities() -> serde_json::Value {
     let on = |name: &str| json!({ "capability": name, "state": true });
     json!({ "capabilities": [on("x-ignore-shared"), on("events")] })

@@ -9,6 +9,7 @@ use super::{Clones, PoolLimits};
 use berth_model::Bytes;
 use std::collections::VecDeque;
 use std::sync::Weak;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -49,12 +50,33 @@ impl KindPool {
         (self.template.clone().filter(|_| self.proven), spare)
     }
 
-    fn usage(&mut self) -> KindUsage {
+    /// Moves the kind to the front of the queue for templates.
+    pub fn request(&mut self) {
+        self.used = Instant::now();
+    }
+
+    /// Whether the pool manager is about to create or check the template.
+    fn is_pending(&self) -> bool {
+        !self.proven && !self.is_backing_off()
+    }
+
+    /// Whether the template is being prepared or is next among `all`, and has not failed before.
+    pub fn is_worth_waiting_for<'a>(&self, all: impl Iterator<Item = &'a KindPool>) -> bool {
+        let ahead = all.filter(|other| other.is_pending() && other.priority() > self.priority());
+        !self.proven && self.failed.is_none() && ahead.count() < 2
+    }
+
+    /// The pending kind with the highest is prepared first.
+    fn priority(&self) -> impl Ord + use<> {
+        (self.failed.is_none(), self.template.is_some(), self.used)
+    }
+
+    fn usage(&mut self, cost: Bytes) -> KindUsage {
         while self.taken.front().is_some_and(|taken| taken.elapsed() >= pool_sizing::WINDOW) {
             self.taken.pop_front();
         }
         let (ready, recent) = (self.spares.len(), self.taken.len());
-        KindUsage { ready, recent, since: Some(self.used.elapsed()) }
+        KindUsage { ready, cost, recent, since: Some(self.used.elapsed()) }
     }
 
     /// Takes out those that ended by themselves.
@@ -81,7 +103,10 @@ pub async fn manage_pools(clones: Weak<Clones>) {
         let Some(held) = clones.upgrade() else { return };
         let Some(limits) = held.limits else { return };
         match held.next_task(limits) {
-            Some(chore) => held.run_task(chore).await,
+            Some(chore) => {
+                held.run_task(chore).await;
+                held.task_done.notify_waiters();
+            }
             None => {
                 held.settled.send_replace(true);
                 // The timeout lets the loop notice that `Clones` has been dropped.
@@ -104,28 +129,24 @@ impl Clones {
             let kind = kind.clone();
             return shelves.remove(&kind).map(|shelf| PoolTask::End(shelf.spares));
         }
-        let without =
-            shelves.iter().find(|(_, shelf)| shelf.template.is_none() && !shelf.is_backing_off());
-        if let Some((kind, _)) = without {
-            return Some(PoolTask::Template(kind.clone()));
+        // Starts may be waiting, so this comes first even if the warm pool is full.
+        let pending = shelves.iter().filter(|(_, pool)| pool.is_pending());
+        if let Some((kind, pool)) = pending.max_by_key(|(_, it)| it.priority()) {
+            return Some(match pool.template.clone() {
+                Some(template) => PoolTask::Spare(kind.clone(), template, RestorePurpose::Proof),
+                None => PoolTask::Template(kind.clone()),
+            });
         }
-        // Also where the spares of other kinds take all places: else its machines would boot for good.
-        for (kind, shelf) in
-            shelves.iter().filter(|(_, shelf)| !shelf.proven && !shelf.is_backing_off())
-        {
-            if let Some(template) = &shelf.template {
-                return Some(PoolTask::Spare(
-                    kind.clone(),
-                    template.clone(),
-                    RestorePurpose::Proof,
-                ));
-            }
+        if self.starts.others() == 0 {
+            self.in_burst.store(false, Relaxed);
         }
         let mut known: Vec<(&TemplateKind, &mut KindPool)> =
             shelves.iter_mut().filter(|(_, shelf)| !shelf.is_backing_off()).collect();
-        let uses: Vec<KindUsage> = known.iter_mut().map(|(_, shelf)| shelf.usage()).collect();
+        let uses: Vec<KindUsage> =
+            known.iter_mut().map(|(kind, shelf)| shelf.usage(kind.spare_cost())).collect();
         self.metrics.ready(uses.iter().map(|one| one.ready).sum());
         match pool_sizing::step(&uses, limits, free_memory()) {
+            PoolStep::Make(_) if self.in_burst.load(Relaxed) => Some(PoolTask::Wait),
             PoolStep::Make(at) => {
                 let (kind, shelf) = known.get(at)?;
                 Some(PoolTask::Spare(

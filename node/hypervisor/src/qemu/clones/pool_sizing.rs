@@ -14,8 +14,8 @@ pub const USAGE_RETENTION: Duration = Duration::from_secs(600);
 /// Just after a start none is begun, unless none stands ready: a hypervisor makes way for others only once it
 /// answers.
 pub const CALM: Duration = Duration::from_millis(250);
-/// The memory that an unassigned spare uses.
-const COST: Bytes = Bytes::mib(64);
+/// A kind whose spares use more memory than this keeps only one.
+const CHEAP: Bytes = Bytes::mib(64);
 /// Spares take at most this part of what would be free without them.
 const PART: u64 = 4;
 /// They are ended where they take more than this, so that none is made and ended by turns.
@@ -35,6 +35,8 @@ pub struct PoolLimits {
 pub struct KindUsage {
     /// Spares that stand ready.
     pub ready: usize,
+    /// The memory that each of them uses.
+    pub cost: Bytes,
     /// Machines of the kind that were started within [`WINDOW`].
     pub recent: usize,
     /// Since the last one was; `None` if there never was one.
@@ -47,7 +49,8 @@ impl KindUsage {
     }
 
     fn wanted(&self, limits: PoolLimits) -> usize {
-        if self.is_remembered() { self.recent.max(limits.idle) } else { 0 }
+        let most = if self.cost > CHEAP { 1 } else { usize::MAX };
+        if self.is_remembered() { self.recent.max(limits.idle).min(most) } else { 0 }
     }
 }
 
@@ -64,21 +67,22 @@ pub enum PoolStep {
 /// `free` is the host's memory that nobody uses, not even spares that stand ready.
 pub fn step(uses: &[KindUsage], limits: PoolLimits, free: Bytes) -> PoolStep {
     let ready: usize = uses.iter().map(|one| one.ready).sum();
-    let without_them = free.0.saturating_add(COST.0.saturating_mul(ready as u64));
-    let in_part = |part| usize::try_from(without_them / part / COST.0).unwrap_or(usize::MAX);
+    let held: u64 = uses.iter().map(|one| one.cost.0 * one.ready as u64).sum();
+    let without_them = free.0.saturating_add(held);
     if let Some(at) = uses.iter().position(|one| one.ready > 0 && !one.is_remembered()) {
         return PoolStep::End(at);
     }
-    if ready > limits.most.min(in_part(PART_HELD)) {
-        let largest = (0..uses.len()).max_by_key(|at| uses[*at].ready);
+    if ready > limits.most || held > without_them / PART_HELD {
+        let largest = (0..uses.len()).max_by_key(|at| uses[*at].cost.0 * uses[*at].ready as u64);
         return largest.map_or(PoolStep::Nothing, PoolStep::End);
     }
     let lack = |at: &usize| uses[*at].wanted(limits).saturating_sub(uses[*at].ready);
-    let neediest = (0..uses.len()).filter(|at| lack(at) > 0).max_by_key(lack);
+    let fits = |at: usize| held + uses[at].cost.0 <= without_them / PART;
+    let neediest = (0..uses.len()).filter(|at| lack(at) > 0).max_by_key(|at| (fits(*at), lack(at)));
     let calm = !uses.iter().any(|one| one.since.is_some_and(|since| since < CALM));
     match neediest {
         None => PoolStep::Nothing,
-        Some(_) if ready >= limits.most.min(in_part(PART)) => {
+        Some(at) if ready >= limits.most || !fits(at) => {
             let surplus = uses.iter().position(|one| one.ready > one.wanted(limits));
             surplus.map_or(PoolStep::Nothing, PoolStep::End)
         }
@@ -94,7 +98,7 @@ mod tests {
     const LIMITS: PoolLimits = PoolLimits { idle: 2, most: 6 };
 
     fn used(ready: usize, recent: usize) -> KindUsage {
-        KindUsage { ready, recent, since: Some(CALM) }
+        KindUsage { cost: CHEAP, ready, recent, since: Some(CALM) }
     }
 
     fn check(uses: &[KindUsage]) -> PoolStep {
@@ -120,9 +124,13 @@ mod tests {
 
     #[test]
     fn a_kind_that_nobody_uses_any_more_costs_nothing() {
-        let forgotten = KindUsage { ready: 1, recent: 0, since: Some(USAGE_RETENTION) };
+        let forgotten =
+            KindUsage { cost: CHEAP, ready: 1, recent: 0, since: Some(USAGE_RETENTION) };
         assert_eq!(check(&[forgotten]), PoolStep::End(0));
-        assert_eq!(check(&[KindUsage { ready: 0, recent: 0, since: None }]), PoolStep::Nothing);
+        assert_eq!(
+            check(&[KindUsage { cost: CHEAP, ready: 0, recent: 0, since: None }]),
+            PoolStep::Nothing
+        );
     }
 
     #[test]
@@ -147,6 +155,16 @@ mod tests {
         assert_eq!(check(&[just(1)]), PoolStep::Wait);
         assert_eq!(check(&[just(0)]), PoolStep::Make(0));
         assert_eq!(check(&[just(5)]), PoolStep::Nothing);
+    }
+
+    #[test]
+    fn a_large_kind_keeps_one_spare_if_memory_allows() {
+        let large = |ready| KindUsage { cost: Bytes::gib(1), ..used(ready, 5) };
+        assert_eq!(check(&[large(0)]), PoolStep::Make(0));
+        assert_eq!(check(&[large(1)]), PoolStep::Nothing);
+        assert_eq!(step(&[used(1, 0), large(0)], LIMITS, Bytes::gib(3)), PoolStep::Make(0));
+        assert_eq!(step(&[large(0)], LIMITS, Bytes::gib(3)), PoolStep::Nothing);
+        assert_eq!(step(&[used(2, 0), large(1)], LIMITS, Bytes::gib(1)), PoolStep::End(1));
     }
 
     /// From any stock the steps come to an end, within the limit.

@@ -28,7 +28,6 @@ use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt as _;
 
 /// Number of the open log in the machine.
 const LOG: u32 = 10;
@@ -51,7 +50,7 @@ const FILES: [&str; 6] = [
 pub enum RestorePurpose {
     /// A container start is waiting for the VM.
     Start,
-    /// It shows that its template is of use. Until one has, every machine of its kind boots.
+    /// It shows that its template is of use. Until one has, starts of its kind wait.
     Proof,
     /// The VM is for the warm pool, and yields the CPU to more urgent work.
     Stock,
@@ -83,11 +82,10 @@ impl CloneFactory {
                 LaunchError::NotStarted { last_words }
             })?,
         };
-        let state = &template.state;
         let restored = match purpose {
-            RestorePurpose::Start => self.restore(&spare, state).await,
-            RestorePurpose::Proof => self.make_ready(&spare, state, kind).await,
-            RestorePurpose::Stock => self.make_ready_beside_others(&spare, state, kind).await,
+            RestorePurpose::Start => self.restore(&spare, template).await,
+            RestorePurpose::Proof => self.make_ready(&spare, template, kind).await,
+            RestorePurpose::Stock => self.make_ready_beside_others(&spare, template, kind).await,
         };
         match restored {
             Ok(()) => Ok(spare),
@@ -106,28 +104,30 @@ impl CloneFactory {
         template: &Template,
         binding: Option<&NumaBinding>,
     ) -> Result<Option<Spare>, LaunchError> {
-        let opened = template.memory().and_then(|memory| Ok((memory.metadata()?, memory)));
-        let (identity, memory) =
-            opened.map_err(LaunchError::io("open a template for", &self.spares))?;
-        let inherited = memory.as_raw_fd();
-        let path = PathBuf::from(format!("/proc/self/fd/{inherited}"));
+        let opened =
+            template.memory().map_err(LaunchError::io("open a template for", &self.spares));
+        let (identity, memory) = opened?.unzip();
+        let inherited = memory.as_ref().map(|memory| memory.as_raw_fd());
+        let path = inherited.map(|number| PathBuf::from(format!("/proc/self/fd/{number}")));
         let bench = self.spare_directory()?;
         let node = binding.and_then(|binding| binding.numbers().first().copied());
         let (wire, mut files) = self.jail.cables.wire(kind.network, &bench.path)?;
-        files.push(memory.into());
-        let pretended_holes =
-            self.machine.clones_give_back.then(|| template.memory_number.load(Relaxed));
+        files.extend(memory.map(Into::into));
+        let pretended_holes = (self.machine.clones_give_back && kind.shares_memory())
+            .then(|| template.memory_number.load(Relaxed));
         let entrance = ProcessConfinement {
             processors: binding.map(NumaBinding::processors),
             // What the guest writes is copied by small pages anyway; for the hypervisor's own small tables
             // huge ones are 2 to 3 MiB of waste.
-            small_pages: true,
+            small_pages: kind.shares_memory(),
             pretended_holes,
             ..ProcessConfinement::default()
         };
         let entrance = self.jail.entrance(self.machine.user_network, kind.network, entrance);
         let started = self.spawn(&bench.path, entrance, files, |listeners| {
-            let memory = MemoryBacking::Read(&path, node);
+            let memory = path
+                .as_ref()
+                .map_or(MemoryBacking::Loaded(node), |path| MemoryBacking::Read(path, node));
             let (machine, name) = (&self.machine, &bench.name);
             let mut words =
                 command_line::template_arguments(machine, kind, name, memory, &wire, listeners);
@@ -136,10 +136,12 @@ impl CloneFactory {
         });
         let (process, monitor) = started.await?;
         let spare = Spare { process, monitor, bench };
-        let Some(expected) = pretended_holes else { return Ok(Some(spare)) };
+        let Some((expected, identity)) = pretended_holes.zip(identity) else {
+            return Ok(Some(spare));
+        };
         let numbers = memory_release::descriptors_of(&identity, spare.process.pid());
         let numbers = numbers.map_err(LaunchError::io("inspect", &spare.bench.path))?;
-        let opened = numbers.into_iter().find(|number| *number != inherited);
+        let opened = numbers.into_iter().find(|number| Some(*number) != inherited);
         if opened == Some(expected) {
             return Ok(Some(spare));
         }
@@ -153,11 +155,11 @@ impl CloneFactory {
     async fn make_ready_beside_others(
         &self,
         spare: &Spare,
-        state: &[u8],
+        template: &Template,
         kind: &TemplateKind,
     ) -> Result<(), LaunchError> {
         spare.process.yield_processors();
-        let mut making = std::pin::pin!(self.make_ready(spare, state, kind));
+        let mut making = std::pin::pin!(self.make_ready(spare, template, kind));
         let is_made = match tokio::time::timeout(LOW_PRIORITY_TIMEOUT, making.as_mut()).await {
             Ok(made) => made.map(|()| true)?,
             Err(_) => false,
@@ -170,18 +172,20 @@ impl CloneFactory {
     async fn make_ready(
         &self,
         spare: &Spare,
-        state: &[u8],
+        template: &Template,
         kind: &TemplateKind,
     ) -> Result<(), LaunchError> {
         spare.process.give_way();
-        self.restore(spare, state).await?;
+        self.restore(spare, template).await?;
         self.stage.rehearse(&spare.bench.path, &spare.monitor, kind.network).await
     }
 
     /// Through a socket, because QEMU 11 takes no open file.
-    async fn restore(&self, spare: &Spare, state: &[u8]) -> Result<(), LaunchError> {
+    async fn restore(&self, spare: &Spare, template: &Template) -> Result<(), LaunchError> {
         let directory = &spare.bench.path;
         process::name(directory, &spare.bench.name).map_err(LaunchError::io("name", directory))?;
+        let mut state =
+            template.state().map_err(LaunchError::io("open a template for", directory))?;
         let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
         let commands = vec![
             QmpCommand::new("migrate-set-capabilities", super::capabilities()),
@@ -191,7 +195,7 @@ impl CloneFactory {
         spare.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
         let write = async {
             // QEMU may close its end before the last bytes, which it does not need; the monitor tells the outcome.
-            let _ = stream.write_all(state).await;
+            let _ = tokio::io::copy_buf(&mut state, &mut stream).await;
             std::future::pending().await
         };
         let restored = tokio::select! {

@@ -7,6 +7,8 @@
 //! <templates>/<key>/kind.json
 //! ```
 //!
+//! A kind that does not [share memory](TemplateKind::shares_memory) has its memory in `state`.
+//!
 //! The key covers the virtual hardware, the guest kernel and agent, the hypervisor and the host's
 //! boot id. Templates are not synced to disk, so they are valid for one boot only.
 //!
@@ -25,11 +27,12 @@ use super::{CloneFactory, memory_release};
 use crate::{LaunchError, MonitorError};
 use berth_model::cluster::host::Accelerator;
 use std::fs;
+use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI32;
 use std::time::Duration;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{BufReader, copy_buf};
 
 /// Raised when machines of one kind are laid out otherwise.
 const LAYOUT: u32 = 2;
@@ -38,33 +41,42 @@ const MEMORY_FILE: &str = "memory";
 const STATE_FILE: &str = "state";
 /// Templates on the disk.
 const KEPT_MAX: usize = 16;
+const COPY_BUFFER: usize = 1 << 20;
 const SAVE_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Template {
     /// Sealed: readable through any open descriptor, and permanently write-protected.
-    memory: Arc<fs::File>,
+    memory: Option<Arc<fs::File>>,
     /// The rest of the machine.
-    pub state: Arc<[u8]>,
+    state: Arc<fs::File>,
     /// Under which the latest of its clones opened `memory`, see [`memory_release`].
     pub memory_number: Arc<AtomicI32>,
 }
 
 impl Template {
-    async fn open(directory: &Path) -> Result<Template, LaunchError> {
+    async fn open(directory: &Path, kind: &TemplateKind) -> Result<Template, LaunchError> {
         let path = directory.join(MEMORY_FILE);
-        let source = path.clone();
-        let sealed = tokio::task::spawn_blocking(move || sealed(&source)).await;
+        let source = kind.shares_memory().then(|| path.clone());
+        let sealed =
+            tokio::task::spawn_blocking(move || source.as_deref().map(sealed).transpose()).await;
         let memory = sealed.unwrap_or_else(|error| Err(std::io::Error::other(error)));
-        let memory = memory.map_err(LaunchError::io("read", &path))?.into();
+        let memory = memory.map_err(LaunchError::io("read", &path))?.map(Arc::new);
         let path = directory.join(STATE_FILE);
-        let state = tokio::fs::read(&path).await.map_err(LaunchError::io("read", &path))?.into();
+        let state = fs::File::open(&path).map_err(LaunchError::io("read", &path))?.into();
         Ok(Template { memory, state, memory_number: Arc::new(memory_release::UNKNOWN.into()) })
     }
 
-    /// For one clone.
-    pub fn memory(&self) -> std::io::Result<fs::File> {
-        Ok(process::move_to_high_fd(&*self.memory)?.into())
+    /// The shared memory, if there is any, for one clone.
+    pub fn memory(&self) -> std::io::Result<Option<(fs::Metadata, fs::File)>> {
+        let Some(memory) = &self.memory else { return Ok(None) };
+        Ok(Some((memory.metadata()?, process::move_to_high_fd(&**memory)?.into())))
+    }
+
+    /// Reads the state from its start, even if the template has been removed.
+    pub fn state(&self) -> std::io::Result<BufReader<tokio::fs::File>> {
+        let file = fs::File::open(format!("/proc/self/fd/{}", self.state.as_raw_fd()))?;
+        Ok(BufReader::with_capacity(COPY_BUFFER, file.into()))
     }
 }
 
@@ -184,11 +196,11 @@ impl CloneFactory {
     pub async fn template(&self, kind: &TemplateKind) -> Result<Template, LaunchError> {
         let directory = self.templates.join(key(&self.surroundings, kind));
         if directory.join(KIND_FILE).is_file() {
-            return Template::open(&directory).await;
+            return Template::open(&directory, kind).await;
         }
         let _turn = self.turn().await?;
         if directory.join(KIND_FILE).is_file() {
-            return Template::open(&directory).await;
+            return Template::open(&directory, kind).await;
         }
         let word = berth_node_base::randomness::word();
         let making = self.templates.join(format!(".making.{word}"));
@@ -200,7 +212,7 @@ impl CloneFactory {
         // What became a template is not there any more.
         let _ = fs::remove_dir_all(&making);
         named?;
-        let template = Template::open(&directory).await;
+        let template = Template::open(&directory, kind).await;
         prune(&self.templates);
         template
     }
@@ -224,7 +236,7 @@ impl CloneFactory {
     async fn make_template(&self, kind: &TemplateKind, making: &Path) -> Result<(), LaunchError> {
         let memory = making.join(MEMORY_FILE);
         let bench = self.spare_directory()?;
-        // It makes way for nobody: until it is there, every machine of its kind boots.
+        // It makes way for nobody: starts of its kind are waiting.
         let entrance = self.jail.entrance(
             self.machine.user_network,
             kind.network,
@@ -232,7 +244,11 @@ impl CloneFactory {
         );
         let (wire, files) = self.jail.cables.wire(kind.network, &bench.path)?;
         let started = self.spawn(&bench.path, entrance, files, |listeners| {
-            let memory = MemoryBacking::Written(&memory);
+            let memory = if kind.shares_memory() {
+                MemoryBacking::Written(&memory)
+            } else {
+                MemoryBacking::Saved
+            };
             let (machine, name) = (&self.machine, &bench.name);
             let mut words =
                 command_line::template_arguments(machine, kind, name, memory, &wire, listeners);
@@ -260,19 +276,27 @@ impl CloneFactory {
             rehearsed = self.stage.rehearse(bench, monitor, kind.network) => rehearsed?,
             () = process.ended() => return Err(self.died(bench)),
         }
-        let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
+        let (stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
         let commands = vec![
             QmpCommand::new("migrate-set-capabilities", super::capabilities()),
+            QmpCommand::new(
+                "migrate-set-parameters",
+                serde_json::json!({ "max-bandwidth": 1_u64 << 40 }),
+            ),
             lend,
             QmpCommand::new("migrate", migration::socket_uri()),
         ];
         monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
-        let (path, mut state) = (making.join(STATE_FILE), Vec::new());
-        let read = async { stream.read_to_end(&mut state).await.map_err(MonitorError::Io) };
-        let saved = async { tokio::try_join!(read, monitor.moved(SAVE_LIMIT)) };
-        let saved = tokio::time::timeout(SAVE_LIMIT, saved).await;
-        saved.unwrap_or(Err(MonitorError::Silent(SAVE_LIMIT))).map_err(LaunchError::Monitor)?;
-        tokio::fs::write(&path, state).await.map_err(LaunchError::io("write", &path))
+        let path = making.join(STATE_FILE);
+        let write = async {
+            let mut file = tokio::fs::File::create(&path).await?;
+            copy_buf(&mut BufReader::with_capacity(COPY_BUFFER, stream), &mut file).await
+        };
+        let write = async { write.await.map_err(LaunchError::io("write", &path)) };
+        let moved = async { monitor.moved(SAVE_LIMIT).await.map_err(LaunchError::Monitor) };
+        let saved =
+            tokio::time::timeout(SAVE_LIMIT, async { tokio::try_join!(write, moved) }).await;
+        saved.unwrap_or(Err(LaunchError::Monitor(MonitorError::Silent(SAVE_LIMIT)))).map(drop)
     }
 }
 

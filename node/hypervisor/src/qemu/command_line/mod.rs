@@ -160,11 +160,14 @@ pub enum MemoryBacking<'a> {
     Written(&'a Path),
     /// As this file has it; what is written stays in the machine. Bound to a NUMA node, if to any.
     Read(&'a Path, Option<u16>),
+    /// Anonymous memory, which is saved with the rest of the VM's state.
+    Saved,
+    /// Anonymous memory, which is loaded from that state. It may be bound to a NUMA node.
+    Loaded(Option<u16>),
 }
 
 /// Like [`arguments`], for a VM that is not assigned to a run: its disks are empty and it has no
-/// log port. With writable memory the VM boots. With read-only memory it waits for the rest of its
-/// state.
+/// log port. A template boots, and a spare waits for its state.
 pub fn template_arguments(
     machine: &MachineConfig,
     kind: &TemplateKind,
@@ -175,33 +178,28 @@ pub fn template_arguments(
 ) -> Vec<OsString> {
     let mut words = QemuArguments::default();
     let translated = match memory {
-        MemoryBacking::Written(_) => TcgOptions::Boot,
+        MemoryBacking::Written(_) | MemoryBacking::Saved => TcgOptions::Boot,
         MemoryBacking::Read(..) => TcgOptions::Clone,
+        MemoryBacking::Loaded(_) => TcgOptions::of_guest(kind.memory),
     };
     words.machine(machine, name, &kind.cpu_model, &[], translated);
     words.processors(kind.vcpus, 1);
     let mib = kind.memory.as_mib();
     words.pair("-m", format!("size={mib}M"));
-    let (path, share, node) = match memory {
-        MemoryBacking::Written(path) => {
-            words.kernel(machine, kind.memory);
-            (path, true, None)
-        }
-        MemoryBacking::Read(path, node) => {
-            words.pair("-incoming", "defer");
-            (path, false, node)
-        }
-    };
-    let mut backend = json!({
-        "qom-type": "memory-backend-file", "id": "ram", "size": mib << 20,
-        "mem-path": path_text(path), "share": share,
-    });
-    bind(&mut backend, node);
-    words.json("-object", backend);
+    match memory {
+        MemoryBacking::Written(_) | MemoryBacking::Saved => words.kernel(machine, kind.memory),
+        MemoryBacking::Read(..) | MemoryBacking::Loaded(_) => words.pair("-incoming", "defer"),
+    }
+    match memory {
+        MemoryBacking::Written(path) => words.memory_file(path, mib, true, None),
+        MemoryBacking::Read(path, node) => words.memory_file(path, mib, false, node),
+        MemoryBacking::Saved => words.memory_backend("ram", mib, None),
+        MemoryBacking::Loaded(node) => words.memory_backend("ram", mib, node),
+    }
     words.console_and_monitors(listeners);
     words.root_ports();
     words.agent_port(listeners);
-    if machine.clones_give_back {
+    if machine.clones_give_back || !kind.shares_memory() {
         words.balloon();
     }
     for (disk, read_only) in [(Disk::Base, true), (Disk::Delta, false)] {
@@ -317,6 +315,15 @@ impl QemuArguments {
 
     fn memory_backend(&mut self, id: &str, mib: u64, node: Option<u16>) {
         let mut backend = json!({ "qom-type": "memory-backend-ram", "id": id, "size": mib << 20 });
+        bind(&mut backend, node);
+        self.json("-object", backend);
+    }
+
+    fn memory_file(&mut self, path: &Path, mib: u64, share: bool, node: Option<u16>) {
+        let mut backend = json!({
+            "qom-type": "memory-backend-file", "id": "ram", "size": mib << 20,
+            "mem-path": path_text(path), "share": share,
+        });
         bind(&mut backend, node);
         self.json("-object", backend);
     }
