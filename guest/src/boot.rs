@@ -23,6 +23,7 @@ pub struct Machine {
 }
 
 pub fn boot() -> Result<Machine, AgentError> {
+    syscalls::keep_freed_memory();
     mount_kernel_file_systems()?;
     let signals = syscalls::child_signals().during(|| "open a signal descriptor")?;
     let mut uevents = Uevents::open()?;

@@ -9,6 +9,7 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::io::Errno;
 use std::fmt;
+use std::io::IoSlice;
 
 /// Which source an event belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,11 +173,22 @@ impl Source {
 
     /// Writes; `None` when nothing can be written now.
     pub fn write(&mut self, bytes: &[u8]) -> Result<Option<usize>, Errno> {
+        self.write_with(|fd| rustix::io::write(fd, bytes))
+    }
+
+    pub fn write_vectored(&mut self, pieces: &[IoSlice<'_>]) -> Result<Option<usize>, Errno> {
+        self.write_with(|fd| rustix::io::writev(fd, pieces))
+    }
+
+    fn write_with(
+        &mut self,
+        write: impl Fn(&OwnedFd) -> Result<usize, Errno>,
+    ) -> Result<Option<usize>, Errno> {
         if !self.writable {
             return Ok(None);
         }
         loop {
-            match rustix::io::write(&self.fd, bytes) {
+            match write(&self.fd) {
                 Ok(count) => return Ok(Some(count)),
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {

@@ -2,6 +2,7 @@
 
 use berth_model::guest::STDIN_WINDOW;
 use std::collections::VecDeque;
+use std::io::IoSlice;
 
 #[derive(Default)]
 pub struct Stdin {
@@ -37,13 +38,19 @@ impl Stdin {
         self.queue.front().map(|piece| &piece[self.start..]).unwrap_or_default()
     }
 
-    /// The first `count` bytes of [`Self::front`].
+    /// The same with the pieces behind it, for one vectored write.
+    pub fn pieces(&self) -> Vec<IoSlice<'_>> {
+        let rest = self.queue.iter().skip(1).take(63).map(Vec::as_slice);
+        [self.front()].into_iter().chain(rest).map(IoSlice::new).collect()
+    }
+
+    /// The first `count` bytes of [`Self::pieces`].
     pub fn took(&mut self, count: usize) {
         self.start += count;
         self.taken += count as u64;
-        if self.front().is_empty() {
+        while let Some(piece) = self.queue.front().filter(|piece| piece.len() <= self.start) {
+            self.start -= piece.len();
             self.queue.pop_front();
-            self.start = 0;
         }
     }
 
@@ -80,6 +87,14 @@ impl Stdin {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_write_may_end_inside_a_later_piece() {
+        let mut stdin = Stdin::new();
+        ["ab", "c", "def", "g"].into_iter().for_each(|piece| stdin.push(piece.into()));
+        stdin.took(4);
+        assert_eq!(stdin.pieces().iter().flat_map(|it| it.to_vec()).collect::<Vec<_>>(), b"efg");
+    }
 
     #[test]
     fn credit_follows_what_the_process_took() {

@@ -11,6 +11,13 @@ use rustix::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::ffi::{CString, c_int, c_ulong};
 use std::io::{Error, Result};
 
+/// Makes the allocator keep the memory of one channel window. Otherwise a stream's buffers are
+/// unmapped and faulted in again for every batch.
+pub fn keep_freed_memory() {
+    // SAFETY: it only sets a number, and no other thread allocates.
+    unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, 1 << 20) };
+}
+
 /// A descriptor that is readable when a child changed state. SIGCHLD is blocked from here on.
 pub fn child_signals() -> Result<OwnedFd> {
     // SAFETY: the set is initialised by sigemptyset before use, and the calls only read it.

@@ -177,25 +177,23 @@ impl Agent {
         let mut moved = false;
         for stream in [OutputStream::Stdout, OutputStream::Stderr] {
             let room = if beside.left {
-                PIECE
+                self.buffer.len()
             } else {
                 self.fill_channel();
                 // What waits already goes first.
                 let window = if self.unsent.is_empty() { self.endpoint.room() } else { 0 };
-                let credit = beside.upto.saturating_sub(beside.sent + output_cost(0));
-                let credit = usize::try_from(credit).unwrap_or(PIECE);
-                credit.min(window.saturating_sub(RESERVE)).min(PIECE)
+                let credit = output_within(beside.upto.saturating_sub(beside.sent));
+                credit.min(window.saturating_sub(RESERVE)).min(self.buffer.len())
             };
             let Some(count) = beside.read(stream, &mut self.buffer[..room]) else { continue };
             moved = true;
             if !beside.left {
-                beside.sent += output_cost(count);
                 self.turn = exec.saturating_add(1);
-                let bytes = self.buffer[..count].to_vec();
-                self.send_to_node(GuestToHost::Exec {
-                    exec,
-                    said: FromExec::Output { stream, bytes },
-                });
+                for piece in self.buffer[..count].chunks(PIECE) {
+                    beside.sent += output_cost(piece.len());
+                    let said = FromExec::Output { stream, bytes: piece.to_vec() };
+                    self.unsent.push_back(GuestToHost::Exec { exec, said });
+                }
             }
         }
         moved
@@ -208,6 +206,13 @@ impl Agent {
         let exits = exits.map(|exit| exit.by).filter(|by| *by > now);
         exits.chain(self.beside.values().filter_map(|beside| beside.process.deadline())).min()
     }
+}
+
+/// The bytes of output that `credit` pays for.
+fn output_within(credit: u64) -> usize {
+    let (whole, rest) = (credit / output_cost(PIECE), credit % output_cost(PIECE));
+    usize::try_from(whole * PIECE as u64 + rest.saturating_sub(output_cost(0)))
+        .unwrap_or(usize::MAX)
 }
 
 /// Keeps those of whom `keep` says so, asked from number `first` on and then from the lowest.
@@ -295,7 +300,7 @@ impl ExecProcess {
         // Fill the pipe, because the reader may be scheduled between two iterations of the event
         // loop.
         while !self.stdin.front().is_empty() {
-            match pipe.write(self.stdin.front()) {
+            match pipe.write_vectored(&self.stdin.pieces()) {
                 Ok(None) => break,
                 Ok(Some(count)) => self.stdin.took(count),
                 // Nobody reads it any more.
@@ -326,6 +331,16 @@ impl ExecProcess {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn output_in_pieces_uses_its_credit_and_no_more() {
+        let cost =
+            |length| vec![(); length].chunks(PIECE).map(|it| output_cost(it.len())).sum::<u64>();
+        for credit in (0..=OUTPUT_WINDOW).step_by(7) {
+            let length = output_within(credit);
+            assert!(cost(length) <= credit && cost(length + 1) > credit, "{credit}");
+        }
+    }
 
     #[test]
     fn all_have_their_turn_where_there_is_room_for_one() {

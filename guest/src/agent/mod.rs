@@ -160,7 +160,8 @@ pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
         frozen: Frozen::default(),
         group: None,
         power_off_by: None,
-        buffer: vec![0; 64 << 10],
+        // Each transfer to or from a pipe costs two context switches, so one moves a whole pipe.
+        buffer: vec![0; crate::container::PIPE],
     };
     loop {
         while agent.step()? {}

@@ -172,22 +172,22 @@ impl Agent {
             self.send_to_node(GuestToHost::StdinCredit { upto });
         }
         self.fill_channel();
-        let outgoing = self.endpoint.outgoing();
-        if outgoing.is_empty() {
-            return false;
-        }
-        match self.port.write(outgoing) {
-            Ok(None) => false,
-            Ok(Some(count)) => {
-                self.endpoint.written(count);
-                true
+        let mut moved = false;
+        // The port takes one frame per write.
+        while let outgoing @ [_, ..] = self.endpoint.outgoing() {
+            match self.port.write(outgoing) {
+                Ok(None) => break,
+                Ok(Some(count)) => {
+                    self.endpoint.written(count);
+                    moved = true;
+                }
+                Err(error) => {
+                    say(&format!("write to the agent port: {error}"));
+                    self.port.writable = false;
+                }
             }
-            Err(error) => {
-                say(&format!("write to the agent port: {error}"));
-                self.port.writable = false;
-                false
-            }
         }
+        moved
     }
 
     /// Moves what is to be said into the channel, as far as it has room.

@@ -72,7 +72,7 @@ pub(super) struct Packer<W: Write> {
 
 impl<W: Write> Packer<W> {
     pub fn new(out: W) -> Self {
-        let builder = Builder::new(io::BufWriter::with_capacity(64 << 10, out));
+        let builder = Builder::new(io::BufWriter::with_capacity(crate::container::PIPE, out));
         Packer { builder, seen: BTreeMap::new(), attributes: false }
     }
 
@@ -148,7 +148,7 @@ impl<W: Write> Packer<W> {
         mut header: Header,
         name: &[u8],
         target: &[u8],
-        data: impl Read,
+        mut data: impl Read,
     ) -> io::Result<()> {
         for (text, kind) in [(target, EntryType::GNULongLink), (name, EntryType::GNULongName)] {
             if text.len() > SHORT {
@@ -167,7 +167,11 @@ impl<W: Write> Packer<W> {
             field[..length].copy_from_slice(&text[..length]);
         }
         header.set_cksum();
-        self.builder.append(&header, data)
+        // The builder would read 8 KiB at a time. This reads straight into the output buffer.
+        let out = self.builder.get_mut();
+        out.write_all(header.as_bytes())?;
+        let length = io::copy(&mut data, out)?;
+        out.write_all(&[0; 512][..(length.next_multiple_of(512) - length) as usize])
     }
 }
 
