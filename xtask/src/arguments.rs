@@ -1,7 +1,7 @@
 //! The command line of `cargo xtask`. It is parsed by hand, because an argument parser would be the
 //! largest dependency to compile.
 //!
-//! Unknown options are errors, except after `up`, `bench-etcd` and `suites`, which pass them on.
+//! Unknown options are errors, except after `up`, the benchmarks and `suites`, which pass them on.
 
 use std::ffi::OsString;
 
@@ -24,6 +24,8 @@ commands:
   test --part PART         run one part of --long; can be repeated
   fuzz [PACKAGE...]        fuzz the parsers with coverage feedback, each for BERTH_FUZZ seconds
                            (default 30)
+  bench [PART...]          build for release and compare berth with Docker Engine, Nomad and plain
+                           QEMU; needs root. See `bench --help` for the parts and options
   bench-etcd [ARGUMENTS]   build for release and compare writes with etcd, which is unpacked into
                            the cache; ARGUMENTS go to `berth bench etcd`, such as --json
   suites [NAME...] [--host tcp://...] [--registry HOST:PORT]
@@ -57,6 +59,7 @@ pub enum Command {
     Up { install: bool, release: bool, arguments: Vec<OsString> },
     Test { install: bool, options: TestOptions },
     Fuzz { install: bool, packages: Vec<String> },
+    Bench { install: bool, arguments: Vec<OsString> },
     BenchEtcd { install: bool, arguments: Vec<OsString> },
     Suites { install: bool, arguments: Vec<OsString> },
     Env { install: bool },
@@ -97,6 +100,10 @@ impl Command {
                     rest.into_iter().partition(|argument| argument == "--release");
                 let (install, arguments) = passed_on(rest);
                 Ok(Command::Up { install, release: !release.is_empty(), arguments })
+            }
+            Some("bench") => {
+                let (install, arguments) = passed_on(rest);
+                Ok(Command::Bench { install, arguments })
             }
             Some("bench-etcd") => {
                 let (install, arguments) = passed_on(rest);

@@ -9,9 +9,11 @@
 
 mod arguments;
 mod assets;
+mod bench;
 mod bench_etcd;
 mod cargo;
 mod compose;
+mod conda;
 mod fuzz;
 mod images;
 mod lab;
@@ -55,6 +57,7 @@ fn run(command: Command) -> Result<()> {
         Command::Up { install, release, arguments } => up::up(install, release, arguments)?,
         Command::Test { install, options } => test::test(install, &options)?,
         Command::Fuzz { install, packages } => fuzz::run(&Workspace::find()?, install, &packages)?,
+        Command::Bench { install, arguments } => bench::run(install, arguments)?,
         Command::BenchEtcd { install, arguments } => bench_etcd::run(install, arguments)?,
         Command::Suites { install, arguments } => suites::run(install, arguments)?,
         Command::Env { install } => test::print_environment(install)?,

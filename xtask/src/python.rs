@@ -20,6 +20,8 @@ pub struct Program {
 pub const SCHEMATHESIS: Program = Program { name: "schemathesis", version: "4.32.5" };
 /// Lints the Python files.
 pub const RUFF: Program = Program { name: "ruff", version: "0.17.8" };
+/// Checks the types of the benchmarks.
+pub const MYPY: Program = Program { name: "mypy", version: "2.5.0" };
 
 impl Program {
     /// The file to run: the machine's own, else one that is fetched the first time.

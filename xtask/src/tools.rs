@@ -96,6 +96,17 @@ pub fn to_run_suites() -> Vec<Tool> {
     tools
 }
 
+/// What `cargo xtask bench` needs.
+pub fn to_bench() -> Vec<Tool> {
+    let own = [
+        tool("qperf", "qperf", "measures published ports and outbound traffic"),
+        tool("fio", "fio", "measures the host's disk"),
+        tool("iptables", "iptables", "sets up the networks of Docker Engine"),
+        tool("dmsetup", "dmsetup", "brings a library that Docker Engine links to"),
+    ];
+    [to_run(), to_make_images(), to_build_release(), own.to_vec()].concat()
+}
+
 /// What `cargo xtask lab` needs.
 pub fn to_run_lab() -> Vec<Tool> {
     [to_run(), to_make_images(), to_package()].concat()

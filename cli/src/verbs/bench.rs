@@ -188,7 +188,7 @@ pub struct PlaceArguments {
     /// Placements per request in the batch cases.
     #[arg(long, value_name = "B", default_value_t = 1000, value_parser = AT_LEAST_ONE())]
     batch: u32,
-    /// Number of concurrent single-placement requests.
+    /// Number of concurrent single-placement requests, and of creates and starts (at most 1000).
     #[arg(long, value_name = "K", default_value_t = 1000, value_parser = AT_LEAST_ONE())]
     in_flight: u32,
     /// Placement threads per replica.
@@ -304,7 +304,7 @@ pub async fn run(case: Case) -> Result<()> {
                 vms,
                 replicas: 3,
                 batch: 1,
-                in_flight: 1,
+                in_flight: 64,
                 planners: 1,
                 http: false,
                 cells: 1,

@@ -1,13 +1,12 @@
 //! Load on a scheduler: clients that each wait for their answer, and a look at every published
 //! fleet to see when what was asked for had come true.
 
-use super::{LIFE_BATCH, LIFE_IN_FLIGHT, Options, STALL};
+use super::{LIFE_IN_FLIGHT_MAX, Options, STALL};
 use crate::clock::{self, milliseconds};
 use crate::synthetic::SyntheticCell;
 use berth_model::command::{CommandBody, Principal};
 use berth_model::{ContainerId, ContainerVm, VmState};
 use berth_scheduler::{Fleet, Scheduler};
-use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
@@ -150,23 +149,21 @@ impl Load {
     ) -> LoadResult {
         let tracker = Tracker::default();
         let began = clock::now();
-        let numbers: Vec<u32> = (from..to).collect();
-        let bursts = numbers.chunks(LIFE_BATCH);
         let (tracker, body) = (&tracker, &body);
         let load = async {
-            stream::iter(bursts)
-                .for_each_concurrent(LIFE_IN_FLIGHT, |burst| async move {
-                    let commands = burst.iter().map(|number| async move {
-                        let (id, body) = body(*number);
+            stream::iter(from..to)
+                .for_each_concurrent(
+                    LIFE_IN_FLIGHT_MAX.min(self.options.in_flight as usize),
+                    |number| async move {
+                        let (id, body) = body(number);
                         let submitted = clock::now();
                         tracker.submitted(id, submitted);
                         match self.submit(body).await {
                             Ok(()) => tracker.committed(submitted),
                             Err(reason) => tracker.failed(id, reason),
                         }
-                    });
-                    join_all(commands).await;
-                })
+                    },
+                )
                 .await;
             tracker.step.borrow_mut().commit_seconds = began.elapsed().as_secs_f64();
             tracker.all_answered();

@@ -52,10 +52,8 @@ pub const SESSIONS_MAX: u32 = 10_000;
 const LIVES_MAX: u32 = 5_000;
 /// Hosts of a cell in which they are.
 const LIVES_HOSTS_MAX: u32 = 2_000;
-/// Commands that one client sends at once before it waits for all their answers, in lives.
-const LIFE_BATCH: usize = 1;
-/// Clients at work at once, in lives.
-const LIFE_IN_FLIGHT: usize = 64;
+/// The most concurrent creates or starts. A replica rejects proposals beyond 4,096, reports included.
+const LIFE_IN_FLIGHT_MAX: usize = 1000;
 /// Placements that are under way in the batch cases.
 const BATCH_ITEMS: u32 = 16_384;
 /// Placements that are asked for one after the other.

@@ -65,6 +65,11 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
             let mut ruff = command(python::RUFF.prepare(&Cache::open()?)?);
             succeed(ruff.args(["check", "--quiet", "--no-cache"]).current_dir(&workspace.root))
         })?;
+        steps.step("mypy", "see its messages above", || {
+            let mut mypy = command(python::MYPY.prepare(&Cache::open()?)?);
+            mypy.args(["--strict", "--no-error-summary", "tests/bench", "--cache-dir"]);
+            succeed(mypy.arg(workspace.target.join("mypy")).current_dir(&workspace.root))
+        })?;
         steps.step("clippy", SEE_CARGO, || workspace.check_lints())
     })?;
     let seconds = match options.length {

@@ -1,0 +1,94 @@
+"""Processes, temporary network namespaces and tables for the benchmarks."""
+import contextlib
+import dataclasses
+import json
+import os
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+Word = str | int | Path
+Figures = dict[tuple[str, str], float]
+
+
+@dataclasses.dataclass
+class Setup:
+    berth: Path
+    assets: Path
+    images: Path
+    busybox: Path
+    work: Path
+    seconds: int
+    rounds: int
+    traces: list[Path]
+
+    def bench(self, *arguments: Word) -> Figures:
+        """Runs `berth bench`, and returns its figures by case and name. A failed check raises an error."""
+        lines = map(json.loads, run(self.berth, "bench", *arguments, "--json").splitlines())
+        return {(line["case"], line["figure"]): line["value"] for line in lines if "figure" in line}
+
+
+def run(*command: Word) -> str:
+    words = list(map(str, command))
+    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=1800)
+    if done.returncode:
+        raise RuntimeError(f"`{' '.join(words)}` failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
+    return done.stdout
+
+
+@contextlib.contextmanager
+def daemon(log: Path, *command: Word, ready: str = "") -> Iterator[None]:
+    """Runs a program for the duration of the block, which starts once the program has printed `ready`."""
+    with log.open("w") as output:
+        process = subprocess.Popen(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+    try:
+        wait_until(f"`{ready}` in {log.name}", lambda: process.poll() is not None or ready in log.read_text())
+        if process.poll() is not None:
+            raise RuntimeError(f"{command[0]} exited:\n{log.read_text()[-3000:]}")
+        yield
+    finally:
+        process.terminate()
+        try:
+            process.wait(120)
+        except subprocess.TimeoutExpired:
+            process.kill()
+
+
+def wait_until(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 300
+    while not condition():
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"timed out waiting for {what}")
+        time.sleep(0.1)
+
+
+def wait_until_idle() -> None:
+    """Waits for a second in which less than half a core is busy, such as after the warm pools are full."""
+    def idle_seconds() -> float:
+        return float(Path("/proc/uptime").read_text().split()[1])
+
+    def is_idle() -> bool:
+        before = idle_seconds()
+        time.sleep(1)
+        return idle_seconds() - before > (os.cpu_count() or 1) - 0.5
+
+    wait_until("an idle machine; stop other work first", is_idle)
+
+
+def ip(*lines: str) -> None:
+    for line in lines:
+        run("ip", *line.split())
+
+
+def table(title: str, columns: Iterable[str], rows: Iterable[Iterable[str | float]]) -> None:
+    """Prints a Markdown table."""
+    def text(cell: str | float) -> str:
+        if isinstance(cell, str):
+            return cell
+        return f"{cell:,.0f}" if cell >= 100 or cell == int(cell) else f"{cell:.{1 if cell >= 10 else 2}f}"
+
+    header = list(columns)
+    print(f"\n### {title}\n\n| {' | '.join(header)} |\n|{'---|' * len(header)}")
+    for row in rows:
+        print(f"| {' | '.join(map(text, row))} |", flush=True)
