@@ -149,8 +149,11 @@ impl OpenDisk for QemuDisk {
             let path = self.monitor.give(&copy, file).await?;
             let content = command_line::volumes::content_of(&copy, true, path.as_ref(), direct);
             self.monitor.execute("blockdev-add", content).await?;
+            // A volume has no backing file and the copy is empty, so `top` copies everything. `full`
+            // would first zero the copy, which blocks guest writes. QEMU 7.2 then also forgets the
+            // writes in flight, and may overwrite them in the copy with older data.
             let arguments = json!({
-                "job-id": self.serial, "device": node.name, "target": copy, "sync": "full",
+                "job-id": self.serial, "device": node.name, "target": copy, "sync": "top",
                 "copy-mode": "write-blocking", "auto-dismiss": false,
             });
             self.monitor.execute(MIRROR, arguments).await
