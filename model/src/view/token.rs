@@ -113,8 +113,8 @@ pub struct JoinedView {
     /// Names of the cell's clusters.
     #[serde(default)]
     pub clusters: Vec<String>,
-    /// Names of the clusters in which no host has the network driver `switch`. A new host of
-    /// another cluster needs that driver to take part in live migrations.
+    /// Names of the clusters in which at most half of the hosts have the network driver `switch`.
+    /// A new host of another cluster needs that driver to take part in live migrations.
     #[serde(default)]
     pub kernel_driver_clusters: Vec<String>,
 }
