@@ -13,9 +13,11 @@ use crate::process::{self, capture, succeed};
 /// Modules of `tests/tests` that start no guests and need no fixtures.
 const LIGHT_MODULES: [&str; 3] = ["tidy", "manual", "released_names"];
 /// Tests of `tests/tests` that keep a core busy for minutes. The ordinary run has no time for them.
-const LONG_ONLY: [&str; 9] = [
+const LONG_ONLY: [&str; 11] = [
     "builds::builds_use_the_endpoints_images_registries_and_quota",
     "container_networks::with_the_kernel_no_process_is_needed_for_them",
+    "many_networks::a_thousand_networks_come_and_go",
+    "networks::hosts_with_different_drivers_share_networks",
     "pods::containers_in_a_pod_share_a_network_and_a_directory_through_a_migration",
     "trust::the_kernel_holds_trust_levels_as_well",
     "volume_jobs::a_database_is_backed_up_while_it_works",
