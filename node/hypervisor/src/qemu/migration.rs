@@ -218,7 +218,7 @@ impl Migratable for QemuVm {
     }
 
     async fn progress(&self, memory: Bytes) -> Option<Progress> {
-        mirroring::progress(&self.monitor().await.ok()?, memory).await.ok()
+        mirroring::progress(&self.monitor().await.ok()?, memory).await.ok()?
     }
 
     fn mirroring(&self) -> Option<&dyn Mirroring> {

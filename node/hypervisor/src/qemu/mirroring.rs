@@ -16,7 +16,7 @@
 use super::block_node::{self, BlockNode, MirrorJob, MirrorState};
 use super::qmp::{Monitor, QmpCommand};
 use super::running::QemuVm;
-use super::sockets;
+use super::{mirror_job, sockets};
 use crate::{CopiedDisk, GuestStream, MIRROR, Mirroring, MonitorError};
 use berth_model::Bytes;
 use berth_model::migration::Progress;
@@ -31,8 +31,6 @@ use tokio::net::UnixListener;
 
 /// Before the number of a disk: its export, its client and its job.
 const AWAY: &str = "away.";
-/// What a job has on its way; a guest's write waits behind it.
-const BUFFER: Bytes = Bytes::mib(2);
 /// Between looks whether the machine has halted for the last of its state.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -68,26 +66,23 @@ impl Mirroring for QemuVm {
     ) -> Result<(), MonitorError> {
         let monitor = self.monitor().await?;
         let speed = bandwidth.map_or(0, |all| (all.0 / disks.len().max(1) as u64).max(1));
-        let mut jobs = Vec::new();
         for (position, (disk, stream)) in disks.into_iter().enumerate() {
             let name = name(position);
             connect(&monitor, self.run_directory(), &name, stream).await?;
-            // All of it, for what a delta stands on is another file system on each datastore.
-            let job = json!({
-                "job-id": name, "device": node_of(&monitor, disk).await?, "target": name,
-                "sync": "full", "copy-mode": "write-blocking", "auto-dismiss": false,
-                "speed": speed, "buf-size": BUFFER.0,
-            });
-            jobs.push(QmpCommand::new(MIRROR, job));
+            mirror_job::begin(&monitor, &node_of(&monitor, disk).await?, &name, speed).await?;
         }
-        monitor.execute_all(jobs).await
+        Ok(())
     }
 
     async fn is_in_step(&self) -> Result<bool, MonitorError> {
-        let mut all = true;
-        for (_, job) in jobs(&self.monitor().await?).await? {
+        let (monitor, mut all) = (self.monitor().await?, true);
+        for (name, job) in jobs(&monitor).await? {
             match job.state {
                 MirrorState::Copying => all = false,
+                MirrorState::InStep if mirror_job::is_first(&name) => {
+                    mirror_job::advance(&monitor, &name).await?;
+                    all = false;
+                }
                 MirrorState::InStep => {}
                 MirrorState::Over { error } => return Err(mirror_failed(error)),
             }
@@ -128,17 +123,20 @@ pub async fn end(monitor: &Monitor) -> Result<(), MonitorError> {
     Ok(())
 }
 
-/// Of its disks, and of a memory of this size.
-pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Progress, MonitorError> {
+/// Of its disks, and of a memory of this size. `None` until the amount of disk data is known.
+pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Option<Progress>, MonitorError> {
     let said = monitor.execute("query-migrate", Value::Null).await?;
     let remaining = said.pointer("/ram/remaining").and_then(Value::as_u64);
     let remaining = remaining.filter(|_| said["status"] == "active");
     let (mut left, mut total) = (remaining.unwrap_or(memory.0).min(memory.0), memory.0);
-    for (_, job) in jobs(monitor).await? {
+    for (name, job) in jobs(monitor).await? {
+        if mirror_job::is_first(&name) {
+            return Ok(None);
+        }
         left = left.saturating_add(job.all.0.saturating_sub(job.done.0));
         total = total.saturating_add(job.all.0);
     }
-    Ok(Progress { left: Bytes(left), total: Bytes(total) })
+    Ok(Some(Progress { left: Bytes(left), total: Bytes(total) }))
 }
 
 /// Ends all jobs; answers what went wrong in any.

@@ -42,6 +42,7 @@ mod host_cpu;
 mod jail;
 mod kernel_image;
 mod migration;
+mod mirror_job;
 mod mirroring;
 mod nbd;
 mod nfs;

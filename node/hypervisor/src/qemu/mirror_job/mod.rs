@@ -1,0 +1,79 @@
+//! Copies a disk that is in use to a target with unknown contents, in two block jobs.
+//!
+//! | job | source | purpose |
+//! |---|---|---|
+//! | `<target>-<disk>` | the disk's backing file, or zeros | overwrites the whole target |
+//! | `<target>` | the disk's own clusters | copies them, and mirrors the guest's writes |
+//!
+//! One job with `sync=full` would do both, but can lose data. When QEMU 7.2 has zeroed the target,
+//! it forgets the guest's writes in flight, and may then overwrite them with older data. The first
+//! job is safe because nothing writes to its source.
+
+use super::block_node::{BlockNode, MirrorJob};
+use super::qmp::{Monitor, malformed};
+use crate::{MIRROR, MonitorError};
+use berth_model::Bytes;
+use serde_json::{Value, json};
+
+/// The data that a job has in flight. A guest's write waits behind it.
+const BUFFER: Bytes = Bytes::mib(2);
+/// The same for the first job, whose requests are mostly zeros without data.
+const FIRST_BUFFER: Bytes = Bytes::mib(8);
+
+/// Starts the first job. Its source node has the job's name. `speed` is in bytes per second, or 0.
+pub async fn begin(
+    monitor: &Monitor,
+    disk: &str,
+    target: &str,
+    speed: u64,
+) -> Result<(), MonitorError> {
+    let name = format!("{target}-{disk}");
+    let devices = monitor.execute("query-blockstats", Value::Null).await?;
+    let device = find(&devices, "node-name", disk)?;
+    let mut source = match device.pointer("/backing/node-name") {
+        // A job cannot read a backing node directly.
+        Some(backing) => json!({ "driver": "raw", "file": backing, "read-only": true }),
+        None => {
+            let size = BlockNode::of_copy(monitor, disk).await?.size;
+            json!({ "driver": "null-co", "read-zeroes": true, "size": size.0 })
+        }
+    };
+    source["node-name"] = json!(name);
+    monitor.execute("blockdev-add", source).await?;
+    let job = json!({
+        "job-id": name, "device": name, "target": target, "sync": "full", "auto-dismiss": false,
+        "speed": speed, "buf-size": FIRST_BUFFER.0, "granularity": 1 << 16,
+    });
+    monitor.execute(MIRROR, job).await.map(drop)
+}
+
+pub fn is_first(job: &str) -> bool {
+    job.contains('-')
+}
+
+/// Replaces a first job that is ready with the second.
+pub async fn advance(monitor: &Monitor, first: &str) -> Result<(), MonitorError> {
+    let (target, disk) = first.split_once('-').ok_or_else(|| malformed(first))?;
+    let jobs = monitor.execute("query-block-jobs", Value::Null).await?;
+    let speed = &find(&jobs, "device", first)?["speed"];
+    monitor.execute("block-job-cancel", json!({ "device": first })).await?;
+    if let Some(reason) = MirrorJob::over(monitor, first).await? {
+        return Err(MonitorError::Refused { command: MIRROR.to_owned(), reason });
+    }
+    let job = json!({
+        "job-id": target, "device": disk, "target": target, "sync": "top",
+        "copy-mode": "write-blocking", "auto-dismiss": false, "speed": speed, "buf-size": BUFFER.0,
+    });
+    // The disk always has a job, so it never appears to be in sync too early.
+    monitor.execute(MIRROR, job).await?;
+    monitor.execute("job-dismiss", json!({ "id": first })).await?;
+    monitor.execute("blockdev-del", json!({ "node-name": first })).await.map(drop)
+}
+
+fn find<'a>(list: &'a Value, key: &str, name: &str) -> Result<&'a Value, MonitorError> {
+    let found = list.as_array().into_iter().flatten().find(|entry| entry[key] == name);
+    found.ok_or_else(|| malformed(&format!("no entry for {name}")))
+}
+
+#[cfg(test)]
+mod tests;
