@@ -185,6 +185,18 @@ impl Story {
             let per_frame: u32 = self.within(client, &script).parse().expect("a number");
             assert!(per_frame > 1500, "{client} received {per_frame} bytes per frame");
         }
+        let count = count.replace("rx_", "tx_");
+        for (client, server) in [("one", "far 7"), ("other", &published)] {
+            // The prompt keeps the server's shell from reading the data as commands.
+            let script = format!(
+                "size=$(stat -c %s /bin/sh); before=$({count}); \
+                 nc {server} -e sh -c \"echo 'echo; head -c $size | md5sum'; read prompt; \
+                 dd if=/bin/sh bs=1M status=none; head -1 >/sum\" && md5sum </bin/sh | cmp - /sum && \
+                 echo $((size / ($({count}) - before)))"
+            );
+            let per_frame: u32 = self.within(client, &script).parse().expect("a number");
+            assert!(per_frame > 1500, "{client} sent {per_frame} bytes per frame");
+        }
     }
 
     fn guests_reach_their_own_networks(&self) {

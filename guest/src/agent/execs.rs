@@ -54,9 +54,12 @@ struct Exit {
 impl Agent {
     pub(super) fn apply_exec_message(&mut self, exec: u32, say: ToExec) {
         let started = match say {
-            ToExec::Start(process) => self.start_exec(exec, |container, poller| {
-                container.start_beside(exec, &process, poller)
-            }),
+            ToExec::Start(process) => {
+                self.interfaces.admit(&process);
+                self.start_exec(exec, |container, poller| {
+                    container.start_beside(exec, &process, poller)
+                })
+            }
             ToExec::Errand(errand) => self
                 .start_exec(exec, |container, poller| container.start_errand(exec, errand, poller)),
             say @ (ToExec::Stdin(_)

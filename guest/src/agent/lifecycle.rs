@@ -81,6 +81,7 @@ impl Agent {
                 Err(trouble) => say(&trouble.text()),
             }
         }
+        self.interfaces.admit(&spec.process);
         if let Some(nics) = &nics {
             self.interfaces.follow(&nics.nics, &mut self.uevents)?;
         }

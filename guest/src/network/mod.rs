@@ -5,6 +5,7 @@
 //! container shares the agent's network namespace, so a container with the necessary capability may
 //! have changed the configuration.
 
+mod large_segments;
 pub mod storage;
 
 use crate::clock;
@@ -13,7 +14,11 @@ use crate::dhcp::{Renewal, RenewalOutcome};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
 use crate::syscalls::interfaces::{self as calls, InterfaceRequest};
-use berth_model::guest::{GuestNetwork, GuestNic, GuestNics, UNASSIGNED_MAC};
+use berth_model::guest::{
+    Capabilities, GuestNetwork, GuestNic, GuestNics, ProcessSpec, UNASSIGNED_MAC,
+};
+use berth_model::network::MTU;
+use large_segments::LargeSegments;
 use rustix::fd::OwnedFd;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
 use smoltcp::wire::{
@@ -38,6 +43,9 @@ pub struct Interfaces {
     renewals: BTreeMap<u8, Renewal>,
     /// Whether a VLAN was ever added.
     has_vlans: bool,
+    /// Whether the container may change the routes.
+    is_administered: bool,
+    large_segments: LargeSegments,
 }
 
 /// Brings the loopback interface up.
@@ -75,6 +83,14 @@ impl Interfaces {
         self.device.as_deref()
     }
 
+    /// Called before a process starts. If it may change the routes, a copy of them could go stale.
+    pub fn admit(&mut self, process: &ProcessSpec) {
+        if Capabilities::named("NET_ADMIN").is_some_and(|it| process.capabilities.contains(it)) {
+            self.is_administered = true;
+            self.large_segments.clear();
+        }
+    }
+
     pub fn slots(&self) -> Vec<u8> {
         self.nics.iter().map(|nic| nic.slot).collect()
     }
@@ -86,6 +102,7 @@ impl Interfaces {
             Some(device) => device.clone(),
             None => self.device.insert(find(&socket, wanted, uevents)?).clone(),
         };
+        self.large_segments.clear();
         let (before, after) = (default_route_nic(&self.nics), default_route_nic(wanted));
         if before != after {
             if let Some(nic) = before {
@@ -114,6 +131,13 @@ impl Interfaces {
             add_routes(&socket, &device, &nic)?;
         }
         self.nics = wanted.to_vec();
+        // External networks have a larger MTU.
+        if !self.is_administered && wanted.iter().all(|nic| (1..=MTU).contains(&nic.mtu)) {
+            let named = |nic: &GuestNic| {
+                (name(&device, nic.slot), GuestNic { mtu: nic.mtu.min(mtu), ..*nic })
+            };
+            self.large_segments.add(wanted.iter().map(named));
+        }
         self.follow_leases(&device);
         self.has_vlans |= wanted.iter().any(|nic| nic.slot != 0);
         self.bypass_vlan_filter(&socket, &device)
@@ -177,6 +201,7 @@ impl Interfaces {
 
     /// Brings the device down and removes its address, ready for the next setup.
     pub fn take_down(&mut self) -> Result<(), AgentError> {
+        self.large_segments.clear();
         let Some(device) = std::mem::take(self).device else { return Ok(()) };
         let socket = socket()?;
         remove(&socket, &device, 0)?;
@@ -193,6 +218,7 @@ fn find(
     let own = wanted.iter().find(|nic| nic.slot == 0).map(|nic| nic.mac);
     let macs: Vec<[u8; 6]> = own.into_iter().chain([UNASSIGNED_MAC]).collect();
     let device = devices::interface(&macs, uevents)?;
+    large_segments::detect(&device);
     without_ipv6(&device);
     set(socket, &device, libc::SIOCSIFFLAGS as c_ulong, "up", |request| request.number(UP))?;
     Ok(device)

@@ -3,7 +3,7 @@
 //! A client keeps each in its own network namespace, which only the NFS mount refers to. The
 //! container therefore does not see the NIC, and its routes and firewall rules cannot affect it.
 
-use super::{Interfaces, configure as configure_nic, set_mtu, socket, without_ipv6};
+use super::{Interfaces, LargeSegments, configure as configure_nic, set_mtu, socket, without_ipv6};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::syscalls::interfaces as calls;
 use berth_model::guest::GuestNic;
@@ -44,7 +44,9 @@ pub fn configure(volume: VolumeId, link: StorageLink) -> Result<(), AgentError> 
         lease: None,
     };
     without_ipv6(&name(link));
-    configure_nic(&socket()?, &name(link), &nic)
+    configure_nic(&socket()?, &name(link), &nic)?;
+    LargeSegments::default().add([(name(link), nic)]);
+    Ok(())
 }
 
 /// Runs `mount` in a new network namespace that has only this NIC.
@@ -59,6 +61,7 @@ pub fn in_namespace(
     calls::unshare_network().during(moving)?;
     let own = File::open(NAMESPACE).during(moving)?;
     calls::move_interface(&netlink, &name(link), &own).during(moving)?;
+    super::large_segments::enable_fallback();
     configure(volume, link)?;
     mount()?;
     move_into_link_name_space(usual.as_fd(), Some(LinkNameSpaceType::Network))

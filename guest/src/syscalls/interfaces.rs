@@ -112,21 +112,29 @@ pub fn netlink() -> Result<OwnedFd> {
 
 /// Moves an interface from the namespace of `netlink` to `namespace`.
 pub fn move_interface(netlink: &OwnedFd, interface: &str, namespace: &impl AsFd) -> Result<()> {
-    const LENGTH: u32 = 60;
-    const FLAGS: u16 = (libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
     let name = InterfaceRequest::new(interface).ok_or(std::io::ErrorKind::InvalidInput)?.name;
-    let pair = |first: u16, second: u16| [first.to_ne_bytes(), second.to_ne_bytes()].concat();
-    // `struct nlmsghdr`, an empty `struct ifinfomsg`, and two attributes with their lengths.
-    let request = [
-        &LENGTH.to_ne_bytes()[..],
-        &pair(libc::RTM_SETLINK, FLAGS),
-        &[0; 8 + 16],
-        &pair(20, libc::IFLA_IFNAME),
-        &name,
-        &pair(8, libc::IFLA_NET_NS_FD),
-        &namespace.as_fd().as_raw_fd().to_ne_bytes(),
+    // An empty `struct ifinfomsg` comes first.
+    let body = [
+        vec![0; 16],
+        attribute(libc::IFLA_IFNAME, &name),
+        attribute(libc::IFLA_NET_NS_FD, &namespace.as_fd().as_raw_fd().to_ne_bytes()),
     ];
-    rustix::io::write(netlink, &request.concat())?;
+    request(netlink, libc::RTM_SETLINK, 0, &body.concat())
+}
+
+/// Encodes a netlink attribute.
+pub fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let mut bytes = [&(4 + value.len() as u16).to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+/// Sends a netlink request and waits for its acknowledgement.
+pub fn request(netlink: &OwnedFd, kind: u16, flags: c_int, body: &[u8]) -> Result<()> {
+    let flags = (flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
+    let length = (16 + body.len() as u32).to_ne_bytes();
+    let message = [&length[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body];
+    rustix::io::write(netlink, &message.concat())?;
     let mut reply = [0; 256];
     rustix::io::read(netlink, &mut reply)?;
     match i32::from_ne_bytes([reply[16], reply[17], reply[18], reply[19]]) {

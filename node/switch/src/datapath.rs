@@ -13,10 +13,11 @@ use super::external::Uplinks;
 use super::fabric::packet_filter::PacketFilter;
 use super::fabric::{self, AcceptedFrame, DropReason, Fabric, FrameRoute, NicPolicy};
 use super::gateway::{Gateway, NOTE, Origin};
+use super::offload;
 use super::state::Counts;
 use super::tunnel::Tunnel;
 use berth_model::NetworkId;
-use berth_model::network::{GATEWAY_MAC, SwitchAddress};
+use berth_model::network::{GATEWAY_MAC, MTU, SwitchAddress};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -196,17 +197,21 @@ impl Datapath {
             return self.lose(DropReason::Address);
         };
         let frame = fabric::framed(packet, mac, GATEWAY_MAC);
-        self.pass(
-            &fabric,
-            None,
-            AcceptedFrame { network, frame, ways: vec![FrameRoute::Host(*host)] },
-        );
+        let mtu = fabric.state().directory.networks.get(&network).map_or(MTU, |it| it.mtu);
+        if let Err(reason) = offload::fit(&frame, mtu, |frame| self.to_host(host, network, frame)) {
+            self.lose(reason);
+        }
     }
 
     /// A frame of this host's gateway to another host: a note comes out there at [`Gateway::note`].
     pub fn to_host(&self, host: &SwitchAddress, network: NetworkId, frame: Vec<u8>) {
         let passage = AcceptedFrame { network, frame, ways: vec![FrameRoute::Host(*host)] };
         self.pass(&self.fabric(), None, passage);
+    }
+
+    /// See [`Driver::is_in_user_space`].
+    pub fn is_in_user_space(&self, word: &str) -> bool {
+        self.driver_of(word).is_some_and(|driver| driver.is_in_user_space())
     }
 
     pub fn counts(&self) -> Counts {

@@ -29,6 +29,11 @@ pub trait Driver: Send + Sync {
         None
     }
 
+    /// Whether the gateway keeps the connections of its VMs in user space too.
+    fn is_in_user_space(&self) -> bool {
+        false
+    }
+
     /// Whether the machine with this word is its own.
     fn serves(&self, word: &str) -> bool;
 

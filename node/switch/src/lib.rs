@@ -263,6 +263,11 @@ impl Switch {
             own_ports: options.own_ports.clone(),
         };
         let gateway = Gateway::new(Arc::clone(&wires), DnsServer::new(), publishing);
+        if no_kernel.is_none()
+            && let Err(error) = gateway.use_kernel_tcp().await
+        {
+            tracing::info!(%error, "the gateway uses its user-space TCP stack");
+        }
         wires.lead_to(&gateway);
         let own = tunnel.as_ref().map(|tunnel| tunnel.own());
         let vxlan = options.vxlan.filter(|_| no_kernel.is_none());

@@ -144,6 +144,16 @@ fn offloaded_frames() {
 }
 
 #[test]
+fn large_segments() {
+    use crate::offload::tests::{stream, syn};
+    let seeds = [syn([2, 4, 5, 80, 1, 1, 4, 2]), stream(true, &[7; 200], 200).remove(0)];
+    Fuzz::new(seeds).run(|input| {
+        crate::offload::raise_mss(&mut input.to_vec(), 1400);
+        crate::offload::fit(input, 100, drop).map_err(DropReason::name)
+    });
+}
+
+#[test]
 fn frames_of_the_building() {
     let mut state = state();
     for network in state.directory.networks.values_mut() {

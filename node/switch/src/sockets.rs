@@ -11,10 +11,11 @@
 //! A rate-limited NIC also delays the other NICs of its VM, because they share the socket.
 
 use super::datapath::{Datapath, Task};
-use super::driver::{Driver, FRAME_MAX};
+use super::driver::Driver;
 use super::fabric::rate::NicRateLimiters;
 use super::fabric::{DropReason, Fabric, FrameRoute, slot};
-use super::offload::Coalesced;
+use super::offload::{self, Coalesced};
+use berth_model::network::MTU;
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -114,6 +115,10 @@ impl Driver for SocketDriver {
         }
     }
 
+    fn is_in_user_space(&self) -> bool {
+        true
+    }
+
     fn serves(&self, word: &str) -> bool {
         self.plugs().contains_key(word)
     }
@@ -138,7 +143,8 @@ impl Driver for SocketDriver {
 async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datapath>) {
     let mut is_connected = false;
     let machine = format!("{word}.vm");
-    let mut buffer = vec![0; FRAME_MAX];
+    let mut buffer = vec![0; offload::READ_MAX];
+    let mut frames = 0;
     let (mut buckets, began) = (NicRateLimiters::default(), Instant::now());
     loop {
         let received = socket.recv_from(&mut buffer).await;
@@ -151,11 +157,24 @@ async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datap
                 // Between unconnected sockets, the kernel queues only a few datagrams and reports a
                 // full queue as writable, so both senders would spin.
                 is_connected = is_connected || socket.connect(peer).is_ok();
-                let frame = buffer[..length].to_vec();
-                let slot = slot(&frame);
-                let rate = wires.fabric().gate(word, slot).map_or(0, |gate| gate.rates.out);
-                wires.take_from_machine(word, frame);
+                let frame = &buffer[..length];
+                let slot = slot(frame);
+                let policy = wires.fabric().gate(word, slot).map(|it| (it.rates.out, it.mtu));
+                let (rate, mtu) = policy.unwrap_or((0, MTU));
+                let mut take = |frame| {
+                    frames += 1;
+                    wires.take_from_machine(word, frame);
+                };
+                if offload::is_tcp_for_gateway(frame) {
+                    take(frame.to_vec());
+                } else if let Err(reason) = offload::fit(frame, mtu, take) {
+                    wires.lose(reason);
+                }
                 drop(wires);
+                if frames >= offload::FRAMES_PER_TURN {
+                    frames = 0;
+                    tokio::task::yield_now().await;
+                }
                 // Meanwhile the machine's own kernel holds what it sends.
                 wait(buckets.pause(slot, rate, length, began.elapsed())).await;
             }
@@ -183,10 +202,15 @@ async fn write(
         if next.is_none() {
             next = frames.recv().await;
         }
-        let Some(frame) = next.take() else { return };
+        let Some(mut frame) = next.take() else { return };
         let slot = slot(&frame);
         let fabric = wires.upgrade().map(|wires| wires.fabric());
-        let rate = fabric.map_or(0, |it| it.gate(word, slot).map_or(0, |gate| gate.rates.into));
+        let policy = fabric.as_ref().and_then(|it| it.gate(word, slot));
+        let rate = policy.map_or(0, |it| it.rates.into);
+        if let Some(policy) = policy.filter(|it| it.rates.out == 0 && it.uplink.is_none()) {
+            offload::raise_mss(&mut frame, policy.mtu);
+        }
+        drop(fabric);
         wait(buckets.pause(slot, rate, frame.len(), began.elapsed())).await;
         let mut merged = Coalesced::new(&frame);
         if rate == 0 && merged.is_tcp_over_ipv4() {

@@ -6,7 +6,7 @@
 //! that network is its default route.
 
 use crate::state::NicSocketSpec;
-use berth_model::network::{Network, Nic, Rates};
+use berth_model::network::{MTU, Network, Nic, Rates};
 use berth_model::{NetworkId, Protocol, Subnet, Trust};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,6 +22,7 @@ pub struct NicPolicy {
     /// The other way round, where the two differ.
     behind: BTreeMap<(Protocol, u16), u16>,
     pub rates: Rates,
+    pub mtu: u16,
     /// The NIC's address is leased from an external DHCP server.
     pub lent: bool,
     /// The uplink, if the NIC is on an external network.
@@ -70,6 +71,7 @@ impl NicPolicy {
                 behind: renumbered.map(|(&(of, door), &port)| ((of, port), door)).collect(),
                 doors,
                 rates: nic.rates,
+                mtu: network.map_or(MTU, |network| network.mtu),
                 lent: outer.is_some_and(|outer| outer.dhcp),
                 uplink: outer.map(|outer| outer.uplink.clone()),
                 gateways: gateways.into_iter().flatten().flatten().collect(),

@@ -55,7 +55,18 @@ pub struct FlowAllowance {
     /// Bytes that the guest said and the far end has not taken yet.
     pub from_guest: usize,
     pub to_guest: usize,
-    _shares: [BudgetPermit; 3],
+    _buffers: BudgetPermit,
+    /// Of the VM's share and of the total.
+    files: [BudgetPermit; 2],
+}
+
+impl FlowAllowance {
+    /// Charges one more file descriptor, if one is left.
+    pub fn add_file(&mut self) -> Option<()> {
+        let more = [take(self.files[0].semaphore(), 1)?, take(self.files[1].semaphore(), 1)?];
+        self.files.iter_mut().zip(more).for_each(|(held, more)| held.merge(more));
+        Some(())
+    }
 }
 
 impl Budget {
@@ -103,12 +114,9 @@ impl Account {
             FlowProtocol::Tcp => buffers(self.buffers.available_permits()),
             FlowProtocol::Udp | FlowProtocol::Echo => (0, 0),
         };
-        let shares = [
-            take(&self.buffers, EACH + from_guest + to_guest)?,
-            take(&self.files, 1)?,
-            take(&self.files_of_all, 1)?,
-        ];
-        Some(FlowAllowance { from_guest, to_guest, _shares: shares })
+        let buffers = take(&self.buffers, EACH + from_guest + to_guest)?;
+        let files = [take(&self.files, 1)?, take(&self.files_of_all, 1)?];
+        Some(FlowAllowance { from_guest, to_guest, _buffers: buffers, files })
     }
 
     /// For a packet that waits.
@@ -121,8 +129,8 @@ impl Account {
 /// the guest is smaller, because all of it may be in flight at once and a NIC socket queues few
 /// frames. It has room for a large window on the first four connections.
 fn buffers(left: usize) -> (usize, usize) {
-    if left > BUFFERS_MAX - (2 << 20) {
-        (256 << 10, 256 << 10)
+    if left > BUFFERS_MAX - (4 << 20) {
+        (512 << 10, 512 << 10)
     } else if left > BUFFERS_MAX / 2 {
         (256 << 10, 64 << 10)
     } else if left > BUFFERS_MAX / 4 {
@@ -159,7 +167,7 @@ mod tests {
         assert!(budget.account(payer("greedy")).open(FlowProtocol::Udp).is_none());
         assert!(budget.account(payer("other")).open(FlowProtocol::Tcp).is_some());
         drop((rooms, rest));
-        assert_eq!(greedy.open(FlowProtocol::Tcp).unwrap().from_guest, 256 << 10);
+        assert_eq!(greedy.open(FlowProtocol::Tcp).unwrap().from_guest, 512 << 10);
     }
 
     #[test]

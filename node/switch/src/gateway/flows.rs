@@ -9,6 +9,7 @@
 
 use super::budget::{Account, Budget, BudgetOwner, BudgetPermit, FlowAllowance};
 use super::fragments;
+use super::kernel_tcp::KernelStack;
 use super::packets::{Flow, FlowProtocol};
 use crate::datapath::Datapath;
 use crate::fabric::{Fabric, FrameRoute};
@@ -17,14 +18,14 @@ use berth_model::network::SwitchAddress;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 /// Pairs of ends of one address that speak UDP, and pings.
 const PAIRS_MAX: usize = 1024;
 /// Packets of a conversation that nobody has looked at yet: a window of TCP and some more.
-const WAITING_MAX: usize = 256;
+const WAITING_MAX: usize = 512;
 
 /// A guest's address and protocol.
 type FlowOwner = (FlowProtocol, NetworkId, Ipv4Addr);
@@ -34,6 +35,7 @@ type FlowEnds = (SocketAddr, SocketAddr);
 pub struct Flows {
     wires: Arc<Datapath>,
     budget: Budget,
+    pub kernel: OnceLock<Arc<KernelStack>>,
     open: Mutex<BTreeMap<FlowOwner, GuestFlows>>,
 }
 
@@ -67,11 +69,23 @@ pub struct FlowHandle {
 
 impl Flows {
     pub fn new(wires: Arc<Datapath>) -> Arc<Flows> {
-        Arc::new(Flows { wires, budget: Budget::new(), open: Mutex::default() })
+        Arc::new(Flows {
+            wires,
+            budget: Budget::new(),
+            kernel: OnceLock::new(),
+            open: Mutex::default(),
+        })
     }
 
     pub fn wires(&self) -> &Arc<Datapath> {
         &self.wires
+    }
+
+    /// The kernel's TCP stack, unless the guest is on this host and has the driver `switch`.
+    pub fn kernel_stack(&self, flow: &Flow) -> Option<Arc<KernelStack>> {
+        let route = self.wires.fabric().way_to(flow.network, flow.holder());
+        let in_user_space = matches!(route, Some((FrameRoute::Cable { word, .. }, _)) if self.wires.is_in_user_space(&word));
+        self.kernel.get().filter(|_| !in_user_space).cloned()
     }
 
     /// Passes a guest's packet to the handler of its flow. Returns `false` if the flow is not open.

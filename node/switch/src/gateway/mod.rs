@@ -19,6 +19,7 @@ mod flow_notices;
 mod flows;
 mod fragments;
 mod host_addresses;
+mod kernel_tcp;
 mod packets;
 mod pktinfo;
 mod published;
@@ -116,6 +117,13 @@ impl Gateway {
         Arc::new(Gateway { flows, fragments, names, passages, published, known, loopback })
     }
 
+    /// Lets the host's kernel terminate new TCP connections; see [`kernel_tcp`].
+    pub async fn use_kernel_tcp(&self) -> std::io::Result<()> {
+        let stack = kernel_tcp::KernelStack::open(self.flows.wires()).await?;
+        self.flows.kernel.get_or_init(|| stack);
+        Ok(())
+    }
+
     /// The state is another: listeners of published ports follow it, and what guests had open that
     /// are gone ends. Hosts that have some of them from now on are told what is open here.
     pub fn follow(&self, fabric: &Fabric) {
@@ -150,6 +158,9 @@ impl Gateway {
         }
         match origin {
             Origin::Cable(cable) => match self.passages.host(&flow) {
+                Some(host) if flow.kind == FlowProtocol::Tcp => {
+                    self.flows.wires().to_gateway(&host, network, packet);
+                }
                 Some(host) => self.pass(&host, network, packet),
                 None => self.begin(cable, flow, packet),
             },

@@ -128,6 +128,10 @@ pub fn is_syn(packet: &[u8]) -> bool {
     head.is_some_and(|head| head.syn() && !head.ack())
 }
 
+pub fn is_reset(packet: &[u8]) -> bool {
+    content(packet).is_some_and(|tcp| TcpPacket::new_checked(tcp).is_ok_and(|tcp| tcp.rst()))
+}
+
 /// What is behind the head of a packet.
 pub fn content(packet: &[u8]) -> Option<&[u8]> {
     Some(open(packet)?.content)

@@ -205,7 +205,7 @@ impl PortListener {
         if let Some(called) =
             connect_to_guest(&self.flows, FlowProtocol::Tcp, &self.target.borrow(), Some(client))
         {
-            actix_rt::spawn(tcp::Connection::call(called).join(stream));
+            actix_rt::spawn(tcp::join(called, tcp::Initiator::Remote, stream));
         } else {
             let _gone = stream.set_zero_linger();
         }

@@ -13,6 +13,7 @@
 
 use super::budget::FlowAllowance;
 use super::flows::FlowHandle;
+use super::kernel_tcp::KernelSocket;
 use super::packets::Flow;
 use super::{DnsQueries, RemoteEnd, published};
 use crate::datapath::Datapath;
@@ -40,11 +41,13 @@ use tokio::time::{Instant, sleep};
 
 /// Between the two ends of a connection that has both here.
 const BETWEEN: usize = 16 << 10;
+/// This stack has no congestion control, and sends a whole window in one burst.
+const WINDOW_MAX: usize = 256 << 10;
 /// How long a guest has to answer a call.
-const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Who is silent is asked whether it is there, and how much it takes. Gateways on the way remember
 /// those who speak each minute.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// How long the far end may be silent before it is asked whether it is there, how long it has to
 /// answer, and how often it is asked. A guest cannot ask: this end answers it.
 const REMOTE_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -59,6 +62,13 @@ pub struct Connection {
     stack: Stack,
 }
 
+/// The end that opened a connection.
+#[derive(Clone, Copy)]
+pub enum Initiator {
+    Guest,
+    Remote,
+}
+
 /// A connection ended before both had said all.
 struct Reset;
 
@@ -66,7 +76,7 @@ struct Reset;
 pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
     match far {
         RemoteEnd::Outside => match TcpStream::connect(conversation.flow.remote).await {
-            Ok(stream) => Connection::answer(conversation).join(stream).await,
+            Ok(stream) => join(conversation, Initiator::Guest, stream).await,
             Err(_) => refuse_syn(conversation),
         },
         RemoteEnd::Published(target) => {
@@ -93,6 +103,23 @@ pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
                 resolve(questions, other),
             );
         }
+    }
+}
+
+/// Relays between the guest and a peer of the host, in the kernel's TCP stack if possible.
+pub async fn join(mut flow: FlowHandle, initiator: Initiator, mut stream: TcpStream) {
+    // An error here means that the peer is gone, which the next read reports too.
+    let _gone = stream.set_nodelay(true);
+    let _gone = enable_keepalive(&stream);
+    if let Some(socket) = KernelSocket::open(&mut flow) {
+        return socket.relay(flow, initiator, stream).await;
+    }
+    let mut connection = match initiator {
+        Initiator::Guest => Connection::answer(flow),
+        Initiator::Remote => Connection::call(flow),
+    };
+    if connection.relay(&mut stream).await.is_err() {
+        let _gone = stream.set_zero_linger();
     }
 }
 
@@ -143,18 +170,7 @@ impl Connection {
         Connection { conversation, stack }
     }
 
-    /// Carries bytes between the guest and a peer of the host until both are done.
-    pub async fn join(mut self, mut stream: TcpStream) {
-        // Small pieces go at once; an error here means that the peer is gone, which reading says
-        // too.
-        let _gone = stream.set_nodelay(true);
-        let _gone = enable_keepalive(&stream);
-        if self.relay(&mut stream).await.is_err() {
-            let _gone = stream.set_zero_linger();
-        }
-    }
-
-    /// The same with any far end.
+    /// Relays bytes between the guest and `far` until both are done.
     async fn relay<F: AsyncRead + AsyncWrite + Unpin>(&mut self, far: &mut F) -> Result<(), Reset> {
         loop {
             let pause = self.stack.turn();
@@ -237,7 +253,7 @@ impl Stack {
         let mut wire = GuestDevice::new(conversation.flows().wires(), &conversation.flow);
         let interface = interface(&mut wire, &conversation.flow);
         let FlowAllowance { from_guest, to_guest, .. } = conversation.room;
-        let (received, sent) = (vec![0; from_guest], vec![0; to_guest]);
+        let [received, sent] = [from_guest, to_guest].map(|size| vec![0; size.min(WINDOW_MAX)]);
         let mut socket = Socket::new(SocketBuffer::new(received), SocketBuffer::new(sent));
         socket.set_nagle_enabled(false);
         // What came last is to be acknowledged before time stands still, see `turn`.

@@ -22,6 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::{sleep, timeout};
 
+mod kernel;
 mod moving;
 mod ports;
 mod rows;
@@ -251,6 +252,7 @@ async fn server() -> (TcpListener, SocketAddrV4) {
 async fn connected() -> (Guest, TcpStream) {
     let (listener, address) = server().await;
     let mut guest = Guest::alone();
+    kernel::choose_stack(&guest.wire.gateway).await;
     guest.call(address);
     guest.until(|socket| socket.may_send().then_some(())).await;
     let (peer, _) = listener.accept().await.unwrap();

@@ -34,7 +34,7 @@ pub mod probe;
 
 use super::UplinkOptions;
 use super::datapath::{Datapath, Task};
-use super::driver::Driver;
+use super::driver::{Driver, FRAME_MAX};
 use super::external::bridge_of;
 use super::fabric::{self, DropReason, Fabric, FrameRoute};
 use super::offload;
@@ -53,9 +53,6 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{Notify, watch};
-
-/// After this many frames, a trunk's reader yields to their receivers and to other networks.
-const FRAMES_PER_TURN: usize = 32;
 
 /// The driver that configures kernel forwarding.
 pub struct KernelDriver {
@@ -346,8 +343,8 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
             }
         };
         let Some(kernel) = kernel.upgrade() else { return };
-        let take = |frame| {
-            frames += 1;
+        let take = |frame: Vec<u8>| {
+            frames += frame.len().div_ceil(FRAME_MAX);
             kernel.take(number, frame);
         };
         if let Err(reason) = offload::segment(&room[..length], take)
@@ -356,7 +353,7 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
             datapath.lose(reason);
         }
         drop(kernel);
-        if frames >= FRAMES_PER_TURN {
+        if frames >= offload::FRAMES_PER_TURN {
             frames = 0;
             tokio::task::yield_now().await;
         }

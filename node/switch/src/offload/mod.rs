@@ -6,18 +6,24 @@
 //!
 //! A frame costs a guest far more than it costs the switch. So guests exchange large frames where
 //! they can, while filters, rate limits and other hosts see only ordinary frames with complete
-//! checksums.
+//! checksums. TCP for the gateway stays whole, because it ends there.
 
 mod coalesce;
+mod large_mss;
 mod segment;
 
 pub use coalesce::Coalesced;
-pub use segment::segment;
+pub use large_mss::raise_mss;
+pub use segment::{
+    fill_tcp_checksum, fit, is_tcp_for_gateway, segment, segment_tcp, without_vnet_header,
+};
 
 /// The length of a `virtio_net_hdr`. Its numbers are little-endian.
 const VNET_HEADER: usize = 10;
 /// The longest read from a tap: the header, a tagged Ethernet header and an IPv6 packet.
 pub const READ_MAX: usize = VNET_HEADER + 18 + 40 + u16::MAX as usize;
+/// After this many frames, a reader yields to their receivers and to other readers.
+pub const FRAMES_PER_TURN: usize = 32;
 /// Values of the header's fields `flags` and `gso_type`.
 const NEEDS_CHECKSUM: u8 = 1;
 const GSO_NONE: u8 = 0;

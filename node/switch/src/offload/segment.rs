@@ -6,6 +6,7 @@ use super::{
 };
 use crate::driver::FRAME_MAX;
 use crate::fabric::DropReason;
+use berth_model::network::GATEWAY_MAC;
 
 /// Bounds the work that a guest can cause with a tiny segment size.
 const SEGMENTS_MAX: usize = 1024;
@@ -28,10 +29,52 @@ pub fn segment(read: &[u8], mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropRea
             emit(frame);
             Ok(())
         }
+        GSO_TCP4 | GSO_TCP6 if is_tcp_for_gateway(frame) => {
+            emit(frame.to_vec());
+            Ok(())
+        }
         GSO_TCP4 | GSO_TCP6 => {
             split(frame, Layout::of(frame, start).ok_or(DropReason::Malformed)?, size, emit)
         }
         _ => Err(DropReason::Malformed),
+    }
+}
+
+/// Whether a frame needs neither segmentation nor a checksum. Tagged frames do, because the
+/// switch enforces the rate limits of their NICs.
+pub fn is_tcp_for_gateway(frame: &[u8]) -> bool {
+    frame.starts_with(&GATEWAY_MAC) && Layout::of(frame, None).is_some_and(|it| it.ip == 14)
+}
+
+/// The frame behind a `virtio_net_hdr`, and its segment size if it is to be segmented.
+pub fn without_vnet_header(read: &[u8]) -> Option<(&[u8], Option<usize>)> {
+    let (header, frame) = read.split_first_chunk::<VNET_HEADER>()?;
+    Some((frame, (header[1] != GSO_NONE).then(|| be16(header, 4).swap_bytes().into())))
+}
+
+/// Splits a TCP frame into segments with at most `size` bytes of payload.
+pub fn segment_tcp(frame: &[u8], size: usize, emit: impl FnMut(Vec<u8>)) -> Result<(), DropReason> {
+    split(frame, Layout::of(frame, None).ok_or(DropReason::Malformed)?, size, emit)
+}
+
+/// Splits a TCP frame that exceeds `mtu`. Any other frame of an ordinary length is emitted unchanged.
+pub fn fit(frame: &[u8], mtu: u16, mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropReason> {
+    let mtu = usize::from(mtu);
+    match Layout::of(frame, None).filter(|it| frame.len() - it.ip > mtu) {
+        Some(layout) => split(frame, layout, mtu.saturating_sub(layout.payload - layout.ip), emit),
+        None if frame.len() > FRAME_MAX => Err(DropReason::Malformed),
+        None => {
+            emit(frame.to_vec());
+            Ok(())
+        }
+    }
+}
+
+/// Computes the checksum of an unpadded TCP frame.
+pub fn fill_tcp_checksum(frame: &mut [u8]) {
+    if let Some(layout) = Layout::of(frame, None) {
+        set16(frame, layout.tcp + CHECKSUM, layout.pseudo_header_sum(frame));
+        complete_checksum(frame, layout.tcp, CHECKSUM);
     }
 }
 

@@ -127,3 +127,41 @@ fn bad_offload_requests_are_rejected() {
         assert_eq!(segments(&read), Err(DropReason::Malformed), "{kind} {at} {value}");
     }
 }
+
+#[test]
+fn a_large_segment_is_split_to_the_mtu_unless_the_gateway_takes_it() {
+    let (mut frames, expected) = (Vec::new(), stream(true, &[7; 5000], 1260));
+    fit(&stream(true, &[7; 5000], 5000)[0], 1300, |frame| frames.push(frame)).unwrap();
+    assert_eq!(frames, expected);
+    assert_eq!(fit(&[0; 5000], 1300, drop), Err(DropReason::Malformed));
+    let mut read = merged(&expected).with_vnet_header().to_vec();
+    read[VNET_HEADER..][..6].copy_from_slice(&berth_model::network::GATEWAY_MAC);
+    assert_eq!(segments(&read), Ok(vec![read[VNET_HEADER..].to_vec()]));
+}
+
+/// A SYN with eight bytes of options.
+pub fn syn(options: [u8; 8]) -> Vec<u8> {
+    let mut frame = stream(true, &options, 8).remove(0);
+    let mut tcp = TcpPacket::new_unchecked(&mut frame[34..]);
+    tcp.set_header_len(28);
+    tcp.set_syn(true);
+    tcp.fill_checksum(&IpAddress::v4(10, 0, 0, 2), &IpAddress::v4(10, 0, 0, 3));
+    frame
+}
+
+#[test]
+fn the_mss_is_raised_only_if_the_peer_takes_full_unsigned_packets() {
+    let ([a, b], [c, d]) = (1360_u16.to_be_bytes(), 14_840_u16.to_be_bytes());
+    for (options, raised) in [
+        ([2, 4, a, b, 1, 1, 4, 2], Some([2, 4, c, d, 1, 1, 4, 2])),
+        ([1, 2, 4, a, b, 0, 0, 0], Some([1, 2, 4, c, d, 0, 0, 0])),
+        ([2, 4, a, b - 1, 0, 0, 0, 0], None),
+        ([2, 4, a, b, 29, 4, 0, 0], None),
+        ([2, 4, a, b, 8, 0, 0, 0], None),
+        ([1, 1, 1, 1, 1, 2, 4, a], None),
+    ] {
+        let mut frame = syn(options);
+        raise_mss(&mut frame, 1400);
+        assert_eq!(frame, syn(raised.unwrap_or(options)), "{options:?}");
+    }
+}

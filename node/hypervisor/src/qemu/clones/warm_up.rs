@@ -193,7 +193,11 @@ fn spec(network: NetworkBackend) -> GuestSpec {
             address: [10, 0, 2, 15].into(),
             prefix: 24,
             gateway: Some([10, 0, 2, 2].into()),
-            mtu: 0,
+            mtu: if network == NetworkBackend::Switch {
+                berth_model::network::MTU.into()
+            } else {
+                0
+            },
             dns: vec![],
             dns_search: vec![],
             dns_options: vec![],

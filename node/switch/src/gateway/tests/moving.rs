@@ -52,6 +52,7 @@ impl Host {
         wires.drive(vec![Arc::new(Plug(packets))]);
         let publishing = PublishOptions::default();
         let gateway = Gateway::with(Arc::clone(&wires), DnsServer::new(), publishing, true);
+        kernel::choose_stack(&gateway).await;
         wires.lead_to(&gateway);
         let hearing = wires.hear();
         Host { tunnel, wires, gateway, _hearing: hearing, _directory: directory }
@@ -149,7 +150,7 @@ async fn speak(guest: &mut Guest, peer: &mut TcpStream, said: &[u8; 8]) {
 }
 
 #[actix_rt::test]
-async fn a_connection_to_the_outside_goes_on() {
+pub(super) async fn a_connection_to_the_outside_goes_on() {
     let mut cell = Cell::start().await;
     // The hosts are at 127.0.0.1.
     let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
@@ -162,7 +163,7 @@ async fn a_connection_to_the_outside_goes_on() {
 }
 
 #[actix_rt::test]
-async fn a_connection_through_a_port_goes_on() {
+pub(super) async fn a_connection_through_a_port_goes_on() {
     let mut cell = Cell::start().await;
     cell.guest.listen(80);
     let port = cell.port;

@@ -43,6 +43,7 @@ async fn connect(port: u16) -> TcpStream {
 
 /// Has a client say something to the guest, and the guest answer.
 async fn check(guest: &mut Guest, port: u16) {
+    kernel::choose_stack(&guest.wire.gateway).await;
     guest.listen(80);
     let client = actix_rt::spawn(async move {
         let mut stream = connect(port).await;
@@ -74,19 +75,20 @@ async fn check(guest: &mut Guest, port: u16) {
 }
 
 #[actix_rt::test]
-async fn a_port_leads_to_the_guest() {
+pub(super) async fn a_port_leads_to_the_guest() {
     let (_reserved, port) = free_port();
     let (gateway, packets) = gateway(published(state(), Protocol::Tcp, port), host(1));
     check(&mut Guest::new(gateway, packets), port).await;
 }
 
 #[actix_rt::test]
-async fn a_port_is_served_by_another_host() {
+pub(super) async fn a_port_is_served_by_another_host() {
     let (_reserved, port) = free_port();
     let (own, mut to_others) = gateway(state(), host(1));
     let mut elsewhere = published(NetworkState::default(), Protocol::Tcp, port);
     elsewhere.way_out = true;
     let (serving, mut from_serving) = gateway(elsewhere, host(2));
+    kernel::choose_stack(&serving).await;
     let (sender, packets) = mpsc::unbounded_channel();
     let guests = Arc::clone(&own);
     actix_rt::spawn(async move {

@@ -202,9 +202,10 @@ async fn the_gateway_answers_pings() {
 }
 
 #[actix_rt::test]
-async fn the_outside_is_reached_by_ipv6() {
+pub(super) async fn the_outside_is_reached_by_ipv6() {
     let listener = TcpListener::bind("[::1]:0").await.unwrap();
     let mut guest = Guest::alone();
+    kernel::choose_stack(&guest.wire.gateway).await;
     guest.call(listener.local_addr().unwrap());
     guest.until(|socket| socket.may_send().then_some(())).await;
     let (mut peer, _) = listener.accept().await.unwrap();
@@ -271,7 +272,7 @@ async fn a_guest_that_has_spent_its_share_leaves_others_theirs() {
 }
 
 #[actix_rt::test]
-async fn what_a_guest_had_open_ends_with_it() {
+pub(super) async fn what_a_guest_had_open_ends_with_it() {
     let (mut guest, mut peer) = connected().await;
     guest.wire.gateway.follow(&Fabric::new(Arc::default(), Some(host(1))));
     let error = timeout(WAIT_TIMEOUT, peer.read_u8()).await.unwrap().unwrap_err();
