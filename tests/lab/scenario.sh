@@ -34,8 +34,8 @@ writes() { timeout 100 docker exec app sh -c 'for f in /f /data/f; do dd if=/dev
 is_frozen() { [ "$(cat "$1/cgroup.freeze")" = 1 ]; }
 is_past() { [ $SECONDS -ge "$1" ]; }
 run_app() { # OPTION...
-    docker run -d --pull=never --name app -v data:/data "$@" busybox \
-        sh -c 'trap "echo stopped >> /data/stops; exit" TERM; sleep 100000 & wait'
+    docker run -d --pull=never --name app -v data:/data -p 8080:80 "$@" busybox \
+        sh -c 'trap "echo stopped >> /data/stops; exit" TERM; httpd -h /bin; sleep 100000 & wait'
 }
 
 assert_jailed() { # PID
@@ -45,6 +45,12 @@ assert_jailed() { # PID
     same "$(ls "/proc/$1/root" | xargs)" 'dev etc nics'
     grep -q '^Seccomp:.2' "/proc/$1/status"
     [ "$(cat "/proc/$1/oom_score_adj")" -ge 0 ]
+}
+
+serves() { same "$(curl -sm 100 http://192.0.2.1:8080/busybox | md5sum)" "$(docker exec app sh -c 'md5sum < /bin/busybox')"; }
+assert_vhost() {
+    cat "/proc/$(qemu)"/task/*/comm | grep -c '^vhost-'
+    await 300 serves
 }
 
 install() {
@@ -62,8 +68,7 @@ install() {
     [ -s /usr/share/man/man1/berth-init.1.gz ]
     [ -s /usr/share/bash-completion/completions/berth ]
     # Nested guests take minutes to boot.
-    # h2 joins on this machine too, and only one node can use its kernel's bridges.
-    berth init --set network_driver=switch --advertise cell.example --datastore shared=/mnt/shared --watchdog /dev/watchdog \
+    berth init --advertise cell.example --datastore shared=/mnt/shared --watchdog /dev/watchdog \
         --set deadlines.boot_seconds=600 --set deadlines.setup_seconds=300 --set accelerator=kvm \
         --set clones.idle=1 --set clones.most=1
     berth ha set default --lease-seconds $LEASE > /dev/null
@@ -86,6 +91,8 @@ install() {
     ls -l "/proc/$pid/fd" | grep -c kvm-vcpu
     writes
     berth get hosts | grep strong
+    step 'its published port works through vhost-net'
+    assert_vhost
 
     # The host has one slow CPU, so the rest uses a small VM and no templates.
     step 'a container of 64 MiB boots'
@@ -150,11 +157,17 @@ after_reboot() {
 
 migrate() {
     step 'a second node joins, and the container migrates live under KVM'
-    berth join cell.example --token "$(berth token create h2 --join node)" --name h2 --root /h2 --port-base 7200 \
+    # Only one node in a network namespace can use the driver `kernel`.
+    ip netns add h2
+    ip link add h2 up type veth peer name cell netns h2
+    ip route add 192.0.2.2 dev h2 src 192.0.2.1
+    ip -n h2 -batch - <<< $'link set lo up\nlink set cell up\naddress add 192.0.2.2/24 dev cell'
+    nsenter --net=/run/netns/h2 berth join cell.example --token "$(berth token create h2 --join node)" --name h2 --root /h2 --port-base 7200 \
         --datastore shared=/mnt/shared --set clones.enabled=false --set accelerator=kvm \
-        --set deadlines.boot_seconds=600 --no-start
+        --set deadlines.boot_seconds=600 --set network_driver=kernel --no-start
     for role in node switch keeper; do
-        systemd-run -q -u h2-$role --slice berth.slice -p KillMode=process berth $role --config /h2/etc/berth/$role.toml
+        systemd-run -q -u h2-$role --slice berth.slice -p KillMode=process -p NetworkNamespacePath=/run/netns/h2 -p PrivateMounts=no \
+            berth $role --config /h2/etc/berth/$role.toml
     done
     await 300 sh -c 'berth get hosts | grep "^h2 .* connected"'
     local before
@@ -163,6 +176,7 @@ migrate() {
         berth migrate app --to $host
         same "$(vm .host) $(started)" "$host $before"
         await 120 writes
+        assert_vhost
     done
     ls -l "/proc/$(qemu)/fd" | grep -c kvm-vcpu
     systemctl stop h2-node h2-switch h2-keeper

@@ -110,7 +110,7 @@ impl Jail {
             let directory = directory.display();
             tracing::warn!(%directory, %error, "container VMs cannot be attached to networks");
         }
-        let cables = NicSockets { directory, jailed: root.is_some(), taps };
+        let cables = NicSockets { directory, jailed: root.is_some(), taps, vhost: false };
         Ok(Jail { root, parts, null_mount, words: JailSyntax::of(version), cables })
     }
 

@@ -8,6 +8,7 @@
 //! | `confinement` | NUMA binding and control groups |
 //! | `jail` | the sandbox around the process |
 //! | `nic_socket` | the NIC socket or tap to the host's switch |
+//! | `vhost` | whether taps use vhost-net |
 //! | `nfs` | write access to disks on NFS for a jailed process |
 //! | `delta` | creates delta disks from blanks |
 //! | `volumes` | creates, grows and reverts volume disks |
@@ -23,7 +24,7 @@
 //! | `qmp` | the monitor client |
 //! | `running` | a running VM: process, monitor and sockets |
 //! | `migration` | live migration of VM state |
-//! | `mirroring` | storage migration |
+//! | `mirroring`, `mirror_job` | storage migration |
 //! | `kernel_image` | unpacks the guest kernel for TCG guests |
 //! | `host_cpu` | detects the CPU level available to guests |
 //! | `tsc` | measures the frequency of the host's time stamp counter |
@@ -58,6 +59,7 @@ mod sockets;
 mod start;
 mod storage_daemon;
 mod tsc;
+mod vhost;
 mod volumes;
 
 pub use jail::check as check_jail;
@@ -118,7 +120,7 @@ impl Qemu {
         let initramfs = asset(&options.assets, "initramfs", "initramfs.img")?;
         let version = version(&options.program).await?;
         let machine_type = newest_q35(&options.program).await?;
-        let jail = options.jail(&version)?;
+        let mut jail = options.jail(&version)?;
         let mut machine = MachineConfig {
             machine_type,
             accelerator: Accelerator::Tcg,
@@ -138,6 +140,10 @@ impl Qemu {
         };
         if machine.accelerator == Accelerator::Tcg {
             machine.kernel = machine.unpacked_kernel.clone();
+        }
+        if options.taps && machine.accelerator == Accelerator::Kvm {
+            let log = |error: &std::io::Error| tracing::info!(%error, "QEMU copies network frames itself");
+            jail.cables.vhost = vhost::check().inspect_err(log).is_ok();
         }
         machine.tsc_khz = tsc::measure_khz().await;
         let cpu = host_cpu::probe(&options.program, machine.accelerator).await?;

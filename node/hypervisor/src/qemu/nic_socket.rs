@@ -36,6 +36,8 @@ pub struct NicSockets {
     pub jailed: bool,
     /// Machines get taps instead.
     pub taps: bool,
+    /// Taps use vhost-net.
+    pub vhost: bool,
 }
 
 impl NicSockets {
@@ -60,9 +62,12 @@ impl NicSockets {
         let word = socket_id_in(run_directory).unwrap_or_else(berth_node_base::randomness::word);
         discard(&self.directory, &word);
         if self.taps {
-            let file = move_to_high_fd(make_tap(&word)?)?;
+            let tap = move_to_high_fd(make_tap(&word)?)?;
             fs::write(run_directory.join(FILE), &word)?;
-            return Ok((VmNetdev::Tap { file: file.as_raw_fd() }, vec![file]));
+            let file = tap.as_raw_fd();
+            let netdev =
+                if self.vhost { VmNetdev::VhostTap { file } } else { VmNetdev::Tap { file } };
+            return Ok((netdev, vec![tap]));
         }
         match std::os::unix::fs::symlink(&self.directory, run_directory.join(NICS)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -148,7 +153,12 @@ mod tests {
             return;
         }
         let run = tempfile::tempdir().unwrap();
-        let cables = NicSockets { directory: run.path().join("nics"), jailed: true, taps: true };
+        let cables = NicSockets {
+            directory: run.path().join("nics"),
+            jailed: true,
+            taps: true,
+            vhost: false,
+        };
         let (wire, files) = cables.wire(NetworkBackend::Switch, run.path()).unwrap();
         assert_eq!(wire, VmNetdev::Tap { file: files[0].as_raw_fd() });
         let name = tap_name(&socket_id_in(run.path()).unwrap());
@@ -165,7 +175,8 @@ mod tests {
         fs::create_dir_all(&directory).unwrap();
         fs::create_dir(&run).unwrap();
         for jailed in [true, false] {
-            let cables = NicSockets { directory: directory.clone(), jailed, taps: false };
+            let cables =
+                NicSockets { directory: directory.clone(), jailed, taps: false, vhost: false };
             let (wire, files) = cables.wire(NetworkBackend::Switch, &run).unwrap();
             let word = socket_id_in(&run).unwrap();
             let place = match files.first() {

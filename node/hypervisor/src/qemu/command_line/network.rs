@@ -42,6 +42,10 @@ pub enum VmNetdev {
     Tap {
         file: i32,
     },
+    /// The same with vhost-net.
+    VhostTap {
+        file: i32,
+    },
 }
 
 impl QemuArguments {
@@ -66,10 +70,10 @@ impl QemuArguments {
                 // Its guest gives it one for each network that it is on.
                 (cable, UNASSIGNED_MAC)
             }
-            // The hypervisor copies frames itself: `vhost` would want another right.
-            VmNetdev::Tap { file } => {
+            VmNetdev::Tap { file } | VmNetdev::VhostTap { file } => {
+                let vhost = matches!(wire, VmNetdev::VhostTap { .. });
                 let tap = json!({
-                    "type": "tap", "id": "nic", "fd": file.to_string(), "vhost": false,
+                    "type": "tap", "id": "nic", "fd": file.to_string(), "vhost": vhost,
                 });
                 (tap, UNASSIGNED_MAC)
             }

@@ -250,13 +250,16 @@ fn the_device_of_a_cable_is_that_of_the_user_mode_network_and_nobodys() {
 fn a_tap_is_inherited_and_everything_else_stays() {
     let attached = LaunchPlan { network: NetworkMode::Attached(Box::default()), ..plan() };
     let machine = machine(Accelerator::Tcg);
-    let words =
-        arguments(&machine, &attached, &BTreeSet::new(), &VmNetdev::Tap { file: 9 }, LISTENERS);
-    let words: Vec<String> = words.into_iter().map(|word| word.into_string().unwrap()).collect();
-    let netdev: Value = serde_json::from_str(values(&words, "-netdev")[0]).unwrap();
-    assert_eq!(netdev, json!({ "type": "tap", "id": "nic", "fd": "9", "vhost": false }));
-    let cabled = check(&machine, &attached);
-    assert_eq!(values(&words, "-device"), values(&cabled, "-device"));
+    for (tap, vhost) in [(VmNetdev::Tap { file: 9 }, false), (VmNetdev::VhostTap { file: 9 }, true)]
+    {
+        let words = arguments(&machine, &attached, &BTreeSet::new(), &tap, LISTENERS);
+        let words: Vec<String> =
+            words.into_iter().map(|word| word.into_string().unwrap()).collect();
+        let netdev: Value = serde_json::from_str(values(&words, "-netdev")[0]).unwrap();
+        assert_eq!(netdev, json!({ "type": "tap", "id": "nic", "fd": "9", "vhost": vhost }));
+        let cabled = check(&machine, &attached);
+        assert_eq!(values(&words, "-device"), values(&cabled, "-device"));
+    }
 }
 
 #[test]

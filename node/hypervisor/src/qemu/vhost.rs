@@ -1,0 +1,32 @@
+//! Decides whether taps use vhost-net, which moves frames in the host's kernel instead of in QEMU.
+
+use std::fs::File;
+use std::io;
+
+const DEVICE: &str = "/dev/vhost-net";
+
+/// Whether this host can use vhost-net. QEMU opens the device itself, before it enters its jail.
+pub fn check() -> io::Result<()> {
+    if !is_supported(&rustix::system::uname().release().to_string_lossy()) {
+        return Err(io::Error::other("vhost-net is used with Linux 6.4 or newer"));
+    }
+    let opened = File::options().read(true).write(true).open(DEVICE);
+    opened.map(drop).map_err(|error| io::Error::other(format!("cannot open {DEVICE}: {error}")))
+}
+
+/// Before 6.4, the worker is a kernel thread. It does not follow a spare into its control group,
+/// and is not frozen with the VM. Those kernels may also lack the virtio feature "ring reset",
+/// without which a VM cannot migrate here from a host that does not use vhost-net.
+fn is_supported(release: &str) -> bool {
+    let numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+    numbers.ge([6, 4])
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn releases_are_compared_as_numbers() {
+        let releases = ["6.4.0", "6.12.43+deb13-amd64", "7.0-rc1", "6.1.0-48-amd64", "5.14.0", ""];
+        assert_eq!(releases.map(super::is_supported), [true, true, true, false, false, false]);
+    }
+}
