@@ -10,8 +10,8 @@ use berth_tar::{TarEntry, TarKind, TarStream};
 pub use properties::Properties;
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use std::ffi::OsStr;
-use std::fs::{self, OpenOptions};
-use std::io::{self, BufReader, ErrorKind, Read};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
@@ -82,10 +82,8 @@ fn create(target: &Path, entry: &TarEntry, data: impl Read) -> io::Result<()> {
     };
     match &entry.kind {
         TarKind::File => {
-            let mut file = OpenOptions::new().write(true).create_new(true).open(target)?;
-            // `copy` writes whole buffers of such a reader, and each write costs more than its bytes.
-            let piece = usize::try_from(entry.size).unwrap_or(PIECE).min(PIECE);
-            io::copy(&mut BufReader::with_capacity(piece, data), &mut file).map(drop)
+            let file = OpenOptions::new().write(true).create_new(true).open(target)?;
+            write_file(&file, entry.size, data)
         }
         TarKind::Directory => fs::create_dir_all(target),
         TarKind::Symlink(text) => symlink(OsStr::from_bytes(text), target),
@@ -95,6 +93,22 @@ fn create(target: &Path, entry: &TarEntry, data: impl Read) -> io::Result<()> {
         // The caller makes these.
         TarKind::Link(_) => Err(ErrorKind::InvalidInput.into()),
     }
+}
+
+fn write_file(mut file: &File, size: u64, data: impl Read) -> io::Result<()> {
+    let piece = usize::try_from(size).unwrap_or(PIECE).min(PIECE);
+    let (mut data, mut length) = (BufReader::with_capacity(piece, data), 0);
+    while let bytes @ [_, ..] = data.fill_buf()? {
+        let count = bytes.len();
+        // ext4 journals the inode for every page that extends the file.
+        if count >= PIECE / 4 {
+            file.set_len(length + count as u64)?;
+        }
+        file.write_all(bytes).inspect_err(|_| drop(file.set_len(length)))?;
+        length += count as u64;
+        data.consume(count);
+    }
+    Ok(())
 }
 
 /// Of directories: whatever was made in them has changed it.

@@ -168,9 +168,19 @@ fn sums(payload: &[u8]) -> [u64; 2] {
     let mut last = [0; 8];
     last[..rest.len()].copy_from_slice(rest);
     let (mut plain, mut ordered) = (u64::from_le_bytes(last), 0u64);
+    macro_rules! add {
+        ($($word:ident)*) => {$(
+            plain = plain.wrapping_add(u64::from_le_bytes(*$word));
+            ordered = ordered.wrapping_add(plain);
+        )*};
+    }
+    // Unrolled by hand: the guest agent is optimised for size, and a jump is expensive under TCG.
+    let (blocks, words) = words.as_chunks::<8>();
+    for [a, b, c, d, e, f, g, h] in blocks {
+        add!(a b c d e f g h);
+    }
     for word in words {
-        plain = plain.wrapping_add(u64::from_le_bytes(*word));
-        ordered = ordered.wrapping_add(plain);
+        add!(word);
     }
     [plain, ordered]
 }
