@@ -28,7 +28,8 @@ use berth_scheduler_core::placement::{self, Guides, PlacementQuery};
 use berth_scheduler_core::planner::placing::PlaceAnswer;
 use berth_scheduler_core::whatif::{self, WhatIfQuery};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -198,9 +199,7 @@ impl Scheduler {
         let (key, deadline) = match request.key {
             Some(key) => (key, request.deadline),
             // The fleet forgets such a key soon after.
-            None => {
-                (IdempotencyKey::fleeting(&mut rand::rng()), request.deadline.min(fleet::TRANSIENT))
-            }
+            None => (transient_key(), request.deadline.min(fleet::TRANSIENT)),
         };
         let readable = self.shared.published.fleet.borrow().check_level(request.body.level());
         readable.map_err(SubmitError::Rejected)?;
@@ -441,4 +440,14 @@ impl Scheduler {
             self.shared.replica.clone().crash().await;
         }
     }
+}
+
+/// A key for a request without one. A process counts up from a random key, so that a batch of
+/// commands changes few nodes of the fleet's persistent maps.
+fn transient_key() -> IdempotencyKey {
+    static FIRST: LazyLock<IdempotencyKey> =
+        LazyLock::new(|| IdempotencyKey::fleeting(&mut rand::rng()));
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    let count = u128::from(COUNT.fetch_add(1, Ordering::Relaxed));
+    IdempotencyKey::from_bytes((u128::from_be_bytes(*FIRST.as_bytes()) ^ count).to_be_bytes())
 }

@@ -74,7 +74,7 @@ struct ApplyRate {
 impl ApplyRate {
     const WINDOW: Duration = Duration::from_millis(100);
     /// Ordinary commands have some hundred bytes; placements in batches a hundred times that.
-    const BUSY_BYTES: usize = 64 << 10;
+    const BUSY_BYTES: usize = 16 << 10;
 
     /// Whether to publish for nobody in particular.
     fn allows(&mut self) -> bool {

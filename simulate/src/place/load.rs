@@ -5,19 +5,15 @@ use super::{LIFE_IN_FLIGHT_MAX, Options, STALL};
 use crate::clock::{self, milliseconds};
 use crate::synthetic::SyntheticCell;
 use berth_model::command::{CommandBody, Principal};
-use berth_model::{ContainerId, ContainerVm, VmState};
+use berth_model::{ContainerId, ContainerVm, Subject, VmState};
 use berth_scheduler::{Fleet, Scheduler};
 use futures_util::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
-use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
-
-/// Of those that wait, the oldest so many are looked for in each published fleet: the planner
-/// takes the oldest first, so that looking for all of them would only cost the leader its time.
-const LOOKAHEAD: usize = 2048;
 
 /// The result of one load phase.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -148,6 +144,7 @@ impl Load {
         is_so: fn(&ContainerVm) -> bool,
     ) -> LoadResult {
         let tracker = Tracker::default();
+        tracker.seen.set(self.scheduler.watch().borrow().index());
         let began = clock::now();
         let (tracker, body) = (&tracker, &body);
         let load = async {
@@ -196,7 +193,9 @@ fn is_running(vm: &ContainerVm) -> bool {
 struct Tracker {
     step: RefCell<LoadResult>,
     /// Submitted, and not yet seen as asked for.
-    waiting: RefCell<VecDeque<(ContainerId, Instant)>>,
+    waiting: RefCell<BTreeMap<ContainerId, Instant>>,
+    /// The index of the last fleet that was examined.
+    seen: Cell<u64>,
     last_reached: RefCell<Option<Instant>>,
     answered: RefCell<bool>,
     changed: Notify,
@@ -204,7 +203,7 @@ struct Tracker {
 
 impl Tracker {
     fn submitted(&self, id: ContainerId, at: Instant) {
-        self.waiting.borrow_mut().push_back((id, at));
+        self.waiting.borrow_mut().insert(id, at);
     }
 
     fn committed(&self, submitted: Instant) {
@@ -212,7 +211,7 @@ impl Tracker {
     }
 
     fn failed(&self, id: ContainerId, reason: String) {
-        self.waiting.borrow_mut().retain(|(waiting, _)| *waiting != id);
+        self.waiting.borrow_mut().remove(&id);
         *self.step.borrow_mut().failed.entry(reason).or_default() += 1;
     }
 
@@ -248,14 +247,17 @@ impl Tracker {
     fn look(&self, fleet: &Fleet, is_so: fn(&ContainerVm) -> bool) -> bool {
         let now = clock::now();
         let (mut waiting, mut step) = (self.waiting.borrow_mut(), self.step.borrow_mut());
-        let looked_at = waiting.len().min(LOOKAHEAD);
-        let oldest: Vec<(ContainerId, Instant)> = waiting.drain(..looked_at).collect();
+        let changed: Vec<Subject> = match fleet.events_after(self.seen.replace(fleet.index())) {
+            Ok(events) => events.map(|event| event.subject).collect(),
+            Err(_) => waiting.keys().copied().map(Subject::ContainerVm).collect(),
+        };
         let before = step.reached_ms.len();
-        for (id, submitted) in oldest.into_iter().rev() {
-            if fleet.container(id).is_some_and(is_so) {
+        for subject in changed {
+            if let Subject::ContainerVm(id) = subject
+                && fleet.container(id).is_some_and(is_so)
+                && let Some(submitted) = waiting.remove(&id)
+            {
                 step.reached_ms.push(milliseconds(now.saturating_duration_since(submitted)));
-            } else {
-                waiting.push_front((id, submitted));
             }
         }
         let any = step.reached_ms.len() > before;

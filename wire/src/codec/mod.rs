@@ -27,8 +27,11 @@ pub enum CodecError {
 
 /// Encodes a value. Our types hold nothing that bincode refuses, so this cannot fail.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    bincode::serde::encode_to_vec(value, config::standard())
-        .expect("our types hold only what bincode can encode")
+    // Most values fit, and growing from nothing would cost more than encoding them.
+    let mut bytes = Vec::with_capacity(512);
+    bincode::serde::encode_into_std_write(value, &mut bytes, config::standard())
+        .expect("our types hold only what bincode can encode");
+    bytes
 }
 
 /// Decodes a value that fills `bytes` exactly. `limit` bounds the input in bytes.

@@ -184,7 +184,7 @@ impl Fleet {
             self.indexes.take_leases(vm);
         }
         self.indexes.ports_freed(vm, after);
-        self.unindex_container(index, vm);
+        self.unindex_container(index, vm, after);
         self.account_container(vm, after, Way::Out);
     }
 

@@ -75,9 +75,13 @@ impl Mixer {
     }
 
     fn bytes(mut self, bytes: &[u8]) -> Self {
-        for chunk in bytes.chunks(8) {
+        let (words, rest) = bytes.as_chunks::<8>();
+        for word in words {
+            self = self.number(u64::from_le_bytes(*word));
+        }
+        if !rest.is_empty() {
             let mut word = [0; 8];
-            word[..chunk.len()].copy_from_slice(chunk);
+            word[..rest.len()].copy_from_slice(rest);
             self = self.number(u64::from_le_bytes(word));
         }
         self.number(bytes.len() as u64)

@@ -10,9 +10,7 @@
 
 use berth_model::{Bytes, HostId, Resources};
 use imbl::Vector;
-
-/// No row.
-const NONE: u32 = u32::MAX;
+use std::sync::Arc;
 
 /// What the container VMs and reservations placed on a host hold of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,44 +32,43 @@ pub struct LoadChange {
     pub now: HostLoad,
 }
 
-/// The load of one host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A [`HostLoad`] and a change counter in 32 bytes. A batch of placements copies most pages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct HostLoadRow {
-    host: HostId,
-    load: HostLoad,
+    charged: Resources,
+    reserved: Bytes,
+    placed: u32,
     /// Counts what came and went, so that one in place of another like it is a change too.
     turns: u32,
-    /// Of a vacant row, the next vacant one.
-    next: u32,
+}
+
+impl HostLoadRow {
+    fn load(&self) -> HostLoad {
+        HostLoad { charged: self.charged, reserved: self.reserved, placed: self.placed }
+    }
 }
 
 /// The loads of all hosts.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct HostLoadTable {
     rows: Vector<HostLoadRow>,
-    /// The first vacant row.
-    vacant: u32,
-}
-
-impl Default for HostLoadTable {
-    fn default() -> Self {
-        Self { rows: Vector::new(), vacant: NONE }
-    }
+    /// The current or last host of each row.
+    hosts: Arc<Vec<HostId>>,
+    vacant: Vector<u32>,
 }
 
 impl HostLoadTable {
     /// A row for a host that holds nothing yet.
     pub fn enter(&mut self, host: HostId) -> u32 {
-        let number = self.vacant;
-        let fresh = HostLoadRow { host, load: HostLoad::default(), turns: 0, next: NONE };
-        let Some(row) = self.rows.get_mut(number as usize) else {
-            let number = u32::try_from(self.rows.len()).unwrap_or(NONE);
-            self.rows.push_back(fresh);
-            return number;
+        let hosts = Arc::make_mut(&mut self.hosts);
+        let Some(number) = self.vacant.pop_back() else {
+            self.rows.push_back(HostLoadRow::default());
+            hosts.push(host);
+            return u32::try_from(hosts.len() - 1).unwrap_or(u32::MAX);
         };
-        self.vacant = row.next;
+        hosts[number as usize] = host;
         // A host that comes back to its row is a change to those who saw it go.
-        *row = HostLoadRow { turns: row.turns.wrapping_add(1), ..fresh };
+        self.change(number, |load| *load = HostLoad::default());
         number
     }
 
@@ -79,8 +76,7 @@ impl HostLoadTable {
     pub fn leave(&mut self, number: u32) {
         if let Some(row) = self.rows.get_mut(number as usize) {
             row.turns = row.turns.wrapping_add(1);
-            row.next = self.vacant;
-            self.vacant = number;
+            self.vacant.push_back(number);
         }
     }
 
@@ -90,13 +86,15 @@ impl HostLoadTable {
     }
 
     pub fn load(&self, row: u32) -> HostLoad {
-        self.rows.get(row as usize).map_or_else(HostLoad::default, |row| row.load)
+        self.rows.get(row as usize).map_or_else(HostLoad::default, HostLoadRow::load)
     }
 
     pub fn change(&mut self, row: u32, change: impl FnOnce(&mut HostLoad)) {
         if let Some(row) = self.rows.get_mut(row as usize) {
-            change(&mut row.load);
-            row.turns = row.turns.wrapping_add(1);
+            let mut load = row.load();
+            change(&mut load);
+            let HostLoad { charged, reserved, placed } = load;
+            *row = HostLoadRow { charged, reserved, placed, turns: row.turns.wrapping_add(1) };
         }
     }
 
@@ -106,6 +104,7 @@ impl HostLoadTable {
         let (mut older_pages, mut pages) = (older.rows.leaves(), self.rows.leaves());
         let (mut before, mut now): (&[HostLoadRow], &[HostLoadRow]) = (&[], &[]);
         let mut number = 0;
+        let same_hosts = Arc::ptr_eq(&self.hosts, &older.hosts);
         loop {
             if now.is_empty() {
                 let Some(page) = pages.next() else { return changes };
@@ -116,14 +115,18 @@ impl HostLoadTable {
             }
             let count = if before.is_empty() { now.len() } else { now.len().min(before.len()) };
             if !std::ptr::eq(before.as_ptr(), now.as_ptr()) {
-                let older = before.iter().map(Some).chain(std::iter::repeat(None));
-                for ((number, row), before) in (number..).zip(&now[..count]).zip(older) {
+                for (at, (number, row)) in (number..).zip(&now[..count]).enumerate() {
+                    let host = &self.hosts[number as usize];
+                    let same_host = same_hosts || older.hosts.get(number as usize) == Some(host);
+                    let before = before.get(at).filter(|_| same_host);
                     if before != Some(row) {
-                        let before = before.filter(|before| before.host == row.host);
-                        let before = before.map(|before| before.load).unwrap_or_default();
-                        let change =
-                            LoadChange { row: number, host: row.host, before, now: row.load };
-                        changes.push(change);
+                        let before = before.map(HostLoadRow::load).unwrap_or_default();
+                        changes.push(LoadChange {
+                            row: number,
+                            host: *host,
+                            before,
+                            now: row.load(),
+                        });
                     }
                 }
             }

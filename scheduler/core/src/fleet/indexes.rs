@@ -321,16 +321,25 @@ impl Fleet {
         self.indexes.add_container(vm);
         self.announce(vm);
         let Some(host) = assigned_host(&vm.state) else { return };
-        if let Some(record) = self.hosts.get_mut(&host) {
+        if let Some(record) = self.hosts.get_mut(&host).filter(|it| !it.vms.contains(&vm.id)) {
             Arc::make_mut(record).vms.insert(vm.id);
         }
         self.mark_host(host, index);
     }
 
-    pub(super) fn unindex_container(&mut self, index: u64, vm: &ContainerVm) {
+    /// `after` is the version of `vm` that the caller indexes next.
+    pub(super) fn unindex_container(
+        &mut self,
+        index: u64,
+        vm: &ContainerVm,
+        after: Option<&ContainerVm>,
+    ) {
         self.indexes.take_container(vm);
         self.withdraw(vm);
         let Some(host) = assigned_host(&vm.state) else { return };
+        if after.is_some_and(|after| assigned_host(&after.state) == Some(host)) {
+            return;
+        }
         if let Some(record) = self.hosts.get_mut(&host) {
             Arc::make_mut(record).vms.remove(&vm.id);
         }

@@ -8,6 +8,7 @@
 //! Does not: send or receive bytes (sessions do), or react to an unresponsive host (see
 //! `detection_driver`).
 
+mod batching;
 mod detection_driver;
 
 pub(super) use detection_driver::Sighted;
@@ -23,6 +24,7 @@ use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message,
     MessageResult, StreamHandler, WrapFuture,
 };
+use batching::Batching;
 use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::command::{CommandBody, Principal};
 use berth_model::session::Schedulers;
@@ -60,6 +62,7 @@ pub(super) struct Dispatcher {
     seen: u64,
     /// Hosts whose session has yet to be told that there may be something new for it.
     stale: BTreeSet<HostId>,
+    batching: Batching,
     /// The same of networks alone.
     uninformed: BTreeSet<HostId>,
     /// Networks as they were when this was last looked at.
@@ -140,6 +143,7 @@ impl Dispatcher {
             last_number: 0,
             seen: 0,
             stale: BTreeSet::new(),
+            batching: Batching::default(),
             uninformed: BTreeSet::new(),
             networks: NetworkLocations::default(),
             told: None,
@@ -221,8 +225,28 @@ impl Dispatcher {
             Some(session) => !mailbox.post(&session.address, refresh),
             None => false,
         };
-        self.stale.retain(|host| is_left(host, Refresh::All));
+        if self.batching.admits(self.stale.len()) {
+            self.stale.retain(|host| is_left(host, Refresh::All));
+        }
         self.uninformed.retain(|host| is_left(host, Refresh::Directory));
+    }
+
+    /// Sends the updates that a burst has delayed, once it ends.
+    fn refresh_when_quiet(&mut self, context: &mut Context<Self>) {
+        if self.stale.is_empty() || std::mem::replace(&mut self.batching.is_waiting, true) {
+            return;
+        }
+        let index = self.seen;
+        context.run_later(batching::QUIET, move |actor, context| {
+            actor.batching.is_waiting = false;
+            let fleet = actor.fleet();
+            if fleet.index() == index && fleet.unplaced_count() < batching::BACKLOG {
+                actor.batching.release();
+                actor.refresh_stale();
+            } else {
+                actor.refresh_when_quiet(context);
+            }
+        });
     }
 
     fn sync_networks(&mut self, context: &mut Context<Self>) {
@@ -255,6 +279,7 @@ impl Dispatcher {
             }
             self.propose_expiry(context);
         }
+        self.batching.release();
         self.sync_with_fleet();
         self.detect_on_tick(context);
         // Armed anew each time: ticks that were missed are not made up for, since a leader that
@@ -340,6 +365,7 @@ impl Actor for Dispatcher {
 impl StreamHandler<Changed> for Dispatcher {
     fn handle(&mut self, _: Changed, context: &mut Self::Context) {
         self.sync_with_fleet();
+        self.refresh_when_quiet(context);
         self.detect_on_change(context);
     }
 

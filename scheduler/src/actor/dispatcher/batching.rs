@@ -1,0 +1,49 @@
+//! Decides when sessions are told of changed assignments.
+//!
+//! An update costs the leader and the node about the same whether it has one change or ten. In a
+//! burst, changes are therefore gathered until the next tick, or until the log is quiet.
+
+use std::time::Duration;
+
+/// The number of updates per tick that are sent without delay.
+const IMMEDIATE_MAX: usize = 128;
+/// A burst has ended when nothing is applied for this long, and fewer than [`BACKLOG`] VMs
+/// wait for a placement.
+pub const QUIET: Duration = Duration::from_millis(15);
+pub const BACKLOG: usize = 32;
+
+#[derive(Debug, Default)]
+pub struct Batching {
+    sent: usize,
+    /// Whether a check for a quiet log is scheduled.
+    pub is_waiting: bool,
+}
+
+impl Batching {
+    /// Whether `count` updates are sent now.
+    pub fn admits(&mut self, count: usize) -> bool {
+        let admitted = self.sent < IMMEDIATE_MAX;
+        self.sent = self.sent.saturating_add(count);
+        admitted
+    }
+
+    /// Lets the gathered updates go.
+    pub fn release(&mut self) {
+        self.sent = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn updates_wait_only_in_a_burst_and_then_go_together() {
+        let mut batching = Batching::default();
+        assert!((0..IMMEDIATE_MAX).all(|_| batching.admits(1)));
+        assert!(!batching.admits(1));
+        batching.release();
+        assert!(batching.admits(10_000));
+        assert!(!batching.admits(1));
+    }
+}
