@@ -1,4 +1,5 @@
 """The ceilings: berth's guest kernel and the same images under plain QEMU, with the fastest devices."""
+import dataclasses
 import json
 import os
 import re
@@ -75,19 +76,45 @@ def tcp(setup: Setup) -> float:
     return int(found[1]) / 2**20
 
 
-def disk(setup: Setup) -> list[float]:
-    """Sequential read and write MiB/s on a preallocated raw disk with an I/O thread, bypassing the host's cache."""
-    path = setup.work / "volume.raw"
-    run("fallocate", "-l", "1G", path)
-    run("mkfs.ext4", "-q", "-F", "-E", "nodiscard,lazy_itable_init=0", path)
+@dataclasses.dataclass
+class Disk:
+    """A disk that bypasses the host's cache. The defaults are those of a volume."""
+    format: str = "qcow2"
+    image: str = "cluster_size=64k"
+    aio: str = "threads"
+    device: str = "num-queues=1"
+    vcpus: int = 1
+
+
+FASTEST = Disk("raw", "preallocation=falloc", "native", "iothread=io")
+DISK_OPTIONS = {
+    "As a volume": Disk(),
+    "I/O thread": Disk(device="iothread=io"),
+    "Native AIO": Disk(aio="native"),
+    "io_uring": Disk(aio="io_uring"),
+    "Clusters of 1 MiB, with subclusters": Disk(image="cluster_size=1M,extended_l2=on"),
+    "2 vCPUs, 1 queue": Disk(vcpus=2),
+    "2 vCPUs, 2 queues, as a volume": Disk(vcpus=2, device="num-queues=2"),
+    "Raw, I/O thread, native AIO": FASTEST,
+}
+
+
+def disk(setup: Setup, options: Disk) -> list[float]:
+    """Sequential read and write MiB/s, then random reads and writes of 4 KiB per second, with a queue depth of 16 per vCPU."""
+    blank, path = setup.work / "blank.raw", setup.work / "volume"
+    run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=0", blank, "1G")
+    run("qemu-img", "create", "-f", options.format, "-o", options.image, path, "1G")
+    run("qemu-img", "convert", "-n", "--target-is-zero", "-f", "raw", "-O", options.format, blank, path)
+    random = f"--stonewall --bs=4k --iodepth=16 --numjobs={options.vcpus}"
     fio = (f"fio --minimal --size=256M --overwrite=1 --ioengine=libaio --direct=1 --time_based --runtime={setup.seconds} "
-           "--bs=1M --filename=/mnt/fio --name=read --rw=read --name=write --stonewall --rw=write")
+           "--group_reporting --bs=1M --filename=/mnt/fio --name=read --rw=read --name=write --stonewall --rw=write "
+           f"--name=randread --rw=randread {random} --name=randwrite --rw=randwrite {random}")
     script = f"/busybox mount -t ext4 /dev/vdb /image/mnt\n/busybox chroot /image {fio}"
-    output = run(*qemu(setup, "disk", "fio", script), "-object", "iothread,id=io",
-                 "-drive", f"if=none,id=volume,format=raw,cache=none,aio=native,file={path}",
-                 "-device", "virtio-blk-pci,drive=volume,iothread=io")
+    output = run(*qemu(setup, "disk", "fio", script), "-smp", options.vcpus, "-object", "iothread,id=io",
+                 "-drive", f"if=none,id=volume,format={options.format},cache=none,aio={options.aio},file={path}",
+                 "-device", f"virtio-blk-pci,drive=volume,{options.device}")
     jobs = [line.split(";") for line in output.splitlines() if line.startswith("3;fio")]
-    if len(jobs) != 2:
+    if len(jobs) != 4:
         raise RuntimeError(f"fio failed in the guest:\n{output}")
-    # Fields 7 and 48 of fio's terse format are the read and write KiB/s.
-    return [int(jobs[0][6]) / 1024, int(jobs[1][47]) / 1024]
+    # Fields 7 and 48 of fio's terse format are the read and write KiB/s. The operations per second follow them.
+    return [int(jobs[0][6]) / 1024, int(jobs[1][47]) / 1024, int(jobs[2][7]), int(jobs[3][48])]

@@ -60,7 +60,7 @@ def storage(setup: Setup) -> None:
     names = ["read_mib_per_second", "write_mib_per_second", "random_read_iops", "random_write_iops", "synced_write_iops"]
 
     def measure() -> Figures:
-        read, write = ceiling.disk(setup)
+        read, write, *_ = ceiling.disk(setup, ceiling.FASTEST)
         return {("ceiling", names[0]): read, ("ceiling", names[1]): write} | setup.bench(
             "storage", "--engine", engine, "--volumes=1", "--seconds", setup.seconds, "--directory", setup.work)
 
@@ -70,6 +70,14 @@ def storage(setup: Setup) -> None:
              "engine-volume": "Docker Engine, volume", "engine-overlay": "Docker Engine, overlay"}
     table("Storage", ["Target", "Read MiB/s", "Write MiB/s", "Random reads/s", "Random writes/s", "Synced writes/s"],
           ([title, *(figures.get((case, name), "") for name in names)] for case, title in cases.items()))
+
+
+def disks(setup: Setup) -> None:
+    columns = ["Read MiB/s", "Write MiB/s", "Random reads/s", "Random writes/s"]
+    figures = medians(setup, lambda: {(title, column): value for title, options in ceiling.DISK_OPTIONS.items()
+                                      for column, value in zip(columns, ceiling.disk(setup, options), strict=True)})
+    table("Disk options in plain QEMU", ["Options", *columns],
+          ([title, *(figures[title, column] for column in columns)] for title in ceiling.DISK_OPTIONS))
 
 
 def placement(setup: Setup) -> None:
@@ -110,7 +118,7 @@ def packing(setup: Setup) -> None:
                       "Hosts saved / moves: 1 %", "2 %", "5 %", "10 %"], rows)
 
 
-PARTS = {part.__name__: part for part in (docker, network, storage, placement, decisions, packing)}
+PARTS = {part.__name__: part for part in (docker, network, storage, disks, placement, decisions, packing)}
 
 
 def main() -> None:
