@@ -51,7 +51,8 @@ pub fn is_first(job: &str) -> bool {
     job.contains('-')
 }
 
-/// Replaces a first job that is ready with the second.
+/// Replaces a first job that is ready with the second. If this fails or is cancelled, the disk may
+/// have no job, and the migration must be aborted.
 pub async fn advance(monitor: &Monitor, first: &str) -> Result<(), MonitorError> {
     let (target, disk) = first.split_once('-').ok_or_else(|| malformed(first))?;
     let jobs = monitor.execute("query-block-jobs", Value::Null).await?;
@@ -60,14 +61,13 @@ pub async fn advance(monitor: &Monitor, first: &str) -> Result<(), MonitorError>
     if let Some(reason) = MirrorJob::over(monitor, first).await? {
         return Err(MonitorError::Refused { command: MIRROR.to_owned(), reason });
     }
+    monitor.execute("job-dismiss", json!({ "id": first })).await?;
+    monitor.execute("blockdev-del", json!({ "node-name": first })).await?;
     let job = json!({
         "job-id": target, "device": disk, "target": target, "sync": "top",
         "copy-mode": "write-blocking", "auto-dismiss": false, "speed": speed, "buf-size": BUFFER.0,
     });
-    // The disk always has a job, so it never appears to be in sync too early.
-    monitor.execute(MIRROR, job).await?;
-    monitor.execute("job-dismiss", json!({ "id": first })).await?;
-    monitor.execute("blockdev-del", json!({ "node-name": first })).await.map(drop)
+    monitor.execute(MIRROR, job).await.map(drop)
 }
 
 fn find<'a>(list: &'a Value, key: &str, name: &str) -> Result<&'a Value, MonitorError> {
