@@ -100,7 +100,7 @@ DISK_OPTIONS = {
 
 
 def disk(setup: Setup, options: Disk) -> list[float]:
-    """Sequential read and write MiB/s, then random reads and writes of 4 KiB per second, with a queue depth of 16 per vCPU."""
+    """Sequential read and write MiB/s, then random reads and writes of 4 KiB per second, with 16 in flight per vCPU."""
     blank, path = setup.work / "blank.raw", setup.work / "volume"
     run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=0", blank, "1G")
     run("qemu-img", "create", "-f", options.format, "-o", options.image, path, "1G")

@@ -47,6 +47,14 @@ assert_jailed() { # PID
     [ "$(cat "/proc/$1/oom_score_adj")" -ge 0 ]
 }
 
+assert_template_jailed() {
+    await 600 pgrep -f 'share.:true'
+    local template
+    template=$(pgrep -f 'share.:true')
+    await 120 grep '^Uid:.[1-9]' "/proc/$template/status"
+    assert_jailed "$template"
+}
+
 serves() { same "$(curl -sm 100 http://192.0.2.1:8080/busybox | md5sum)" "$(docker exec app sh -c 'md5sum < /bin/busybox')"; }
 assert_vhost() {
     cat "/proc/$(qemu)"/task/*/comm | grep -c '^vhost-'
@@ -67,17 +75,16 @@ install() {
     apt-get install -qy /media/berth.deb
     [ -s /usr/share/man/man1/berth-init.1.gz ]
     [ -s /usr/share/bash-completion/completions/berth ]
+    # The template may be finished before `berth init` returns.
+    assert_template_jailed &
+    local watcher=$!
     # Nested guests take minutes to boot.
     berth init --advertise cell.example --datastore shared=/mnt/shared --watchdog /dev/watchdog \
         --set deadlines.boot_seconds=600 --set deadlines.setup_seconds=300 --set accelerator=kvm \
-        --set clones.idle=1 --set clones.most=1
+        --set clones.idle=1 --set clones.most=1 --set metrics_listen=127.0.0.1:7161
     berth ha set default --lease-seconds $LEASE > /dev/null
     step 'the QEMU that makes the template is jailed'
-    await 60 pgrep -f 'share.:true'
-    local template
-    template=$(pgrep -f 'share.:true')
-    await 120 grep '^Uid:.[1-9]' "/proc/$template/status"
-    assert_jailed "$template"
+    wait "$watcher"
     berth doctor
     docker load -i /media/busybox.tar
 
