@@ -11,6 +11,7 @@ import http.client
 import io
 import json
 import os
+import shutil
 import struct
 import subprocess
 import sys
@@ -22,7 +23,9 @@ PORT_BASE = 29000
 LINE = b"written by the guest\n"
 EXIT_CODE = 7
 KEPT = ["identity.json", "scheduler-1", "hosts", "datastores", "backups", "cell.backup"]
-SWITCH_KEY = "hosts/h1/switch/switch.key"
+SWITCH_KEY = "hosts/*/switch/switch.key"
+# Pushed files are stored under their absolute paths.
+FILES = Path("/tmp/berth-recorded")
 
 
 def program() -> bytes:
@@ -97,14 +100,51 @@ def force_snapshot(state: Path) -> None:
     set_labels({})
 
 
-def write_state(berth: str, state: Path) -> None:
-    # In the snapshot.
+def import_image() -> None:
     entrypoint = 'ENTRYPOINT ["/append"]'
     subprocess.run(
         ["docker", "import", "--change", entrypoint, "-", "append:1"],
         input=root_file_system(),
         check=True,
     )
+
+
+def write_tenant(berth: str) -> None:
+    """A tenant in the second cluster, with an image, a volume and a stopped container."""
+    run(berth, "endpoint create tenant --no-credential --cluster west --max-containers 44")
+    os.environ["DOCKER_CUSTOM_HEADERS"] = "Berth-Endpoint=tenant"
+    import_image()
+    run("docker", "volume create -o Capacity=16MB theirs")
+    run(
+        "docker",
+        "run --pull never --name theirs -m 64m -v theirs:/data append:1 /data/file",
+        EXIT_CODE,
+    )
+    del os.environ["DOCKER_CUSTOM_HEADERS"]
+
+
+def write_files(berth: str) -> None:
+    """A shared volume, and pushed files with a copy and a live mount."""
+    for name in ("conf", "live"):
+        (FILES / name).mkdir()
+        (FILES / name / "pushed").write_text("first push\n")
+    for name in ("shared", "berth-files"):
+        run("docker", f"volume create -o Capacity=16MB -o Shared=true {name}")
+    run(berth, f"files push {FILES}/conf {FILES}/live")
+    run(
+        "docker",
+        f"run --pull never --name sharing -m 64m -v shared:/shared -v {FILES}/conf:/conf:ro"
+        f" -v {FILES}/live:/live append:1 /shared/file /live/written",
+        EXIT_CODE,
+    )
+
+
+def write_state(berth: str, state: Path) -> None:
+    # In the snapshot.
+    run(berth, "endpoint set default --cluster default")
+    import_image()
+    write_tenant(berth)
+    write_files(berth)
     run("docker", "volume create -o Capacity=16MB --label kept=yes data")
     run("docker", "volume create -o Capacity=16MB history")
     run("docker", "network create --subnet 10.77.0.0/24 front")
@@ -123,6 +163,8 @@ def write_state(berth: str, state: Path) -> None:
     # In the log and in the backup of the cell.
     run(berth, "endpoint create in-log --max-containers 22")
     run("docker", "start --attach stopped", EXIT_CODE)
+    (FILES / "conf" / "pushed").write_text("second push\n")
+    run(berth, f"files push {FILES}/conf")
     run(berth, f"backup {state}/cell.backup")
 
     # In the log alone.
@@ -151,19 +193,21 @@ def main() -> None:
         os.environ["BERTH_API"] = f"http://127.0.0.1:{PORT_BASE + 1}"
         os.environ["DOCKER_HOST"] = f"tcp://127.0.0.1:{PORT_BASE + 11}"
         os.environ["DOCKER_CONFIG"] = str(state / "docker-config")
+        FILES.mkdir()
         run(
             str(berth),
             f"up --detach --name record --state {state} --port-base {PORT_BASE}"
-            " --hosts 1 --replicas 1 --isolation processes --accelerator tcg --spares 0"
-            " --host-cpus 2 --host-memory-mib 2048",
+            " --hosts 2 --cluster default --cluster west --replicas 1 --isolation processes"
+            " --accelerator tcg --spares 0 --host-cpus 2 --host-memory-mib 2048",
         )
         try:
             write_state(str(berth), state)
             before = snapshots(state)
         finally:
+            shutil.rmtree(FILES)
             run(str(berth), f"down --state {state}")
         assert len(before) == 1 and snapshots(state) == before, "expected exactly one snapshot"
-        assert (state / SWITCH_KEY).exists(), "the switch's private key has moved"
+        assert list(state.glob(SWITCH_KEY)), "the switch's private key has moved"
         pack(state, archive)
 
 

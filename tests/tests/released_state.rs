@@ -1,5 +1,6 @@
 //! Today's binary opens the state that each release wrote: Raft log and snapshot, cell backup,
-//! image, stopped container, volumes with their snapshot and backup.
+//! image, stopped container, volumes with their snapshot and backup. From the second release on, also
+//! a tenant, two clusters, a shared volume and pushed files.
 //!
 //! `tests/releases/record_state.py` made the archives and says what is in them.
 
@@ -9,12 +10,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, files_below};
-use berth_tests::docker::Outcome;
+use berth_tests::docker::{Outcome, finish, spawn};
 use berth_tests::{command_line, from_environment, releases, wait};
 use serde_json::{Value, json};
 
-const SHAPE: &str = "--hosts 1 --replicas 1 --isolation processes --spares 0 --host-cpus 2 \
-                     --host-memory-mib 2048";
+const SHAPE: &str =
+    "--replicas 1 --isolation processes --host-cpus 2 --host-memory-mib 2048 --spares 0";
+const FIRST_RELEASE: &str = "596a65a";
+const FILES: &str = "/tmp/berth-recorded";
 
 /// Each run of the image appends this to its output and to the files that it is given.
 const LINE: &str = "written by the guest\n";
@@ -31,15 +34,27 @@ const CLAIMS: [Claim; 5] = [
     ("stopped container", the_stopped_container_starts_again_with_its_files),
 ];
 
+const LATER_CLAIMS: [Claim; 2] = [
+    ("tenant", the_tenant_has_its_cluster_and_its_data),
+    ("shared volume and pushed files", shared_and_pushed_files_are_served),
+];
+
+fn shape(release: &Path) -> String {
+    let hosts =
+        if release.ends_with(FIRST_RELEASE) { "1" } else { "2 --cluster default --cluster west" };
+    format!("{SHAPE} --hosts {hosts}")
+}
+
 #[test]
 fn a_cell_goes_on_from_the_state_of_each_release() {
     for release in releases::all() {
-        let cell = Cell::up_prepared_with("rl-state", 29100, &words(SHAPE), |state| {
+        let cell = Cell::up_prepared_with("rl-state", 29100, &words(&shape(&release)), |state| {
             unpack(&release, state);
             let is_snapshot = |file: &Path| file.extension().is_some_and(|end| end == "snapshot");
             assert!(files_below(&state.join("scheduler-1")).iter().any(|file| is_snapshot(file)));
         });
         let mut failed = CLAIMS.to_vec();
+        failed.extend(LATER_CLAIMS.iter().filter(|_| !release.ends_with(FIRST_RELEASE)));
         failed.retain(|(_, claim)| catch_unwind(AssertUnwindSafe(|| claim(&cell))).is_err());
         let failed: Vec<&str> = failed.iter().map(|(name, _)| *name).collect();
         assert!(failed.is_empty(), "{}: {failed:?}", release.display());
@@ -50,7 +65,7 @@ fn a_cell_goes_on_from_the_state_of_each_release() {
 fn the_cell_backup_of_each_release_is_restored() {
     const PORT_BASE: u16 = 29200;
     for release in releases::all() {
-        let arguments = format!("{SHAPE} --hypervisor simulated");
+        let arguments = format!("{} --hypervisor simulated", shape(&release));
         let cell = Cell::up_prepared_with("rl-backup", PORT_BASE, &words(&arguments), |state| {
             unpack(&release, state);
             std::fs::remove_dir_all(state.join("scheduler-1")).expect("the replica's files");
@@ -61,7 +76,9 @@ fn the_cell_backup_of_each_release_is_restored() {
         });
         has_the_objects_of_the_snapshot(&cell);
         assert_eq!(quota(&cell, "in-log"), 22);
-        assert_eq!(docker(&cell, "ps --all --format {{.Names}}:{{.State}}"), "stopped:exited");
+        let later = if release.ends_with(FIRST_RELEASE) { "" } else { "\nsharing:exited" };
+        let listed = docker(&cell, "ps --all --format {{.Names}}:{{.State}}");
+        assert_eq!(listed, format!("stopped:exited{later}"));
         let endpoints = berth(&cell, "get endpoints").to_string();
         assert!(!endpoints.contains("after-backup"), "{endpoints}");
         wait::until(Duration::from_secs(30), "the restored cell takes writes", || {
@@ -141,6 +158,37 @@ fn the_stopped_container_starts_again_with_its_files(cell: &Cell) {
     let copy = cell.state.path().join("written");
     cell.docker(1).ok(&["cp", "stopped:/written", copy.to_str().expect("a text path")]);
     assert_eq!(std::fs::read_to_string(copy).expect("the copied file"), LINE.repeat(3));
+}
+
+fn the_tenant_has_its_cluster_and_its_data(cell: &Cell) {
+    assert_eq!(quota(cell, "tenant"), 44);
+    let as_tenant = |line: &str| {
+        let mut command = cell.docker(1).command(&words(line));
+        command.env("DOCKER_CUSTOM_HEADERS", "Berth-Endpoint=tenant");
+        finish(spawn(command), line)
+    };
+    assert_eq!(as_tenant("ps --all --format {{.Names}}").stdout, "theirs\n");
+    assert_ran(as_tenant("start --attach theirs"));
+    assert!(as_tenant("cp theirs:/data/file -").stdout.contains(&format!("\0{LINE}{LINE}\0")));
+    let vm = berth(cell, "get container-vm theirs");
+    assert_eq!((&vm["endpoint"], &vm["host"]), (&json!("tenant"), &json!("h2")), "{vm}");
+}
+
+/// It runs after busybox has been loaded.
+fn shared_and_pushed_files_are_served(cell: &Cell) {
+    let list = format!("files ls {FILES}/conf {FILES}/live -o json");
+    let listed = cell.docker(1).run_in(cell.state.path(), &from_environment("BERTH_BIN"), &list);
+    let listed: Vec<Value> = serde_json::from_str(&listed.expect_success(&list)).expect("JSON");
+    let states: Vec<_> =
+        listed.iter().map(|file| file["state"].as_str().expect("a state")).collect();
+    assert_eq!(states, ["pushed", "pushed", "pushed", "pushed", "written"]);
+    assert_ran(cell.docker(1).run(&words("start --attach sharing")));
+    let found = docker(
+        cell,
+        "run --rm --pull never -m 64m --volumes-from sharing busybox \
+         cat /conf/pushed /live/pushed /live/written /shared/file",
+    );
+    assert_eq!(found, format!("second push\nfirst push\n{}", LINE.repeat(4).trim_end()));
 }
 
 fn assert_ran(outcome: Outcome) {

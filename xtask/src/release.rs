@@ -16,7 +16,7 @@ use crate::process::{self, succeed};
 use crate::test::parts::Tests;
 
 /// The commit of the newest release. docs/formats.md lists what else a release adds.
-const PREVIOUS: &str = "596a65af4069ade7167ad924f11ea775f8c858ce";
+const PREVIOUS: &str = "fdc6c2aedda4db0f0d47a828bbdcf26c728a6fb7";
 
 /// The one test that needs it.
 const TEST: &str = "rolling_upgrade::a_cell_is_upgraded_one_process_after_the_other_under_load";

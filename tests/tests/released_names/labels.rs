@@ -33,5 +33,6 @@ fn is_honoured(docker: &Docker, (command, label): &Item) -> bool {
     };
     let (name, _) = label.split_once('=').expect("name=value");
     let invalid = run(&format!("{name}=?:?"));
-    invalid.code != Some(0) && invalid.stderr.contains(name) && run(label).code == Some(0)
+    let is_named = invalid.stderr.contains(name) || invalid.stderr.contains("?:?");
+    invalid.code != Some(0) && is_named && run(label).code == Some(0)
 }

@@ -6,7 +6,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use berth_metrics::{IntGauge, Registry, api, backup, clones, disk, node, raft, scheduler, vm};
+use berth_metrics::{
+    IntGauge, Registry, api, backup, clones, disk, fleet, node, raft, scheduler, vm,
+};
 use berth_tests::cell::files_below;
 use berth_tests::exposition::Targets;
 use berth_tests::wait;
@@ -72,6 +74,7 @@ fn is_registered(name: &str) -> bool {
     backup::BackupMetrics::register(&registry).expect("a new registry");
     clones::CloneMetrics::register(&registry).expect("a new registry");
     disk::DiskMetrics::register(&registry).expect("a new registry");
+    fleet::FleetMetrics::register(&registry).expect("a new registry");
     node::NodeMetrics::register(&registry).expect("a new registry");
     raft::RaftMetrics::register(&registry).expect("a new registry");
     scheduler::SchedulerMetrics::register(&registry).expect("a new registry");
