@@ -73,7 +73,7 @@ pub fn install(
             let package = kernel::newest_package(apt)?;
             match present.filter(|it| version(&it.release) >= version(&package)) {
                 Some(present) => present,
-                None => Kernel::in_package(&apt.fetch(&cache, downloads, &package)?)?,
+                None => Kernel::in_package(&kernel::fetch(&cache, downloads, apt, &package)?)?,
             }
         }
     };

@@ -7,14 +7,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::cache::Cache;
-use crate::kernel_modules::BUILTIN;
+use crate::kernel_modules::{BUILTIN, ModuleTree};
 use crate::packages::{Apt, dependency_of};
 
 /// A package without content that depends on the newest kernel.
 const META_PACKAGE: &str = "linux-image-cloud-amd64";
+
+/// The default directory of nfsd's legacy client tracking. The module has it only with that feature.
+const LEGACY_TRACKING: &[u8] = b"/var/lib/nfs/v4recovery";
 
 pub struct Kernel {
     /// As `uname -r` prints it.
@@ -28,7 +31,7 @@ pub fn prepare(cache: &Cache, apt: &Apt, refresh: bool) -> Result<Kernel> {
     let folder = Path::new("packages").join(META_PACKAGE);
     let unpacked = match cache.newest(&folder).filter(|_| !refresh) {
         Some(there) => there,
-        None => apt.fetch(cache, &folder, &newest_package(apt)?)?,
+        None => fetch(cache, &folder, apt, &newest_package(apt)?)?,
     };
     Kernel::in_package(&unpacked)
 }
@@ -37,6 +40,15 @@ pub fn prepare(cache: &Cache, apt: &Apt, refresh: bool) -> Result<Kernel> {
 pub fn newest_package(apt: &Apt) -> Result<String> {
     apt.with_fresh_lists(|| dependency_of(META_PACKAGE, "linux-image-"))
         .context("cannot find Debian's cloud kernel in the package lists")
+}
+
+/// Unpacks a kernel package below `folder`. Debian's newer ones have their files in dependencies.
+pub fn fetch(cache: &Cache, folder: &Path, apt: &Apt, package: &str) -> Result<PathBuf> {
+    let release = package.trim_start_matches("linux-image-");
+    let parts = ["binary", "modules"].map(|part| format!("linux-{part}-{release}"));
+    let parts: Vec<String> =
+        parts.iter().filter_map(|it| dependency_of(package, it).ok()).collect();
+    apt.fetch_with(cache, folder, package, &parts)
 }
 
 impl Kernel {
@@ -49,7 +61,7 @@ impl Kernel {
         modules.join(BUILTIN).is_file().then_some(Kernel { release, image, modules })
     }
 
-    /// The kernel in an unpacked package.
+    /// The kernel in an unpacked package. One that cannot run file servers is refused.
     pub fn in_package(unpacked: &Path) -> Result<Kernel> {
         let boot = unpacked.join("boot");
         let release = fs::read_dir(&boot)
@@ -67,6 +79,14 @@ impl Kernel {
             .into_iter()
             .find(|folder| folder.is_dir())
             .with_context(|| format!("no modules of {release} in {}", unpacked.display()))?;
+        // A built-in nfsd cannot be inspected. The file server reports it if it lacks the feature.
+        let nfsd = ModuleTree::read(&modules)?.module("nfsd")?;
+        ensure!(
+            nfsd.is_none_or(|it| it.windows(LEGACY_TRACKING.len()).any(|it| it == LEGACY_TRACKING)),
+            "kernel {release} cannot serve shared volumes and bind mounts, because it was built \
+             without CONFIG_NFSD_LEGACY_CLIENT_TRACKING; use the kernel of Debian 12 or 13, with \
+             `berth assets --kernel-package`"
+        );
         Ok(Kernel { release, image, modules })
     }
 }
@@ -75,17 +95,30 @@ impl Kernel {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_release_is_read_from_the_name_of_the_image() {
+    fn package(nfsd: &[u8]) -> Result<Kernel> {
         let folder = tempfile::tempdir().unwrap();
-        for directory in ["boot", "usr/lib/modules/6.12.1-cloud-amd64"] {
-            fs::create_dir_all(folder.path().join(directory)).unwrap();
+        let modules = folder.path().join("usr/lib/modules/6.12.1-cloud-amd64");
+        for directory in [&folder.path().join("boot"), &modules] {
+            fs::create_dir_all(directory).unwrap();
         }
         fs::write(folder.path().join("boot/System.map-6.12.1-cloud-amd64"), "").unwrap();
         fs::write(folder.path().join("boot/vmlinuz-6.12.1-cloud-amd64"), "").unwrap();
-        let kernel = Kernel::in_package(folder.path()).unwrap();
+        fs::write(modules.join(BUILTIN), "").unwrap();
+        fs::write(modules.join("nfsd.ko"), nfsd).unwrap();
+        Kernel::in_package(folder.path())
+    }
+
+    #[test]
+    fn the_release_is_read_from_the_name_of_the_image() {
+        let kernel = package(LEGACY_TRACKING).unwrap();
         assert_eq!(kernel.release, "6.12.1-cloud-amd64");
         assert!(kernel.modules.ends_with("usr/lib/modules/6.12.1-cloud-amd64"));
+    }
+
+    #[test]
+    fn a_kernel_without_legacy_client_tracking_is_refused() {
+        let error = package(b"nfsdcld").err().unwrap().to_string();
+        assert!(error.contains("6.12.1") && error.contains("LEGACY_CLIENT_TRACKING"), "{error}");
     }
 
     #[test]

@@ -56,6 +56,16 @@ impl ModuleTree {
         Ok(ModuleTree { files, builtin, builtin_list, aliases: OnceCell::new() })
     }
 
+    /// A module's uncompressed file. `None` if it is built into the kernel.
+    pub fn module(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        if self.builtin.contains(name) {
+            return Ok(None);
+        }
+        let file =
+            self.files.get(name).with_context(|| format!("this kernel has no module {name}"))?;
+        uncompressed(file).map(Some)
+    }
+
     /// The wanted modules and all that they need, each after what it needs. What is built into the
     /// kernel is left out; a name that the kernel knows nothing of is an error.
     pub fn load_order(&self, wanted: &[String]) -> Result<Vec<Module>> {

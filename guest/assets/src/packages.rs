@@ -113,6 +113,17 @@ impl Apt {
 
     /// Downloads a package and unpacks it below `folder`, under the name of its version.
     pub fn fetch(&self, cache: &Cache, folder: &Path, package: &str) -> Result<PathBuf> {
+        self.fetch_with(cache, folder, package, &[])
+    }
+
+    /// The same, with further packages unpacked into that directory.
+    pub fn fetch_with(
+        &self,
+        cache: &Cache,
+        folder: &Path,
+        package: &str,
+        more: &[String],
+    ) -> Result<PathBuf> {
         say(&format!("fetching the package {package} (unpacked into the cache, not installed)"));
         let download = cache.path(folder.join(cache::partial("download")));
         let outcome = self.download(&download, package).and_then(|file| {
@@ -120,8 +131,12 @@ impl Apt {
             if cache.path(&entry).is_dir() {
                 return Ok(cache.path(&entry));
             }
-            cache
-                .publish(&entry, |root| succeed(command("dpkg-deb").arg("-x").arg(&file).arg(root)))
+            cache.publish(&entry, |root| {
+                let unpack =
+                    |file: &Path| succeed(command("dpkg-deb").arg("-x").arg(file).arg(root));
+                unpack(&file)?;
+                more.iter().try_for_each(|package| unpack(&self.download(&download, package)?))
+            })
         });
         if download.exists() {
             fs::remove_dir_all(&download)?;
