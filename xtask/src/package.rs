@@ -2,6 +2,8 @@
 //!
 //! The tarball has no systemd units: `berth init` and `berth join` write them where no package brought them.
 
+mod licences;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -15,6 +17,8 @@ use crate::process::{capture, command, succeed};
 use crate::steps::Steps;
 use crate::{assets, tools};
 
+/// Debian requires an address. The project has none, so this one is in a reserved domain.
+const MAINTAINER: &str = "berth maintainers <maintainers@berth.example>";
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/berth"),
     ("fish", "share/fish/vendor_completions.d/berth.fish"),
@@ -38,13 +42,15 @@ pub fn build(install: bool, dev: bool) -> Result<[PathBuf; 2]> {
         }
         let (root, version) = (output.join("root"), version(&workspace.root));
         stage(&workspace.root, &berth, &assets, &root.join("usr"))?;
+        let kernel = berth_assets::kernel::prepare(&cache, &apt, false)?;
+        let sources = licences::stage(&workspace, &kernel, &root.join("usr/share/doc/berth"))?;
         let tarball = output.join(format!("berth-{version}-x86_64-linux.tar.gz"));
         let mut tar = command("tar");
         tar.args(["--owner=0", "--group=0", "--mode=go-w,a+rX", "-I"]);
         tar.arg(if dev { "gzip -1" } else { "gzip" }).arg("-cf").arg(&tarball);
-        succeed(tar.arg("-C").arg(root.join("usr")).args(["bin", "share"]))?;
+        succeed(tar.arg("-C").arg(root.join("usr")).args(["bin", "lib", "share"]))?;
 
-        stage_debian(&workspace.root, &root, &version)?;
+        stage_debian(&workspace.root, &root, &version, &sources)?;
         let package = output.join(format!("berth_{version}_amd64.deb"));
         let mut deb = command("dpkg-deb");
         deb.args(if dev { ["-Zgzip", "-z1"] } else { ["-Zxz", "-z6"] });
@@ -55,6 +61,9 @@ pub fn build(install: bool, dev: bool) -> Result<[PathBuf; 2]> {
                 .stdout(std::io::stderr()),
         )?;
         fs::remove_dir_all(&root)?;
+        let mut lintian = command("lintian");
+        lintian.args(["--allow-root", "--fail-on", "error", "--tag-display-limit", "3"]);
+        succeed(lintian.arg(&package).stdout(std::io::stderr()))?;
         Ok([package, tarball])
     })
 }
@@ -72,10 +81,10 @@ fn stage(source: &Path, berth: &Path, assets: &Path, prefix: &Path) -> Result<()
     copy(berth, &program)?;
     succeed(command("strip").arg(&program))?;
     for name in ["vmlinuz", "initramfs.img", "assets.json", "modules"] {
-        copy(&assets.join(name), &prefix.join("share/berth/assets").join(name))?;
+        copy(&assets.join(name), &prefix.join("lib/berth/assets").join(name))?;
     }
-    for (from, to) in [("README.md", "README.md"), ("docs", "docs"), ("LICENSE", "copyright")] {
-        copy(&source.join(from), &prefix.join("share/doc/berth").join(to))?;
+    for name in ["README.md", "CHANGELOG.md", "docs"] {
+        copy(&source.join(name), &prefix.join("share/doc/berth").join(name))?;
     }
     for (shell, file) in COMPLETIONS {
         write(&prefix.join(file), &capture(command(&program).args(["completions", shell]))?)?;
@@ -85,7 +94,16 @@ fn stage(source: &Path, berth: &Path, assets: &Path, prefix: &Path) -> Result<()
     succeed(command("gzip").arg("-9nr").arg(&manual))
 }
 
-fn stage_debian(source: &Path, root: &Path, version: &str) -> Result<()> {
+/// `sources` are the source packages that the package embeds.
+fn stage_debian(source: &Path, root: &Path, version: &str, sources: &str) -> Result<()> {
+    // Earlier packages had the assets there, and a configuration may name that path.
+    fs::create_dir_all(root.join("usr/share/berth"))?;
+    std::os::unix::fs::symlink("../../lib/berth/assets", root.join("usr/share/berth/assets"))?;
+    let (changelog, date) =
+        (root.join("usr/share/doc/berth/changelog"), capture(command("date").arg("-R"))?);
+    let entry = "unstable; urgency=medium\n\n  * See CHANGELOG.md.";
+    write(&changelog, &format!("berth ({version}) {entry}\n\n -- {MAINTAINER}  {date}"))?;
+    succeed(command("gzip").arg("-9n").arg(&changelog))?;
     copy(&source.join("cli/systemd"), &root.join("usr/lib/systemd/system"))?;
     let debian = root.join("DEBIAN");
     copy(&source.join("cli/debian"), &debian)?;
@@ -98,6 +116,8 @@ fn stage_debian(source: &Path, root: &Path, version: &str) -> Result<()> {
     let size = capture(command("du").arg("-sk").arg(root))?;
     let control = fs::read_to_string(debian.join("control"))?
         .replace("@VERSION@", version)
+        .replace("@MAINTAINER@", MAINTAINER)
+        .replace("@SOURCES@", sources)
         .replace("@LIBC@", libc.trim().trim_start_matches("glibc "))
         .replace("@SIZE@", size.split('\t').next().unwrap_or_default());
     write(&debian.join("control"), &control)

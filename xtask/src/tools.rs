@@ -118,6 +118,7 @@ pub fn to_package() -> Vec<Tool> {
         tool("dpkg-deb", "dpkg", "builds the package"),
         tool("strip", "binutils", "removes debug information"),
         tool("gzip", "gzip", "compresses man pages"),
+        tool("lintian", "lintian", "checks the package"),
     ];
     [to_make_assets(), to_build_release(), own.to_vec()].concat()
 }

@@ -88,8 +88,8 @@ fn install(root: &Path, source: Source<'_>) -> Result<Installed> {
     )
 }
 
-/// Of the package and the tarball: `bin/berth` and `share/berth/assets` have the same prefix.
+/// Of the package and the tarball: `bin/berth` and `lib/berth/assets` have the same prefix.
 fn packaged() -> Result<PathBuf> {
     let program = std::env::current_exe().context("cannot find the berth executable")?;
-    Ok(program.ancestors().nth(2).unwrap_or(Path::new("/")).join("share/berth/assets"))
+    Ok(program.ancestors().nth(2).unwrap_or(Path::new("/")).join("lib/berth/assets"))
 }
