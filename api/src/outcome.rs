@@ -144,7 +144,7 @@ pub fn started(
 
 /// A container cannot start if no host takes the file server of one of its shared volumes.
 fn refused_file_server(fleet: &Fleet, vm: &ContainerVm) -> Option<StartOutcome> {
-    vm.spec.shared_volumes().filter_map(|volume| fleet.file_server(volume)).find_map(|server| {
+    fleet.file_servers_of(vm).find_map(|server| {
         let (VmState::Pending { refused } | VmState::Waiting { refused, .. }) = &server.state
         else {
             return None;
@@ -173,6 +173,13 @@ pub fn is_up(state: &VmState) -> bool {
         | VmState::Exited { .. }
         | VmState::Removing { .. } => false,
     }
+}
+
+/// The additional time that a run with a writable volume may take to end: for its process to exit,
+/// and then for the flush.
+pub fn flush_time(vm: &ContainerVm) -> std::time::Duration {
+    let seconds = if vm.spec.writes_volume() { 2 * berth_model::guest::FLUSH_SECONDS } else { 0 };
+    std::time::Duration::from_secs(seconds)
 }
 
 /// Answered once the run that a stop was for has ended. A run without a stop order is a later one.

@@ -360,3 +360,26 @@ fn what_if_covers_the_loss_of_a_cluster_and_follows_the_failover_policy() {
         assert_eq!(red.list("/container-vms", "cluster").await, ["main"; 2]);
     });
 }
+
+#[test]
+fn what_only_one_cluster_or_host_reaches_is_listed_as_stranded() {
+    for (storage, expected) in
+        [(Storage::Separate, &["berth-files", "idle"][..]), (Storage::Shared, &[])]
+    {
+        with_cell(0, |cell| async move {
+            let (admin, red) = two_hosts(&cell, storage).await;
+            let labels = json!({"berth.cluster": "west"});
+            let volume = json!({"Name": "berth-files", "Labels": labels});
+            red.docker("POST /volumes/create", volume).await.expect(201);
+            red.run("idle", pinned("west")).await;
+            red.docker("POST /containers/idle/stop", EMPTY).await.expect(204);
+            red.run("running", pinned("west")).await;
+            for place in ["clusters/west", "hosts/host-2"] {
+                let mut names = admin.list(&format!("/{place}/stranded"), "name").await;
+                // The image's anonymous volumes.
+                names.retain(|name| name.len() < 64);
+                assert_eq!(names, expected);
+            }
+        });
+    }
+}

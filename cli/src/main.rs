@@ -190,6 +190,9 @@ enum Verb {
     /// Drain this host at shutdown (run by berth-shutdown.service).
     #[command(hide = true)]
     ShutdownHook {
+        /// Flush and power off the VMs that are left. The node must have stopped.
+        #[arg(long)]
+        flush: bool,
         /// Configuration file of the node.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
@@ -385,7 +388,9 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Doctor(arguments) => verb(start_logging("warn"), doctor::run(arguments)),
         Verb::Context { verb } => setup::context::run(verb),
         Verb::Assets(arguments) => setup::assets::run(&arguments),
-        Verb::ShutdownHook { config } => verb(start_logging("warn"), setup::shutdown::run(&config)),
+        Verb::ShutdownHook { config, flush } => {
+            verb(start_logging("warn"), setup::shutdown::run(&config, flush))
+        }
         Verb::Completions { shell } => setup::manual::completions(Arguments::command(), shell),
         Verb::ManPages { directory } => setup::manual::man_pages(Arguments::command(), &directory),
         #[cfg(feature = "bench")]

@@ -3,7 +3,7 @@
 use crate::options::{WriteOptions, segment};
 use crate::view::{
     ClusterChoiceView, ClusterDrainRequest, ClusterDrainView, ClusterView, FailoverRequest,
-    MigrationOptions, MigrationsView, WhatIfOptions, WhatIfView,
+    MigrationOptions, MigrationsView, StrandedView, WhatIfOptions, WhatIfView,
 };
 use crate::{Client, ClientError};
 use reqwest::Method;
@@ -31,6 +31,11 @@ impl Client {
 
     pub async fn cluster_drain(&self, cluster: &str) -> Result<ClusterDrainView, ClientError> {
         self.get(&format!("/v1/clusters/{}/drain", segment(cluster)), &[]).await
+    }
+
+    /// The stored objects that only this cluster can reach.
+    pub async fn stranded_in_cluster(&self, cluster: &str) -> Result<StrandedView, ClientError> {
+        self.get(&format!("/v1/clusters/{}/stranded", segment(cluster)), &[]).await
     }
 
     /// The drain lasts until [`Client::undrain_cluster`].

@@ -3,7 +3,7 @@
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
     AdviceView, HostDrainView, ListView, MigrationRequest, MigrationView, MigrationsView,
-    ShutdownRequest,
+    ShutdownRequest, StrandedView,
 };
 use crate::{Client, ClientError};
 use reqwest::Method;
@@ -54,6 +54,11 @@ impl Client {
     /// What is left there; of a host that is not drained, how that would go.
     pub async fn host_drain(&self, host: &str) -> Result<HostDrainView, ClientError> {
         self.object(&format!("/v1/hosts/{}/drain", segment(host))).await
+    }
+
+    /// The stored objects that only this host can reach.
+    pub async fn stranded_on_host(&self, host: &str) -> Result<StrandedView, ClientError> {
+        self.get(&format!("/v1/hosts/{}/stranded", segment(host)), &[]).await
     }
 
     /// It goes on until the host's maintenance is ended.

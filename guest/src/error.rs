@@ -18,6 +18,11 @@ impl AgentError {
         AgentError { doing: what.into(), cause: None }
     }
 
+    /// Whether a file system ran out of space.
+    pub fn is_full(&self) -> bool {
+        self.cause.as_ref().is_some_and(|cause| cause.kind() == std::io::ErrorKind::StorageFull)
+    }
+
     /// The whole story in one line.
     pub fn text(&self) -> String {
         match &self.cause {

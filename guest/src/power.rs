@@ -1,5 +1,6 @@
 //! The end of the VM: power off, with the reason on the console.
 
+use crate::error::{AgentError, ErrorContext as _};
 use crate::root::{DELTA, ROOT};
 use crate::volumes::VOLUMES;
 use rustix::system::{RebootCommand, reboot};
@@ -10,24 +11,24 @@ use std::path::PathBuf;
 /// `panic=-1` on its command line ends the VM.
 pub fn off(reason: &str) -> ! {
     say(&format!("power off: {reason}"));
-    sync_disks();
+    sync_disks().unwrap_or_else(|error| say(&error.text()));
     if let Err(refused) = reboot(RebootCommand::PowerOff) {
         say(&format!("power-off failed: {refused}"));
     }
     std::process::abort()
 }
 
-/// Writes out what mounted disks do not have yet. Not `sync`: that waits for all file systems, and so for
-/// ever if a container has written to an NFS server that is gone.
-pub fn sync_disks() {
+/// Flushes every mounted disk, and returns the first error. It does not use `sync`, which would wait
+/// for ever for an NFS server that is gone.
+pub fn sync_disks() -> Result<(), AgentError> {
     let volumes = fs::read_dir(VOLUMES).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut result = Ok(());
     for mounted in [ROOT, DELTA].map(PathBuf::from).into_iter().chain(volumes) {
         // Where nothing is mounted there is nothing to write, or not even a directory.
         let Ok(directory) = File::open(&mounted) else { continue };
-        if let Err(error) = rustix::fs::syncfs(&directory) {
-            say(&format!("sync {}: {error}", mounted.display()));
-        }
+        result = result.and(rustix::fs::syncfs(&directory).during(|| "cannot flush a disk"));
     }
+    result
 }
 
 /// A panic of the agent ends the VM. A crash does so by itself: the kernel panics without PID 1.

@@ -72,14 +72,17 @@ impl Root {
         file.sync_all().during(|| "write the exit status to the delta disk")
     }
 
-    /// Unmounts the disks; what is written is on them afterwards. Says what could not be unmounted.
+    /// Flushes and unmounts the disks. It fails only if the flush does.
     pub fn unmount(self) -> Result<(), AgentError> {
-        // Before, for a process that hangs at an NFS server keeps the container's own mounts of these.
-        power::sync_disks();
+        // A process that hangs at an NFS server keeps its own mounts, so an unmount may not flush.
+        let flushed = power::sync_disks();
         let volumes = self.volumes.unmount();
         let disks = [ROOT, DELTA, BASE].map(|target| {
             unmount(target, UnmountFlags::empty()).during(|| format!("unmount {target}"))
         });
-        [volumes].into_iter().chain(disks).collect()
+        for error in [volumes].into_iter().chain(disks).filter_map(Result::err) {
+            power::say(&error.text());
+        }
+        flushed
     }
 }

@@ -11,12 +11,14 @@ use crate::error::{AgentError, ErrorContext as _};
 use crate::modules;
 use crate::power::say;
 use crate::syscalls;
+use berth_model::files::TREE;
 use berth_model::guest::GuestSpec;
 use berth_model::ids::VolumeId;
 use berth_model::units::Bytes;
 use berth_model::volume::{Mount, Volume, VolumeMount, VolumePlace};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::{AsRawFd as _, OwnedFd};
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -32,6 +34,19 @@ pub const VOLUMES: &str = "/volumes";
 /// Where a volume is mounted for the container's process to take it.
 pub fn home(volume: VolumeId) -> PathBuf {
     Path::new(VOLUMES).join(volume.serial())
+}
+
+/// Opens what a mount with this subpath shows of the volume at `top`. No link leads out of the volume.
+/// Among pushed files, an absolute link refers to another pushed path.
+pub fn open_subpath(top: &Path, subpath: &str, is_files_volume: bool) -> Result<OwnedFd, Errno> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let pushed = subpath.strip_prefix(TREE).filter(|it| is_files_volume && it.starts_with('/'));
+    let (top, subpath, resolve) = match pushed {
+        Some(pushed) => (top.join(TREE), pushed, ResolveFlags::IN_ROOT),
+        None => (top.to_owned(), subpath, ResolveFlags::BENEATH),
+    };
+    let top = rustix::fs::open(top, flags, Mode::empty())?;
+    if subpath.is_empty() { Ok(top) } else { openat2(top, subpath, flags, Mode::empty(), resolve) }
 }
 
 /// Where and how the container mounts volumes, and what the fleet has of each.

@@ -132,6 +132,8 @@ pub enum DockerAction {
     // Of networks; the fleet finds these itself.
     Connected,
     Disconnected,
+    /// A container's run ended before its cached writes were flushed.
+    WritesMayBeLost,
 }
 
 impl DockerEventBody {
@@ -157,6 +159,7 @@ impl DockerEventBody {
             | DockerAction::Started
             | DockerAction::Died { .. }
             | DockerAction::OutOfMemory
+            | DockerAction::WritesMayBeLost
             | DockerAction::Removed
             | DockerAction::Paused
             | DockerAction::Unpaused

@@ -89,4 +89,6 @@ pub enum FleetEventKind {
     MigrationFailed,
     /// The host is to be emptied.
     DrainBegan,
+    /// The container VM's run ended before its cached writes were flushed.
+    WritesMayBeLost,
 }

@@ -59,9 +59,18 @@ impl FeatureLevel {
     pub const SHARED_VOLUMES: FeatureLevel = FeatureLevel(7);
     /// Pushed files can be mounted, and endpoints can allow privileged containers.
     pub const FILES_AND_PODS: FeatureLevel = FeatureLevel(8);
+    /// An event reports a run that ended without a flush.
+    pub const FLUSH_EVENTS: FeatureLevel = FeatureLevel(9);
+    /// System VMs have leases. File servers have their clients' priority, and outlast them.
+    pub const SYSTEM_VMS: FeatureLevel = FeatureLevel(9);
+    /// Any shared volume can be inspected, and bind mounts store their sources with the links in them.
+    pub const OFFLINE_COPIES: FeatureLevel = FeatureLevel(9);
+    /// New clusters check CPU flags, and give guests the protections that all their hosts have. VMs
+    /// migrate to newer machine types of RHEL.
+    pub const CPU_FLAGS: FeatureLevel = FeatureLevel(9);
     /// The highest that this build reads. Rises by one with each release that adds commands or changes
     /// what one does.
-    pub const NEWEST: FeatureLevel = FeatureLevel(8);
+    pub const NEWEST: FeatureLevel = FeatureLevel(9);
 }
 
 impl Default for FeatureLevel {

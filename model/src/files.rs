@@ -22,12 +22,17 @@ pub const TREE: &str = "files";
 /// Label of hosts whose nodes support bind mounts and privileged containers. Its value is
 /// [`crate::volume::KNOWN`].
 pub const FILES_LABEL: &str = "berth.files";
+/// Label of hosts whose guests follow absolute links in the source of a mount, and route a copy into
+/// a stopped container to its mounts. Its value is [`crate::volume::KNOWN`].
+pub const OFFLINE_COPIES_LABEL: &str = "berth.offline-copies";
 /// These can always be mounted. They are UTC unless they were pushed.
 pub const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 /// The limit on the pushed files and directories of an endpoint.
 pub const FILES_MAX: usize = 100_000;
 /// The limit on the size of an encoded [`PushPlan`].
 pub const PLAN_MAX: u64 = 32 << 20;
+/// Part of every error after which a client repeats its request.
+pub const INTERRUPTED: &str = "the transfer was interrupted";
 
 /// A read-only bind mount that is served from a copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +119,9 @@ pub enum StoreRequest {
     Pack { paths: Vec<String> },
     /// Without `force`, it fails if containers wrote any of the files.
     Remove { paths: Vec<String>, force: bool },
+    /// Reads a tar archive, and extracts it in the directory that a mount with this subpath shows. This
+    /// request works on any shared volume.
+    Unpack { subpath: String, is_files_volume: bool, keep_kinds: bool },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,6 +156,42 @@ pub struct FileVersion {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
+    /// Identifies the local directory that has this version, so that another checkout at the same path
+    /// is not taken for an edit of it. Empty if unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub origin: String,
+    /// The other directories that pulled this version, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub also_pulled: Vec<String>,
+}
+
+impl FileVersion {
+    pub fn has_content_of(&self, other: &FileVersion) -> bool {
+        (self.kind, &self.digest) == (other.kind, &other.digest)
+    }
+
+    /// Whether the user changed the owner since `last`. Another checkout has other owners anyway.
+    pub fn edits_owner(&self, last: &FileVersion) -> bool {
+        (self.uid, self.gid) != (last.uid, last.gid) && !self.is_elsewhere(last)
+    }
+
+    /// The same for the mode. Of another checkout, only the owner's execute bit counts, which no umask
+    /// changes.
+    pub fn edits_mode(&self, last: &FileVersion) -> bool {
+        (self.mode ^ last.mode) & if self.is_elsewhere(last) { 0o100 } else { 0o7777 } != 0
+    }
+
+    /// The directories that are known to have this version.
+    pub fn origins(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.origin).chain(&self.also_pulled).filter(|it| !it.is_empty())
+    }
+
+    /// A record of an earlier release has no origin, so only its owner tells another checkout.
+    fn is_elsewhere(&self, last: &FileVersion) -> bool {
+        let differs =
+            if last.origin.is_empty() { self.uid != last.uid } else { self.origin != last.origin };
+        differs && !self.origin.is_empty()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -173,6 +217,9 @@ pub struct StoredFile {
     /// The client's version at its last push or pull.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pushed: Option<FileVersion>,
+    /// A container wrote it, and it has not changed since it was pulled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pulled: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,6 +237,13 @@ pub struct PushPlan {
     pub bytes: u64,
     /// Overwrite what containers wrote.
     pub force: bool,
+    /// The client has pulled those of `removed` that containers wrote.
+    pub removes_pulled: bool,
+    /// The sources of containers' mounts. Such a file keeps its inode, and any other is replaced
+    /// atomically. `None` if the client does not know them.
+    pub mounted: Option<BTreeSet<String>>,
+    /// Nothing is overwritten or removed at or below these paths, or where their links lead.
+    pub protected: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,9 +253,13 @@ pub struct PushReport {
     pub removed: u64,
     /// The paths that were not changed because containers wrote them.
     pub kept: Vec<String>,
+    /// The paths that were not changed because they are protected.
+    pub withheld: Vec<String>,
     /// The plan's roots, if anything changed.
     pub changed: Vec<String>,
     pub warnings: Vec<String>,
+    /// The plan's roots in any case, because an earlier push may not have reached the containers.
+    pub roots: Vec<String>,
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ pub mod revision;
 pub mod session;
 pub mod shared_volume;
 pub mod stream;
+pub mod system_vm;
 pub mod units;
 pub mod view;
 pub mod volume;

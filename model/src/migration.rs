@@ -37,6 +37,17 @@ pub fn is_upgrade(source: &str, target: &str) -> bool {
     }
     parts(source).zip(parts(target)).is_some_and(|(from, to)| from.0 < to.0 && from.1 == to.1)
 }
+
+/// As [`is_upgrade`], for RHEL's machine types, such as `pc-q35-rhel9.2.0`.
+pub fn is_rhel_upgrade(source: &str, target: &str) -> bool {
+    fn parts(label: &str) -> Option<([u32; 3], &str)> {
+        let mut parts = label.strip_prefix("qemu.pc-q35-rhel")?.splitn(4, '.');
+        let mut number = || parts.next()?.parse().ok();
+        Some(([number()?, number()?, number()?], parts.next()?))
+    }
+    parts(source).zip(parts(target)).is_some_and(|(from, to)| from.0 < to.0 && from.1 == to.1)
+}
+
 /// Label of hosts whose node takes disks along that the other host does not reach.
 pub const MIRRORS_LABEL: &str = "berth.mirrors";
 
@@ -122,5 +133,19 @@ mod tests {
             assert!(!check(other), "{other}");
         }
         assert_eq!(q35_version("pc-q35-7.2,firmware=/etc/shadow"), None);
+    }
+
+    #[test]
+    fn a_vm_migrates_to_a_newer_machine_type_of_rhel_only() {
+        let label = |version: &str| format!("qemu.pc-q35-{version}.kvm.kernel");
+        for (from, to, fits) in [
+            ("rhel9.2.0", "rhel9.4.0", true),
+            ("rhel9.6.0", "rhel10.0.0", true),
+            ("rhel9.4.0", "rhel9.2.0", false),
+            ("7.2", "rhel9.2.0", false),
+            ("rhel9.2.0", "10.0", false),
+        ] {
+            assert_eq!(is_rhel_upgrade(&label(from), &label(to)), fits, "{from} to {to}");
+        }
     }
 }

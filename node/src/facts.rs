@@ -16,7 +16,7 @@ use berth_model::cluster::cpu::{CPU_LEVEL_LABEL, CPU_VENDOR_LABEL};
 use berth_model::cluster::datastore::DATASTORE_LABEL;
 use berth_model::cluster::host::{Accelerator, HostFacts, NumaNode, NumaNodes, Supply};
 use berth_model::container::device::DEVICES_LABEL;
-use berth_model::files::FILES_LABEL;
+use berth_model::files::{FILES_LABEL, OFFLINE_COPIES_LABEL};
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
 use berth_model::monitoring::METRICS_LABEL;
 use berth_model::network::{
@@ -134,6 +134,7 @@ impl FactsCollector {
         labels.insert(DEVICES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(SHARED_VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(FILES_LABEL.to_owned(), KNOWN.to_owned());
+        labels.insert(OFFLINE_COPIES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(METRICS_LABEL.to_owned(), self.machine.metrics_address.to_string());
         if let Some(GuestCpu { level, vendor }) = self.machine.cpu.clone() {
             labels.insert(CPU_LEVEL_LABEL.to_owned(), level.to_string());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim};
-use berth_tests::docker::Docker;
+use berth_tests::docker::{Docker, finish_within, spawn};
 use berth_tests::islands::ran_as_root;
 use berth_tests::nfs::NfsServer;
 use berth_tests::{command_line, leftovers, wait};
@@ -31,7 +31,8 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     docker.ok(&["volume", "create", "-o", "VolumeStore=files", "shared"]);
 
     claim("two write it at once, from two hosts");
-    let write = "while :; do date +%s%N > /shared/$0; sleep 0.1; done";
+    // Wherever the loop blocks, the open file has cached data.
+    let write = "while :; do echo; date +%s%N > /shared/$0; sleep 0.1; done > /shared/$0.open";
     let mount = ["-m", "64m", "-v", "shared:/shared", "busybox"];
     for (name, host) in [("one", "h1"), ("two", "h2")] {
         let select = format!("who={name}");
@@ -46,20 +47,33 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     let made = std::fs::metadata(server.files().join("default/shared")).expect("its directory");
     assert_eq!((made.uid(), made.gid()), (1000, 100));
 
-    claim("while the server hangs all else goes on, and who waits for it can be stopped");
+    claim("while the server hangs all else goes on");
     let state = || docker.ok(&["volume", "inspect", "-f", "{{.Status.berth.server}}", "shared"]);
     assert_eq!(state(), "answers");
     server.pause();
     assert_eq!(state(), "does not answer");
     assert_eq!(docker.ok(&["ps", "-q"]).lines().count(), 2);
     assert_eq!(docker.ok(&["run", "--rm", "-m", "64m", "busybox", "echo", "here"]), "here");
-    docker.ok(&["stop", "-t", "1", "one"]);
+    let stop = spawn(docker.command(&["stop", "-t", "1", "one"]));
 
     claim("a start that needs it is given up, and says why");
     let late = docker.run(&[&["run", "--name", "late"][..], &mount, &["true"]].concat());
     let address = server.url.split('/').nth(2).expect("an address");
     let reason = format!("NFS server {address} does not respond");
     assert!(late.code != Some(0) && late.stderr.contains(&reason), "{late:?}");
+
+    claim("a stop ends at the flush deadline, and an event says that writes may be lost");
+    finish_within(stop, "docker stop", Duration::from_secs(300)).expect_success("docker stop");
+    let filter = "event=writes-may-be-lost";
+    let format = "{{.Actor.Attributes.name}}";
+    let events =
+        ["events", "--since", "1", "--until", "0s", "--filter", filter, "--format", format];
+    let error = docker.ok(&["inspect", "-f", "{{.State.Error}}", "one"]);
+    assert!(error.contains("120 s") && error.contains("writes may be lost"), "{error}");
+    wait::until(Duration::from_secs(30), "the event is in the past", || {
+        Some(docker.ok(&events)).filter(|names| names != "one").map_or(Ok(()), Err)
+    });
+    assert!(command_line::ok(&cell, 1, &["events"]).contains("writes-may-be-lost"));
     server.resume();
 
     claim("once it answers, the others go on");

@@ -65,7 +65,9 @@ fn next_step(fleet: &Fleet, volume: VolumeId) -> Option<Step> {
         VmState::Pending { .. }
         | VmState::Waiting { .. }
         | VmState::Starting { .. }
-        | VmState::Running { .. } => (!is_needed).then_some(Step::Stop),
+        | VmState::Running { .. } => {
+            (!is_needed && !server.is_in_use(crate::clock::now())).then_some(Step::Stop)
+        }
         VmState::Created | VmState::Exited { .. } if !is_needed => Some(Step::Remove),
         // A restart policy or HA may be about to start it.
         VmState::Created | VmState::Exited { .. } => {

@@ -23,6 +23,7 @@ mod event_publisher;
 mod events;
 mod files;
 mod images;
+mod lease;
 mod lookup;
 mod networks;
 #[cfg(test)]

@@ -130,6 +130,7 @@ fn action_of(deed: &DockerAction) -> (String, EventAttributes) {
             vec![("exitCode", code.to_string()), ("execDuration", (lasted_ms / 1000).to_string())],
         ),
         DockerAction::OutOfMemory => word("oom", vec![]),
+        DockerAction::WritesMayBeLost => word("writes-may-be-lost", vec![]),
         DockerAction::Removed => word("destroy", vec![]),
         DockerAction::Renamed { before } => word("rename", vec![("oldName", format!("/{before}"))]),
         DockerAction::Paused => word("pause", vec![]),

@@ -48,6 +48,7 @@ const OPERATIONS: &[&[Operation]] = &[
     migrations::OPERATIONS,
     migrations::drain::OPERATIONS,
     migrations::cluster_drain::OPERATIONS,
+    migrations::stranded::OPERATIONS,
     migrations::balance::OPERATIONS,
     volumes::OPERATIONS,
     volumes::jobs::OPERATIONS,

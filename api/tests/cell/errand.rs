@@ -40,6 +40,7 @@ pub fn found(errand: &GuestOperation) -> Vec<FromNode> {
         | GuestOperation::Export
         | GuestOperation::Files(_)
         | GuestOperation::Connect { .. }
+        | GuestOperation::UnpackOffline { .. }
         | GuestOperation::PackChanges => {
             return Vec::new();
         }

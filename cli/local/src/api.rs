@@ -9,6 +9,7 @@ use berth_cli_base::progress::Progress;
 use berth_cli_base::{clock, pages};
 use berth_client::view::{ContainerVmView, HostView, StateView, StopRequest, VolumeStoreRequest};
 use berth_client::{Client, ClientError, ListQuery, WriteOptions};
+use berth_model::shared_volume::FILE_SERVER_LABEL;
 use berth_model::volume::DEFAULT_STORE;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -180,7 +181,11 @@ pub async fn stop_all(cell: &CellFile, progress: &Progress) -> Result<usize, Str
         containers.iter().filter(|container| wants_to_run(&container.state)).partition(
             |container| container.host.as_deref().is_none_or(|host| connected.contains(host)),
         );
-    let stopped = stop_each(&client, &reachable, progress).await?;
+    // Clients write to their file servers until they have stopped.
+    let (servers, clients): (Vec<_>, Vec<_>) =
+        reachable.into_iter().partition(|vm| vm.meta.labels.contains_key(FILE_SERVER_LABEL));
+    let stopped = stop_each(&client, &clients, progress).await?
+        + stop_each(&client, &servers, progress).await?;
     if out_of_reach.is_empty() {
         return Ok(stopped);
     }

@@ -62,14 +62,22 @@ pub async fn take_down(
     let of = |kinds: &[Kind]| -> Vec<&Process> {
         cell.processes.iter().filter(|process| kinds.contains(&process.kind)).collect()
     };
-    let mut forced = Vec::new();
-    for kinds in [&[Kind::Node][..], &[Kind::Keeper, Kind::Switch], &[Kind::Scheduler]] {
+    let mut forced = members::stop(&of(&[Kind::Node]), GRACE).await?;
+    let runs: Vec<_> = cell.hosts.iter().map(|host| host.run.clone()).collect();
+    let warnings = tokio::select! {
+        flushed = berth_node::vm::flush_and_power_off(&runs) => {
+            flushed.unwrap_or_else(|error| vec![format!("cannot flush container VMs: {error}")])
+        }
+        _ = signals.next() => vec!["interrupted; container VMs may lose writes".to_owned()],
+    };
+    for kinds in [&[Kind::Keeper, Kind::Switch][..], &[Kind::Scheduler]] {
         forced.extend(members::stop(&of(kinds), GRACE).await?);
     }
     progress.done(match forced.is_empty() {
         true => "all stopped".to_owned(),
         false => format!("all stopped; killed: {}", forced.join(", ")),
     });
+    warnings.iter().for_each(|warning| progress.note(format!("warning: {warning}")));
     match guests::power_off(cell).await? {
         0 => {}
         count => progress.note(format!("powered off {count} remaining container VMs")),

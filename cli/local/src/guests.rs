@@ -1,6 +1,6 @@
 //! Finds and kills the hypervisors of container VMs that outlived their nodes.
 //!
-//! This is the fallback for container VMs that could not be stopped through the API.
+//! This is the fallback for container VMs that could be neither stopped through the API nor flushed.
 
 use super::cell_file::CellFile;
 use super::members::ended_within;

@@ -17,8 +17,10 @@ pub async fn check(node: &NodeConfig, machine: &Machine, stage: Stage) -> Vec<Do
     let mut findings = vec![agreement(node, machine)];
     if node.hypervisor == HypervisorKind::Qemu {
         findings.extend([programs(node).await, kvm(node), jail(node), cgroups(node, stage)]);
+        findings.extend(super::cpu::of_host(Path::new("/sys/devices/system/cpu")));
         if stage == Stage::Installed {
             findings.push(assets(&node.assets_directory));
+            findings.extend(super::cpu::of_guests(node).await);
         }
     }
     findings.extend(machine.keeper.as_ref().map(watchdog));
@@ -162,7 +164,7 @@ fn assets(directory: &Path) -> DoctorFinding {
 
 fn watchdog(keeper: &KeeperConfig) -> DoctorFinding {
     const CHECK: &str = "watchdog";
-    let another = "use another driver, such as ipmi_watchdog";
+    let another = "use a driver such as ipmi_watchdog, with its default parameters";
     let Some(device) = &keeper.watchdog else {
         let fix = "for failover between hosts, set `watchdog` in keeper.toml (--watchdog)";
         return warning(CHECK, "none is configured, so fences are weak", fix);
@@ -177,12 +179,8 @@ fn watchdog(keeper: &KeeperConfig) -> DoctorFinding {
         )
     } else if watchdog::attribute(device, "nowayout") == "1" {
         failure(CHECK, format!("{shown} cannot be disarmed"), "load its driver with nowayout=0")
-    } else if !watchdog::resets_in_time(&identity) {
-        warning(
-            CHECK,
-            format!("{identity} may reset after twice its timeout, so fences are weak"),
-            another,
-        )
+    } else if let Some(weakness) = watchdog::weakness(&identity) {
+        warning(CHECK, format!("{weakness}, so fences are weak"), another)
     } else {
         ok(CHECK, format!("{shown} {identity}"))
     }

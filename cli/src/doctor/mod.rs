@@ -5,6 +5,7 @@
 //! the jail's directory. Each submodule holds the checks of one subject.
 
 mod certificates;
+mod cpu;
 mod host;
 pub mod interfaces;
 mod network;

@@ -35,7 +35,8 @@ const DEFAULT_FILES: [&str; 4] =
 /// Push the files that a Compose project mounts, and run `docker compose`.
 ///
 /// Bind mounts, secrets and configs in the project's directory are pushed before a command that
-/// starts containers. You are asked before anything outside that directory is uploaded.
+/// starts containers. In a writable mount, files are only added; use `berth files push` to change or
+/// remove them. You are asked before anything outside the project's directory is uploaded.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     berth compose up -d\n  \
@@ -103,7 +104,9 @@ fn push_project(options: &[String], command: &[String], push_outside: bool) -> R
         }
     }
     if !roots.is_empty() || !empty.is_empty() {
-        let kept = push::push(&roots, &empty, false)?;
+        let writable = writable(&project).map(|path| local::absolute(Path::new(&path)));
+        let writable = writable.collect::<Result<_>>()?;
+        let kept = push::push(&roots, &push::Mode::Implicit { directories: empty, writable })?;
         if !kept.is_empty() {
             progress::line(&format!("warning: {}", files::not_overwritten(&kept)));
         }
@@ -184,6 +187,14 @@ fn sources(project: &Value) -> BTreeMap<String, bool> {
         }
     }
     found
+}
+
+/// The sources of the services' writable bind mounts.
+fn writable(project: &Value) -> impl Iterator<Item = String> {
+    let services = project["services"].as_object().into_iter().flat_map(|all| all.values());
+    let mounts = services.filter_map(|service| service["volumes"].as_array()).flatten();
+    let written = mounts.filter(|mount| mount["type"] == "bind" && mount["read_only"] != true);
+    written.filter_map(|mount| Some(mount["source"].as_str()?.replace("$$", "$")))
 }
 
 #[cfg(test)]

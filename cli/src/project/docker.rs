@@ -4,6 +4,7 @@
 //! they do for every other Docker command.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use berth_model::files::INTERRUPTED;
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Empty, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
@@ -151,7 +152,7 @@ impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty() {
             let Some(frame) = self.runtime.block_on(self.body.frame()) else { return Ok(0) };
-            let cut = |_| io::Error::other("the download was interrupted; try again");
+            let cut = |_| io::Error::other(format!("{INTERRUPTED}; try again"));
             self.piece = frame.map_err(cut)?.into_data().unwrap_or_default();
         }
         let length = buffer.len().min(self.piece.len());

@@ -4,7 +4,7 @@ use super::{docker, local, pull, push};
 use crate::verbs::output::{self, Format};
 use anyhow::{Context, Result, bail};
 use berth_cli_base::{progress, units};
-use berth_model::files::{FileKind, StoredFile};
+use berth_model::files::{FileKind, INTERRUPTED, StoredFile};
 use hyper::Method;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -73,15 +73,17 @@ pub enum Verb {
 pub fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Push { paths, force } => {
-            let kept = push::push(&absolute(&paths)?, &BTreeSet::new(), force)?;
+            let kept = push::push(&absolute(&paths)?, &push::Mode::Explicit { force })?;
             if kept.is_empty() { Ok(()) } else { bail!(not_overwritten(&kept)) }
         }
         Verb::Ls { paths, output } => list(&absolute(&paths)?, output),
         Verb::Pull { paths, to, force } => {
-            let kept = pull::pull(&absolute(&paths)?, to.as_deref(), force)?;
+            let paths = absolute(&paths)?;
+            let kept = repeat_if_interrupted(|| pull::pull(&paths, to.as_deref(), force))?;
             if !kept.is_empty() {
                 bail!(
-                    "these have local changes, and were kept; use --to or --force:{}",
+                    "these have local changes or lie behind a local link, and were kept; use --to or \
+                     --force:{}",
                     some(&kept)
                 );
             }
@@ -106,7 +108,19 @@ pub fn not_overwritten(paths: &[String]) -> String {
     )
 }
 
-fn some(paths: &[String]) -> String {
+/// The endpoint ends a slow transfer if a container needs the volume. The next one is not disturbed,
+/// because it goes through that container's file server.
+pub fn repeat_if_interrupted<T>(mut transfer: impl FnMut() -> Result<T>) -> Result<T> {
+    match transfer() {
+        Err(error) if format!("{error:#}").contains(INTERRUPTED) => {
+            progress::line(&format!("{INTERRUPTED}; trying again"));
+            transfer()
+        }
+        done => done,
+    }
+}
+
+pub fn some(paths: &[String]) -> String {
     let named = paths.iter().take(NAMED_MAX).map(|path| berth_model::notation::escape_line(path));
     let more = paths.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
     let lines = named.map(|path| format!("\n  {path}"));
@@ -136,7 +150,7 @@ pub fn stored(paths: &BTreeSet<String>, pushed_only: bool) -> Result<BTreeMap<St
 }
 
 fn list(paths: &BTreeSet<String>, format: Format) -> Result<()> {
-    let files = stored(paths, false)?;
+    let files = repeat_if_interrupted(|| stored(paths, false))?;
     let is_listed = |top: &&String| files.keys().any(|it| berth_model::files::is_within(it, top));
     if let Some(path) = paths.iter().find(|path| !is_listed(path)) {
         bail!("{path} has not been pushed");

@@ -52,15 +52,15 @@ pub fn outermost(paths: &BTreeSet<String>) -> BTreeSet<String> {
 /// link is followed.
 pub fn scan(roots: &BTreeSet<String>) -> Result<BTreeMap<String, LocalFile>> {
     let mut found = BTreeMap::new();
-    let mut waiting = Vec::from_iter(roots.iter().cloned());
-    while let Some(path) = waiting.pop() {
+    let mut waiting: Vec<_> = roots.iter().map(|it| (it.clone(), origin(Path::new(it)))).collect();
+    while let Some((path, origin)) = waiting.pop() {
         let is_root = roots.contains(&path);
         let metadata = if is_root { fs::metadata(&path) } else { fs::symlink_metadata(&path) };
         let unreadable = || format!("cannot read {path}");
         let metadata = metadata.with_context(unreadable)?;
         if metadata.is_dir() {
             for entry in fs::read_dir(&path).with_context(unreadable)? {
-                waiting.push(text(&entry.with_context(unreadable)?.path())?);
+                waiting.push((text(&entry.with_context(unreadable)?.path())?, origin.clone()));
             }
         }
         ensure!(
@@ -73,7 +73,7 @@ pub fn scan(roots: &BTreeSet<String>) -> Result<BTreeMap<String, LocalFile>> {
             continue;
         }
         let size = if metadata.is_file() { metadata.len() } else { 0 };
-        found.insert(path, LocalFile { version, size });
+        found.insert(path, LocalFile { version: FileVersion { origin, ..version }, size });
     }
     Ok(found)
 }
@@ -93,7 +93,36 @@ pub fn version(path: &Path, metadata: &Metadata) -> io::Result<FileVersion> {
     };
     let digest = if metadata.is_dir() { String::new() } else { hex::encode(hash.finalize()) };
     let (mode, uid, gid) = (metadata.mode() & 0o7777, metadata.uid(), metadata.gid());
-    Ok(FileVersion { kind, digest, mode, uid, gid })
+    Ok(FileVersion { kind, digest, mode, uid, gid, origin: String::new(), also_pulled: Vec::new() })
+}
+
+/// Identifies a directory, and tells it from a later or a foreign one at the same path. For any other
+/// file it identifies the parent, because editors replace files.
+pub fn origin(path: &Path) -> String {
+    let Some(found) = path.ancestors().find_map(|it| it.metadata().ok().filter(Metadata::is_dir))
+    else {
+        return String::new();
+    };
+    let born = found.created().ok().and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
+    let text = format!("{} {}", found.ino(), born.unwrap_or_default().as_nanos());
+    hex::encode(&Sha256::digest(text)[..8])
+}
+
+/// The origins that a file at or below `roots` can have if it was pushed from here or pulled to here.
+pub fn origins(roots: &BTreeSet<String>, files: &BTreeMap<String, LocalFile>) -> BTreeSet<String> {
+    let inner = files.iter().filter(|(_, file)| file.version.kind == FileKind::Directory);
+    let outer = roots.iter().flat_map(|root| Path::new(root).ancestors());
+    inner.map(|(path, _)| Path::new(path)).chain(outer).map(origin).collect()
+}
+
+/// `path`, and the paths below `roots` that its links lead to.
+pub fn aliases(path: &str, roots: &BTreeSet<String>) -> Vec<String> {
+    let alias = |root: &String| {
+        let (real, top) = (fs::canonicalize(path).ok()?, fs::canonicalize(root).ok()?);
+        text(&Path::new(root).join(real.strip_prefix(top).ok()?).components().collect::<PathBuf>())
+            .ok()
+    };
+    roots.iter().filter_map(alias).chain([path.to_owned()]).collect()
 }
 
 #[cfg(test)]

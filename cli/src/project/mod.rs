@@ -5,6 +5,7 @@ pub mod compose;
 mod docker;
 pub mod files;
 mod local;
+mod plan;
 pub mod pod;
 mod pull;
 mod push;

@@ -1,13 +1,16 @@
 //! Downloads pushed files, with what containers wrote.
 //!
-//! Guarantees: nothing is written outside the named paths, or through a link below them. A local
-//! file is replaced only if it is as it was last pushed or pulled, unless `force` is set.
+//! Guarantees: nothing is written outside the target. The only links that are followed lead to the
+//! directory of `--to`, or to an outermost pushed path; any other may have come from a container. A
+//! local file is replaced only if it is as it was last pushed or pulled, unless `force` is set.
 
 use super::files::{ROUTE, query, stored};
 use super::{docker, local, push};
 use anyhow::{Context, Result, bail, ensure};
 use berth_cli_base::progress;
-use berth_model::files::{FILES_MAX, FileVersion, PushPlan, StoredFile};
+use berth_model::files::{
+    FILES_MAX, FileKind, FileState, FileVersion, INTERRUPTED, PushPlan, StoredFile, is_within,
+};
 use hyper::Method;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
@@ -19,12 +22,14 @@ use tar::EntryType;
 
 #[derive(Default)]
 struct Pull {
-    /// Where each named path goes.
-    targets: BTreeMap<PathBuf, PathBuf>,
+    /// Where each named path goes: a path whose links are followed, and the rest below it.
+    targets: BTreeMap<PathBuf, (PathBuf, PathBuf)>,
     pushed: BTreeMap<String, StoredFile>,
     force: bool,
-    /// The local versions of the files that were written, by their paths in the endpoint.
+    /// The local versions of the files that now have the endpoint's content, by their paths there.
     pulled: BTreeMap<String, FileVersion>,
+    /// Those of them that had it before.
+    unchanged: BTreeSet<String>,
     kept: Vec<String>,
 }
 
@@ -33,18 +38,33 @@ struct Pull {
 pub fn pull(paths: &BTreeSet<String>, to: Option<&Path>, force: bool) -> Result<Vec<String>> {
     let paths = local::outermost(paths);
     let mut pull = Pull { pushed: stored(&paths, true)?, force, ..Pull::default() };
-    for path in paths.iter().map(Path::new) {
-        let target = to.map_or(path.to_owned(), |to| to.join(path.file_name().unwrap_or_default()));
-        // A push follows a link here too.
-        pull.targets.insert(path.to_owned(), target.canonicalize().unwrap_or(target));
+    let roots = local::outermost(&stored(&BTreeSet::new(), true)?.into_keys().collect());
+    for path in &paths {
+        let (path, root) = (Path::new(path), roots.iter().find(|root| is_within(path, root)));
+        let (top, rest) = match (to, root) {
+            (Some(to), _) => (to, Path::new(path.file_name().unwrap_or_default())),
+            (None, Some(root)) => (Path::new(root), path.strip_prefix(root)?),
+            (None, None) => (path, Path::new("")),
+        };
+        let top = top.canonicalize().unwrap_or_else(|_| top.to_owned());
+        pull.targets.insert(path.to_owned(), (top, rest.to_owned()));
     }
     let route = format!("{ROUTE}/archive");
-    let missing = pull.unpack(docker::request(Method::GET, (&route, &query(&paths)), None)?)?;
-    progress::line(&format!("pulled {}", super::files::count(pull.pulled.len() as u64)));
-    if to.is_none() && !pull.pulled.is_empty() {
-        let pulled = pull.pulled.into_iter().take(FILES_MAX).collect();
-        push::send(PushPlan { pulled, ..PushPlan::default() })?;
+    let missing = pull.unpack(docker::request(Method::GET, (&route, &query(&paths)), None)?);
+    let is_new = |(path, it): &(&String, &FileVersion)| {
+        it.kind != FileKind::Directory && !pull.unchanged.contains(*path)
+    };
+    let count = pull.pulled.iter().filter(is_new).count() as u64;
+    // After an error too, or the files that were written would count as local edits.
+    if to.is_none()
+        && let Err(error) = pull.record(&paths)
+    {
+        progress::line(&format!(
+            "warning: the pull was not recorded, so repeat it before you edit these files: {error:#}"
+        ));
     }
+    let missing = missing?;
+    progress::line(&format!("pulled {}", super::files::count(count)));
     match missing.first() {
         Some(path) => bail!("{} has not been pushed; see `berth files ls`", path.display()),
         None => Ok(pull.kept),
@@ -52,6 +72,35 @@ pub fn pull(paths: &BTreeSet<String>, to: Option<&Path>, force: bool) -> Result<
 }
 
 impl Pull {
+    /// Tells the endpoint which versions this directory has, so that a push can build on them.
+    fn record(&mut self, paths: &BTreeSet<String>) -> Result<()> {
+        let origins: Vec<_> = paths.iter().map(|it| (it, local::origin(Path::new(it)))).collect();
+        let here = local::origins(paths, &BTreeMap::new());
+        let mut pulled = BTreeMap::new();
+        for (path, mut version) in std::mem::take(&mut self.pulled) {
+            let origin = origins.iter().find(|(top, _)| is_within(&path, top));
+            version.origin = origin.map(|(_, origin)| origin.clone()).unwrap_or_default();
+            let stored = self.pushed.get(&path).filter(|_| self.unchanged.contains(&path));
+            if let Some((stored, last)) = stored.and_then(|it| Some((it, it.pushed.as_ref()?))) {
+                let is_here = here.contains(&last.origin);
+                if last.has_content_of(&version) && (is_here || stored.state == FileState::Pushed) {
+                    continue;
+                }
+                // A local change of the owner or the mode remains an edit.
+                if is_here && last.kind == version.kind {
+                    version = FileVersion { digest: version.digest, ..last.clone() };
+                }
+            }
+            if pulled.len() < FILES_MAX {
+                pulled.insert(path, version);
+            }
+        }
+        if pulled.is_empty() {
+            return Ok(());
+        }
+        push::send(PushPlan { pulled, ..PushPlan::default() }).map(drop)
+    }
+
     /// Returns the named paths that the archive lacks.
     fn unpack(&mut self, archive: impl Read) -> Result<BTreeSet<PathBuf>> {
         let mut missing: BTreeSet<PathBuf> = self.targets.keys().cloned().collect();
@@ -76,11 +125,12 @@ impl Pull {
     fn locate(&self, path: &Path) -> Result<Option<PathBuf>> {
         let mut targets = self.targets.iter();
         let found = targets.find_map(|(top, target)| Some((target, path.strip_prefix(top).ok()?)));
-        let (target, rest) = found.context("the endpoint sent a file that was not requested")?;
-        let mut file = target.clone();
-        for part in rest.components() {
+        let ((top, named), rest) =
+            found.context("the endpoint sent a file that was not requested")?;
+        let mut file = top.clone();
+        for part in named.components().chain(rest.components()) {
             ensure!(matches!(part, Component::Normal(_)), "the endpoint sent an invalid path");
-            if !fs::symlink_metadata(&file).is_ok_and(|parent| parent.is_dir()) {
+            if fs::symlink_metadata(&file).is_ok_and(|parent| !parent.is_dir()) {
                 return Ok(None);
             }
             file.push(part);
@@ -91,10 +141,15 @@ impl Pull {
     fn write(&mut self, entry: &mut tar::Entry<impl Read>, path: &Path, file: &Path) -> Result<()> {
         let (header, parent) = (entry.header().clone(), file.parent().unwrap_or(file));
         let old = fs::symlink_metadata(file).ok();
+        let name = path.to_string_lossy().into_owned();
         fs::create_dir_all(parent)?;
         if header.entry_type().is_dir() {
             match old {
-                Some(old) if old.is_dir() => return Ok(()),
+                Some(old) if old.is_dir() => {
+                    self.pulled.insert(name.clone(), local::version(file, &old)?);
+                    self.unchanged.insert(name);
+                    return Ok(());
+                }
                 Some(_) if !self.force => {
                     self.kept.push(file.display().to_string());
                     return Ok(());
@@ -103,7 +158,9 @@ impl Pull {
                 None => {}
             }
             fs::create_dir(file)?;
-            return Ok(set_access(file, &header, 0o700)?);
+            set_access(file, &header, 0o700)?;
+            self.pulled.insert(name, local::version(file, &file.metadata()?)?);
+            return Ok(());
         }
         // Only its owner can enter it.
         let scratch = tempfile::Builder::new()
@@ -117,14 +174,17 @@ impl Pull {
         } else if kind == EntryType::Link || kind == EntryType::Regular {
             let mut out = fs::File::create(&new)?;
             if kind == EntryType::Regular {
-                ensure!(io::copy(entry, &mut out)? == entry.size(), "the download was interrupted");
+                ensure!(io::copy(entry, &mut out)? == entry.size(), INTERRUPTED);
             } else {
-                let first = self.locate(&Path::new("/").join(link))?;
-                let first = first.filter(|first| first.is_file() && !first.is_symlink());
-                io::copy(
-                    &mut fs::File::open(first.context("its first name was not pulled")?)?,
-                    &mut out,
-                )?;
+                let first = Path::new("/").join(link);
+                let version = self.pulled.get(&*first.to_string_lossy());
+                let is_pulled = version.is_some_and(|it| it.kind == FileKind::File);
+                let Some(first) = self.locate(&first)?.filter(|_| is_pulled) else {
+                    // Its first name was kept, and has other content here.
+                    self.kept.push(file.display().to_string());
+                    return Ok(());
+                };
+                io::copy(&mut fs::File::open(first)?, &mut out)?;
             }
             out.set_modified(UNIX_EPOCH + Duration::from_secs(header.mtime()?.min(1 << 40)))?;
         } else {
@@ -133,12 +193,12 @@ impl Pull {
         }
         set_access(&new, &header, 0o400)?;
         let version = local::version(&new, &fs::symlink_metadata(&new)?)?;
-        let name = path.to_string_lossy().into_owned();
         if let Some(old) = old {
             let (old, is_directory) = (local::version(file, &old)?, old.is_dir());
-            let is_like =
-                |other: &FileVersion| (old.kind, &old.digest) == (other.kind, &other.digest);
+            let is_like = |other: &FileVersion| old.has_content_of(other);
             if is_like(&version) {
+                self.pulled.insert(name.clone(), old);
+                self.unchanged.insert(name);
                 return Ok(());
             }
             let pushed = self.pushed.get(&name).and_then(|stored| stored.pushed.as_ref());
@@ -169,7 +229,6 @@ fn set_access(file: &Path, header: &tar::Header, at_least: u32) -> io::Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use berth_model::files::{FileKind, FileState};
 
     /// An entry with `->` is a link.
     fn archive(entries: &[(&str, &str)]) -> Vec<u8> {
@@ -195,7 +254,22 @@ mod tests {
 
     fn pull_into(directory: &Path) -> Pull {
         fs::create_dir_all(directory).unwrap();
-        Pull { targets: [("/p".into(), directory.to_owned())].into(), ..Pull::default() }
+        let targets = [("/p".into(), (directory.to_owned(), PathBuf::new()))].into();
+        Pull { targets, ..Pull::default() }
+    }
+
+    #[test]
+    fn a_link_from_an_earlier_pull_is_not_followed() {
+        for (named, force) in [("out", false), ("out", true), ("out/sub", false), ("out/sub", true)]
+        {
+            let (top, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            symlink(outside.path(), top.path().join("out")).unwrap();
+            let targets = [(Path::new("/p").join(named), (top.path().to_owned(), named.into()))];
+            let mut pull = Pull { targets: targets.into(), force, ..Pull::default() };
+            pull.unpack(&archive(&[(&format!("p/{named}/file"), "x")])[..]).unwrap();
+            assert_eq!(outside.path().read_dir().unwrap().count(), 0, "{named}");
+            assert_eq!(pull.kept.len(), 1);
+        }
     }
 
     #[test]
@@ -223,7 +297,7 @@ mod tests {
                 (FileKind::File, FileState::Written, 0, 0, 0, 0);
             pull.pushed.insert(
                 path.clone(),
-                StoredFile { path, kind, state, size, mode, uid, gid, pushed },
+                StoredFile { path, kind, state, size, mode, uid, gid, pushed, is_pulled: false },
             );
         }
         fs::write(top.path().join("edited"), "local").unwrap();

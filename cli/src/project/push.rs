@@ -1,25 +1,29 @@
-//! Compares local files with the endpoint's, and uploads the difference.
+//! Uploads local edits, and reports how the endpoint still differs.
 
 use super::docker;
-use super::files::{ROUTE, stored};
-use super::local::{self, LocalFile};
+use super::files::{ROUTE, count, repeat_if_interrupted, some, stored};
+use super::local;
+use super::plan::{self, Differences, Request};
 use anyhow::{Context, Result, ensure};
 use berth_cli_base::{progress, units};
-use berth_model::files::{
-    FileKind, FileState, FileVersion, PLAN_MAX, PushPlan, PushReport, StoredFile, is_within,
-};
+use berth_model::files::{FileKind, FileVersion, PLAN_MAX, PushPlan, PushReport, is_within};
 use hyper::Method;
-use std::collections::{BTreeMap, BTreeSet};
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write};
+use std::io::{self, Read, Write};
 
-/// Pushes `roots`, and creates the `directories` that the endpoint lacks. Returns the paths that
-/// were not overwritten.
-pub fn push(
-    roots: &BTreeSet<String>,
-    directories: &BTreeSet<String>,
-    force: bool,
-) -> Result<Vec<String>> {
+pub enum Mode {
+    /// `berth files push`.
+    Explicit { force: bool },
+    /// Before Compose starts containers. It creates the `directories` that the endpoint lacks, and only
+    /// adds files below writable mounts: the project's, and those of existing containers.
+    Implicit { directories: BTreeSet<String>, writable: BTreeSet<String> },
+}
+
+/// Returns the paths that were not changed because containers wrote them.
+pub fn push(roots: &BTreeSet<String>, mode: &Mode) -> Result<Vec<String>> {
     let roots = local::outermost(roots);
     if let Some(root) = roots.iter().find(|root| is_system(root)) {
         anyhow::bail!(
@@ -27,61 +31,83 @@ pub fn push(
         );
     }
     let local = local::scan(&roots)?;
-    let remote = stored(&(&roots | directories), true)?;
-    let plan = plan(roots, &local, &remote, directories, force);
-    if plan.files.is_empty() && plan.removed.is_empty() {
-        progress::line("the pushed files are up to date");
-        return Ok(Vec::new());
+    let origins = local::origins(&roots, &local);
+    let mut request = Request { roots, origins, ..Request::default() };
+    match mode {
+        Mode::Explicit { force } => request.force = *force,
+        Mode::Implicit { directories, .. } => request.directories.clone_from(directories),
     }
-    let bytes = units::bytes(plan.bytes);
-    let report = send(plan)?;
-    progress::line(&format!(
-        "pushed {} ({bytes}), removed {}",
-        super::files::count(report.written),
-        report.removed
-    ));
-    report.warnings.iter().for_each(|warning| progress::line(&format!("warning: {warning}")));
-    Ok(report.kept)
+    repeat_if_interrupted(|| {
+        let remote = stored(&local::outermost(&(&request.roots | &request.directories)), false)?;
+        let (mounts, aliases) =
+            (bind_mounts()?, |path: &String| local::aliases(path, &request.roots));
+        if let Mode::Implicit { writable, .. } = mode {
+            let written = mounts.iter().filter(|(_, writes)| *writes).map(|(source, _)| source);
+            request.protected = written.chain(writable).flat_map(aliases).collect();
+        }
+        let (mut plan, mut left) = plan::plan(&request, &local, &remote);
+        plan.mounted = Some(mounts.iter().flat_map(|(source, _)| aliases(source)).collect());
+        let bytes = plan.bytes;
+        // Even an empty plan is sent, because it completes the update of containers' copies.
+        let report = send(plan)?;
+        for path in &report.withheld {
+            let list = if local.contains_key(path) { &mut left.withheld } else { &mut left.extra };
+            list.push(path.clone());
+        }
+        describe(&report, bytes, &left);
+        Ok(report.kept)
+    })
+}
+
+/// The sources that the endpoint's containers mount, and whether they write them.
+fn bind_mounts() -> Result<BTreeSet<(String, bool)>> {
+    let list = docker::request(Method::GET, ("/containers/json", &[("all", "1")]), None)?;
+    let list: Vec<Value> = serde_json::from_reader(list).context("cannot list the containers")?;
+    let mounts = list.iter().filter_map(|it| it["Mounts"].as_array()).flatten();
+    let binds = mounts.filter(|mount| mount["Type"] == "bind");
+    Ok(binds.filter_map(|it| Some((it["Source"].as_str()?.to_owned(), it["RW"] == true))).collect())
+}
+
+fn describe(report: &PushReport, bytes: u64, left: &Differences) {
+    let PushReport { written, removed, kept, warnings, .. } = report;
+    progress::line(&if written + removed > 0 {
+        format!("pushed {} ({}), removed {removed}", count(*written), units::bytes(bytes))
+    } else if kept.is_empty() && warnings.is_empty() && *left == Differences::default() {
+        "the pushed files are up to date".to_owned()
+    } else {
+        "no file was changed".to_owned()
+    });
+    for (paths, text) in [
+        (
+            &left.withheld,
+            "warning: your changes to these were not pushed, because they are in a writable mount; \
+             run `berth files push`, or mount them read-only",
+        ),
+        (
+            &left.extra,
+            "warning: the endpoint has data that the local directory lacks; download it with `berth \
+             files pull`, or delete it with `berth files rm`",
+        ),
+        (
+            &left.changed,
+            "containers have changed or deleted these; download them with `berth files pull`, or \
+             restore yours with `berth files push --force`",
+        ),
+        (
+            &left.foreign,
+            "these keep the owners and modes of another checkout; apply yours with `berth files \
+             push --force`",
+        ),
+    ] {
+        if !paths.is_empty() {
+            progress::line(&format!("{text}:{}", some(paths)));
+        }
+    }
+    warnings.iter().for_each(|warning| progress::line(&format!("warning: {warning}")));
 }
 
 pub fn is_system(path: &str) -> bool {
     path == "/" || ["/dev", "/proc", "/sys"].iter().any(|top| is_within(path, top))
-}
-
-fn plan(
-    roots: BTreeSet<String>,
-    local: &BTreeMap<String, LocalFile>,
-    remote: &BTreeMap<String, StoredFile>,
-    directories: &BTreeSet<String>,
-    force: bool,
-) -> PushPlan {
-    let mut plan = PushPlan { force, ..PushPlan::default() };
-    for (path, file) in local {
-        let FileVersion { mode, uid, gid, .. } = file.version;
-        let is_current = remote.get(path).is_some_and(|stored| {
-            let is_intact = stored.state == FileState::Pushed
-                && (stored.mode, stored.uid, stored.gid) == (mode, uid, gid);
-            stored.pushed.as_ref() == Some(&file.version) && (is_intact || !force)
-        });
-        if !is_current {
-            plan.files.insert(path.clone(), file.version.clone());
-            plan.bytes += file.size;
-        }
-    }
-    let is_gone = |path: &&String| {
-        !local.contains_key(*path)
-            && !directories.contains(*path)
-            && roots.iter().any(|root| is_within(path, root))
-    };
-    plan.removed = remote.keys().filter(is_gone).cloned().collect();
-    plan.roots = roots;
-    for path in directories.iter().filter(|path| !remote.contains_key(*path)) {
-        // As Docker Engine creates it.
-        let (kind, digest) = (FileKind::Directory, String::new());
-        plan.files.insert(path.clone(), FileVersion { kind, digest, mode: 0o755, uid: 0, gid: 0 });
-        plan.roots.insert(path.clone());
-    }
-    plan
 }
 
 pub fn send(plan: PushPlan) -> Result<PushReport> {
@@ -91,7 +117,7 @@ pub fn send(plan: PushPlan) -> Result<PushReport> {
         writeln!(out, "{line}")?;
         let mut archive = tar::Builder::new(out);
         for (path, version) in &plan.files {
-            append(&mut archive, path, version.kind)
+            append(&mut archive, path, version)
                 .map_err(|error| io::Error::other(format!("cannot read {path}: {error}")))?;
         }
         archive.finish()
@@ -101,24 +127,28 @@ pub fn send(plan: PushPlan) -> Result<PushReport> {
 }
 
 /// The owners and modes are in the plan.
-fn append(archive: &mut tar::Builder<impl Write>, path: &str, kind: FileKind) -> io::Result<()> {
+fn append(
+    archive: &mut tar::Builder<impl Write>,
+    path: &str,
+    version: &FileVersion,
+) -> io::Result<()> {
     let (mut header, name) = (tar::Header::new_gnu(), &path[1..]);
     header.set_mode(0o600);
     header.set_uid(0);
     header.set_gid(0);
     header.set_size(0);
-    match kind {
+    match version.kind {
         FileKind::File => {
             let file = File::open(path)?;
             let metadata = file.metadata()?;
             let modified = metadata.modified()?.duration_since(std::time::UNIX_EPOCH);
             header.set_mtime(modified.map_or(0, |since| since.as_secs()));
             header.set_size(metadata.len());
-            let mut content = file.take(metadata.len());
+            let mut content = Hashing(file.take(metadata.len()), Sha256::new());
             archive.append_data(&mut header, name, &mut content)?;
-            match content.limit() {
-                0 => Ok(()),
-                _ => Err(io::Error::other("it changed during the push; push again")),
+            match content.0.limit() == 0 && hex::encode(content.1.finalize()) == version.digest {
+                true => Ok(()),
+                false => Err(io::Error::other("it changed during the push; push again")),
             }
         }
         FileKind::Link => {
@@ -134,43 +164,12 @@ fn append(archive: &mut tar::Builder<impl Write>, path: &str, kind: FileKind) ->
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+struct Hashing<R>(R, Sha256);
 
-    fn version(digest: &str) -> FileVersion {
-        FileVersion { kind: FileKind::File, digest: digest.to_owned(), mode: 0o644, uid: 1, gid: 1 }
-    }
-
-    /// The paths to send and to remove.
-    fn check(force: bool) -> (Vec<String>, Vec<String>) {
-        let local = ["same", "edited", "new", "written", "deleted"]
-            .map(|name| (format!("/p/{name}"), LocalFile { version: version(name), size: 1 }));
-        let remote = [
-            ("/p/same", "same", FileState::Pushed),
-            ("/p/edited", "old", FileState::Pushed),
-            ("/p/written", "written", FileState::Written),
-            ("/p/deleted", "deleted", FileState::Deleted),
-            ("/p/gone", "gone", FileState::Pushed),
-            ("/data", "", FileState::Pushed),
-            ("/data/seed", "seed", FileState::Pushed),
-        ];
-        let remote = remote.map(|(path, digest, state)| {
-            let (path, kind, pushed) = (path.to_owned(), FileKind::File, Some(version(digest)));
-            let (size, mode, uid, gid) = (1, 0o644, 1, 1);
-            (path.clone(), StoredFile { path, kind, state, size, mode, uid, gid, pushed })
-        });
-        let directories = ["/data", "/logs"].map(str::to_owned).into();
-        let plan =
-            plan(["/p".to_owned()].into(), &local.into(), &remote.into(), &directories, force);
-        (plan.files.into_keys().collect(), plan.removed.into_iter().collect())
-    }
-
-    #[test]
-    fn only_local_changes_are_sent_and_force_adds_what_containers_changed() {
-        let (sent, removed) = check(false);
-        assert_eq!(sent, ["/logs", "/p/edited", "/p/new"]);
-        assert_eq!(removed, ["/p/gone"]);
-        assert_eq!(check(true).0, ["/logs", "/p/deleted", "/p/edited", "/p/new", "/p/written"]);
+impl<R: Read> Read for Hashing<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        self.1.update(&buffer[..count]);
+        Ok(count)
     }
 }

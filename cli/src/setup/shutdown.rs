@@ -1,5 +1,6 @@
-//! The hook that berth-shutdown.service runs when it stops. If the host is shutting down, the hook
-//! requests the cluster's shutdown policy for it and waits until the host is empty.
+//! The hooks that run when the host is shutting down. berth-shutdown.service requests the cluster's
+//! shutdown policy and waits until the host is empty. berth-vms.service then flushes the VMs that
+//! are left.
 
 use super::systemd;
 use crate::daemon::renewal::schedulers_of_node;
@@ -15,11 +16,16 @@ use std::path::Path;
 /// Less than the unit's `TimeoutStopSec`.
 const TIMEOUT_SECONDS: u32 = 14 * 60;
 
-pub async fn run(config: &Path) -> Result<()> {
+pub async fn run(config: &Path, flush: bool) -> Result<()> {
     if systemd::state().as_deref() != Some("stopping") {
         return Ok(());
     }
     let node: NodeConfig = config::load(config, &[])?;
+    if flush {
+        let warnings = berth_node::vm::flush_and_power_off(&[node.run_directory]).await?;
+        warnings.iter().for_each(|warning| progress::line(&format!("warning: {warning}")));
+        return Ok(());
+    }
     let client = Client::new(&schedulers_of_node(&node), Some(&Tls::load(&node.tls.files())?))?;
     let (id, reboot) = (node.host_id.to_string(), is_reboot(&systemd::systemctl(&["list-jobs"])?));
     let request = ShutdownRequest { reboot, policy: None };

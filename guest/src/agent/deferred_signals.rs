@@ -6,7 +6,7 @@
 //! timeout. A signal is therefore held until the process handles it or the startup window ends.
 //! After that, the kernel's rule applies.
 
-use super::{Agent, Phase, SECOND, log_failure};
+use super::{Agent, Phase, SECOND, SIGKILL, STUCK_AFTER, log_failure};
 use crate::clock;
 
 /// After so long a process that has no handler wants none.
@@ -59,6 +59,9 @@ impl DeferredSignals {
 impl Agent {
     /// To the main process as soon as it hears it, unless it is gone by then.
     pub(super) fn signal(&mut self, number: u8) {
+        if number == SIGKILL && matches!(self.phase, Phase::Running { .. }) {
+            self.stuck_at = Some(clock::uptime_ns() + STUCK_AFTER);
+        }
         self.unheard.add(number);
         self.pass_signals();
     }

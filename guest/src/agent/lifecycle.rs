@@ -1,5 +1,6 @@
 //! The container's lifecycle, from setup to exit.
 
+use super::flush::{self, Flush};
 use super::health::Checks;
 use super::{Agent, ContainerExit, Phase, log_failure};
 use crate::container::{Process, StartResult};
@@ -7,14 +8,14 @@ use crate::error::{AgentError, ErrorContext as _};
 use crate::host_files::HostFiles;
 use crate::modules;
 use crate::output::Output;
-use crate::power::say;
+use crate::power::{self, say};
 use crate::root::Root;
 use crate::source::{End, MAIN, Source, Token};
 use crate::stall::StallWatch;
 use crate::volumes::Volumes;
 use crate::{cgroup, clock, devices, modprobe, network};
 use berth_model::guest::{
-    ExitCause, ExitStatus, GuestSpec, GuestStatus, GuestToHost, LOG_PORT, StartFailure,
+    ExitCause, ExitStatus, FLUSH_SINCE, GuestSpec, GuestStatus, GuestToHost, LOG_PORT, StartFailure,
 };
 use berth_model::shared_volume::storage_links;
 use berth_wire::codec;
@@ -185,6 +186,7 @@ impl Agent {
         let ours =
             self.container().is_some_and(|container| i64::from(container.pid) == i64::from(pid));
         if !ours {
+            self.flush.child_ended(pid, cause);
             self.freezer_ended(pid, cause);
             self.exec_exited(pid, cause);
             return Ok(());
@@ -197,6 +199,8 @@ impl Agent {
         let exit = ContainerExit { cause, oom_killed, time_ns: clock::wall_ns() };
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Running { mut container, root } => {
+                self.stuck_at = None;
+                self.flush = Flush::begin(std::mem::take(&mut container.nfs_mounts));
                 container.stdin = None;
                 self.stdin.discard();
                 for end in [End::Stdout, End::Stderr] {
@@ -213,7 +217,23 @@ impl Agent {
         Ok(())
     }
 
-    /// Once the output is in the log: the exit record, the exit on disk, unmount, and the news.
+    /// A child does it, so that the agent can report an exit meanwhile.
+    pub(super) fn flush_if_stuck(&mut self) {
+        if self.stuck_at.take_if(|at| clock::uptime_ns() >= *at).is_some() {
+            log_failure(flush::spawn(&[], || power::sync_disks().is_err().into()).map(drop));
+        }
+    }
+
+    pub(super) fn report_flush_error(&mut self) {
+        let Some(text) = self.flush.error.clone() else { return };
+        say(&text);
+        if self.endpoint.protocol() >= Some(FLUSH_SINCE) {
+            self.send_to_node(GuestToHost::FlushFailed { text });
+        }
+    }
+
+    /// Once the output is in the log and NFS mounts are flushed: the exit record, the flush of the disks,
+    /// and the report.
     pub(super) fn close_when_over(&mut self) -> Result<bool, AgentError> {
         let give_up = self.overdue();
         // They ended with the main process, and are told of before it.
@@ -224,7 +244,8 @@ impl Agent {
             return Ok(false);
         };
         let Some(status) = *recorded else {
-            if !container.output_ended() && !give_up {
+            // A node takes a recorded exit for a clean one, so the record follows the NFS flush.
+            if !container.output_ended() && !give_up || !self.flush.is_finished() {
                 return Ok(false);
             }
             let status = ExitStatus {
@@ -233,7 +254,9 @@ impl Agent {
                 time_ns: exit.time_ns,
                 log_bytes: self.output.accepted(),
             };
-            self.output.accept_exit(status.time_ns, &codec::encode(&status));
+            if self.records_exit {
+                self.output.accept_exit(status.time_ns, &codec::encode(&status));
+            }
             *recorded = Some(status);
             return Ok(true);
         };
@@ -243,12 +266,15 @@ impl Agent {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Ending { root, .. } => {
                 log_failure(root.record_exit(&status));
-                log_failure(self.leave(root));
+                if let Err(error) = self.leave(root) {
+                    self.flush.error.get_or_insert(error.text());
+                }
                 if self.rehearsing {
                     self.finish_warm_up();
                     return Ok(true);
                 }
                 self.close(GuestStatus::Exited(status));
+                self.report_flush_error();
                 self.send_to_node(GuestToHost::Exited(status));
             }
             other @ (Phase::Idle

@@ -1,7 +1,7 @@
 //! The agent's event loop: it advances everything that is ready, then waits.
 //!
 //! ```text
-//!  Idle ── Setup ──► Starting ── Ready ──► Running ── exit ──► Ending ── output out ──► Closed
+//!  Idle ── Setup ──► Starting ── Ready ──► Running ── exit ──► Ending ── flushed ──► Closed
 //!   │                   └─ failed, or died ──────────────────────────────────────────────► │
 //!   └─ PowerOff ─► power off                       PowerOff, or nobody there ─► power off ◄┘
 //! ```
@@ -13,6 +13,7 @@
 
 mod deferred_signals;
 mod execs;
+mod flush;
 mod frozen;
 mod health;
 mod lifecycle;
@@ -41,6 +42,7 @@ use berth_model::guest::{
 use berth_wire::channel::Endpoint;
 use deferred_signals::DeferredSignals;
 use execs::ExecProcess;
+use flush::Flush;
 use frozen::Frozen;
 use health::{CHECK, Checks};
 use rustix::fd::OwnedFd;
@@ -49,6 +51,9 @@ use std::collections::{BTreeMap, VecDeque};
 const SECOND: u64 = 1_000_000_000;
 /// How long a power-off waits for the process to die and its output to go out.
 const POWER_OFF_TIMEOUT: u64 = 5 * SECOND;
+/// The disks are flushed if the process still exists this long after SIGKILL, because the node may
+/// then cut the power.
+const STUCK_AFTER: u64 = 2 * SECOND;
 const SIGKILL: u8 = 9;
 
 pub struct Agent {
@@ -94,6 +99,11 @@ pub struct Agent {
     group: Option<OwnedFd>,
     /// When to cut the power though something is not finished.
     power_off_by: Option<u64>,
+    /// When a killed process counts as stuck.
+    stuck_at: Option<u64>,
+    flush: Flush,
+    /// False in a shutdown of the host.
+    records_exit: bool,
     buffer: Vec<u8>,
 }
 
@@ -160,6 +170,9 @@ pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
         frozen: Frozen::default(),
         group: None,
         power_off_by: None,
+        stuck_at: None,
+        flush: Flush::default(),
+        records_exit: true,
         // Each transfer to or from a pipe costs two context switches, so one moves a whole pipe.
         buffer: vec![0; crate::container::PIPE],
     };
@@ -227,6 +240,8 @@ impl Agent {
         moved |= self.end_halt();
         moved |= self.thaw_in_time();
         moved |= self.interfaces.renew();
+        self.flush_if_stuck();
+        moved |= self.flush.expire();
         moved |= self.close_when_over()?;
         moved |= self.flush_to_node();
         Ok(moved)
@@ -244,7 +259,7 @@ impl Agent {
     /// When something is to happen though nothing becomes ready.
     fn deadline(&self) -> Option<u64> {
         let container = match &self.phase {
-            Phase::Closed { since, .. } => Some(since + LINGER_SECONDS * SECOND),
+            Phase::Closed { since, .. } => self.linger_until(*since),
             Phase::Starting { container, .. }
             | Phase::Running { container, .. }
             | Phase::Ending { container, .. } => container.deadline(),
@@ -255,8 +270,16 @@ impl Agent {
         let signal = self.unheard.deadline();
         let (halt, freeze) = (self.halted_until, self.frozen.deadline());
         let lease = self.interfaces.deadline();
-        let deadlines = [self.power_off_by, container, beside, check, signal, halt, freeze, lease];
-        deadlines.into_iter().flatten().min()
+        let power_off = self.flush.deadline().or(self.power_off_by);
+        [power_off, self.stuck_at, container, beside, check, signal, halt, freeze, lease]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// The log does not record a failed flush, so the guest stays until a node has heard of it.
+    fn linger_until(&self, closed_at: u64) -> Option<u64> {
+        self.flush.error.is_none().then_some(closed_at + LINGER_SECONDS * SECOND)
     }
 
     /// Whether a power-off has waited long enough.
@@ -267,7 +290,7 @@ impl Agent {
     /// Whether, and why, the power may go off now.
     fn finished(&self) -> Option<&'static str> {
         const REQUESTED: &str = "requested by the node";
-        if self.overdue() {
+        if self.overdue() && self.flush.is_finished() {
             return Some("requested by the node; the shutdown timeout expired");
         }
         let told = self.power_off_by.is_some();
@@ -276,7 +299,7 @@ impl Agent {
             Phase::Idle => told.then_some(REQUESTED),
             Phase::Closed { .. } if told && heard => Some(REQUESTED),
             Phase::Closed { since, .. } => {
-                let lingered = clock::uptime_ns() >= since + LINGER_SECONDS * SECOND;
+                let lingered = self.linger_until(*since).is_some_and(|it| clock::uptime_ns() >= it);
                 lingered.then_some("no node acknowledged the container's exit")
             }
             Phase::Starting { .. } | Phase::Running { .. } | Phase::Ending { .. } => None,

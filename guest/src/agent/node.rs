@@ -4,7 +4,7 @@ use super::{Agent, POWER_OFF_TIMEOUT, Phase, SECOND, SIGKILL, log_failure};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
 use crate::{cgroup, clock};
-use berth_model::guest::{GuestNics, GuestStatus, GuestToHost, HostToGuest};
+use berth_model::guest::{FLUSH_SECONDS, GuestNics, GuestStatus, GuestToHost, HostToGuest};
 use berth_wire::channel::{Full, TO_GUEST_MESSAGE_MAX};
 use berth_wire::codec;
 use std::collections::VecDeque;
@@ -33,6 +33,7 @@ impl Agent {
                 uptime_ns: clock::uptime_ns(),
                 standing: self.current_status(),
             };
+            self.report_flush_error();
             self.send_to_node(ready);
             self.send_health();
         }
@@ -101,14 +102,23 @@ impl Agent {
             HostToGuest::FreezeVolume { volume, seconds } => self.freeze_volume(volume, seconds),
             HostToGuest::SetNics(nics) => self.set_nics(nics),
             HostToGuest::Module(chunk) => self.relay_module_chunk(&chunk),
-            HostToGuest::PowerOff => {
-                // Who writes to a frozen volume does not even die.
-                self.frozen.hurry();
-                self.power_off_by.get_or_insert(clock::uptime_ns() + POWER_OFF_TIMEOUT);
-                self.signal(SIGKILL);
+            HostToGuest::PowerOff => self.begin_power_off(),
+            HostToGuest::HostShutdown => {
+                self.records_exit = false;
+                self.begin_power_off();
             }
         }
         Ok(())
+    }
+
+    fn begin_power_off(&mut self) {
+        // A process that writes to a frozen volume does not even die.
+        self.frozen.hurry();
+        // An exiting process writes its open NFS files back.
+        let writes_nfs = self.container().is_some_and(|it| !it.nfs_mounts.is_empty());
+        let timeout = if writes_nfs { FLUSH_SECONDS * SECOND } else { POWER_OFF_TIMEOUT };
+        self.power_off_by.get_or_insert(clock::uptime_ns() + timeout);
+        self.signal(SIGKILL);
     }
 
     /// Before `Setup`, the NICs are only recorded. `Setup` reports any failure to configure them.

@@ -1,5 +1,6 @@
 //! The reports that the child sends to the agent before it executes the container's program.
 
+use super::NfsMount;
 use crate::error::{AgentError, ErrorContext as _};
 use crate::source::Source;
 use berth_model::guest::StartFailure;
@@ -16,6 +17,8 @@ use std::mem::MaybeUninit;
 pub enum ChildReport {
     /// The master of the process's terminal.
     Terminal(OwnedFd),
+    /// A writable NFS mount, which the agent flushes after the exit.
+    NfsMount(NfsMount),
     /// The next thing is exec, which closes the socket.
     Ready,
     Failed(StartFailure),
@@ -24,6 +27,7 @@ pub enum ChildReport {
 }
 
 const TERMINAL: u8 = b'T';
+const NFS_MOUNT: u8 = b'N';
 const READY: u8 = b'R';
 const FAILED: u8 = b'F';
 
@@ -55,6 +59,9 @@ pub fn receive(source: &mut Source) -> Result<Option<ChildReport>, AgentError> {
     Ok(Some(match (bytes[..count].split_first(), descriptor) {
         (None, _) => ChildReport::End,
         (Some((&TERMINAL, _)), Some(master)) => ChildReport::Terminal(master),
+        (Some((&NFS_MOUNT, name)), Some(file)) => {
+            ChildReport::NfsMount(NfsMount { volume: String::from_utf8_lossy(name).into(), file })
+        }
         (Some((&READY, _)), _) => ChildReport::Ready,
         (Some((&FAILED, [code, text @ ..])), _) => ChildReport::Failed(StartFailure {
             code: *code,
@@ -67,13 +74,22 @@ pub fn receive(source: &mut Source) -> Result<Option<ChildReport>, AgentError> {
 }
 
 pub fn send_terminal(socket: &OwnedFd, master: BorrowedFd<'_>) -> Result<(), AgentError> {
+    send_descriptor(socket, &[TERMINAL], master).during(|| "send the terminal to the agent")
+}
+
+pub fn send_nfs_mounts(socket: &OwnedFd, mounts: &[NfsMount]) -> Result<(), AgentError> {
+    mounts.iter().try_for_each(|NfsMount { volume, file }| {
+        send_descriptor(socket, &[&[NFS_MOUNT], volume.as_bytes()].concat(), file.as_fd())
+            .during(|| format!("send the mount of volume {volume} to the agent"))
+    })
+}
+
+fn send_descriptor(socket: &OwnedFd, message: &[u8], fd: BorrowedFd<'_>) -> Result<(), Errno> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    let descriptors = [master];
+    let descriptors = [fd];
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    sendmsg(socket, &[IoSlice::new(&[TERMINAL])], &mut control, SendFlags::empty())
-        .map(drop)
-        .during(|| "send the terminal to the agent")
+    sendmsg(socket, &[IoSlice::new(message)], &mut control, SendFlags::empty()).map(drop)
 }
 
 pub fn send_ready(socket: &OwnedFd) -> Result<(), AgentError> {

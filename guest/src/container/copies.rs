@@ -18,11 +18,17 @@ pub struct DetachedCopy {
     is_directory: bool,
 }
 
+pub fn of(spec: &GuestSpec) -> impl Iterator<Item = FileCopy> {
+    spec.volumes.iter().filter_map(|text| match Mount::read(text) {
+        Mount::Copy(copy) => Some(copy),
+        Mount::Own(_) | Mount::Volume(_) | Mount::Device(_) => None,
+    })
+}
+
 /// Call this while the delta disk is still mounted.
 pub fn take(spec: &GuestSpec) -> Result<Vec<DetachedCopy>, AgentError> {
     let mut copies = Vec::new();
-    for text in &spec.volumes {
-        let Mount::Copy(copy) = Mount::read(text) else { continue };
+    for copy in of(spec) {
         let mut source = format!("{COPIES}{}", copy.source);
         let is_missing = fs::symlink_metadata(&source).is_err();
         // An inspection may be the one that makes the copy.

@@ -58,8 +58,15 @@ fn start(spec: &GuestSpec, volume: VolumeId, link: StorageLink) -> Result<OwnedF
     for directory in [&exported, &clients] {
         fs::create_dir_all(directory).during(|| format!("create {directory}"))?;
     }
+    // Before any client can read a file that an interrupted push left half written.
+    crate::operation::recover_files(&volumes::home(volume));
     mount_bind(volumes::home(volume), &exported).during(|| format!("mount {exported}"))?;
     mount("nfsd", CONTROL, "nfsd", MountFlags::empty(), c"").during(|| "mount nfsd")?;
+    if !std::path::Path::new(CONTROL).join("nfsv4recoverydir").exists() {
+        return Err(AgentError::new(
+            "the guest kernel lacks CONFIG_NFSD_LEGACY_CLIENT_TRACKING; install another with berth assets",
+        ));
+    }
     // Without delegations, a dead client cannot delay another client's open.
     fs::write("/proc/sys/fs/leases-enable", "0").during(|| "disable file leases")?;
     export(&[&root, &exported])?;

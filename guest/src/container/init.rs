@@ -1,7 +1,7 @@
 //! The child that becomes PID 1 of the container, from fork to exec. The steps that it shares with
 //! execs are here too.
 
-use super::{ChildFds, child_report, file_server, mounts, reaper, terminal};
+use super::{ChildFds, NfsMount, child_report, file_server, mounts, reaper, terminal};
 use crate::account::{self, Account};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::{capabilities, cgroup, environment, modprobe, program, syscalls};
@@ -44,8 +44,9 @@ pub fn run(spec: &GuestSpec, given: ChildFds) -> ! {
 /// Keeps the container's files and namespaces available for guest operations, and is otherwise
 /// idle.
 fn hold_namespaces(spec: &GuestSpec, given: ChildFds) -> ! {
-    let ready = set_up_namespaces(spec).and_then(|()| {
+    let ready = set_up_namespaces(spec).and_then(|nfs_mounts| {
         let signals = syscalls::block_signals().during(|| "block signals")?;
+        child_report::send_nfs_mounts(&given.verdicts, &nfs_mounts)?;
         child_report::send_ready(&given.verdicts)?;
         Ok(signals)
     });
@@ -99,7 +100,7 @@ impl From<AgentError> for StartFailure {
 }
 
 /// The container's namespaces with its files in them.
-fn set_up_namespaces(spec: &GuestSpec) -> Result<(), AgentError> {
+fn set_up_namespaces(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     cgroup::join()?;
     // The container sees its own group as the root of all.
     syscalls::unshare_cgroup().during(|| "enter a cgroup namespace")?;
@@ -107,8 +108,9 @@ fn set_up_namespaces(spec: &GuestSpec) -> Result<(), AgentError> {
     let domain = if spec.domain_name.is_empty() { "(none)" } else { &spec.domain_name };
     rustix::system::setdomainname(domain.as_bytes()).during(|| "set the domain name")?;
     umask(rustix::fs::Mode::from_raw_mode(0o022));
-    mounts::enter(spec)?;
-    rustix::process::setsid().during(|| "start a session").map(drop)
+    let nfs_mounts = mounts::enter(spec)?;
+    rustix::process::setsid().during(|| "start a session")?;
+    Ok(nfs_mounts)
 }
 
 fn prepare(spec: &GuestSpec, given: &ChildFds) -> Result<Program, StartFailure> {
@@ -118,7 +120,7 @@ fn prepare(spec: &GuestSpec, given: &ChildFds) -> Result<Program, StartFailure> 
         modprobe::load("ip_tables");
         modprobe::load("ip6_tables");
     }
-    set_up_namespaces(spec)?;
+    let nfs_mounts = set_up_namespaces(spec)?;
     let account = account::look_up(&spec.process.user, &spec.process.groups)
         .map_err(|text| StartFailure { code: 128, text })?;
     connect_stdio(&spec.process, given, &account, true)?;
@@ -130,7 +132,10 @@ fn prepare(spec: &GuestSpec, given: &ChildFds) -> Result<Program, StartFailure> 
     mounts::set_kernel(spec)?;
     mounts::protect(spec)?;
     std::env::set_current_dir(directory).during(|| format!("chdir to cwd ({directory:?})"))?;
-    become_program(&spec.process, &account, &spec.hostname)
+    let program = become_program(&spec.process, &account, &spec.hostname)?;
+    // Last, so that this process unmounts them if the start fails. That could block the agent.
+    child_report::send_nfs_mounts(&given.verdicts, &nfs_mounts)?;
+    Ok(program)
 }
 
 /// The last steps, the same for every process: limits, user, program.

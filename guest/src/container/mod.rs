@@ -53,6 +53,12 @@ pub struct ChildFds {
     pub stdio: Option<[OwnedFd; 3]>,
 }
 
+/// An open file on a volume's NFS mount. It keeps the mount after the container has exited.
+pub struct NfsMount {
+    pub volume: String,
+    pub file: OwnedFd,
+}
+
 pub struct Process {
     /// In the agent's numbering.
     pub pid: u32,
@@ -65,6 +71,10 @@ pub struct Process {
     pub stderr: Option<Source>,
     /// `None` if stdin is closed, or not yet there.
     pub stdin: Option<Source>,
+    /// The writable ones of the main process.
+    pub nfs_mounts: Vec<NfsMount>,
+    /// The sources of the main process's copies of pushed files.
+    copies: Vec<String>,
     terminal: bool,
     lines: LineBuffer,
     /// Whether the node may send stdin at all.
@@ -86,7 +96,8 @@ impl Process {
             init::run(spec, given);
         }
         drop(given);
-        Process::new(pid, MAIN, spec.process.stdio, ours, poller)
+        let copies = copies::of(spec).map(|copy| copy.source).collect();
+        Ok(Process { copies, ..Process::new(pid, MAIN, spec.process.stdio, ours, poller)? })
     }
 
     /// Starts a process beside the main one.
@@ -110,7 +121,7 @@ impl Process {
     ) -> Result<Process, AgentError> {
         let stdio = Stdio::Pipes { stdin: true };
         self.fork_exec_child(number, stdio, poller, |main, given| {
-            operation::run(errand, main, given)
+            operation::run(errand, main, &self.copies, given)
         })
     }
 
@@ -161,6 +172,8 @@ impl Process {
             stdin: register(End::Stdin, stdin)?,
             stdout: register(End::Stdout, stdout)?,
             stderr: register(End::Stderr, stderr)?,
+            nfs_mounts: Vec::new(),
+            copies: Vec::new(),
             terminal,
             lines: LineBuffer::default(),
             wants_stdin,
@@ -181,6 +194,7 @@ impl Process {
                     }
                     self.stdout = Some(self.register(poller, End::Stdout, master)?);
                 }
+                ChildReport::NfsMount(mount) => self.nfs_mounts.push(mount),
                 ChildReport::Ready => {
                     let first = self.number == MAIN;
                     self.ready = Some(if first { 1 } else { number_inside(self.pid) });

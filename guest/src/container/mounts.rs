@@ -5,6 +5,7 @@
 //! SYS_ADMIN can unmount its root and see the initramfs, which holds only the agent's executable.
 //! All further mounts are made from inside the root, so links in the image cannot escape it.
 
+use super::NfsMount;
 use super::copies::{self, DetachedCopy};
 use super::volumes::{DetachedVolume, Volumes};
 use crate::error::{AgentError, ErrorContext as _};
@@ -56,8 +57,8 @@ const LINKS: [(&str, &str); 6] = [
 ];
 
 /// Makes the overlay the root of this namespace, with everything in it that a container expects.
-/// The caller is in a mount namespace of its own.
-pub fn enter(spec: &GuestSpec) -> Result<(), AgentError> {
+/// The caller is in a mount namespace of its own. Returns the writable NFS mounts.
+pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     mount_change("/", private).during(|| "make mounts private")?;
     let files = detached_host_files()?;
@@ -102,7 +103,9 @@ pub fn enter(spec: &GuestSpec) -> Result<(), AgentError> {
         }
         attach(file, &path)?;
     }
-    volumes.filled()
+    let nfs_mounts = std::mem::take(&mut volumes.nfs_mounts);
+    volumes.filled()?;
+    Ok(nfs_mounts)
 }
 
 /// What is mounted at a path of the container, over the image's files.

@@ -109,15 +109,28 @@ pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Agen
 
 /// Other containers that want to fill the directory wait until the file is closed.
 pub fn lock(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
-    let name = directory.file_name().unwrap_or_default().display();
-    // Beside the directory, for in it it would be found by programs that want an empty one.
-    let path = directory.with_file_name(format!(".{name}.lock"));
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false);
-    let locking = || format!("lock {name} on {}", export.server);
-    let file = for_owner(export, || options.open(&path)).during(locking)?;
+    let locking = || format!("lock {} on {}", name(directory), export.server);
+    let file = open_lock_file(export, directory).during(locking)?;
     flock(&file, FlockOperation::LockExclusive).during(locking)?;
     Ok(file)
+}
+
+/// A file on the directory's file system. The directory may be readable only by the container's user.
+pub fn open(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
+    let opened = File::open(directory).or_else(|_| open_lock_file(export, directory));
+    opened.during(|| format!("open {} on {}", name(directory), export.server))
+}
+
+fn open_lock_file(export: &NfsExport, directory: &Path) -> io::Result<File> {
+    // Beside the directory, because some programs need that to be empty.
+    let path = directory.with_file_name(format!(".{}.lock", name(directory)));
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false);
+    for_owner(export, || options.open(&path))
+}
+
+fn name(directory: &Path) -> std::ffi::os_str::Display<'_> {
+    directory.file_name().unwrap_or_default().display()
 }
 
 /// Makes something as the owner that the export is to have, and as root if he may not: a server may listen

@@ -8,15 +8,16 @@
 //! the image only at the container's first start. Docker does this when the container is created.
 
 use super::mounts::{attach, make_directory, make_file};
-use super::{nfs, populate};
+use super::{NfsMount, nfs, populate};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::root::DELTA;
-use crate::volumes::{home, mounted, mounts};
+use crate::volumes::{home, mounted, mounts, open_subpath};
+use berth_model::files::FILES_VOLUME;
 use berth_model::guest::GuestSpec;
 use berth_model::shared_volume::storage_links;
 use berth_model::volume::{Volume, VolumeMount, VolumePlace};
 use rustix::fd::{AsRawFd as _, OwnedFd};
-use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, open, openat, openat2};
+use rustix::fs::{FileType, Mode, OFlags, fstat, open, openat};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, OpenTreeFlags, UnmountFlags, mount_remount, open_tree, unmount};
 use std::fs::File;
@@ -28,6 +29,7 @@ const FILLED: &str = "filled";
 #[derive(Default)]
 pub struct Volumes {
     pub mounts: Vec<DetachedVolume>,
+    pub nfs_mounts: Vec<NfsMount>,
     /// The delta disk, if it is yet to be told [`FILLED`].
     delta: Option<OwnedFd>,
     /// An inspection has no shared volumes, so it cannot populate them all.
@@ -54,6 +56,7 @@ impl Volumes {
         }
         let volumes = mounted(&wanted);
         let (mut locks, links) = (Vec::new(), storage_links(&spec.volumes));
+        let mut nfs_mounts = Vec::new();
         // In the order of ids, so that two containers never wait for each other.
         for (volume, writes) in volumes.values() {
             if let VolumePlace::Nfs { export, directory } = &volume.place {
@@ -65,6 +68,8 @@ impl Volumes {
                 nfs::make(export, &home, directory)?;
                 if *writes {
                     locks.push(nfs::lock(export, &source_path(volume))?);
+                    let file = nfs::open(export, &source_path(volume))?.into();
+                    nfs_mounts.push(NfsMount { volume: volume.name.clone(), file });
                 }
             }
         }
@@ -84,7 +89,7 @@ impl Volumes {
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
             Some(open(DELTA, flags, Mode::empty()).during(|| format!("open {DELTA}"))?)
         };
-        Ok(Volumes { mounts, delta, is_inspection: spec.visit, _locks: locks })
+        Ok(Volumes { mounts, nfs_mounts, delta, is_inspection: spec.visit, _locks: locks })
     }
 
     /// In the new root, before anything hides what the image has.
@@ -146,19 +151,16 @@ impl DetachedVolume {
 
 /// The volume, or a file or directory in it, as a detached mount. No link in `subpath` leads out of the volume.
 fn detach(volume: &Volume, subpath: &str) -> Result<OwnedFd, AgentError> {
-    let (name, path_only) = (&volume.name, OFlags::PATH | OFlags::CLOEXEC);
-    let taking = || format!("clone the mount of volume {name}");
-    let mut source = open(source_path(volume), path_only, Mode::empty()).during(taking)?;
-    if !subpath.is_empty() {
-        source = match openat2(&source, subpath, path_only, Mode::empty(), ResolveFlags::BENEATH) {
-            Err(Errno::XDEV) => {
-                return Err(AgentError::new(format!("path {subpath} is outside of volume {name}")));
-            }
-            opened => opened.during(|| format!("cannot access path {subpath} of volume {name}"))?,
-        };
-    }
+    let name = &volume.name;
+    let source = match open_subpath(&source_path(volume), subpath, name == FILES_VOLUME) {
+        Err(Errno::XDEV) => {
+            return Err(AgentError::new(format!("path {subpath} is outside of volume {name}")));
+        }
+        opened => opened.during(|| format!("cannot access path {subpath} of volume {name}"))?,
+    };
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    open_tree(&source, "", flags | OpenTreeFlags::AT_EMPTY_PATH).during(taking)
+    open_tree(&source, "", flags | OpenTreeFlags::AT_EMPTY_PATH)
+        .during(|| format!("clone the mount of volume {name}"))
 }
 
 /// Where a volume's own directory is before it is taken.

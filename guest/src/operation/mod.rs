@@ -11,6 +11,7 @@ mod changes;
 mod connect;
 mod export;
 mod files;
+mod forward;
 mod pack;
 mod processes;
 mod unpack;
@@ -20,6 +21,7 @@ use crate::{container::ChildFds, container::child_report, syscalls};
 use berth_model::container::guest_operation::{GuestOperation, PathInfo};
 use berth_model::guest::StartFailure;
 use berth_wire::codec;
+pub use files::recover as recover_files;
 use rustix::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::fs::File;
 use std::io::{Error, ErrorKind, Write as _};
@@ -31,11 +33,11 @@ pub use unpack::Properties;
 const MISSING: u8 = 127;
 const FAILED: u8 = 126;
 
-/// Does it and ends.
-pub fn run(errand: GuestOperation, main: &OwnedFd, given: ChildFds) -> ! {
+/// Performs the operation and exits. `copies` are the pushed paths that the container has mounted.
+pub fn run(errand: GuestOperation, main: &OwnedFd, copies: &[String], given: ChildFds) -> ! {
     let prepared = connect(main, &given).map_err(StartFailure::from).and_then(|()| {
         syscalls::reset_signals();
-        prepare(errand, main)
+        prepare(errand, main, copies.to_vec())
     });
     let work = match prepared {
         Ok(work) => work,
@@ -77,7 +79,11 @@ fn connect(main: &OwnedFd, given: &ChildFds) -> Result<(), AgentError> {
 }
 
 /// All that can fail before there is an answer.
-fn prepare(errand: GuestOperation, main: &OwnedFd) -> Result<Work, StartFailure> {
+fn prepare(
+    errand: GuestOperation,
+    main: &OwnedFd,
+    copies: Vec<String>,
+) -> Result<Work, StartFailure> {
     let enter = || syscalls::enter_namespaces(main).during(|| "enter the container's namespaces");
     match errand {
         // These two look from outside.
@@ -114,24 +120,41 @@ fn prepare(errand: GuestOperation, main: &OwnedFd) -> Result<Work, StartFailure>
         }
         // These look from outside too.
         GuestOperation::Files(operation) => Ok(Box::new(move || {
-            files::run(operation, whole(rustix::stdio::stdin())?, whole(rustix::stdio::stdout())?)
+            let (input, out) = (whole(rustix::stdio::stdin())?, whole(rustix::stdio::stdout())?);
+            files::run(operation, &copies, input, out)
         })),
         GuestOperation::Export => pack_whole(crate::root::ROOT, export::ExportScope::All),
         GuestOperation::PackChanges => pack_whole(crate::root::UPPER, export::ExportScope::Changes),
         GuestOperation::Unpack { path, keep_kinds, owner } => {
             enter()?;
-            let path = absolute(&path);
-            if !std::fs::metadata(&path).map_err(|error| refused(&path, &error))?.is_dir() {
-                let text = "extraction point is not a directory".to_string();
-                return Err(StartFailure { code: FAILED, text });
-            }
-            let owner = owner.map(|user| crate::account::look_up(&user, &[])).transpose();
-            let owner = owner.map_err(|text| StartFailure { code: FAILED, text })?;
-            let owner = owner.map(|account| (account.uid, account.gid));
-            let rules = unpack::UnpackOptions { keep_kinds, owner };
+            let (path, rules) = prepare_unpack(&path, keep_kinds, owner)?;
             Ok(Box::new(move || unpack::unpack(whole(rustix::stdio::stdin())?, &path, &rules)))
         }
+        GuestOperation::UnpackOffline { path, keep_kinds, owner, mounts } => {
+            enter()?;
+            let (path, rules) = prepare_unpack(&path, keep_kinds, owner)?;
+            Ok(Box::new(move || {
+                let input = whole(rustix::stdio::stdin())?;
+                write(&forward::unpack(input, &path, &rules, &mounts)?)
+            }))
+        }
     }
+}
+
+fn prepare_unpack(
+    path: &str,
+    keep_kinds: bool,
+    owner: Option<String>,
+) -> Result<(PathBuf, unpack::UnpackOptions), StartFailure> {
+    let path = absolute(path);
+    if !std::fs::metadata(&path).map_err(|error| refused(&path, &error))?.is_dir() {
+        let text = "extraction point is not a directory".to_string();
+        return Err(StartFailure { code: FAILED, text });
+    }
+    let owner = owner.map(|user| crate::account::look_up(&user, &[])).transpose();
+    let owner = owner.map_err(|text| StartFailure { code: FAILED, text })?;
+    let owner = owner.map(|account| (account.uid, account.gid));
+    Ok((path, unpack::UnpackOptions { keep_kinds, owner }))
 }
 
 fn pack_whole(root: &'static str, what: export::ExportScope) -> Result<Work, StartFailure> {

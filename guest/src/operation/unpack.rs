@@ -27,6 +27,16 @@ pub struct UnpackOptions {
 }
 
 pub fn unpack(input: impl Read, into: &Path, rules: &UnpackOptions) -> Result<(), AgentError> {
+    unpack_except(input, into, rules, |_, _| Ok(false))
+}
+
+/// Skips each entry for which `divert` returns true.
+pub fn unpack_except(
+    input: impl Read,
+    into: &Path,
+    rules: &UnpackOptions,
+    mut divert: impl FnMut(&TarEntry, &mut dyn Read) -> Result<bool, AgentError>,
+) -> Result<(), AgentError> {
     let mut archive = TarStream::new(BufReader::with_capacity(64 << 10, input));
     let top = into.canonicalize().during(|| format!("find {}", into.display()))?;
     let locate = |name: &[u8]| {
@@ -41,6 +51,9 @@ pub fn unpack(input: impl Read, into: &Path, rules: &UnpackOptions) -> Result<()
     let unreadable = |error| AgentError::new(format!("read the archive: {error}"));
     let mut directories = Vec::new();
     while let Some(entry) = archive.next_entry().map_err(unreadable)? {
+        if divert(&entry, &mut archive)? {
+            continue;
+        }
         let target = locate(&entry.path)?;
         let linked =
             if let TarKind::Link(first) = &entry.kind { Some(locate(first)?) } else { None };
@@ -150,7 +163,7 @@ fn leads_into(top: &Path, path: &Path) -> bool {
 }
 
 /// `None` for a name that climbs out.
-fn below(into: &Path, name: &Path) -> Option<PathBuf> {
+pub fn below(into: &Path, name: &Path) -> Option<PathBuf> {
     let mut target = into.to_path_buf();
     for part in name.components() {
         match part {

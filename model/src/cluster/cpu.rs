@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::host::{Accelerator, HostFacts};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// Label of a host: the highest level that it can give a guest. Label of a cluster with the model [`AUTO`]: the
@@ -10,6 +10,11 @@ use std::fmt;
 pub const CPU_LEVEL_LABEL: &str = "berth.cpu-level";
 /// Label of a host with KVM: the vendor of its CPU, which guests see.
 pub const CPU_VENDOR_LABEL: &str = "berth.cpu-vendor";
+/// Label of a host with KVM: the flags for isolation and mitigations that it can give a guest, separated by
+/// commas. Label of a cluster: those in effect. Only a cluster with this label, even empty, checks CPU flags.
+pub const CPU_PROTECTIONS_LABEL: &str = "berth.cpu-protections";
+/// Label of a host: the flags that its QEMU knows and cannot give a guest.
+pub const CPU_LACKS_LABEL: &str = "berth.cpu-lacks";
 /// The CPU model of a cluster that gives guests the best level that all its hosts have.
 pub const AUTO: &str = "auto";
 
@@ -64,7 +69,15 @@ impl fmt::Display for CpuLevel {
     }
 }
 
+fn listed<'a>(labels: &'a BTreeMap<String, String>, label: &str) -> BTreeSet<&'a str> {
+    labels.get(label).into_iter().flat_map(|it| it.split(',')).filter(|it| !it.is_empty()).collect()
+}
+
 impl HostFacts {
+    pub fn cpu_protections(&self) -> BTreeSet<&str> {
+        listed(&self.labels, CPU_PROTECTIONS_LABEL)
+    }
+
     /// `None` for a simulated host, which executes no guest code and fits every cluster.
     pub fn cpu_level(&self) -> Option<CpuLevel> {
         (self.accelerator != Accelerator::Simulated).then(|| CpuLevel::in_labels(&self.labels))
@@ -85,9 +98,44 @@ impl Cluster {
         }
     }
 
-    /// Its CPU model, with `auto` replaced by the current level.
+    pub fn checks_cpu_flags(&self) -> bool {
+        self.meta.labels.contains_key(CPU_PROTECTIONS_LABEL)
+    }
+
+    /// The protections that its guests get. A `-flag` in its model turns one off.
+    pub fn cpu_protections(&self) -> BTreeSet<&str> {
+        let mut all = listed(&self.meta.labels, CPU_PROTECTIONS_LABEL);
+        all.retain(|flag| {
+            !self.policy.cpu_model.split(',').any(|it| it.strip_prefix('-') == Some(flag))
+        });
+        all
+    }
+
+    /// The flags of its guests that the host cannot give them.
+    pub fn cpu_flags_missing_on(&self, host: &HostFacts) -> BTreeSet<&str> {
+        if !self.checks_cpu_flags() || host.cpu_level().is_none() {
+            return BTreeSet::new();
+        }
+        let (offered, lacking) = (host.cpu_protections(), listed(&host.labels, CPU_LACKS_LABEL));
+        let asked = self.policy.cpu_model.split(',').filter_map(|flag| flag.strip_prefix('+'));
+        let asked = asked.filter(|flag| lacking.contains(flag.replace('_', "-").as_str()));
+        self.cpu_protections().into_iter().filter(|it| !offered.contains(it)).chain(asked).collect()
+    }
+
+    /// Its protections and the flags of its model, such as `,+pcid,-aes`, as far as `host` has them.
+    pub fn cpu_flags_on(&self, host: Option<&HostFacts>) -> String {
+        let missing = host.map(|host| self.cpu_flags_missing_on(host)).unwrap_or_default();
+        let own: Vec<&str> = self.policy.cpu_model.split(',').skip(1).collect();
+        let added = self.cpu_protections().into_iter().map(|flag| format!("+{flag}"));
+        let added = added.filter(|flag| !own.contains(&flag.as_str()));
+        let all = added.chain(own.iter().map(|flag| (*flag).to_owned()));
+        let all = all.filter(|flag| flag.strip_prefix('+').is_none_or(|it| !missing.contains(it)));
+        all.flat_map(|flag| [",".to_owned(), flag]).collect()
+    }
+
+    /// Its CPU model, with `auto` replaced by the current level and protections.
     pub fn cpu_model_name(&self) -> String {
-        let (name, flags) = split_flags(&self.policy.cpu_model);
+        let (name, flags) = (split_flags(&self.policy.cpu_model).0, self.cpu_flags_on(None));
         format!("{}{flags}", self.cpu_level().map_or(name, |level| level.name()))
     }
 
@@ -100,7 +148,9 @@ impl Cluster {
         };
         match (model(self), model(other)) {
             ((Some(own), flags), (Some(theirs), other_flags)) => {
-                own >= theirs && flags == other_flags
+                own >= theirs
+                    && flags == other_flags
+                    && other.cpu_protections().is_subset(&self.cpu_protections())
             }
             _ => self.policy.cpu_model == other.policy.cpu_model,
         }
@@ -109,7 +159,7 @@ impl Cluster {
     /// The CPU model of a VM that starts on `host`. A host below the cluster's level is in maintenance, but may
     /// still boot a VM to copy files from a stopped container.
     pub fn cpu_model_on(&self, host: &HostFacts) -> String {
-        let (name, flags) = split_flags(&self.policy.cpu_model);
+        let (name, flags) = (split_flags(&self.policy.cpu_model).0, self.cpu_flags_on(Some(host)));
         let level =
             self.cpu_level().map(|level| host.cpu_level().map_or(level, |own| own.min(level)));
         format!("{}{flags}", level.map_or(name, |level| level.model()))

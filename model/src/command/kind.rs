@@ -93,6 +93,7 @@ impl CommandBody {
             CommandBody::InspectVolume { .. } => "inspect_volume",
             CommandBody::MountFilesLive { .. } => "mount_files_live",
             CommandBody::SetEndpointLabels { .. } => "set_endpoint_labels",
+            CommandBody::KeepInUse { .. } => "keep_in_use",
         }
     }
 
@@ -183,6 +184,7 @@ impl CommandBody {
             | CommandBody::UndrainCluster { .. }
             | CommandBody::ReconcileFileServer { .. }
             | CommandBody::InspectVolume { .. }
+            | CommandBody::KeepInUse { .. }
             | CommandBody::ReleaseBrake { .. } => false,
         }
     }
@@ -190,6 +192,9 @@ impl CommandBody {
     /// The cell's level must be as high for it to be taken. What a release adds names its own here,
     /// before the row for all others. There is no cell yet when one is founded, and so no level.
     pub fn level(&self) -> FeatureLevel {
+        if matches!(self, CommandBody::KeepInUse { .. }) {
+            return FeatureLevel::SYSTEM_VMS;
+        }
         if matches!(
             self,
             CommandBody::InspectVolume { .. }

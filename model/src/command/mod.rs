@@ -458,4 +458,8 @@ pub enum CommandBody {
         endpoint: EndpointId,
         labels: Vec<(String, Option<String>)>,
     },
+    /// Renews the lease of a running system VM; see [`crate::system_vm`].
+    KeepInUse {
+        id: ContainerId,
+    },
 }

@@ -4,6 +4,7 @@
 //!
 //! Paths are resolved inside the container, and symbolic links cannot escape it.
 
+use crate::files::{FilesOperation, StoreRequest};
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -32,10 +33,54 @@ pub enum GuestOperation {
     /// Writes what differs from the image as a tar archive, as a layer of images has it.
     PackChanges,
     /// An operation on pushed files.
-    Files(crate::files::FilesOperation),
+    Files(FilesOperation),
     /// Relays its input and output to a Unix socket, once that accepts connections. It updates the
     /// socket's modification time, so that the server can tell when it was last used.
     Connect { path: String },
+    /// As `Unpack`, in a stopped container that lacks some of its mounts. For each forwarded mount, in
+    /// order, it writes a length (32 bits, little-endian) and a tar archive of the entries below it.
+    UnpackOffline {
+        path: String,
+        keep_kinds: bool,
+        owner: Option<String>,
+        mounts: Vec<OfflineMount>,
+    },
+}
+
+impl GuestOperation {
+    /// Whether it is part of a copy into the mounts of a stopped container.
+    pub const fn is_offline_copy(&self) -> bool {
+        matches!(
+            self,
+            GuestOperation::UnpackOffline { .. }
+                | GuestOperation::Files(FilesOperation::Store {
+                    request: StoreRequest::Unpack { .. },
+                    ..
+                })
+        )
+    }
+}
+
+/// The limit on the entries that one `UnpackOffline` forwards. The guest holds them in memory.
+pub const FORWARDED_MAX: usize = 16 << 20;
+
+/// A mount of a stopped container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfflineMount {
+    pub path: String,
+    pub access: OfflineAccess,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OfflineAccess {
+    /// The inspection has it mounted.
+    Direct,
+    /// It is on a shared volume. `is_new` if the first start has yet to populate it from the image.
+    Forwarded {
+        is_new: bool,
+    },
+    ReadOnly,
+    Tmpfs,
 }
 
 /// A process of the container.

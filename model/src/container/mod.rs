@@ -248,7 +248,8 @@ pub struct Exit {
     /// without reporting a status (power lost, hypervisor killed).
     pub code: i32,
     pub oom_killed: bool,
-    /// Why the process did not start, or why the VM stopped without a status. Otherwise empty.
+    /// Why the process did not start, why the VM stopped without a status, or why writes may be lost.
+    /// Otherwise empty.
     pub error: String,
 }
 
@@ -258,7 +259,21 @@ const LOST_WITH_HOST: &str = "the VM stopped without an exit status while its no
 /// The same for [`Exit::lost_disk`].
 const LOST_DISK: &str = "the VM was stopped because NFS no longer served its open disks";
 
+/// Part of the error of a run whose cached writes were not flushed. Schedulers match it, so it never
+/// changes.
+const WRITES_MAY_BE_LOST: &str = "recent writes may be lost";
+
 impl Exit {
+    /// The same exit, with an error that says why cached writes were not flushed.
+    pub fn not_flushed(self, reason: &str) -> Exit {
+        Exit { error: format!("{reason}; {WRITES_MAY_BE_LOST}"), ..self }
+    }
+
+    /// Whether the flush failed, or the VM stopped without an exit status.
+    pub fn may_have_lost_writes(&self) -> bool {
+        self.error.contains(WRITES_MAY_BE_LOST) || self.code == 255 && !self.error.is_empty()
+    }
+
     /// Of a VM that its node ended because an NFS server had dropped the locks on its disks.
     pub fn lost_disk() -> Exit {
         Exit { code: 255, oom_killed: false, error: LOST_DISK.to_owned() }
@@ -355,6 +370,11 @@ impl ContainerSpec {
             }
         }
         mounted
+    }
+
+    /// Whether it can write to storage that outlives it: a volume of any kind, or a live mount.
+    pub fn writes_volume(&self) -> bool {
+        self.mounts().any(|mount| matches!(mount, Mount::Volume(it) if !it.read_only))
     }
 
     /// Whether `--rm` and `rm -v` remove `volume` with this container. As in Docker Engine, that depends on

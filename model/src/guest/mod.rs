@@ -56,7 +56,7 @@ pub use crate::compat::in_guest::*;
 
 /// Versions of this protocol that this build speaks.
 pub const PROTOCOL_MIN: u16 = 3;
-pub const PROTOCOL_MAX: u16 = 8;
+pub const PROTOCOL_MAX: u16 = 9;
 /// The first version whose agents know `Halt`.
 pub const HALTS_SINCE: u16 = 4;
 /// The first version whose agents take a `Clock` gently while their container runs. Those before set the
@@ -72,6 +72,8 @@ pub const DEVICES_SINCE: u16 = 6;
 pub const SHARED_VOLUMES_SINCE: u16 = 7;
 /// The first version with pushed files and privileged containers.
 pub const FILES_SINCE: u16 = 8;
+/// The first version with `FlushFailed`, `HostShutdown` and copies into mounts of a stopped container.
+pub const FLUSH_SINCE: u16 = 9;
 
 /// Name of the virtio-serial port that carries the channel.
 pub const AGENT_PORT: &str = "berth.agent";
@@ -98,6 +100,9 @@ pub const MODULE_CHUNK_MAX: usize = 128 << 10;
 pub const LOG_RESERVE: u64 = 256;
 /// How long an ended container VM waits for `PowerOff`.
 pub const LINGER_SECONDS: u64 = 60;
+/// How long a guest waits for NFS servers to accept its cached writes. This covers the failover of
+/// a file server.
+pub const FLUSH_SECONDS: u64 = 120;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostToGuest {
@@ -151,6 +156,8 @@ pub enum HostToGuest {
     SetNics(Box<GuestNics>),
     /// The answer to `ReadModule`.
     Module(Box<ModuleChunk>),
+    /// As `PowerOff`, but no exit is recorded, so the run counts as lost with its host.
+    HostShutdown,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,6 +213,10 @@ pub enum GuestToHost {
     },
     /// Answered with `Module`. A busy node may drop it; the guest then asks again.
     ReadModule(Box<ModuleRequest>),
+    /// Cached writes could not be stored. It precedes `Exited`, and a `Ready` that reports the exit.
+    FlushFailed {
+        text: String,
+    },
 }
 
 /// Asks for a part of the file of a kernel module.

@@ -31,7 +31,7 @@ pub use crate::compat::in_stream::*;
 
 /// Versions of this protocol that this build speaks.
 pub const PROTOCOL_MIN: u16 = 4;
-pub const PROTOCOL_MAX: u16 = 6;
+pub const PROTOCOL_MAX: u16 = 7;
 
 /// Largest frame in either direction, in bytes; data comes in pieces of at most 256 KiB.
 pub const MESSAGE_MAX: usize = 8 << 20;

@@ -170,6 +170,11 @@ impl StreamRequest {
     /// The first version of the protocol that has it.
     pub const fn since(&self) -> u16 {
         match self {
+            StreamRequest::Errand { errand, .. } | StreamRequest::Visit { errand, .. }
+                if errand.is_offline_copy() =>
+            {
+                7
+            }
             StreamRequest::Errand {
                 errand: GuestOperation::Files(_) | GuestOperation::Connect { .. },
                 ..

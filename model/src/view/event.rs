@@ -21,7 +21,7 @@ pub struct EventView {
     /// Event type: `created`, `changed`, `removed`, `state`, `refused`, `displaced`, `expired`,
     /// `connected`, `silent`, `maintenance-began`, `maintenance-ended`, `host-found`,
     /// `host-fenced`, `lost`, `delta-replaced`, `brake-engaged`, `brake-released`,
-    /// `migration-began`, `migrated`, `migration-failed`, `drain-began`.
+    /// `migration-began`, `migrated`, `migration-failed`, `drain-began`, `writes-may-be-lost`.
     pub what: String,
     /// For `state`, the phase that the container VM entered. For `host-found`, the host's
     /// condition.

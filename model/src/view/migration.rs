@@ -97,6 +97,23 @@ pub struct HostDrainView {
     pub placements: Vec<String>,
 }
 
+/// The stored objects that no other host or cluster can reach. A drain does not move them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct StrandedView {
+    pub items: Vec<StrandedItemView>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct StrandedItemView {
+    /// `volume`, `container-vm` (the delta disk of a stopped one) or `image`.
+    pub kind: String,
+    pub name: String,
+    pub endpoint: String,
+    pub datastore: String,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeavingView {
     /// Id of the container VM.

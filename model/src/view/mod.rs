@@ -71,7 +71,7 @@ pub use incident::{
 pub use migration::{
     AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationOptions,
     MigrationRequest, MigrationView, MigrationsView, ProposalView, ProposedMoveView,
-    ShutdownRequest,
+    ShutdownRequest, StrandedItemView, StrandedView,
 };
 pub use monitoring::{
     MonitorCertificateRequest, MonitorRevocationRequest, MonitorRevocationView, TargetGroupView,

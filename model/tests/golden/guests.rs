@@ -112,6 +112,7 @@ fn what_a_guest_hears() {
         HostToGuest::FreezeVolume { volume: VOLUME, seconds: 9 },
         HostToGuest::SetNics(Box::new(nics())),
         HostToGuest::Module(Box::new(ModuleChunk { request: module(), size: 3, bytes: vec![4] })),
+        HostToGuest::HostShutdown,
     ];
     check(
         &messages,
@@ -135,6 +136,7 @@ fn what_a_guest_hears() {
             FreezeVolume 10107070707070707070707070707070707009
             SetNics 1101020101010101010a00000218fb7805010a00000101fd00000100000000000000000a0000024001fd00000100000000000000000a000001010a0000010901000a00000301017301016f
             Module 1201016b016d02030104
+            HostShutdown 13
         "#]],
     );
 }
@@ -171,6 +173,7 @@ fn what_a_guest_says() {
         GuestToHost::VolumeFrozen { volume: VOLUME, frozen: true },
         GuestToHost::NicsSet { slots: vec![0, 2] },
         GuestToHost::ReadModule(Box::new(module())),
+        GuestToHost::FlushFailed { text: "t".to_owned() },
     ];
     check(
         &messages,
@@ -189,6 +192,7 @@ fn what_a_guest_says() {
         VolumeFrozen 0b107070707070707070707070707070707001
         NicsSet 0c020002
         ReadModule 0d01016b016d02
+        FlushFailed 0e0174
     "#]],
     );
 }

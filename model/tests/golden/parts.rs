@@ -70,6 +70,10 @@ fn of_processes() {
 
 #[test]
 fn of_errands() {
+    use berth_model::container::guest_operation::OfflineAccess::{
+        Direct, Forwarded, ReadOnly, Tmpfs,
+    };
+    use berth_model::container::guest_operation::OfflineMount;
     use berth_model::files::{FilesOperation, StoreRequest};
     let path = || "/p".to_owned();
     let errands = [
@@ -82,6 +86,12 @@ fn of_errands() {
         GuestOperation::PackChanges,
         GuestOperation::Files(FilesOperation::UpdateCopies { paths: vec![path()] }),
         GuestOperation::Connect { path: path() },
+        GuestOperation::UnpackOffline {
+            path: path(),
+            keep_kinds: true,
+            owner: None,
+            mounts: vec![OfflineMount { path: path(), access: Tmpfs }],
+        },
     ];
     let requests = [
         StoreRequest::List { paths: vec![path()], pushed_only: true },
@@ -89,6 +99,7 @@ fn of_errands() {
         StoreRequest::Push,
         StoreRequest::Pack { paths: vec![path()] },
         StoreRequest::Remove { paths: vec![path()], force: true },
+        StoreRequest::Unpack { subpath: path(), is_files_volume: true, keep_kinds: false },
     ];
     check(
         &requests,
@@ -98,6 +109,7 @@ fn of_errands() {
         Push 02
         Pack 0301022f70
         Remove 0401022f7001
+        Unpack 05022f700100
     "#]],
     );
     check(
@@ -112,6 +124,16 @@ fn of_errands() {
         PackChanges 06
         Files 070101022f70
         Connect 08022f70
+        UnpackOffline 09022f70010001022f7003
+    "#]],
+    );
+    check(
+        &[Direct, Forwarded { is_new: true }, ReadOnly, Tmpfs],
+        &expect![[r#"
+        Direct 00
+        Forwarded 0101
+        ReadOnly 02
+        Tmpfs 03
     "#]],
     );
     check(

@@ -51,6 +51,11 @@ pub trait Hypervisor: Send + Sync + 'static {
         None
     }
 
+    /// The host labels that list CPU flags; see [`berth_model::cluster::cpu`].
+    fn cpu_labels(&self) -> std::collections::BTreeMap<String, String> {
+        std::collections::BTreeMap::new()
+    }
+
     /// The directory with `<kernel release>/<module>.ko`, from which guests load modules on demand.
     fn modules(&self) -> Option<PathBuf> {
         None

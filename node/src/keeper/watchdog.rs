@@ -3,7 +3,8 @@
 //! Guarantees:
 //! - Each feed sets the timeout so that it expires before any lease that an executing run depends
 //!   on.
-//! - A device whose timeout cannot be set that way is still fed, but fences stay weak.
+//! - Fences are strong only if the timer is known to run, and to reset the host in time. Any other
+//!   device is still fed.
 //! - Only [`Watchdog::disarm`] disarms it, so a crashed keeper must restart within seconds.
 
 use super::KeeperError;
@@ -15,8 +16,14 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-/// `WDIOC_SETTIMEOUT`, which feeds it too.
+/// `WDIOC_SETTIMEOUT`. Not every driver starts its timer with it.
 const SET_TIMEOUT: u32 = 0xc004_5706;
+/// `WDIOC_GETSUPPORT`.
+const GET_SUPPORT: u32 = 0x8028_5700;
+/// `WDIOF_MAGICCLOSE`: the timer keeps running if the keeper crashes.
+const MAGIC_CLOSE: u32 = 0x100;
+/// The identity of `ipmi_watchdog`, which has magic close but reports no options.
+const IPMI: &str = "IPMI";
 /// A device has to take so short a timeout, in seconds: no more may be left of the shortest lease.
 const SECONDS_SHORT: u64 = 3;
 /// With less it is not fed; what was set before runs out.
@@ -48,10 +55,19 @@ impl Watchdog {
         let device = File::options().write(true).open(path);
         let device =
             device.map_err(|source| KeeperError::Watchdog { path: path.to_owned(), source })?;
-        let is_short = set_timeout(&device, SECONDS_SHORT).is_ok_and(|set| set <= SECONDS_SHORT);
-        let is_strong = is_short && resets_in_time(&attribute(path, "identity"));
-        if !is_strong {
-            tracing::warn!(device = %path.display(), "the watchdog does not guarantee a reset \
+        let weakness = match arm(&device, SECONDS_SHORT)
+            .and_then(|set| Ok((set, support(&device)?)))
+        {
+            Err(error) => Some(format!("its timer cannot be set and started: {error}")),
+            Ok((set, _)) if set > SECONDS_SHORT => Some(format!("its shortest timeout is {set} s")),
+            Ok((_, (options, identity))) if identity != IPMI && options & MAGIC_CLOSE == 0 => {
+                Some(format!("{identity} stops when the keeper crashes"))
+            }
+            Ok((_, (_, identity))) => weakness(&identity),
+        };
+        let is_strong = weakness.is_none();
+        if let Some(reason) = weakness {
+            tracing::warn!(device = %path.display(), reason, "the watchdog does not guarantee a reset \
                 within {SECONDS_SHORT} s; fences are weak");
         }
         let (orders, given) = sync_channel(4);
@@ -106,12 +122,30 @@ fn feed(mut device: &File, is_strong: bool, seconds: u64) -> Option<u64> {
     // Devices have a longest timeout of their own.
     let halves = std::iter::successors(Some(seconds), |seconds| Some(seconds / 2));
     halves.take_while(|seconds| *seconds >= SECONDS_MIN).find(|seconds| {
-        if is_strong {
-            set_timeout(device, *seconds).is_ok()
-        } else {
-            device.write_all(b".").is_ok()
-        }
+        if is_strong { arm(device, *seconds).is_ok() } else { device.write_all(b".").is_ok() }
     })
+}
+
+/// Sets the timeout, and returns what the device made of it. The keep-alive after it is what starts
+/// the timer of `ipmi_watchdog`, also after a restart of the BMC, and it fails if the BMC refuses.
+fn arm(mut device: &File, seconds: u64) -> io::Result<u64> {
+    let set = set_timeout(device, seconds)?;
+    device.write_all(b".").map(|()| set)
+}
+
+/// The driver's option flags and identity.
+fn support(device: &File) -> io::Result<(u32, String)> {
+    // `struct watchdog_info`: the options, the firmware version and the identity.
+    let mut info = [0_u8; 40];
+    // SAFETY: the request writes those 40 bytes, which live until the call returns.
+    #[expect(unsafe_code, reason = "watchdogs have no safe interface")]
+    let answer = unsafe { libc::ioctl(device.as_raw_fd(), GET_SUPPORT as _, info.as_mut_ptr()) };
+    if answer < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let [a, b, c, d, _, _, _, _, identity @ ..] = info;
+    let identity = String::from_utf8_lossy(&identity).trim_end_matches('\0').to_owned();
+    Ok((u32::from_ne_bytes([a, b, c, d]), identity))
 }
 
 /// Answers what the device made of it.
@@ -132,18 +166,74 @@ pub fn resets_in_time(identity: &str) -> bool {
     !identity.starts_with("iTCO")
 }
 
+/// Why a driver with this identity gives only weak fences, although its timer runs.
+pub fn weakness(identity: &str) -> Option<String> {
+    weakness_in(Path::new("/sys"), identity)
+}
+
+fn weakness_in(sys: &Path, identity: &str) -> Option<String> {
+    if !resets_in_time(identity) {
+        return Some(format!("{identity} may reset after twice its timeout"));
+    }
+    // The driver does not report it if the BMC rejects another action or a pre-timeout.
+    let resets =
+        ipmi_parameter(sys, "action") == "reset" && ipmi_parameter(sys, "pretimeout") == "0";
+    (identity == IPMI && !resets)
+        .then(|| "ipmi_watchdog is not loaded with action=reset and pretimeout=0".to_owned())
+}
+
 /// What sysfs says of the watchdog at `path`; empty if nothing.
 pub fn attribute(path: &Path, attribute: &str) -> String {
     let path = fs::canonicalize(path).unwrap_or_default();
     let Ok(name) = path.strip_prefix("/dev") else { return String::new() };
-    let name = if name == Path::new("watchdog") { Path::new("watchdog0") } else { name };
-    let said = fs::read_to_string(Path::new("/sys/class/watchdog").join(name).join(attribute));
-    said.unwrap_or_default().trim().to_owned()
+    attribute_in(Path::new("/sys"), name, attribute)
+}
+
+fn attribute_in(sys: &Path, name: &Path, attribute: &str) -> String {
+    let is_first = name == Path::new("watchdog");
+    let class =
+        sys.join("class/watchdog").join(if is_first { Path::new("watchdog0") } else { name });
+    // `ipmi_watchdog` is not in that class. It has `/dev/watchdog` unless another driver came first.
+    if is_first && !class.exists() && sys.join("module/ipmi_watchdog").exists() {
+        return match attribute {
+            "identity" => IPMI.to_owned(),
+            _ => ipmi_parameter(sys, attribute).replace('Y', "1").replace('N', "0"),
+        };
+    }
+    fs::read_to_string(class.join(attribute)).unwrap_or_default().trim().to_owned()
+}
+
+fn ipmi_parameter(sys: &Path, name: &str) -> String {
+    let file = sys.join("module/ipmi_watchdog/parameters").join(name);
+    fs::read_to_string(file).unwrap_or_default().trim().to_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ipmi_is_strong_only_if_its_module_resets_the_host() {
+        let sys = tempfile::tempdir().unwrap();
+        let set = |file: &str, value: &str| {
+            let file = sys.path().join(file);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, format!("{value}\n")).unwrap();
+        };
+        let read = |attribute| attribute_in(sys.path(), Path::new("watchdog"), attribute);
+        assert!(weakness_in(sys.path(), IPMI).is_some(), "its parameters are unknown");
+        for (action, pretimeout, is_strong) in
+            [("reset", "0", true), ("none", "0", false), ("reset", "5", false)]
+        {
+            set("module/ipmi_watchdog/parameters/action", action);
+            set("module/ipmi_watchdog/parameters/pretimeout", pretimeout);
+            assert_eq!(weakness_in(sys.path(), &read("identity")).is_none(), is_strong);
+        }
+        set("module/ipmi_watchdog/parameters/nowayout", "Y");
+        assert_eq!(read("nowayout"), "1");
+        set("class/watchdog/watchdog0/identity", "iTCO_wdt");
+        assert!(weakness_in(sys.path(), &read("identity")).unwrap().contains("twice"));
+    }
 
     #[test]
     fn it_is_fed_only_while_there_is_time_and_disarmed_only_on_purpose() {

@@ -150,7 +150,9 @@ pub async fn run_with(
     };
     // Else the cell would take this host for one that knows no networks.
     networks.introduced().await;
-    let gatherer = FactsCollector::new(settings.clone(), machine, registrar, metrics.clone());
+    let mut labelled = settings.clone();
+    labelled.labels.extend(hypervisor.cpu_labels());
+    let gatherer = FactsCollector::new(labelled, machine, registrar, metrics.clone());
     let (gatherer, facts) = gather(gatherer).await;
     let session = Session::start(
         session::SessionContext {

@@ -14,6 +14,7 @@
 //! | `guest_link` | the resumable channel to the guest agent, with flow control for stdin |
 //! | `exec` | additional processes in the container |
 //! | `halt` | freezes processes and volumes while they are read |
+//! | `host_shutdown` | flushes the VMs that are left after their node has stopped |
 //! | `disk_claim` | disk claims between hosts |
 //! | `guest_spec` | builds the guest agent's spec from the order |
 //! | `dhcp_leases` | DHCP leases on external networks |
@@ -36,6 +37,7 @@ mod guest_link;
 mod guest_spec;
 mod halt;
 mod handle;
+mod host_shutdown;
 pub mod lifecycle;
 pub mod migration;
 mod records;
@@ -44,6 +46,7 @@ mod translation;
 pub use disk_claim::{InspectionMarker, REFRESH_INTERVAL};
 pub use exec::{Exec, ExecEvents, ExecHandle, ExecStdin};
 pub use handle::{VmError, VmHandle, VmPhase};
+pub use host_shutdown::flush_and_power_off;
 pub use records::{RecordedExit, recorded_exit, saved_settings};
 
 use crate::networks::Networks;

@@ -87,10 +87,23 @@ pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>,
     Ok(disks.into_values().collect())
 }
 
-/// Writes each `volume.json` that is not there. Where there should be a disk already, nothing is made.
+/// Writes the `volume.json` of each new volume, and records that a volume has become shared. Where there
+/// should be a disk already, nothing is created.
 pub fn describe(disks: &[VolumeDisk]) -> Result<(), LaunchError> {
     for disk in disks.iter().filter(|disk| disk.volume.state == VolumeState::Planned) {
         begin(disk).map_err(LaunchError::io("write the volume description in", &disk.directory))?;
+    }
+    for disk in disks.iter().filter(|disk| disk.volume.is_shared()) {
+        let found = FORMAT.read::<VolumeDescription>(&disk.directory.join(DESCRIPTION_FILE));
+        if let Ok(Some(VolumeDescription { volume })) = found
+            && !volume.is_shared()
+        {
+            let shared = Volume { options: disk.volume.options.clone(), ..volume };
+            // Only a later adoption reads it, so a full datastore must not fail the start.
+            if let Err(error) = describe_in(&disk.directory, shared) {
+                tracing::warn!(volume = %disk.volume.id, %error, "cannot update volume.json");
+            }
+        }
     }
     Ok(())
 }

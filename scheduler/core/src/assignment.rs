@@ -1,17 +1,20 @@
 //! Computes a node's assignment from the fleet.
 //!
 //! Guarantees: the same fleet gives the same assignment on every replica. Only the container VMs of
-//! that host are read.
+//! that host are read, and the clients of a file server that is stopping: it runs until they have stopped.
 //!
 //! Does not: know what the node was sent before; the session does.
 
 use crate::fleet::Fleet;
+use berth_model::container::StopOrder;
 use berth_model::mobility::Manner;
 use berth_model::{
     Assignment, ContainerId, ContainerVm, DatastoreId, Epoch, Generation, HostId, NumaNodes,
     RunOrder, VmOrder, VmState, Want,
 };
 use std::collections::BTreeMap;
+
+const SIGKILL: u8 = 9;
 
 /// The whole for `host` as of the fleet's index, which becomes its generation.
 pub fn assignment_for(fleet: &Fleet, host: HostId) -> Assignment {
@@ -73,11 +76,20 @@ fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, 
     let want = match &vm.state {
         VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
             let run = Box::new(run_order(fleet, host, vm)?);
-            match &fleet.fence_order(vm).or(*stop) {
+            let stop = stop.filter(|_| !fleet.has_stopping_clients(vm));
+            match &fleet.fence_order(vm).or(stop) {
                 None if vm.is_paused() => Want::Pause(run),
                 None => Want::Run(run),
                 Some(order) => Want::Stop { run, order: *order },
             }
+        }
+        VmState::Removing { charge: Some(_), .. } if fleet.has_stopping_clients(vm) => {
+            Want::Run(Box::new(run_order(fleet, host, vm)?))
+        }
+        // A discard cuts the power, so a run that writes a volume is killed first, and flushes.
+        VmState::Removing { charge: Some(_), .. } if vm.spec.writes_volume() => {
+            let order = StopOrder { signal: SIGKILL, grace_seconds: Some(0) };
+            Want::Stop { run: Box::new(run_order(fleet, host, vm)?), order }
         }
         VmState::Removing { .. } => Want::Discard,
         VmState::Pending { .. }

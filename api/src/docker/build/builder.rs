@@ -83,7 +83,8 @@ async fn bring_up(call: &Call) -> Result<Engine, DockerError> {
         if matches!(vm.state, VmState::Created) {
             return boot(call, vm.id).await;
         }
-        if let Some(engine) = Engine::running(call, &view)
+        if matches!(vm.state, VmState::Running { .. })
+            && let Some(engine) = Engine::reserve(call, vm).await?
             && ping(&engine).await.is_ok()
         {
             return Ok(engine);
@@ -142,7 +143,12 @@ async fn boot(call: &Call, id: ContainerId) -> Result<Engine, DockerError> {
     // Opened now, because the log is removed with a builder that fails.
     let log = call.request_to("GET /containers/{id}/logs", &name, "follow=1&stderr=1")?;
     let log = logs::logs(log).await;
-    let engine = Engine::of(call, id);
+    let reserved = match call.newest().container(id) {
+        Some(vm) => Engine::reserve(call, vm).await?,
+        None => None,
+    };
+    // If it has stopped already, the ping fails and the log says why.
+    let engine = reserved.unwrap_or_else(|| Engine::of(call, id));
     let Err(error) = ping(&engine).await else {
         images::prune_old(&engine).await;
         return Ok(engine);

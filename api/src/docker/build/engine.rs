@@ -5,10 +5,11 @@ use crate::docker::answer::Body;
 use crate::docker::call::{Call, View};
 use crate::docker::containers::guest_operations;
 use crate::docker::error::DockerError;
+use crate::docker::lease::Lease;
 use crate::streams::{NodeStream, StreamChunk};
 use berth_model::builder::BUILDER_NAME;
 use berth_model::container::guest_operation::GuestOperation;
-use berth_model::{ContainerId, VmState};
+use berth_model::{ContainerId, ContainerVm, VmState};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
@@ -18,9 +19,12 @@ use hyper::{HeaderMap, Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use std::fmt::Display;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
 pub const SOCKET: &str = "/run/builder.sock";
+/// Well below the builder's idle timeout.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
 const BUFFER: usize = 256 << 10;
 /// Longest answer that is read whole.
 pub const ANSWER_MAX: usize = 16 << 20;
@@ -29,11 +33,27 @@ pub struct Engine {
     /// An internal call for the client's endpoint.
     pub call: Call,
     pub id: ContainerId,
+    _lease: Lease,
 }
 
 impl Engine {
     pub fn of(call: &Call, id: ContainerId) -> Engine {
-        Engine { call: call.internal(), id }
+        Engine { call: call.internal(), id, _lease: Lease::default() }
+    }
+
+    /// The builder is neither moved nor stopped as idle while the result exists, even if a build
+    /// spends minutes without a connection to it. `None` if it is stopping.
+    pub async fn reserve(call: &Call, vm: &ContainerVm) -> Result<Option<Engine>, DockerError> {
+        let Some(mut lease) = Lease::take(&call.bringing(), vm).await? else { return Ok(None) };
+        let pinger = Engine::of(call, vm.id);
+        lease.run(async move {
+            loop {
+                tokio::time::sleep(PING_INTERVAL).await;
+                // The build itself reports a builder that is gone.
+                let _ = pinger.json(Method::HEAD, "/_ping").await;
+            }
+        });
+        Ok(Some(Engine { call: call.internal(), id: vm.id, _lease: lease }))
     }
 
     pub fn running(call: &Call, view: &View) -> Option<Engine> {
@@ -150,5 +170,7 @@ pub fn query<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String 
 }
 
 pub fn lost(error: impl Display) -> DockerError {
-    DockerError::internal(format!("the connection to the builder failed: {error}"))
+    DockerError::internal(format!(
+        "the connection to the builder failed: {error}; if it was moved or stopped, build again"
+    ))
 }

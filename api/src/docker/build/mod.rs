@@ -52,6 +52,7 @@ pub(super) async fn session(call: Call) -> Result<Answer, DockerError> {
     let mut builder = engine.upgrade("/session", call.request.headers()).await?;
     let takeover = takeover::request_takeover(&call.request);
     tokio::spawn(async move {
+        let _reserved = engine;
         let Some(client) = takeover.done().await else { return };
         let (reader, writer) = client.split();
         let mut client = tokio::io::join(reader, writer);

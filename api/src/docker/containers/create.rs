@@ -6,7 +6,7 @@ use crate::docker::call::{Call, View, created};
 use crate::docker::error::DockerError;
 use crate::docker::networks::attaching;
 use crate::docker::volumes::mounting::MountPlan;
-use crate::docker::volumes::place;
+use crate::docker::volumes::{place, sharing};
 use crate::outcome::{self, CreateOutcome};
 use crate::translate::container::request::CreateRequest;
 use crate::translate::container::spec;
@@ -91,6 +91,10 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         mounting.take_back(&call, &view).await;
         return Err(error);
     }
+    // After the commit, so that the later of two concurrent creates sees the earlier.
+    let fleet = call.newest();
+    let warnings = fleet.container(id).map(|vm| sharing::second_writer_warnings(&fleet, vm));
+    merged.warnings.extend(warnings.into_iter().flatten());
     Ok(created(id.to_string(), &json!({"Id": id.to_string(), "Warnings": merged.warnings})))
 }
 

@@ -12,6 +12,7 @@
 use super::follow_migration;
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::call::Call;
+use crate::docker::error::DockerError;
 use crate::streams::{NodeStream, StreamChunk, StreamError};
 use berth_model::ContainerVm;
 use berth_model::container::guest_operation::GuestOperation;
@@ -41,8 +42,24 @@ struct ArchivePrefix {
 struct ArchiveChanged;
 
 pub fn send_archive(stream: NodeStream) -> Answer {
+    send_until(stream, std::future::pending())
+}
+
+/// Closes the stream when `revoked` returns, even if the client is not reading.
+pub fn send_until(
+    stream: NodeStream,
+    revoked: impl Future<Output = DockerError> + Send + 'static,
+) -> Answer {
     let (answer, sender) = answer::stream(TAR);
-    tokio::spawn(async move { send_while_connected(forward(stream, &sender, Ok), &sender).await });
+    tokio::spawn(async move {
+        let sending = async {
+            tokio::select! {
+                sent = forward(stream, &sender, Ok) => sent,
+                error = revoked => Err(StreamError::Failed(error.message)),
+            }
+        };
+        send_while_connected(sending, &sender).await;
+    });
     answer
 }
 

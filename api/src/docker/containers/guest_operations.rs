@@ -3,6 +3,7 @@
 
 use super::compression::ArchiveCompression;
 use super::guest_replies::{self, Changes, Processes};
+use super::offline_copy::{self, Copy};
 use super::signal::running_on;
 use super::{download, logs};
 use crate::clock;
@@ -96,12 +97,12 @@ pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
     let path = path(&call)?;
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
-    let errand = GuestOperation::Unpack {
+    let copy = Copy {
         path: path.clone(),
         keep_kinds: call.query.truth("noOverwriteDirNonDir"),
         owner: call.query.truth("copyUIDGID").then(|| vm.spec.user.clone()),
     };
-    let (mut sender, mut receiver) = open(&call, &view, vm, errand).await?.split();
+    let (mut sender, mut receiver) = copy.open(&call, &view, vm).await?.split();
     let name = call.name.clone();
     let body = call.request.body_mut();
     let sending = async {
@@ -124,10 +125,16 @@ pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
         let _ = sender.eof().await;
         std::future::pending::<Result<(), DockerError>>().await
     };
+    let mut reply = Vec::new();
     let hearing = async {
         loop {
             match receiver.next().await {
                 Ok(None) => return Ok(()),
+                Ok(Some(StreamChunk::Output { data, .. }))
+                    if reply.len() <= offline_copy::REPLY_MAX =>
+                {
+                    reply.extend_from_slice(&data);
+                }
                 Ok(Some(StreamChunk::NotStarted(failure))) => {
                     return Err(failed(&failure, &path, &name));
                 }
@@ -141,6 +148,8 @@ pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
         heard = hearing => heard?,
         sent = sending => sent?,
     }
+    drop((sender, receiver));
+    copy.forward(&call, &view, vm, reply.into()).await?;
     call.tell(vm, DockerAction::PathWritten { path }).await;
     Ok(answer::empty(StatusCode::OK))
 }
@@ -238,7 +247,8 @@ async fn request_reply<T: guest_replies::GuestReply>(
     let path = match &errand {
         GuestOperation::Look { path }
         | GuestOperation::Pack { path }
-        | GuestOperation::Unpack { path, .. } => path.clone(),
+        | GuestOperation::Unpack { path, .. }
+        | GuestOperation::UnpackOffline { path, .. } => path.clone(),
         GuestOperation::Processes
         | GuestOperation::Changes
         | GuestOperation::Export

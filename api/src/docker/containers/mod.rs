@@ -12,6 +12,7 @@ pub mod guest_operations;
 pub mod guest_replies;
 pub mod hijack;
 pub mod logs;
+mod offline_copy;
 mod output;
 pub mod prune;
 pub mod run;

@@ -232,8 +232,10 @@ pub async fn restart(call: &Call) -> Result<Answer, DockerError> {
     let vm = view.container(&call.name)?;
     let (id, order) = (vm.id, stop_order(call, vm)?);
     let mut command = CommandBody::RestartContainer { id, order: Some(order) };
-    if view.fleet.feature_level() < FeatureLevel::RESTARTS {
-        // Some replica of the cell does not know it yet.
+    // Some replica does not know that command yet, or mounts have to change while the container is down.
+    if view.fleet.feature_level() < FeatureLevel::RESTARTS
+        || !vm.spec.auto_remove && files::needs_live_mounts(&call.bringing(), &view.fleet, vm).await
+    {
         if can_stop(vm) {
             stop_and_wait(call, &view, vm, order).await?;
         }
@@ -242,7 +244,8 @@ pub async fn restart(call: &Call) -> Result<Answer, DockerError> {
     }
     let vm = view.container(&id.to_string())?;
     let down = order.grace_seconds.map(|grace| Duration::from_secs(grace.into()) + STOP_SLACK);
-    let deadline = down.map_or(Duration::MAX, |down| down + START_DEADLINE);
+    let deadline =
+        down.map_or(Duration::MAX, |down| down + outcome::flush_time(vm) + START_DEADLINE);
     let answer = start_and_settle(call, &view, vm, (command, deadline)).await?;
     call.tell(vm, DockerAction::Restarted).await;
     Ok(answer)
@@ -287,7 +290,7 @@ pub async fn stop_and_wait(
     };
     let down = outcome::settled(&mut fleets, index, |fleet| outcome::stopped(fleet, id));
     let Some(grace) = order.grace_seconds else { return Ok(down.await?) };
-    let deadline = Duration::from_secs(u64::from(grace)) + STOP_SLACK;
+    let deadline = Duration::from_secs(u64::from(grace)) + STOP_SLACK + outcome::flush_time(vm);
     match tokio::time::timeout(deadline, down).await {
         Ok(down) => Ok(down?),
         Err(_) => Err(DockerError::internal(format!(
@@ -325,9 +328,11 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
         }
         Err(error) => return Err(error.into()),
     };
-    // The name is free. What ran is given a moment to end, so that its room is free too.
+    // The name is free. Waiting for the run lets the next container use its capacity and its writes.
     let released = outcome::settled(&mut fleets, index, |fleet| outcome::released(fleet, id));
-    if let Ok(Err(ending)) = tokio::time::timeout(RELEASE_DEADLINE, released).await {
+    if let Ok(Err(ending)) =
+        tokio::time::timeout(RELEASE_DEADLINE + outcome::flush_time(vm), released).await
+    {
         return Err(ending.into());
     }
     if call.query.truth("v") {

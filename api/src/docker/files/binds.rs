@@ -3,11 +3,12 @@
 use super::{check_level, store};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
+use crate::image_prefetch::ImagePrefetcher;
 use crate::translate::volume::mounts::BindRequest;
 use berth_model::files::{BindSource, FileCopy, StoreRequest, TIME_ZONE_FILES, TREE};
 use berth_model::volume::Mount;
 use berth_model::{ContainerSpec, VolumeId, VolumeMount};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A container's mount of a pushed path.
 pub struct Bind {
@@ -31,6 +32,32 @@ pub fn of(spec: &ContainerSpec, volume: Option<VolumeId>) -> Vec<Bind> {
     binds.collect()
 }
 
+/// Where each source leads now. Containers and pushes can move links at any time.
+pub async fn follow(
+    cell: &ImagePrefetcher<'_>,
+    volume: VolumeId,
+    sources: BTreeSet<String>,
+) -> Result<BTreeMap<String, BindSource>, DockerError> {
+    if sources.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let paths = sources.iter().map(|source| (source.clone(), false)).collect();
+    let reply = store::ask(cell, volume, StoreRequest::Resolve { paths }).await?;
+    Ok(sources.into_iter().zip(store::decode::<Vec<BindSource>>(&reply)?).collect())
+}
+
+/// A source, and the path that its links lead to.
+pub fn names<'a>(
+    found: &'a BTreeMap<String, BindSource>,
+    source: &'a String,
+) -> impl Iterator<Item = &'a String> {
+    let target = found.get(source).and_then(|found| match found {
+        BindSource::Found { path, .. } => Some(path),
+        BindSource::NotPushed | BindSource::Missing => None,
+    });
+    std::iter::once(source).chain(target)
+}
+
 /// Returns the mounts by their paths. Read-only ones are copies until a start finds a reason to
 /// make them live.
 pub(in crate::docker) async fn resolve(
@@ -46,14 +73,16 @@ pub(in crate::docker) async fn resolve(
     let mut mounts: BTreeMap<_, _> =
         zones.into_iter().map(|(path, bind)| copy(path, bind.source.clone())).collect();
     if let Some((_, first)) = pushed.first() {
-        let volume = view.fleet.files_volume(view.endpoint);
-        let volume = volume.ok_or_else(|| not_pushed(&first.source))?.id;
+        let volume = super::volume(call, view).await?.ok_or_else(|| not_pushed(&first.source))?;
         let paths = pushed.iter().map(|(_, bind)| (bind.source.clone(), bind.create)).collect();
         let reply = store::ask(&call.bringing(), volume, StoreRequest::Resolve { paths }).await?;
         let mut sources = store::decode::<Vec<BindSource>>(&reply)?.into_iter();
+        // The guest follows links at each start. One of an earlier release follows only relative ones.
+        let follows_links = super::is_upgraded(&view.fleet);
         for (path, bind) in pushed {
             let source = match sources.next() {
-                Some(BindSource::Found { path, .. }) => path,
+                Some(BindSource::Found { path, .. }) if !follows_links => path,
+                Some(BindSource::Found { .. }) => bind.source.clone(),
                 Some(BindSource::NotPushed | BindSource::Missing) | None => {
                     return Err(not_pushed(&bind.source));
                 }

@@ -13,42 +13,28 @@ use berth_model::files::{
 };
 use berth_model::stream::StreamRequest;
 use berth_model::{ContainerId, ContainerVm, EndpointId, VmState, VolumeId};
+use berth_scheduler::Fleet;
 use futures_util::{StreamExt as _, stream};
 use std::collections::BTreeSet;
 
 const CONCURRENT_REFRESHES: usize = 4;
 
-/// Makes live mounts of the sources that are large or that containers write, and copies the others.
+/// How a container's read-only bind mounts are to be served at its next start.
+#[derive(Default)]
+struct Sources {
+    live: Vec<String>,
+    copied: BTreeSet<String>,
+}
+
+/// Makes live mounts of the sources that need them, and copies the others.
 pub async fn prepare_start(cell: &ImagePrefetcher<'_>, id: ContainerId) -> Result<(), DockerError> {
     let fleet = cell.scheduler.watch().borrow().clone();
     // A running container that is restarted has had every push.
     let is_stopped =
         |vm: &&ContainerVm| matches!(vm.state, VmState::Created | VmState::Exited { .. });
     let Some(vm) = fleet.container(id).filter(is_stopped) else { return Ok(()) };
-    let sources: BTreeSet<String> = vm.spec.file_copies().map(|copy| copy.source).collect();
-    let volume = fleet.files_volume(vm.endpoint()).filter(|_| !sources.is_empty());
-    let Some(volume) = volume.map(|volume| volume.id) else { return Ok(()) };
-    let paths = sources.iter().map(|source| (source.clone(), false)).collect();
-    let reply = store::ask(cell, volume, StoreRequest::Resolve { paths }).await?;
-    let found: Vec<BindSource> = store::decode(&reply)?;
-    let others = fleet.volume_users(volume).flat_map(|vm| binds::of(&vm.spec, Some(volume)));
-    let written: Vec<String> = others.filter(|bind| bind.writes).map(|bind| bind.source).collect();
-    let (mut live, mut copied) = (Vec::new(), BTreeSet::new());
-    for (source, found) in sources.into_iter().zip(found) {
-        let is_time_zone = TIME_ZONE_FILES.contains(&source.as_str());
-        match found {
-            BindSource::Found { is_small, .. } => {
-                if is_time_zone || is_small && !written.iter().any(|it| overlap(it, &source)) {
-                    copied.insert(source);
-                } else {
-                    live.push(source);
-                }
-            }
-            // An earlier run may have a copy of a time zone that has been removed since.
-            _ if is_time_zone => copied.extend((vm.epoch.0 > 0).then_some(source)),
-            BindSource::NotPushed | BindSource::Missing => return Err(binds::not_pushed(&source)),
-        }
-    }
+    let Some(volume) = fleet.files_volume(vm.endpoint()).map(|it| it.id) else { return Ok(()) };
+    let Sources { live, copied } = classify(cell, &fleet, volume, vm).await?;
     if !live.is_empty() {
         let command = CommandBody::MountFilesLive { id, sources: live };
         cell.scheduler.submit(cell.request(vm.endpoint(), None, command)).await?;
@@ -57,6 +43,54 @@ pub async fn prepare_start(cell: &ImagePrefetcher<'_>, id: ContainerId) -> Resul
         true => Ok(()),
         false => update(cell, volume, id, &copied).await,
     }
+}
+
+/// Whether a copy would become a live mount at a start. False if that cannot be found out.
+pub async fn needs_live_mounts(
+    cell: &ImagePrefetcher<'_>,
+    fleet: &Fleet,
+    vm: &ContainerVm,
+) -> bool {
+    let Some(volume) = fleet.files_volume(vm.endpoint()) else { return false };
+    classify(cell, fleet, volume.id, vm).await.is_ok_and(|sources| !sources.live.is_empty())
+}
+
+/// A source is live if it is large, if containers write it, or if it leads through a link, which the
+/// guest then follows at every start.
+async fn classify(
+    cell: &ImagePrefetcher<'_>,
+    fleet: &Fleet,
+    volume: VolumeId,
+    vm: &ContainerVm,
+) -> Result<Sources, DockerError> {
+    let own: BTreeSet<String> = vm.spec.file_copies().map(|copy| copy.source).collect();
+    let mut sources = Sources::default();
+    if own.is_empty() {
+        return Ok(sources);
+    }
+    let others = fleet.volume_users(volume).flat_map(|vm| binds::of(&vm.spec, Some(volume)));
+    let written: BTreeSet<String> = others.filter(|it| it.writes).map(|it| it.source).collect();
+    let found = binds::follow(cell, volume, &own | &written).await?;
+    for source in own {
+        let is_time_zone = TIME_ZONE_FILES.contains(&source.as_str());
+        let mut writers = written.iter().flat_map(|it| binds::names(&found, it));
+        match found.get(&source) {
+            Some(BindSource::Found { path, is_small }) => {
+                let is_plain = *is_small && *path == source;
+                if is_time_zone || is_plain && !writers.any(|it| overlap(it, &source)) {
+                    sources.copied.insert(source);
+                } else {
+                    sources.live.push(source);
+                }
+            }
+            // An earlier run may have a copy of a time zone that has been removed since.
+            _ if is_time_zone => sources.copied.extend((vm.epoch.0 > 0).then_some(source)),
+            Some(BindSource::NotPushed | BindSource::Missing) | None => {
+                return Err(binds::not_pushed(&source));
+            }
+        }
+    }
+    Ok(sources)
 }
 
 /// Updates the running containers that have copies of the changed paths. Returns a warning for
@@ -68,7 +102,14 @@ pub async fn refresh(
 ) -> Vec<String> {
     let fleet = cell.scheduler.watch().borrow().clone();
     let Some(volume) = fleet.files_volume(endpoint).map(|it| it.id) else { return Vec::new() };
-    let active = |vm: &&ContainerVm| crate::outcome::is_up(&vm.state) || vm.is_restarting();
+    // These start without a client's request too, and so without `prepare_start`.
+    let frozen: BTreeSet<_> = fleet.hosts().flat_map(|host| fleet.frozen_on(host.id)).collect();
+    let active = |vm: &&ContainerVm| {
+        crate::outcome::is_up(&vm.state)
+            || matches!(vm.state, VmState::Waiting { .. })
+            || vm.is_restarting()
+            || frozen.contains(&vm.id)
+    };
     let mut stale = Vec::new();
     for vm in fleet.containers_of(endpoint).filter(active) {
         let sources = vm.spec.file_copies().map(|copy| copy.source);

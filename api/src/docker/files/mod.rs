@@ -14,9 +14,15 @@ use super::error::DockerError;
 use super::upload::unreadable;
 use super::volumes::create;
 use crate::translate::volume::VolumeRequest;
-use berth_model::files::{FILES_VOLUME, PushReport, StoreRequest, is_valid_path, overlap};
+use berth_model::files::{
+    FILES_VOLUME, OFFLINE_COPIES_LABEL, PushReport, StoreRequest, is_valid_path, overlap,
+};
 use berth_model::shared_volume::SHARED_OPTION;
-use berth_model::{Bytes, FeatureLevel, Rejection, VolumeId};
+use berth_model::{
+    Bytes, CommandBody, Epoch, FeatureLevel, HostState, Rejection, Volume, VolumeId, VolumeState,
+};
+use berth_scheduler::Fleet;
+pub(super) use copies::needs_live_mounts;
 pub(crate) use copies::prepare_start;
 use futures_util::TryStreamExt as _;
 use http_body_util::BodyExt as _;
@@ -30,20 +36,21 @@ const CAPACITY: Bytes = Bytes::gib(8);
 /// One JSON document per line.
 pub(super) async fn list(call: Call) -> Result<Answer, DockerError> {
     let (paths, view) = (paths(&call)?, call.view().await?);
-    let Some(volume) = view.fleet.files_volume(view.endpoint) else {
+    let Some(volume) = volume(&call, &view).await? else {
         return Ok(answer::text(StatusCode::OK, ""));
     };
     let request = StoreRequest::List { paths, pushed_only: call.query.truth("pushed") };
-    let mut answer =
-        download::send_archive(store::open(&call.bringing(), volume.id, request).await?);
+    let (stream, claim) = store::open(&call.bringing(), volume, request).await?;
+    let mut answer = download::send_until(stream, claim.revoked());
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     Ok(answer)
 }
 
 pub(super) async fn pull(call: Call) -> Result<Answer, DockerError> {
     let (paths, view) = (paths(&call)?, call.view().await?);
-    let (volume, request) = (existing(&view)?, StoreRequest::Pack { paths });
-    Ok(download::send_archive(store::open(&call.bringing(), volume, request).await?))
+    let (volume, request) = (existing(&call, &view).await?, StoreRequest::Pack { paths });
+    let (stream, claim) = store::open(&call.bringing(), volume, request).await?;
+    Ok(download::send_until(stream, claim.revoked()))
 }
 
 pub(super) async fn push(mut call: Call) -> Result<Answer, DockerError> {
@@ -52,28 +59,70 @@ pub(super) async fn push(mut call: Call) -> Result<Answer, DockerError> {
     }
     let view = call.view().await?;
     let volume = ensure_volume(&call, &view).await?;
-    let stream = store::open(&call.bringing(), volume, StoreRequest::Push).await?;
+    let (stream, claim) = store::open(&call.bringing(), volume, StoreRequest::Push).await?;
     let body = call.request.body_mut().into_data_stream().map_err(unreadable);
-    let mut report: PushReport = store::decode(&store::exchange(stream, body).await?)?;
-    report.warnings = copies::refresh(&call.bringing(), view.endpoint, &report.changed).await;
+    let reply = tokio::select! {
+        reply = store::exchange(stream, body) => reply?,
+        error = claim.revoked() => return Err(error),
+    };
+    let mut report: PushReport = store::decode(&reply)?;
+    // A guest agent of an earlier release reports no roots.
+    let paths = [&report.roots[..], &report.changed].concat();
+    report.warnings = copies::refresh(&call.bringing(), view.endpoint, &paths).await;
     Ok(answer::json(StatusCode::OK, &json!(report)))
 }
 
 pub(super) async fn remove(call: Call) -> Result<Answer, DockerError> {
     let (paths, view) = (paths(&call)?, call.view().await?);
-    let volume = existing(&view)?;
+    let (volume, cell) = (existing(&call, &view).await?, call.bringing());
+    let mounts_of = |vm| binds::of(vm, Some(volume)).into_iter().map(|bind| bind.source);
+    let sources = view.containers().flat_map(|vm| mounts_of(&vm.spec)).collect();
+    let found = binds::follow(&cell, volume, sources).await?;
     for vm in view.containers() {
-        let mounted = binds::of(&vm.spec, Some(volume));
-        if let Some(bind) = mounted.iter().find(|it| paths.iter().any(|p| overlap(p, &it.source))) {
+        let is_removed = |source: &String| {
+            binds::names(&found, source).any(|name| paths.iter().any(|path| overlap(path, name)))
+        };
+        if let Some(source) = mounts_of(&vm.spec).find(is_removed) {
             return Err(DockerError::conflict(format!(
-                "container {} mounts {}; remove the container first",
-                vm.name, bind.source
+                "container {} mounts {source}; remove the container first",
+                vm.name
             )));
         }
     }
     let request = StoreRequest::Remove { paths, force: call.query.truth("force") };
-    store::ask(&call.bringing(), volume, request).await?;
+    store::change(&cell, volume, request, bytes::Bytes::new()).await?;
     Ok(answer::empty(StatusCode::NO_CONTENT))
+}
+
+/// Refuses the removal of the volume while it has pushed files. Commands that remove all volumes do not
+/// delete the sources of bind mounts on Docker Engine.
+pub(super) async fn check_empty(
+    call: &Call,
+    view: &View,
+    found: &Volume,
+) -> Result<(), DockerError> {
+    let is_unwritten = found.state == VolumeState::Planned && found.epoch == Epoch(0);
+    let Some(volume) = volume(call, view).await?.filter(|_| !is_unwritten) else { return Ok(()) };
+    let roots = StoreRequest::List { paths: Vec::new(), pushed_only: true };
+    let reason = match store::ask(&call.bringing(), volume, roots).await {
+        Ok(roots) if roots.is_empty() => return Ok(()),
+        Ok(_) => "it holds the endpoint's bind-mounted files; see berth files ls, and remove them \
+                  with berth files rm"
+            .to_owned(),
+        Err(error) => format!(
+            "cannot check it for bind-mounted files: {error}; an operator can forget it, and keep its \
+             disk, with DELETE /v1/volumes/{}",
+            found.id
+        ),
+    };
+    Err(DockerError::conflict(format!("remove {FILES_VOLUME}: {reason}")))
+}
+
+/// Whether the cell and every host that could run a container have [`OFFLINE_COPIES_LABEL`]'s features.
+pub(super) fn is_upgraded(fleet: &Fleet) -> bool {
+    let mut connected = fleet.hosts().filter(|it| matches!(it.state, HostState::Connected { .. }));
+    fleet.feature_level() >= FeatureLevel::OFFLINE_COPIES
+        && connected.all(|host| host.facts.labels.contains_key(OFFLINE_COPIES_LABEL))
 }
 
 fn paths(call: &Call) -> Result<Vec<String>, DockerError> {
@@ -86,8 +135,22 @@ fn paths(call: &Call) -> Result<Vec<String>, DockerError> {
     }
 }
 
-fn existing(view: &View) -> Result<VolumeId, DockerError> {
-    let volume = view.fleet.files_volume(view.endpoint).map(|volume| volume.id);
+/// The volume of pushed files. A disk of that name is shared first, as after a restore into a new volume.
+async fn volume(call: &Call, view: &View) -> Result<Option<VolumeId>, DockerError> {
+    let fleet = call.newest();
+    let named = fleet.volume_named(view.endpoint, FILES_VOLUME);
+    let Some(disk) = named.filter(|it| it.datastore().is_some()) else { return Ok(None) };
+    if !disk.is_shared() {
+        if check_level(view).is_err() {
+            return Ok(None);
+        }
+        call.submit(view.endpoint, CommandBody::ShareVolume { id: disk.id }).await?;
+    }
+    Ok(Some(disk.id))
+}
+
+async fn existing(call: &Call, view: &View) -> Result<VolumeId, DockerError> {
+    let volume = volume(call, view).await?;
     volume.ok_or_else(|| DockerError::not_found("no files have been pushed to this endpoint"))
 }
 
@@ -126,9 +189,9 @@ async fn ensure_volume(call: &Call, view: &View) -> Result<VolumeId, DockerError
             })?;
         }
     }
-    call.newest().files_volume(view.endpoint).map(|volume| volume.id).ok_or_else(|| {
+    volume(call, view).await?.ok_or_else(|| {
         DockerError::conflict(format!(
-            "volume {FILES_VOLUME} must be a shared disk to hold pushed files; remove it, and \
+            "volume {FILES_VOLUME} is on NFS, and cannot hold pushed files; remove it, and \
              {by_hand}"
         ))
     })

@@ -1,17 +1,21 @@
-//! Runs requests on the volume of pushed files: in its file server if that runs, and otherwise in
-//! an offline inspection, which counts against no quota.
+//! Runs requests on a shared volume, usually that of pushed files: in its file server if that runs,
+//! and otherwise in an offline inspection, which counts against no quota.
+//!
+//! A transfer lasts as long as its client takes. It keeps a file server from being stopped as idle,
+//! but gives an inspection up as soon as a file server needs the disk.
 
 use crate::controllers::host_matching;
 use crate::docker::error::DockerError;
+use crate::docker::lease::Lease;
 use crate::image_prefetch::ImagePrefetcher;
 use crate::streams::{NodeStream, StreamChunk, StreamError, StreamReceiver};
 use berth_model::command::CommandBody;
 use berth_model::container::guest_operation::GuestOperation;
-use berth_model::files::{FILES_LABEL, FILES_VOLUME, FilesOperation, StoreRequest};
+use berth_model::files::{FILES_LABEL, FilesOperation, INTERRUPTED, StoreRequest};
 use berth_model::guest::STDIN_DATA_MAX;
 use berth_model::stream::{StreamRefusal, StreamRequest};
 use berth_model::{ContainerId, Host, Rejection, VmState, VolumeId};
-use berth_scheduler::{Fleet, SubmitError};
+use berth_scheduler::{Fleet, Fleets, SubmitError};
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _, stream};
 use serde::de::DeserializeOwned;
@@ -24,25 +28,61 @@ const REPLY_MAX: usize = 256 << 20;
 /// Input is sent in whole frames of the guest channel.
 const BATCH: usize = 4 * STDIN_DATA_MAX;
 
+/// How long a transfer may keep a disk that a file server needs. Most requests finish in this time.
+const YIELD_AFTER: Duration = Duration::from_secs(2);
+
+/// A request's hold on the volume's disk.
+pub enum Claim {
+    Server(Lease),
+    Inspection(Fleets, VolumeId),
+}
+
+impl Claim {
+    /// Returns when the transfer has to end.
+    pub async fn revoked(self) -> DockerError {
+        match self {
+            Claim::Server(_lease) => std::future::pending().await,
+            Claim::Inspection(mut fleets, volume) => {
+                // If the scheduler stops, the transfer ends too.
+                drop(fleets.wait_for(|it| it.volume_holders(volume).next().is_some()).await);
+                tokio::time::sleep(YIELD_AFTER).await;
+            }
+        }
+        DockerError::unavailable(format!("{INTERRUPTED} to let a container start; try again"))
+    }
+}
+
 pub async fn open(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
     request: StoreRequest,
-) -> Result<NodeStream, DockerError> {
+) -> Result<(NodeStream, Claim), DockerError> {
+    open_with(cell, volume, request, true).await
+}
+
+async fn open_with(
+    cell: &ImagePrefetcher<'_>,
+    volume: VolumeId,
+    request: StoreRequest,
+    takes_lease: bool,
+) -> Result<(NodeStream, Claim), DockerError> {
     let operation = GuestOperation::Files(FilesOperation::Store { volume, request });
     let mut fleets = cell.scheduler.watch();
     let opening = async {
         loop {
             let fleet = fleets.borrow_and_update().clone();
-            if let Some(stream) = try_open(cell, &fleet, volume, operation.clone()).await? {
-                return Ok(stream);
+            let opened = try_open(cell, &fleet, volume, operation.clone(), takes_lease).await?;
+            if let Some(opened) = opened {
+                return Ok(opened);
             }
             fleets.changed().await.map_err(|_| crate::outcome::SchedulerStopping)?;
         }
     };
     tokio::time::timeout(SERVER_TIMEOUT, opening).await.unwrap_or_else(|_| {
+        let fleet = cell.scheduler.watch().borrow().clone();
+        let name = fleet.volume(volume).map_or("", |volume| &volume.name);
         Err(DockerError::unavailable(format!(
-            "the file server of volume {FILES_VOLUME} is not running; see berth get container-vms"
+            "the file server of volume {name} is not running; see berth get container-vms"
         )))
     })
 }
@@ -53,11 +93,15 @@ async fn try_open(
     fleet: &Fleet,
     id: VolumeId,
     errand: GuestOperation,
-) -> Result<Option<NodeStream>, DockerError> {
+    takes_lease: bool,
+) -> Result<Option<(NodeStream, Claim)>, DockerError> {
     let Some((server, _)) = fleet.volume_holders(id).next() else {
-        return inspect(cell, fleet, id, errand).await;
+        let stream = inspect(cell, fleet, id, errand).await?;
+        return Ok(stream.map(|stream| (stream, Claim::Inspection(cell.scheduler.watch(), id))));
     };
     let VmState::Running { host, stop: None, .. } = server.state else { return Ok(None) };
+    let lease = if takes_lease { Lease::take(cell, server).await? } else { Some(Lease::default()) };
+    let Some(lease) = lease else { return Ok(None) };
     let host = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;
     let request = StreamRequest::Errand { container: server.id, epoch: server.epoch, errand };
     match cell.streams.open(host, request).await {
@@ -65,7 +109,7 @@ async fn try_open(
             StreamError::Moved { .. }
             | StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_)),
         ) => Ok(None),
-        opened => Ok(Some(opened?)),
+        opened => Ok(Some((opened?, Claim::Server(lease)))),
     }
 }
 
@@ -93,7 +137,8 @@ async fn inspect(
     let order = host.and_then(|host| fleet.volume_inspection(volume, host));
     let (host, order) = host.zip(order).ok_or_else(|| {
         DockerError::unavailable(format!(
-            "no connected host of this release can access the datastore of volume {FILES_VOLUME}"
+            "no connected host of this release can access the datastore of volume {}",
+            volume.name
         ))
     })?;
     let (container, order) = (ContainerId::of_volume_inspection(id), Box::new(order));
@@ -101,18 +146,30 @@ async fn inspect(
     Ok(Some(cell.streams.open(host, request).await?))
 }
 
-/// The reply to a request without input. It is repeated once if its VM was stopping.
+/// The reply to a short request that can be repeated. It is, once, if its VM was stopping.
 pub async fn ask(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
     request: StoreRequest,
 ) -> Result<Vec<u8>, DockerError> {
-    let once =
-        || async { exchange(open(cell, volume, request.clone()).await?, stream::empty()).await };
+    let once = || async {
+        exchange(open_with(cell, volume, request.clone(), false).await?.0, stream::empty()).await
+    };
     match once().await {
-        Err(_) if !matches!(request, StoreRequest::Remove { .. }) => once().await,
+        Err(_) => once().await,
         reply => reply,
     }
+}
+
+/// Performs a change that does not wait for a client.
+pub async fn change(
+    cell: &ImagePrefetcher<'_>,
+    volume: VolumeId,
+    request: StoreRequest,
+    input: Bytes,
+) -> Result<(), DockerError> {
+    let (stream, _claim) = open(cell, volume, request).await?;
+    exchange(stream, stream::iter([Ok(input)])).await.map(drop)
 }
 
 pub fn decode<T: DeserializeOwned>(reply: &[u8]) -> Result<T, DockerError> {

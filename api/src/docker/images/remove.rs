@@ -53,6 +53,17 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     let reference = reference.filter(|reference| image.references.contains(reference));
     let force = call.query.truth("force");
     let removal = plan(&view, image, &call.name, reference.as_deref(), force)?;
+    // Clean-up commands name images by their IDs, or do not force.
+    if let Some((name, _)) = builder_image(&view).filter(|(_, id)| *id == image.id)
+        && (removal.whole || removal.references.iter().any(|it| is_same_name(it, &name)))
+        && !(force && reference.is_some())
+    {
+        return Err(DockerError::conflict(format!(
+            "conflict: unable to delete {} - builds on this endpoint run in this image; to remove \
+             it anyway, run docker rmi --force {name}",
+            call.name
+        )));
+    }
     apply_removal(call, &view, image.id, &removal, force).await?;
     Ok(answer::json(StatusCode::OK, &Value::Array(removal.answer)))
 }
@@ -76,7 +87,8 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         // It may have been tagged since the list was made.
         let image = view.fleet.image(view.endpoint, id).filter(|image| !image.removed);
         let Some(image) = image.filter(goes) else { continue };
-        if view.containers().any(|vm| vm.spec.image == id) {
+        let is_builder = builder_image(&view).is_some_and(|(_, builder)| builder == id);
+        if is_builder || view.containers().any(|vm| vm.spec.image == id) {
             continue;
         }
         let name = id.to_string();
@@ -99,6 +111,17 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let deleted = if deleted.is_empty() { Value::Null } else { Value::Array(deleted) };
     let said = json!({"ImagesDeleted": deleted, "SpaceReclaimed": freed});
     Ok(answer::json(StatusCode::OK, &said))
+}
+
+/// The name and ID of the image that the endpoint's builder starts from, if it has that image.
+fn builder_image(view: &View) -> Option<(String, ImageId)> {
+    let name = view.fleet.endpoint(view.endpoint)?.builder().image;
+    let id = view.image(&name).ok()?.id;
+    Some((name, id))
+}
+
+fn is_same_name(stored: &str, name: &str) -> bool {
+    matches!(reference::parse(name), Ok(Reference::Tag(it) | Reference::Digest(it)) if it == stored)
 }
 
 fn plan(

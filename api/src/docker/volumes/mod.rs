@@ -25,6 +25,7 @@ use crate::translate::container::listing;
 use crate::translate::filter::Filters;
 use crate::translate::volume::{ANONYMOUS, DRIVER};
 use berth_model::command::CommandBody;
+use berth_model::files::FILES_VOLUME;
 use berth_model::stream::{StreamRequest, VolumeStreamRequest};
 use berth_model::{
     Bytes, ContainerSpec, DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, Epoch,
@@ -98,6 +99,9 @@ pub(super) async fn delete(call: &Call) -> Result<Answer, DockerError> {
         let (name, id) = (&call.name, vm.id);
         return Err(DockerError::conflict(format!("remove {name}: volume is in use - [{id}]")));
     }
+    if volume.name == FILES_VOLUME && view.fleet.volume_users(volume.id).next().is_none() {
+        super::files::check_empty(call, &view, volume).await?;
+    }
     match remove(call, &view, volume.id).await {
         Ok(()) => Ok(answer::empty(StatusCode::NO_CONTENT)),
         Err(SubmitError::Rejected(Rejection::NoSuchVolume(_))) => missing(),
@@ -117,12 +121,9 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
     // Clients of before API 1.42 mean those with names, too.
     let all = filters.truth("all")?.unwrap_or(false) || call.version.is_before(42);
     let view = call.view().await?;
-    // It holds all pushed files, including those that containers mount as copies.
-    let files = view.fleet.files_volume(view.endpoint).map(|volume| volume.id);
     let goes = |volume: &&Volume| {
         (all || volume.meta.labels.contains_key(ANONYMOUS))
             && !is_used(&view.fleet, volume)
-            && Some(volume.id) != files
             && filters.pass_labels(&volume.meta.labels)
     };
     let volumes: Vec<&Volume> = view.fleet.volumes_of(view.endpoint).filter(goes).collect();
@@ -218,8 +219,9 @@ async fn nfs_server(call: &Call, fleet: &Fleet, server: Ipv4Addr) -> Option<&'st
     }
 }
 
+/// The volume of pushed files always is: on Docker Engine, the sources of bind mounts are no volumes.
 fn is_used(fleet: &Fleet, volume: &Volume) -> bool {
-    fleet.volume_users(volume.id).next().is_some()
+    volume.name == FILES_VOLUME || fleet.volume_users(volume.id).next().is_some()
 }
 
 fn no_such_volume(name: &str) -> DockerError {

@@ -1,15 +1,16 @@
-//! Shared volumes in the Docker API: automatic sharing within a Compose project, and file access
-//! to stopped containers.
+//! Shared volumes in the Docker API: automatic sharing within a Compose project, the warning for a
+//! second writer, and file access to stopped containers.
 
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use berth_model::command::CommandBody;
 use berth_model::container::NetworkMode;
 use berth_model::container::guest_operation::GuestOperation;
-
+use berth_model::files::{FILES_VOLUME, overlap};
+use berth_model::notation::escape_line;
 use berth_model::shared_volume::SHARED_VOLUMES_LABEL;
 use berth_model::volume::Mount;
-use berth_model::{ContainerSpec, ContainerVm, FeatureLevel, Rejection};
+use berth_model::{ContainerSpec, ContainerVm, FeatureLevel, Rejection, VolumeMount};
 use berth_scheduler::{Fleet, SubmitError};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -50,6 +51,46 @@ pub async fn share_within_project(
     Ok(())
 }
 
+/// A warning for each mount that a new container and another one write from separate kernels.
+pub fn second_writer_warnings(fleet: &Fleet, vm: &ContainerVm) -> Vec<String> {
+    let labels = &vm.spec.labels;
+    let warning = |mount: VolumeMount| {
+        let volume = fleet.volume(mount.volume).filter(|volume| volume.datastore().is_some())?;
+        let subpath = |mount: &VolumeMount| format!("/{}", mount.subpath);
+        let is_writer = |other: &&ContainerVm| {
+            let theirs = &other.spec.labels;
+            let is_replaced = labels.contains_key(PROJECT)
+                && [PROJECT, SERVICE, NUMBER, ONE_OFF]
+                    .iter()
+                    .all(|it| labels.get(*it) == theirs.get(*it));
+            other.id != vm.id
+                && (volume.is_shared() && !is_replaced || run_together(labels, theirs))
+                && written(other)
+                    .any(|it| it.volume == volume.id && overlap(&subpath(&it), &subpath(&mount)))
+        };
+        let other = fleet.volume_users(volume.id).find(is_writer)?;
+        let what = match mount.pushed_path().filter(|_| volume.name == FILES_VOLUME) {
+            Some(source) => source.to_owned(),
+            None => format!("volume {}", volume.name),
+        };
+        Some(format!(
+            "container {} also writes {}, and the two share it over NFS from separate kernels: \
+             SQLite in WAL mode, LMDB and other users of shared memory maps lose data, and sockets \
+             and inotify do not cross containers; open such files in one container only, or run both in a pod",
+            other.name,
+            escape_line(&what)
+        ))
+    };
+    written(vm).filter_map(warning).collect()
+}
+
+fn written(vm: &ContainerVm) -> impl Iterator<Item = VolumeMount> {
+    vm.spec.mounts().filter_map(|mount| match mount {
+        Mount::Volume(mount) => (!mount.read_only).then_some(mount),
+        Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
+    })
+}
+
 /// Whether two containers are different services or replicas of one project. A container and its
 /// replacement are not, nor are a service and its own one-off container.
 fn run_together(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>) -> bool {
@@ -67,7 +108,9 @@ pub fn check_offline_access(
     operation: &GuestOperation,
 ) -> Result<(), DockerError> {
     let (path, is_recursive) = match operation {
-        GuestOperation::Look { path } | GuestOperation::Unpack { path, .. } => (path, false),
+        GuestOperation::Look { path }
+        | GuestOperation::Unpack { path, .. }
+        | GuestOperation::UnpackOffline { path, .. } => (path, false),
         GuestOperation::Pack { path } => (path, true),
         GuestOperation::Processes
         | GuestOperation::Changes

@@ -135,6 +135,7 @@ fn shown(fleet: &Fleet, event: &Event) -> EventView {
         FleetEventKind::Migrated => ("migrated", None),
         FleetEventKind::MigrationFailed => ("migration-failed", None),
         FleetEventKind::DrainBegan => ("drain-began", None),
+        FleetEventKind::WritesMayBeLost => ("writes-may-be-lost", None),
     };
     EventView {
         revision: revision(fleet, event.index),

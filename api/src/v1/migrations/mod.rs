@@ -6,6 +6,7 @@
 pub mod balance;
 pub mod cluster_drain;
 pub mod drain;
+pub mod stranded;
 
 use super::call::Call;
 use super::container_vms::container;

@@ -70,6 +70,12 @@ fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
         Leaving::UnderWay(way) => (LeavingState::Moving, Some(way), None),
         Leaving::Next(way) => (LeavingState::Waiting, Some(way), None),
         Leaving::Later => (LeavingState::Waiting, None, None),
+        Leaving::InUse => {
+            let minutes = berth_model::system_vm::DRAIN_WAIT_MS / 60_000;
+            let why =
+                format!("it runs a build or a transfer; the drain waits up to {minutes} minutes");
+            (LeavingState::Waiting, None, Some(why))
+        }
         Leaving::Arriving { from } => {
             let why = format!("it was being migrated here from {}", host_name(fleet, *from));
             (LeavingState::Waiting, None, Some(why))

@@ -1,12 +1,12 @@
 //! `berth cluster drain`: empties a cluster, and reports what remains in it.
 
-use super::drain::{POLL_INTERVAL, how, report_changes};
+use super::drain::{POLL_INTERVAL, how, report_changes, report_stranded};
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail, ensure};
+use berth_cli_base::clock;
 use berth_cli_base::units::{parse_seconds, word};
-use berth_cli_base::{clock, progress};
 use berth_client::WriteOptions;
 use berth_client::view::{ClusterDrainRequest, ClusterDrainView, LeavingState};
 use std::time::Duration;
@@ -38,11 +38,9 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     let begun = client.drain_cluster(&cluster, &request, &WriteOptions::NONE).await;
     let mut view =
         with_host_reasons(begun).with_context(|| format!("`{cluster}` was not drained"))?;
-    if no_wait {
-        return show(&view, connection.output);
-    }
     let (deadline, mut before) = (clock::now() + Duration::from_secs(timeout.into()), Vec::new());
-    while view.draining
+    while !no_wait
+        && view.draining
         && view.left.iter().any(|one| one.state != LeavingState::Held)
         && clock::now() < deadline
     {
@@ -52,7 +50,11 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
         let next = next.with_context(|| format!("cannot get the drain status of {cluster}"))?;
         before = std::mem::replace(&mut view, next).left;
     }
+    report_stranded(&view.cluster, client.stranded_in_cluster(&cluster).await)?;
     show(&view, connection.output)?;
+    if no_wait {
+        return Ok(());
+    }
     ensure!(view.draining, "the drain of {cluster} was cancelled");
     match view.left.first() {
         None => Ok(()),
@@ -67,12 +69,6 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
 fn show(view: &ClusterDrainView, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::structured(format, view);
-    }
-    if view.stopped > 0 {
-        progress::line(&format!(
-            "{} stopped containers have disks that only {} reaches, and cannot start during the drain",
-            view.stopped, view.cluster
-        ));
     }
     if view.left.is_empty() {
         return output::line(&format!("nothing runs in {}", view.cluster));

@@ -9,8 +9,10 @@ use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units::{self, parse_word, word};
 use berth_cli_base::{clock, progress};
-use berth_client::view::{HostDrainView, LeavingState, LeavingView, ShutdownRequest};
-use berth_client::{Client, WriteOptions};
+use berth_client::view::{
+    HostDrainView, LeavingState, LeavingView, ShutdownRequest, StrandedItemView, StrandedView,
+};
+use berth_client::{Client, ClientError, WriteOptions};
 use berth_model::availability::ShutdownPolicy;
 use std::time::Duration;
 
@@ -73,12 +75,31 @@ pub async fn status(host: &str, connection: &Connection) -> Result<()> {
 
 async fn wait_and_show(client: &Client, begun: HostDrainView, arguments: &Arguments) -> Result<()> {
     let format = arguments.connection.output;
-    if arguments.no_wait {
-        return show(&begun, format);
-    }
-    let last = await_empty(client, begun, arguments.timeout).await?;
+    let seconds = if arguments.no_wait { 0 } else { arguments.timeout };
+    let last = await_empty(client, begun, seconds).await?;
+    report_stranded(&last.host, client.stranded_on_host(&last.host).await)?;
     show(&last, format)?;
-    require_empty(&last)
+    if arguments.no_wait { Ok(()) } else { require_empty(&last) }
+}
+
+/// Names what stays on datastores that only `place` reaches.
+pub(super) fn report_stranded(place: &str, list: Result<StrandedView, ClientError>) -> Result<()> {
+    let items = match list {
+        // An earlier release has no such list.
+        Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => Vec::new(),
+        list => list.with_context(|| format!("cannot list what stays in {place}"))?.items,
+    };
+    if !items.is_empty() {
+        progress::line(&format!(
+            "warning: only {place} can reach these, so containers that need them cannot start \
+             while it is off; move a volume with `berth volume move`:"
+        ));
+    }
+    for StrandedItemView { kind, name, endpoint, datastore, .. } in items {
+        let line = format!("  {kind} {name} of endpoint {endpoint}, on datastore {datastore}");
+        progress::line(&berth_model::notation::escape_line(&line));
+    }
+    Ok(())
 }
 
 /// Until nothing more will leave by itself, or the time is up; answers the last look.

@@ -1,52 +1,34 @@
 //! Updates a container's copies of pushed files. A mounted file or directory keeps its inode, so
-//! a running container sees the change.
+//! a running container sees the change. Any other file is replaced atomically, and only if it differs.
 
-use super::store::{Store, remove_all};
+use super::overwrite::overwrite;
+use super::staging::Staging;
+use super::store::{Store, remove_all, set_owner_and_mode};
 use crate::error::{AgentError, ErrorContext as _};
-use crate::operation::unpack::{UnpackOptions, unpack};
-use berth_model::files::TREE;
-use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Read, Seek as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown};
-use std::path::{Path, PathBuf};
+use std::fs::{self, File, Metadata};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 
-/// A directory for an upload, laid out like a [`Store`]. It is deleted on drop.
-pub struct Staging(pub PathBuf);
-
-impl Staging {
-    /// Deletes what an interrupted upload left.
-    pub fn create(directory: PathBuf) -> Result<Staging, AgentError> {
-        match fs::remove_dir_all(&directory) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => fs::create_dir_all(directory.join(TREE)),
-        }
-        .during(|| "create the staging directory")?;
-        Ok(Staging(directory))
-    }
-
-    pub fn unpack(&self, input: impl Read) -> Result<(), AgentError> {
-        unpack(input, &self.0.join(TREE), &UnpackOptions { keep_kinds: false, owner: None })
-    }
-}
-
-impl Drop for Staging {
-    fn drop(&mut self) {
-        // If this fails, the next upload deletes it.
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
-/// `delta` has the copies in its directory [`TREE`]. A path that the archive lacks loses its copy.
-pub fn update(delta: &Path, paths: &[String], input: impl Read) -> Result<(), AgentError> {
+/// `delta` is laid out like a [`Store`]. A path that the archive lacks loses its copy.
+pub fn update(
+    delta: &Path,
+    paths: &[String],
+    mounted: &[String],
+    input: impl Read,
+) -> Result<(), AgentError> {
     let store = Store::at(delta);
     let lock = store.lock()?;
-    let staging = Staging::create(delta.join("staging"))?;
+    let staging = Staging::create(&store)?;
     staging.unpack(input)?;
-    let uploaded = Store::at(&staging.0);
+    let (uploaded, copies) = (Store::at(&staging.directory), Copies { store: &store, mounted });
     for path in paths {
         match (uploaded.find(path), store.locate(path)) {
+            (Some((_, found)), _) if found.is_symlink() => {
+                return Err(AgentError::new(format!("{path} has become a symbolic link")));
+            }
             (Some((new, _)), Some(copy)) => fs::create_dir_all(copy.parent().unwrap_or(delta))
-                .and_then(|()| mirror(&new, &copy)),
+                .and_then(|()| copies.mirror(&new, &copy, path)),
             (Some(_), None) => Err(ErrorKind::NotADirectory.into()),
             (None, _) => store.find(path).map_or(Ok(()), |(copy, it)| remove_all(&copy, &it)),
         }
@@ -56,50 +38,75 @@ pub fn update(delta: &Path, paths: &[String], input: impl Read) -> Result<(), Ag
     rustix::fs::syncfs(&lock).during(|| "write the copies to the delta disk")
 }
 
-/// Makes `copy` equal to `new`, which it consumes.
-fn mirror(new: &Path, copy: &Path) -> io::Result<()> {
-    let wanted = fs::symlink_metadata(new)?;
-    let Ok(found) = fs::symlink_metadata(copy) else { return fs::rename(new, copy) };
-    if wanted.is_dir() && found.is_dir() {
-        for entry in fs::read_dir(copy)? {
-            let entry = entry?;
-            if fs::symlink_metadata(new.join(entry.file_name())).is_err() {
-                remove_all(&entry.path(), &entry.metadata()?)?;
+struct Copies<'a> {
+    store: &'a Store,
+    mounted: &'a [String],
+}
+
+impl Copies<'_> {
+    /// Makes `copy`, which is the pushed `path`, equal to `new`. It consumes `new`.
+    fn mirror(&self, new: &Path, copy: &Path, path: &str) -> io::Result<()> {
+        let wanted = fs::symlink_metadata(new)?;
+        let Ok(found) = fs::symlink_metadata(copy) else { return fs::rename(new, copy) };
+        if wanted.is_dir() && found.is_dir() {
+            for entry in fs::read_dir(copy)? {
+                let entry = entry?;
+                if fs::symlink_metadata(new.join(entry.file_name())).is_err() {
+                    remove_all(&entry.path(), &entry.metadata()?)?;
+                }
             }
+            for entry in fs::read_dir(new)?.collect::<io::Result<Vec<_>>>()? {
+                let name = entry.file_name();
+                self.mirror(
+                    &entry.path(),
+                    &copy.join(&name),
+                    &format!("{path}/{}", name.display()),
+                )?;
+            }
+        } else if !(is_equal((new, &wanted), (copy, &found))?
+            || wanted.is_file() && found.is_file() && self.try_overwrite(new, path)?)
+        {
+            if wanted.is_dir() || found.is_dir() {
+                remove_all(copy, &found)?;
+            }
+            return fs::rename(new, copy);
         }
-        for entry in fs::read_dir(new)?.collect::<io::Result<Vec<_>>>()? {
-            mirror(&entry.path(), &copy.join(entry.file_name()))?;
+        let access = |it: &Metadata| (it.uid(), it.gid(), it.mode());
+        if access(&wanted) == access(&fs::symlink_metadata(copy)?) {
+            return Ok(());
         }
-    } else if !(wanted.is_file() && found.is_file() && try_overwrite(new, copy)?) {
-        remove_all(copy, &found)?;
-        return fs::rename(new, copy);
+        set_owner_and_mode(copy, (wanted.uid(), wanted.gid()), wanted.mode())
     }
-    set_owner_and_mode(copy, (wanted.uid(), wanted.gid()), wanted.mode())
+
+    /// False for a file that is not mounted itself, and for a program that is running.
+    fn try_overwrite(&self, new: &Path, path: &str) -> io::Result<bool> {
+        if !self.mounted.iter().any(|source| source == path) {
+            return Ok(false);
+        }
+        match overwrite(self.store, new, path) {
+            Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
 }
 
-/// False for a program that is running.
-fn try_overwrite(new: &Path, copy: &Path) -> io::Result<bool> {
-    match overwrite(new, copy) {
-        Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => Ok(false),
-        written => written.map(|()| true),
+/// Whether two regular files or two links have the same content.
+fn is_equal(one: (&Path, &Metadata), other: (&Path, &Metadata)) -> io::Result<bool> {
+    if one.1.is_symlink() && other.1.is_symlink() {
+        return Ok(fs::read_link(one.0)? == fs::read_link(other.0)?);
     }
-}
-
-/// Gives `file` the content and modification time of `new`.
-pub fn overwrite(new: &Path, file: &Path) -> io::Result<()> {
-    let mut new = File::open(new)?;
-    let mut file = OpenOptions::new().write(true).custom_flags(libc::O_NOFOLLOW).open(file)?;
-    io::copy(&mut new, &mut file)?;
-    let length = file.stream_position()?;
-    file.set_len(length)?;
-    file.set_modified(new.metadata()?.modified()?)
-}
-
-pub fn set_owner_and_mode(file: &Path, (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
-    // This clears the set-user-ID bit, so it goes first.
-    lchown(file, Some(uid), Some(gid))?;
-    match file.is_symlink() {
-        true => Ok(()),
-        false => fs::set_permissions(file, Permissions::from_mode(mode & 0o7777)),
+    if !one.1.is_file() || !other.1.is_file() || one.1.len() != other.1.len() {
+        return Ok(false);
     }
+    let (mut one, mut other) = (BufReader::new(File::open(one.0)?), File::open(other.0)?);
+    let mut theirs = Vec::new();
+    while let piece @ [_, ..] = one.fill_buf()? {
+        theirs.resize(piece.len(), 0);
+        other.read_exact(&mut theirs)?;
+        if piece != theirs {
+            return Ok(false);
+        }
+        one.consume(theirs.len());
+    }
+    Ok(true)
 }

@@ -1,65 +1,62 @@
 //! Applies a push to the volume of pushed files.
 
-use super::copies::{Staging, overwrite, set_owner_and_mode};
-use super::store::{Index, Record, Roots, Store, has_content, is_pushed, remove_all};
+use super::overwrite::overwrite;
+use super::staging::Staging;
+use super::store::{
+    Index, Record, Roots, Store, has_content, is_pushed, kind, remove_all, set_owner_and_mode,
+};
 use crate::error::{AgentError, ErrorContext as _};
 use berth_model::files::{
     FILES_MAX, FILES_VOLUME, FileKind, FileVersion, PLAN_MAX, PushPlan, PushReport, is_valid_path,
+    is_within,
 };
-use std::fs;
+use std::fs::{self, Metadata};
 use std::io::{self, BufRead as _, BufReader, Read};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// Smaller files are rewritten in place, so that a mount of the file itself sees the change.
+/// If the client does not know which files are mounted, smaller ones are rewritten in place.
 const IN_PLACE_MAX: u64 = 32 << 20;
-/// The space that an entry needs beyond its content.
-const ENTRY_BYTES: u64 = 4096;
+/// How many earlier pulls of one version are remembered.
+const ORIGINS_MAX: usize = 8;
+/// The space that an entry needs beyond its content: a partial block, and its records.
+const ENTRY_BYTES: u64 = 5 << 10;
+/// For the directories and small files of any push.
+const SPARE_BYTES: u64 = 64 << 10;
 
-struct Push<'a> {
+/// A push whose upload is complete.
+pub(super) struct Push<'a> {
     store: &'a Store,
+    pub plan: PushPlan,
+    /// `None` if nothing is uploaded.
+    staging: Option<Staging>,
     /// As they were before this push.
     roots: Roots,
     index: Index,
-    force: bool,
     report: PushReport,
+    _lock: fs::File,
 }
 
 pub fn push(store: &Store, input: impl Read) -> Result<PushReport, AgentError> {
-    let mut input = BufReader::new(input);
-    let plan = {
-        let mut line = Vec::new();
-        input.by_ref().take(PLAN_MAX).read_until(b'\n', &mut line).during(|| "read the push")?;
-        serde_json::from_slice::<PushPlan>(&line)
-            .map_err(|error| AgentError::new(format!("invalid push: {error}")))?
-    };
-    let _lock = store.lock()?;
-    let (roots, index) = (store.roots()?, store.index()?);
-    let all_roots = &roots | &plan.roots;
-    let staging = Staging::create(store.directory.join("staging"))?;
-    check(store, &plan, &all_roots, &index)?;
-    staging.unpack(input)?;
-    let uploaded = Store::at(&staging.0);
-    let mut contents = plan.files.iter().filter(|(_, it)| it.kind != FileKind::Directory);
-    if let Some((path, _)) = contents.find(|(path, it)| {
-        uploaded.find(path).is_none_or(|(_, found)| super::store::kind(&found) != it.kind)
-    }) {
-        return Err(AgentError::new(format!("the upload lacks {path}")));
+    let mut push = Push::receive(store, input)?;
+    let all_roots = &push.roots | &push.plan.roots;
+    let PushPlan { files, removed, pulled, .. } = &push.plan;
+    if !(files.is_empty() && removed.is_empty() && pulled.is_empty()) || all_roots != push.roots {
+        let applied = push.apply();
+        let saved = store.save(&all_roots, &push.index);
+        applied.and(saved)?;
     }
-    let mut push = Push { store, roots, index, force: plan.force, report: PushReport::default() };
-    let applied = push.apply(&plan, &uploaded);
-    // After an error too, or the files that were written would count as written by containers.
-    store.save(&all_roots, &push.index)?;
-    applied?;
+    push.report.roots = push.plan.roots.into_iter().collect();
     if push.report.written + push.report.removed > 0 {
-        push.report.changed = plan.roots.into_iter().collect();
+        push.report.changed.clone_from(&push.report.roots);
     }
     Ok(push.report)
 }
 
-fn check(store: &Store, plan: &PushPlan, roots: &Roots, index: &Index) -> Result<(), AgentError> {
+fn check(store: &Store, plan: &PushPlan) -> Result<(), AgentError> {
+    let (roots, index) = (&store.roots()? | &plan.roots, store.index()?);
     let mut paths = plan.roots.iter().chain(plan.files.keys()).chain(&plan.removed);
-    if let Some(path) = paths.find(|path| !is_valid_path(path) || !is_pushed(roots, path)) {
+    if let Some(path) = paths.find(|path| !is_valid_path(path) || !is_pushed(&roots, path)) {
         return Err(AgentError::new(format!("invalid push: bad path {path:?}")));
     }
     let added = plan.files.keys().filter(|path| !index.contains_key(*path)).count();
@@ -69,109 +66,227 @@ fn check(store: &Store, plan: &PushPlan, roots: &Roots, index: &Index) -> Result
              rm, or use a volume"
         )));
     }
+    if plan.files.is_empty() {
+        return Ok(());
+    }
     let space = rustix::fs::statvfs(&store.directory).during(|| "inspect the volume")?;
     let free = space.f_bavail.saturating_mul(space.f_frsize);
-    let needed = plan.bytes.saturating_add(ENTRY_BYTES * plan.files.len() as u64);
+    let overhead = ENTRY_BYTES * plan.files.len() as u64 + store.index_bytes() + SPARE_BYTES;
+    let needed = plan.bytes.saturating_add(overhead);
     if needed > free {
         let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
         return Err(AgentError::new(format!(
-            "the push needs {needed} MiB, and volume {FILES_VOLUME} has {free} MiB free; grow it \
-             with docker volume create --label berth.capacity=SIZE {FILES_VOLUME}"
+            "the push needs {needed} MiB, and volume {FILES_VOLUME} has {free} MiB free; {}",
+            how_to_grow()
         )));
     }
     Ok(())
 }
 
-impl Push<'_> {
-    fn apply(&mut self, plan: &PushPlan, uploaded: &Store) -> Result<(), AgentError> {
-        for path in plan.removed.iter().rev() {
+fn how_to_grow() -> String {
+    format!("grow it with docker volume create --label berth.capacity=SIZE {FILES_VOLUME}")
+}
+
+/// Adds the remedy to the error of a volume that filled up after the check.
+pub fn with_advice(error: AgentError) -> AgentError {
+    match error.is_full() {
+        true => {
+            AgentError::new(format!("{} in volume {FILES_VOLUME}; {}", error.text(), how_to_grow()))
+        }
+        false => error,
+    }
+}
+
+impl<'a> Push<'a> {
+    pub fn receive(store: &'a Store, input: impl Read) -> Result<Push<'a>, AgentError> {
+        let mut input = BufReader::new(input);
+        let plan = {
+            let mut line = Vec::new();
+            input
+                .by_ref()
+                .take(PLAN_MAX)
+                .read_until(b'\n', &mut line)
+                .during(|| "read the push")?;
+            serde_json::from_slice::<PushPlan>(&line)
+                .map_err(|error| AgentError::new(format!("invalid push: {error}")))?
+        };
+        let staging = {
+            let _lock = store.lock()?;
+            check(store, &plan)?;
+            (!plan.files.is_empty()).then(|| Staging::create(store)).transpose()?
+        };
+        if let Some(staging) = &staging {
+            staging.unpack(input)?;
+            let uploaded = Store::at(&staging.directory);
+            let mut contents = plan.files.iter().filter(|(_, it)| it.kind != FileKind::Directory);
+            if let Some((path, _)) = contents.find(|(path, it)| {
+                uploaded.find(path).is_none_or(|(_, found)| kind(&found) != it.kind)
+            }) {
+                return Err(AgentError::new(format!("the upload lacks {path}")));
+            }
+        } else {
+            io::copy(&mut input, &mut io::sink()).during(|| "read the push")?;
+        }
+        let _lock = store.lock()?;
+        let (roots, index, report) = (store.roots()?, store.index()?, PushReport::default());
+        let written = plan.files.iter().map(|(path, version)| (path, Some(version)));
+        let pending = plan.removed.iter().map(|path| (path, None)).chain(written).collect();
+        if staging.is_some() {
+            store.announce(&roots, &index, &pending)?;
+        } else if !plan.removed.is_empty() {
+            // It fails on a full volume, which the removals may be about to relieve.
+            let _ = store.announce(&roots, &index, &pending);
+        }
+        Ok(Push { store, plan, staging, roots, index, report, _lock })
+    }
+
+    pub fn apply(&mut self) -> Result<(), AgentError> {
+        self.withhold();
+        for path in std::mem::take(&mut self.plan.removed).iter().rev() {
             self.remove(path).during(|| format!("remove {path}"))?;
         }
-        for (path, version) in &plan.files {
-            let staged = uploaded.locate(path).unwrap_or_default();
-            self.write(path, version, &staged).during(|| format!("write {path}"))?;
+        for (path, version) in std::mem::take(&mut self.plan.files) {
+            self.write(&path, version).during(|| format!("write {path}"))?;
         }
-        for (path, version) in &plan.pulled {
-            let Some((file, found)) = self.store.find(path) else { continue };
-            let record = self.index.get(path);
-            let is_intact = record.is_some_and(|record| record.is_intact(&file, &found));
-            if !is_intact && (record.is_some() || self.index.len() < FILES_MAX) {
-                self.index.insert(path.clone(), Record { version: version.clone(), ctime: None });
+        for (path, mut version) in std::mem::take(&mut self.plan.pulled) {
+            let Some((file, found)) = self.store.find(&path) else { continue };
+            let record = self.index.get(&path);
+            let intact = record.filter(|record| record.is_intact(&file, &found));
+            // A push may have replaced it since the download.
+            if intact.is_none_or(|record| record.version.has_content_of(&version))
+                && (record.is_some() || self.index.len() < FILES_MAX)
+            {
+                if let Some(last) =
+                    record.map(|it| &it.version).filter(|it| it.has_content_of(&version))
+                {
+                    let others = last.origins().filter(|it| **it != version.origin);
+                    version.also_pulled = others.take(ORIGINS_MAX).cloned().collect();
+                }
+                let ctime = intact.and_then(|record| record.ctime);
+                self.index.insert(path, Record { version, ctime });
             }
         }
         Ok(())
     }
 
-    fn remove(&mut self, path: &str) -> io::Result<()> {
-        let Some((record, (file, found))) = self.index.remove(path).zip(self.store.find(path))
-        else {
-            return Ok(());
+    /// The client cannot tell where links on the endpoint lead.
+    fn withhold(&mut self) {
+        let (store, PushPlan { protected, files, removed, .. }) = (self.store, &mut self.plan);
+        let mounts: Vec<String> =
+            protected.iter().filter_map(|it| store.follow_links(it)).collect();
+        let is_withheld = |path: &&String| {
+            mounts.iter().any(|mount| is_within(path, mount))
+                && self.index.contains_key(*path)
+                && store.find(path).is_some()
         };
-        if !record.is_intact(&file, &found) && !self.force {
-            return Ok(());
-        }
-        match if found.is_dir() { fs::remove_dir(&file) } else { fs::remove_file(&file) } {
-            // It has files that containers wrote.
-            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
-            removed => removed.map(|()| self.report.removed += 1),
+        self.report.withheld = files.keys().chain(&*removed).filter(is_withheld).cloned().collect();
+        for path in &self.report.withheld {
+            files.remove(path);
+            removed.remove(path);
         }
     }
 
-    fn write(&mut self, path: &str, version: &FileVersion, staged: &Path) -> io::Result<()> {
+    fn remove(&mut self, path: &str) -> io::Result<()> {
+        if let Some((record, (file, found))) = self.index.get(path).zip(self.store.find(path)) {
+            let is_saved = record.is_intact(&file, &found)
+                || self.plan.removes_pulled && record.is_pulled(&file, &found);
+            if !is_saved && !self.plan.force {
+                self.report.kept.push(path.to_owned());
+                return Ok(());
+            }
+            match if found.is_dir() { fs::remove_dir(&file) } else { fs::remove_file(&file) } {
+                // It has files that containers wrote.
+                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+                removed => removed.map(|()| self.report.removed += 1)?,
+            }
+        }
+        self.index.remove(path);
+        Ok(())
+    }
+
+    fn write(&mut self, path: &str, version: FileVersion) -> io::Result<()> {
         let Some(file) = self.store.locate(path) else {
             self.report.kept.push(path.to_owned());
             return Ok(());
         };
-        let record = self.index.get(path);
-        let mut sets_owner = true;
-        if let Ok(found) = fs::symlink_metadata(&file) {
-            let is_ours = match record {
-                Some(record) => record.is_intact(&file, &found),
-                // The parent of an earlier root.
-                None => found.is_dir() && !is_pushed(&self.roots, path),
-            };
-            let keeps_directory = found.is_dir() && version.kind == FileKind::Directory;
-            let loses_files =
-                found.is_dir() && !keeps_directory && fs::read_dir(&file)?.next().is_some();
-            if !self.force && (!is_ours || loses_files) {
-                if has_content(&file, &found, version) {
-                    let record = Record { version: version.clone(), ctime: None };
-                    self.index.insert(path.to_owned(), record);
-                } else {
-                    self.report.kept.push(path.to_owned());
-                }
-                return Ok(());
+        let found = fs::symlink_metadata(&file).ok();
+        if let Some(found) = &found
+            && !self.plan.force
+            && !self.may_replace(path, (&file, found), &version)?
+        {
+            if has_content(&file, found, &version) {
+                self.index.insert(path.to_owned(), Record { version, ctime: None });
+            } else {
+                self.report.kept.push(path.to_owned());
             }
-            let keeps_file =
-                found.is_file() && version.kind == FileKind::File && found.len() <= IN_PLACE_MAX;
-            if keeps_file {
-                overwrite(staged, &file)?;
-            } else if !keeps_directory {
-                remove_all(&file, &found)?;
-                create(&file, version, staged)?;
-            }
-            // Entry points often change the owner of their files, and rely on it.
-            let access = |it: &FileVersion| (it.mode, it.uid, it.gid);
-            let is_same = record.is_some_and(|record| access(&record.version) == access(version));
-            sets_owner = self.force || !is_same || !keeps_file && !keeps_directory;
-        } else {
-            create(&file, version, staged)?;
+            return Ok(());
         }
-        if sets_owner {
-            set_owner_and_mode(&file, (version.uid, version.gid), version.mode)?;
-        }
-        let found = fs::symlink_metadata(&file)?;
-        let ctime = Some((found.ctime(), found.ctime_nsec()));
-        self.index.insert(path.to_owned(), Record { version: version.clone(), ctime });
+        self.install(path, (&file, found), &version)?;
+        self.index.insert(path.to_owned(), Record::of_push(version, &fs::symlink_metadata(&file)?));
         self.report.written += 1;
         Ok(())
     }
-}
 
-fn create(file: &Path, version: &FileVersion, staged: &Path) -> io::Result<()> {
-    if version.kind == FileKind::Directory {
-        return fs::create_dir_all(file);
+    /// Whether nothing is lost that only the endpoint has.
+    fn may_replace(
+        &self,
+        path: &str,
+        (file, found): (&Path, &Metadata),
+        version: &FileVersion,
+    ) -> io::Result<bool> {
+        let is_saved = match self.index.get(path) {
+            Some(record) => {
+                let has_pulled = record.version.origins().any(|it| *it == version.origin);
+                record.is_intact(file, found) || has_pulled && record.is_pulled(file, found)
+            }
+            // The parent of an earlier root.
+            None => found.is_dir() && !is_pushed(&self.roots, path),
+        };
+        let replaces_directory = found.is_dir() && version.kind != FileKind::Directory;
+        Ok(is_saved && !(replaces_directory && fs::read_dir(file)?.next().is_some()))
     }
-    fs::create_dir_all(file.parent().unwrap_or(file))?;
-    fs::rename(staged, file)
+
+    fn install(
+        &self,
+        path: &str,
+        (file, found): (&Path, Option<Metadata>),
+        version: &FileVersion,
+    ) -> io::Result<()> {
+        let staging = &self.staging.as_ref().ok_or(io::ErrorKind::NotFound)?.directory;
+        let (mut owner, mut mode) = ((version.uid, version.gid), version.mode);
+        let same_kind = found.as_ref().filter(|found| kind(found) == version.kind);
+        let last = self.index.get(path).filter(|_| !self.plan.force);
+        // Entry points often change the owners of their files, and rely on that.
+        if let Some((found, Record { version: last, .. })) = same_kind.zip(last) {
+            owner = if version.edits_owner(last) { owner } else { (found.uid(), found.gid()) };
+            mode = if version.edits_mode(last) { mode } else { found.mode() };
+        }
+        let staged = match (version.kind, same_kind) {
+            (FileKind::Directory, Some(_)) => return set_owner_and_mode(file, owner, mode),
+            (FileKind::Directory, None) => {
+                fs::create_dir(staging.join("directory"))?;
+                staging.join("directory")
+            }
+            (FileKind::File | FileKind::Link | FileKind::Other, _) => {
+                Store::at(staging).locate(path).ok_or(io::ErrorKind::NotFound)?
+            }
+        };
+        let is_mounted = |found: &Metadata| match &self.plan.mounted {
+            Some(mounted) => mounted.contains(path),
+            None => found.len() <= IN_PLACE_MAX,
+        };
+        if same_kind.is_some_and(|found| found.is_file() && is_mounted(found)) {
+            overwrite(self.store, &staged, path)?;
+            return set_owner_and_mode(file, owner, mode);
+        }
+        set_owner_and_mode(&staged, owner, mode)?;
+        match &found {
+            Some(found) if found.is_dir() || version.kind == FileKind::Directory => {
+                remove_all(file, found)?;
+            }
+            Some(_) => {}
+            None => fs::create_dir_all(file.parent().unwrap_or(file))?,
+        }
+        fs::rename(staged, file)
+    }
 }

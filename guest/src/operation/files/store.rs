@@ -1,5 +1,7 @@
 //! The volume of pushed files: its index, and the operations that only read or remove.
 
+use super::overwrite;
+use super::staging::Staging;
 use crate::error::{AgentError, ErrorContext as _};
 use berth_model::files::{
     BindSource, FileKind, FileState, FileVersion, StoredFile, TREE, is_valid_path, is_within,
@@ -9,15 +11,16 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 const ROOTS: &str = "roots.json";
 const INDEX: &str = "index.json";
-/// Of the format of those two files.
+const PENDING: &str = "pending.json";
+/// Of the format of those files.
 const VERSION: u32 = 1;
 /// A larger source is not copied to each container.
 const SMALL_BYTES: u64 = 32 << 20;
@@ -37,6 +40,8 @@ struct Stored<T> {
 
 pub type Roots = BTreeSet<String>;
 pub type Index = BTreeMap<String, Record>;
+/// The versions that an operation is about to write. `None` for a removal.
+pub type Pending<'a> = BTreeMap<&'a String, Option<&'a FileVersion>>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Record {
@@ -47,13 +52,24 @@ pub struct Record {
 }
 
 impl Record {
+    pub fn of_push(version: FileVersion, found: &Metadata) -> Record {
+        Record { version, ctime: Some((found.ctime(), found.ctime_nsec())) }
+    }
+
     /// Whether the file still has the content that a push gave it.
     pub fn is_intact(&self, file: &Path, found: &Metadata) -> bool {
         self.ctime.is_some_and(|ctime| {
-            let is_untouched = ctime == (found.ctime(), found.ctime_nsec());
+            // A write in the clock tick of the push keeps the change time, and sets the other time to it.
+            let is_untouched = ctime == (found.ctime(), found.ctime_nsec())
+                && ctime != (found.mtime(), found.mtime_nsec());
             is_untouched && kind(found) == self.version.kind
                 || has_content(file, found, &self.version)
         })
+    }
+
+    /// Whether the file has a container's content, and that is unchanged since a pull.
+    pub fn is_pulled(&self, file: &Path, found: &Metadata) -> bool {
+        self.ctime.is_none() && has_content(file, found, &self.version)
     }
 }
 
@@ -62,10 +78,14 @@ impl Store {
         Store { directory: directory.to_owned(), tree: directory.join(TREE) }
     }
 
-    /// Excludes other changes until the result is dropped.
+    /// Excludes other changes until the result is dropped, and cleans up after interrupted ones.
     pub fn lock(&self) -> Result<File, AgentError> {
         let directory = File::open(&self.directory).during(|| "open the volume")?;
         flock(&directory, FlockOperation::LockExclusive).during(|| "lock the volume")?;
+        Staging::sweep(self);
+        if overwrite::is_unfinished(self) {
+            overwrite::finish(self).during(|| "finish an interrupted push")?;
+        }
         Ok(directory)
     }
 
@@ -73,8 +93,53 @@ impl Store {
         self.read(ROOTS)
     }
 
+    /// Includes the pending changes that have reached their files. Otherwise the work of an interrupted
+    /// operation would look like a container's.
     pub fn index(&self) -> Result<Index, AgentError> {
-        self.read(INDEX)
+        // First, because a save replaces the index before it deletes this.
+        let pending: BTreeMap<String, Option<FileVersion>> = self.read(PENDING)?;
+        let mut index: Index = self.read(INDEX)?;
+        for (path, version) in pending {
+            match (self.find(&path), version) {
+                (None, None) => drop(index.remove(&path)),
+                (Some((file, found)), Some(version)) if has_content(&file, &found, &version) => {
+                    let is_new = !found.is_dir()
+                        && index.get(&path).is_none_or(|old| !old.version.has_content_of(&version));
+                    let access = (found.uid(), found.gid(), found.mode() & 0o7777);
+                    if is_new || access == (version.uid, version.gid, version.mode) {
+                        index.insert(path, Record::of_push(version, &found));
+                    }
+                }
+                (Some(_), _) | (None, Some(_)) => {}
+            }
+        }
+        Ok(index)
+    }
+
+    /// Records what is about to change, and makes the uploaded files durable.
+    pub fn announce(
+        &self,
+        roots: &Roots,
+        index: &Index,
+        pending: &Pending,
+    ) -> Result<(), AgentError> {
+        if self.directory.join(PENDING).exists() {
+            self.save(roots, index)?;
+        }
+        let new = self.directory.join(format!("{PENDING}.new"));
+        let announce = || {
+            let volume = File::open(&self.directory)?;
+            write_json(&new, pending)?;
+            syncfs(&volume)?;
+            fs::rename(&new, self.directory.join(PENDING))?;
+            volume.sync_all()
+        };
+        announce().during(|| "write the index")
+    }
+
+    /// The size of the stored index.
+    pub fn index_bytes(&self) -> u64 {
+        self.directory.join(INDEX).metadata().map_or(0, |found| found.len())
     }
 
     fn read<T: DeserializeOwned + Default>(&self, name: &str) -> Result<T, AgentError> {
@@ -103,6 +168,10 @@ impl Store {
             syncfs(&volume)?;
             for name in [INDEX, ROOTS] {
                 fs::rename(new(name), self.directory.join(name))?;
+            }
+            match fs::remove_file(self.directory.join(PENDING)) {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => {}
             }
             volume.sync_all()
         };
@@ -193,7 +262,7 @@ impl Store {
     }
 
     /// Resolves links with the tree as the root.
-    fn follow_links(&self, path: &str) -> Option<String> {
+    pub fn follow_links(&self, path: &str) -> Option<String> {
         let mut waiting: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
         let (mut done, mut links) = (Vec::new(), 0);
         while let Some(name) = waiting.pop() {
@@ -216,7 +285,8 @@ impl Store {
         let _lock = self.lock()?;
         let (mut roots, mut index) = (self.roots()?, self.index()?);
         for top in paths {
-            if self.find(top).is_none() && !index.contains_key(top) {
+            let is_root = roots.iter().any(|root| is_within(root, top));
+            if self.find(top).is_none() && !index.contains_key(top) && !is_root {
                 return Err(AgentError::new(format!("{top} has not been pushed")));
             }
             self.walk(top, |path, file, found| {
@@ -230,6 +300,9 @@ impl Store {
                 )))
             })?;
         }
+        let removed = index.keys().filter(|path| paths.iter().any(|top| is_within(path, top)));
+        // It fails on a full volume, which this removal may be about to relieve.
+        let _ = self.announce(&roots, &index, &removed.map(|path| (path, None)).collect());
         for top in paths {
             if let Some((file, found)) = self.find(top) {
                 remove_all(&file, &found).during(|| format!("remove {top}"))?;
@@ -260,7 +333,8 @@ fn describe(
     let Some((file, found)) = found else {
         let FileVersion { kind, mode, uid, gid, .. } = record?.version;
         let state = FileState::Deleted;
-        return Some(StoredFile { path, kind, state, size: 0, mode, uid, gid, pushed });
+        let is_pulled = false;
+        return Some(StoredFile { path, kind, state, size: 0, mode, uid, gid, pushed, is_pulled });
     };
     let is_intact = record.is_some_and(|record| record.is_intact(&file, &found));
     Some(StoredFile {
@@ -272,6 +346,7 @@ fn describe(
         uid: found.uid(),
         gid: found.gid(),
         pushed,
+        is_pulled: record.is_some_and(|record| record.is_pulled(&file, &found)),
     })
 }
 
@@ -301,4 +376,13 @@ pub fn has_content(file: &Path, found: &Metadata, version: &FileVersion) -> bool
 
 pub fn remove_all(file: &Path, found: &Metadata) -> io::Result<()> {
     if found.is_dir() { fs::remove_dir_all(file) } else { fs::remove_file(file) }
+}
+
+pub fn set_owner_and_mode(file: &Path, (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
+    // This clears the set-user-ID bit, so it goes first.
+    lchown(file, Some(uid), Some(gid))?;
+    match file.is_symlink() {
+        true => Ok(()),
+        false => fs::set_permissions(file, Permissions::from_mode(mode & 0o7777)),
+    }
 }

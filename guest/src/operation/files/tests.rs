@@ -45,7 +45,16 @@ impl Volume {
         plan.roots.insert("/app".into());
         for (path, text) in files {
             let (digest, uid, gid) = (hex::encode(Sha256::digest(text)), own.uid(), own.gid());
-            let version = FileVersion { kind: FileKind::File, digest, mode: 0o640, uid, gid };
+            let (kind, origin) = (FileKind::File, "here".to_owned());
+            let version = FileVersion {
+                kind,
+                digest,
+                mode: 0o640,
+                uid,
+                gid,
+                origin,
+                also_pulled: Vec::new(),
+            };
             plan.files.insert((*path).to_owned(), version);
         }
         [serde_json::to_vec(&plan).unwrap(), b"\n".into(), archive(files)].concat()
@@ -85,19 +94,12 @@ fn what_a_container_wrote_is_overwritten_or_removed_only_by_force() {
     let volume = Volume::new();
     volume.push(&[("/app/a", "a"), ("/app/b", "b")], PushPlan::default());
     for path in ["/app/a", "/app/b", "/app/new"] {
-        // A write within the clock tick of the push would keep the change time.
-        fs::write(volume.file("/next"), "container").unwrap();
-        while volume.file("/next").metadata().unwrap().modified().unwrap()
-            <= volume.directory.path().join("index.json").metadata().unwrap().modified().unwrap()
-        {
-            fs::write(volume.file("/next"), "container").unwrap();
-        }
-        fs::rename(volume.file("/next"), volume.file(path)).unwrap();
+        fs::write(volume.file(path), "container").unwrap();
     }
     assert!(volume.states().iter().all(|(_, state)| *state == FileState::Written));
     let changes = [("/app/a", "client"), ("/app/new", "client")];
     let plan = PushPlan { removed: ["/app/b".into()].into(), ..PushPlan::default() };
-    assert_eq!(volume.push(&changes, plan).kept, ["/app/a", "/app/new"]);
+    assert_eq!(volume.push(&changes, plan).kept, ["/app/b", "/app/a", "/app/new"]);
     let refusal = volume.store.remove(&["/app".into()], false).unwrap_err().text();
     assert!(refusal.contains("a container wrote /app/a"), "{refusal}");
     assert_eq!(["/app/a", "/app/b", "/app/new"].map(|path| volume.text(path)), ["container"; 3]);
@@ -119,6 +121,102 @@ fn an_interrupted_push_changes_nothing() {
 }
 
 #[test]
+fn a_push_that_stops_after_any_file_is_not_taken_for_a_container() {
+    let names = ["/app/a", "/app/b", "/app/c"];
+    let all = |text| names.map(|name| (name, text));
+    let plan = || PushPlan {
+        removed: ["/app/gone".into()].into(),
+        mounted: Some(["/app/b".into()].into()),
+        ..PushPlan::default()
+    };
+    for done in 0..=names.len() {
+        let volume = Volume::new();
+        volume
+            .push(&[("/app/a", "old"), ("/app/b", "old"), ("/app/gone", "")], PushPlan::default());
+        let upload = volume.upload(&all("new"), plan());
+        let mut push = push::Push::receive(&volume.store, &upload[..]).unwrap();
+        push.plan.files.retain(|path, _| names[..done].contains(&path.as_str()));
+        push.apply().unwrap();
+        drop(push);
+        assert!(volume.states().iter().all(|(_, state)| *state == FileState::Pushed), "{done}");
+        assert_eq!(volume.push(&all("newer"), plan()).kept, [""; 0], "{done}");
+        assert_eq!(names.map(|name| volume.text(name)), ["newer"; 3]);
+    }
+}
+
+#[test]
+fn an_interrupted_rewrite_is_finished_before_the_file_is_served() {
+    let volume = Volume::new();
+    volume.push(&[("/app/a", "the old text")], PushPlan::default());
+    let top = volume.directory.path();
+    fs::write(top.join(overwrite::DATA), "new").unwrap();
+    symlink("/app/a", top.join(overwrite::TARGET)).unwrap();
+    fs::write(volume.file("/app/a"), "nee old text").unwrap();
+    recover(top);
+    assert_eq!(volume.text("/app/a"), "new");
+    assert!(!overwrite::is_unfinished(&volume.store));
+}
+
+#[test]
+fn a_reader_of_a_file_that_is_not_mounted_keeps_the_old_version() {
+    let volume = Volume::new();
+    volume.push(&[("/app/a", "old")], PushPlan::default());
+    let reader = fs::File::open(volume.file("/app/a")).unwrap();
+    volume.push(&[("/app/a", "new")], PushPlan { mounted: Some([].into()), ..PushPlan::default() });
+    assert_eq!([std::io::read_to_string(reader).unwrap(), volume.text("/app/a")], ["old", "new"]);
+}
+
+#[test]
+fn a_stalled_upload_does_not_block_another_push() {
+    struct Stalled<F>(Option<F>);
+    impl<F: FnOnce()> Read for Stalled<F> {
+        fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {
+            self.0.take().into_iter().for_each(|meanwhile| meanwhile());
+            Ok(0)
+        }
+    }
+    let volume = Volume::new();
+    let upload = volume.upload(&[("/app/slow", "slow")], PushPlan::default());
+    let (first, rest) = upload.split_at(upload.len() - 1024);
+    let other = || drop(volume.push(&[("/app/fast", "fast")], PushPlan::default()));
+    push::push(&volume.store, first.chain(Stalled(Some(other))).chain(rest)).unwrap();
+    assert_eq!([volume.text("/app/slow"), volume.text("/app/fast")], ["slow", "fast"]);
+}
+
+#[test]
+fn only_a_directory_that_pulled_a_file_may_overwrite_it() {
+    for (origins, expected) in
+        [("here", "edited"), ("elsewhere", "container"), ("here elsewhere third", "edited")]
+    {
+        let volume = Volume::new();
+        volume.push(&[("/app/a", "a")], PushPlan::default());
+        fs::write(volume.file("/app/a"), "container").unwrap();
+        let pushed = volume.store.index().unwrap().remove("/app/a").unwrap().version;
+        for origin in origins.split(' ') {
+            let (digest, origin) = (hex::encode(Sha256::digest("container")), origin.to_owned());
+            let pulled =
+                [("/app/a".into(), FileVersion { digest, origin, ..pushed.clone() })].into();
+            volume.push(&[], PushPlan { pulled, ..PushPlan::default() });
+        }
+        volume.push(&[("/app/a", "edited")], PushPlan::default());
+        assert_eq!(volume.text("/app/a"), expected, "{origins}");
+    }
+}
+
+#[test]
+fn the_target_of_a_protected_link_only_gains_files() {
+    let volume = Volume::new();
+    volume.push(&[("/app/v1/a", "old"), ("/app/v1/b", "old")], PushPlan::default());
+    symlink("v1", volume.file("/app/current")).unwrap();
+    let (protected, removed) = (["/app/current".into()].into(), ["/app/v1/b".into()].into());
+    let plan = PushPlan { protected, removed, ..PushPlan::default() };
+    let report = volume.push(&[("/app/v1/a", "new"), ("/app/v1/c", "new")], plan);
+    assert_eq!(report.withheld, ["/app/v1/a", "/app/v1/b"]);
+    let texts = ["a", "b", "c"].map(|name| volume.text(&format!("/app/v1/{name}")));
+    assert_eq!(texts, ["old", "old", "new"]);
+}
+
+#[test]
 fn a_link_never_leads_out_of_the_pushed_paths() {
     let (volume, outside) = (Volume::new(), tempfile::tempdir().unwrap());
     volume.push(&[("/app/a", "a")], PushPlan::default());
@@ -137,7 +235,8 @@ fn a_link_never_leads_out_of_the_pushed_paths() {
 fn a_copy_mirrors_its_source_and_keeps_the_inodes_that_are_mounted() {
     let delta = Volume::new();
     let update = |files: &[(&str, &str)]| {
-        copies::update(delta.directory.path(), &["/app".into()], &archive(files)[..]).unwrap();
+        let (paths, mounted) = (["/app".into()], ["/app/a".into()]);
+        copies::update(delta.directory.path(), &paths, &mounted, &archive(files)[..]).unwrap();
         ["/app", "/app/a"].map(|path| delta.file(path).metadata().unwrap().ino())
     };
     assert_eq!(update(&[("/app/a", "first"), ("/app/b", "b")]), update(&[("/app/a", "2")]));

@@ -4,12 +4,50 @@
 use super::command_line::cpu::features;
 use super::program;
 use crate::{GuestCpu, LaunchError};
-use berth_model::cluster::cpu::CpuLevel;
+use berth_model::cluster::cpu::{CPU_LACKS_LABEL, CPU_PROTECTIONS_LABEL, CpuLevel};
 use berth_model::cluster::host::Accelerator;
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<GuestCpu, LaunchError> {
+/// Flags for isolation and mitigations, which `Nehalem` lacks. A QEMU that does not know one omits it.
+const COMMON: &str = "pcid invpcid smep smap rdrand stibp";
+const INTEL: &str = "spec-ctrl ssbd md-clear arch-capabilities";
+/// Bits of `arch-capabilities`. QEMU 10 no longer offers that on AMD.
+const INTEL_BITS: &str = "rdctl-no ibrs-all ssb-no mds-no pschange-mc-no taa-no sbdr-ssdp-no fbsdp-no \
+    psdp-no fb-clear pbrsb-no gds-no rfds-no rfds-clear";
+const AMD: &str = "ibpb ibrs amd-stibp amd-ssbd virt-ssbd";
+/// Any added flag makes QEMU enforce these flags of `Nehalem`, which a nested host may lack.
+const BASE: &str = "pni ssse3 sse4.1 sse4.2 popcnt";
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct HostCpu {
+    pub guest: GuestCpu,
+    /// Empty under TCG, where guests run without mitigations.
+    pub protections: BTreeSet<String>,
+    pub lacks: BTreeSet<String>,
+}
+
+impl HostCpu {
+    pub fn labels(&self) -> BTreeMap<String, String> {
+        let lists = [(CPU_PROTECTIONS_LABEL, &self.protections), (CPU_LACKS_LABEL, &self.lacks)];
+        let lists = lists.into_iter().filter(|(_, flags)| !flags.is_empty());
+        lists.map(|(label, it)| (label.into(), Vec::from_iter(it.clone()).join(","))).collect()
+    }
+
+    /// The model of a cluster that has only this host.
+    pub fn best_model(&self) -> String {
+        let flags: String = self.protections.iter().flat_map(|flag| [",+", flag]).collect();
+        format!("{}{flags}", self.guest.level.model())
+    }
+}
+
+/// The flags for isolation and mitigations that KVM can give a guest on this host.
+pub async fn kvm_protections(program: &Path) -> Result<BTreeSet<String>, LaunchError> {
+    Ok(probe(program, Accelerator::Kvm).await?.protections)
+}
+
+pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<HostCpu, LaunchError> {
     let is_kvm = accelerator == Accelerator::Kvm;
     let accelerator = if is_kvm { "kvm" } else { "tcg" };
     let arguments =
@@ -33,7 +71,25 @@ pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<GuestCpu,
     })?;
     // Under TCG a guest sees the vendor of its CPU model.
     let vendor = properties["vendor"].as_str().filter(|_| is_kvm).map(str::to_owned);
-    Ok(GuestCpu { level: level(&properties), vendor })
+    let protections = if is_kvm { protections(&properties) } else { BTreeSet::new() };
+    // Features of nested virtualization and of KVM itself would make up most of the list.
+    let is_ordinary =
+        |name: &&String| !["vmx-", "kvm", "hv-", "x-"].iter().any(|it| name.starts_with(it));
+    let absent = properties.as_object().into_iter().flatten().filter(|(_, value)| **value == false);
+    let lacks = absent.map(|(name, _)| name).filter(is_ordinary).cloned().collect();
+    Ok(HostCpu { guest: GuestCpu { level: level(&properties), vendor }, protections, lacks })
+}
+
+fn protections(properties: &Value) -> BTreeSet<String> {
+    let has = |name: &&str| properties[*name] == true;
+    let lists: &[&str] = match properties["vendor"].as_str() {
+        _ if !BASE.split(' ').all(|name| has(&name)) => &[],
+        Some("GenuineIntel") if has(&"arch-capabilities") => &[COMMON, INTEL, INTEL_BITS],
+        Some("GenuineIntel") => &[COMMON, INTEL],
+        Some("AuthenticAMD") => &[COMMON, AMD],
+        Some(_) | None => &[COMMON],
+    };
+    lists.iter().flat_map(|list| list.split(' ')).filter(has).map(str::to_owned).collect()
 }
 
 fn level(properties: &Value) -> CpuLevel {
@@ -58,6 +114,21 @@ mod tests {
     #[tokio::test]
     async fn tcg_has_v3_and_no_vendor() {
         let cpu = probe(Path::new("qemu-system-x86_64"), Accelerator::Tcg).await.unwrap();
-        assert_eq!(cpu, GuestCpu { level: CpuLevel::V3, vendor: None });
+        assert_eq!(cpu.guest, GuestCpu { level: CpuLevel::V3, vendor: None });
+        assert!(cpu.protections.is_empty() && cpu.lacks.contains("avx512f"), "{cpu:?}");
+    }
+
+    #[test]
+    fn protections_are_those_of_the_vendor_that_the_host_has() {
+        let offered = |vendor: &str, base: &str| {
+            let flags = "pcid ssbd amd-ssbd arch-capabilities mds-no";
+            let mut properties: Value =
+                base.split(' ').chain(flags.split(' ')).map(|it| (it, true)).collect();
+            (properties["vendor"], properties["smap"]) = (vendor.into(), false.into());
+            Vec::from_iter(protections(&properties)).join(" ")
+        };
+        assert_eq!(offered("GenuineIntel", BASE), "arch-capabilities mds-no pcid ssbd");
+        assert_eq!(offered("AuthenticAMD", BASE), "amd-ssbd pcid");
+        assert_eq!(offered("AuthenticAMD", "pni"), "");
     }
 }

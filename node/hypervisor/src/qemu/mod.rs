@@ -62,10 +62,12 @@ mod tsc;
 mod vhost;
 mod volumes;
 
+pub use host_cpu::kvm_protections;
 pub use jail::check as check_jail;
 pub use nfs::check_writes;
 pub use options::{AcceleratorChoice, QemuOptions};
 pub use process::found as find_process;
+pub use sockets::connect_to_agent;
 pub use volumes::{from_raw, number_of, revert, snapshots};
 
 use super::{
@@ -102,7 +104,9 @@ pub struct Qemu {
     options: QemuOptions,
     version: String,
     machine: MachineConfig,
-    cpu: GuestCpu,
+    cpu: host_cpu::HostCpu,
+    /// The versioned q35 types that this QEMU has.
+    machine_types: Vec<String>,
     boots: Arc<Semaphore>,
     jail: Jail,
     clones: Arc<Clones>,
@@ -119,7 +123,7 @@ impl Qemu {
         let kernel = asset(&options.assets, "kernel", "vmlinuz")?;
         let initramfs = asset(&options.assets, "initramfs", "initramfs.img")?;
         let version = version(&options.program).await?;
-        let machine_type = newest_q35(&options.program).await?;
+        let (machine_type, machine_types) = q35_types(&options.program).await?;
         let mut jail = options.jail(&version)?;
         let mut machine = MachineConfig {
             machine_type,
@@ -153,22 +157,21 @@ impl Qemu {
             accelerator = if machine.accelerator == Accelerator::Kvm { "kvm" } else { "tcg" },
             kernel = %machine.kernel.display(),
             tsc_khz = machine.tsc_khz,
-            cpu = %cpu.level,
-            cpu_vendor = cpu.vendor.as_deref(),
+            cpu = %cpu.guest.level,
+            cpu_vendor = cpu.guest.vendor.as_deref(),
             "hypervisor is ready"
         );
         let boots = Arc::new(Semaphore::new(boots_at_once(machine.accelerator)));
         options.makers().sweep();
         let mut clones = options.clones.clone();
         if let Some(usual) = clones.usual.as_mut().filter(|usual| usual.cpu_model == AUTO) {
-            let last = std::fs::read_to_string(options.state_directory.join(CPU_MODEL_FILE));
-            let last = last.ok().filter(|model| !model.is_empty());
-            usual.cpu_model = last.unwrap_or_else(|| cpu.level.model().to_owned());
+            let last = last_cpu_model(&options.state_directory);
+            usual.cpu_model = last.unwrap_or_else(|| cpu.best_model());
         }
         storage_daemon::sweep(options.run_directory()).await;
         let clones =
             Clones::open(&options, machine.clone(), &version, jail.clone(), clones).await?;
-        Ok(Arc::new(Qemu { options, version, machine, cpu, boots, jail, clones }))
+        Ok(Arc::new(Qemu { options, version, machine, cpu, machine_types, boots, jail, clones }))
     }
     /// Waits until nothing more is to be made ahead; for tests and tools.
     pub async fn stocked(&self) {
@@ -181,7 +184,7 @@ impl Qemu {
         plan: &LaunchPlan,
         beginning: BootSource,
     ) -> Result<QemuVm, LaunchError> {
-        let own = self.cpu.level;
+        let own = self.cpu.guest.level;
         let needed = CpuLevel::named(berth_model::cluster::cpu::split_flags(&plan.cpu_model).0);
         if let Some(needed) = needed.filter(|needed| *needed > own) {
             let last_words =
@@ -262,7 +265,11 @@ impl Hypervisor for Qemu {
     }
 
     fn cpu(&self) -> Option<GuestCpu> {
-        Some(self.cpu.clone())
+        Some(self.cpu.guest.clone())
+    }
+
+    fn cpu_labels(&self) -> std::collections::BTreeMap<String, String> {
+        self.cpu.labels()
     }
 
     fn modules(&self) -> Option<PathBuf> {
@@ -335,8 +342,8 @@ impl Hypervisor for Qemu {
         balloon: bool,
         machine_type: &str,
     ) -> Result<IncomingVm, LaunchError> {
-        if berth_model::migration::q35_version(machine_type).is_none() {
-            let last_words = format!("{machine_type:?} is not a q35 machine type");
+        if !self.machine_types.iter().any(|known| known == machine_type) {
+            let last_words = format!("{machine_type:?} is not a q35 machine type of this QEMU");
             return Err(LaunchError::NotStarted { last_words });
         }
         require_base(plan).await?;
@@ -447,14 +454,27 @@ pub async fn version(program: &Path) -> Result<String, LaunchError> {
     Ok(version.to_owned())
 }
 
-/// The newest versioned q35, which is what a bare `q35` stands for today.
-async fn newest_q35(program: &Path) -> Result<String, LaunchError> {
+/// The CPU model of the last guest that a node with this state directory launched.
+pub fn last_cpu_model(state_directory: &Path) -> Option<String> {
+    let model = std::fs::read_to_string(state_directory.join(CPU_MODEL_FILE));
+    model.ok().filter(|model| !model.is_empty())
+}
+
+/// The versioned type that a bare `q35` stands for, and all versioned q35 types.
+async fn q35_types(program: &Path) -> Result<(String, Vec<String>), LaunchError> {
     let said = program::output(program, "qemu-system-x86", ["-machine", "help"]).await?;
     let said = String::from_utf8_lossy(&said);
-    alias_of_q35(&said).ok_or_else(|| LaunchError::ProgramFailed {
-        program: program.display().to_string(),
-        last_words: "machine type q35 is not supported".to_owned(),
+    alias_of_q35(&said).map(|newest| (newest, versions_of_q35(&said))).ok_or_else(|| {
+        LaunchError::ProgramFailed {
+            program: program.display().to_string(),
+            last_words: "machine type q35 is not supported".to_owned(),
+        }
     })
+}
+
+fn versions_of_q35(help: &str) -> Vec<String> {
+    let names = help.lines().filter_map(|line| line.split_whitespace().next());
+    names.filter(|name| name.starts_with("pc-q35-")).map(str::to_owned).collect()
 }
 
 fn alias_of_q35(help: &str) -> Option<String> {
@@ -477,6 +497,15 @@ mod tests {
                     pc-q35-7.2           Standard PC (Q35 + ICH9, 2009)\n";
         assert_eq!(alias_of_q35(help).as_deref(), Some("pc-q35-7.2"));
         assert_eq!(alias_of_q35("pc  Standard PC (alias of pc-i440fx-7.2)"), None);
+    }
+
+    #[test]
+    fn the_machine_types_of_rhel_are_known() {
+        let help = "q35                  RHEL-9.4.0 PC (Q35 + ICH9, 2009) (alias of pc-q35-rhel9.4.0)\n\
+                    pc-q35-rhel9.4.0     RHEL-9.4.0 PC (Q35 + ICH9, 2009)\n\
+                    pc-q35-rhel9.2.0     RHEL-9.2.0 PC (Q35 + ICH9, 2009)\n";
+        assert_eq!(alias_of_q35(help).as_deref(), Some("pc-q35-rhel9.4.0"));
+        assert_eq!(versions_of_q35(help), ["pc-q35-rhel9.4.0", "pc-q35-rhel9.2.0"]);
     }
 
     #[tokio::test]

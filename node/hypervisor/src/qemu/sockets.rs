@@ -31,6 +31,11 @@ pub async fn connect(directory: &Path, name: &str) -> io::Result<UnixStream> {
     UnixStream::connect(short).await
 }
 
+/// Connects to the guest agent of a VM that no node has adopted.
+pub async fn connect_to_agent(run_directory: &Path) -> io::Result<UnixStream> {
+    connect(run_directory, AGENT).await
+}
+
 /// A short name for `directory/name`, good while the descriptor is open.
 fn short_path(directory: &Path, name: &str) -> io::Result<(OwnedFd, PathBuf)> {
     use rustix::fs::{Mode, OFlags};

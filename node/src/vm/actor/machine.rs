@@ -33,6 +33,8 @@ const ADOPT_RETRY: Duration = Duration::from_secs(1);
 /// see [`crate::agent::Visit`], and says nothing any more.
 const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
+/// In characters. The guest's text enters the replicated log.
+const FLUSH_ERROR_MAX: usize = 300;
 
 impl VmActor {
     pub(super) fn find_previous_state(&mut self, context: &mut Context<Self>) {
@@ -236,6 +238,11 @@ impl VmActor {
                 self.exited = Some(status);
                 GuestAgentEvent::ProcessExited(records::exit_of(&status))
             }
+            GuestEvent::FlushFailed { text } => {
+                let reason: String = text.chars().take(FLUSH_ERROR_MAX).collect();
+                self.flush_error = Some(berth_model::notation::escape_line(&reason));
+                return;
+            }
             GuestEvent::Frozen(frozen) => {
                 self.frozen.send_replace(frozen);
                 return;
@@ -255,6 +262,12 @@ impl VmActor {
                 self.metrics.owned_by(&self.container, &self.settings.order.endpoint.to_string());
                 return;
             }
+        };
+        let event = match (event, &self.flush_error) {
+            (GuestAgentEvent::ProcessExited(exit), Some(reason)) => {
+                GuestAgentEvent::ProcessExited(exit.not_flushed(reason))
+            }
+            (event, _) => event,
         };
         self.event(LifecycleEvent::Agent(event), context);
     }

@@ -125,6 +125,7 @@ pub fn spawn(
         ends: watch::Sender::new(false),
         urging: None,
         exited: None,
+        flush_error: None,
         told_health: None,
         shown: None,
         machine,
@@ -188,6 +189,8 @@ struct VmActor {
     urging: Option<SpawnHandle>,
     /// The agent's last word.
     exited: Option<ExitStatus>,
+    /// Why the guest could not store its cached writes.
+    flush_error: Option<String>,
     told_health: Option<Health>,
     /// The state that the metrics show.
     shown: Option<&'static str>,

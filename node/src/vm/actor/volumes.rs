@@ -6,7 +6,7 @@ use crate::vm::guest_link::GuestLinkRequest;
 use crate::vm::records::off_thread;
 use crate::volumes;
 use actix::prelude::*;
-use berth_model::guest::HostToGuest;
+use berth_model::guest::{FLUSH_SECONDS, HostToGuest};
 use berth_model::volume::Mount;
 use berth_model::{ContainerId, ContainerSpec};
 use berth_node_hypervisor::{Deadlines, RunningVm, VolumeDisk};
@@ -25,7 +25,14 @@ pub(super) fn deadlines(usual: Deadlines, spec: &ContainerSpec) -> Deadlines {
     // A file server may have to boot first.
     let is_slow = spec.mounts().any(fills) || spec.shared_volumes().next().is_some();
     let setup = if is_slow { usual.setup * FILLING } else { usual.setup };
-    Deadlines { setup, ..usual }
+    // An exiting process writes its open NFS files back, and so waits for their server.
+    let writes_nfs = |mount| {
+        let Mount::Volume(mount) = mount else { return false };
+        !mount.read_only && mount.found.is_some_and(|volume| volume.datastore().is_none())
+    };
+    let flush = Duration::from_secs(FLUSH_SECONDS);
+    let end = if spec.mounts().any(writes_nfs) { usual.end.max(flush) } else { usual.end };
+    Deadlines { setup, end, ..usual }
 }
 
 /// Ends a machine whose guest has put its disks to rest. What changed in a volume since its last backup is kept

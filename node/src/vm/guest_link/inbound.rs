@@ -84,6 +84,7 @@ impl GuestLinkTask {
                 self.exited = Some(status);
                 Some(GuestEvent::Exited(status))
             }
+            GuestToHost::FlushFailed { text } => Some(GuestEvent::FlushFailed { text }),
             GuestToHost::Frozen { frozen } => Some(GuestEvent::Frozen(frozen)),
             GuestToHost::Health(report) => {
                 self.health = Some((*report).clone());

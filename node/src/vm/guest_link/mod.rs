@@ -132,6 +132,9 @@ pub enum GuestEvent {
         text: String,
     },
     Exited(ExitStatus),
+    FlushFailed {
+        text: String,
+    },
     Sample(Sample),
     Frozen(bool),
     Health(Box<HealthReport>),

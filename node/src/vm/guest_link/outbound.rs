@@ -4,12 +4,15 @@ use super::{GuestLinkRequest, GuestLinkTask, OLDER_THAN_FILES, Stdin, time};
 use berth_model::container::exec::{FromExec, ToExec};
 use berth_model::container::guest_operation::GuestOperation;
 use berth_model::guest::{
-    FILES_SINCE, HALTS_SINCE, HostToGuest, NICS_SINCE, STDIN_DATA_MAX, StartFailure, Stdio,
-    VOLUMES_SINCE,
+    FILES_SINCE, FLUSH_SINCE, HALTS_SINCE, HostToGuest, NICS_SINCE, STDIN_DATA_MAX, StartFailure,
+    Stdio, VOLUMES_SINCE,
 };
 use berth_wire::codec;
 use bytes::Bytes;
 use tokio::sync::oneshot;
+
+const OLDER_THAN_COPIES: &str = "the guest agent is too old to copy into a stopped container with these mounts; run `berth \
+     assets` on the host and restart the node";
 
 impl GuestLinkTask {
     pub(super) fn take(&mut self, request: GuestLinkRequest) {
@@ -27,6 +30,12 @@ impl GuestLinkTask {
                 say: ToExec::Errand(GuestOperation::Files(_) | GuestOperation::Connect { .. }),
             }) if self.is_older_than(FILES_SINCE) => {
                 let failure = StartFailure { code: 128, text: OLDER_THAN_FILES.to_owned() };
+                self.listeners.hear(exec, FromExec::StartFailed(failure));
+            }
+            GuestLinkRequest::Say(HostToGuest::Exec { exec, say: ToExec::Errand(operation) })
+                if operation.is_offline_copy() && self.is_older_than(FLUSH_SINCE) =>
+            {
+                let failure = StartFailure { code: 128, text: OLDER_THAN_COPIES.to_owned() };
                 self.listeners.hear(exec, FromExec::StartFailed(failure));
             }
             GuestLinkRequest::Say(message) => {

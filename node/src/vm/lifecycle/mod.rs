@@ -15,7 +15,7 @@
 //!   │            ▼                                         or a stop before there is a process
 //!   │         Telling ─Told─► Cleaning ─Cleaned─► Done
 //!   │            ▲
-//!   └─Adopt─► Adopting ─► Booting or Running (it lives), Seeking (it is gone),
+//!   └─Adopt─► Adopting ─► SettingUp or Running (it lives), Seeking (it is gone),
 //!                         Preparing (it never was), Telling (its end was recorded)
 //! ```
 //!
@@ -27,8 +27,9 @@
 //! ```
 //!
 //! A stop signals the process, kills it after the grace period, and powers the VM off if that fails
-//! too. Before the process has started, a stop powers the VM off at once. After the process has
-//! exited, the guest gets time to flush its disk.
+//! too. Before the setup has begun, a stop powers the VM off at once. After the process has exited,
+//! the guest gets time to flush its writes. A kill cuts the power, and is for fences and for runs
+//! whose disks are all deleted.
 //!
 //! Guarantees:
 //! - Every run that does not migrate away ends in exactly one terminal fact.

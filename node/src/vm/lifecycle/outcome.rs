@@ -58,9 +58,7 @@ const LOST: i32 = 255;
 const NOT_STARTED: i32 = 128;
 const KILLED: i32 = 137;
 
-/// Of a container whose power was cut too early.
-const NOT_FLUSHED: &str =
-    "the VM was powered off before its disk was flushed; recent writes may be lost";
+const NOT_FLUSHED: &str = "the VM was powered off before its disk was flushed";
 const OUTPUT_LOST: &str =
     "the end of the output could not be written and is lost; check whether the datastore is full";
 
@@ -69,18 +67,17 @@ impl PowerOffCause {
     /// agent's leave.
     pub fn qualify(&self, exit: Exit) -> Exit {
         match self {
-            PowerOffCause::Silent | PowerOffCause::StopTimeout => {
-                Exit { error: NOT_FLUSHED.to_owned(), ..exit }
-            }
+            PowerOffCause::Silent
+            | PowerOffCause::StopTimeout
+            | PowerOffCause::LogOverflow
+            | PowerOffCause::Broken(_)
+            | PowerOffCause::LostDisk => exit.not_flushed(NOT_FLUSHED),
             PowerOffCause::Known(_)
             | PowerOffCause::Ordered { .. }
             | PowerOffCause::BootTimeout
             | PowerOffCause::SetupTimeout
-            | PowerOffCause::LogOverflow
-            | PowerOffCause::Broken(_)
             | PowerOffCause::Vanished { .. }
-            | PowerOffCause::LostWithHost
-            | PowerOffCause::LostDisk => exit,
+            | PowerOffCause::LostWithHost => exit,
         }
     }
 
@@ -146,11 +143,12 @@ impl PowerOffCause {
                 (RunOutcomeKind::Exited, LOST, error)
             }
             PowerOffCause::StopTimeout => {
-                let error = format!(
-                    "process did not exit within {} s of SIGKILL; the VM was powered off",
+                let reason = format!(
+                    "process did not exit or flush within {} s of SIGKILL; the VM was powered off",
                     deadlines.end.as_secs()
                 );
-                (RunOutcomeKind::Exited, KILLED, error)
+                let exit = Exit { code: KILLED, oom_killed: false, error: String::new() };
+                (RunOutcomeKind::Exited, KILLED, exit.not_flushed(&reason).error)
             }
             PowerOffCause::LogOverflow => {
                 let error = "guest exceeded its output limit; the VM was powered off".to_owned();

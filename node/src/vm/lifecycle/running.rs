@@ -10,7 +10,7 @@ use berth_model::container::StopOrder;
 use berth_node_hypervisor::Deadlines;
 use std::time::Duration;
 
-const SIGKILL: u8 = 9;
+pub(super) const SIGKILL: u8 = 9;
 
 pub(super) fn running(
     started_at: Timestamp,

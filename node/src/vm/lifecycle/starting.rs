@@ -1,7 +1,7 @@
 //! Transitions from the order to a running process, including start-up failures.
 
 use super::migration::leave;
-use super::running::begin_stop;
+use super::running::{SIGKILL, begin_stop};
 use super::{
     DeferredOrder, GuestAgentEvent, HypervisorEvent, LifecycleAction, LifecycleEvent,
     LifecycleState, LifecycleStep, OrderEvent, PowerOffCause, PreviousState, Stopping, Timer,
@@ -58,8 +58,13 @@ pub(super) fn adopting(
             (DeferredOrder::Kill, _) => {
                 power_off(PowerOffCause::Ordered { code: 137, started: started_at.is_some() })
             }
-            (DeferredOrder::Run, None) => boot(deadlines),
-            (DeferredOrder::Stop(order), None) => power_off(stopped_early(order)),
+            // The process may have started while no node was there, so a stop must reach the agent.
+            (DeferredOrder::Run, None) => {
+                (LifecycleState::SettingUp { stop: None }, boot(deadlines).1)
+            }
+            (DeferredOrder::Stop(order), None) => {
+                (LifecycleState::SettingUp { stop: Some(order) }, boot(deadlines).1)
+            }
             (DeferredOrder::Run, Some(started_at)) => {
                 let actions =
                     vec![LifecycleAction::TellStarted(started_at), LifecycleAction::Connect];
@@ -181,13 +186,9 @@ pub(super) fn booting(
         LifecycleEvent::Machine(HypervisorEvent::Gone { last_words }) => {
             seek(PowerOffCause::Vanished { started: false }, last_words)
         }
-        LifecycleEvent::Agent(GuestAgentEvent::Idle) => set_up(None, deadlines),
+        LifecycleEvent::Agent(GuestAgentEvent::Idle) => set_up(deadlines),
         LifecycleEvent::Agent(GuestAgentEvent::Starting) => {
-            let actions = vec![
-                LifecycleAction::Disarm(Timer::Boot),
-                LifecycleAction::Arm(Timer::Setup, deadlines.setup),
-            ];
-            (LifecycleState::SettingUp { stop: None }, actions)
+            (LifecycleState::SettingUp { stop: None }, await_setup(deadlines))
         }
         LifecycleEvent::Agent(heard) => {
             early_agent_event(LifecycleState::Booting, None, heard, now, deadlines)
@@ -213,9 +214,23 @@ pub(super) fn setting_up(
     deadlines: &Deadlines,
 ) -> LifecycleStep {
     match event {
-        // The process may run any moment; it is asked as soon as it does.
+        // The process may start at any moment. Only SIGKILL is sent before that.
         LifecycleEvent::Order(OrderEvent::Stop(order)) => {
-            (LifecycleState::SettingUp { stop: Some(order) }, vec![])
+            let actions = match order.signal {
+                SIGKILL => begin_stop(order, deadlines).1,
+                _ => vec![],
+            };
+            (LifecycleState::SettingUp { stop: Some(order) }, actions)
+        }
+        LifecycleEvent::Expired(Timer::End)
+        | LifecycleEvent::Agent(GuestAgentEvent::StartFailed(_))
+            if stop.is_some_and(|order| order.signal == SIGKILL) =>
+        {
+            power_off(PowerOffCause::Ordered { code: 137, started: false })
+        }
+        LifecycleEvent::Expired(Timer::Boot) => power_off(PowerOffCause::BootTimeout),
+        LifecycleEvent::Agent(GuestAgentEvent::Starting) => {
+            (LifecycleState::SettingUp { stop }, await_setup(deadlines))
         }
         LifecycleEvent::Order(OrderEvent::Kill) => {
             power_off(PowerOffCause::Ordered { code: 137, started: false })
@@ -228,7 +243,10 @@ pub(super) fn setting_up(
             power_off(PowerOffCause::LogOverflow)
         }
         // The node before this one did not get its word through.
-        LifecycleEvent::Agent(GuestAgentEvent::Idle) => set_up(stop, deadlines),
+        LifecycleEvent::Agent(GuestAgentEvent::Idle) => match stop {
+            None => set_up(deadlines),
+            Some(order) => power_off(stopped_early(order)),
+        },
         LifecycleEvent::Agent(heard) => {
             early_agent_event(LifecycleState::SettingUp { stop }, stop, heard, now, deadlines)
         }
@@ -287,13 +305,17 @@ fn boot(deadlines: &Deadlines) -> LifecycleStep {
     )
 }
 
-fn set_up(stop: Option<StopOrder>, deadlines: &Deadlines) -> LifecycleStep {
+fn await_setup(deadlines: &Deadlines) -> Vec<LifecycleAction> {
+    vec![LifecycleAction::Disarm(Timer::Boot), LifecycleAction::Arm(Timer::Setup, deadlines.setup)]
+}
+
+fn set_up(deadlines: &Deadlines) -> LifecycleStep {
     let actions = vec![
         LifecycleAction::Disarm(Timer::Boot),
         LifecycleAction::SetUp,
         LifecycleAction::Arm(Timer::Setup, deadlines.setup),
     ];
-    (LifecycleState::SettingUp { stop }, actions)
+    (LifecycleState::SettingUp { stop: None }, actions)
 }
 
 fn never_started(wish: DeferredOrder, now: Timestamp, deadlines: &Deadlines) -> LifecycleStep {

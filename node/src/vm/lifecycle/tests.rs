@@ -121,6 +121,7 @@ fn a_stop_goes_from_signal_over_sigkill_to_the_power() {
     run.on(LifecycleEvent::Sought(None));
     run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
     assert_eq!(run.told()[0].exit.code, 137);
+    assert!(run.told()[0].exit.may_have_lost_writes());
 }
 
 /// A process that was killed, and whose guest has much to write.
@@ -266,6 +267,35 @@ fn an_adopted_run_tells_its_start_again() {
         LifecycleAction::Connect,
     ];
     assert_eq!(run.actions, expected);
+}
+
+#[test]
+fn an_adopted_run_whose_start_was_missed_is_stopped_through_its_agent() {
+    let found = LifecycleEvent::Left(PreviousState::Machine { started_at: None });
+    let stop = LifecycleEvent::Order(OrderEvent::Stop(STOP));
+    for [first, second] in [[found.clone(), stop.clone()], [stop, found]] {
+        let started = LifecycleEvent::Agent(GuestAgentEvent::ProcessStarted);
+        let run = Run::after([LifecycleEvent::Adopt, first, second, started]);
+        assert!(run.actions.contains(&LifecycleAction::Signal(15)), "{:?}", run.actions);
+        assert!(!run.actions.contains(&LifecycleAction::PowerOff), "{:?}", run.actions);
+    }
+}
+
+#[test]
+fn sigkill_interrupts_a_setup() {
+    let mut run = Run::after([
+        LifecycleEvent::Adopt,
+        LifecycleEvent::Left(PreviousState::Machine { started_at: None }),
+        LifecycleEvent::Agent(GuestAgentEvent::Starting),
+    ]);
+    let kill = StopOrder { signal: 9, grace_seconds: Some(0) };
+    let actions = run.on(LifecycleEvent::Order(OrderEvent::Stop(kill)));
+    assert!(actions.contains(&LifecycleAction::Signal(9)), "{actions:?}");
+    run.on(LifecycleEvent::Agent(GuestAgentEvent::StartFailed(exit(128))));
+    run.on(gone());
+    run.on(LifecycleEvent::Sought(None));
+    run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
+    assert_eq!(run.told()[0].exit.code, 137);
 }
 
 #[test]

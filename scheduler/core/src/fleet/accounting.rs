@@ -92,6 +92,7 @@ impl Fleet {
             self.emit(at, after.endpoint(), Subject::ContainerVm(id), what);
         }
         self.emit_actions(at, &before, &after);
+        self.follow_client(at, &before, Some(&after));
         self.containers.insert(id, Arc::new(after));
         self.follow_container(at, id);
     }
@@ -103,6 +104,7 @@ impl Fleet {
         self.account_usage(vm.endpoint(), less, Way::Out);
         self.indexes.take_user(&vm);
         self.container_out(at.index, &vm, None);
+        self.follow_client(at, &vm, None);
         self.follow_container(at, id);
         self.forget_images(vm.spec.image);
         self.note_opportunity(at.index);

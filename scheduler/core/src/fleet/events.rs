@@ -109,6 +109,7 @@ pub(super) fn code(what: FleetEventKind) -> u64 {
         FleetEventKind::Migrated => 33,
         FleetEventKind::MigrationFailed => 34,
         FleetEventKind::DrainBegan => 35,
+        FleetEventKind::WritesMayBeLost => 36,
     }
 }
 

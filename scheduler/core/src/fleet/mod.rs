@@ -334,6 +334,7 @@ impl Fleet {
             CommandBody::SetEndpointLabels { endpoint, labels } => {
                 self.set_endpoint_labels(at, endpoint, labels)
             }
+            CommandBody::KeepInUse { id } => self.keep_in_use(at, id),
             CommandBody::ReconcileFileServer { volume } => self.reconcile_file_server(at, volume),
             CommandBody::ResizeVolume { id, size } => self.resize_volume(at, id, size),
             CommandBody::SetVolumeStore { endpoint, label, store } => {

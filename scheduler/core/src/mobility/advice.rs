@@ -69,6 +69,8 @@ pub enum Leaving {
     },
     /// Says why, and what to do.
     Held(Rejection),
+    /// A system VM whose transfer or build the drain waits for.
+    InUse,
 }
 
 impl DrainStatus {
@@ -158,6 +160,9 @@ pub fn drain_status(fleet: &Fleet, host: HostId, now: Timestamp) -> Option<Drain
 fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
     if let Some(open) = round.fleet.migration_of(id) {
         return Leaving::UnderWay(Move { container: id, to: open.to, manner: open.manner });
+    }
+    if round.is_in_use(id) {
+        return Leaving::InUse;
     }
     // Whether or not there is another host to ask.
     if let Some(vm) = round.fleet.container(id)

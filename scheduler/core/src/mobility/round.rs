@@ -12,6 +12,7 @@ use super::{later, rack_move};
 use crate::fleet::{Fleet, immovable};
 use crate::placement::failover_capacity::{FailoverCapacity, MemberSpec};
 use berth_model::mobility::{Cause, MigrationBlocker, MigrationReason, Move};
+use berth_model::system_vm::DRAIN_WAIT_MS;
 use berth_model::{
     ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, PlacementRefusal,
     Rejection, Timestamp, Victim,
@@ -38,7 +39,7 @@ pub(super) enum MoveAttempt {
     Needless,
     /// For a limit, for room that is being left, or for the next pass.
     Waits,
-    /// Its last migration failed a short time ago, or a companion's.
+    /// It or a companion is in use, or its last migration failed a short time ago.
     BacksOff,
     Stuck(Rejection),
 }
@@ -155,6 +156,14 @@ impl<'a> Round<'a> {
         self.ahead.container(id)?.state.charged().map(|(host, _)| host)
     }
 
+    /// Whether a move would break a transfer or a build, and no drain has waited too long for that.
+    pub fn is_in_use(&self, id: ContainerId) -> bool {
+        let vm = self.fleet.container(id).filter(|vm| vm.is_in_use(self.now));
+        vm.and_then(|vm| vm.state.charged()).is_some_and(|(host, _)| {
+            self.fleet.drain_of(host).is_none_or(|it| self.now < later(it.since, DRAIN_WAIT_MS))
+        })
+    }
+
     /// Whether things may go there that nobody asked for.
     pub fn is_settled(&self, host: HostId) -> bool {
         self.fleet.host(host).is_some_and(|host| match host.state {
@@ -191,7 +200,7 @@ impl<'a> Round<'a> {
         let Some(from) = self.host_of(id).and_then(|host| self.fleet.host(host)) else {
             return MoveAttempt::Needless;
         };
-        if self.record.backs_off(id, self.now) {
+        if self.record.backs_off(id, self.now) || self.is_in_use(id) {
             return MoveAttempt::BacksOff;
         }
         let is_barred =
@@ -203,7 +212,7 @@ impl<'a> Round<'a> {
         let Some(mut party) = MoveGroup::of(&self.ahead, id, licence) else {
             return MoveAttempt::Needless;
         };
-        if party.ids().any(|member| self.record.backs_off(member, self.now)) {
+        if party.ids().any(|id| self.record.backs_off(id, self.now) || self.is_in_use(id)) {
             return MoveAttempt::BacksOff;
         }
         let shunned = self.record.failure(id).map(|failure| failure.to);
@@ -299,11 +308,13 @@ impl<'a> Round<'a> {
     }
 }
 
-/// The more important first, and of those the larger, while there is most room.
+/// The more important first, and of those the larger, while there is most room. File servers go last,
+/// because a client that moves cold writes to them while it stops.
 pub(super) fn in_drain_order(fleet: &Fleet, host: HostId) -> Vec<ContainerId> {
     let placed = fleet.placed_on(host).map(|vm| {
         let demand = &vm.spec.demand;
-        (Reverse((demand.priority, demand.memory_class())), vm.meta.created, vm.id)
+        let importance = Reverse((demand.priority, demand.memory_class()));
+        (vm.spec.is_file_server(), importance, vm.meta.created, vm.id)
     });
     let mut placed: Vec<_> = placed.collect();
     placed.sort_unstable();

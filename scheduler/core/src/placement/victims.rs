@@ -136,7 +136,8 @@ fn candidates(
         let (memory, cpu) = (charge.memory.0, charge.cpu.0);
         VictimCandidate { victim, priority: demand.priority, memory, cpu, holds }
     };
-    let running = fleet.placed_on(host.id).filter_map(|vm| match &vm.state {
+    let unneeded = fleet.placed_on(host.id).filter(|vm| !fleet.is_needed(vm));
+    let running = unneeded.filter_map(|vm| match &vm.state {
         VmState::Starting { charge, stop: None, .. }
         | VmState::Running { charge, stop: None, .. } => {
             Some(candidate(Victim::ContainerVm(vm.id), &vm.spec.demand, *charge))

@@ -2,7 +2,8 @@
 //!
 //! Guarantees: each plan is exact, because its decisions are made on the fleet as it will be after
 //! earlier decisions and open plans are applied. The order is by priority, then round robin between
-//! endpoints, then by age. Container VMs that must share a host are decided together. A refused
+//! endpoints, then by age. Container VMs that must share a host are decided together. A client gets
+//! a host only after its file servers. A refused
 //! container VM is retried only after a relevant change, one per class at a time. A refusal is
 //! proposed only if it differs from the recorded one. All state here can be lost: a new planner
 //! decides the same.
@@ -21,7 +22,7 @@ use super::{Plan, Share};
 use crate::fleet::Fleet;
 use crate::placement::{PlacementIndex, PlacementQuery, Ticket};
 use berth_model::command::{Decision, PlaceItem};
-use berth_model::{ContainerId, ContainerVm, Placement, Rejection};
+use berth_model::{ContainerId, ContainerVm, Explanation, Placement, Rejection, VmState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -64,6 +65,8 @@ pub struct Planner {
     /// In an open plan: nothing else is decided about them.
     busy: BTreeMap<ContainerId, u64>,
     displacing: Preemptions,
+    /// Clients whose file server has no host yet, and since when they have waited.
+    dependents: BTreeMap<ContainerId, u64>,
 }
 
 impl Planner {
@@ -83,7 +86,9 @@ impl Planner {
             let fleet = Arc::clone(fleet);
             match fleet.container(order.1) {
                 Some(vm) if is_unplaced(vm) && !self.busy.contains_key(&vm.id) => {
-                    if !self.decide(vm, waiting, &mut draft) {
+                    if let Some(server) = awaited_server(&fleet, vm) {
+                        self.await_server(vm, server, &waiting, &mut draft);
+                    } else if !self.decide(vm, waiting, &mut draft) {
                         break;
                     }
                 }
@@ -188,6 +193,15 @@ impl Planner {
                 self.consider(vm, now);
             }
         }
+        for (id, since) in std::mem::take(&mut self.dependents) {
+            let Some(vm) = fleet.container(id) else { continue };
+            match awaited_server(fleet, vm) {
+                Some(server) if inherited_refusal(vm, server).is_none() => {
+                    self.dependents.insert(id, since);
+                }
+                Some(_) | None => self.consider(vm, since),
+            }
+        }
         for (order, waiting) in self.parked.hopeful(&self.hopes) {
             let class = self.parked_in.remove(&order.1);
             if let Some(vm) = fleet.container(order.1) {
@@ -261,6 +275,21 @@ impl Planner {
         }
     }
 
+    /// Sets a client aside. If its file server was refused, it gets the same explanation.
+    fn await_server(
+        &mut self,
+        vm: &ContainerVm,
+        server: &ContainerVm,
+        waiting: &QueuedVm,
+        draft: &mut DraftPlan,
+    ) {
+        self.dependents.insert(vm.id, waiting.since);
+        if let Some(explanation) = inherited_refusal(vm, server) {
+            self.add(draft, vm, Decision::Nowhere(explanation.clone()), None, waiting.since);
+        }
+        self.ask_next(waiting.class.as_ref());
+    }
+
     /// Decides about one. False if this plan is full in another way than by items.
     fn decide(&mut self, vm: &ContainerVm, waiting: QueuedVm, draft: &mut DraftPlan) -> bool {
         self.refresh();
@@ -330,7 +359,8 @@ impl Planner {
         for other in all.iter().skip(1).filter_map(|id| fleet.container(*id)) {
             let is_queued = self.share.holds(other.id)
                 && !self.parked_in.contains_key(&other.id)
-                && !self.displacing.waits(other.id);
+                && !self.displacing.waits(other.id)
+                && awaited_server(&fleet, other).is_none();
             let is_next = other.spec.demand.priority >= vm.spec.demand.priority;
             let ask = PlacementQuery::of_container(&fleet, other);
             if is_queued
@@ -415,4 +445,17 @@ impl Planner {
             self.stale = true;
         }
     }
+}
+
+/// A file server that needs a host before `vm` gets one.
+fn awaited_server<'a>(fleet: &'a Fleet, vm: &ContainerVm) -> Option<&'a ContainerVm> {
+    if !matches!(vm.state, VmState::Waiting { .. }) {
+        return None;
+    }
+    fleet.file_servers_of(vm).find(|server| is_unplaced(server))
+}
+
+/// The server's refusal, unless the client has it already.
+fn inherited_refusal<'a>(vm: &ContainerVm, server: &'a ContainerVm) -> Option<&'a Explanation> {
+    recorded_refusal(server).filter(|refusal| recorded_refusal(vm) != Some(refusal))
 }

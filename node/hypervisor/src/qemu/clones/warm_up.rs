@@ -145,6 +145,7 @@ async fn run_requests(
                 | GuestToHost::StdinCredit { .. }
                 | GuestToHost::Stats(_)
                 | GuestToHost::Exited(_)
+                | GuestToHost::FlushFailed { .. }
                 | GuestToHost::Health(_)
                 | GuestToHost::Frozen { .. }
                 | GuestToHost::VolumeFrozen { .. }

@@ -266,7 +266,8 @@ impl QemuArguments {
         self.pair("-accel", accelerator(machine.accelerator, translated));
         // Memory in several parts is named by the guest's NUMA nodes instead.
         let memory = if numa.len() > 1 { "" } else { "memory-backend=ram," };
-        let devices = "sata=off,smm=off,vmport=off,usb=off";
+        // KSM would let one tenant detect the contents of another's memory.
+        let devices = "sata=off,smm=off,vmport=off,usb=off,mem-merge=off";
         self.pair("-machine", format!("{},{memory}{devices}", machine.machine_type));
         self.pair("-cpu", cpu::option(cpu_model));
     }

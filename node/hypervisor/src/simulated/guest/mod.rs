@@ -296,7 +296,7 @@ impl Guest {
                 }
             }
             HostToGuest::Rehearse(_) => self.send(GuestToHost::Rehearsed),
-            HostToGuest::PowerOff => self.by_guest = Some(true),
+            HostToGuest::PowerOff | HostToGuest::HostShutdown => self.by_guest = Some(true),
             HostToGuest::Clock { .. }
             | HostToGuest::Entropy { .. }
             | HostToGuest::Resize { .. }

@@ -26,6 +26,11 @@ impl Fleet {
         if change == Change::Bootstrapped {
             self.incarnation = Incarnation(0).next(at.time);
             self.feature_level = level;
+            // They were created before the level was known.
+            for mut cluster in self.clusters().cloned().collect::<Vec<_>>() {
+                self.reset_protections(&mut cluster);
+                self.put_cluster(cluster);
+            }
         }
         Ok(change)
     }

@@ -120,6 +120,7 @@ impl Fleet {
             | CommandBody::SetUpEndpoint { .. }
             | CommandBody::SetPlacementLabels { .. }
             | CommandBody::SetEndpointLabels { .. }
+            | CommandBody::KeepInUse { .. }
             | CommandBody::SetEndpointPolicy { .. }
             | CommandBody::SetFailoverClusters { .. }
             | CommandBody::DrainCluster { .. }

@@ -1,14 +1,15 @@
-//! The CPU level of a cluster, and hosts below it.
+//! The CPU level and flags of a cluster, and hosts that lack them.
 //!
-//! Invariant: a host below its cluster's level is in maintenance, so no placement or migration chooses it. A new
-//! host below the level is refused. With the model `auto` the level rises to that of the weakest host, and falls
-//! to it only while no other host runs anything.
+//! Invariant: a host that lacks its cluster's level or flags is in maintenance, so no placement or migration chooses
+//! it. A new host that lacks them is refused. With the model `auto`, the level and the protections rise to what all
+//! hosts have, and fall to that only while no other host runs anything.
 
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet};
-use berth_model::cluster::cpu::{CPU_LEVEL_LABEL, CpuLevel, split_flags};
+use berth_model::cluster::cpu::{CPU_LEVEL_LABEL, CPU_PROTECTIONS_LABEL, CpuLevel};
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{Cluster, ClusterId, FeatureLevel, Host, HostFacts, HostId, Rejection};
+use std::collections::BTreeSet;
 
 impl Fleet {
     /// Why the host cannot run the guests of its cluster, and what to do about it.
@@ -30,7 +31,7 @@ impl Fleet {
             return Ok(());
         };
         match mismatch(cluster, facts) {
-            Some(rule) if !self.may_lower(cluster, id) => {
+            Some(rule) if !self.may_lower(cluster, id, facts) => {
                 Err(invalid("host of this cluster", &facts.name, &rule))
             }
             Some(_) | None => Ok(()),
@@ -45,7 +46,7 @@ impl Fleet {
         let Some(cluster) = self.cluster_with_level(host.cluster) else { return };
         if self.cpu_mismatch(host).is_none() {
             self.raise_cpu_level(at, cluster.id);
-        } else if self.may_lower(cluster, id) {
+        } else if self.may_lower(cluster, id, &host.facts) {
             self.follow_weakest_host(at, cluster.id);
         } else {
             // The host exists, and maintenance can always begin.
@@ -53,12 +54,33 @@ impl Fleet {
         }
     }
 
-    /// Raises the level of a cluster with the model `auto` if all its hosts have a higher one.
+    /// Gives a cluster with the model `auto` the higher level or further protections that all its hosts have.
+    /// Neither falls, although a host in maintenance may lack it.
     pub(in crate::fleet) fn raise_cpu_level(&mut self, at: ApplyContext, id: ClusterId) {
         let cluster = self.cluster_with_level(id).filter(|one| one.has_auto_cpu());
-        let Some(level) = cluster.and_then(Cluster::cpu_level) else { return };
-        if self.host_cpu_levels(id).all(|own| own > level) {
-            self.follow_weakest_host(at, id);
+        let Some((before, level)) = cluster.and_then(|it| Some((it, it.cpu_level()?))) else {
+            return;
+        };
+        let mut cluster = before.clone();
+        if let Some(higher) = self.host_cpu_levels(id).min().filter(|lowest| *lowest > level) {
+            put_level(&mut cluster, Some(higher));
+        }
+        if before.checks_cpu_flags() {
+            put_protections(&mut cluster, &before.cpu_protections() | &self.shared_protections(id));
+        }
+        if cluster != *before {
+            self.put_cpu_model(at, cluster);
+        }
+    }
+
+    /// Makes a new cluster, or one with a new model, check CPU flags. QEMU's named models stay unchecked.
+    pub(in crate::fleet) fn reset_protections(&self, cluster: &mut Cluster) {
+        if self.feature_level < FeatureLevel::CPU_FLAGS || cluster.cpu_level().is_none() {
+            cluster.meta.labels.remove(CPU_PROTECTIONS_LABEL);
+        } else if cluster.has_auto_cpu() {
+            put_protections(cluster, self.shared_protections(cluster.id));
+        } else {
+            put_protections(cluster, BTreeSet::new());
         }
     }
 
@@ -69,13 +91,21 @@ impl Fleet {
         }
         let is_auto = cluster.has_auto_cpu();
         put_level(cluster, self.host_cpu_levels(cluster.id).min().filter(|_| is_auto));
+        self.reset_protections(cluster);
         let mut in_service = self.hosts_of(cluster.id).filter(|host| !host.maintenance);
         let Some(host) = in_service.find(|host| mismatch(cluster, &host.facts).is_some()) else {
             return Ok(());
         };
         let (name, own) = (&host.facts.name, host.facts.cpu_level().unwrap_or_default());
-        let rule =
-            format!("host {name} supports only {own}; choose that level, or drain the host first");
+        let missing = Vec::from_iter(cluster.cpu_flags_missing_on(&host.facts)).join(", ");
+        let rule = match cluster.cpu_level() > Some(own) {
+            true => format!(
+                "host {name} supports only {own}; choose that level, or drain the host first"
+            ),
+            false => {
+                format!("host {name} lacks {missing}; leave that out, or drain the host first")
+            }
+        };
         Err(invalid("cpu model", &cluster.policy.cpu_model, &rule))
     }
 
@@ -85,6 +115,14 @@ impl Fleet {
         };
         let mut cluster = before.clone();
         put_level(&mut cluster, Some(level));
+        if cluster.checks_cpu_flags() {
+            put_protections(&mut cluster, self.shared_protections(id));
+        }
+        self.put_cpu_model(at, cluster);
+    }
+
+    fn put_cpu_model(&mut self, at: ApplyContext, mut cluster: Cluster) {
+        let id = cluster.id;
         cluster.meta.modified = at.index;
         self.put_cluster(cluster);
         let hosts: Vec<HostId> = self.hosts_of(id).map(|host| host.id).collect();
@@ -92,9 +130,19 @@ impl Fleet {
         self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Changed);
     }
 
-    fn may_lower(&self, cluster: &Cluster, weak: HostId) -> bool {
+    /// A flag that the model names is never given up.
+    fn may_lower(&self, cluster: &Cluster, weak: HostId, facts: &HostFacts) -> bool {
         let is_busy = |host: &Host| host.id != weak && self.placed_on(host.id).next().is_some();
-        cluster.has_auto_cpu() && !self.hosts_of(cluster.id).any(is_busy)
+        let is_named =
+            |flag| cluster.policy.cpu_model.split(',').any(|it| it.strip_prefix('+') == Some(flag));
+        cluster.has_auto_cpu()
+            && !cluster.cpu_flags_missing_on(facts).into_iter().any(is_named)
+            && !self.hosts_of(cluster.id).any(is_busy)
+    }
+
+    fn shared_protections(&self, cluster: ClusterId) -> BTreeSet<&str> {
+        let hosts = self.hosts_of(cluster).filter(|host| host.facts.cpu_level().is_some());
+        hosts.map(|host| host.facts.cpu_protections()).reduce(|a, b| &a & &b).unwrap_or_default()
     }
 
     fn host_cpu_levels(&self, cluster: ClusterId) -> impl Iterator<Item = CpuLevel> {
@@ -108,13 +156,26 @@ impl Fleet {
 
 fn mismatch(cluster: &Cluster, host: &HostFacts) -> Option<String> {
     let (level, own, name) = (cluster.cpu_level()?, host.cpu_level()?, &cluster.name);
-    let flags = split_flags(&cluster.policy.cpu_model).1;
-    (own < level).then(|| {
+    let (flags, missing) = (cluster.cpu_flags_on(Some(host)), cluster.cpu_flags_missing_on(host));
+    let problem = if own < level {
+        format!("its CPU is {own}, but cluster {name} runs guests at {level}")
+    } else if !missing.is_empty() {
         format!(
-            "its CPU is {own}, but cluster {name} runs guests at {level}; move the host to \
-             another cluster, or run `berth policy set {name} --cpu-model {own}{flags}`"
+            "its CPU lacks {}, which cluster {name} gives guests",
+            Vec::from_iter(missing).join(", ")
         )
-    })
+    } else {
+        return None;
+    };
+    Some(format!(
+        "{problem}; move the host to another cluster, or run `berth policy set {name} --cpu-model \
+         {}{flags}`",
+        own.min(level)
+    ))
+}
+
+fn put_protections(cluster: &mut Cluster, flags: BTreeSet<&str>) {
+    cluster.meta.labels.insert(CPU_PROTECTIONS_LABEL.to_owned(), Vec::from_iter(flags).join(","));
 }
 
 fn put_level(cluster: &mut Cluster, level: Option<CpuLevel>) {
@@ -134,7 +195,7 @@ mod tests {
     use berth_model::CommandBody;
     use berth_model::change::Answer;
     use berth_model::cluster::ClusterPolicy;
-    use berth_model::cluster::cpu::{AUTO, CPU_VENDOR_LABEL};
+    use berth_model::cluster::cpu::{AUTO, CPU_LACKS_LABEL, CPU_VENDOR_LABEL};
     use berth_model::cluster::host::Accelerator;
 
     fn facts_with(n: u8, level: CpuLevel) -> HostFacts {
@@ -249,6 +310,74 @@ mod tests {
         cell.run(1, 1);
         join(&mut cell, 2, V2).unwrap();
         assert_eq!((level(&cell), model_on(&cell, 1).as_str()), (None, "Nehalem"));
+    }
+
+    /// A host that lacks all protections but these.
+    fn join_with(cell: &mut Cell, n: u8, protections: &str) -> Answer {
+        let mut facts = facts_with(n, V3);
+        let lacks = ["pcid", "smep", "ssbd"].into_iter().filter(|it| !protections.contains(it));
+        facts.labels.insert(CPU_LACKS_LABEL.to_owned(), Vec::from_iter(lacks).join(","));
+        facts.labels.insert(CPU_PROTECTIONS_LABEL.to_owned(), protections.to_owned());
+        cell.apply(CommandBody::HostSeen { host: host_id(n), facts: Box::new(facts) })
+    }
+
+    #[test]
+    fn guests_get_the_protections_that_all_hosts_have() {
+        let mut cell = cell(&[]);
+        join_with(&mut cell, 1, "pcid,smep,ssbd").unwrap();
+        join_with(&mut cell, 2, "pcid,smep").unwrap();
+        cell.run(1, 1);
+        assert_eq!(model_on(&cell, 1), "x86-64-v3,+pcid,+smep");
+        let refused = join_with(&mut cell, 3, "smep").unwrap_err().to_string();
+        assert!(
+            refused.contains("lacks pcid") && refused.ends_with("x86-64-v3,+smep`"),
+            "{refused}"
+        );
+
+        join_with(&mut cell, 2, "smep,ssbd").unwrap();
+        assert!(cell.fleet.host(host_id(2)).unwrap().maintenance);
+        assert_eq!(
+            [model_on(&cell, 1), model_on(&cell, 2)],
+            ["x86-64-v3,+pcid,+smep", "x86-64-v3,+smep"]
+        );
+        join_with(&mut cell, 2, "pcid,smep,ssbd").unwrap();
+        assert_eq!(model_on(&cell, 1), "x86-64-v3,+pcid,+smep,+ssbd");
+        set_model(&mut cell, "auto,-smep").unwrap();
+        assert_eq!(model_on(&cell, 1), "x86-64-v3,+pcid,+ssbd,-smep");
+    }
+
+    #[test]
+    fn a_flag_that_the_model_names_is_required_of_every_host() {
+        let mut cell = cell(&[]);
+        join_with(&mut cell, 1, "ssbd").unwrap();
+        assert!(set_model(&mut cell, "auto,+pcid").unwrap_err().to_string().contains("lacks pcid"));
+        set_model(&mut cell, "auto,+ssbd").unwrap();
+        assert!(join_with(&mut cell, 2, "pcid").unwrap_err().to_string().contains("lacks ssbd"));
+    }
+
+    #[test]
+    fn a_cluster_of_an_earlier_release_keeps_its_model() {
+        let mut cell = Cell::shared(1);
+        cell.raise_level(FeatureLevel::FILES_AND_PODS);
+        set_model(&mut cell, AUTO).unwrap();
+        cell.raise_level(FeatureLevel::CPU_FLAGS);
+        join_with(&mut cell, 1, "pcid").unwrap();
+        cell.run(1, 1);
+        join_with(&mut cell, 2, "").unwrap();
+        assert_eq!(model_on(&cell, 1), "x86-64-v3");
+    }
+
+    #[test]
+    fn a_new_cell_checks_flags_and_takes_only_guests_whose_protections_it_has() {
+        let CommandBody::FoundCell { mut bootstrap, level } = found_cell() else { panic!() };
+        bootstrap.clusters.iter_mut().for_each(|(_, _, policy)| policy.cpu_model = AUTO.to_owned());
+        let mut cell = Cell::empty();
+        cell.apply_as_system(CommandBody::FoundCell { bootstrap, level }).unwrap();
+        let plain = cell.fleet.cluster(CLUSTER).unwrap().clone();
+        assert!(plain.checks_cpu_flags());
+        let mut protected = plain.clone();
+        put_protections(&mut protected, ["pcid"].into());
+        assert!(protected.runs_guests_of(&plain) && !plain.runs_guests_of(&protected));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::fleet::names::{check_name, taken};
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::Milestone;
 use berth_model::change::{Answer, Change};
+use berth_model::cluster::cpu::{CPU_LACKS_LABEL, CPU_PROTECTIONS_LABEL};
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::rejection::NameKind;
 use berth_model::{EndpointId, Host, HostAllocations, HostFacts, HostId, HostState, Rejection};
@@ -47,7 +48,13 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         let old_cpu = before.as_ref().map(|host| (host.cluster, host.facts.cpu_level()));
-        let is_other_cpu = old_cpu != Some((cluster, facts.cpu_level()));
+        let has_other_flags = self.cluster(cluster).is_some_and(|it| it.checks_cpu_flags())
+            && before.as_ref().is_some_and(|host| {
+                let differs =
+                    |label: &&str| host.facts.labels.get(*label) != facts.labels.get(*label);
+                [CPU_PROTECTIONS_LABEL, CPU_LACKS_LABEL].iter().any(differs)
+            });
+        let is_other_cpu = old_cpu != Some((cluster, facts.cpu_level())) || has_other_flags;
         let old_datastores =
             before.as_ref().map_or_else(BTreeMap::new, |host| host.facts.datastores.clone());
         self.datastores_seen(at, id, &old_datastores, &facts.datastores);
@@ -99,6 +106,7 @@ impl Fleet {
         self.end_silence(at, id, Milestone::Returned);
         self.note_cut(at, id);
         self.evict_removals(at, id);
+        self.follow_clients_on(at, id);
         self.assign_removals(at);
         self.end_shutdown(at, id, told == FleetEventKind::HostConnected);
         Ok(Change::HostChanged { host: id })
@@ -120,6 +128,7 @@ impl Fleet {
                 self.cancel_migrations_at(at, id);
                 self.open_incident(at, id);
                 self.evict_removals(at, id);
+                self.follow_clients_on(at, id);
                 Ok(Change::HostChanged { host: id })
             }
         }

@@ -136,12 +136,14 @@ impl Fleet {
     ) {
         let meta = at.meta(EndpointId::SYSTEM, BTreeMap::new());
         self.names.clusters.insert(name.clone(), id);
-        self.put_cluster(Cluster { id, name, policy, failover_clusters: None, drain: None, meta });
+        let mut cluster = Cluster { id, name, policy, failover_clusters: None, drain: None, meta };
+        self.reset_protections(&mut cluster);
+        self.put_cluster(cluster);
         self.topology_changed();
         self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Created);
     }
 
-    pub(super) fn put_cluster(&mut self, cluster: Cluster) {
+    pub(in crate::fleet) fn put_cluster(&mut self, cluster: Cluster) {
         self.hash.add(hash::cluster(&cluster));
         if let Some(before) = self.clusters.insert(cluster.id, Arc::new(cluster)) {
             self.hash.take(hash::cluster(&before));

@@ -12,7 +12,8 @@ use crate::fleet::hash::{self, HashSum};
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::{
     ContainerId, ContainerVm, DockerAction, DockerEvent, DockerEventBody, DockerEventSubject,
-    EndpointId, Epoch, Exit, FeatureLevel, Health, NetworkId, Timestamp, VmState,
+    EndpointId, Epoch, Exit, FeatureLevel, FleetEventKind, Health, NetworkId, Subject, Timestamp,
+    VmState,
 };
 use imbl::Vector;
 use std::collections::BTreeSet;
@@ -171,6 +172,17 @@ impl Fleet {
             let outer = self.is_external(network);
             let subject = DockerEventSubject::Network { id: network, name, container, outer };
             self.emit_docker_event(at, after.endpoint(), DockerEventBody { subject, deed });
+        }
+        // The delta disk of a removed container is deleted anyway.
+        let keeps_data =
+            !matches!(after.state, VmState::Removing { .. }) || after.spec.writes_volume();
+        if ended(&before.state, &after.state).is_some_and(Exit::may_have_lost_writes)
+            && keeps_data
+            && self.feature_level >= FeatureLevel::FLUSH_EVENTS
+        {
+            let subject = Subject::ContainerVm(after.id);
+            self.emit(at, after.endpoint(), subject, FleetEventKind::WritesMayBeLost);
+            self.emit_container_event(at, after, DockerAction::WritesMayBeLost);
         }
         for deed in actions_between(before, after, at.time) {
             self.emit_container_event(at, after, deed);

@@ -5,6 +5,7 @@
 //!
 //! `update` has the other client commands. `relocate`, `restarts`, `migrations`, `removal` and
 //! `departed` cover the rest of the lifecycle. `images` has the image records, and `docker_events` the event log.
+//! `system_vms` orders file servers and their clients.
 
 pub(super) mod departed;
 pub(super) mod docker_events;
@@ -15,6 +16,7 @@ pub(super) mod place;
 pub(super) mod relocate;
 pub(super) mod removal;
 pub(super) mod restarts;
+mod system_vms;
 pub(super) mod update;
 
 use super::cell::bootstrap::id_taken;

@@ -215,7 +215,8 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let not = || Rejection::NotDisplaceable(format!("container VM {id}"));
         let vm = self.container(id).ok_or_else(not)?;
-        let may = self.preempts(host) && vm.spec.demand.priority < priority;
+        let is_needed = self.feature_level >= FeatureLevel::SYSTEM_VMS && self.is_needed(vm);
+        let may = self.preempts(host) && vm.spec.demand.priority < priority && !is_needed;
         let order = own_stop(vm);
         let mut state = vm.state.clone();
         match &mut state {

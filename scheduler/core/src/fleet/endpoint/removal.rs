@@ -8,7 +8,7 @@ use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::Answer;
 use berth_model::command::RemovedImage;
 use berth_model::{
-    Change, CommandBody, EndpointId, FleetEventKind, Rejection, Subject, VolumeState,
+    Change, CommandBody, EndpointId, FeatureLevel, FleetEventKind, Rejection, Subject, VolumeState,
 };
 
 /// The objects of one kind that one step removes.
@@ -62,7 +62,13 @@ impl Fleet {
     /// An object that is still in use is rejected, and stays for a later step.
     fn remove_some(&mut self, at: ApplyContext, remove_volumes: bool) {
         let owner = at.endpoint;
-        for id in batch(self.containers_of(owner).map(|vm| vm.id)) {
+        // File servers go last, so that they outlive the clients in later batches.
+        let is_ordered = self.feature_level >= FeatureLevel::SYSTEM_VMS;
+        let part = |is_last: bool| {
+            let all = self.containers_of(owner);
+            all.filter(move |vm| (is_ordered && vm.spec.is_file_server()) == is_last)
+        };
+        for id in batch(part(false).chain(part(true)).map(|vm| vm.id)) {
             let _ = self.remove_container(at, id, true);
         }
         let _ = self.release(at, &batch(self.reservations_of(owner).map(|held| held.id)));

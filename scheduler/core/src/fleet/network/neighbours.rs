@@ -1,7 +1,8 @@
 //! The locations of container VMs on their networks, for the hosts' directories.
 //!
 //! Guarantees: exactly the running and starting container VMs can be found by address, and their
-//! ports forward to them.
+//! ports forward to them. One that is being removed stays on its storage networks until its run has
+//! ended, because it flushes its writes there.
 //!
 //! Does not: notify hosts; `directory` does.
 
@@ -13,8 +14,8 @@ use std::sync::Arc;
 impl Fleet {
     /// Notes for the directories where a container VM is, and what leads to it.
     pub(in crate::fleet) fn announce(&mut self, vm: &ContainerVm) {
-        let place = self.switch_of(vm);
-        if let Some((_, at)) = place {
+        let place = self.switch_of(host_of(&vm.state));
+        if let Some((_, at)) = self.switch_of(vm.state.charged().map(|(host, _)| host)) {
             for nic in vm.spec.storage_nics() {
                 let neighbour = Neighbour { container: vm.id, mac: nic.mac, names: Vec::new(), at };
                 self.indexes.neighbours.insert((nic.network, nic.address), Arc::new(neighbour));
@@ -37,7 +38,7 @@ impl Fleet {
 
     /// The opposite, of a container VM as it was announced.
     pub(in crate::fleet) fn withdraw(&mut self, vm: &ContainerVm) {
-        if host_of(&vm.state).is_some() {
+        if vm.state.charged().is_some() {
             for nic in vm.spec.storage_nics() {
                 self.indexes.neighbours.remove(&(nic.network, nic.address));
             }
@@ -62,9 +63,9 @@ impl Fleet {
         }
     }
 
-    /// Where it runs or is about to; `None` too if that host has no switch.
-    fn switch_of(&self, vm: &ContainerVm) -> Option<(ClusterId, SwitchAddress)> {
-        self.indexes.switches.get(&host_of(&vm.state)?).copied()
+    /// `None` too if that host has no switch.
+    fn switch_of(&self, host: Option<HostId>) -> Option<(ClusterId, SwitchAddress)> {
+        self.indexes.switches.get(&host?).copied()
     }
 }
 

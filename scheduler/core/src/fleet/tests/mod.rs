@@ -25,6 +25,7 @@ mod rules;
 mod rules_random;
 mod shared_volumes;
 mod switches;
+mod system_vms;
 mod tenants;
 mod tokens;
 mod volume_jobs;

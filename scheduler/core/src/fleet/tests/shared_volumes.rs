@@ -14,7 +14,7 @@ use berth_model::{
     Quota, Rejection, Timestamp, VmState,
 };
 
-const RECONCILE: CommandBody =
+pub(super) const RECONCILE: CommandBody =
     CommandBody::ReconcileFileServer { volume: berth_model::VolumeId::from_bytes([1; 16]) };
 
 /// Two hosts, and the volumes 1 (shared) and 2 on the local datastore of host 1.
@@ -26,26 +26,26 @@ fn cell() -> Cell {
         facts.labels.insert(SHARED_VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
         cell.host(n, facts);
     }
-    cell.create_volume(shared(1)).unwrap();
+    cell.create_volume(shared(1, 101)).unwrap();
     cell.create_volume(new_volume(2, 101)).unwrap();
     cell
 }
 
-fn shared(n: u8) -> NewVolume {
-    NewVolume { options: labels("shared=true"), ..new_volume(n, 101) }
+pub(super) fn shared(n: u8, datastore: u8) -> NewVolume {
+    NewVolume { options: labels("shared=true"), ..new_volume(n, datastore) }
 }
 
-fn server(cell: &Cell) -> &ContainerVm {
+pub(super) fn server(cell: &Cell) -> &ContainerVm {
     cell.fleet.file_server(volume_id(1)).expect("a file server")
 }
 
-fn place(cell: &mut Cell, container: ContainerId, decision: Decision) {
+pub(super) fn place(cell: &mut Cell, container: ContainerId, decision: Decision) {
     cell.index += 1;
     cell.fleet.place_at(cell.index, PlaceItem { container, decision }).unwrap();
     cell.fleet.check_invariants().unwrap();
 }
 
-fn run_server(cell: &mut Cell) {
+pub(super) fn run_server(cell: &mut Cell) {
     let container = server(cell).id;
     let epoch = cell.fleet.incarnation().epoch_after(server(cell).epoch);
     place(cell, container, Decision::Datastore(store_id(100)));
@@ -144,7 +144,7 @@ fn an_idle_file_server_goes_with_its_volume() {
 #[test]
 fn a_start_changes_nothing_if_the_quota_has_no_room_for_all_file_servers() {
     let mut cell = cell();
-    cell.create_volume(shared(3)).unwrap();
+    cell.create_volume(shared(3, 101)).unwrap();
     cell.create_spec(1, 100, mounting(&[(1, true), (3, true)]));
     let (defaults, quota) = (Default::default(), Quota { containers: Some(2), ..Quota::default() });
     cell.apply(CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults, quota }).unwrap();
@@ -239,7 +239,7 @@ fn only_a_mount_joins_a_storage_network() {
 
 #[test]
 fn sharing_needs_feature_level_7_and_its_commands_keep_their_bytes() {
-    let refused = Cell::with_volumes(1).create_volume(shared(1));
+    let refused = Cell::with_volumes(1).create_volume(shared(1, 101));
     assert!(matches!(refused, Err(Rejection::LevelTooLow { .. })), "{refused:?}");
     for (body, variant) in [(CommandBody::ShareVolume { id: volume_id(1) }, 78), (RECONCILE, 79)] {
         let command = command(ENDPOINT, body);

@@ -9,8 +9,8 @@ use berth_model::files::FILES_VOLUME;
 use berth_model::shared_volume::storage_links;
 use berth_model::volume::Mount;
 use berth_model::{
-    ContainerId, ContainerSpec, EndpointId, Host, Rejection, RunOrder, VmState, Volume, VolumeId,
-    VolumeMount,
+    ContainerId, ContainerSpec, EndpointId, FeatureLevel, Host, Rejection, RunOrder, VmState,
+    Volume, VolumeId, VolumeMount,
 };
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ impl Fleet {
 
     pub(in crate::fleet) fn inspect_volume(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
         let volume = self.touchable_volume(at, id)?;
-        if self.files_volume(volume.endpoint()).is_none_or(|files| files.id != id) {
+        let is_files = self.files_volume(volume.endpoint()).is_some_and(|files| files.id == id);
+        if !(is_files || volume.is_shared() && self.feature_level >= FeatureLevel::OFFLINE_COPIES) {
             return Err(Rejection::NoSuchVolume(id));
         }
         check_content(volume)?;

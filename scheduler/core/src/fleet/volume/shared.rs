@@ -150,7 +150,12 @@ impl Fleet {
         }
     }
 
-    pub(super) fn replace_spec(&mut self, at: ApplyContext, id: ContainerId, spec: ContainerSpec) {
+    pub(in crate::fleet) fn replace_spec(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        spec: ContainerSpec,
+    ) {
         let Some(before) = self.container(id).map(hash::container_made) else { return };
         self.hash.take(before);
         self.change_container(at, id, |vm| vm.spec = Arc::new(spec));
@@ -239,6 +244,9 @@ impl Fleet {
         if self.needs_file_server(volume) {
             return self.start_file_server(at, volume);
         }
+        if self.file_server(volume).is_some_and(|server| server.is_in_use(at.time)) {
+            return Ok(Change::Nothing);
+        }
         match self.file_server(volume).map(|vm| (vm.id, &vm.state)) {
             None | Some((_, VmState::Removing { .. })) => Ok(Change::Nothing),
             Some((id, VmState::Starting { .. } | VmState::Running { .. })) => {
@@ -249,6 +257,14 @@ impl Fleet {
     }
 
     pub(in crate::fleet) fn start_file_server(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
+        let change = self.ensure_file_server(at, id)?;
+        if let Some(server) = self.file_server(id).map(|server| server.id) {
+            self.inherit_priority(at, server);
+        }
+        Ok(change)
+    }
+
+    fn ensure_file_server(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
         let Some(server) = self.file_server(id) else { return self.create_file_server(at, id) };
         match server.state {
             VmState::Starting { stop: Some(_), .. } | VmState::Running { stop: Some(_), .. } => {

@@ -19,7 +19,9 @@ use berth_model::availability::{
 use berth_model::change::{Answer, Change};
 use berth_model::container::StopOrder;
 use berth_model::event::{FleetEventKind, Subject};
-use berth_model::{ContainerId, ContainerVm, DatastoreId, Epoch, Exit, HostId, Timestamp, VmState};
+use berth_model::{
+    ContainerId, ContainerVm, DatastoreId, Epoch, Exit, FeatureLevel, HostId, Timestamp, VmState,
+};
 
 /// The exit code of a run whose VM ended without reporting one.
 const UNKNOWN_EXIT_CODE: i32 = 255;
@@ -192,6 +194,12 @@ impl Fleet {
         self.abandon_migration_of(at, id);
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         let again = wants_to_run(&vm);
+        // A node reports a power cut by a fence like a kill.
+        let is_killed = exit.code == 128 + i32::from(SIGKILL) && exit.error.is_empty();
+        let exit = match is_killed && self.feature_level >= FeatureLevel::FLUSH_EVENTS {
+            true => exit.not_flushed("the VM was fenced"),
+            false => exit,
+        };
         self.emit(at, vm.endpoint(), Subject::ContainerVm(id), FleetEventKind::Lost);
         let started_at = if let VmState::Running { started_at, .. } = vm.state {
             Some(started_at)

@@ -188,8 +188,13 @@ impl Fleet {
         others.map(|cluster| self.load_of_cluster(cluster.id).hosts).sum()
     }
 
-    /// When all that it names are ready; `None` while that is not known.
+    /// When its file servers and all that it names are ready; `None` while that is not known.
     fn ready_at(&self, vm: &ContainerVm) -> Option<Timestamp> {
+        if self.feature_level >= FeatureLevel::SYSTEM_VMS
+            && self.file_servers_of(vm).any(|server| self.is_recovering(server.id))
+        {
+            return None;
+        }
         let after = HaPolicy::of(&vm.spec).after;
         after.iter().try_fold(self.time, |latest, one| Some(latest.max(self.ready(vm, one)?)))
     }

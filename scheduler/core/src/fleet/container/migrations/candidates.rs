@@ -14,7 +14,7 @@ use crate::fleet::rules::{Bucket, MatchedRules, RuleMatch, Way};
 use crate::fleet::volume::mounts::datastores_of_vm;
 use berth_model::cluster::cpu::CPU_VENDOR_LABEL;
 use berth_model::container::device::DEVICES_LABEL;
-use berth_model::migration::{MIGRATES_LABEL, is_upgrade};
+use berth_model::migration::{MIGRATES_LABEL, is_rhel_upgrade, is_upgrade};
 use berth_model::mobility::MigrationBlocker;
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, FeatureLevel, Host,
@@ -103,8 +103,11 @@ impl Fleet {
         // Older nodes do not tell each other the machine type.
         let tell_types =
             self.feature_level >= FeatureLevel::CPU_LEVELS && labels(DEVICES_LABEL).is_some();
-        let fits =
-            |(own, other): (&String, &String)| own == other || tell_types && is_upgrade(own, other);
+        let fits = |(own, other): (&String, &String)| {
+            own == other
+                || tell_types && is_upgrade(own, other)
+                || self.feature_level >= FeatureLevel::CPU_FLAGS && is_rhel_upgrade(own, other)
+        };
         if labels(MIGRATES_LABEL).is_some_and(fits) && !vendors_differ {
             return self.check_cpu_models(source, target);
         }

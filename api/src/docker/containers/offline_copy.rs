@@ -1,0 +1,101 @@
+//! Copies into a stopped container, whose inspection has neither its shared volumes nor its tmpfs.
+//!
+//! The container's guest agent returns the entries that belong in a shared volume, and they are then
+//! extracted there. Compose writes inline configs and secrets in this way.
+
+use super::guest_operations;
+use crate::docker::call::{Call, View};
+use crate::docker::error::DockerError;
+use crate::docker::files::{self, store};
+use crate::streams::NodeStream;
+use berth_model::container::guest_operation::{
+    FORWARDED_MAX, GuestOperation, OfflineAccess, OfflineMount,
+};
+use berth_model::files::{FILES_VOLUME, StoreRequest};
+use berth_model::volume::Mount;
+use berth_model::{ContainerVm, VmState, VolumeMount, VolumeState};
+use berth_scheduler::Fleet;
+use bytes::Bytes;
+
+pub const REPLY_MAX: usize = 2 * FORWARDED_MAX;
+
+/// The parameters of `PUT /containers/{id}/archive`.
+pub struct Copy {
+    pub path: String,
+    pub keep_kinds: bool,
+    pub owner: Option<String>,
+}
+
+impl Copy {
+    /// Opens the stream that takes the archive.
+    pub async fn open(
+        &self,
+        call: &Call,
+        view: &View,
+        vm: &ContainerVm,
+    ) -> Result<NodeStream, DockerError> {
+        let (path, keep_kinds, owner) = (self.path.clone(), self.keep_kinds, self.owner.clone());
+        let mounts = offline_mounts(&view.fleet, vm);
+        let operation = if mounts.iter().any(|mount| mount.access != OfflineAccess::Direct)
+            && matches!(vm.state, VmState::Created | VmState::Exited { .. })
+            && files::is_upgraded(&view.fleet)
+        {
+            GuestOperation::UnpackOffline { path, keep_kinds, owner, mounts }
+        } else {
+            GuestOperation::Unpack { path, keep_kinds, owner }
+        };
+        guest_operations::open(call, view, vm, operation).await
+    }
+
+    /// Extracts the archives in the guest's reply. The guest is not trusted, so it cannot choose where.
+    pub async fn forward(
+        &self,
+        call: &Call,
+        view: &View,
+        vm: &ContainerVm,
+        mut reply: Bytes,
+    ) -> Result<(), DockerError> {
+        for mount in vm.spec.mounts() {
+            let Mount::Volume(mount) = mount else { continue };
+            if !is_forwarded(&mount) || reply.is_empty() {
+                continue;
+            }
+            let length = reply.first_chunk().map(|length| u32::from_le_bytes(*length) as usize);
+            let length = length
+                .filter(|length| 4 + length <= reply.len())
+                .ok_or_else(|| DockerError::internal("invalid response from the container VM"))?;
+            let archive = reply.split_to(4 + length).split_off(4);
+            if !archive.is_empty() {
+                let volume = view.fleet.volume(mount.volume);
+                let request = StoreRequest::Unpack {
+                    subpath: mount.subpath,
+                    is_files_volume: volume.is_some_and(|volume| volume.name == FILES_VOLUME),
+                    keep_kinds: self.keep_kinds,
+                };
+                store::change(&call.bringing(), mount.volume, request, archive).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_forwarded(mount: &VolumeMount) -> bool {
+    mount.link.is_some() && !mount.read_only
+}
+
+fn offline_mounts(fleet: &Fleet, vm: &ContainerVm) -> Vec<OfflineMount> {
+    let mounts = vm.spec.mounts().filter_map(|mount| match mount {
+        Mount::Volume(mount) if is_forwarded(&mount) => {
+            let is_planned =
+                fleet.volume(mount.volume).is_some_and(|it| it.state == VolumeState::Planned);
+            Some((mount.path, OfflineAccess::Forwarded { is_new: mount.copy && is_planned }))
+        }
+        Mount::Volume(mount) if mount.link.is_some() => Some((mount.path, OfflineAccess::ReadOnly)),
+        Mount::Volume(mount) => Some((mount.path, OfflineAccess::Direct)),
+        Mount::Copy(copy) => Some((copy.path, OfflineAccess::ReadOnly)),
+        Mount::Own(_) | Mount::Device(_) => None,
+    });
+    let tmpfs =
+        vm.spec.confinement().tmpfs.iter().map(|it| (it.path.clone(), OfflineAccess::Tmpfs));
+    mounts.chain(tmpfs).map(|(path, access)| OfflineMount { path, access }).collect()
+}

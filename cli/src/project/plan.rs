@@ -1,0 +1,207 @@
+//! Compares local files with the endpoint's, and decides what a push changes. It does no I/O.
+//!
+//! Guarantees: only local edits are sent. Nothing that the endpoint has is changed at or below a
+//! protected path. Every difference that remains is reported.
+
+use super::local::LocalFile;
+use berth_model::files::{FileKind, FileState, FileVersion, PushPlan, StoredFile, is_within};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+#[derive(Default)]
+pub struct Request {
+    pub roots: BTreeSet<String>,
+    /// Created on the endpoint if it lacks them. They do not exist locally.
+    pub directories: BTreeSet<String>,
+    /// The writable mounts, for an implicit push.
+    pub protected: BTreeSet<String>,
+    /// See [`super::local::origins`].
+    pub origins: BTreeSet<String>,
+    pub force: bool,
+}
+
+/// The paths in which the two sides still differ after the push.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Differences {
+    /// Local edits below a protected path.
+    pub withheld: Vec<String>,
+    /// Changed or deleted by a container, and not locally.
+    pub changed: Vec<String>,
+    /// Only on the endpoint. A directory stands for its content.
+    pub extra: Vec<String>,
+    /// The owner or the mode differs from that of another checkout's push.
+    pub foreign: Vec<String>,
+}
+
+pub fn plan(
+    request: &Request,
+    local: &BTreeMap<String, LocalFile>,
+    remote: &BTreeMap<String, StoredFile>,
+) -> (PushPlan, Differences) {
+    let Request { roots, directories, force, .. } = request;
+    let mut plan = PushPlan { force: *force, removes_pulled: true, ..PushPlan::default() };
+    let mut left = Differences::default();
+    for (path, file) in local {
+        let (stored, mut version) = (remote.get(path), file.version.clone());
+        if let Some((stored, last)) = stored.and_then(|it| Some((it, it.pushed.as_ref()?))) {
+            if let Some(origin) = request.origin_of(last) {
+                version.origin.clone_from(origin);
+            }
+            let is_edited = !version.has_content_of(last)
+                || version.edits_owner(last)
+                || version.edits_mode(last);
+            let is_current = stored.state == FileState::Pushed || stored.is_pulled;
+            let access = (version.mode, version.uid, version.gid);
+            let is_forced =
+                *force && !(is_current && access == (stored.mode, stored.uid, stored.gid));
+            if is_edited && request.protects(path) {
+                left.withheld.push(path.clone());
+                continue;
+            } else if !is_edited && !is_forced {
+                if !is_current {
+                    left.changed.push(path.clone());
+                } else if access != (last.mode, last.uid, last.gid) {
+                    left.foreign.push(path.clone());
+                }
+                continue;
+            }
+        }
+        plan.files.insert(path.clone(), version);
+        plan.bytes += file.size;
+    }
+    let mut extra = BTreeSet::new();
+    let absent =
+        remote.iter().filter(|(it, _)| !local.contains_key(*it) && !directories.contains(*it));
+    for (path, stored) in absent {
+        if request.removes(stored) {
+            plan.removed.insert(path.clone());
+        } else if stored.state != FileState::Deleted && stored.kind != FileKind::Other {
+            if !Path::new(path).ancestors().any(|outer| extra.contains(outer)) {
+                left.extra.push(path.clone());
+            }
+            extra.insert(Path::new(path));
+        }
+    }
+    plan.roots.clone_from(roots);
+    plan.protected.clone_from(&request.protected);
+    for path in directories.iter().filter(|path| !remote.contains_key(*path)) {
+        // As Docker Engine creates it.
+        let (kind, digest, origin) = (FileKind::Directory, String::new(), String::new());
+        plan.files.insert(
+            path.clone(),
+            FileVersion {
+                kind,
+                digest,
+                mode: 0o755,
+                uid: 0,
+                gid: 0,
+                origin,
+                also_pulled: Vec::new(),
+            },
+        );
+        plan.roots.insert(path.clone());
+    }
+    (plan, left)
+}
+
+impl Request {
+    /// The local directory that pushed or pulled a version.
+    fn origin_of<'a>(&self, version: &'a FileVersion) -> Option<&'a String> {
+        version.origins().find(|origin| self.origins.contains(*origin))
+    }
+
+    fn protects(&self, path: &str) -> bool {
+        self.protected.iter().any(|mount| is_within(path, mount))
+    }
+
+    /// Whether the local absence of a stored file is a deletion by the user.
+    fn removes(&self, stored: &StoredFile) -> bool {
+        let Some(last) = &stored.pushed else { return false };
+        // Another checkout may have pulled a container's file, which this one never had.
+        let was_here = self.origin_of(last).is_some() || stored.state != FileState::Written;
+        (was_here || self.force)
+            && self.roots.iter().any(|root| is_within(&stored.path, root))
+            && !self.protects(&stored.path)
+            // The mount point of a source that Compose creates.
+            && !self.directories.iter().any(|directory| is_within(directory, &stored.path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version(digest: &str, origin: &str, uid: u32) -> FileVersion {
+        let (kind, digest, origin) = (FileKind::File, digest.to_owned(), origin.to_owned());
+        FileVersion { kind, digest, mode: 0o644, uid, gid: uid, origin, also_pulled: Vec::new() }
+    }
+
+    /// The endpoint was pushed to from the directory `a`, by user 1. Returns the paths to send and
+    /// to remove, and the differences.
+    fn check(request: Request, origin: &str, uid: u32) -> (String, String, Differences) {
+        let local = ["same", "edited", "new", "written", "deleted"].map(|name| {
+            (format!("/p/{name}"), LocalFile { version: version(name, origin, uid), size: 1 })
+        });
+        let remote = [
+            ("/p/same", Some("same"), FileState::Pushed),
+            ("/p/edited", Some("old"), FileState::Pushed),
+            ("/p/written", Some("written"), FileState::Written),
+            ("/p/deleted", Some("deleted"), FileState::Deleted),
+            ("/p/gone", Some("gone"), FileState::Pushed),
+            ("/p/pulled", Some("pulled"), FileState::Written),
+            ("/p/table", None, FileState::Written),
+            ("/p/table/row", None, FileState::Written),
+            ("/data", Some(""), FileState::Pushed),
+            ("/data/seed", Some("seed"), FileState::Pushed),
+        ];
+        let remote = remote.map(|(path, digest, state)| {
+            let (path, kind, is_pulled) = (path.to_owned(), FileKind::File, path == "/p/pulled");
+            let (size, mode, uid, gid, pushed) =
+                (1, 0o644, 1, 1, digest.map(|it| version(it, "a", 1)));
+            (
+                path.clone(),
+                StoredFile { path, kind, state, size, mode, uid, gid, pushed, is_pulled },
+            )
+        });
+        let request = Request {
+            roots: ["/p".to_owned()].into(),
+            directories: ["/data", "/logs"].map(str::to_owned).into(),
+            origins: [origin.to_owned()].into(),
+            ..request
+        };
+        let (plan, left) = plan(&request, &local.into(), &remote.into());
+        let sent: Vec<_> = plan.files.into_keys().collect();
+        (sent.join(" "), Vec::from_iter(plan.removed).join(" "), left)
+    }
+
+    #[test]
+    fn only_local_edits_are_sent_and_the_other_differences_are_reported() {
+        let (sent, removed, left) = check(Request::default(), "a", 1);
+        assert_eq!([sent, removed], ["/logs /p/edited /p/new", "/p/gone /p/pulled"]);
+        assert_eq!(left.changed, ["/p/deleted", "/p/written"]);
+        assert_eq!(left.extra, ["/data/seed", "/p/table"]);
+    }
+
+    #[test]
+    fn force_adds_what_containers_changed() {
+        let (sent, ..) = check(Request { force: true, ..Request::default() }, "a", 1);
+        assert_eq!(sent, "/logs /p/deleted /p/edited /p/new /p/written");
+    }
+
+    #[test]
+    fn another_checkout_changes_no_owner_and_removes_no_pulled_file() {
+        let (sent, removed, left) = check(Request::default(), "b", 2);
+        assert_eq!([sent, removed], ["/logs /p/edited /p/new", "/p/gone"]);
+        assert_eq!(left.foreign, ["/p/same"]);
+        assert!(check(Request::default(), "a", 2).0.contains("/p/same"), "chown is an edit");
+    }
+
+    #[test]
+    fn below_a_protected_path_files_are_only_added() {
+        let request = Request { protected: ["/p".to_owned()].into(), ..Request::default() };
+        let (sent, removed, left) = check(request, "a", 1);
+        assert_eq!([sent, removed], ["/logs /p/new", ""]);
+        assert_eq!(left.withheld, ["/p/edited"]);
+        assert_eq!(left.extra, ["/data/seed", "/p/gone", "/p/pulled", "/p/table"]);
+    }
+}

@@ -1,0 +1,111 @@
+//! Flushes and powers off the VMs that still run when their host shuts down, for example because no
+//! scheduler could stop them.
+//!
+//! The nodes must have stopped, because a guest agent serves one connection. The switches must still
+//! run, because they carry NFS. No exit is recorded, so HA treats these runs as lost with their host.
+
+use super::lifecycle::{RunOutcome, RunOutcomeKind};
+use super::records::{self, RecordedExit, off_thread, saved_settings};
+use crate::vm_settings::VmSettings;
+use berth_model::guest::{
+    FLUSH_SECONDS, FLUSH_SINCE, GuestStatus, GuestToHost, HostToGuest, PROTOCOL_MAX, PROTOCOL_MIN,
+};
+use berth_model::{Exit, Timestamp};
+use berth_wire::channel::{Endpoint, TO_HOST_MESSAGE_MAX};
+use berth_wire::codec;
+use futures_util::future::join_all;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, timeout_at};
+
+/// A VM that is frozen or stalled does not answer at all.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(FLUSH_SECONDS + 10);
+
+/// Handles the VMs in these run directories, file servers last. Returns a warning for each that may
+/// have lost writes. Such a VM may still run.
+pub async fn flush_and_power_off(run_directories: &[PathBuf]) -> io::Result<Vec<String>> {
+    let mut runs = Vec::new();
+    for directory in run_directories {
+        runs.extend(saved_settings(directory).await?);
+    }
+    let (servers, clients): (Vec<_>, Vec<_>) =
+        runs.iter().partition(|run| run.order.spec.is_file_server());
+    let mut warnings = Vec::new();
+    for group in [clients, servers] {
+        let flushes = group.into_iter().map(|run| async move {
+            let (name, error) = (&run.order.name, flush(run).await.err()?);
+            Some(format!("container VM {name} was not flushed, and may lose writes: {error}"))
+        });
+        warnings.extend(join_all(flushes).await.into_iter().flatten());
+    }
+    Ok(warnings)
+}
+
+/// Returns once the VM has powered itself off.
+async fn flush(run: &VmSettings) -> io::Result<()> {
+    let Ok(mut stream) = berth_node_hypervisor::qemu::connect_to_agent(&run.run_directory).await
+    else {
+        // The VM has stopped already.
+        return Ok(());
+    };
+    let mut endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
+    endpoint.reconnected(rand::random());
+    let (mut buffer, began) = (vec![0; 64 << 10], Instant::now());
+    let mut deadline = began + ANSWER_TIMEOUT;
+    let mut result = Ok(());
+    loop {
+        while let outgoing @ [_, ..] = endpoint.outgoing() {
+            let length = outgoing.len();
+            if timeout_at(deadline, stream.write_all(outgoing)).await?.is_err() {
+                return result;
+            }
+            endpoint.written(length);
+        }
+        let Ok(count @ 1..) = timeout_at(deadline, stream.read(&mut buffer)).await? else {
+            return result;
+        };
+        endpoint.receive(&buffer[..count]).map_err(io::Error::other)?;
+        while let Some(message) = endpoint.pop() {
+            match codec::decode(&message, TO_HOST_MESSAGE_MAX) {
+                Ok(GuestToHost::Ready { standing, .. }) => {
+                    let is_new = endpoint.protocol() >= Some(FLUSH_SINCE);
+                    if !is_new && !matches!(standing, GuestStatus::Exited(_)) {
+                        record_as_lost(run).await;
+                    }
+                    let order =
+                        if is_new { HostToGuest::HostShutdown } else { HostToGuest::PowerOff };
+                    endpoint.send_whole(codec::encode(&order)).map_err(io::Error::other)?;
+                    deadline = began + ANSWER_TIMEOUT + FLUSH_TIMEOUT;
+                }
+                Ok(GuestToHost::FlushFailed { text }) => {
+                    result = Err(io::Error::other(text.escape_debug().to_string()));
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+}
+
+/// An agent of an earlier release logs its power-off as an exit, which HA would not restart. This
+/// record takes precedence over the log.
+async fn record_as_lost(run: &VmSettings) {
+    let finished_at: Timestamp = crate::clock::now();
+    let exit = RecordedExit {
+        container: run.container,
+        epoch: run.epoch,
+        started_at: records::started_at(&run.run_directory),
+        verdict: RunOutcome {
+            kind: RunOutcomeKind::Exited,
+            exit: Exit::lost_with_host(),
+            finished_at,
+        },
+    };
+    let directory = run.directory.clone();
+    let record = off_thread(move || records::record_exit(&directory, &exit, true));
+    if !matches!(tokio::time::timeout(ANSWER_TIMEOUT, record).await, Ok(Ok(()))) {
+        tracing::warn!(container = %run.container, "cannot record that the run ends with its host");
+    }
+}
