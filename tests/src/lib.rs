@@ -5,6 +5,7 @@ mod abandoned;
 pub mod cell;
 pub mod claims;
 pub mod command_line;
+pub mod cut;
 pub mod database;
 pub mod dhcp;
 pub mod docker;

@@ -129,6 +129,9 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
         .expect_success("a digest");
     assert_eq!(layers("app"), layers("hello-world"));
 
+    claim("a drain waits for a build");
+    drain_during_a_build(&cell, &clients[1]);
+
     claim("an idle builder exits, and the next has its cache until that is pruned");
     let random = "FROM busybox\nRUN cat /proc/sys/kernel/random/uuid > /id";
     let build = || clients[1].build(random, &["-q"]).expect_success("a build");
@@ -142,12 +145,40 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
     assert_ne!(build(), cached);
 }
 
+/// The step lasts until the test kills the container that it is connected to.
+fn drain_during_a_build(cell: &Cell, client: &Client<'_>) {
+    let docker = client.docker;
+    let (listener, address) = listen(docker);
+    let step = format!("nc {address} 9 -e sh -c 'echo hello; read line'; true");
+    let build = client.start(&format!("FROM busybox\nRUN {step}"), &[]);
+    await_text("hello", &|| docker.ok(&["logs", &listener]));
+    let host = command_line::host_of(cell, "berth-builder");
+    command_line::ok(cell, 1, &["host", "drain", &host, "--no-wait"]);
+    let status = command_line::ok(cell, 1, &["host", "status", &host]);
+    assert!(status.contains("it runs a build"), "{status}");
+    docker.ok(&["stop", "-t", "1", &listener]);
+    finish_within(build, "a build", TIMEOUT).expect_success("a build");
+    command_line::ok(cell, 1, &["host", "undrain", &host]);
+    docker.ok(&["rm", &listener]);
+}
+
+/// Starts a container that accepts one connection on port 9. Returns its ID and address.
+fn listen(docker: &Docker) -> (String, String) {
+    let id = docker.ok(&["run", "-di", "-m", "128m", "busybox", "nc", "-l", "-p", "9"]);
+    let format = "{{.NetworkSettings.Networks.bridge.IPAddress}}";
+    let address = docker.ok(&["inspect", "-f", format, &id]);
+    (id, address)
+}
+
+fn await_text(text: &str, read: &dyn Fn() -> String) {
+    wait::until(TIMEOUT, text, || Some(read()).filter(|it| it != text).map_or(Ok(()), Err));
+}
+
 /// The step holds a connection to a container, which ends with that connection.
 fn cancel_a_build(client: &Client<'_>) {
     let docker = client.docker;
-    let listener = docker.ok(&["run", "-di", "-m", "128m", "busybox", "nc", "-l", "-p", "9"]);
+    let (listener, address) = listen(docker);
     let inspect = |format: &str| docker.ok(&["inspect", "-f", format, &listener]);
-    let address = inspect("{{.NetworkSettings.Networks.bridge.IPAddress}}");
     let step = format!("echo $((6 * 7))nd step; (echo hello; sleep 86400) | nc {address} 9");
     let mut build = client.start(&format!("FROM busybox\nRUN {step}"), &[]);
     let (stdout, stderr) =
@@ -156,9 +187,6 @@ fn cancel_a_build(client: &Client<'_>) {
         if client.buildkit == "1" { Box::new(stderr) } else { Box::new(stdout) };
     let mut lines = BufReader::new(progress).lines().map_while(Result::ok);
     assert!(lines.any(|line| line.contains("42nd step")));
-    let await_text = |text: &str, read: &dyn Fn() -> String| {
-        wait::until(TIMEOUT, text, || Some(read()).filter(|it| it != text).map_or(Ok(()), Err));
-    };
     await_text("hello", &|| docker.ok(&["logs", &listener]));
     assert_eq!(inspect("{{.State.Status}}"), "running");
     let interrupted = std::process::Command::new("kill").arg(build.id().to_string()).status();

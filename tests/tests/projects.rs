@@ -1,5 +1,6 @@
 //! The Compose projects in `examples/`, and bind mounts of pushed files.
 
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -26,6 +27,21 @@ services:
         pg_ctlcluster 15 main start
         echo "alter user postgres password '$$(cat $$POSTGRES_PASSWORD_FILE)'" | su postgres -c psql
         sleep infinity
+"#;
+
+/// `renew` moves the link through which `web` mounts a file.
+const RENEWAL: &str = r#"
+x-box: &box {image: busybox, mem_limit: 128m, stop_signal: SIGKILL, command: sleep 86400}
+services:
+  renew:
+    <<: *box
+    volumes: [./certs:/certs]
+    configs: [{source: inline, target: /certs/inline}]
+  web:
+    <<: *box
+    volumes: ["./certs/current:/current:ro"]
+configs:
+  inline: {content: inline}
 "#;
 
 struct Projects {
@@ -59,6 +75,9 @@ fn the_example_projects_come_up_as_they_are_written() {
     projects.postgres_reads_its_secret();
     projects.workers_share_a_volume();
     projects.a_push_keeps_what_containers_wrote();
+    projects.links_and_inline_configs_follow_their_sources();
+    projects.a_stalled_pull_blocks_no_start();
+    projects.clean_up_keeps_pushed_files_and_the_builders_image();
     projects.an_app_is_built();
 }
 
@@ -166,6 +185,62 @@ impl Projects {
         assert_eq!(std::fs::read_to_string(self.path("data/note")).expect("the file"), "container");
         self.ok("", "files rm --force data");
         assert!(self.docker.run(&run).stderr.contains("berth files push"));
+    }
+
+    fn links_and_inline_configs_follow_their_sources(&self) {
+        let project = "renewal";
+        std::fs::create_dir_all(self.path("renewal/certs")).expect("a directory");
+        self.write("renewal/compose.yaml", RENEWAL);
+        self.write("renewal/certs/1", "first");
+        std::os::unix::fs::symlink("1", self.path("renewal/certs/current")).expect("a link");
+        self.ok(project, "compose up -d --pull never");
+
+        claim("an inline config lands in the live mount that covers its target");
+        assert_eq!(self.ok(project, "compose exec -T renew cat /certs/inline"), "inline");
+
+        claim("a link in a mount's source is resolved at each start");
+        assert_eq!(self.ok(project, "compose exec -T web cat /current"), "first");
+        let renew = "echo second > /certs/2; ln -sf 2 /certs/current";
+        self.docker.ok(&["exec", "renewal-renew-1", "sh", "-c", renew]);
+        self.ok(project, "compose restart -t 0 web");
+        assert_eq!(self.ok(project, "compose exec -T web cat /current"), "second");
+        self.ok(project, "compose down -t 0");
+    }
+
+    fn a_stalled_pull_blocks_no_start(&self) {
+        claim("a container with a live mount starts while a client stalls a pull");
+        let large = std::fs::File::create(self.path("large")).expect("a file");
+        large.set_len(48 << 20).expect("a sparse file");
+        self.ok("", "files push large data");
+        wait::until(TIMEOUT, "the idle file server is gone", || {
+            let vms = command_line::ok(&self.cell, 1, &["get", "container-vms"]);
+            if vms.contains("file-server") { Err(vms) } else { Ok(()) }
+        });
+        let address = self.docker.host.trim_start_matches("tcp://");
+        let mut pull = std::net::TcpStream::connect(address).expect("the endpoint");
+        let route = format!("/berth/files/archive?path={}", self.path("large").display());
+        write!(pull, "GET {route} HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("a request");
+        let mut head = [0; 4096];
+        pull.read_exact(&mut head).expect("the start of the archive");
+        assert!(head.starts_with(b"HTTP/1.1 200"));
+        let mount = format!("{}:/data", self.path("data").display());
+        let run = ["run", "--rm", "-m", "128m", "-v", &mount, "busybox", "cat", "/data/note"];
+        assert_eq!(self.docker.ok(&run), "container");
+    }
+
+    fn clean_up_keeps_pushed_files_and_the_builders_image(&self) {
+        claim("no clean-up command removes the pushed files or the builder's image");
+        let dangling = self.docker.ok(&["volume", "ls", "-q", "--filter", "dangling=true"]);
+        assert!(!dangling.contains("berth-files"), "{dangling}");
+        self.docker.ok(&["system", "prune", "--all", "--volumes", "--force"]);
+        self.docker.ok(&["volume", "prune", "--all", "--force"]);
+        let refused = self.docker.run(&["volume", "rm", "--force", "berth-files"]);
+        assert!(refused.stderr.contains("berth files rm"), "{refused:?}");
+        let image = self.docker.ok(&["images", "-q", "dockerd"]);
+        let refused = self.docker.run(&["rmi", "--force", &image]);
+        assert!(refused.stderr.contains("docker rmi --force dockerd"), "{refused:?}");
+        assert!(self.ok("", "files ls data").contains("data/note"));
+        self.docker.load(&["busybox"]);
     }
 
     fn an_app_is_built(&self) {

@@ -68,8 +68,11 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
         }
     };
 
-    claim("a volume of two services is shared, and Docker shows no file server and no storage NIC");
-    docker.ok(&[&compose[..], &["up", "-d"]].concat());
+    claim(
+        "a volume of two services is shared with a warning, and Docker shows no file server and no storage NIC",
+    );
+    let up = docker.run(&[&compose[..], &["up", "-d"]].concat());
+    assert!(up.code == Some(0) && up.stderr.contains("also writes volume app_data"), "{up:?}");
     assert_eq!(docker.ok(&["volume", "inspect", "-f", "{{.Options.Shared}}", "app_data"]), "true");
     assert_eq!(docker.ok(&["ps", "-aq"]).lines().count(), 2);
     assert_eq!(docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]).lines().count(), 1);
@@ -123,6 +126,8 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
     claim("a stopped container's own files can be copied, and its shared volume is refused");
     assert!(docker.ok(&["cp", "app-writer-1:/etc/debian_version", "-"]).contains("debian_version"));
     let refused = docker.run(&["cp", "app-writer-1:/data/log", "-"]);
+    assert!(refused.stderr.contains("is on shared volume app_data"), "{refused:?}");
+    let refused = docker.run(&["cp", compose[2], "app-writer-1:/data/copied"]);
     assert!(refused.stderr.contains("is on shared volume app_data"), "{refused:?}");
 
     claim("file servers run only while their volumes are in use");

@@ -1,0 +1,245 @@
+//! A write that returned survives the end of its VM: each kind of storage, each way to write, and
+//! each way to end. See docs/durability.md.
+//!
+//! One container mounts all kinds of storage. Each run reports which files of the last run are
+//! intact, writes its own without a sync, and is ended at once, before the guest's writeback.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
+use berth_tests::islands::ran_as_root;
+use berth_tests::nfs::NfsServer;
+use berth_tests::{command_line, from_environment, wait};
+use serde_json::Value;
+
+const TIMEOUT: Duration = Duration::from_secs(240);
+const DELTA_DISK: &str = "/delta";
+const NFS_VOLUME: &str = "/nfs";
+const STORAGE: [&str; 5] = ["/disk", "/shared", "/live", NFS_VOLUME, DELTA_DISK];
+const WAYS: [&str; 5] = ["closed", "open", "renamed", "mapped", "unmapped"];
+/// A file holds the ID of its run this many times, which is more than one page.
+const REPEATS: usize = 200;
+
+const WRITER: &str = r#"
+import ctypes, json, mmap, os, signal, sys, time
+repeats, places, run, held = int(sys.argv[1]), sys.argv[2:], os.urandom(16).hex(), []
+os.makedirs("/delta", exist_ok=True)
+def is_intact(place, name):
+    with open(f"{place}/{name}") as file:
+        text = file.read()
+    os.unlink(file.name)
+    return text == name.split(".")[0] * repeats
+intact = [f"{at}/{name}" for at in places for name in os.listdir(at) if is_intact(at, name)]
+def write(place, way):
+    path, data = f"{place}/{run}.{way}", run.encode() * repeats
+    file = os.open(path + "~" * (way == "renamed"), os.O_RDWR | os.O_CREAT)
+    if way in ("mapped", "unmapped"):
+        os.ftruncate(file, len(data))
+        held.append(libc.mmap(None, len(data), 3, mmap.MAP_SHARED, file, 0))
+        os.close(file)
+        ctypes.memmove(held[-1], data, len(data))
+        if way == "unmapped":
+            libc.munmap(ctypes.c_void_p(held.pop()), len(data))
+    else:
+        os.write(file, data)
+        if way != "open":
+            os.close(file)
+    if way == "renamed":
+        os.rename(path + "~", path)
+def stop(*_):
+    time.sleep(1)
+    for place in places:
+        write(place, "at-stop")
+    os._exit(0)
+# Python's own maps keep a descriptor, and closing that flushes the file.
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+signal.signal(signal.SIGTERM, stop)
+signal.signal(signal.SIGUSR1, lambda *_: os._exit(0))
+signal.signal(signal.SIGUSR2, signal.SIG_IGN)
+for way in ("closed", "renamed", "open", "unmapped", "mapped"):
+    for place in places:
+        write(place, way)
+print(json.dumps({"run": run, "intact": intact}), flush=True)
+while True:
+    signal.pause()
+"#;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Effect {
+    /// The process gets its stop signal, and time to write once more.
+    Stops,
+    Kills,
+    /// The delta disk ends with the container.
+    Removes,
+}
+use Effect::{Kills, Removes, Stops};
+
+/// Commands are separated by `;`. `{host}` is the writer's host.
+const ENDINGS: [(&str, Effect); 14] = [
+    ("docker kill --signal USR1 writer; docker wait writer", Kills),
+    ("docker stop writer", Stops),
+    ("docker stop --signal USR2 -t 1 writer", Kills),
+    ("docker kill writer", Kills),
+    ("docker restart writer", Stops),
+    ("docker rm --force writer", Removes),
+    ("berth stop writer", Stops),
+    ("berth stop writer --signal KILL", Kills),
+    ("berth delete --force writer", Removes),
+    ("berth host drain {host}; berth host undrain {host}", Stops),
+    (REBOOT_ALL, Stops),
+    ("down", Stops),
+    ("kill scheduler; down", Kills),
+    ("kill scheduler; kill node; down", Kills),
+];
+/// The file servers' hosts too.
+const REBOOT_ALL: &str = "berth host reboot h1 --policy freeze --no-wait; \
+                          berth host reboot h2 --policy freeze; berth host reboot h1 --policy freeze; \
+                          berth host undrain h1; berth host undrain h2";
+
+struct Site {
+    /// `None` while the cell is down.
+    nfs: Option<NfsServer>,
+    cell: Cell,
+    live: tempfile::TempDir,
+}
+
+#[test]
+fn unsynced_writes_survive_every_ending_on_every_kind_of_storage() {
+    if ran_as_root("unsynced_writes_survive_every_ending_on_every_kind_of_storage") {
+        return;
+    }
+    let _claims = Claims::begin();
+    let mut site = Site::up();
+    let mut run = site.start("").0;
+    let (mut failures, mut is_checked) = (Vec::new(), false);
+    for (ending, effect) in ENDINGS {
+        claim(ending);
+        if ending.starts_with("kill") && !is_checked {
+            // Without a scheduler, a run ends without an exit status, and that gets the event.
+            let events = command_line::ok(&site.cell, 1, &["events"]);
+            assert!(
+                events.contains("writer") && !events.contains("writes-may-be-lost"),
+                "{events}"
+            );
+            is_checked = true;
+        }
+        let commands = ending.replace("{host}", &command_line::host_of(&site.cell, "writer"));
+        commands.split("; ").for_each(|command| site.execute(command));
+        let mut intact = site.intact_on_nfs();
+        site.recover();
+        let (next, found) = site.start(&run);
+        intact.extend(found);
+        let places = STORAGE.iter().filter(|place| effect != Removes || **place != DELTA_DISK);
+        let ways = WAYS.iter().chain((effect == Stops).then_some(&"at-stop"));
+        let written = places.flat_map(|at| ways.clone().map(move |way| (at, way)));
+        let lost = written.filter(|(at, way)| !intact.contains(&format!("{at}/{run}.{way}")));
+        failures.extend(lost.map(|(at, way)| format!("{ending}: {at} {way}")));
+        run = next;
+    }
+    assert!(failures.is_empty(), "lost writes: {failures:#?}");
+
+    claim("the host cannot merge the memory of any VM");
+    let vms = &site.cell.hypervisors() | &site.cell.spare_hypervisors();
+    assert!(vms.len() >= 3, "the writer and two file servers: {vms:?}");
+    for pid in vms {
+        let maps = fs::read_to_string(format!("/proc/{pid}/smaps")).unwrap_or_default();
+        let mut flags = maps.lines().filter_map(|line| line.strip_prefix("VmFlags:"));
+        assert!(!flags.any(|flags| flags.split(' ').any(|flag| flag == "mg")), "process {pid}");
+    }
+    site.execute("docker rm --force writer");
+}
+
+impl Site {
+    fn up() -> Site {
+        let cell = Cell::up_with("du", 28300, &["--hosts", "2", "--replicas", "1"]);
+        let live = tempfile::tempdir().expect("a directory");
+        let mut site = Site { nfs: Some(NfsServer::start(&cell)), cell, live };
+        site.cell.docker(1).load(&["python"]);
+        let url = site.nfs.as_ref().expect("a server").url.clone();
+        for command in [
+            &format!("berth volume-store set files --endpoint default --nfs {url}?vers=4.1"),
+            "docker volume create -o VolumeStore=files nfs",
+            "docker volume create -o Capacity=64MB -o Shared=true shared",
+            "docker volume create -o Capacity=64MB disk",
+            &format!("berth files push {}", site.live.path().display()),
+        ] {
+            site.execute(command);
+        }
+        site
+    }
+
+    fn execute(&mut self, command: &str) {
+        let docker = self.cell.docker(1);
+        let berth = from_environment("BERTH_BIN");
+        let run = |program: &str, line: &str| {
+            docker.run_in(self.live.path(), program, line).expect_success(command);
+        };
+        match command.split_once(' ').unwrap_or((command, "")) {
+            ("docker", line) => run("docker", line),
+            ("berth", line) if line.starts_with("files") => run(&berth, line),
+            ("berth", line) => run(&berth, &format!("{line} --api {}", self.cell.api(1))),
+            ("down", _) => {
+                run(&berth, &format!("down --state {}", self.cell.state.path().display()))
+            }
+            ("kill", kind) => {
+                self.cell.kill_up();
+                self.cell.kill_processes(&[kind]);
+            }
+            other => panic!("unknown command {other:?}"),
+        }
+    }
+
+    /// Starts the cell if it is down. Its network is new then, so the NFS server has to be.
+    fn recover(&mut self) {
+        if berth_tests::cell::fetch(&format!("{}/readyz", self.cell.api(1))).is_err() {
+            self.nfs = None;
+            self.cell.kill_up();
+            self.cell.start();
+            self.nfs = Some(NfsServer::start(&self.cell));
+            fs::create_dir_all(self.nfs_directory()).expect("the volume's directory");
+        }
+    }
+
+    fn nfs_directory(&self) -> PathBuf {
+        self.nfs.as_ref().expect("a server").files().join("default/nfs")
+    }
+
+    fn intact_on_nfs(&self) -> BTreeSet<String> {
+        let entries = fs::read_dir(self.nfs_directory()).expect("the volume's directory");
+        let intact = entries.flatten().filter_map(|entry| {
+            let name = entry.file_name().into_string().ok()?;
+            let content = name.split('.').next()?.repeat(REPEATS);
+            (fs::read_to_string(entry.path()).ok()? == content)
+                .then(|| format!("{NFS_VOLUME}/{name}"))
+        });
+        intact.collect()
+    }
+
+    /// Waits for the run after `last` to write. Returns its ID, and the intact files that it found.
+    fn start(&self, last: &str) -> (String, Vec<String>) {
+        let docker = self.cell.docker(1);
+        if docker.ok(&["ps", "--all", "--quiet"]).is_empty() {
+            let create = format!(
+                "create --name writer --pull never -m 192m -l berth.ha.move=cold -v disk:/disk \
+                 -v shared:/shared -v nfs:/nfs -v {}:/live python python3 -c",
+                self.live.path().display()
+            );
+            let (create, repeats) = (Vec::from_iter(create.split(' ')), REPEATS.to_string());
+            docker.ok(&[&create[..], &[WRITER, &repeats], &STORAGE].concat());
+        }
+        docker.ok(&["start", "writer"]);
+        wait::until(TIMEOUT, "the writer has written", || {
+            let log = docker.run(&["logs", "--tail", "1", "writer"]);
+            let report: Value =
+                serde_json::from_str(&log.stdout).map_err(|_| format!("{log:?}"))?;
+            let run = report["run"].as_str().filter(|run| *run != last).ok_or("the old run")?;
+            let intact = serde_json::from_value(report["intact"].clone()).expect("paths");
+            Ok((run.to_owned(), intact))
+        })
+    }
+}
