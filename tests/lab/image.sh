@@ -5,14 +5,17 @@ set -eu
 out=$1
 root=$out/tree
 host=systemd,systemd-sysv,udev,dbus,kmod,linux-image-amd64,tiny-initramfs,procps,nfs-kernel-server,curl,jq
-dependencies=qemu-system-x86,qemu-utils,e2fsprogs,iproute2,xz-utils,docker-cli,nfs-common,nftables
+dependencies=qemu-system-x86,qemu-utils,e2fsprogs,iproute2,xz-utils,ca-certificates,docker-cli,nfs-common,nftables
 mmdebstrap --variant=apt --include="$host,$dependencies" --dpkgopt=force-unsafe-io \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' trixie "$root"
 
 echo h1 > "$root/etc/hostname"
 printf '127.0.0.1 localhost\n192.0.2.1 h1 cell.example\n' > "$root/etc/hosts"
 : > "$root/etc/resolv.conf"
-printf 'kvm_amd\ni6300esb\n' > "$root/etc/modules-load.d/lab.conf"
+printf 'kvm_amd\nipmi_si\nipmi_watchdog\n' > "$root/etc/modules-load.d/lab.conf"
+# Either could take /dev/watchdog first.
+mkdir -p "$root/etc/modprobe.d"
+printf 'blacklist i6300esb\nblacklist iTCO_wdt\n' > "$root/etc/modprobe.d/lab.conf"
 cat > "$root/etc/fstab" <<'END'
 /dev/vda / ext4 defaults 0 0
 /dev/vdb /media ext4 ro 0 0

@@ -85,7 +85,8 @@ install() {
     berth ha set default --lease-seconds $LEASE > /dev/null
     step 'the QEMU that makes the template is jailed'
     wait "$watcher"
-    berth doctor
+    berth doctor > /tmp/doctor
+    grep 'watchdog.*IPMI' /tmp/doctor
     docker load -i /media/busybox.tar
 
     step 'a container is a clone, under KVM, jailed, and writes its disk and a volume on NFS'
@@ -98,6 +99,9 @@ install() {
     ls -l "/proc/$pid/fd" | grep -c kvm-vcpu
     writes
     berth get hosts | grep strong
+    step 'the guest has SMEP and SMAP, and its memory is not mergeable'
+    docker exec app grep -m 1 'smep.* smap' /proc/cpuinfo
+    same "$(grep -c '^VmFlags:.* mg' "/proc/$pid/smaps")" 0
     step 'its published port works through vhost-net'
     assert_vhost
 
@@ -189,10 +193,10 @@ migrate() {
     systemctl stop h2-node h2-switch h2-keeper
 }
 
-hang_keeper() {
+hang_keeper() { # NEXT_PHASE
     step 'the watchdog resets the host when its keeper hangs'
     started > $STATE/started
-    next_boot reset
+    next_boot "$1"
     systemctl kill --signal=STOP berth-keeper
     await $((LEASE + 20)) false
 }
@@ -204,13 +208,23 @@ after_reset() {
     writes
 }
 
+use_i6300esb() {
+    step 'a keeper that stops disarms the BMC, and the next one uses another driver'
+    modprobe i6300esb
+    sed -i "s|/dev/watchdog|/dev/$(ls /sys/class/watchdog)|" /etc/berth/keeper.toml
+    systemctl restart berth-keeper
+    await $((LEASE + 30)) is_past $((SECONDS + LEASE + 5))
+    berth get hosts | grep strong
+}
+
 mkdir -p $STATE
 phase=$(cat $STATE/phase 2> /dev/null || echo first)
 # Unless it is expected, a reset ends the scenario at the next boot.
 next_boot unexpected
 case $phase in
 first) install; restart_services; nfs_outage; reboot_host ;;
-rebooted) after_reboot; migrate; hang_keeper ;;
-reset) after_reset; step 'all checks passed'; finish 0 ;;
+rebooted) after_reboot; migrate; hang_keeper reset ;;
+reset) after_reset; use_i6300esb; hang_keeper reset-again ;;
+reset-again) step 'all checks passed'; finish 0 ;;
 *) echo 'FAILED: the host was reset'; finish 1 ;;
 esac

@@ -19,7 +19,7 @@ use crate::process::{command, succeed};
 use crate::steps::Steps;
 use crate::{images, package, tools};
 
-const BOOTS: usize = 3;
+const BOOTS: usize = 4;
 const BOOT_TIMEOUT_SECONDS: &str = "3600";
 
 pub fn run(install: bool, dev: bool) -> Result<()> {
@@ -75,6 +75,7 @@ fn boot(image: &Path, work: &Path) -> Result<()> {
         -drive file=files.ext4,format=raw,if=virtio,readonly=on \
         -virtfs local,path=share,mount_tag=lab,security_model=none \
         -device virtio-rng-pci -device i6300esb -action watchdog=reset \
+        -device ipmi-bmc-sim,id=bmc -device isa-ipmi-kcs,bmc=bmc \
         -chardev file,id=console,path=console,append=on -serial chardev:console -serial stdio";
     let mut qemu = command("timeout");
     qemu.args(["--foreground", BOOT_TIMEOUT_SECONDS, QEMU]).args(machine.split_whitespace());
