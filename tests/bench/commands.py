@@ -39,6 +39,10 @@ def measure(setup: Setup, host: str) -> dict[str, float]:
     timed("`stop -t 0`", "stop -t 0 c{}", 11)
     timed("`start`", "start c{}", 11)
     timed("`rm -f` of a running container", "rm -f c{}", 11)
+    for number in range(11):
+        docker(f"run -d --name c{number} -v v{number}:/data busybox sleep 600")
+    wait_until_idle()
+    timed("The same with a volume", "rm -f c{}", 11)
     reset()
     timed("`create`", "create --name c{} busybox true", 100)
     timed("`ps -a` with 100 containers", "ps -a", 11)
