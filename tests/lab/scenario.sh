@@ -52,7 +52,10 @@ assert_template_jailed() {
     local template
     template=$(pgrep -f 'share.:true')
     await 120 grep '^Uid:.[1-9]' "/proc/$template/status"
+    # It exits when the template is finished.
+    kill -STOP "$template"
     assert_jailed "$template"
+    kill -CONT "$template"
 }
 
 serves() { same "$(curl -sm 100 http://192.0.2.1:8080/busybox | md5sum)" "$(docker exec app sh -c 'md5sum < /bin/busybox')"; }
