@@ -184,14 +184,7 @@ pub fn flush_time(vm: &ContainerVm) -> std::time::Duration {
 
 /// Answered once the run that a stop was for has ended. A run without a stop order is a later one.
 pub fn stopped(fleet: &Fleet, id: ContainerId) -> Option<()> {
-    let is_stopping = fleet.container(id).is_some_and(|vm| match &vm.state {
-        VmState::Starting { stop, .. } | VmState::Running { stop, .. } => stop.is_some(),
-        VmState::Removing { charge, .. } => charge.is_some(),
-        VmState::Pending { .. }
-        | VmState::Created
-        | VmState::Waiting { .. }
-        | VmState::Exited { .. } => false,
-    });
+    let is_stopping = fleet.container(id).is_some_and(|vm| vm.state.is_stopping());
     (!is_stopping).then_some(())
 }
 

@@ -205,6 +205,18 @@ impl VmState {
         }
     }
 
+    /// Whether its run has been ordered to end, and has not ended yet.
+    pub const fn is_stopping(&self) -> bool {
+        match self {
+            VmState::Starting { stop, .. } | VmState::Running { stop, .. } => stop.is_some(),
+            VmState::Removing { charge, .. } => charge.is_some(),
+            VmState::Pending { .. }
+            | VmState::Created
+            | VmState::Waiting { .. }
+            | VmState::Exited { .. } => false,
+        }
+    }
+
     /// Whether its volumes are its own meanwhile: no other may write them, nor read what it writes.
     pub const fn holds_volumes(&self) -> bool {
         match self {

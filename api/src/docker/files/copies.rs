@@ -102,13 +102,12 @@ pub async fn refresh(
 ) -> Vec<String> {
     let fleet = cell.scheduler.watch().borrow().clone();
     let Some(volume) = fleet.files_volume(endpoint).map(|it| it.id) else { return Vec::new() };
-    // These start without a client's request too, and so without `prepare_start`.
-    let frozen: BTreeSet<_> = fleet.hosts().flat_map(|host| fleet.frozen_on(host.id)).collect();
+    // Waiting, restarting and frozen containers start without another `prepare_start`.
     let active = |vm: &&ContainerVm| {
         crate::outcome::is_up(&vm.state)
             || matches!(vm.state, VmState::Waiting { .. })
             || vm.is_restarting()
-            || frozen.contains(&vm.id)
+            || fleet.is_frozen(vm.id)
     };
     let mut stale = Vec::new();
     for vm in fleet.containers_of(endpoint).filter(active) {

@@ -43,14 +43,14 @@ impl Fleet {
     /// Whether it is a file server whose own stop has to wait, because a client may still write. A
     /// client on a silent host does not count, because its stop has no deadline.
     pub fn has_stopping_clients(&self, server: &ContainerVm) -> bool {
-        let stopping = self.clients_of(server).filter(|client| is_stopping(&client.state));
+        let stopping = self.clients_of(server).filter(|client| client.state.is_stopping());
         let mut hosts = stopping.filter_map(|client| self.host(client.state.charged()?.0));
         hosts.any(|host| matches!(host.state, HostState::Connected { .. }))
     }
 
     /// As [`Self::follow_client`], for a host that fell silent or came back.
     pub(in crate::fleet) fn follow_clients_on(&mut self, at: ApplyContext, host: HostId) {
-        let stopping = self.placed_on(host).filter(|vm| is_stopping(&vm.state));
+        let stopping = self.placed_on(host).filter(|vm| vm.state.is_stopping());
         for client in stopping.cloned().collect::<Vec<_>>() {
             self.follow_client(at, &client, None);
         }
@@ -63,10 +63,10 @@ impl Fleet {
         before: &ContainerVm,
         after: Option<&ContainerVm>,
     ) {
-        if is_stopping(&before.state) == after.is_some_and(|vm| is_stopping(&vm.state)) {
+        if before.state.is_stopping() == after.is_some_and(|vm| vm.state.is_stopping()) {
             return;
         }
-        let servers = self.file_servers_of(before).filter(|server| is_stopping(&server.state));
+        let servers = self.file_servers_of(before).filter(|server| server.state.is_stopping());
         let hosts: Vec<HostId> = servers.filter_map(|it| Some(it.state.charged()?.0)).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
     }
@@ -82,16 +82,5 @@ impl Fleet {
             spec.demand.priority = priority;
             self.replace_spec(at, id, spec);
         }
-    }
-}
-
-fn is_stopping(state: &VmState) -> bool {
-    match state {
-        VmState::Starting { stop, .. } | VmState::Running { stop, .. } => stop.is_some(),
-        VmState::Removing { charge, .. } => charge.is_some(),
-        VmState::Pending { .. }
-        | VmState::Created
-        | VmState::Waiting { .. }
-        | VmState::Exited { .. } => false,
     }
 }

@@ -122,6 +122,11 @@ impl Fleet {
         self.migrations.frozen.iter().filter(move |(_, (on, _))| *on == host).map(|(id, _)| *id)
     }
 
+    /// Whether it is among [`Self::frozen_on`] of any host.
+    pub fn is_frozen(&self, id: ContainerId) -> bool {
+        self.migrations.frozen.contains_key(&id)
+    }
+
     /// Container VMs that left a host for its maintenance and are to return to it.
     pub fn homes(&self) -> impl Iterator<Item = (ContainerId, HostId)> {
         self.migrations.homes.iter().map(|(id, host)| (*id, *host))
