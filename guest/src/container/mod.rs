@@ -116,12 +116,12 @@ impl Process {
     pub fn start_errand(
         &self,
         number: u32,
-        errand: GuestOperation,
+        operation: GuestOperation,
         poller: &Poller,
     ) -> Result<Process, AgentError> {
         let stdio = Stdio::Pipes { stdin: true };
         self.fork_exec_child(number, stdio, poller, |main, given| {
-            operation::run(errand, main, &self.copies, given)
+            operation::run(operation, main, &self.copies, given)
         })
     }
 

@@ -34,10 +34,10 @@ const MISSING: u8 = 127;
 const FAILED: u8 = 126;
 
 /// Performs the operation and exits. `copies` are the pushed paths that the container has mounted.
-pub fn run(errand: GuestOperation, main: &OwnedFd, copies: &[String], given: ChildFds) -> ! {
+pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], given: ChildFds) -> ! {
     let prepared = connect(main, &given).map_err(StartFailure::from).and_then(|()| {
         syscalls::reset_signals();
-        prepare(errand, main, copies.to_vec())
+        prepare(operation, main, copies.to_vec())
     });
     let work = match prepared {
         Ok(work) => work,
@@ -80,12 +80,12 @@ fn connect(main: &OwnedFd, given: &ChildFds) -> Result<(), AgentError> {
 
 /// All that can fail before there is an answer.
 fn prepare(
-    errand: GuestOperation,
+    operation: GuestOperation,
     main: &OwnedFd,
     copies: Vec<String>,
 ) -> Result<Work, StartFailure> {
     let enter = || syscalls::enter_namespaces(main).during(|| "enter the container's namespaces");
-    match errand {
+    match operation {
         // These two look from outside.
         GuestOperation::Processes => {
             let found = processes::list(main)?;

@@ -170,8 +170,9 @@ impl StreamRequest {
     /// The first version of the protocol that has it.
     pub const fn since(&self) -> u16 {
         match self {
-            StreamRequest::Errand { errand, .. } | StreamRequest::Visit { errand, .. }
-                if errand.is_offline_copy() =>
+            StreamRequest::Errand { errand: operation, .. }
+            | StreamRequest::Visit { errand: operation, .. }
+                if operation.is_offline_copy() =>
             {
                 7
             }

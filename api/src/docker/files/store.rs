@@ -92,18 +92,19 @@ async fn try_open(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
     id: VolumeId,
-    errand: GuestOperation,
+    operation: GuestOperation,
     takes_lease: bool,
 ) -> Result<Option<(NodeStream, Claim)>, DockerError> {
     let Some((server, _)) = fleet.volume_holders(id).next() else {
-        let stream = inspect(cell, fleet, id, errand).await?;
+        let stream = inspect(cell, fleet, id, operation).await?;
         return Ok(stream.map(|stream| (stream, Claim::Inspection(cell.scheduler.watch(), id))));
     };
     let VmState::Running { host, stop: None, .. } = server.state else { return Ok(None) };
     let lease = if takes_lease { Lease::take(cell, server).await? } else { Some(Lease::default()) };
     let Some(lease) = lease else { return Ok(None) };
     let host = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;
-    let request = StreamRequest::Errand { container: server.id, epoch: server.epoch, errand };
+    let request =
+        StreamRequest::Errand { container: server.id, epoch: server.epoch, errand: operation };
     match cell.streams.open(host, request).await {
         Err(
             StreamError::Moved { .. }
@@ -117,7 +118,7 @@ async fn inspect(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
     id: VolumeId,
-    errand: GuestOperation,
+    operation: GuestOperation,
 ) -> Result<Option<NodeStream>, DockerError> {
     let endpoint = fleet.volume(id).ok_or(Rejection::NoSuchVolume(id))?.endpoint();
     let command = cell.request(endpoint, None, CommandBody::InspectVolume { id });
@@ -142,7 +143,7 @@ async fn inspect(
         ))
     })?;
     let (container, order) = (ContainerId::of_volume_inspection(id), Box::new(order));
-    let request = StreamRequest::Visit { container, datastore, order, errand };
+    let request = StreamRequest::Visit { container, datastore, order, errand: operation };
     Ok(Some(cell.streams.open(host, request).await?))
 }
 
