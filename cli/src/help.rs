@@ -11,7 +11,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
         &["status", "ui", "get", "describe", "events", "incident", "monitoring", "support-bundle"],
     ),
     ("Projects", &["compose", "files", "pod"]),
-    ("Container VMs", &["create", "start", "stop", "delete", "migrate"]),
+    ("Container VMs", &["create", "start", "stop", "delete", "migrate", "unpin"]),
     (
         "Placement",
         &["explain", "capacity", "what-if", "rule", "policy", "place", "extend", "release"],

@@ -66,6 +66,7 @@ enum Verb {
     Stop(verbs::container::change::StopArguments),
     Delete(verbs::container::change::DeleteArguments),
     Migrate(verbs::mobility::Arguments),
+    Unpin(verbs::container::change::UnpinArguments),
     Balance(verbs::mobility::balance::Arguments),
     Place(Box<verbs::placement::place::Arguments>),
     Release(verbs::placement::place::ReleaseArguments),
@@ -306,6 +307,9 @@ fn run(arguments: Arguments) -> Result<()> {
         }
         Verb::Start(arguments) => {
             verb(start_logging("warn"), verbs::container::change::start(arguments))
+        }
+        Verb::Unpin(arguments) => {
+            verb(start_logging("warn"), verbs::container::change::unpin(arguments))
         }
         Verb::Stop(arguments) => {
             verb(start_logging("warn"), verbs::container::change::stop(arguments))

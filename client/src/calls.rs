@@ -259,6 +259,16 @@ impl Client {
         self.write(Method::POST, &path, options, Some(request)).await
     }
 
+    /// Removes its pins to a host and a datastore.
+    pub async fn unpin_container_vm(
+        &self,
+        container: &str,
+        options: &WriteOptions,
+    ) -> Result<ContainerVmView, ClientError> {
+        let path = format!("/v1/container-vms/{}/unpin", segment(container));
+        self.write(Method::POST, &path, options, None::<&()>).await
+    }
+
     pub async fn delete_container_vm(
         &self,
         container: &str,

@@ -9,6 +9,15 @@ groups:
         annotations:
           summary: "{{ $labels.cell }} has no leader, so nothing can start or fail over."
           runbook: docs/runbook.md#berthnoleader
+      # Prometheus discovers its targets through the schedulers. If it starts while all are down,
+      # it has no series for the other alerts to examine.
+      - alert: BerthNoSchedulerFound
+        expr: absent(up{component="scheduler"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has found no scheduler, so all of them may be down."
+          runbook: docs/runbook.md#berthnoschedulerfound
       - alert: BerthSchedulerDown
         expr: max by (cell, replica) (up{component="scheduler"}) == 0
         for: 5m
@@ -99,6 +108,34 @@ groups:
         annotations:
           summary: "Container VMs of endpoint {{ $labels.endpoint }} are waiting for a host or a datastore."
           runbook: docs/runbook.md#berthcontainervmsunplaced
+      - alert: BerthContainerVmsDown
+        expr: |-
+          sum by (cell, endpoint) (max by (cell, endpoint, reason) (berth_endpoint_down_container_vms{reason=~"lost|unknown|recovering|failed"})) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Container VMs of endpoint {{ $labels.endpoint }} are down after a host failure."
+          runbook: docs/runbook.md#berthcontainervmsdown
+      - alert: BerthContainerVmsRestarting
+        expr: max by (cell, endpoint) (max_over_time(berth_endpoint_down_container_vms{reason="restarting"}[3m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Container VMs of endpoint {{ $labels.endpoint }} keep exiting."
+          runbook: docs/runbook.md#berthcontainervmsrestarting
+      - alert: BerthRuleViolated
+        expr: max by (cell, endpoint) (berth_endpoint_violated_rules) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A required rule of endpoint {{ $labels.endpoint }} is violated."
+          runbook: docs/runbook.md#berthruleviolated
+      - alert: BerthPlannerDisagreement
+        expr: sum by (cell) (increase(berth_scheduler_plan_disagreements_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The planner of {{ $labels.cell }} has made decisions that validation rejects."
+          runbook: docs/runbook.md#berthplannerdisagreement
       - alert: BerthSchedulerDiskLow
         expr: max by (cell, replica) (berth_data_low) == 1
         labels: {severity: critical}

@@ -19,6 +19,20 @@ tests:
             exp_annotations:
               summary: c has no leader, so nothing can start or fail over.
               runbook: docs/runbook.md#berthnoleader
+  - name: BerthNoSchedulerFound
+    interval: 1m
+    input_series:
+      - {series: 'up{cell="c",component="scheduler",replica="1"}', values: '1x4 stale'}
+      - {series: 'up{job="other"}', values: '1x30'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthNoSchedulerFound}
+      - eval_time: 20m
+        alertname: BerthNoSchedulerFound
+        exp_alerts:
+          - exp_labels: {component: 'scheduler', severity: 'critical'}
+            exp_annotations:
+              summary: Prometheus has found no scheduler, so all of them may be down.
+              runbook: docs/runbook.md#berthnoschedulerfound
   - name: BerthSchedulerDown
     interval: 1m
     input_series:
@@ -201,6 +215,63 @@ tests:
             exp_annotations:
               summary: Container VMs of endpoint team are waiting for a host or a datastore.
               runbook: docs/runbook.md#berthcontainervmsunplaced
+  - name: BerthContainerVmsDown
+    interval: 1m
+    input_series:
+      - {series: 'berth_endpoint_down_container_vms{cell="c",endpoint="red",reason="unknown"}', values: '_x5 1x2 stale'}
+      - {series: 'berth_endpoint_down_container_vms{cell="c",endpoint="red",reason="lost"}', values: '_x8 1x22'}
+      - {series: 'berth_endpoint_down_container_vms{cell="c",endpoint="blue",reason="unplaced"}', values: '1x30'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthContainerVmsDown}
+      - eval_time: 20m
+        alertname: BerthContainerVmsDown
+        exp_alerts:
+          - exp_labels: {cell: 'c', endpoint: 'red', severity: 'critical'}
+            exp_annotations:
+              summary: Container VMs of endpoint red are down after a host failure.
+              runbook: docs/runbook.md#berthcontainervmsdown
+  - name: BerthContainerVmsRestarting
+    interval: 1m
+    input_series:
+      - {series: 'berth_endpoint_down_container_vms{cell="c",endpoint="red",reason="restarting"}', values: '_x5 1 1 stale 1 1 stale 1x20'}
+      - {series: 'berth_endpoint_down_container_vms{cell="c",endpoint="blue",reason="restarting"}', values: '1 1 stale'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthContainerVmsRestarting}
+      - eval_time: 20m
+        alertname: BerthContainerVmsRestarting
+        exp_alerts:
+          - exp_labels: {cell: 'c', endpoint: 'red', severity: 'warning'}
+            exp_annotations:
+              summary: Container VMs of endpoint red keep exiting.
+              runbook: docs/runbook.md#berthcontainervmsrestarting
+  - name: BerthRuleViolated
+    interval: 1m
+    input_series:
+      - {series: 'berth_endpoint_violated_rules{cell="c",endpoint="red"}', values: '0x4 1x25'}
+      - {series: 'berth_endpoint_violated_rules{cell="c",endpoint="blue"}', values: '1x3 0x26'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthRuleViolated}
+      - eval_time: 20m
+        alertname: BerthRuleViolated
+        exp_alerts:
+          - exp_labels: {cell: 'c', endpoint: 'red', severity: 'warning'}
+            exp_annotations:
+              summary: A required rule of endpoint red is violated.
+              runbook: docs/runbook.md#berthruleviolated
+  - name: BerthPlannerDisagreement
+    interval: 1m
+    input_series:
+      - {series: 'berth_scheduler_plan_disagreements_total{cell="c",replica="1"}', values: '0x4 1x25'}
+      - {series: 'berth_scheduler_plan_disagreements_total{cell="ok",replica="1"}', values: '0x30'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: BerthPlannerDisagreement}
+      - eval_time: 20m
+        alertname: BerthPlannerDisagreement
+        exp_alerts:
+          - exp_labels: {cell: 'c', severity: 'warning'}
+            exp_annotations:
+              summary: The planner of c has made decisions that validation rejects.
+              runbook: docs/runbook.md#berthplannerdisagreement
   - name: BerthSchedulerDiskLow
     interval: 1m
     input_series:

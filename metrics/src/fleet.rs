@@ -12,6 +12,10 @@ impl Gauges {
     pub fn set(&self, labels: &[&str], value: f64) {
         self.0.with_label_values(labels).set(value);
     }
+
+    pub fn increment(&self, labels: &[&str]) {
+        self.0.with_label_values(labels).inc();
+    }
 }
 
 pub struct FleetMetrics {
@@ -43,6 +47,8 @@ pub struct FleetMetrics {
     pub endpoint_usage: Gauges,
     pub endpoint_quota: Gauges,
     pub endpoint_unplaced: Gauges,
+    pub endpoint_down: Gauges,
+    pub endpoint_violated_rules: Gauges,
 }
 
 impl FleetMetrics {
@@ -204,6 +210,19 @@ impl FleetMetrics {
                 "berth_endpoint_unplaced_container_vms",
                 &["endpoint"],
                 "Container VMs of the endpoint that wait for a datastore or a host.",
+            )?,
+            endpoint_down: gauges(
+                "berth_endpoint_down_container_vms",
+                &["endpoint", "reason"],
+                "Container VMs of the endpoint that should run and do not. `reason` is `lost`, \
+                 `unknown`, `recovering`, `failed`, `unplaced` or `restarting`. Absent if there \
+                 are none.",
+            )?,
+            endpoint_violated_rules: gauges(
+                "berth_endpoint_violated_rules",
+                &["endpoint"],
+                "Required rules of the endpoint that are violated. Rules of the whole cell have \
+                 the endpoint `system`.",
             )?,
         })
     }

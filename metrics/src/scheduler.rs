@@ -50,6 +50,7 @@ pub struct SchedulerMetrics {
     pub plan_seconds: Histogram,
     sync_seconds: Histogram,
     conflicts: IntCounterVec,
+    pub plan_disagreements: IntCounter,
     placement_decisions: IntCounter,
     placement_outcomes: IntCounterVec,
     placement_requests: IntCounterVec,
@@ -238,6 +239,12 @@ impl SchedulerMetrics {
                  `planner` is `container_vms` or `placements` (reservations).",
                 "planner",
                 &PLANNERS,
+            )?,
+            plan_disagreements: counter(
+                registry,
+                "berth_scheduler_plan_disagreements_total",
+                "Placement decisions that validation rejected although nothing had changed. Each \
+                 is a bug in berth.",
             )?,
             placement_decisions: counter(
                 registry,

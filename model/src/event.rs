@@ -91,4 +91,74 @@ pub enum FleetEventKind {
     DrainBegan,
     /// The container VM's run ended before its cached writes were flushed.
     WritesMayBeLost,
+    /// `Changed`, with the part of the object that changed.
+    Updated(ChangedPart),
+}
+
+/// The part of an object that a [`FleetEventKind::Updated`] refers to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChangedPart {
+    Name,
+    Labels,
+    Capacity,
+    /// The datastores that a host reaches, or that hold an image or a delta disk.
+    Datastores,
+    /// The hosts that reach a datastore.
+    Hosts,
+    /// A host's cluster or fault domain.
+    Location,
+    /// A host's berth release, kernel or hypervisor.
+    Software,
+    /// A host has booted.
+    Boot,
+    /// Any other configuration of a host, datastore or endpoint.
+    Settings,
+    PlacementPolicy,
+    AvailabilityPolicy,
+    FailoverClusters,
+    Drain,
+    CpuModel,
+    VolumeStores,
+    VolumeSchedules,
+    Tags,
+    /// A rule's selector, strength or kind.
+    Definition,
+    Expiry,
+    Preemption,
+    Paused,
+    Unpaused,
+    Unpinned,
+    MigrationCancelled,
+}
+
+impl ChangedPart {
+    /// Its name in the API.
+    pub const fn name(self) -> &'static str {
+        match self {
+            ChangedPart::Name => "name",
+            ChangedPart::Labels => "labels",
+            ChangedPart::Capacity => "capacity",
+            ChangedPart::Datastores => "datastores",
+            ChangedPart::Hosts => "hosts",
+            ChangedPart::Location => "location",
+            ChangedPart::Software => "software",
+            ChangedPart::Boot => "boot",
+            ChangedPart::Settings => "settings",
+            ChangedPart::PlacementPolicy => "placement-policy",
+            ChangedPart::AvailabilityPolicy => "availability-policy",
+            ChangedPart::FailoverClusters => "failover-clusters",
+            ChangedPart::Drain => "drain",
+            ChangedPart::CpuModel => "cpu-model",
+            ChangedPart::VolumeStores => "volume-stores",
+            ChangedPart::VolumeSchedules => "volume-schedules",
+            ChangedPart::Tags => "tags",
+            ChangedPart::Definition => "definition",
+            ChangedPart::Expiry => "expiry",
+            ChangedPart::Preemption => "preemption",
+            ChangedPart::Paused => "paused",
+            ChangedPart::Unpaused => "unpaused",
+            ChangedPart::Unpinned => "unpinned",
+            ChangedPart::MigrationCancelled => "migration-cancelled",
+        }
+    }
 }

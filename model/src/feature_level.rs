@@ -68,9 +68,21 @@ impl FeatureLevel {
     /// New clusters check CPU flags, and give guests the protections that all their hosts have. VMs
     /// migrate to newer machine types of RHEL.
     pub const CPU_FLAGS: FeatureLevel = FeatureLevel(9);
+    /// A reservation no longer pins the container VM that uses it, and pins can be removed.
+    pub const UNPINNED_RESERVATIONS: FeatureLevel = FeatureLevel(10);
+    /// A violated rule allows moves that leave it no worse, and `spread` ignores buckets that a
+    /// container VM's disks rule out.
+    pub const VIOLATED_RULES: FeatureLevel = FeatureLevel(10);
+    /// The planner can choose another datastore for a delta disk that holds no data.
+    pub const UNUSED_DELTAS: FeatureLevel = FeatureLevel(10);
+    /// A file server keeps running while a client is queued for its failover.
+    pub const QUEUED_CLIENTS: FeatureLevel = FeatureLevel(10);
+    /// Events name what changed, incidents keep their evidence, and refusals name the state of a
+    /// datastore.
+    pub const STATUS_DETAILS: FeatureLevel = FeatureLevel(10);
     /// The highest that this build reads. Rises by one with each release that adds commands or changes
     /// what one does.
-    pub const NEWEST: FeatureLevel = FeatureLevel(9);
+    pub const NEWEST: FeatureLevel = FeatureLevel(10);
 }
 
 impl Default for FeatureLevel {

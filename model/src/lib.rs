@@ -58,7 +58,7 @@ pub use container::{ContainerSpec, ContainerVm, Exit, VmState};
 pub use docker_event::{DockerAction, DockerEvent, DockerEventBody, DockerEventSubject};
 pub use endpoint::{Endpoint, Quota, Usage};
 pub use endpoint_policy::{EndpointPolicy, PortRange};
-pub use event::{Event, FleetEventKind, Subject};
+pub use event::{ChangedPart, Event, FleetEventKind, Subject};
 pub use feature_level::FeatureLevel;
 pub use ids::{
     BlobDigest, CellId, ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, ExecId, GangId,

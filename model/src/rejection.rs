@@ -45,9 +45,9 @@ pub enum Rejection {
     NotPlaced(ContainerId),
     #[error("epoch {offered} does not follow the current epoch {held}")]
     StaleEpoch { held: Epoch, offered: Epoch },
-    #[error("host {host} became unsuitable after it was chosen: {refusal}")]
+    #[error("host {host} cannot take the request: {refusal}")]
     HostRefuses { host: HostId, refusal: PlacementRefusal },
-    #[error("the datastore became unsuitable after it was chosen: {0}")]
+    #[error("the disk cannot be allocated: {0}")]
     DatastoreRefuses(PlacementRefusal),
     #[error("the request timed out before it was applied; retry")]
     DeadlinePassed,

@@ -56,9 +56,20 @@ pub enum Bug {
     VolumesShared,
     /// Nobody remembers who has which address.
     LeasesForgotten,
+    /// A container VM that fails over is offered only hosts of its own cluster.
+    FailoverStaysHome,
+    /// The planner treats a failover's preferred cluster as a pin, which changes what `spread` counts.
+    HomeClusterPinned,
+    /// `what-if` restarts container VMs that have `berth.ha=off`.
+    WhatIfIgnoresPolicy,
+    /// A container VM is pinned to the host of its reservation.
+    ReservationPins,
+    /// A violated rule blocks every move.
+    ViolationBlocksMoves,
 }
 
 impl Bug {
+    /// The bugs that the simulation of the scheduler group must find.
     pub const ALL: [Bug; 25] = [
         Bug::PromiseBeforeSync,
         Bug::AnswerOfAnother,

@@ -3,9 +3,9 @@
 
 use super::{Controllers, leads, submit_own};
 use crate::listener::stopped;
+use berth_model::VolumeId;
 use berth_model::command::CommandBody;
-use berth_model::{VmState, VolumeId};
-use berth_scheduler::Fleet;
+use berth_scheduler_core::fleet::FileServerStep as Step;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,6 @@ const PERIOD: Duration = Duration::from_secs(1);
 const IDLE_PERIODS: u32 = 5;
 /// The periods between attempts to start a file server.
 const RETRY_PERIODS: u32 = 5;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Step {
-    Start,
-    Stop,
-    Remove,
-}
 
 /// Runs until the controllers are stopped.
 pub async fn run(controllers: Arc<Controllers>) {
@@ -38,7 +31,7 @@ pub async fn run(controllers: Arc<Controllers>) {
             continue;
         }
         for volume in fleet.shared_volumes() {
-            let Some(step) = next_step(&fleet, volume) else { continue };
+            let Some(step) = fleet.file_server_step(volume, crate::clock::now()) else { continue };
             let age = before.get(&volume).filter(|it| it.0 == step).map_or(0, |it| it.1 + 1);
             pending.insert(volume, (step, age));
             let is_due = match step {
@@ -50,28 +43,6 @@ pub async fn run(controllers: Arc<Controllers>) {
             if is_due && let Err(error) = submit_own(&controllers, command).await {
                 tracing::warn!(%error, %volume, "cannot start or stop a file server; will retry");
             }
-        }
-    }
-}
-
-fn next_step(fleet: &Fleet, volume: VolumeId) -> Option<Step> {
-    let is_needed = fleet.needs_file_server(volume);
-    let Some(server) = fleet.file_server(volume) else {
-        return (is_needed && fleet.volume(volume).is_some()).then_some(Step::Start);
-    };
-    match server.state {
-        VmState::Removing { .. } => None,
-        VmState::Starting { stop: Some(_), .. } | VmState::Running { stop: Some(_), .. } => None,
-        VmState::Pending { .. }
-        | VmState::Waiting { .. }
-        | VmState::Starting { .. }
-        | VmState::Running { .. } => {
-            (!is_needed && !server.is_in_use(crate::clock::now())).then_some(Step::Stop)
-        }
-        VmState::Created | VmState::Exited { .. } if !is_needed => Some(Step::Remove),
-        // A restart policy or HA may be about to start it.
-        VmState::Created | VmState::Exited { .. } => {
-            (!server.is_restarting() && !fleet.is_recovering(server.id)).then_some(Step::Start)
         }
     }
 }

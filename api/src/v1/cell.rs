@@ -9,7 +9,7 @@ use super::request::{read_response, reading};
 use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
 use berth_model::view::{CellView, ReplicaView, RollCallView};
-use berth_model::{Access, VmState};
+use berth_model::{Access, EndpointId};
 use berth_scheduler::Fleet;
 
 pub const OPERATIONS: &[Operation] = &[Operation {
@@ -37,7 +37,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let scheduler = &call.api.scheduler;
     let status = scheduler.replica();
-    let counts = VmState::NAMES.iter().zip(fleet.counts());
+
     let view = CellView {
         cell: scheduler.cell().to_string(),
         revision: revision(fleet, fleet.index()),
@@ -50,7 +50,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
             commit: status.commit,
             applied: status.applied,
         },
-        container_vms: counts.map(|(name, count)| ((*name).to_owned(), count)).collect(),
+        container_vms: super::show::container_vm_counts(fleet, EndpointId::SYSTEM),
         placements: (fleet.reservations().len() - fleet.migrations().len()) as u64,
         build: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: fleet.feature_level().0,

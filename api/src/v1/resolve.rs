@@ -184,6 +184,7 @@ pub fn container_vm(
         asked.priority = asked.priority.or(Some(held.priority));
     }
     let labelled = cluster::of_labels(fleet, owner, &body.labels)?;
+    let has_memory_reservation = asked.memory_reservation_bytes.is_some();
     let has_cluster = asked.cluster.is_some();
     let mut demand = demand(fleet, owner, asked, &defaults)?;
     match labelled {
@@ -197,6 +198,14 @@ pub fn container_vm(
         // Its reservation has chosen the host, whatever the endpoint's default is.
         None if held.is_some() && !has_cluster => demand.cluster = None,
         None => {}
+    }
+    let mut labels = body.labels;
+    if let Some(held) = held {
+        let own = demand.memory_reservation;
+        held.wish.pass_on(&mut demand, &mut labels);
+        if has_memory_reservation {
+            demand.memory_reservation = own;
+        }
     }
     check_priority(caller, &demand)?;
     let network = network(body.network, owner, fleet.knows_networks())?;
@@ -214,7 +223,7 @@ pub fn container_vm(
         disk: Some(DiskSize(demand.disk)),
         network: Some(network),
         auto_remove: body.auto_remove,
-        labels: body.labels.clone(),
+        labels: labels.clone(),
         ..ContainerOptions::default()
     };
     let within = PlacementScope::default();
@@ -223,7 +232,7 @@ pub fn container_vm(
     let mut spec = merged.spec;
     spec.demand = demand;
     let reservation = held.map(|held| held.id);
-    let new = NewContainer { id, name, spec, labels: body.labels, reservation };
+    let new = NewContainer { id, name, spec, labels, reservation };
     Ok(Resolved { owner, new, image })
 }
 

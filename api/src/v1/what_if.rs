@@ -8,7 +8,7 @@ use super::request::reading;
 use super::{lookup, show};
 use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
-use berth_model::view::{MoveView, WhatIfOptions, WhatIfView};
+use berth_model::view::{ExplanationView, MoveView, WhatIfOptions, WhatIfView};
 use berth_model::{Access, Demand};
 use berth_scheduler::{Fleet, WhatIfQuery};
 use berth_scheduler_core::whatif::{Move, MoveSubject, WhatIfResult as Found};
@@ -70,6 +70,7 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
         revision: revision(fleet, found.revision_index),
         placed: count(placed),
         refused: count(moves.len() - placed),
+        suspended: found.suspended.iter().map(|id| show::cluster_name(fleet, *id)).collect(),
         moves,
     };
     Ok(HttpResponse::Ok().json(view))
@@ -94,12 +95,16 @@ fn shown(fleet: &Fleet, one: &Move) -> MoveView {
             ("placement", id.to_string(), None, demand)
         }
     };
+    let explanation = one.to.as_ref().err().map(|refused| {
+        let view = show::explanation(fleet, refused);
+        ExplanationView { summary: one.blocker.clone().unwrap_or(view.summary), ..view }
+    });
     MoveView {
         kind: kind.to_owned(),
         id,
         name,
         from: show::host_name(fleet, one.from),
         to: one.to.as_ref().ok().map(|place| show::place(fleet, demand, place)),
-        explanation: one.to.as_ref().err().map(|refused| show::explanation(fleet, refused)),
+        explanation,
     }
 }

@@ -63,7 +63,13 @@ fn show(event: &EventView, format: Format) -> Result<()> {
 }
 
 pub fn line(event: &EventView) -> String {
-    let what = event.phase.as_deref().unwrap_or(&event.what);
+    let what = match (event.phase.as_deref(), &event.detail) {
+        // The object's own `created` event precedes this phase, in which its disk is allocated.
+        (Some("created"), _) => "ready".to_owned(),
+        (Some(phase), _) => phase.to_owned(),
+        (None, Some(detail)) => format!("{} {detail}", event.what),
+        (None, None) => event.what.clone(),
+    };
     let name = event.name.as_deref().unwrap_or(&event.id);
     let at = units::time(event.at_ms);
     format!("{at}  {:12}  {:18}  {name}  ({})", event.kind, what, event.endpoint)

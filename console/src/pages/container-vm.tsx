@@ -31,6 +31,8 @@ function Details({ vm }: { vm: Vm }): JSX.Element {
   const refused = "refused" in state && state.refused;
   return (
     <>
+      {vm.condition === "lost" && <Notice tone="bad">It is down, because its host is dead.</Notice>}
+      {vm.condition === "unknown" && <Notice tone="warn">Its host is unresponsive, so it may be down.</Notice>}
       {migration && <Notice tone="busy">Migrating from {migration.from} to {migration.to}: {migration.reason}.</Notice>}
       {state.phase === "exited" && state.error && <Notice tone="bad">{state.error}</Notice>}
       <div class="halves">

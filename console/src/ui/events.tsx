@@ -10,8 +10,11 @@ export function Events({ query, title = "Recent events" }: { query?: Query; titl
   const page = useData<Api["EventPageView"]>("/v1/events", { newest: true, limit: 8, ...query });
   const row = (event: Api["EventView"]) => (
     <li>
-      <Badge state={event.phase ?? event.what.replace(/^created$/, "added")} />
-      <span>{!query?.object && <Subject event={event} />}</span>
+      <Badge state={event.phase?.replace(/^created$/, "ready") ?? event.what.replace(/^created$/, "added")} />
+      <span>
+        {!query?.object && <Subject event={event} />}
+        {event.detail && <span class="muted"> {event.detail.replaceAll("-", " ")}</span>}
+      </span>
       <Time at={event.at_ms} />
     </li>
   );

@@ -234,7 +234,33 @@ impl RecoveryState {
     }
 }
 
+impl Evidence {
+    /// Whether a lease in this state is a reason for the diagnosis.
+    pub fn supports(&self, finding: Finding) -> bool {
+        use super::witness::{HostConnectivity, LeaseStatus};
+        let renewed = |says| self.lease == LeaseStatus::Renewed(says);
+        match finding {
+            Finding::Suspect => true,
+            Finding::AgentDown => renewed(HostConnectivity::AgentDown),
+            Finding::Partitioned => renewed(HostConnectivity::Partitioned),
+            Finding::Isolated => renewed(HostConnectivity::Isolated),
+            Finding::Dead | Finding::DatastoreLost => self.lease == LeaseStatus::Ended,
+            Finding::Unheard => matches!(self.lease, LeaseStatus::Missing | LeaseStatus::Stale),
+        }
+    }
+}
+
 impl Incident {
+    /// The most severe diagnosis so far that can lead to a failover, and its time. The incident ends
+    /// with it, because a host that boots is seen as `AgentDown` before it reconnects.
+    pub fn worst_finding(&self) -> Option<(Finding, Timestamp)> {
+        [Finding::Dead, Finding::Isolated, Finding::Unheard].into_iter().find_map(|finding| {
+            let mut milestones = self.timeline.iter().rev();
+            let (at, _) = milestones.find(|(_, what)| *what == Milestone::Found(finding))?;
+            Some((finding, *at))
+        })
+    }
+
     /// Whether the host is still silent, or one of its container VMs still on its way.
     pub fn is_open(&self) -> bool {
         self.ended.is_none() || self.casualties.values().any(|casualty| casualty.fate.is_open())

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 pub const DISK_IS_LOCKED: &str = "is in use by another process";
 
 const HOLD_LABEL: &str = "berth.locks.";
-const RETENTION_LABEL: &str = "berth.lock-retention.";
+/// The prefix of a host label with a measured retention of locks. The datastore's name follows.
+pub const RETENTION_LABEL: &str = "berth.lock-retention.";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Locks {

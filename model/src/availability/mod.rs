@@ -20,7 +20,7 @@ pub use incident::{
     AffectedVm, Evidence, FailoverBlocker, FenceNumber, Finding, Incident, Milestone, Proof,
     RecoveryState,
 };
-pub use locks::{DISK_IS_LOCKED, Locks};
+pub use locks::{DISK_IS_LOCKED, Locks, RETENTION_LABEL};
 pub use policy::{
     AvailabilityPolicy, Balancing, BalancingGoal, BalancingMode, IsolationResponse,
     MigrationLimits, ShutdownPolicy,

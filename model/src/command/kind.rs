@@ -94,6 +94,7 @@ impl CommandBody {
             CommandBody::MountFilesLive { .. } => "mount_files_live",
             CommandBody::SetEndpointLabels { .. } => "set_endpoint_labels",
             CommandBody::KeepInUse { .. } => "keep_in_use",
+            CommandBody::UnpinContainer { .. } => "unpin_container",
         }
     }
 
@@ -185,6 +186,7 @@ impl CommandBody {
             | CommandBody::ReconcileFileServer { .. }
             | CommandBody::InspectVolume { .. }
             | CommandBody::KeepInUse { .. }
+            | CommandBody::UnpinContainer { .. }
             | CommandBody::ReleaseBrake { .. } => false,
         }
     }
@@ -192,6 +194,9 @@ impl CommandBody {
     /// The cell's level must be as high for it to be taken. What a release adds names its own here,
     /// before the row for all others. There is no cell yet when one is founded, and so no level.
     pub fn level(&self) -> FeatureLevel {
+        if matches!(self, CommandBody::UnpinContainer { .. }) {
+            return FeatureLevel::UNPINNED_RESERVATIONS;
+        }
         if matches!(self, CommandBody::KeepInUse { .. }) {
             return FeatureLevel::SYSTEM_VMS;
         }

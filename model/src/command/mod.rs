@@ -462,4 +462,8 @@ pub enum CommandBody {
     KeepInUse {
         id: ContainerId,
     },
+    /// Removes a container VM's pins to a host and to a datastore. Nothing moves.
+    UnpinContainer {
+        id: ContainerId,
+    },
 }

@@ -122,6 +122,23 @@ pub enum PlacementRefusal {
         lost: Vec<HostId>,
         kept: String,
     },
+    /// The datastore takes no new disks, whatever its capacity.
+    DatastoreClosed {
+        /// Its name.
+        datastore: String,
+        reason: ClosedReason,
+    },
+}
+
+/// Why a datastore takes no new disks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ClosedReason {
+    #[error("is in maintenance; end the maintenance, or use another datastore")]
+    Maintenance,
+    #[error("has no free space; delete some data, or use another datastore")]
+    Full,
+    #[error("is reported as slow; wait until it recovers, or use another datastore")]
+    Slow,
 }
 
 impl PlacementRefusal {
@@ -144,6 +161,7 @@ impl PlacementRefusal {
                 Filter::Admission
             }
             PlacementRefusal::NoSuchDatastore { .. }
+            | PlacementRefusal::DatastoreClosed { .. }
             | PlacementRefusal::DiskShort { .. }
             | PlacementRefusal::DatastoreUnreachable { .. }
             | PlacementRefusal::NoDatastore
@@ -210,6 +228,9 @@ impl fmt::Display for PlacementRefusal {
             }
             PlacementRefusal::FailoverHost => f.write_str("the host is reserved for failover"),
             PlacementRefusal::FailoverShort { kept, .. } => f.write_str(kept),
+            PlacementRefusal::DatastoreClosed { datastore, reason } => {
+                write!(f, "datastore {datastore} {reason}")
+            }
         }
     }
 }

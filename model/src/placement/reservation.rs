@@ -44,6 +44,34 @@ pub struct PlacementSpec {
     pub labels: BTreeMap<String, String>,
 }
 
+impl PlacementSpec {
+    /// Completes the demand and labels of a container VM that is created on a reservation of this
+    /// spec. Its own values take precedence. The caller fills in CPU, memory, disk and priority,
+    /// because a `Demand` cannot leave them unset.
+    pub fn pass_on(&self, demand: &mut Demand, labels: &mut BTreeMap<String, String>) {
+        fn fill<T: Clone>(own: &mut BTreeMap<String, T>, reserved: &BTreeMap<String, T>) {
+            for (name, value) in reserved {
+                own.entry(name.clone()).or_insert_with(|| value.clone());
+            }
+        }
+        let reserved = &self.demand;
+        fill(labels, &self.labels);
+        fill(&mut demand.resources, &reserved.resources);
+        fill(&mut demand.host_labels, &reserved.host_labels);
+        fill(&mut demand.datastore_labels, &reserved.datastore_labels);
+        demand.networks.extend(reserved.networks.iter().cloned());
+        if demand.memory_reservation == crate::Bytes::ZERO {
+            demand.memory_reservation = reserved.memory_reservation.min(demand.memory_class());
+        }
+        demand.shares.cpu = demand.shares.cpu.or(reserved.shares.cpu);
+        demand.shares.memory = demand.shares.memory.or(reserved.shares.memory);
+        demand.numa = demand.numa.or(reserved.numa);
+        demand.cluster = demand.cluster.or(reserved.cluster);
+        demand.host = demand.host.or(reserved.host);
+        demand.datastore = demand.datastore.or(reserved.datastore);
+    }
+}
+
 /// A placement: a host and datastores, chosen together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {

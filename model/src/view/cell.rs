@@ -11,7 +11,8 @@ pub struct CellView {
     pub revision: OpaqueRevision,
     pub incarnation: u32,
     pub replica: ReplicaView,
-    /// Number of container VMs by phase.
+    /// Number of container VMs by phase. Those on a dead host count as `lost` instead, and those on
+    /// a host that may be dead as `unknown`.
     pub container_vms: BTreeMap<String, u64>,
     /// Number of reservations.
     pub placements: u64,

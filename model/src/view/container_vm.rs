@@ -27,6 +27,10 @@ pub struct ContainerVmView {
     /// Name of its current or last host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// `lost` if its host is dead, and `unknown` if its host is unresponsive and may be dead.
+    /// `state` is then the last one that the host reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<String>,
     /// Name of its cluster. Absent before its first start, if it could start in several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
@@ -168,7 +172,8 @@ pub struct ContainerVmRequest {
     /// Resource requirements and placement constraints.
     #[serde(default)]
     pub demand: DemandRequest,
-    /// Id of a reservation whose host and datastore it uses.
+    /// Id of a reservation for its first start. It inherits the reservation's labels, and the
+    /// demand fields that it does not set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 44, max = 44), regex(pattern = "^reservation-[0-9a-f]{32}$"))]
     pub reservation: Option<String>,

@@ -27,6 +27,9 @@ pub struct EventView {
     /// condition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
+    /// For `changed`, what changed: for example `labels`, `capacity` or `placement-policy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
 }
 
 /// All events of one revision. This is the data of one stream message.

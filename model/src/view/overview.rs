@@ -24,7 +24,8 @@ pub struct OverviewView {
     pub cell: String,
     /// Number of hosts by condition.
     pub hosts: BTreeMap<String, u64>,
-    /// Number of container VMs by phase.
+    /// Number of container VMs by phase. Those on a dead host count as `lost` instead, and those on
+    /// a host that may be dead as `unknown`.
     pub container_vms: BTreeMap<String, u64>,
     /// Number of migrations in progress.
     pub migrations: u64,
@@ -64,9 +65,9 @@ pub struct HeadroomView {
 pub struct AttentionView {
     /// Whether container VMs are down or the cell cannot work. Otherwise it is a warning.
     pub critical: bool,
-    /// `cell`, `cluster`, `host`, `datastore`, `endpoint` or `container-vm`.
+    /// `cell`, `cluster`, `host`, `datastore`, `endpoint`, `rule` or `container-vm`.
     pub kind: String,
-    /// The name of the object, or `endpoint/name` for a container VM.
+    /// The name of the object, or `endpoint/name` for a container VM or a rule.
     pub name: String,
     pub summary: String,
 }
@@ -91,7 +92,7 @@ pub struct MapVmView {
     pub name: String,
     pub endpoint: String,
     /// `starting`, `running`, `leaving` or `arriving` in a migration, `unknown` on an unresponsive
-    /// host, or `recovering` after a failover.
+    /// host, `lost` on a dead host, or `recovering` after a failover.
     pub state: String,
     /// The other host of its migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -32,6 +32,10 @@ pub struct WhatIfView {
     pub moves: Vec<MoveView>,
     pub placed: u32,
     pub refused: u32,
+    /// Names of the clusters that this failure would leave braked, or that are disarmed. Their
+    /// moves happen only after an operator releases the brake or arms the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub suspended: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -99,6 +99,7 @@ impl PlannerActor {
             self.metrics.mirror_synced((followed - began).as_secs_f64());
             self.metrics.plan_seconds.observe(followed.elapsed().as_secs_f64());
             self.count_refusals(&plan);
+            self.report_disagreements(&plan);
             let more = plan.more;
             if plan.items.is_empty() {
                 if more {
@@ -184,6 +185,13 @@ impl PlannerActor {
             for (filter, hosts) in &explanation.refused {
                 self.metrics.refused(filter.name(), u64::from(*hosts));
             }
+        }
+    }
+
+    fn report_disagreements(&self, plan: &Plan) {
+        for (container, rejection) in &plan.disagreements {
+            self.metrics.plan_disagreements.inc();
+            tracing::error!(%container, %rejection, "the planner and validation disagree; this is a bug");
         }
     }
 

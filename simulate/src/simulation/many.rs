@@ -24,41 +24,52 @@ pub(super) fn run_many_of(
     steps: u64,
     mut tell: impl FnMut(SimulationReport) -> bool,
 ) -> Result<Duration, berth_metrics::Error> {
-    let began = crate::clock::now();
+    let (began, mut failure) = (crate::clock::now(), None);
+    let run = |seed| run(Options { seed, steps }, Trace::default());
+    in_parallel(seeds, run, |report| match report {
+        Ok(report) => tell(report),
+        Err(error) => {
+            failure = Some(error);
+            false
+        }
+    });
+    failure.map_or_else(|| Ok(began.elapsed()), Err)
+}
+
+/// Passes the results to `take` in the order of their seeds, until it returns false.
+pub(super) fn in_parallel<T: Send>(
+    seeds: Range<u64>,
+    run: impl Fn(u64) -> T + Sync,
+    mut take: impl FnMut(T) -> bool,
+) {
     let (next, mut due) = (AtomicU64::new(seeds.start), seeds.start);
     let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    let told: Result<(), berth_metrics::Error> = std::thread::scope(|scope| {
-        let (reports, told) = channel();
+    std::thread::scope(|scope| {
+        let (sender, results) = channel();
         for _ in 0..threads {
-            let (reports, next) = (reports.clone(), &next);
+            let (sender, next, run) = (sender.clone(), &next, &run);
             let plant = planted::carried();
             scope.spawn(move || {
                 plant();
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= seeds.end {
-                        return;
-                    }
-                    let report = run(Options { seed, steps }, Trace::default());
-                    // Nobody listens once it has ended early.
-                    if reports.send((seed, report)).is_err() {
+                    // The receiver is gone after an early end.
+                    if seed >= seeds.end || sender.send((seed, run(seed))).is_err() {
                         return;
                     }
                 }
             });
         }
-        drop(reports);
+        drop(sender);
         let mut early = BTreeMap::new();
-        for (seed, report) in told {
-            early.insert(seed, report?);
-            while let Some(report) = early.remove(&due) {
+        for (seed, result) in results {
+            early.insert(seed, result);
+            while let Some(result) = early.remove(&due) {
                 due += 1;
-                if !tell(report) {
-                    return Ok(());
+                if !take(result) {
+                    return;
                 }
             }
         }
-        Ok(())
     });
-    told.map(|()| began.elapsed())
 }

@@ -41,6 +41,7 @@ mod requests;
 mod rng;
 mod scheduler;
 mod sessions;
+pub mod swarm;
 mod time;
 mod trace;
 mod world;

@@ -9,7 +9,7 @@ use crate::v1::errors::{Problem, ProblemKind};
 use crate::v1::request::{WriteRequest, newest};
 use actix_web::http::StatusCode;
 use berth_model::command::{CommandBody, Condition, Principal};
-use berth_model::{ContainerId, EndpointId, Explanation, Filter};
+use berth_model::{ContainerId, ContainerVm, EndpointId, Explanation, Filter};
 use berth_scheduler::Fleet;
 use std::time::Duration;
 
@@ -159,7 +159,11 @@ pub async fn run(
     let start = CommandBody::StartContainer { id };
     let index = wish.submit_if(api, owner, "start", condition, start).await?.revision.index;
     let Some(wait) = wait else {
-        if vm.is_some_and(|vm| fleet.is_relocatable(vm)) && fleet.clusters().len() > 1 {
+        let is_confined = |vm: &ContainerVm| {
+            fleet.clusters().len() > 1
+                || vm.datastore.is_some_and(|id| !fleet.is_reached_by_all(id))
+        };
+        if vm.is_some_and(|vm| fleet.is_relocatable(vm) && is_confined(vm)) {
             actix_rt::spawn(follow_start(api.clone(), wish.principal.clone(), id, index, turn));
         }
         return Ok(WaitOutcome::NotYet);
@@ -203,7 +207,7 @@ pub async fn run(
     }
 }
 
-/// Tries other clusters for a first start whose client does not wait.
+/// Tries other datastores for a first start whose client does not wait.
 async fn follow_start(
     api: Api,
     principal: Principal,

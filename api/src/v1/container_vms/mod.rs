@@ -1,4 +1,4 @@
-//! Container VM operations: create, get, list, start, stop, delete, and dry runs of placement.
+//! Container VM operations: create, get, list, start, stop, unpin, delete, and dry runs of placement.
 
 pub mod clusters;
 mod lifecycle;
@@ -20,19 +20,20 @@ use super::request::{
     WriteRequest, condition, newest, read_response, reading, with_location, write_response,
 };
 use super::resolve::{self, Resolved};
-use super::{Api, lookup, show};
+use super::{Api, in_background, lookup, show};
 use crate::access::RequiredAccess;
 use crate::image_prefetch::ImagePrefetcher;
 use crate::translate::container::signal;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::{CommandBody, Condition};
-use berth_model::container::StopOrder;
+use berth_model::container::{NetworkMode, StopOrder};
 use berth_model::event::Subject;
 use berth_model::view::{ContainerVmRequest, ContainerVmView, ListView, StopRequest, TrialView};
-use berth_model::{Access, ContainerId, ContainerVm, EndpointId, Explanation, Placement, Victim};
+use berth_model::{Access, ContainerId, ContainerVm, EndpointId};
 use berth_scheduler::Fleet;
-use berth_scheduler_core::placement::{PlacementIndex, PlacementQuery};
+use berth_scheduler_core::placement::PlacementQuery;
+use berth_scheduler_core::whatif::{self, Trial};
 pub use lifecycle::refused;
 use lifecycle::{WaitOutcome, await_removal, await_stop, placed, run, run_new};
 use std::sync::Arc;
@@ -245,6 +246,20 @@ pub const OPERATIONS: &[Operation] = &[
         links: &[],
         handler: handler!(stop),
     },
+    Operation {
+        verb: HttpMethod::Post,
+        path: "/v1/container-vms/{container}/unpin",
+        id: "unpinContainerVm",
+        needs: RequiredAccess::Endpoint(Access::Operator),
+        tag: "container-vms",
+        summary: "Remove a container VM's pins to a host and a datastore, so that it can fail over and migrate.",
+        parameters: &[&[container("web-1")], CHANGE],
+        body: None,
+        answers: &[ONE],
+        problems: &[ProblemKind::Ambiguous, ProblemKind::Conflict, ProblemKind::Contradiction],
+        links: &[],
+        handler: handler!(unpin),
+    },
 ];
 
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
@@ -288,7 +303,9 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let vm = lookup::container_vm(&call.caller, fleet, call.path("container"))?;
     // What it shows of a migration or an incident changes while it does not.
-    let is_on_its_way = fleet.migration_of(vm.id).is_some() || fleet.is_recovering(vm.id);
+    let is_on_its_way = fleet.migration_of(vm.id).is_some()
+        || fleet.is_recovering(vm.id)
+        || fleet.downtime_of_host(vm).is_some();
     let etag = revision(fleet, if is_on_its_way { fleet.index() } else { vm.meta.modified });
     Ok(read_response(&call, &reading, &etag.0, &show::container_vm(fleet, vm)))
 }
@@ -302,7 +319,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let resolved = resolve::container_vm(&call.caller, &reading.fleet, &wish, body)?;
     let api = &call.api;
     if call.truth("dry_run") {
-        let mut trial = trial(api, &reading.fleet, &resolved);
+        let mut trial = trial(api, &reading.fleet, resolved).await?;
         if call.caller.endpoint.is_some() {
             // They may belong to other tenants.
             trial.victims.clear();
@@ -351,40 +368,22 @@ fn answer(api: &Api, id: ContainerId, status: StatusCode) -> Result<HttpResponse
 }
 
 /// Where it would go if it were created and started now.
-fn trial(api: &Api, fleet: &Arc<Fleet>, resolved: &Resolved) -> TrialView {
-    let demand = &resolved.new.spec.demand;
-    let labels = match resolved.new.labels.is_empty() {
-        true => &resolved.new.spec.labels,
-        false => &resolved.new.labels,
-    };
-    let instead_of = resolved.new.reservation;
-    // Its image would be copied to where that is not.
-    let ask =
-        PlacementQuery { instead_of, ..PlacementQuery::run(resolved.owner, demand, labels, None) };
-    let decided = api.scheduler.explain(fleet, &ask, Explanation::HOSTS_MAX);
-    let (place, victims, explanation) = match decided {
-        Ok(place) => (Some(place), Vec::new(), None),
-        Err(explanation) => match displaced(fleet, &ask) {
-            Some((place, victims)) => (Some(place), victims, None),
-            None => (None, Vec::new(), Some(show::explanation(fleet, &explanation))),
-        },
-    };
-    TrialView {
+async fn trial(api: &Api, fleet: &Arc<Fleet>, resolved: Resolved) -> Result<TrialView, Problem> {
+    let Resolved { owner, mut new, .. } = resolved;
+    // The default network is created on first use, and does not affect placement.
+    new.spec.network = NetworkMode::None;
+    let (demand, copy) = (new.spec.demand.clone(), Arc::clone(fleet));
+    let _turn = api.query_permit().await?;
+    let Trial { place, victims } =
+        in_background(move || whatif::trial(&copy, owner, new)).await??;
+    Ok(TrialView {
         cell: api.scheduler.cell().to_string(),
         revision: revision(fleet, fleet.index()),
-        place: place.map(|place| show::place(fleet, demand, &place)),
+        place: place.as_ref().ok().map(|place| show::place(fleet, &demand, place)),
         victims: victims.iter().map(show::victim).collect(),
-        explanation,
-        demand: show::demand(fleet, demand),
-    }
-}
-
-/// Who would have to give way, where a policy lets one displace another.
-fn displaced(fleet: &Arc<Fleet>, ask: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
-    if !fleet.clusters().any(|cluster| cluster.policy.preemption) {
-        return None;
-    }
-    PlacementIndex::new(fleet.clone()).displace(ask)
+        explanation: place.err().map(|explanation| show::explanation(fleet, &explanation)),
+        demand: show::demand(fleet, &demand),
+    })
 }
 
 /// The container VM that a change names, and the condition of the change.
@@ -421,6 +420,15 @@ async fn stop(call: Call) -> Result<HttpResponse, Problem> {
     let accepted = wish.submit_if(api, owner, "stop", condition, stop).await?;
     let reached = await_stop(api, id, accepted.revision.index, call.wait()).await?;
     answer(api, id, reached.status())
+}
+
+async fn unpin(call: Call) -> Result<HttpResponse, Problem> {
+    let request = WriteRequest::read(&call);
+    let (id, owner, condition, _) = target(&call).await?;
+    request
+        .submit_if(&call.api, owner, "unpin", condition, CommandBody::UnpinContainer { id })
+        .await?;
+    answer(&call.api, id, StatusCode::OK)
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {

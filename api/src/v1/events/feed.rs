@@ -115,7 +115,7 @@ pub fn revisions(
 fn shown(fleet: &Fleet, event: &Event) -> EventView {
     let (what, phase) = match event.what {
         FleetEventKind::Created => ("created", None),
-        FleetEventKind::Changed => ("changed", None),
+        FleetEventKind::Changed | FleetEventKind::Updated(_) => ("changed", None),
         FleetEventKind::Removed => ("removed", None),
         FleetEventKind::State(state) => ("state", show::state_name(state)),
         FleetEventKind::Refused => ("refused", None),
@@ -137,6 +137,7 @@ fn shown(fleet: &Fleet, event: &Event) -> EventView {
         FleetEventKind::DrainBegan => ("drain-began", None),
         FleetEventKind::WritesMayBeLost => ("writes-may-be-lost", None),
     };
+    let part = if let FleetEventKind::Updated(part) = event.what { Some(part) } else { None };
     EventView {
         revision: revision(fleet, event.index),
         at_ms: event.at.0,
@@ -146,6 +147,7 @@ fn shown(fleet: &Fleet, event: &Event) -> EventView {
         name: name(fleet, &event.subject),
         what: what.to_owned(),
         phase,
+        detail: part.map(|part| part.name().to_owned()),
     }
 }
 

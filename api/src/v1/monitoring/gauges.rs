@@ -14,6 +14,7 @@ pub fn text(fleet: &Fleet) -> Result<String, Error> {
     hosts(fleet, &metrics);
     datastores(fleet, &metrics);
     endpoints(fleet, &metrics);
+    problems(fleet, &metrics);
     exposition::text(&registry)
 }
 
@@ -81,6 +82,7 @@ fn endpoints(fleet: &Fleet, to: &FleetMetrics) {
         let name = show::endpoint_name(fleet, id);
         to.endpoint_info.set(&[&name, &id.to_string()], 1.0);
         to.endpoint_unplaced.set(&[&name], 0.0);
+        to.endpoint_violated_rules.set(&[&name], 0.0);
         for (resource, used, quota) in show::quotas(fleet, id) {
             to.endpoint_usage.set(&[&name, resource], used);
             if let Some(quota) = quota {
@@ -90,6 +92,15 @@ fn endpoints(fleet: &Fleet, to: &FleetMetrics) {
     }
     for (id, waiting) in fleet.unplaced_by_endpoint() {
         to.endpoint_unplaced.set(&[&show::endpoint_name(fleet, id)], waiting.count() as f64);
+    }
+}
+
+fn problems(fleet: &Fleet, to: &FleetMetrics) {
+    for (vm, reason) in fleet.down_vms(EndpointId::SYSTEM) {
+        to.endpoint_down.increment(&[&show::endpoint_name(fleet, vm.endpoint()), reason.name()]);
+    }
+    for (rule, _) in fleet.violated_rules(EndpointId::SYSTEM) {
+        to.endpoint_violated_rules.increment(&[&show::endpoint_name(fleet, rule.meta.endpoint)]);
     }
 }
 

@@ -1,10 +1,12 @@
-//! Finds the problems that need attention. The time does not depend on the running container VMs.
+//! Finds the problems that need attention.
 
 use crate::v1::show;
 use berth_model::availability::{Finding, Incident};
 use berth_model::view::{AttentionView, ClusterSummaryView, ReplicasView};
-use berth_model::{ContainerVm, EndpointId, VmState};
+use berth_model::{ContainerVm, EndpointId, Rule, VmState};
 use berth_scheduler::Fleet;
+use berth_scheduler_core::fleet::Downtime;
+use std::sync::Arc;
 
 const EACH_KIND_MAX: usize = 10;
 /// The share of a quota from which it is reported.
@@ -26,16 +28,16 @@ pub fn of_cell(
         clusters.iter().filter_map(|summary| cluster(fleet, summary)).collect(),
         hosts(fleet),
         datastores.collect(),
-        fleet.unplaced().filter_map(|vm| unplaced(fleet, vm)).collect(),
+        down_vms(fleet, EndpointId::SYSTEM),
+        violated_rules(fleet, EndpointId::SYSTEM),
         fleet.endpoints().filter_map(|endpoint| quota(fleet, endpoint.id)).collect(),
     ])
 }
 
 pub fn of_tenant(fleet: &Fleet, own: EndpointId) -> (Vec<AttentionView>, u64) {
-    let waiting =
-        fleet.unplaced_by_endpoint().filter(|(id, _)| *id == own).flat_map(|(_, vms)| vms);
     limited([
-        waiting.filter_map(|vm| unplaced(fleet, vm)).collect(),
+        down_vms(fleet, own),
+        violated_rules(fleet, own),
         quota(fleet, own).into_iter().collect(),
     ])
 }
@@ -123,15 +125,64 @@ fn hosts(fleet: &Fleet) -> Vec<AttentionView> {
     fleet.silences().chain(fleet.cuts()).filter(|it| !is_expected(it)).map(report).collect()
 }
 
-/// `None` while the planner has not looked at it.
-fn unplaced(fleet: &Fleet, vm: &ContainerVm) -> Option<AttentionView> {
-    let (VmState::Pending { refused: Some(why) } | VmState::Waiting { refused: Some(why), .. }) =
-        &vm.state
-    else {
-        return None;
+/// Without the container VMs of a host that has only just become unresponsive.
+fn down_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let report = |(vm, reason): (&ContainerVm, Downtime)| {
+        let (critical, summary) = describe_downtime(fleet, vm, reason)?;
+        let name = format!("{}/{}", show::endpoint_name(fleet, vm.endpoint()), vm.name);
+        Some(item(critical, "container-vm", &name, summary))
     };
-    let name = format!("{}/{}", show::endpoint_name(fleet, vm.endpoint()), vm.name);
-    Some(item(fleet.is_recovering(vm.id), "container-vm", &name, format!("not placed: {why}")))
+    fleet.down_vms(owner).into_iter().filter_map(report).collect()
+}
+
+/// Whether it is critical, and the summary.
+fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Option<(bool, String)> {
+    if let VmState::Pending { refused: Some(why) } | VmState::Waiting { refused: Some(why), .. } =
+        &vm.state
+    {
+        return Some((reason == Downtime::Recovering, format!("not placed: {why}")));
+    }
+    let exit = if let VmState::Exited { exit, .. } = &vm.state { Some(exit) } else { None };
+    let incident = || fleet.incident_of(vm.state.charged()?.0);
+    Some(match reason {
+        Downtime::Lost => {
+            let incident = incident()?;
+            let why = show::why_down(fleet, incident, vm);
+            (true, format!("down, because host {} is dead: {why}", incident.host_name))
+        }
+        Downtime::Unknown => {
+            let incident = incident().filter(|it| it.finding != Finding::Suspect)?;
+            let why = show::why_down(fleet, incident, vm);
+            (
+                true,
+                format!("may be down, because host {} is unreachable: {why}", incident.host_name),
+            )
+        }
+        Downtime::Recovering => {
+            let (incident, _) = fleet.casualty(vm.id)?;
+            let why = show::why_down(fleet, incident, vm);
+            (false, format!("failing over from host {}: {why}", incident.host_name))
+        }
+        Downtime::Failed => (
+            true,
+            format!("down, because its restart after a host failure failed: {}", exit?.error),
+        ),
+        Downtime::Restarting => {
+            let (count, code) = (vm.restarts.count, exit?.code);
+            (false, format!("keeps exiting: {count} restarts, last exit code {code}"))
+        }
+        Downtime::Unplaced => return None,
+    })
+}
+
+fn violated_rules(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
+    let report = |(rule, members): (&Arc<Rule>, usize)| {
+        let name = format!("{}/{}", show::endpoint_name(fleet, rule.meta.endpoint), rule.name);
+        let kind = rule.spec.kind.name();
+        let placements = if members == 1 { "placement violates" } else { "placements violate" };
+        item(false, "rule", &name, format!("{members} {placements} this required `{kind}` rule"))
+    };
+    fleet.violated_rules(owner).into_iter().map(report).collect()
 }
 
 fn quota(fleet: &Fleet, id: EndpointId) -> Option<AttentionView> {

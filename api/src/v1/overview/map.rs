@@ -5,6 +5,7 @@ use crate::v1::show;
 use berth_model::view::{MapHostView, MapVmView};
 use berth_model::{ContainerVm, Host, HostId, HostState, VmState};
 use berth_scheduler::Fleet;
+use berth_scheduler_core::fleet::Downtime;
 
 const VMS_MAX: usize = 48;
 
@@ -41,7 +42,9 @@ pub fn host(fleet: &Fleet, host: &Host) -> MapHostView {
 }
 
 fn state(fleet: &Fleet, host: &Host, vm: &ContainerVm) -> &'static str {
-    if matches!(host.state, HostState::Silent { .. }) {
+    if fleet.downtime_of_host(vm) == Some(Downtime::Lost) {
+        "lost"
+    } else if matches!(host.state, HostState::Silent { .. }) {
         "unknown"
     } else if fleet.is_recovering(vm.id) {
         "recovering"

@@ -17,7 +17,7 @@ use berth_model::view::{
     CallerView, ClusterSummaryView, HeadroomView, ListView, MapHostView, OverviewView,
     ReplicasView, bounds,
 };
-use berth_model::{Access, Cluster, EndpointId, Host, VmState};
+use berth_model::{Access, Cluster, EndpointId, Host};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::headroom;
 use std::collections::BTreeMap;
@@ -128,11 +128,11 @@ fn of_cell(fleet: &Fleet, replicas: Option<&ReplicasView>) -> OverviewView {
         *hosts.entry(condition.clone()).or_default() += count;
     }
     let (attention, attention_omitted) = attention::of_cell(fleet, replicas, &clusters);
-    let phases = VmState::NAMES.iter().map(|name| (*name).to_owned());
+
     OverviewView {
         cell: show::cell_name(fleet),
         hosts,
-        container_vms: phases.zip(fleet.counts()).collect(),
+        container_vms: show::container_vm_counts(fleet, EndpointId::SYSTEM),
         migrations: fleet.migrations().len() as u64,
         clusters,
         attention,
@@ -141,15 +141,11 @@ fn of_cell(fleet: &Fleet, replicas: Option<&ReplicasView>) -> OverviewView {
 }
 
 fn of_tenant(fleet: &Fleet, own: EndpointId) -> OverviewView {
-    let mut counts = BTreeMap::from(VmState::NAMES.map(|name| (name, 0)));
-    for vm in fleet.containers_of(own) {
-        *counts.entry(vm.state.name()).or_default() += 1;
-    }
     let (attention, attention_omitted) = attention::of_tenant(fleet, own);
     OverviewView {
         cell: show::cell_name(fleet),
         hosts: BTreeMap::new(),
-        container_vms: counts.into_iter().map(|(name, count)| (name.to_owned(), count)).collect(),
+        container_vms: show::container_vm_counts(fleet, own),
         migrations: fleet.migrations().filter(|one| one.endpoint == own).count() as u64,
         clusters: Vec::new(),
         attention,

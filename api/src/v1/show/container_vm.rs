@@ -7,8 +7,9 @@ use crate::translate::network::ports::external_address;
 use berth_model::availability::HaPolicy;
 use berth_model::container::StopOrder;
 use berth_model::view::{ContainerVmView, StateView};
-use berth_model::{Attachments, ContainerVm, PublishedPort, VmState};
+use berth_model::{Attachments, ContainerVm, EndpointId, PublishedPort, VmState};
 use berth_scheduler::Fleet;
+use std::collections::BTreeMap;
 
 pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
     let host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
@@ -31,6 +32,7 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
         entrypoint: vm.spec.entrypoint.clone(),
         command: vm.spec.command.clone(),
         state: state(fleet, &vm.state),
+        condition: fleet.downtime_of_host(vm).map(|it| it.name().to_owned()),
         epoch: vm.epoch.0,
         host: host.map(|id| host_name(fleet, id)),
         cluster: fleet.cluster_of(vm).map(|cluster| cluster.name.clone()),
@@ -90,4 +92,10 @@ fn state(fleet: &Fleet, state: &VmState) -> StateView {
 /// The name of a state by its position in `VmState::NAMES`.
 pub fn state_name(position: u8) -> Option<String> {
     VmState::NAMES.get(usize::from(position)).map(|name| (*name).to_owned())
+}
+
+/// The number of `owner`'s container VMs in each state.
+pub fn container_vm_counts(fleet: &Fleet, owner: EndpointId) -> BTreeMap<String, u64> {
+    let counts = fleet.reported_counts(owner).into_iter();
+    counts.map(|(name, count)| (name.to_owned(), count)).collect()
 }

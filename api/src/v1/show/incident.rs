@@ -69,7 +69,12 @@ pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> 
             says: says.map(str::to_owned),
         }
     };
-    incident.evidence.iter().map(shown).collect()
+    // The other leases were read before or after the diagnosis that a closed incident keeps.
+    let is_relevant = |seen: &&Evidence| {
+        let is_unreadable = matches!(seen.lease, LeaseStatus::Missing | LeaseStatus::Stale);
+        incident.ended.is_none() || is_unreadable || seen.supports(incident.finding)
+    };
+    incident.evidence.iter().filter(is_relevant).map(shown).collect()
 }
 
 pub(super) fn last_loss(fleet: &Fleet, id: ContainerId) -> Option<LossView> {
@@ -81,6 +86,14 @@ pub(super) fn last_loss(fleet: &Fleet, id: ContainerId) -> Option<LossView> {
         fate: fate_name(casualty.fate).to_owned(),
         fresh_delta: casualty.fresh_delta,
     })
+}
+
+/// What keeps a container VM of this incident from running.
+pub fn why_down(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
+    match incident.casualties.get(&vm.id) {
+        Some(casualty) => waits(vm, casualty).unwrap_or_else(|| "it is starting".to_owned()),
+        None => why_left(fleet, incident, vm),
+    }
 }
 
 /// Its own reason first: to arm the cluster or to release its brake would not change that.

@@ -10,8 +10,8 @@ mod supply;
 mod token;
 mod volume;
 
-pub use container_vm::{container_vm, state_name};
-pub use incident::{availability, incident};
+pub use container_vm::{container_vm, container_vm_counts, state_name};
+pub use incident::{availability, incident, why_down};
 pub use migration::{advice, host_drain, migration};
 pub use owner::{cluster, cluster_policy, endpoint, image, quotas};
 pub use reservation::{decision, demand, place, reservation, victim};
@@ -98,6 +98,7 @@ fn reason(fleet: &Fleet, refusal: &PlacementRefusal) -> String {
         | PlacementRefusal::MemoryShort { .. }
         | PlacementRefusal::DiskShort { .. }
         | PlacementRefusal::NoDatastore
+        | PlacementRefusal::DatastoreClosed { .. }
         | PlacementRefusal::ImageUnreachable
         | PlacementRefusal::LabelMissing { .. }
         | PlacementRefusal::RuleBroken { .. }

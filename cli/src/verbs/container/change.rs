@@ -1,4 +1,4 @@
-//! `berth start`, `stop` and `delete`.
+//! `berth start`, `stop`, `unpin` and `delete`.
 
 use crate::verbs::connection::Connection;
 use crate::verbs::rejection::with_host_reasons;
@@ -44,6 +44,19 @@ pub struct StopArguments {
     connection: Connection,
 }
 
+/// Remove a container VM's pins to a host and a datastore.
+///
+/// It keeps running where it is, and can then fail over and migrate.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth unpin web")]
+pub struct UnpinArguments {
+    /// Name, ID or ID prefix of the container VM.
+    container: String,
+    #[command(flatten)]
+    connection: Connection,
+}
+
 /// Delete a container VM and its disk.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
@@ -81,6 +94,13 @@ pub async fn stop(arguments: StopArguments) -> Result<()> {
     let stopped = with_host_reasons(answer)
         .with_context(|| format!("`{}` was not stopped", arguments.container))?;
     get::print(&get::CONTAINER_VMS, &stopped, arguments.connection.output)
+}
+
+pub async fn unpin(arguments: UnpinArguments) -> Result<()> {
+    let client = arguments.connection.client()?;
+    let answer = client.unpin_container_vm(&arguments.container, &WriteOptions::default()).await;
+    let unpinned = answer.with_context(|| format!("`{}` was not unpinned", arguments.container))?;
+    get::print(&get::CONTAINER_VMS, &unpinned, arguments.connection.output)
 }
 
 pub async fn delete(arguments: DeleteArguments) -> Result<()> {

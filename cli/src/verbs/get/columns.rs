@@ -437,6 +437,9 @@ fn kind(rule: &RuleKindView) -> String {
 }
 
 fn state(container: &ContainerVmView) -> String {
+    if let Some(condition) = &container.condition {
+        return condition.clone();
+    }
     if container.displaced {
         return "displaced".to_owned();
     }

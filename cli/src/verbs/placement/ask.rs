@@ -134,5 +134,10 @@ fn show_moves(answer: &WhatIfView, format: Format) -> Result<()> {
         })
         .collect();
     output::table(&["kind", "name", "from", "to"], rows)?;
+    for cluster in &answer.suspended {
+        output::line(&format!(
+            "cluster {cluster} would be braked or is disarmed: its restarts would wait for an operator"
+        ))?;
+    }
     output::line(&format!("{} can be placed, {} cannot", answer.placed, answer.refused))
 }

@@ -121,7 +121,7 @@ fn existing(container: &ContainerVmView, format: Format) -> Result<()> {
             "{} ({}) is {}{}{}",
             container.name,
             described(&container.demand),
-            container.state.phase(),
+            container.condition.as_deref().unwrap_or(container.state.phase()),
             container.host.as_ref().map_or(String::new(), |host| format!(", host {host}")),
             container
                 .datastore

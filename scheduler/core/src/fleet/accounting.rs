@@ -19,8 +19,8 @@ use super::volume::mounts::datastores_of_vm;
 use super::{ApplyContext, Fleet, hash};
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
-    Bytes, ContainerId, ContainerVm, DatastoreId, Demand, DockerAction, EndpointId, Host, HostId,
-    NumaNodes, Reservation, ReservationId, Resources, Usage, VmState,
+    Bytes, ChangedPart, ContainerId, ContainerVm, DatastoreId, Demand, DockerAction, EndpointId,
+    Host, HostId, NumaNodes, Reservation, ReservationId, Resources, Usage, VmState,
 };
 use std::sync::Arc;
 
@@ -401,14 +401,18 @@ fn event_for(before: &ContainerVm, after: &ContainerVm) -> Option<FleetEventKind
         Some(FleetEventKind::Displaced)
     } else if state_code(&before.state) != code {
         Some(FleetEventKind::State(code))
-    } else if before.datastore != after.datastore
-        || before.displaced != after.displaced
-        || before.paused != after.paused
-        || before.name != after.name
-    {
-        Some(FleetEventKind::Changed)
     } else {
-        None
+        let pause =
+            if after.paused.is_some() { ChangedPart::Paused } else { ChangedPart::Unpaused };
+        let parts = [
+            (before.name != after.name, ChangedPart::Name),
+            (before.datastore != after.datastore, ChangedPart::Datastores),
+            (before.displaced != after.displaced, ChangedPart::Preemption),
+            (before.paused != after.paused, pause),
+        ];
+        parts
+            .into_iter()
+            .find_map(|(differs, part)| differs.then_some(FleetEventKind::Updated(part)))
     }
 }
 

@@ -8,7 +8,7 @@ use super::event_reserve::EventReserve;
 use super::hash::{self, HashSum};
 use super::{ApplyContext, Fleet};
 use berth_model::event::{Event, FleetEventKind, Subject};
-use berth_model::{EndpointId, FeatureLevel, VmState};
+use berth_model::{ChangedPart, EndpointId, FeatureLevel, VmState};
 use berth_wire::planted::{self, Bug};
 use imbl::Vector;
 
@@ -110,6 +110,7 @@ pub(super) fn code(what: FleetEventKind) -> u64 {
         FleetEventKind::MigrationFailed => 34,
         FleetEventKind::DrainBegan => 35,
         FleetEventKind::WritesMayBeLost => 36,
+        FleetEventKind::Updated(part) => 0x300 | part as u64,
     }
 }
 
@@ -158,6 +159,9 @@ impl Fleet {
         if planted::is(Bug::EventDropped) && at.index.is_multiple_of(16) {
             return;
         }
+        let is_known = self.feature_level >= FeatureLevel::STATUS_DETAILS
+            || !matches!(what, FleetEventKind::Updated(_));
+        let what = if is_known { what } else { FleetEventKind::Changed };
         let event = Event { index: at.index, at: at.time, endpoint, subject, what };
         let Some(oldest) = self.events.push(event) else { return };
         if self.feature_level < FeatureLevel::TENANTS {
@@ -165,6 +169,32 @@ impl Fleet {
         } else if self.endpoints.contains_key(&oldest.endpoint) {
             self.events.reserve.keep(oldest.endpoint, oldest);
         }
+    }
+
+    pub(super) fn emit_change(
+        &mut self,
+        at: ApplyContext,
+        endpoint: EndpointId,
+        subject: Subject,
+        part: ChangedPart,
+    ) {
+        self.emit(at, endpoint, subject, FleetEventKind::Updated(part));
+    }
+
+    pub(super) fn emit_cell_change(
+        &mut self,
+        at: ApplyContext,
+        subject: Subject,
+        part: ChangedPart,
+    ) {
+        self.emit_change(at, EndpointId::SYSTEM, subject, part);
+    }
+
+    /// The event for a node's report on a known object. `part` is `None` if only measurements
+    /// changed, which is no event.
+    pub(super) fn event_of_report(&self, part: Option<ChangedPart>) -> Option<FleetEventKind> {
+        let is_old = self.feature_level < FeatureLevel::STATUS_DETAILS;
+        part.map(FleetEventKind::Updated).or(is_old.then_some(FleetEventKind::Changed))
     }
 
     /// Of an object of the cell's own.

@@ -21,6 +21,7 @@ mod cell;
 mod cluster;
 mod container;
 mod diff;
+mod downtime;
 mod endpoint;
 mod event_reserve;
 mod events;
@@ -47,9 +48,11 @@ mod volume;
 pub use cell::replica_info::ReplicaInfo;
 pub use cell::roll_call::{ORPHAN_OF, RollCall};
 pub use cluster::datastores::DatastoreProblems;
+pub(crate) use cluster::scope::is_scope;
 pub use container::departed::Departed;
 pub(crate) use container::migrations::{MigrationCandidate, immovable};
 pub use diff::Diff;
+pub use downtime::Downtime;
 pub use events::Compacted;
 pub use host_loads::{HostLoad, LoadChange};
 pub use indexes::{ClusterLoad, HostCounts};
@@ -58,6 +61,7 @@ pub use network::NetworkLocations;
 pub(crate) use network::ports::{PublishedPorts, ServingClusters};
 pub(crate) use projection::ProjectedHostLoad;
 pub use query::{Prefixed, ReservationsByHost};
+pub use volume::server_steps::FileServerStep;
 
 use auth::revocations::RevocationList;
 use auth::tokens::Tokens;
@@ -335,6 +339,7 @@ impl Fleet {
                 self.set_endpoint_labels(at, endpoint, labels)
             }
             CommandBody::KeepInUse { id } => self.keep_in_use(at, id),
+            CommandBody::UnpinContainer { id } => self.unpin_container(at, id),
             CommandBody::ReconcileFileServer { volume } => self.reconcile_file_server(at, volume),
             CommandBody::ResizeVolume { id, size } => self.resize_volume(at, id, size),
             CommandBody::SetVolumeStore { endpoint, label, store } => {

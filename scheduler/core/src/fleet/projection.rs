@@ -9,8 +9,8 @@ use super::rules::{GroupCounts, GroupKey};
 use super::{ApplyContext, Fleet, HostLoad};
 use berth_model::event::FleetEventKind;
 use berth_model::{
-    Bytes, ClusterId, DatastoreId, EndpointId, HostAllocations, HostFacts, HostId, Resources,
-    Usage, Victim, VmState,
+    Bytes, ClusterId, DatastoreId, EndpointId, HostAllocations, HostFacts, HostId, ImageId,
+    Resources, Usage, Victim, VmState,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,6 +87,16 @@ impl Fleet {
                 }
                 Victim::ContainerVm(id) => fleet.set_state(at, *id, VmState::Created),
             }
+        }
+        fleet
+    }
+
+    /// With the image on every datastore, as it would be copied to wherever it is needed.
+    pub(crate) fn with_image_everywhere(&self, endpoint: EndpointId, id: ImageId) -> Fleet {
+        let mut fleet = self.clone();
+        let owner = self.image(endpoint, id).map(|image| image.meta.endpoint);
+        if let Some(image) = owner.and_then(|owner| fleet.images.get_mut(&(id, owner))) {
+            Arc::make_mut(image).datastores = self.datastores.keys().copied().collect();
         }
         fleet
     }

@@ -131,6 +131,11 @@ impl Fleet {
         self.datastores.get(&id).map(AsRef::as_ref)
     }
 
+    /// Whether every host of the cell reaches the datastore.
+    pub fn is_reached_by_all(&self, id: DatastoreId) -> bool {
+        self.datastore(id).is_some_and(|datastore| datastore.hosts.len() == self.hosts.len())
+    }
+
     pub fn datastore_named(&self, name: &str) -> Option<&Datastore> {
         self.datastore(*self.names.datastores.get(name)?)
     }

@@ -16,8 +16,9 @@ use berth_model::change::{Answer, Change};
 use berth_model::command::{Planned, Reserve, ReserveItem};
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
-    ContainerVm, DatastoreId, Demand, EndpointId, FeatureLevel, GangId, HostId, IdempotencyKey,
-    Placement, PlacementSpec, Rejection, Reservation, ReservationId, Resources, Timestamp, Victim,
+    Bytes, ChangedPart, ContainerVm, DatastoreId, Demand, EndpointId, FeatureLevel, GangId, HostId,
+    IdempotencyKey, Placement, PlacementSpec, Rejection, Reservation, ReservationId, Resources,
+    Timestamp, Victim,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -147,14 +148,12 @@ impl Fleet {
         let host = self.host(place.host).ok_or(Rejection::NoSuchHost)?;
         let wish = AdmissionRequest {
             endpoint,
-            demand,
             matched,
-            image: None,
             delta: place.delta.map_or(Delta::Anywhere, Delta::New),
             disks: Disks::of(place),
             numa: Some(place.numa),
             load: LoadBasis::Now,
-            recovers: false,
+            ..AdmissionRequest::create(demand, None)
         };
         check_pins(demand, place)?;
         self.admit(host, &wish)
@@ -241,7 +240,7 @@ impl Fleet {
         }
         let owner = held.meta.endpoint;
         self.change_reservation(at, id, |held| held.expires_at = expires_at);
-        self.emit(at, owner, Subject::Reservation(id), FleetEventKind::Changed);
+        self.emit_change(at, owner, Subject::Reservation(id), ChangedPart::Expiry);
         Ok(Change::Extended { reservation: id })
     }
 
@@ -289,11 +288,35 @@ impl Fleet {
     ) -> Result<&Reservation, Rejection> {
         let held = self.reservation(id).ok_or(Rejection::NoSuchReservation(id))?;
         let free = !self.indexes.claims.contains_key(&id) && !held.is_for_migration();
-        if free && held.meta.endpoint == endpoint && covers(&held.wish.demand, demand) {
-            Ok(held)
-        } else {
-            Err(Rejection::OtherReservation(id))
-        }
+        let fits = match self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS {
+            true => self.is_within(held, demand),
+            false => covers(&held.wish.demand, demand),
+        };
+        let is_usable = free && held.meta.endpoint == endpoint && fits;
+        if is_usable { Ok(held) } else { Err(Rejection::OtherReservation(id)) }
+    }
+
+    /// Whether the reservation has room for the demand, and satisfies its pins. One without a delta
+    /// disk does not limit the size of that.
+    fn is_within(&self, held: &Reservation, demand: &Demand) -> bool {
+        let disk = held.place.delta.map_or(Bytes::ZERO, |_| demand.disk);
+        let request = AdmissionRequest::create(demand, None);
+        covers(&held.wish.demand, &Demand { disk, ..demand.clone() })
+            && self.host(held.place.host).is_some_and(|host| request.is_demanded(host))
+            && demand.datastore.zip(held.place.delta).is_none_or(|(own, reserved)| own == reserved)
+    }
+
+    /// The rules for a start on the reserved host. Those in which the container VM only replaces its
+    /// reservation are left out, because their counts do not change.
+    pub(crate) fn rules_for_takeover(
+        &self,
+        held: &Reservation,
+        own: &MatchedRules,
+    ) -> MatchedRules {
+        let (reserved, mut rules) =
+            (self.matched(held.meta.endpoint, &held.wish.labels), own.clone());
+        rules.required.retain(|rule| rule.scope().is_none() || !reserved.required.contains(rule));
+        rules
     }
 
     /// The reservation that a container VM is made on, if it still stands.

@@ -99,6 +99,9 @@ fn refusal_text(refusal: &PlacementRefusal) -> String {
         }
         PlacementRefusal::FailoverHost => "it is kept for the loss of another host".to_owned(),
         PlacementRefusal::FailoverShort { kept, .. } => kept.to_string(),
+        PlacementRefusal::DatastoreClosed { datastore, .. } => {
+            format!("datastore {datastore} takes no new disks")
+        }
     }
 }
 

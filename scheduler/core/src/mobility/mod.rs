@@ -18,9 +18,9 @@
 mod advice;
 mod balancer;
 mod cluster_plan;
+mod group_move;
 mod history;
 mod move_group;
-mod rack_move;
 mod round;
 #[cfg(test)]
 mod tests;
@@ -61,6 +61,21 @@ impl Mover {
     /// What is to begin now. `now` is by the clock of the fleet's stamps; once or twice a second is enough. The next
     /// call should see a fleet to which these were applied.
     pub fn plan(&mut self, fleet: &Fleet, usage: &Usage, now: Timestamp) -> Vec<MoveProposal> {
+        self.plan_with(fleet, now, |mover, round| mover.improve(round, usage))
+    }
+
+    /// The same for drains alone.
+    pub(crate) fn plan_drains(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<MoveProposal> {
+        self.plan_with(fleet, now, |_, _| {})
+    }
+
+    /// Plans the drains, and then `other_duties`.
+    fn plan_with(
+        &mut self,
+        fleet: &Fleet,
+        now: Timestamp,
+        other_duties: impl FnOnce(&mut Mover, &mut Round<'_>),
+    ) -> Vec<MoveProposal> {
         if fleet.roll_call().is_some() || fleet.check_level(FeatureLevel::AVAILABILITY).is_err() {
             return Vec::new();
         }
@@ -74,27 +89,32 @@ impl Mover {
         for (host, _) in fleet.drains().filter(|(_, drain)| drain.migrates()) {
             self.drain(&mut round, host);
         }
-        self.suspects.sweep(&mut round.ahead, now);
-        round.searches_left = SEARCHES_MAX;
-        for id in self.suspects.broken() {
-            self.attempt(&mut round, id, Round::repair);
-        }
-        round.searches_left = SEARCHES_MAX;
-        for id in self.suspects.misplaced() {
-            self.attempt(&mut round, id, Round::fail_back);
-        }
-        round.searches_left = SEARCHES_MAX;
-        let mut is_open = BTreeMap::new();
-        for (id, home) in fleet.homes() {
-            if *is_open.entry(home).or_insert_with(|| round.is_settled(home)) {
-                self.attempt(&mut round, id, |round, id| round.move_back(id, home));
-            }
-        }
-        round.searches_left = SEARCHES_MAX;
-        self.balance(&mut round, usage);
+        other_duties(self, &mut round);
         let proposals = round.proposals;
         self.record = record;
         proposals
+    }
+
+    /// Steps 2 to 4.
+    fn improve(&mut self, round: &mut Round<'_>, usage: &Usage) {
+        self.suspects.sweep(&mut round.ahead, round.now);
+        round.searches_left = SEARCHES_MAX;
+        for id in self.suspects.broken() {
+            self.attempt(round, id, Round::repair);
+        }
+        round.searches_left = SEARCHES_MAX;
+        for id in self.suspects.misplaced() {
+            self.attempt(round, id, Round::fail_back);
+        }
+        round.searches_left = SEARCHES_MAX;
+        let mut is_open = BTreeMap::new();
+        for (id, home) in round.fleet.homes() {
+            if *is_open.entry(home).or_insert_with(|| round.is_settled(home)) {
+                self.attempt(round, id, |round, id| round.move_back(id, home));
+            }
+        }
+        round.searches_left = SEARCHES_MAX;
+        self.balance(round, usage);
     }
 
     /// A proposal was refused, or nobody knows what came of it.

@@ -13,7 +13,7 @@ use berth_model::availability::{HaPolicy, Mobility};
 use berth_model::mobility::{Manner, MigrationBlocker, Move};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, Explanation, Host, HostId, PlacementRefusal, Rejection,
-    Resources, RuleKind,
+    Resources, RuleId, RuleKind,
 };
 
 /// The authority on which a group moves.
@@ -61,6 +61,8 @@ pub(super) struct MoveTarget {
     /// Of those that are not there yet.
     pub moves: Vec<Move>,
     pub penalty: Penalty,
+    /// The required rules that the group's first member would still violate there.
+    pub violated: Vec<RuleId>,
     /// For so many of them disks have to be copied.
     copies: usize,
     /// By the strategy of the cluster; the least is the best.
@@ -77,13 +79,20 @@ enum TargetRefusal {
 impl MoveTarget {
     /// Its members go to several hosts, of which this is the first one's. Preferences count for nothing there.
     pub fn of_convoy(host: HostId, moves: Vec<Move>) -> MoveTarget {
-        MoveTarget { host, moves, penalty: Penalty::default(), copies: 0, score: 0 }
+        MoveTarget {
+            host,
+            moves,
+            penalty: Penalty::default(),
+            violated: Vec::new(),
+            copies: 0,
+            score: 0,
+        }
     }
 
     /// Of two with the same, neither is worth waiting for.
-    pub fn class(&self) -> (usize, usize, u64, usize) {
+    pub fn class(&self) -> (usize, usize, usize, u64, usize) {
         let cold = self.moves.iter().filter(|one| one.manner == Manner::Cold).count();
-        (cold, self.copies, self.penalty.all, self.moves.len())
+        (self.violated.len(), cold, self.copies, self.penalty.all, self.moves.len())
     }
 }
 
@@ -99,6 +108,7 @@ impl MoveGroup {
         let is_near = |kind: &RuleKind| matches!(kind, RuleKind::Near { .. });
         let peers = rules.filter(|spoken| spoken.peer && is_near(spoken.kind()));
         let company: Vec<_> = peers.filter(|_| travellers.len() > 1).map(|one| one.key()).collect();
+
         let member = |mut traveller: MigrationCandidate| {
             traveller.matched.required.retain(|spoken| !company.contains(&spoken.key()));
             let manner = manner_of(fleet, &traveller.vm, licence);
@@ -188,7 +198,16 @@ impl MoveGroup {
                         matches!(fleet.disk_transfer(host, &one.traveller), Ok(Some(_)))
                     };
                     let copies = self.members.iter().filter(is_laden).count();
-                    found.push(MoveTarget { host: host.id, moves, penalty, copies, score });
+                    let violated = fleet.violated_on(host, self.first());
+                    let violated = violated.iter().map(|it| it.rule.id).collect();
+                    found.push(MoveTarget {
+                        host: host.id,
+                        moves,
+                        penalty,
+                        violated,
+                        copies,
+                        score,
+                    });
                 }
                 Err(TargetRefusal::Refused(refusal)) => nowhere.refuse(host.id, refusal),
                 Err(TargetRefusal::Held(position, why)) => held = held.or(Some((position, why))),

@@ -8,14 +8,14 @@
 use super::history::MigrationHistory;
 use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, host_penalty};
 use super::violations::misplacement;
-use super::{later, rack_move};
+use super::{group_move, later};
 use crate::fleet::{Fleet, immovable};
 use crate::placement::failover_capacity::{FailoverCapacity, MemberSpec};
 use berth_model::mobility::{Cause, MigrationBlocker, MigrationReason, Move};
 use berth_model::system_vm::DRAIN_WAIT_MS;
 use berth_model::{
-    ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, PlacementRefusal,
-    Rejection, Timestamp, Victim,
+    ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, Rejection,
+    Timestamp, Victim,
 };
 use std::cmp::Reverse;
 
@@ -94,16 +94,17 @@ impl<'a> Round<'a> {
         self.search(id, reason, |_, other| other.id != host, |_, _| true)
     }
 
-    /// To where no required rule stands against it.
+    /// To a host on which it violates fewer required rules, and no new one.
     pub fn repair(&mut self, id: ContainerId) -> MoveAttempt {
-        let one = self.ahead.migration_candidate(id);
-        let Some(PlacementRefusal::RuleBroken { name, kind, .. }) =
-            one.and_then(|one| self.ahead.rule_against_rest(&one))
-        else {
-            return MoveAttempt::Needless;
+        let violated = self.ahead.violated_by(id);
+        let Some(first) = violated.first() else { return MoveAttempt::Needless };
+        let text = format!("rule {} ({}) is violated", first.name, first.spec.kind.name());
+        let is_better = |_: &MoveGroup, target: &MoveTarget| {
+            target.violated.len() < violated.len()
+                && target.violated.iter().all(|id| violated.iter().any(|rule| rule.id == *id))
         };
-        let reason = MigrationReason::new(Cause::Rule, format!("rule {name} ({kind}) is violated"));
-        self.search(id, reason, |round, host| round.is_settled(host.id), |_, _| true)
+        let reason = MigrationReason::new(Cause::Rule, text);
+        self.search(id, reason, |round, host| round.is_settled(host.id), is_better)
     }
 
     /// To a host that its rules prefer.
@@ -221,25 +222,27 @@ impl<'a> Round<'a> {
             Some(drain) => party.targets_abroad(drain.to, drain.move_pinned, shunned),
             None => party.targets(|host| is_wanted(self, host), shunned),
         };
-        match targets {
+        let attempt = match targets {
             Ok(mut targets) => {
                 targets.retain(|target| is_good(&party, target));
-                self.offer(&party, targets, reason)
-            }
-            Err(rejection) if licence == MoveInitiator::Drain => {
-                let targets = rack_move::targets(&self.ahead, id);
-                let mut moves = targets.iter().take(1).flat_map(|target| &target.moves);
-                if moves.any(|one| self.record.backs_off(one.container, self.now)) {
-                    return MoveAttempt::BacksOff;
-                }
-                let tried = self.offer(&party, targets, reason);
-                if matches!(tried, MoveAttempt::Stuck(_)) {
-                    MoveAttempt::Stuck(rejection)
-                } else {
-                    tried
-                }
+                self.offer(&party, targets, reason.clone())
             }
             Err(rejection) => MoveAttempt::Stuck(rejection),
+        };
+        if licence != MoveInitiator::Drain || !matches!(attempt, MoveAttempt::Stuck(_)) {
+            return attempt;
+        }
+        let targets = group_move::targets(&self.ahead, id, drain);
+        let mut moves = targets.iter().take(1).flat_map(|target| &target.moves);
+        if moves.any(|one| self.record.backs_off(one.container, self.now)) {
+            return MoveAttempt::BacksOff;
+        }
+        match self.offer(&party, targets, reason) {
+            MoveAttempt::Stuck(_) => attempt,
+            other @ (MoveAttempt::Begun
+            | MoveAttempt::Needless
+            | MoveAttempt::Waits
+            | MoveAttempt::BacksOff) => other,
         }
     }
 

@@ -79,8 +79,7 @@ fn is_broken(fleet: &mut Fleet, id: ContainerId) -> bool {
     let is_ruled = fleet
         .container(id)
         .is_some_and(|vm| !fleet.matched(vm.endpoint(), vm.labels()).required.is_empty());
-    is_ruled
-        && fleet.migration_candidate(id).is_some_and(|one| fleet.rule_against_rest(&one).is_some())
+    is_ruled && !fleet.violated_by(id).is_empty()
 }
 
 /// Of one that fails back and that its rules would rather have on another host: those rules, and what they say against

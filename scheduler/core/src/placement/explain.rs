@@ -21,22 +21,11 @@ pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Exp
         None => Cow::Borrowed(fleet),
     };
     let matched = ask.matched(&fleet);
-    let wish = ask.wish(&matched);
     let mut explanation = Explanation::default();
-    let mut keeping = if ask.is_under_admission() {
-        FailoverCapacity::of(&fleet)
-    } else {
-        FailoverCapacity::default()
-    };
-    let mut kept_from = 0_u32;
+    let mut judge = HostJudge::new(&fleet, ask, &matched);
     // Hosts outside the endpoint's clusters are not its concern.
     for host in fleet.hosts().filter(|host| fleet.allows_cluster(ask.endpoint, host.cluster)) {
-        let judged = fleet.admit(host, &wish).and_then(|()| {
-            let judged = kept(&mut keeping, &fleet, host, ask, &matched);
-            kept_from += u32::from(judged.is_err());
-            judged
-        });
-        if let Err(refusal) = judged {
+        if let Err(refusal) = judge.admit(host) {
             explanation.considered += 1;
             *explanation.refused.entry(refusal.filter()).or_default() += 1;
             if explanation.hosts.len() < hosts_max {
@@ -44,27 +33,43 @@ pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Exp
             }
         }
     }
-    explanation.relaxation = if kept_from > 0 {
+    explanation.relaxation = if judge.has_refused_for_failover {
         // Some host passes every filter but this one.
         Some(Relaxation::WithoutAdmission)
     } else {
-        relax::smallest(&fleet, ask, &matched, !keeping.is_empty())
+        relax::smallest(&fleet, ask, &matched, !judge.failover.is_empty())
     };
     explanation
 }
 
-/// Whether what the host's cluster keeps for restarts would still be there.
-fn kept(
-    keeping: &mut FailoverCapacity,
-    fleet: &Fleet,
-    host: &Host,
-    ask: &PlacementQuery<'_>,
-    matched: &MatchedRules,
-) -> Result<(), PlacementRefusal> {
-    if keeping.is_empty() {
-        return Ok(());
+/// Checks hosts against the filters, and against the failover capacity of their clusters.
+pub(super) struct HostJudge<'a> {
+    fleet: &'a Fleet,
+    ask: &'a PlacementQuery<'a>,
+    matched: &'a MatchedRules,
+    failover: FailoverCapacity,
+    has_refused_for_failover: bool,
+}
+
+impl<'a> HostJudge<'a> {
+    pub fn new(fleet: &'a Fleet, ask: &'a PlacementQuery<'a>, matched: &'a MatchedRules) -> Self {
+        let failover = match ask.is_under_admission() {
+            true => FailoverCapacity::of(fleet),
+            false => FailoverCapacity::default(),
+        };
+        HostJudge { fleet, ask, matched, failover, has_refused_for_failover: false }
     }
-    let Some(chosen) = datastore::choose(fleet, host, ask, matched) else { return Ok(()) };
-    let newcomer = ask.newcomer(host.facts.vm_overhead, chosen.delta, &chosen.disks);
-    keeping.admit(fleet, host, &newcomer)
+
+    pub fn admit(&mut self, host: &Host) -> Result<(), PlacementRefusal> {
+        let HostJudge { fleet, ask, matched, .. } = *self;
+        fleet.admit(host, &ask.wish(matched))?;
+        if self.failover.is_empty() {
+            return Ok(());
+        }
+        let Some(chosen) = datastore::choose(fleet, host, ask, matched) else { return Ok(()) };
+        let newcomer = ask.newcomer(host.facts.vm_overhead, chosen.delta, &chosen.disks);
+        let result = self.failover.admit(fleet, host, &newcomer);
+        self.has_refused_for_failover |= result.is_err();
+        result
+    }
 }

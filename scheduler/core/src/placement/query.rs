@@ -5,6 +5,7 @@
 use super::failover_capacity::{MemberSpec, seed_of};
 use super::{AdmissionRequest, Delta, LoadBasis};
 use crate::fleet::Fleet;
+use crate::fleet::admit::Anchor;
 use crate::fleet::admit::Disks;
 use crate::fleet::rules::MatchedRules;
 use berth_model::placement::reservation::PlacementSpec;
@@ -31,6 +32,10 @@ pub struct PlacementQuery<'a> {
     pub recovers: bool,
     /// The cluster in which it was lost, whose failover policy applies.
     pub lost_in: Option<ClusterId>,
+    /// Limits the search to this cluster. Unlike a pin, it does not change which buckets `spread`
+    /// compares, so apply judges the result in the same way.
+    pub within: Option<ClusterId>,
+    pub anchor: Anchor,
 }
 
 impl<'a> PlacementQuery<'a> {
@@ -62,6 +67,8 @@ impl<'a> PlacementQuery<'a> {
             seed: 0,
             recovers,
             lost_in: None,
+            within: None,
+            anchor: Anchor::None,
         }
     }
 
@@ -101,8 +108,14 @@ impl<'a> PlacementQuery<'a> {
             Some(datastore) => PlacementQuery::start(endpoint, demand, labels, image, datastore),
         };
         let (recovers, lost_in) = (fleet.is_recovering(vm.id), fleet.lost_in(vm.id));
-        PlacementQuery { instead_of: vm.reservation, recovers, lost_in, ..ask }
+        let anchor = fleet.anchor_of(vm);
+        PlacementQuery { instead_of: vm.reservation, recovers, lost_in, anchor, ..ask }
             .with_id(vm.id.as_bytes())
+    }
+
+    /// The only cluster in which a host is sought.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.demand.cluster.or(self.within)
     }
 
     /// Whether it must leave alone what clusters keep for the loss of hosts.
@@ -156,6 +169,8 @@ impl<'a> PlacementQuery<'a> {
             numa: None,
             load: self.load,
             recovers: self.recovers,
+            origin: None,
+            anchor: self.anchor,
         }
     }
 }

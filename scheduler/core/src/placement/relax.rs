@@ -11,6 +11,7 @@
 
 use super::{AdmissionRequest, Delta, FILTERS, LoadBasis, PlacementIndex, PlacementQuery};
 use crate::fleet::Fleet;
+use crate::fleet::is_scope;
 use crate::fleet::rules::MatchedRules;
 use berth_model::container::device::DEVICES_LABEL;
 use berth_model::network::NETWORKS_LABEL;
@@ -83,7 +84,9 @@ pub fn smallest(
         offer(&mut best, relaxation, || fits(fleet, &freer) && holds(fleet, &asked));
     }
     if !keeps {
-        for (position, spoken) in matched.required.iter().enumerate() {
+        // The clusters of an endpoint or a failover policy are no rule that could be removed.
+        let rules = matched.required.iter().enumerate().filter(|(_, it)| !is_scope(&it.rule));
+        for (position, spoken) in rules {
             let mut fewer = matched.clone();
             fewer.required.remove(position);
             let freer = AdmissionRequest { matched: &fewer, ..wish };

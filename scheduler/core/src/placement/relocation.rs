@@ -5,18 +5,20 @@
 //! rules or the clusters' strategies rank another cluster higher. Images are disregarded, because
 //! the caller copies them.
 //!
-//! Does not: relocate anything in a cell with one cluster.
+//! Does not: relocate anything in a cell with one cluster, unless the planner has refused a start.
 
+use super::explain::HostJudge;
 use super::score::StrategyRank;
 use super::{Guides, PlacementQuery, scan};
 use crate::fleet::Fleet;
-use crate::fleet::admit::{AdmissionRequest, Delta, LoadBasis};
+use crate::fleet::admit::Anchor;
+use crate::fleet::admit::{Delta, LoadBasis};
 use berth_model::command::Relocation;
 use berth_model::endpoint_policy::CLUSTER_LABEL;
 use berth_model::volume::DEFAULT_STORE;
 use berth_model::{
     Cluster, ClusterId, ContainerSpec, ContainerVm, DatastoreId, Demand, EndpointId, Explanation,
-    FeatureLevel, Host, Placement, Volume,
+    FeatureLevel, Host, Placement, Victim, Volume,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,14 +27,19 @@ type Rank = (u32, StrategyRank);
 
 /// The relocation to apply before the first start. `was_refused`: the planner has found no host.
 pub fn for_start(fleet: &Fleet, vm: &ContainerVm, was_refused: bool) -> Option<Relocation> {
-    let delta = vm.datastore.filter(|_| is_possible(fleet) && fleet.is_relocatable(vm))?;
+    let is_last_resort = was_refused && fleet.feature_level() >= FeatureLevel::UNUSED_DELTAS;
+    let may_relocate = (is_possible(fleet) || is_last_resort) && fleet.is_relocatable(vm);
+    let delta = vm.datastore.filter(|_| may_relocate)?;
     let ask = PlacementQuery { image: None, ..PlacementQuery::of_container(fleet, vm) };
     let here = best_rank(fleet, &ask, delta).filter(|_| !was_refused);
     let strategies = fleet.clusters_of(vm.endpoint()).map(|it| it.policy.strategy.into());
     if here.is_some_and(|here| Some(here) == strategies.min().map(|best| (0, best))) {
         return None;
     }
-    let fleet = &fleet.without_disk_quota(vm.endpoint());
+    let fleet = &match fleet.feature_level() >= FeatureLevel::UNUSED_DELTAS {
+        true => fleet.without_delta(vm),
+        false => fleet.without_disk_quota(vm.endpoint()),
+    };
     let anywhere = PlacementQuery { delta: Delta::Anywhere, ..ask };
     let (rank, place, volumes) = search(fleet, &anywhere, &disk_volumes(fleet, &vm.spec))?;
     let stays = fleet.host(place.host)?.facts.datastores.contains_key(&delta);
@@ -68,13 +75,25 @@ pub fn for_create(
 pub fn room_by_cluster(fleet: &Fleet, vm: &ContainerVm) -> Vec<(ClusterId, Option<Explanation>)> {
     let demand =
         Demand { cluster: None, datastore: None, disks: Vec::new(), ..vm.spec.demand.clone() };
-    let matched = fleet.matched(vm.endpoint(), vm.labels());
-    let request = AdmissionRequest::run(&demand, None).by(EndpointId::SYSTEM, &matched);
+    let ask = PlacementQuery {
+        endpoint: EndpointId::SYSTEM,
+        demand: &demand,
+        image: None,
+        delta: Delta::Anywhere,
+        load: LoadBasis::Now,
+        anchor: Anchor::None,
+        ..PlacementQuery::of_container(fleet, vm)
+    };
+    let matched = PlacementQuery::of_container(fleet, vm).matched(fleet);
+    let itself = vm.reservation.map(Victim::Reservation).into_iter();
+    let freed = fleet.without(&Vec::from_iter(itself.chain([Victim::ContainerVm(vm.id)])));
+    let freed = freed.without_delta(vm);
+    let mut judge = HostJudge::new(&freed, &ask, &matched);
     let own = vm.state.charged().map(|(host, _)| host);
-    let refusal = |cluster: ClusterId| {
+    let mut refusal = |cluster: ClusterId| {
         let mut explanation = Explanation::default();
-        for host in fleet.hosts_of(cluster) {
-            let refusal = fleet.admit(host, &request).err().filter(|_| own != Some(host.id))?;
+        for host in freed.hosts_of(cluster) {
+            let refusal = judge.admit(host).err().filter(|_| own != Some(host.id))?;
             explanation.refuse(host.id, refusal);
         }
         Some(explanation)

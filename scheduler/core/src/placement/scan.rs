@@ -5,25 +5,27 @@
 //!
 //! Does not: keep any state.
 
+use super::AdmissionRequest;
 use super::datastore::{self, ChosenDatastores};
 use super::failover_capacity::FailoverCapacity;
 use super::score::{self, HostFill, Score};
 use super::{DatastoreScore, Delta, Guides, LoadBasis, PlacementQuery};
-use crate::fleet::rules::{MatchedRules, PlacementBuckets, breaks, cost, host_breaks};
+use crate::fleet::rules::{MatchedRules, cost};
 use crate::fleet::{Fleet, HostLoad};
 use berth_model::cluster::Strategy;
 use berth_model::cluster::host::NumaNodes;
 use berth_model::placement::reservation::{Placement, Victim};
-use berth_model::{
-    Datastore, DatastoreId, Host, HostId, ReservationId, Resources, RuleKind, Scope,
-};
+use berth_model::{Datastore, DatastoreId, FeatureLevel, Host, HostId, Reservation, Resources};
 use std::cmp::Reverse;
 
-/// The best host, and the best datastores on it. One that takes over a reservation gets the place
-/// that this holds.
+/// The best host, and the best datastores on it. One that takes over a reservation gets the reserved
+/// host, or the best other host if that no longer admits it.
 pub fn decide(fleet: &Fleet, guides: &Guides, ask: &PlacementQuery<'_>) -> Option<Placement> {
     if let Some(id) = ask.instead_of.filter(|id| fleet.reservation(*id).is_some()) {
-        return decide_on_reservation(fleet, ask, id);
+        let freed = fleet.without(&[Victim::Reservation(id)]);
+        let reserved =
+            fleet.reservation(id).and_then(|held| decide_on_reservation(&freed, ask, held));
+        return reserved.or_else(|| decide_among(&freed, guides, ask, |_| true));
     }
     decide_among(fleet, guides, ask, |_| true)
 }
@@ -37,7 +39,8 @@ pub fn decide_among(
 ) -> Option<Placement> {
     let matched = ask.matched(fleet);
     let wish = ask.wish(&matched);
-    let admitted = fleet.hosts().filter(|host| wanted(host.id) && fleet.admit(host, &wish).is_ok());
+    let hosts = fleet.hosts().filter(|host| ask.within.is_none_or(|only| only == host.cluster));
+    let admitted = hosts.filter(|host| wanted(host.id) && fleet.admit(host, &wish).is_ok());
     let scored = admitted.filter_map(|host| {
         let chosen = datastore::choose(fleet, host, ask, &matched)?;
         let score = host_score(fleet, guides, host, ask, &matched, &chosen);
@@ -66,18 +69,19 @@ pub fn decide_among(
     Some(Placement { host: host.id, numa, delta: chosen.delta, disks: chosen.disks })
 }
 
-/// The place that a reservation holds, if its host would have it without the reservation.
+/// The reserved placement, if its host admits the request. `freed` is without the reservation.
 fn decide_on_reservation(
-    fleet: &Fleet,
+    freed: &Fleet,
     ask: &PlacementQuery<'_>,
-    id: ReservationId,
+    held: &Reservation,
 ) -> Option<Placement> {
-    let held = fleet.reservation(id)?;
-    let host = fleet.host(held.place.host)?;
-    let matched = ask.matched(fleet);
-    let freed = fleet.without(&[Victim::Reservation(id)]);
-    let freed_host = freed.host(host.id)?;
-    freed.admit(freed_host, &ask.wish(&matched)).ok()?;
+    let (host, matched) = (freed.host(held.place.host)?, ask.matched(freed));
+    let remaining = freed.rules_for_takeover(held, &matched);
+    let request = match freed.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS {
+        true => ask.wish(&remaining).already_allocated(),
+        false => ask.wish(&matched),
+    };
+    freed.admit(host, &AdmissionRequest { numa: Some(held.place.numa), ..request }).ok()?;
     let delta = match ask.delta {
         Delta::Placed(id) | Delta::New(id) => Some(id),
         Delta::Anywhere => held.place.delta,
@@ -85,23 +89,25 @@ fn decide_on_reservation(
     Some(Placement { delta, ..held.place.clone() })
 }
 
-/// The best datastore for the delta of one that is to be created.
+/// The best datastore for the delta of one that is to be created. With a reservation, the reserved
+/// datastore comes first, and then those that the reserved host reaches.
 pub fn decide_datastore(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<DatastoreId> {
-    if let Some(id) = ask.instead_of.filter(|id| fleet.reservation(*id).is_some()) {
-        let freed = fleet.without(&[Victim::Reservation(id)]);
-        return decide_datastore(&freed, &PlacementQuery { instead_of: None, ..*ask });
-    }
+    let held = ask.instead_of.and_then(|id| fleet.reservation(id));
+    let freed = held.map(|held| fleet.without(&[Victim::Reservation(held.id)]));
+    let fleet = freed.as_ref().unwrap_or(fleet);
     let matched = ask.matched(fleet);
     let pinned = match ask.delta {
         Delta::New(datastore) | Delta::Placed(datastore) => Some(datastore),
         Delta::Anywhere => None,
     };
-    fleet
-        .datastores()
-        .filter(|datastore| pinned.is_none_or(|pinned| pinned == datastore.id))
-        .filter_map(|datastore| datastore_score(fleet, datastore, ask, &matched))
-        .min()
-        .map(|score| score.datastore)
+    let rank = |datastore: &Datastore| {
+        let distance = held.map(|Reservation { place, .. }| {
+            (place.delta != Some(datastore.id), !datastore.hosts.contains(&place.host))
+        });
+        Some((distance, datastore_score(fleet, datastore, ask, &matched)?))
+    };
+    let candidates = fleet.datastores().filter(|it| pinned.is_none_or(|pinned| pinned == it.id));
+    candidates.filter_map(rank).min().map(|(_, score)| score.datastore)
 }
 
 fn host_score(
@@ -135,35 +141,9 @@ pub(crate) fn penalty(
     matched: &MatchedRules,
 ) -> u32 {
     let wish = ask.wish(matched);
-    let costs = matched.preferred.iter().map(|spoken| {
-        let broken = match spoken.scope() {
-            None => {
-                let cluster = fleet.cluster(host.cluster).map_or("", |c| c.name.as_str());
-                host_breaks(spoken, host, cluster)
-            }
-            Some(Scope::Datastore) => 0,
-            Some(_) if ask.load == LoadBasis::Ever => 0,
-            Some(scope) => {
-                let bucket = fleet.bucket(host, scope);
-                let place = bucket.as_ref().map(std::slice::from_ref);
-                let place = place.map_or(PlacementBuckets::Nowhere, PlacementBuckets::In);
-                let group = fleet.group_of(spoken);
-                let least = match spoken.kind() {
-                    RuleKind::Spread { .. } => fleet.least(spoken, group, &wish),
-                    RuleKind::Together { .. }
-                    | RuleKind::Apart { .. }
-                    | RuleKind::AtMost { .. }
-                    | RuleKind::Near { .. }
-                    | RuleKind::Away { .. }
-                    | RuleKind::Hosts { .. }
-                    | RuleKind::Datastores { .. } => 0,
-                };
-                breaks(spoken, group, place, least)
-            }
-        };
-        cost(spoken, broken)
-    });
-    costs.fold(0, u32::saturating_add)
+    let rules = matched.preferred.iter();
+    let rules = rules.filter(|rule| ask.load == LoadBasis::Now || rule.scope().is_none());
+    rules.map(|rule| cost(rule, fleet.breaks_on(host, rule, &wish))).fold(0, u32::saturating_add)
 }
 
 fn datastore_score(

@@ -5,12 +5,13 @@
 //! covering problem in a few dimensions. It is searched exhaustively by number of victims for up to
 //! [`STEPS_MAX`] steps, after which the largest are chosen first.
 //!
-//! Guarantees: without the victims, the host passes every filter.
+//! Guarantees: without the victims, the host passes every filter, admission control included.
 //!
 //! Does not: preempt for anything but capacity (CPU, memory, reserved memory, countable resources,
 //! NUMA nodes). A reservation never preempts container VMs, because it could not wait for them to
 //! stop.
 
+use super::failover_capacity::FailoverCapacity;
 use super::{Delta, PlacementQuery, datastore, score};
 use crate::fleet::Fleet;
 use crate::fleet::rules::MatchedRules;
@@ -64,10 +65,18 @@ pub fn displace(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<(Placement, V
         }
     }
     found.sort_by(|a, b| (a.0, score::host_order(a.1)).cmp(&(b.0, score::host_order(b.1))));
-    found.into_iter().take(TRIES_MAX).find_map(|(_, host, victims)| {
-        let place = place_without(fleet, host, ask, &matched, &victims)?;
-        Some((place, victims))
-    })
+    found.truncate(TRIES_MAX);
+    let attempt = |host, victims: Vec<Victim>| {
+        Some((place_without(fleet, host, ask, &matched, &victims)?, victims))
+    };
+    // A rule, a quota or a NUMA node can make a more costly victim the only one that helps.
+    let any_single = || {
+        found.iter().find_map(|(_, host, _)| {
+            let singles = candidates(fleet, (host, held.on(host)), ask).into_iter();
+            singles.take(TRIES_MAX).find_map(|one| attempt(host, vec![one.victim]))
+        })
+    };
+    found.iter().find_map(|(_, host, victims)| attempt(host, victims.clone())).or_else(any_single)
 }
 
 fn preempts(fleet: &Fleet, host: &Host) -> bool {
@@ -290,6 +299,10 @@ fn place_without(
     let host = freed.host(host.id)?;
     freed.admit(host, &ask.wish(matched)).ok()?;
     let chosen = datastore::choose(&freed, host, ask, matched)?;
+    if ask.is_under_admission() {
+        let newcomer = ask.newcomer(host.facts.vm_overhead, chosen.delta, &chosen.disks);
+        FailoverCapacity::of(&freed).admit(&freed, host, &newcomer).ok()?;
+    }
     let numa = match ask.demand.numa {
         Some(_) => freed.choose_numa(host, ask.demand)?,
         None => NumaNodes::NONE,

@@ -8,35 +8,33 @@
 //! proposed only if it differs from the recorded one. All state here can be lost: a new planner
 //! decides the same.
 
-use super::affinity_groups::{self, AffinityGroups};
+use super::draft::awaited_server;
+
 use super::draft::{
-    DraftPlan, OpenItem, OpenPlan, VmAgeOrder, VmClass, class_of, has_left, is_unplaced, order_of,
-    recorded_refusal, shows, start_at,
+    DraftPlan, OpenItem, OpenPlan, VmAgeOrder, VmClass, has_left, is_unplaced, order_of,
+    recorded_refusal, shows,
 };
 use super::fair::FairQueue;
-use super::parked::{Parked, ParkedRefusal};
+use super::parked::Parked;
 use super::preemption::Preemptions;
-use super::relocating::after_failures;
-use super::requeue::{ChangeKinds, RequeueTriggers};
+use super::requeue::RequeueTriggers;
 use super::{Plan, Share};
 use crate::fleet::Fleet;
-use crate::placement::{PlacementIndex, PlacementQuery, Ticket};
-use berth_model::command::{Decision, PlaceItem};
-use berth_model::{ContainerId, ContainerVm, Explanation, Placement, Rejection, VmState};
+use crate::placement::{PlacementIndex, Ticket};
+use berth_model::command::Decision;
+use berth_model::{ContainerId, ContainerVm, Explanation, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Most decisions of one plan: one command must stay small, and others want the log too.
 pub const ITEMS_MAX: usize = 256;
-/// Classes explained in one plan: each explanation looks at every host.
-const EXPLANATIONS_MAX: usize = 8;
 
 /// A container VM in the queue: since when it has waited, and whether it represents its class.
 #[derive(Clone, Debug)]
-struct QueuedVm {
+pub(super) struct QueuedVm {
     /// Of the caller's clock.
-    since: u64,
-    class: Option<Arc<VmClass>>,
+    pub since: u64,
+    pub class: Option<Arc<VmClass>>,
 }
 
 /// The outcome of a proposed plan.
@@ -51,22 +49,26 @@ pub enum PlanOutcome<'a> {
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Planner {
-    share: Share,
-    mirror: Option<PlacementIndex>,
+    pub(super) share: Share,
+    pub(super) mirror: Option<PlacementIndex>,
     /// Tickets were given back that the mirror still counts.
     stale: bool,
     queue: FairQueue<VmAgeOrder, QueuedVm>,
-    parked: Parked<Arc<VmClass>, VmAgeOrder, QueuedVm>,
+    pub(super) parked: Parked<Arc<VmClass>, VmAgeOrder, QueuedVm>,
     /// Where each refused one is parked.
-    parked_in: BTreeMap<ContainerId, Arc<VmClass>>,
-    hopes: RequeueTriggers,
-    open: BTreeMap<u64, OpenPlan>,
+    pub(super) parked_in: BTreeMap<ContainerId, Arc<VmClass>>,
+    pub(super) hopes: RequeueTriggers,
+    pub(super) open: BTreeMap<u64, OpenPlan>,
     last_number: u64,
     /// In an open plan: nothing else is decided about them.
-    busy: BTreeMap<ContainerId, u64>,
-    displacing: Preemptions,
+    pub(super) busy: BTreeMap<ContainerId, u64>,
+    pub(super) displacing: Preemptions,
     /// Clients whose file server has no host yet, and since when they have waited.
     dependents: BTreeMap<ContainerId, u64>,
+    /// How many decisions about each container VM apply has rejected in a row.
+    pub(super) rejections: BTreeMap<ContainerId, u32>,
+    /// The open plan that must be settled before the next decision.
+    barrier: Option<u64>,
 }
 
 impl Planner {
@@ -81,7 +83,10 @@ impl Planner {
     pub fn plan(&mut self, fleet: &Arc<Fleet>, now: u64) -> Plan {
         self.follow(fleet, now);
         let mut draft = DraftPlan::new(self.last_number + 1, fleet);
-        while draft.items.len() < ITEMS_MAX {
+        if self.barrier.is_some() {
+            return Plan { planned_at: fleet.index(), ..Plan::default() };
+        }
+        while draft.items.len() < ITEMS_MAX && !draft.is_barrier {
             let Some((order, waiting)) = self.queue.pop() else { break };
             let fleet = Arc::clone(fleet);
             match fleet.container(order.1) {
@@ -117,6 +122,7 @@ impl Planner {
         now: u64,
     ) -> u64 {
         let Some(mut open) = self.open.remove(&number) else { return 0 };
+        self.barrier.take_if(|barrier| *barrier == number);
         let applied = matches!(outcome, PlanOutcome::Applied(_));
         for item in &mut open.items {
             let displaces = matches!(item.item.decision, Decision::Displace { .. });
@@ -133,7 +139,17 @@ impl Planner {
             };
             self.busy.remove(&item.container);
             let taken = matches!(answer, Some(Ok(_)));
-            conflicts += u64::from(matches!(answer, Some(Err(_))));
+            let is_refusal = matches!(item.decision, Decision::Nowhere(_));
+            match answer {
+                Some(Err(_)) => {
+                    conflicts += 1;
+                    if fleet.container(item.container).is_some_and(is_unplaced) {
+                        *self.rejections.entry(item.container).or_default() += 1;
+                    }
+                }
+                Some(Ok(_)) if !is_refusal => drop(self.rejections.remove(&item.container)),
+                Some(Ok(_)) | None => {}
+            }
             if let Some(ticket) = ticket {
                 // Only a displacement that was applied has its ticket still.
                 if taken {
@@ -212,8 +228,15 @@ impl Planner {
         }
     }
 
+    /// Its placement index, on `fleet`.
+    pub(crate) fn into_index(self, fleet: &Arc<Fleet>) -> PlacementIndex {
+        let Some(mut index) = self.mirror else { return PlacementIndex::new(Arc::clone(fleet)) };
+        index.sync(fleet);
+        index
+    }
+
     /// Forgets what was given back.
-    fn refresh(&mut self) {
+    pub(super) fn refresh(&mut self) {
         if std::mem::take(&mut self.stale)
             && let Some(mirror) = &mut self.mirror
         {
@@ -241,7 +264,7 @@ impl Planner {
         }
     }
 
-    fn push(&mut self, vm: &ContainerVm, waiting: QueuedVm) -> Option<QueuedVm> {
+    pub(super) fn push(&mut self, vm: &ContainerVm, waiting: QueuedVm) -> Option<QueuedVm> {
         let priority = vm.spec.demand.priority;
         self.queue.push(priority, vm.endpoint(), order_of(vm), waiting)
     }
@@ -256,13 +279,14 @@ impl Planner {
 
     /// It is gone; what waits for the same has its place in the line.
     fn forget(&mut self, id: ContainerId, before: &Fleet) {
+        self.rejections.remove(&id);
         let Some(class) = self.parked_in.remove(&id) else { return };
         if let Some(vm) = before.container(id) {
             self.parked.remove(&class, &order_of(vm));
         }
     }
 
-    fn ask_next(&mut self, class: Option<&Arc<VmClass>>) {
+    pub(super) fn ask_next(&mut self, class: Option<&Arc<VmClass>>) {
         let Some(class) = class else { return };
         let Some((order, waiting)) = self.parked.next(class) else { return };
         self.parked_in.remove(&order.1);
@@ -290,140 +314,9 @@ impl Planner {
         self.ask_next(waiting.class.as_ref());
     }
 
-    /// Decides about one. False if this plan is full in another way than by items.
-    fn decide(&mut self, vm: &ContainerVm, waiting: QueuedVm, draft: &mut DraftPlan) -> bool {
-        self.refresh();
-        let Some(mirror) = &mut self.mirror else { return false };
-        let ask = PlacementQuery::of_container(&draft.fleet, vm);
-        let decided = match vm.datastore {
-            None => mirror.decide_datastore(&ask).map(|datastore| {
-                let ticket = mirror.take_datastore(&ask, datastore);
-                (Decision::Datastore(datastore), ticket)
-            }),
-            Some(_) => {
-                if let Some(place) =
-                    after_failures(mirror, &ask, vm).or_else(|| mirror.decide_at_home(&ask))
-                {
-                    if affinity_groups::is_first(&draft.fleet, &mirror.matched(&ask)) {
-                        self.decide_affinity_group(vm, place, &waiting, draft);
-                        return true;
-                    }
-                    Some((start_at(&draft.fleet, vm, &place), mirror.take(&ask, &place)))
-                } else {
-                    let displaced = mirror.displace(&ask).filter(|(place, _)| {
-                        self.displacing.may_begin(place.host) && !draft.displaces_on(place.host)
-                    });
-                    displaced.map(|(place, victims)| {
-                        let decision = Decision::Displace { host: place.host, victims };
-                        (decision, mirror.take(&ask, &place))
-                    })
-                }
-            }
-        };
-        match decided {
-            Some((decision, ticket)) => {
-                let class = waiting.class.clone();
-                self.add(draft, vm, decision, Some(ticket), waiting.since);
-                self.ask_next(class.as_ref());
-                true
-            }
-            None => self.refuse(vm, waiting, draft),
-        }
-    }
-
-    /// For one that others have to follow, and that would go to `best` if it were alone. They are decided with it,
-    /// before anything else takes their room.
-    fn decide_affinity_group(
-        &mut self,
-        vm: &ContainerVm,
-        best: Placement,
-        waiting: &QueuedVm,
-        draft: &mut DraftPlan,
-    ) {
-        let fleet = Arc::clone(&draft.fleet);
-        let mut all =
-            draft.companies.get_or_insert_with(|| AffinityGroups::of(&fleet)).take(&fleet, vm);
-        all.retain(|id| !self.busy.contains_key(id));
-        let Some(mirror) = &mut self.mirror else { return };
-        let (ask, mut place) = (PlacementQuery::of_container(&fleet, vm), best);
-        if all.len() > 1 {
-            let ahead = draft.ahead(&self.open);
-            let takes_all = |host| affinity_groups::takes_all(ahead, host, &all);
-            if !takes_all(place.host) {
-                place = mirror.decide_among(&ask, takes_all).unwrap_or(place);
-            }
-        }
-        let ticket = mirror.take(&ask, &place);
-        self.add(draft, vm, start_at(&fleet, vm, &place), Some(ticket), waiting.since);
-        self.ask_next(waiting.class.as_ref());
-        for other in all.iter().skip(1).filter_map(|id| fleet.container(*id)) {
-            let is_queued = self.share.holds(other.id)
-                && !self.parked_in.contains_key(&other.id)
-                && !self.displacing.waits(other.id)
-                && awaited_server(&fleet, other).is_none();
-            let is_next = other.spec.demand.priority >= vm.spec.demand.priority;
-            let ask = PlacementQuery::of_container(&fleet, other);
-            if is_queued
-                && is_next
-                && draft.items.len() < ITEMS_MAX
-                && let Some(mirror) = &mut self.mirror
-                && let Some(place) = mirror.decide(&ask)
-            {
-                let ticket = mirror.take(&ask, &place);
-                self.add(
-                    draft,
-                    other,
-                    start_at(&fleet, other, &place),
-                    Some(ticket),
-                    waiting.since,
-                );
-            }
-        }
-    }
-
-    fn refuse(&mut self, vm: &ContainerVm, waiting: QueuedVm, draft: &mut DraftPlan) -> bool {
-        let class = waiting.class.clone().unwrap_or_else(|| Arc::new(class_of(&draft.fleet, vm)));
-        let explanation = match draft.explained.get(&class) {
-            Some(explanation) => explanation.clone(),
-            None if draft.explained.len() == EXPLANATIONS_MAX => {
-                self.push(vm, waiting);
-                draft.more = true;
-                return false;
-            }
-            None => {
-                let explanation = draft.explain(&self.open, vm);
-                draft.explained.insert(Arc::clone(&class), explanation.clone());
-                explanation
-            }
-        };
-        let kinds = ChangeKinds::that_help(&explanation);
-        let refused = ParkedRefusal { endpoint: vm.endpoint(), kinds, at: self.hopes.now() };
-        let parked = QueuedVm { since: waiting.since, class: None };
-        self.parked.park(Arc::clone(&class), refused, order_of(vm), parked);
-        self.parked_in.insert(vm.id, class);
-        draft.refusals.push(explanation.clone());
-        if recorded_refusal(vm) != Some(&explanation) {
-            self.add(draft, vm, Decision::Nowhere(explanation), None, waiting.since);
-        }
-        true
-    }
-
-    fn add(
-        &mut self,
-        draft: &mut DraftPlan,
-        vm: &ContainerVm,
-        decision: Decision,
-        ticket: Option<Ticket>,
-        since: u64,
-    ) {
-        let item = PlaceItem { container: vm.id, decision };
-        draft.note(&item);
-        self.busy.insert(vm.id, draft.number);
-        draft.items.push(OpenItem { item, ticket, since });
-    }
-
     fn finish(&mut self, draft: DraftPlan) -> Plan {
-        let DraftPlan { number, fleet, items, refusals, more, .. } = draft;
+        let DraftPlan { number, fleet, items, refusals, more, disagreements, is_barrier, .. } =
+            draft;
         let plan = Plan {
             number,
             planned_at: fleet.index(),
@@ -431,28 +324,22 @@ impl Planner {
             items: items.iter().map(|open| open.item.clone()).collect(),
             refusals,
             more: more || !self.queue.is_empty(),
+            disagreements,
         };
         if !items.is_empty() {
             self.last_number = number;
+            self.barrier = is_barrier.then_some(number);
             self.open.insert(number, OpenPlan { items });
         }
         plan
     }
 
-    fn drop_ticket(&mut self, ticket: Ticket) {
+    pub(super) fn drop_ticket(&mut self, ticket: Ticket) {
         if let Some(mirror) = &mut self.mirror {
             mirror.settle(ticket);
             self.stale = true;
         }
     }
-}
-
-/// A file server that needs a host before `vm` gets one.
-fn awaited_server<'a>(fleet: &'a Fleet, vm: &ContainerVm) -> Option<&'a ContainerVm> {
-    if !matches!(vm.state, VmState::Waiting { .. }) {
-        return None;
-    }
-    fleet.file_servers_of(vm).find(|server| is_unplaced(server))
 }
 
 /// The server's refusal, unless the client has it already.

@@ -2,11 +2,13 @@
 
 use super::affinity_groups::AffinityGroups;
 use crate::fleet::Fleet;
+use crate::fleet::admit::Anchor;
+use crate::placement::failover_capacity::{FailoverCapacity, restart_targets};
 use crate::placement::{PlacementQuery, Ticket, explain};
 use berth_model::command::{Decision, PlaceItem};
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId,
-    ImageId, Placement, ReservationId, VmState,
+    ImageId, Placement, Rejection, Reservation, ReservationId, Victim, VmState,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +27,8 @@ pub(super) struct VmClass {
     labels: BTreeMap<String, String>,
     reservation: Option<ReservationId>,
     lost_in: Option<ClusterId>,
+    anchor: Anchor,
+    has_unused_delta: bool,
 }
 
 /// A plan whose outcome is not known yet.
@@ -47,6 +51,31 @@ pub(super) fn start_at(fleet: &Fleet, vm: &ContainerVm, place: &Placement) -> De
         Decision::Host { host, epoch }
     } else {
         Decision::Bound { host, epoch, numa }
+    }
+}
+
+/// Whether the decision frees capacity or changes the counts of rules in a way that its ticket does
+/// not show.
+pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -> bool {
+    let held = vm.reservation.and_then(|id| fleet.reservation(id));
+    let has_other_rules = |held: &Reservation| {
+        fleet.matched(vm.endpoint(), vm.labels()) != fleet.matched(vm.endpoint(), &held.wish.labels)
+    };
+    match decision {
+        Decision::Datastore(id) => {
+            let has_volumes = !vm.spec.demand.disks.is_empty();
+            vm.datastore.is_some()
+                || held.is_some_and(|it| {
+                    it.place.delta != Some(*id) || has_volumes || has_other_rules(it)
+                })
+        }
+        Decision::Host { host, .. } | Decision::Bound { host, .. } => {
+            held.is_some_and(|it| it.place.host != *host || has_other_rules(it))
+        }
+        Decision::Displace { victims, .. } => {
+            victims.iter().any(|victim| matches!(victim, Victim::Reservation(_)))
+        }
+        Decision::Nowhere(_) => false,
     }
 }
 
@@ -76,6 +105,13 @@ pub(super) struct DraftPlan {
     pub items: Vec<OpenItem>,
     pub refusals: Vec<Explanation>,
     pub more: bool,
+    /// See [`super::Plan::disagreements`].
+    pub disagreements: Vec<(ContainerId, Rejection)>,
+    /// Its last item frees something that the placement index cannot foresee, so no decision may
+    /// follow before the plan is settled.
+    pub is_barrier: bool,
+    /// Built when the first failover from a cluster is decided.
+    restart_targets: BTreeMap<ClusterId, BTreeMap<ContainerId, HostId>>,
     pub explained: BTreeMap<Arc<VmClass>, Explanation>,
     /// Built when the first member of an affinity group is decided.
     pub companies: Option<AffinityGroups>,
@@ -92,6 +128,9 @@ impl DraftPlan {
             items: Vec::new(),
             refusals: Vec::new(),
             more: false,
+            disagreements: Vec::new(),
+            is_barrier: false,
+            restart_targets: BTreeMap::new(),
             explained: BTreeMap::new(),
             companies: None,
             ahead: None,
@@ -115,6 +154,35 @@ impl DraftPlan {
     pub fn explain(&mut self, open: &BTreeMap<u64, OpenPlan>, vm: &ContainerVm) -> Explanation {
         let ahead = self.ahead(open);
         explain(ahead, &PlacementQuery::of_container(ahead, vm), Explanation::HOSTS_MAX)
+    }
+
+    /// The host that the restart plan of its cluster has for a container VM that is failing over.
+    pub fn restart_target(
+        &mut self,
+        open: &BTreeMap<u64, OpenPlan>,
+        vm: &ContainerVm,
+    ) -> Option<HostId> {
+        let fleet = Arc::clone(&self.fleet);
+        let cluster = fleet.cluster(fleet.lost_in(vm.id)?)?;
+        if !FailoverCapacity::is_asked(&cluster.policy.admission) {
+            return None;
+        }
+        if !self.restart_targets.contains_key(&cluster.id) {
+            let targets = restart_targets(self.ahead(open), cluster);
+            self.restart_targets.insert(cluster.id, targets);
+        }
+        self.restart_targets.get(&cluster.id)?.get(&vm.id).copied()
+    }
+
+    /// What apply would say to the decision, after all earlier ones.
+    pub fn verify(
+        &mut self,
+        open: &BTreeMap<u64, OpenPlan>,
+        container: ContainerId,
+        decision: Decision,
+    ) -> Result<(), Rejection> {
+        let mut ahead = self.ahead(open).clone();
+        ahead.place_at(ahead.index(), PlaceItem { container, decision }).map(drop)
     }
 
     pub fn ahead(&mut self, open: &BTreeMap<u64, OpenPlan>) -> &Fleet {
@@ -157,5 +225,15 @@ pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> VmClass {
         labels: vm.labels().clone(),
         reservation: vm.reservation,
         lost_in: fleet.lost_in(vm.id),
+        anchor: fleet.anchor_of(vm),
+        has_unused_delta: fleet.has_unused_delta(vm),
     }
+}
+
+/// A file server that needs a host before `vm` gets one.
+pub(super) fn awaited_server<'a>(fleet: &'a Fleet, vm: &ContainerVm) -> Option<&'a ContainerVm> {
+    if !matches!(vm.state, VmState::Waiting { .. }) {
+        return None;
+    }
+    fleet.file_servers_of(vm).find(|server| is_unplaced(server))
 }

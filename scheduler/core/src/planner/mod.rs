@@ -14,6 +14,7 @@
 
 mod affinity_groups;
 mod containers;
+mod decide;
 mod draft;
 mod fair;
 mod parked;
@@ -27,7 +28,7 @@ mod tests;
 pub use containers::{ITEMS_MAX, PlanOutcome, Planner};
 
 use berth_model::command::PlaceItem;
-use berth_model::{ContainerId, Explanation};
+use berth_model::{ContainerId, Explanation, Rejection};
 
 /// Decisions made on one fleet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,6 +43,9 @@ pub struct Plan {
     pub refusals: Vec<Explanation>,
     /// There was more to decide than one plan holds.
     pub more: bool,
+    /// Decisions that apply would have rejected on the same fleet, and that were therefore not
+    /// proposed. Each is a bug in the planner or in apply.
+    pub disagreements: Vec<(ContainerId, Rejection)>,
 }
 
 /// One planner's part of what waits.

@@ -29,7 +29,7 @@ struct PendingPreemption {
 impl Preemptions {
     /// Takes note of those that an earlier leader displaced.
     pub fn find(&mut self, fleet: &Fleet) {
-        let leaving = fleet.containers().filter(|vm| vm.displaced && vm.state.charged().is_some());
+        let leaving = fleet.containers().filter(|vm| vm.displaced && is_on(fleet, vm.id, None));
         self.leaving = leaving.map(|vm| vm.id).collect();
     }
 
@@ -75,7 +75,10 @@ impl PendingPreemption {
     }
 }
 
+/// A victim on a host that is unresponsive or in maintenance frees nothing usable, so nobody waits
+/// for it.
 fn is_on(fleet: &Fleet, id: ContainerId, host: Option<HostId>) -> bool {
     let charged = fleet.container(id).and_then(|vm| vm.state.charged());
+    let charged = charged.filter(|(on, _)| fleet.stand(*on).is_some_and(|stand| stand.open));
     charged.is_some_and(|(on, _)| host.is_none_or(|host| host == on))
 }

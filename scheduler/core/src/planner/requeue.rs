@@ -26,7 +26,7 @@ impl ChangeKinds {
     const GROUPS: ChangeKinds = ChangeKinds(1 << 2);
     /// The endpoint holds less, or may hold more.
     const QUOTA: ChangeKinds = ChangeKinds(1 << 3);
-    /// Hosts, labels, domains, policies, rules or images.
+    /// Hosts, labels, domains, policies, rules, images or the feature level.
     const TOPOLOGY: ChangeKinds = ChangeKinds(1 << 4);
     pub const ALL: ChangeKinds = ChangeKinds(0b1_1111);
 
@@ -87,7 +87,8 @@ impl RequeueTriggers {
     pub fn note(&mut self, older: &Fleet, newer: &Fleet) {
         self.looks += 1;
         let diff = newer.diff(older);
-        if diff.topology || newer.has_other_images(older) {
+        let has_new_level = newer.feature_level() != older.feature_level();
+        if diff.topology || has_new_level || newer.has_other_images(older) {
             self.mark(ChangeKinds::TOPOLOGY);
         }
         let better = |id| match (older.host(id), newer.host(id)) {

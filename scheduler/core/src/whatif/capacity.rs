@@ -82,7 +82,11 @@ fn worst_loss(
     let exact = tries == hosts.len() as u64;
     let mut worst: Option<AfterLoss> = None;
     for host in hosts.into_iter().take(usize::try_from(tries).unwrap_or(usize::MAX)) {
-        let (mut mirror, homeless) = moves::after_loss(fleet, host.id);
+        let (after, _) = moves::after_loss(fleet, &[host.id]);
+        let lost = fleet.placed_on(host.id);
+        let homeless =
+            lost.filter(|vm| moves::arrival(&after.fleet, vm.id, host.id).is_none()).count();
+        let (mut mirror, homeless) = (after.into_index(), homeless as u64);
         let fit = mirror.room_for(&PlacementQuery::hold(endpoint, wish), most);
         let loss = AfterLoss { host: host.id, fit, homeless, tried: tries, exact };
         let key = |loss: &AfterLoss| (loss.fit, Reverse(loss.homeless), loss.host);

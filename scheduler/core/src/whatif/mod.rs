@@ -1,18 +1,21 @@
-//! What-if queries: the remaining capacity for a shape, the loss of hosts, and a drain. They change
-//! nothing.
+//! What-if queries: the remaining capacity for a shape, the loss of hosts, a drain, and the dry run
+//! of a container VM. They change nothing.
 //!
-//! Guarantees: every result comes from the production code on a copy of the fleet. The placement
-//! index decides, and apply accepts.
+//! Guarantees: every result comes from the production code on a copy of the fleet. The planner and
+//! the mover decide, and apply accepts. The swarm simulation compares the results with what happens.
 //!
 //! Does not: propose commands, or predict concurrent changes.
 
 mod capacity;
 mod moves;
+mod rehearsal;
 #[cfg(test)]
 mod tests;
+mod trial;
 
 pub use capacity::{AfterLoss, Capacity};
 pub use moves::{Move, MoveSubject, Moves};
+pub use trial::{Trial, trial};
 
 use crate::fleet::Fleet;
 use berth_model::{ClusterId, EndpointId, HostId, PlacementSpec};

@@ -1,21 +1,16 @@
-//! Where everything on some hosts would go, one after the other.
-//!
-//! A loss follows the restart plan of [`failover_capacity`]: its order, its hosts; what the plan finds no place for
-//! is tried as any request. A drain takes the more
-//! important first, then the older, and each decision is the mirror's best. Either counts those
-//! before it; what moves does not count where it was.
+//! Where everything on some hosts would go after their loss or their drain.
 
+use super::rehearsal::{Rehearsal, placement_of};
 use crate::fleet::Fleet;
-use crate::placement::failover_capacity::{self, MemberKey};
-use crate::placement::{Delta, PlacementIndex, PlacementQuery, explain};
-use berth_model::availability::HaPolicy;
-use berth_model::cluster::Admission;
-use berth_model::command::{Command, CommandBody, Planned, Principal, Reserve, ReserveItem};
-use berth_model::report::Fact;
+use crate::mobility::{Leaving, drain_status};
+use crate::placement::{PlacementIndex, PlacementQuery, explain};
+use berth_model::availability::{FailoverBlocker, Proof};
+use berth_model::mobility::MigrationBlocker;
 use berth_model::{
-    ClusterId, ClusterPolicy, ContainerId, ContainerVm, Demand, EndpointId, Exit, Explanation,
-    HostId, Placement, PlacementSpec, RequestId, ReservationId, Victim,
+    ClusterId, CommandBody, ContainerId, ContainerVm, Explanation, HostId, Placement, Rejection,
+    Reservation, ReservationId, VmState,
 };
+use berth_wire::planted::{self, Bug};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,16 +19,20 @@ use std::sync::Arc;
 pub struct Moves {
     /// Index of the fleet that this is true of.
     pub revision_index: u64,
-    /// In the order in which they are decided.
+    /// Container VMs by priority and age, and then reservations.
     pub moves: Vec<Move>,
+    /// The clusters that would be braked, or are disarmed. Their restarts wait for an operator.
+    pub suspended: BTreeSet<ClusterId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     pub subject: MoveSubject,
     pub from: HostId,
-    /// Where to, or why nowhere.
+    /// Where to, or why nowhere. The explanation is empty if `blocker` is the reason.
     pub to: Result<Placement, Box<Explanation>>,
+    /// Why it stays, if that is not for lack of a host.
+    pub blocker: Option<String>,
 }
 
 /// Identifies a container VM or reservation that has to move.
@@ -44,254 +43,126 @@ pub enum MoveSubject {
     Reservation(ReservationId),
 }
 
-impl MoveSubject {
-    fn of(key: MemberKey) -> Option<MoveSubject> {
-        match key {
-            MemberKey::Placed(Victim::ContainerVm(id)) => Some(MoveSubject::ContainerVm(id)),
-            MemberKey::Placed(Victim::Reservation(id)) => Some(MoveSubject::Reservation(id)),
-            MemberKey::Ticket(_) => None,
-        }
-    }
+/// Why a container VM does not arrive on another host.
+enum Obstacle {
+    NoHost(Explanation),
+    Blocker(String),
 }
 
-/// The hosts are gone.
+/// The hosts are dead, and confirmed to be off.
 pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
-    let mut ahead = ProjectedFleet::of(fleet);
-    for host in hosts {
-        ahead.apply(CommandBody::HostSilent { host: *host });
-    }
-    // What is kept for a loss is kept for this.
-    for cluster in fleet.clusters() {
-        if cluster.policy.admission != Admission::Off {
-            let policy = ClusterPolicy { admission: Admission::Off, ..cluster.policy.clone() };
-            ahead.apply(CommandBody::SetPolicy { cluster: cluster.id, policy });
+    let (after, suspended) = after_loss(fleet, hosts);
+    let obstacle = |vm: &ContainerVm, from| {
+        let blocker = after.fleet.incident_of(from).and_then(|it| after.fleet.rescue(it, vm).err());
+        let blocker = blocker.filter(|_| vm.state.charged().is_some());
+        blocker.map(|blocker: FailoverBlocker| Obstacle::Blocker(blocker.to_string()))
+    };
+    let mut moves = container_moves(fleet, &after.fleet, hosts, obstacle);
+    if planted::is(Bug::WhatIfIgnoresPolicy) {
+        let target = moves.iter().find_map(|one| one.to.clone().ok());
+        let off = Some(FailoverBlocker::Off.to_string());
+        for one in moves.iter_mut().filter(|one| one.blocker == off) {
+            one.to = target.clone().ok_or_else(Box::default);
         }
     }
-    let lost: BTreeSet<HostId> = hosts.iter().copied().collect();
-    let plan = failover_capacity::restart_plan(fleet, &lost);
-    let turn: BTreeMap<MoveSubject, (usize, Option<HostId>)> = plan
-        .into_iter()
-        .enumerate()
-        .filter_map(|(turn, (key, _, to))| Some((MoveSubject::of(key)?, (turn, to))))
-        .collect();
-    let mut moves = movers(fleet, hosts);
-    // What the plan leaves out cannot be moved; it comes last, and its explanation says why.
-    moves.sort_by_key(|mover| turn.get(&mover.subject).map_or(usize::MAX, |(turn, _)| *turn));
-    for mover in &mut moves {
-        if let Some((_, Some(to))) = turn.get(&mover.subject) {
-            mover.planned = Some(*to);
-        }
-        mover.lost_in = fleet.host(mover.from).map(|host| host.cluster);
-        if let MoveSubject::ContainerVm(id) = mover.subject
-            && let Some(vm) = fleet.container(id)
-            && let Ok(next) = ahead.fleet.next_datastore(vm, &HaPolicy::of(&vm.spec), mover.from)
-            && vm.datastore != Some(next)
-        {
-            // Its delta disk is lost too, and is replaced by an empty one.
-            (mover.delta, mover.planned) = (Delta::Placed(next), None);
-        }
-    }
-    Moves { revision_index: fleet.index(), moves: ahead.place_all(moves) }
+    moves.extend(reservation_moves(after, hosts));
+    Moves { revision_index: fleet.index(), moves, suspended }
 }
 
-/// The host takes nothing new, and what is there leaves.
 pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
-    let mut ahead = ProjectedFleet::of(fleet);
-    ahead.apply(CommandBody::SetMaintenance { host, maintenance: true });
-    let moves = movers(fleet, &[host]);
-    Moves { revision_index: fleet.index(), moves: ahead.place_all(moves) }
+    let mut after = Rehearsal::of(Arc::clone(fleet));
+    after.drain(host);
+    let left = drain_status(&after.fleet, host, after.fleet.time()).map(|status| status.left);
+    let left: BTreeMap<ContainerId, Leaving> = left.into_iter().flatten().collect();
+    let obstacle = |vm: &ContainerVm, _| match left.get(&vm.id)? {
+        Leaving::Held(rejection @ Rejection::Immovable { container, why }) => Some(match &**why {
+            _ if *container != vm.name => Obstacle::Blocker(rejection.to_string()),
+            MigrationBlocker::Nowhere(explanation) => Obstacle::NoHost(explanation.clone()),
+            own => Obstacle::Blocker(own.to_string()),
+        }),
+        _ => Some(Obstacle::Blocker("it has to wait for its turn".to_owned())),
+    };
+    let mut moves = container_moves(fleet, &after.fleet, &[host], obstacle);
+    moves.extend(reservation_moves(after, &[host]));
+    Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() }
 }
 
-/// Loses one host in a copy of the fleet and starts what ran there elsewhere: the mirror of what is
-/// left, and how many found no place.
-pub(super) fn after_loss(fleet: &Arc<Fleet>, host: HostId) -> (PlacementIndex, u64) {
-    let mut ahead = ProjectedFleet::of(fleet);
-    ahead.apply(CommandBody::HostSilent { host });
-    let mut homeless = 0;
-    let mut mirror = ahead.emptied(&movers(fleet, &[host]));
-    for mover in movers(fleet, &[host]) {
-        let ask = mover.ask();
-        match mirror.decide(&ask) {
-            Some(place) => {
-                // Never settled: it stays taken as long as the mirror lives.
-                let _ticket = mirror.take(&ask, &place);
+/// The cell after the failovers from these hosts, and the clusters in which an operator would have
+/// to allow them.
+pub(super) fn after_loss(fleet: &Arc<Fleet>, hosts: &[HostId]) -> (Rehearsal, BTreeSet<ClusterId>) {
+    let mut after = Rehearsal::of(Arc::clone(fleet));
+    let hosts: BTreeSet<HostId> = hosts.iter().copied().collect();
+    hosts.iter().for_each(|host| after.command(CommandBody::HostSilent { host: *host }));
+    let incidents = hosts.iter().filter_map(|host| after.fleet.incident_of(*host));
+    let (numbers, mut clusters): (Vec<u64>, BTreeSet<ClusterId>) =
+        incidents.map(|incident| (incident.number, incident.cluster)).unzip();
+    clusters.retain(|cluster| !after.fleet.moves_unasked(*cluster));
+    for incident in numbers {
+        after.command(CommandBody::DeclareDead { incident, proof: Proof::Operator });
+    }
+    after.run_until(|_| false);
+    (after, clusters)
+}
+
+/// The new placement of a container VM that was on `from`.
+pub(super) fn arrival(after: &Fleet, id: ContainerId, from: HostId) -> Option<Placement> {
+    placement_of(after.container(id)?).filter(|place| place.host != from)
+}
+
+fn container_moves(
+    before: &Fleet,
+    after: &Fleet,
+    hosts: &[HostId],
+    obstacle: impl Fn(&ContainerVm, HostId) -> Option<Obstacle>,
+) -> Vec<Move> {
+    let placed = hosts.iter().flat_map(|host| before.placed_on(*host).map(|vm| (vm, *host)));
+    let mut placed: Vec<(&ContainerVm, HostId)> = placed.collect();
+    placed.sort_by_key(|(vm, _)| (Reverse(vm.spec.demand.priority), vm.meta.created, vm.id));
+    placed.dedup_by_key(|(vm, _)| vm.id);
+    let reason = |id, from| {
+        let vm = after.container(id)?;
+        if let VmState::Waiting { refused: Some(explanation), .. } = &vm.state {
+            return Some(Obstacle::NoHost(explanation.clone()));
+        }
+        obstacle(vm, from)
+    };
+    let outcome = |(vm, from): (&ContainerVm, HostId)| {
+        let (to, blocker) = match arrival(after, vm.id, from).ok_or_else(|| reason(vm.id, from)) {
+            Ok(place) => (Ok(place), None),
+            Err(Some(Obstacle::NoHost(explanation))) => (Err(Box::new(explanation)), None),
+            Err(Some(Obstacle::Blocker(blocker))) => (Err(Box::default()), Some(blocker)),
+            Err(None) => {
+                let ends = "it is being stopped, or is removed when it ends";
+                (Err(Box::default()), Some(ends.to_owned()))
             }
-            None => homeless += 1,
-        }
-    }
-    (mirror, homeless)
-}
-
-/// A container VM or reservation that needs another host.
-struct Evacuee {
-    subject: MoveSubject,
-    from: HostId,
-    endpoint: EndpointId,
-    wish: Arc<PlacementSpec>,
-    delta: Delta,
-    /// How the container VM's end is told to the copy.
-    ended: Option<Fact>,
-    /// Where the restart plan has it.
-    planned: Option<HostId>,
-    /// See [`PlacementQuery::lost_in`].
-    lost_in: Option<ClusterId>,
-}
-
-impl Evacuee {
-    fn of_container(vm: &ContainerVm, from: HostId, fleet: &Fleet) -> Option<Evacuee> {
-        let datastore = vm.datastore?;
-        // Pinned to a host that it has to leave, it goes nowhere, which the explanation says.
-        let wish = PlacementSpec { demand: vm.spec.demand.clone(), labels: vm.labels().clone() };
-        let exit = Exit { code: 255, oom_killed: false, error: String::new() };
-        let (container, epoch, finished_at) = (vm.id, vm.epoch, fleet.time());
-        Some(Evacuee {
-            subject: MoveSubject::ContainerVm(vm.id),
-            from,
-            endpoint: vm.endpoint(),
-            wish: Arc::new(wish),
-            delta: Delta::Placed(datastore),
-            ended: Some(Fact::VmExited { container, epoch, exit, finished_at }),
-            planned: None,
-            lost_in: None,
-        })
-    }
-
-    fn ask(&self) -> PlacementQuery<'_> {
-        let PlacementSpec { demand, labels } = &*self.wish;
-        PlacementQuery {
-            delta: self.delta,
-            lost_in: self.lost_in,
-            ..PlacementQuery::run(self.endpoint, demand, labels, None)
-        }
-    }
-}
-
-/// What is on these hosts, in the order in which it is decided.
-fn movers(fleet: &Fleet, hosts: &[HostId]) -> Vec<Evacuee> {
-    let mut found = Vec::new();
-    let reservations = fleet.reservations_by_host();
-    for host in hosts {
-        for vm in fleet.placed_on(*host) {
-            let key = (
-                Reverse(vm.spec.demand.priority),
-                vm.meta.created,
-                MoveSubject::ContainerVm(vm.id),
-            );
-            found.extend(Evacuee::of_container(vm, *host, fleet).map(|mover| (key, mover)));
-        }
-        let held = fleet.host(*host).map_or(&[][..], |host| reservations.on(host));
-        for held in held.iter().filter(|held| !held.is_for_migration()) {
-            let subject = MoveSubject::Reservation(held.id);
-            let key = (Reverse(held.wish.demand.priority), held.meta.created, subject);
-            let mover = Evacuee {
-                subject,
-                from: *host,
-                endpoint: held.meta.endpoint,
-                wish: Arc::clone(&held.wish),
-                delta: held.wish.demand.datastore.map_or(Delta::Anywhere, Delta::New),
-                ended: None,
-                planned: None,
-                lost_in: None,
-            };
-            found.push((key, mover));
-        }
-    }
-    found.sort_by_key(|(key, _)| *key);
-    found.into_iter().map(|(_, mover)| mover).collect()
-}
-
-/// A copy of the fleet to which the simulated moves are applied.
-struct ProjectedFleet {
-    fleet: Fleet,
-}
-
-impl ProjectedFleet {
-    fn of(fleet: &Fleet) -> Self {
-        Self { fleet: fleet.clone() }
-    }
-
-    fn apply(&mut self, body: CommandBody) {
-        let command = Command {
-            principal: Principal::Local,
-            endpoint: EndpointId::SYSTEM,
-            request: RequestId::from_bytes([0; 16]),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
-            body,
         };
-        // What is rejected changes nothing: a host that is unknown is not lost.
-        let _ = self.fleet.apply(self.fleet.index() + 1, self.fleet.time(), command);
-    }
+        Move { subject: MoveSubject::ContainerVm(vm.id), from, to, blocker }
+    };
+    placed.into_iter().map(outcome).collect()
+}
 
-    /// Takes the movers away from where they are; the mirror of what is left.
-    fn emptied(&mut self, movers: &[Evacuee]) -> PlacementIndex {
-        let mut held = Vec::new();
-        for mover in movers {
-            match (&mover.subject, &mover.ended) {
-                (MoveSubject::Reservation(id), _) => held.push(*id),
-                (MoveSubject::ContainerVm(_), Some(fact)) => {
-                    let facts = vec![fact.clone()];
-                    self.apply(CommandBody::Observe { host: mover.from, facts });
-                }
-                (MoveSubject::ContainerVm(_), None) => {}
-            }
-        }
-        if !held.is_empty() {
-            self.apply(CommandBody::Release { ids: held });
-        }
-        PlacementIndex::new(Arc::new(self.fleet.clone()))
+/// The placements that the owners of the reservations on these hosts would get instead.
+fn reservation_moves(mut after: Rehearsal, hosts: &[HostId]) -> Vec<Move> {
+    let before = Arc::clone(&after.fleet);
+    let all = before.reservations().filter(|held| !held.is_for_migration());
+    let mut all: Vec<&Reservation> = all.filter(|it| hosts.contains(&it.place.host)).collect();
+    if all.is_empty() {
+        return Vec::new();
     }
-
-    fn place_all(&mut self, movers: Vec<Evacuee>) -> Vec<Move> {
-        let mut mirror = self.emptied(&movers);
-        let mut moves = Vec::with_capacity(movers.len());
-        for mover in movers {
-            let ask = mover.ask();
-            let planned =
-                mover.planned.map(|host| Demand { host: Some(host), ..ask.demand.clone() });
-            let found = match &planned {
-                Some(demand) => mirror.decide(&PlacementQuery { demand, ..ask }),
-                None => mirror.decide_at_home(&ask),
-            };
-            let to = match found {
-                Some(place) => {
-                    let _ticket = mirror.take(&ask, &place);
-                    self.hold(&mover, moves.len(), &place);
-                    Ok(place)
-                }
-                None => Err(Box::new(explain(&self.fleet, &ask, Explanation::HOSTS_MAX))),
-            };
-            moves.push(Move { subject: mover.subject, from: mover.from, to });
+    all.sort_by_key(|held| (Reverse(held.wish.demand.priority), held.meta.created, held.id));
+    after.command(CommandBody::Release { ids: all.iter().map(|held| held.id).collect() });
+    let mut index: PlacementIndex = after.into_index();
+    let outcome = |held: &Reservation| {
+        let ask = PlacementQuery::hold(held.meta.endpoint, &held.wish).with_id(held.id.as_bytes());
+        let to = index.decide(&ask).inspect(|place| drop(index.take(&ask, place)));
+        let to =
+            to.ok_or_else(|| Box::new(explain(&index.foreseen(), &ask, Explanation::HOSTS_MAX)));
+        Move {
+            subject: MoveSubject::Reservation(held.id),
+            from: held.place.host,
+            to,
+            blocker: None,
         }
-        moves
-    }
-
-    /// Counts a move in the copy, for explanations of those after it. Its disks are where they
-    /// were.
-    fn hold(&mut self, mover: &Evacuee, number: usize, place: &Placement) {
-        let PlacementSpec { demand, labels } = &*mover.wish;
-        let demand = Demand {
-            disk: berth_model::Bytes::ZERO,
-            disks: Vec::new(),
-            datastore_labels: Default::default(),
-            datastore: None,
-            ..demand.clone()
-        };
-        let mut id = [0xff; 16];
-        id[8..].copy_from_slice(&(number as u64).to_be_bytes());
-        let item = ReserveItem {
-            id: ReservationId::from_bytes(id),
-            wish: 0,
-            endpoint: mover.endpoint,
-            place: Placement { delta: None, disks: Vec::new(), ..place.clone() },
-            hold_ms: None,
-            victims: Vec::new(),
-        };
-        let wish = Arc::new(PlacementSpec { demand, labels: labels.clone() });
-        let planned = Planned { at: self.fleet.index(), by: 0 };
-        let reserve = Reserve { planned, wishes: vec![wish], items: vec![item], gang: None };
-        self.apply(CommandBody::Reserve(Box::new(reserve)));
-    }
+    };
+    all.into_iter().map(outcome).collect()
 }

@@ -343,17 +343,16 @@ impl Fleet {
             }
             let free = self.free_for_host(host, store);
             return if needed > free {
-                Err(PlacementRefusal::DiskShort { needed, free })
+                Err(self.lack_of_space(store, needed, free))
             } else {
                 Ok(())
             };
         }
-        let mut most = None;
-        for id in self.candidates(host, wish, asked)? {
-            let free = self.datastore(id).map(|store| self.free_for_host(host, store));
-            most = most.max(free);
+        let stores = self.candidates(host, wish, asked)?.into_iter();
+        let stores = stores.filter_map(|id| self.datastore(id));
+        match stores.map(|it| (self.free_for_host(host, it), it)).max_by_key(|(free, _)| *free) {
+            Some((free, store)) if needed > free => Err(self.lack_of_space(store, needed, free)),
+            Some(_) | None => Ok(()),
         }
-        let free = most.unwrap_or(Bytes::ZERO);
-        if needed > free { Err(PlacementRefusal::DiskShort { needed, free }) } else { Ok(()) }
     }
 }

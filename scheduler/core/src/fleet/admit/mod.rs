@@ -46,6 +46,28 @@ pub struct AdmissionRequest<'a> {
     pub load: LoadBasis,
     /// It was lost with a host: what its cluster keeps was kept for it.
     pub recovers: bool,
+    /// Where it is now, if it is to move. A rule that is violated there allows a target at which it
+    /// is no worse.
+    pub origin: Option<Origin>,
+    pub anchor: Anchor,
+}
+
+/// The source of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    pub host: HostId,
+    /// False if others move with it to different hosts. The counts omit all that move, so they cannot
+    /// show whether such a move breaks `together` or `near`.
+    pub stays_together: bool,
+}
+
+/// The disks of a request that hold data. `spread` ignores the hosts that do not reach them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Anchor {
+    #[default]
+    None,
+    Volumes,
+    AllDisks,
 }
 
 /// Where the delta disk is, or is to be.
@@ -96,6 +118,8 @@ impl<'a> AdmissionRequest<'a> {
             numa: None,
             load: LoadBasis::Ever,
             recovers: false,
+            origin: None,
+            anchor: Anchor::None,
         }
     }
 
@@ -125,6 +149,22 @@ impl<'a> AdmissionRequest<'a> {
             Delta::Anywhere | Delta::New(_) => true,
             Delta::Placed(_) => false,
         }
+    }
+
+    /// The datastores of its [`Anchor`].
+    pub fn anchors(&self) -> impl Iterator<Item = DatastoreId> + use<'a> {
+        let delta = match (self.anchor, self.delta) {
+            (Anchor::AllDisks, Delta::Placed(datastore)) => Some(datastore),
+            _ => None,
+        };
+        let volumes = if self.anchor == Anchor::None { &[] } else { &self.demand.disks[..] };
+        delta.into_iter().chain(volumes.iter().filter_map(|disk| disk.datastore))
+    }
+
+    /// For capacity that is already allocated to it, and that it only takes over. Its quota and
+    /// admission control do not apply again.
+    pub fn already_allocated(self) -> Self {
+        Self { endpoint: EndpointId::SYSTEM, recovers: true, ..self }
     }
 
     /// Whether it asks for some hosts rather than any.
@@ -171,7 +211,7 @@ impl Fleet {
         let needed = wish.demand.disk;
         let free = self.free_on_datastore(datastore);
         if needed > free {
-            return Err(PlacementRefusal::DiskShort { needed, free });
+            return Err(self.lack_of_space(datastore, needed, free));
         }
         let wish = AdmissionRequest { delta: Delta::New(datastore.id), ..*wish };
         let mut refusal = PlacementRefusal::NoDatastore;
@@ -214,14 +254,6 @@ impl Fleet {
 
     pub fn free_on_datastore(&self, datastore: &Datastore) -> Bytes {
         self.limit_of_datastore(datastore).saturating_sub(datastore.charged)
-    }
-
-    /// The capacity left for disks on this datastore. Maintenance does not prevent snapshots.
-    pub(super) fn free_for_snapshots(&self, datastore: &Datastore) -> Bytes {
-        if datastore.free == Bytes::ZERO {
-            return Bytes::ZERO;
-        }
-        self.limit_by_policy(datastore).saturating_sub(datastore.charged)
     }
 
     /// The least overcommit and the largest reserve of the clusters whose hosts reach it.
@@ -315,10 +347,16 @@ fn admission(
         }
         Admission::Percentage { cpu, memory } => match wish.load {
             LoadBasis::Ever => Ok(()),
-            LoadBasis::Now if wish.recovers => Ok(()),
+            LoadBasis::Now if wish.recovers || stays_in_cluster(fleet, host, wish) => Ok(()),
             LoadBasis::Now => fleet.kept_share(host, wish, *cpu, *memory),
         },
     }
+}
+
+/// Whether it is a move that leaves the load of the cluster's available hosts as it is.
+fn stays_in_cluster(fleet: &Fleet, host: &Host, request: &AdmissionRequest<'_>) -> bool {
+    let source = request.origin.and_then(|origin| fleet.host(origin.host));
+    source.is_some_and(|it| it.cluster == host.cluster && !is_silent(it) && !it.maintenance)
 }
 
 /// Names hosts that a failover policy keeps; for the loss of a host none has to be silent.

@@ -121,6 +121,7 @@ impl Fleet {
             | CommandBody::SetPlacementLabels { .. }
             | CommandBody::SetEndpointLabels { .. }
             | CommandBody::KeepInUse { .. }
+            | CommandBody::UnpinContainer { .. }
             | CommandBody::SetEndpointPolicy { .. }
             | CommandBody::SetFailoverClusters { .. }
             | CommandBody::DrainCluster { .. }

@@ -7,8 +7,10 @@
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::cluster::cpu::{CPU_LEVEL_LABEL, CPU_PROTECTIONS_LABEL, CpuLevel};
-use berth_model::event::{FleetEventKind, Subject};
-use berth_model::{Cluster, ClusterId, FeatureLevel, Host, HostFacts, HostId, Rejection};
+use berth_model::event::Subject;
+use berth_model::{
+    ChangedPart, Cluster, ClusterId, FeatureLevel, Host, HostFacts, HostId, Rejection,
+};
 use std::collections::BTreeSet;
 
 impl Fleet {
@@ -127,7 +129,7 @@ impl Fleet {
         self.put_cluster(cluster);
         let hosts: Vec<HostId> = self.hosts_of(id).map(|host| host.id).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
-        self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Changed);
+        self.emit_cell_change(at, Subject::Cluster(id), ChangedPart::CpuModel);
     }
 
     /// A flag that the model names is never given up.

@@ -13,11 +13,13 @@ use berth_model::availability::Locks;
 use berth_model::change::{Answer, Change};
 use berth_model::cluster::host::DatastoreFacts;
 use berth_model::event::{FleetEventKind, Subject};
+use berth_model::placement::explanation::ClosedReason;
 use berth_model::rejection::NameKind;
 use berth_model::volume::StorePlace;
 use berth_model::{
-    Bytes, ContainerVm, Datastore, DatastoreFault, DatastoreId, EndpointId, FeatureLevel, Host,
-    HostId, PlacementRefusal, Rejection, Reservation, Volume, VolumeId, VolumeState,
+    Bytes, ChangedPart, ContainerVm, Datastore, DatastoreFault, DatastoreId, EndpointId,
+    FeatureLevel, Host, HostId, PlacementRefusal, Rejection, Reservation, Volume, VolumeId,
+    VolumeState,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -131,10 +133,57 @@ impl Fleet {
         id: DatastoreId,
         needed: Bytes,
     ) -> Result<(), Rejection> {
-        if self.datastore(id).is_none_or(|datastore| self.takes_disks(datastore)) {
-            return Ok(());
+        match self.datastore(id).filter(|datastore| !self.takes_disks(datastore)) {
+            Some(slow) => {
+                Err(Rejection::DatastoreRefuses(self.lack_of_space(slow, needed, Bytes::ZERO)))
+            }
+            None => Ok(()),
         }
-        Err(Rejection::DatastoreRefuses(PlacementRefusal::DiskShort { needed, free: Bytes::ZERO }))
+    }
+
+    /// The refusal of a disk for which a datastore has only `free` bytes. If that is because of its
+    /// state, the refusal says so.
+    pub(in crate::fleet) fn lack_of_space(
+        &self,
+        datastore: &Datastore,
+        needed: Bytes,
+        free: Bytes,
+    ) -> PlacementRefusal {
+        let reason = if datastore.maintenance {
+            Some(ClosedReason::Maintenance)
+        } else if datastore.free == Bytes::ZERO {
+            Some(ClosedReason::Full)
+        } else {
+            (needed <= self.free_on_datastore(datastore)).then_some(ClosedReason::Slow)
+        };
+        match reason.filter(|_| self.feature_level >= FeatureLevel::STATUS_DETAILS) {
+            Some(reason) => {
+                PlacementRefusal::DatastoreClosed { datastore: datastore.name.clone(), reason }
+            }
+            None => PlacementRefusal::DiskShort { needed, free },
+        }
+    }
+
+    /// Refuses a disk for which the datastore has no room.
+    pub(in crate::fleet) fn check_free(
+        &self,
+        datastore: &Datastore,
+        needed: Bytes,
+    ) -> Result<(), Rejection> {
+        let free = self.free_on_datastore(datastore);
+        if needed > free {
+            return Err(Rejection::DatastoreRefuses(self.lack_of_space(datastore, needed, free)));
+        }
+        Ok(())
+    }
+
+    /// The same for a snapshot, which maintenance does not prevent.
+    pub(in crate::fleet) fn check_free_for_snapshot(
+        &self,
+        datastore: &Datastore,
+        needed: Bytes,
+    ) -> Result<(), Rejection> {
+        self.check_free(&Datastore { maintenance: false, ..datastore.clone() }, needed)
     }
 
     /// One that is gone for good. What is being removed went with it; copies of images did, too.
@@ -236,7 +285,7 @@ impl Fleet {
             Arc::make_mut(&mut datastore.hosts).remove(&host);
             datastore.meta.modified = at.index;
             self.hash.add(hash::datastore(datastore));
-            self.emit_cell_event(at, Subject::Datastore(*id), FleetEventKind::Changed);
+            self.emit_cell_change(at, Subject::Datastore(*id), ChangedPart::Hosts);
         }
         for (id, facts) in reached {
             self.datastore_seen(at, host, *id, facts);
@@ -253,10 +302,11 @@ impl Fleet {
         if self.datastores.get(&id).is_some_and(|known| facts_unchanged(known, host, facts)) {
             return;
         }
-        let what = if self.datastores.contains_key(&id) {
-            FleetEventKind::Changed
-        } else {
-            FleetEventKind::Created
+        let known = self.datastore(id);
+        let is_known = known.is_some();
+        let what = match known {
+            Some(known) => self.event_of_report(changed_part(known, host, facts)),
+            None => Some(FleetEventKind::Created),
         };
         let datastore = self.datastores.entry(id).or_insert_with(|| {
             let datastore = Datastore {
@@ -275,7 +325,7 @@ impl Fleet {
         });
         // Thousands of hosts may reach it: it is changed where it lies, not copied.
         let datastore = Arc::make_mut(datastore);
-        if what == FleetEventKind::Changed {
+        if is_known {
             self.hash.take(hash::datastore(datastore));
         }
         if datastore.name != facts.name {
@@ -292,17 +342,26 @@ impl Fleet {
         datastore.meta.labels.clone_from(&facts.labels);
         datastore.meta.modified = at.index;
         self.hash.add(hash::datastore(datastore));
-        self.emit_cell_event(at, Subject::Datastore(id), what);
+        if let Some(what) = what {
+            self.emit_cell_event(at, Subject::Datastore(id), what);
+        }
     }
 }
 
 fn facts_unchanged(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> bool {
-    known.hosts.contains(&host)
-        && known.name == facts.name
-        && known.capacity == facts.capacity
-        && known.class == facts.class
-        && known.free == facts.free
-        && known.meta.labels == facts.labels
+    known.free == facts.free && changed_part(known, host, facts).is_none()
+}
+
+/// What a report changes, other than the free space.
+fn changed_part(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> Option<ChangedPart> {
+    let parts = [
+        (known.name != facts.name, ChangedPart::Name),
+        (!known.hosts.contains(&host), ChangedPart::Hosts),
+        (known.capacity != facts.capacity, ChangedPart::Capacity),
+        (known.class != facts.class, ChangedPart::Settings),
+        (known.meta.labels != facts.labels, ChangedPart::Labels),
+    ];
+    parts.into_iter().find_map(|(differs, part)| differs.then_some(part))
 }
 
 /// `h1 finds it read-only; h2, h3 find it slow`; of many hosts the first ones.

@@ -7,7 +7,7 @@ use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::Answer;
 use berth_model::cluster::ClusterDrain;
-use berth_model::{Change, ClusterId, HostId, Rejection};
+use berth_model::{Change, ChangedPart, ClusterId, HostId, Rejection};
 
 impl Fleet {
     /// A repeated drain replaces the options, and includes hosts that have joined since.
@@ -28,7 +28,7 @@ impl Fleet {
             None => self.hosts_of(id).filter(|it| it.maintenance).map(|it| it.id).collect(),
         };
         let drain = ClusterDrain { to, move_pinned, keep_maintenance };
-        self.change_cluster(at, id, |cluster| cluster.drain = Some(drain))?;
+        self.change_cluster(at, id, ChangedPart::Drain, |cluster| cluster.drain = Some(drain))?;
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
             // A shutdown in progress keeps its policy. Otherwise the host exists, so this succeeds.
@@ -51,6 +51,6 @@ impl Fleet {
                 self.end_drain(host);
             }
         }
-        self.change_cluster(at, id, |cluster| cluster.drain = None)
+        self.change_cluster(at, id, ChangedPart::Drain, |cluster| cluster.drain = None)
     }
 }

@@ -8,11 +8,14 @@ use crate::fleet::admit::{invalid, kept_hosts};
 use crate::fleet::names::{check_name, taken};
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::Milestone;
+use berth_model::availability::RETENTION_LABEL;
 use berth_model::change::{Answer, Change};
 use berth_model::cluster::cpu::{CPU_LACKS_LABEL, CPU_PROTECTIONS_LABEL};
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::rejection::NameKind;
-use berth_model::{EndpointId, Host, HostAllocations, HostFacts, HostId, HostState, Rejection};
+use berth_model::{
+    ChangedPart, EndpointId, Host, HostAllocations, HostFacts, HostId, HostState, Rejection,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -63,9 +66,9 @@ impl Fleet {
         }
         self.names.hosts.insert(facts.name.clone(), id);
         let told = match (&before, &connected) {
-            (None, _) => FleetEventKind::Created,
-            (Some(_), None) => FleetEventKind::HostConnected,
-            (Some(_), Some(_)) => FleetEventKind::Changed,
+            (None, _) => Some(FleetEventKind::Created),
+            (Some(_), None) => Some(FleetEventKind::HostConnected),
+            (Some(before), Some(_)) => self.event_of_report(changed_part(&before.facts, &facts)),
         };
         let mut host = match before {
             Some(before) => Host::clone(&before),
@@ -90,13 +93,15 @@ impl Fleet {
         if self.indexes.switches.get(&id).copied() != switch {
             self.announce_host(id);
         }
-        if told == FleetEventKind::Created {
+        if told == Some(FleetEventKind::Created) {
             self.await_new_host(id);
         }
         self.topology_changed();
         self.mark_host(id, at.index);
         self.note_opportunity(at.index);
-        self.emit_cell_event(at, Subject::Host(id), told);
+        if let Some(what) = told {
+            self.emit_cell_event(at, Subject::Host(id), what);
+        }
         if is_other_cpu {
             self.host_cpu_changed(at, id);
         }
@@ -108,7 +113,7 @@ impl Fleet {
         self.evict_removals(at, id);
         self.follow_clients_on(at, id);
         self.assign_removals(at);
-        self.end_shutdown(at, id, told == FleetEventKind::HostConnected);
+        self.end_shutdown(at, id, told == Some(FleetEventKind::HostConnected));
         Ok(Change::HostChanged { host: id })
     }
 
@@ -211,4 +216,29 @@ impl Fleet {
             self.note_opportunity(at.index);
         }
     }
+}
+
+/// The most significant change of a host's facts. Free space and the retention of locks are
+/// measurements, and a datastore's own properties have their own events.
+fn changed_part(old: &HostFacts, new: &HostFacts) -> Option<ChangedPart> {
+    fn labels(facts: &HostFacts) -> impl Iterator<Item = (&String, &String)> {
+        facts.labels.iter().filter(|(name, _)| !name.starts_with(RETENTION_LABEL))
+    }
+    let software = |it: &HostFacts| [&it.build, &it.kernel, &it.hypervisor].map(String::clone);
+    let parts = [
+        (old.name != new.name, ChangedPart::Name),
+        (
+            old.cluster != new.cluster || old.supply.domain != new.supply.domain,
+            ChangedPart::Location,
+        ),
+        (software(old) != software(new), ChangedPart::Software),
+        (old.boot_id != new.boot_id, ChangedPart::Boot),
+        (!old.datastores.keys().eq(new.datastores.keys()), ChangedPart::Datastores),
+        (old.capacity != new.capacity, ChangedPart::Capacity),
+        (!labels(old).eq(labels(new)), ChangedPart::Labels),
+        (old.supply != new.supply, ChangedPart::Settings),
+        (old.accelerator != new.accelerator, ChangedPart::Settings),
+        (old.stream_address != new.stream_address, ChangedPart::Settings),
+    ];
+    parts.into_iter().find_map(|(differs, part)| differs.then_some(part))
 }

@@ -21,7 +21,7 @@ use berth_model::cluster::ClusterPolicy;
 
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::rejection::NameKind;
-use berth_model::{Cluster, ClusterId, EndpointId, HostId, Rejection};
+use berth_model::{ChangedPart, Cluster, ClusterId, EndpointId, HostId, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -82,7 +82,7 @@ impl Fleet {
         self.reload_cluster(id);
         self.topology_changed();
         self.note_opportunity(at.index);
-        self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Changed);
+        self.emit_cell_change(at, Subject::Cluster(id), ChangedPart::PlacementPolicy);
         Ok(Change::PolicySet { cluster: id })
     }
 

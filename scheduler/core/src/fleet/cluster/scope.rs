@@ -9,8 +9,8 @@ use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::Answer;
 use berth_model::placement::rule::HostSelector;
 use berth_model::{
-    Change, Cluster, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, FeatureLevel,
-    FleetEventKind, Host, Meta, Rejection, Rule, RuleId, RuleKind, RuleSpec, Selector, Strength,
+    Change, ChangedPart, Cluster, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId,
+    FeatureLevel, Host, Meta, Rejection, Rule, RuleId, RuleKind, RuleSpec, Selector, Strength,
     Subject, Timestamp,
 };
 use sha2::{Digest, Sha256};
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Whether the rule is a cluster scope. Stored rules have a name.
-pub(in crate::fleet) fn is_scope(rule: &Rule) -> bool {
+pub(crate) fn is_scope(rule: &Rule) -> bool {
     rule.name.is_empty()
 }
 
@@ -125,13 +125,16 @@ impl Fleet {
         if let Some(clusters) = &mut clusters {
             clusters.remove(&id);
         }
-        self.change_cluster(at, id, |cluster| cluster.failover_clusters = clusters)
+        self.change_cluster(at, id, ChangedPart::FailoverClusters, |it| {
+            it.failover_clusters = clusters
+        })
     }
 
     pub(super) fn change_cluster(
         &mut self,
         at: ApplyContext,
         id: ClusterId,
+        part: ChangedPart,
         change: impl FnOnce(&mut Cluster),
     ) -> Answer {
         let before = self.cluster(id).ok_or_else(|| Rejection::NoSuchCluster(id.to_string()))?;
@@ -143,7 +146,7 @@ impl Fleet {
         cluster.meta.modified = at.index;
         self.put_cluster(cluster);
         self.topology_changed();
-        self.emit_cell_event(at, Subject::Cluster(id), FleetEventKind::Changed);
+        self.emit_cell_change(at, Subject::Cluster(id), part);
         Ok(Change::PolicySet { cluster: id })
     }
 

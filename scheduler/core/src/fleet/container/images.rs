@@ -12,7 +12,8 @@ use berth_model::change::{Answer, Change};
 use berth_model::command::{NewImage, RemovedImage};
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{
-    ContainerVm, DatastoreId, EndpointId, Image, ImageId, Rejection, Timestamp, VmState,
+    ChangedPart, ContainerVm, DatastoreId, EndpointId, Image, ImageId, Rejection, Timestamp,
+    VmState,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,7 +51,8 @@ impl Fleet {
                 meta: at.meta(endpoint, BTreeMap::new()),
             },
         };
-        after.datastores.insert(new.datastore);
+        let is_copy = after.datastores.insert(new.datastore);
+        let part = if is_copy { ChangedPart::Datastores } else { ChangedPart::Tags };
         after.references.extend(new.references.iter().cloned());
         if before.is_some_and(|before| *before == after) {
             return Ok(Change::Nothing);
@@ -60,7 +62,7 @@ impl Fleet {
         }
         after.tagged_at = at.time;
         after.meta.modified = at.index;
-        let what = if seen { FleetEventKind::Changed } else { FleetEventKind::Created };
+        let what = if seen { FleetEventKind::Updated(part) } else { FleetEventKind::Created };
         self.put_image(after);
         self.emit(at, endpoint, Subject::Image(id), what);
         self.note_opportunity(at.index);
@@ -82,7 +84,7 @@ impl Fleet {
         after.tagged_at = at.time;
         after.meta.modified = at.index;
         self.put_image(after);
-        self.emit(at, at.endpoint, Subject::Image(id), FleetEventKind::Changed);
+        self.emit_change(at, at.endpoint, Subject::Image(id), ChangedPart::Tags);
         Ok(Change::ImageTagged { image: id })
     }
 
@@ -110,7 +112,11 @@ impl Fleet {
         after.meta.modified = at.index;
         after.removed = whole;
         self.put_image(after);
-        let what = if whole { FleetEventKind::Removed } else { FleetEventKind::Changed };
+        let what = if whole {
+            FleetEventKind::Removed
+        } else {
+            FleetEventKind::Updated(ChangedPart::Tags)
+        };
         self.emit(at, endpoint, Subject::Image(id), what);
         if whole {
             self.forget_images(id);
@@ -149,7 +155,7 @@ impl Fleet {
         if image.datastores.insert(to) {
             image.meta.modified = at.index;
             self.put_image(image);
-            self.emit(at, owner, Subject::Image(id), FleetEventKind::Changed);
+            self.emit_change(at, owner, Subject::Image(id), ChangedPart::Datastores);
         }
     }
 
@@ -163,7 +169,7 @@ impl Fleet {
             image.meta.modified = at.index;
             let (id, endpoint) = (image.id, image.meta.endpoint);
             self.put_image(image);
-            self.emit(at, endpoint, Subject::Image(id), FleetEventKind::Changed);
+            self.emit_change(at, endpoint, Subject::Image(id), ChangedPart::Datastores);
         }
     }
 
@@ -208,7 +214,7 @@ impl Fleet {
             image.references.remove(&reference);
             image.meta.modified = at.index;
             self.put_image(image);
-            self.emit(at, endpoint, Subject::Image(holder), FleetEventKind::Changed);
+            self.emit_change(at, endpoint, Subject::Image(holder), ChangedPart::Tags);
         }
     }
 

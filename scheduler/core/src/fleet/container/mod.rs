@@ -87,8 +87,15 @@ impl Fleet {
             Some(id) => {
                 // It counts in the reservation's stead, and asks for no more than that.
                 let held = self.claimable(endpoint, id, &spec.demand)?;
-                spec.demand.host = Some(held.place.host);
-                spec.demand.datastore = held.place.delta;
+                if held.place.delta.is_none() {
+                    self.check_quota(endpoint, Usage { containers: 0, ..more })?;
+                }
+                if self.feature_level < FeatureLevel::UNPINNED_RESERVATIONS
+                    || planted::is(Bug::ReservationPins)
+                {
+                    spec.demand.host = Some(held.place.host);
+                    spec.demand.datastore = held.place.delta;
+                }
             }
         }
         if spec.mounted().into_keys().any(|id| self.volume(id).is_some_and(Volume::is_shared)) {

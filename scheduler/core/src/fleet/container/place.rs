@@ -7,6 +7,7 @@
 
 use super::own_stop;
 use crate::fleet::admit::AdmissionRequest;
+use crate::fleet::rules::MatchedRules;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::command::{Decision, PlaceItem, Planned};
 use berth_model::event::{FleetEventKind, Subject};
@@ -23,6 +24,8 @@ struct RunPlacement {
     host: HostId,
     epoch: Epoch,
     numa: Option<NumaNodes>,
+    /// It ends a cold migration, which was admitted to this host before the container VM stopped.
+    is_arrival: bool,
 }
 
 impl Fleet {
@@ -49,14 +52,19 @@ impl Fleet {
                 self.on_reservation(container, |fleet| fleet.place_delta(at, container, datastore))
             }
             Decision::Host { host, epoch } => self.on_reservation(container, |fleet| {
-                fleet.place_run(at, planned, container, RunPlacement { host, epoch, numa: None })
+                fleet.place_run(
+                    at,
+                    planned,
+                    container,
+                    RunPlacement { host, epoch, numa: None, is_arrival: false },
+                )
             }),
             Decision::Bound { host, epoch, numa } => self.on_reservation(container, |fleet| {
                 fleet.place_run(
                     at,
                     planned,
                     container,
-                    RunPlacement { host, epoch, numa: Some(numa) },
+                    RunPlacement { host, epoch, numa: Some(numa), is_arrival: false },
                 )
             }),
             Decision::Displace { host, victims } => self.displace(at, container, host, &victims),
@@ -65,6 +73,22 @@ impl Fleet {
             }
             Decision::Nowhere(explanation) => self.refuse(at, container, explanation),
         }
+    }
+
+    /// Places a waiting container VM on a host that was chosen for it earlier.
+    pub(in crate::fleet) fn start_on(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        host: HostId,
+        is_arrival: bool,
+    ) -> Result<(), Rejection> {
+        let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
+        let epoch = self.incarnation.epoch_after(vm.epoch);
+        let is_arrival = is_arrival && self.feature_level >= FeatureLevel::VIOLATED_RULES;
+        let (planned, run) =
+            (Planned { at: at.index, by: 0 }, RunPlacement { host, epoch, numa: None, is_arrival });
+        self.on_reservation(id, |fleet| fleet.place_run(at, planned, id, run)).map(drop)
     }
 
     /// A step that first gives up what a reservation holds is undone whole if it is refused.
@@ -86,6 +110,9 @@ impl Fleet {
         datastore: DatastoreId,
     ) -> Result<ContainerId, Rejection> {
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
+        if self.has_unused_delta(vm) {
+            return self.move_delta(at, id, datastore).map(|()| id);
+        }
         if !matches!(vm.state, VmState::Pending { .. }) {
             return Err(Rejection::NotWaiting(id));
         }
@@ -123,7 +150,7 @@ impl Fleet {
         id: ContainerId,
         run: RunPlacement,
     ) -> Result<ContainerId, Rejection> {
-        let RunPlacement { host, epoch, numa } = run;
+        let RunPlacement { host, epoch, numa, is_arrival } = run;
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let (VmState::Waiting { ended, .. }, Some(datastore)) = (&vm.state, vm.datastore) else {
             return Err(Rejection::NotWaiting(id));
@@ -135,20 +162,31 @@ impl Fleet {
         if epoch != self.incarnation.epoch_after(vm.epoch) {
             return Err(Rejection::StaleEpoch { held: vm.epoch, offered: epoch });
         }
-        if let Some(held) = self.claimed(vm).map(|held| held.id) {
+        let matched = self.matched(vm.endpoint(), vm.labels());
+        let matched = self.with_failover_scope(matched, self.lost_in(id));
+        let held = self.claimed(vm);
+        let takeover = held.filter(|held| {
+            held.place.host == host && self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS
+        });
+        let (matched, is_allocated) = match takeover {
+            Some(held) => (self.rules_for_takeover(held, &matched), true),
+            None if is_arrival => (MatchedRules::default(), true),
+            None => (matched, false),
+        };
+        if let Some(held) = held.map(|held| held.id) {
             self.end_reservation(at, held, FleetEventKind::Removed);
         }
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let target = self.host(host).ok_or(Rejection::NoSuchHost)?;
-        let matched = self.matched(vm.endpoint(), vm.labels());
-        let matched = self.with_failover_scope(matched, self.lost_in(id));
         let demand = &vm.spec.demand;
-        let wish = AdmissionRequest::start(demand, self.image_datastores(vm), datastore);
         let wish = AdmissionRequest {
             numa,
             recovers: self.is_recovering(id),
-            ..wish.by(vm.endpoint(), &matched)
+            anchor: self.anchor_of(vm),
+            ..AdmissionRequest::start(demand, self.image_datastores(vm), datastore)
+                .by(vm.endpoint(), &matched)
         };
+        let wish = if is_allocated { wish.already_allocated() } else { wish };
         let refuses = |refusal| Rejection::HostRefuses { host, refusal };
         if !planted::is(Bug::CapacityUnchecked) {
             self.admit(target, &wish).map_err(refuses)?;

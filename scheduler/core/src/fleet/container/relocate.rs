@@ -6,13 +6,14 @@
 //!
 //! Does not: choose the datastores; `placement::relocation` does.
 
+use crate::fleet::admit::Anchor;
 use crate::fleet::admit::{AdmissionRequest, invalid};
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::Answer;
 use berth_model::command::Relocation;
 use berth_model::{
-    Change, ContainerId, ContainerVm, DatastoreId, EndpointId, Epoch, FeatureLevel, Meta,
-    PlacementRefusal, Rejection, VmState, Volume, VolumeId, VolumeState,
+    Change, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Epoch, FeatureLevel,
+    Meta, Rejection, VmState, Volume, VolumeId, VolumeState,
 };
 use std::sync::Arc;
 
@@ -25,13 +26,56 @@ impl Fleet {
             && !vm.visited
             && vm.spec.demand.datastore.is_none()
             && vm.spec.demand.host.is_none()
+            && vm.reservation.is_none()
             && self.is_newer_than_restore(&vm.meta)
+    }
+
+    /// Whether it is waiting, and the planner may still choose another datastore for its delta disk.
+    pub fn has_unused_delta(&self, vm: &ContainerVm) -> bool {
+        self.feature_level >= FeatureLevel::UNUSED_DELTAS
+            && matches!(vm.state, VmState::Waiting { .. })
+            && vm.spec.demand.datastore.is_none()
+            && self.has_empty_delta(vm)
+    }
+
+    /// Whether its delta disk is new, or replaces a lost one, and nothing has written to it.
+    fn has_empty_delta(&self, vm: &ContainerVm) -> bool {
+        let is_new = vm.epoch == Epoch(0) && self.is_newer_than_restore(&vm.meta);
+        let loss = self.casualty(vm.id).filter(|(_, lost)| lost.epoch == vm.epoch);
+        !vm.visited && (is_new || loss.is_some_and(|(_, lost)| lost.fresh_delta))
+    }
+
+    /// The disks that tie a container VM to the hosts that reach them.
+    pub(crate) fn anchor_of(&self, vm: &ContainerVm) -> Anchor {
+        let volumes = || vm.spec.mounted().into_keys().filter_map(|id| self.volume(id));
+        if self.feature_level < FeatureLevel::VIOLATED_RULES {
+            Anchor::None
+        } else if !self.has_empty_delta(vm) {
+            Anchor::AllDisks
+        } else if vm.spec.demand.disks.is_empty() || volumes().all(|it| self.is_unused(it)) {
+            Anchor::None
+        } else {
+            Anchor::Volumes
+        }
+    }
+
+    /// A copy in which the container VM's delta disk is not allocated. Datastores on which an earlier
+    /// delta disk of it awaits deletion are closed.
+    pub(crate) fn without_delta(&self, vm: &ContainerVm) -> Fleet {
+        let mut fleet = self.without_disk_quota(vm.endpoint());
+        fleet.change_container(self.at_present(), vm.id, |vm| vm.datastore = None);
+        for id in self.leftovers_of(vm.id) {
+            if let Some(datastore) = fleet.datastores.get_mut(&id) {
+                Arc::make_mut(datastore).maintenance = true;
+            }
+        }
+        fleet
     }
 
     /// Whether a relocation may have followed `index`. A refusal that was planned then is outdated.
     pub(super) fn may_have_relocated(&self, id: ContainerId, index: u64) -> bool {
         self.feature_level >= FeatureLevel::TENANTS
-            && self.clusters.len() > 1
+            && (self.clusters.len() > 1 || self.feature_level >= FeatureLevel::UNUSED_DELTAS)
             && self
                 .container(id)
                 .is_some_and(|vm| vm.meta.modified > index && self.is_relocatable(vm))
@@ -98,9 +142,9 @@ impl Fleet {
         });
         let place =
             place.ok_or_else(|| invalid("volume store", &label, "it is not on that datastore"))?;
-        let (needed, free) = (volume.size, self.free_on_datastore(target));
-        if datastore != before && needed > free {
-            return Err(Rejection::DatastoreRefuses(PlacementRefusal::DiskShort { needed, free }));
+        let needed = volume.size;
+        if datastore != before {
+            self.check_free(target, needed)?;
         }
         if label != volume.store {
             self.check_store_quota(volume.endpoint(), &label, needed)?;
@@ -120,15 +164,35 @@ impl Fleet {
         if !self.is_relocatable(vm) {
             return Err(Rejection::NotWaiting(id));
         }
+        self.move_delta(at, id, datastore)
+    }
+
+    /// Allocates a delta disk that holds no data on another datastore.
+    pub(super) fn move_delta(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+        datastore: DatastoreId,
+    ) -> Result<(), Rejection> {
+        let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         if vm.datastore == Some(datastore) {
             return Ok(());
         }
-        let target = self.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
+        let freed =
+            (self.feature_level >= FeatureLevel::UNUSED_DELTAS).then(|| self.without_delta(vm));
+        let fleet = freed.as_ref().unwrap_or(self);
+        let target = fleet.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
         let matched = self.matched(vm.endpoint(), vm.labels());
+        let matched = self.with_failover_scope(matched, self.lost_in(id));
         let request = AdmissionRequest::create(&vm.spec.demand, self.image_datastores(vm));
-        self.admit_delta(target, &request.by(vm.endpoint(), &matched))
-            .map_err(Rejection::DatastoreRefuses)?;
-        let from = vm.relocated_from.or(self.cluster_of(vm).map(|cluster| cluster.id));
+        let request = request.by(vm.endpoint(), &matched);
+        fleet.admit_delta(target, &request).map_err(Rejection::DatastoreRefuses)?;
+        let cluster = self.cluster_of(vm).map(|cluster| cluster.id);
+        let leaves = |from: &ClusterId| {
+            freed.is_none()
+                || vm.epoch == Epoch(0) && self.clusters_at(datastore).any(|to| to != *from)
+        };
+        let from = vm.relocated_from.or(cluster.filter(leaves));
         self.change_container(at, id, |vm| {
             (vm.datastore, vm.relocated_from) = (Some(datastore), from);
             if let VmState::Waiting { refused, .. } = &mut vm.state {

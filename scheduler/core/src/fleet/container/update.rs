@@ -1,6 +1,7 @@
 //! Client commands that change an existing container VM: pause, rename, signal, inspect and update.
 
 use super::docker_events::SIGKILL;
+use crate::fleet::admit::invalid;
 use crate::fleet::names::check_name;
 use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
@@ -8,8 +9,8 @@ use berth_model::command::ContainerUpdate;
 use berth_model::placement::demand::guest_overhead;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    Bytes, ContainerId, ContainerSpec, Demand, DockerAction, FeatureLevel, PlacementRefusal,
-    Rejection, Resources, RestartPolicy, Usage, VmState,
+    Bytes, ChangedPart, ContainerId, ContainerSpec, Demand, DockerAction, FeatureLevel,
+    PlacementRefusal, Rejection, Resources, RestartPolicy, Subject, Usage, VmState,
 };
 use std::sync::Arc;
 
@@ -37,6 +38,33 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         self.change_container(at, id, |vm| vm.paused = paused.then_some(vm.epoch));
+        Ok(Change::ContainerChanged { container: id })
+    }
+
+    pub(in crate::fleet) fn unpin_container(
+        &mut self,
+        at: ApplyContext,
+        id: ContainerId,
+    ) -> Answer {
+        let vm = self.touchable(at, id)?;
+        if matches!(vm.state, VmState::Removing { .. }) {
+            return Err(Rejection::BeingRemoved(id));
+        }
+        if vm.is_system_vm() {
+            return Err(invalid("container VM", &vm.name, "berth places its system VMs itself"));
+        }
+        let (owner, mut spec) = (vm.endpoint(), ContainerSpec::clone(&vm.spec));
+        if let (None, None) = (spec.demand.host.take(), spec.demand.datastore.take()) {
+            return Ok(Change::Nothing);
+        }
+        self.replace_spec(at, id, spec);
+        // The planner retries a container VM that has no recorded refusal.
+        self.change_container(at, id, |vm| {
+            if let VmState::Pending { refused } | VmState::Waiting { refused, .. } = &mut vm.state {
+                *refused = None;
+            }
+        });
+        self.emit_change(at, owner, Subject::ContainerVm(id), ChangedPart::Unpinned);
         Ok(Change::ContainerChanged { container: id })
     }
 

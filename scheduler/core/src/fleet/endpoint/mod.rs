@@ -10,7 +10,8 @@ use berth_model::change::Answer;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    Change, Endpoint, EndpointId, EndpointPolicy, FleetEventKind, Quota, Rejection, Subject,
+    Change, ChangedPart, Endpoint, EndpointId, EndpointPolicy, FleetEventKind, Quota, Rejection,
+    Subject,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,7 +88,7 @@ impl Fleet {
         endpoint.meta.modified = at.index;
         self.put_endpoint(endpoint);
         self.note_opportunity(at.index);
-        self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Changed);
+        self.emit_change(at, id, Subject::Endpoint(id), ChangedPart::Settings);
         Ok(Change::EndpointConfigured { endpoint: id })
     }
 

@@ -3,14 +3,18 @@
 //!
 //! Computed on demand, rule by rule, from all that is placed.
 
+use super::GroupKey;
 use super::{Bucket, GroupCounts, PlacementBuckets, RuleMatch, ScopeBuckets, evaluate};
 use crate::fleet::Fleet;
+use crate::fleet::admit::AdmissionRequest;
+use crate::fleet::query::all_or_own;
 use crate::fleet::reservations::datastores_of;
 use crate::fleet::volume::mounts::datastores_of_vm;
 use berth_model::{
-    ContainerId, DatastoreId, EndpointId, HostId, ReservationId, Rule, RuleKind, Scope,
+    ClusterId, ContainerId, DatastoreId, EndpointId, HostId, ReservationId, Rule, RuleId, RuleKind,
+    Scope, Strength,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A container VM or reservation that is allocated on a host or datastore.
@@ -33,6 +37,15 @@ pub struct Broken {
     pub who: Vec<PlacedSubject>,
 }
 
+/// What limits the hosts of a member: its pins, host labels, networks and host rules.
+type Eligibility<'a> = (
+    Option<ClusterId>,
+    Option<HostId>,
+    &'a BTreeMap<String, String>,
+    &'a BTreeSet<String>,
+    Vec<RuleId>,
+);
+
 /// A subject that a rule matches, with its position.
 struct SubjectPosition {
     who: PlacedSubject,
@@ -46,6 +59,44 @@ impl Fleet {
     /// Everything that stands against a rule, required or preferred, by rule, value and bucket.
     pub fn broken_rules(&self) -> Vec<Broken> {
         self.rules().flat_map(|rule| self.broken(rule)).collect()
+    }
+
+    /// The required rules of `owner` that are violated, each with the number of its members that violate it.
+    /// [`EndpointId::SYSTEM`] gets those of all endpoints.
+    /// Only rules whose counts show a possible violation are examined member by member.
+    pub fn violated_rules(&self, owner: EndpointId) -> Vec<(&Arc<Rule>, usize)> {
+        let own =
+            self.rules().filter(|rule| [EndpointId::SYSTEM, rule.meta.endpoint].contains(&owner));
+        let required = own.filter(|rule| rule.spec.strength == Strength::Required);
+        let counted = required.filter(|rule| self.may_be_broken(rule)).map(|rule| {
+            let members: BTreeSet<_> =
+                self.broken(rule).into_iter().flat_map(|it| it.who).collect();
+            (rule, members.len())
+        });
+        counted.filter(|(_, members)| *members > 0).collect()
+    }
+
+    fn may_be_broken(&self, rule: &Rule) -> bool {
+        let Some(scope) = rule.spec.kind.scope() else { return true };
+        let groups = self.groups.range(GroupKey { rule: rule.id, value: Arc::default() }..);
+        groups.take_while(|(key, _)| key.rule == rule.id).any(|(_, group)| {
+            let fewest =
+                || self.level(scope).map_or(0, |level| evaluate::least(Some(group), level));
+            let in_buckets: u32 = group.buckets().map(|(_, counts)| counts.subjects).sum();
+            in_buckets < group.subjects()
+                || match rule.spec.kind {
+                    RuleKind::Together { .. } => group.occupied() > 1,
+                    RuleKind::Apart { .. } => group.highest() > 1,
+                    RuleKind::AtMost { count, .. } => group.highest() > count,
+                    RuleKind::Spread { max_skew, .. } => {
+                        group.highest() > fewest().saturating_add(max_skew)
+                    }
+                    RuleKind::Near { .. }
+                    | RuleKind::Away { .. }
+                    | RuleKind::Hosts { .. }
+                    | RuleKind::Datastores { .. } => true,
+                }
+        })
     }
 
     /// The same of one rule.
@@ -77,10 +128,9 @@ impl Fleet {
     }
 
     fn subject_positions(&self, rule: &Arc<Rule>) -> Vec<SubjectPosition> {
-        let theirs =
-            |owner| rule.meta.endpoint == EndpointId::SYSTEM || rule.meta.endpoint == owner;
+        let owner = rule.meta.endpoint;
         let mut all = Vec::new();
-        for vm in self.containers().filter(|vm| theirs(vm.endpoint())) {
+        for vm in all_or_own(owner, || self.containers(), self.owned_containers(owner)) {
             let Some(spoken) = RuleMatch::of(rule, vm.labels()) else { continue };
             let host = vm.state.charged().map(|(host, _)| host);
             let datastores = datastores_of_vm(vm);
@@ -141,6 +191,7 @@ impl Fleet {
         for one in standing {
             group.enter(one.spoken.counted(), &one.buckets);
         }
+        let mut minimums = Vec::new();
         for one in standing {
             if one.buckets.is_empty() && *scope != Scope::Datastore {
                 if evaluate::breaks(&one.spoken, None, PlacementBuckets::Nowhere, 0) > 0 {
@@ -149,19 +200,20 @@ impl Fleet {
                 continue;
             }
             for bucket in &one.buckets {
-                if self.is_broken(&group, one, *bucket, scope) {
+                if self.is_broken(&group, one, *bucket, scope, &mut minimums) {
                     found.entry(Some(*bucket)).or_default().push(one.who);
                 }
             }
         }
     }
 
-    fn is_broken(
-        &self,
+    fn is_broken<'a>(
+        &'a self,
         group: &GroupCounts,
         one: &SubjectPosition,
         bucket: Bucket,
         scope: &Scope,
+        minimums: &mut Vec<(Eligibility<'a>, u32)>,
     ) -> bool {
         let subjects = group.subjects_in(bucket);
         match one.spoken.kind() {
@@ -170,7 +222,10 @@ impl Fleet {
                 let level = self.level(scope);
                 let least =
                     level.map_or(0, |level: &ScopeBuckets| evaluate::least(Some(group), level));
-                one.spoken.subject && subjects > least.saturating_add(*max_skew)
+                let exceeds = |fewest: u32| subjects > fewest.saturating_add(*max_skew);
+                one.spoken.subject
+                    && exceeds(least)
+                    && exceeds(self.least_for(one, group, minimums))
             }
             RuleKind::AtMost { count, .. } => one.spoken.subject && subjects > *count,
             RuleKind::Apart { .. } | RuleKind::Near { .. } | RuleKind::Away { .. } => {
@@ -181,6 +236,36 @@ impl Fleet {
             }
             RuleKind::Hosts { .. } | RuleKind::Datastores { .. } => false,
         }
+    }
+
+    /// For `spread`: the fewest subjects of any bucket that the member may use. `minimums` caches
+    /// the results, because each looks at many hosts.
+    fn least_for<'a>(
+        &'a self,
+        one: &SubjectPosition,
+        group: &GroupCounts,
+        minimums: &mut Vec<(Eligibility<'a>, u32)>,
+    ) -> u32 {
+        let member = match one.who {
+            PlacedSubject::ContainerVm(id) => {
+                self.container(id).map(|vm| (vm.endpoint(), vm.labels(), &vm.spec.demand))
+            }
+            PlacedSubject::Reservation(id) => {
+                self.reservation(id).map(|it| (it.meta.endpoint, &it.wish.labels, &it.wish.demand))
+            }
+        };
+        let Some((endpoint, labels, demand)) = member else { return 0 };
+        let mut matched = self.matched(endpoint, labels);
+        matched.required.retain(|rule| rule.scope().is_none());
+        let rules = matched.required.iter().map(|it| it.rule.id).collect();
+        let key = (demand.cluster, demand.host, &demand.host_labels, &demand.networks, rules);
+        if let Some((_, least)) = minimums.iter().find(|(known, _)| *known == key) {
+            return *least;
+        }
+        let request = AdmissionRequest::create(demand, None).by(endpoint, &matched);
+        let least = self.least(&one.spoken, Some(group), &request);
+        minimums.push((key, least));
+        least
     }
 }
 

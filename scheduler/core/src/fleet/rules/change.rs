@@ -12,7 +12,7 @@ use berth_model::event::{FleetEventKind, Subject};
 use berth_model::placement::rule::Term;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    EndpointId, Rejection, Rule, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength,
+    ChangedPart, EndpointId, Rejection, Rule, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength,
 };
 use std::sync::Arc;
 
@@ -60,7 +60,7 @@ impl Fleet {
         let owner = rule.meta.endpoint;
         self.put_rule(Arc::new(rule));
         self.note_opportunity(at.index);
-        self.emit(at, owner, Subject::Rule(id), FleetEventKind::Changed);
+        self.emit_change(at, owner, Subject::Rule(id), ChangedPart::Definition);
         Ok(Change::RuleReplaced { rule: id })
     }
 

@@ -1,15 +1,10 @@
 //! The fleet's upkeep of counts, and its answers about them.
 
 use super::levels::{HostPosition, ScopeBuckets};
-use super::{Bucket, GroupCounts, GroupKey, MatchedRules, PlacementBuckets, RuleMatch, evaluate};
+use super::{Bucket, GroupCounts, GroupKey, MatchedRules, RuleMatch};
 use crate::fleet::Fleet;
-use crate::fleet::admit::AdmissionRequest;
-use crate::fleet::cluster::scope::is_scope;
 use crate::fleet::volume::mounts::datastores_of_vm;
-use berth_model::{
-    ClusterId, Datastore, DatastoreId, EndpointId, Host, HostId, PlacementRefusal, Rule, RuleKind,
-    Scope,
-};
+use berth_model::{ClusterId, DatastoreId, EndpointId, Host, HostId, Rule, Scope};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -71,148 +66,6 @@ impl Fleet {
             Scope::Cluster => Some(Bucket::cluster(host.cluster)),
             Scope::Domain(level) => self.stand(host.id)?.domain(level),
             Scope::Datastore => None,
-        }
-    }
-
-    /// The first required rule that a placement on `host` would break, datastores apart.
-    /// `counting: false` asks only those that count nothing: what is placed may be gone tomorrow.
-    pub fn rule_against_host(
-        &self,
-        host: &Host,
-        wish: &AdmissionRequest<'_>,
-        counting: bool,
-    ) -> Result<(), PlacementRefusal> {
-        for spoken in &wish.matched.required {
-            let mut nowhere = None;
-            let kept = match spoken.scope() {
-                None => {
-                    let cluster = self.cluster(host.cluster).map_or("", |c| c.name.as_str());
-                    evaluate::host_breaks(spoken, host, cluster) == 0
-                }
-                Some(Scope::Datastore) => true,
-                Some(_) if !counting => true,
-                Some(scope) => {
-                    let bucket = self.bucket(host, scope);
-                    nowhere = bucket.is_none().then_some(scope);
-                    let place = bucket.as_ref().map_or(PlacementBuckets::Nowhere, |bucket| {
-                        PlacementBuckets::In(std::slice::from_ref(bucket))
-                    });
-                    let group = self.group_of(spoken);
-                    let least = || self.least(spoken, group, wish);
-                    evaluate::allows(spoken, group, place, least_if_spread(spoken, least))
-                }
-            };
-            if !kept && is_scope(&spoken.rule) {
-                return Err(PlacementRefusal::OtherCluster);
-            }
-            if !kept {
-                return Err(refusal(&spoken.rule, nowhere));
-            }
-        }
-        Ok(())
-    }
-
-    /// The first required rule that a disk on `datastore` would break on its own. Whether several
-    /// disks may lie apart is up to [`Self::disks_together`]. Neither is asked of one that is placed: its disks
-    /// lie where they do, and are counted there.
-    pub fn rule_against_datastore(
-        &self,
-        datastore: &Datastore,
-        wish: &AdmissionRequest<'_>,
-    ) -> Result<(), PlacementRefusal> {
-        if !wish.is_new() {
-            return Ok(());
-        }
-        for spoken in &wish.matched.required {
-            let kept = match spoken.scope() {
-                None => evaluate::datastore_breaks(spoken, datastore) == 0,
-                Some(Scope::Datastore) => {
-                    let bucket = [Bucket::datastore(datastore.id)];
-                    let group = self.group_of(spoken);
-                    let least = || self.least(spoken, group, wish);
-                    let least = least_if_spread(spoken, least);
-                    evaluate::allows(spoken, group, PlacementBuckets::In(&bucket), least)
-                }
-                Some(Scope::Host | Scope::Domain(_) | Scope::Cluster) => true,
-            };
-            if !kept {
-                return Err(refusal(&spoken.rule, None));
-            }
-        }
-        Ok(())
-    }
-
-    /// The required rule that wants all disks of a placement on one datastore, whichever: one that
-    /// keeps its subjects together on a datastore, and counts none yet.
-    pub fn disks_together<'a>(&self, wish: &AdmissionRequest<'a>) -> Option<&'a RuleMatch> {
-        wish.matched.required.iter().find(|spoken| {
-            wish.is_new()
-                && spoken.subject
-                && matches!(spoken.kind(), RuleKind::Together { scope: Scope::Datastore })
-                && self.group_of(spoken).is_none_or(|group| group.occupied() == 0)
-        })
-    }
-
-    /// For a `Spread`: the fewest subjects in any eligible bucket. A bucket is eligible if one of
-    /// its hosts is open and matches the request's cluster, host, labels, networks and required
-    /// host rules. Free capacity is ignored.
-    pub fn least(
-        &self,
-        spoken: &RuleMatch,
-        group: Option<&GroupCounts>,
-        wish: &AdmissionRequest<'_>,
-    ) -> u32 {
-        let (Some(group), Some(scope)) = (group, spoken.scope()) else { return 0 };
-        let Some(level) = self.level(scope) else { return 0 };
-        if let Scope::Datastore = scope {
-            return self.least_of_datastores(group, wish);
-        }
-        if !wish.picks_hosts() {
-            return evaluate::least(Some(group), level);
-        }
-        let mut least = None;
-        for host in self.hosts_for(wish) {
-            let Some(bucket) = self.bucket(host, scope) else { continue };
-            let subjects = group.subjects_in(bucket);
-            if least.is_none_or(|least| subjects < least) && self.could_take(host, wish) {
-                if subjects == 0 {
-                    return 0;
-                }
-                least = Some(subjects);
-            }
-        }
-        least.unwrap_or(0)
-    }
-
-    fn least_of_datastores(&self, group: &GroupCounts, wish: &AdmissionRequest<'_>) -> u32 {
-        let fewest = |datastore: &Datastore| group.subjects_in(Bucket::datastore(datastore.id));
-        let could = |datastore: &&Datastore| {
-            self.suits_any_disk(datastore, wish)
-                && datastore
-                    .hosts
-                    .iter()
-                    .filter_map(|id| self.host(*id))
-                    .any(|host| self.could_take(host, wish))
-        };
-        self.datastores().filter(could).map(fewest).min().unwrap_or(0)
-    }
-
-    /// Whether the host is open and is what the request demands, whatever it holds now.
-    pub fn could_take(&self, host: &Host, wish: &AdmissionRequest<'_>) -> bool {
-        self.stand(host.id).is_some_and(|stand| stand.open)
-            && wish.is_demanded(host)
-            && (!wish.has_host_rules() || self.rule_against_host(host, wish, false).is_ok())
-    }
-
-    /// The hosts among which a request picks, as narrow as is cheap to tell.
-    pub fn hosts_for<'a>(
-        &'a self,
-        wish: &AdmissionRequest<'_>,
-    ) -> Box<dyn Iterator<Item = &'a Host> + 'a> {
-        match (wish.demand.host, wish.demand.cluster) {
-            (Some(host), _) => Box::new(self.host(host).into_iter()),
-            (None, Some(cluster)) => Box::new(self.hosts_of(cluster)),
-            (None, None) => Box::new(self.hosts()),
         }
     }
 
@@ -363,28 +216,5 @@ impl Fleet {
             .reservations_on(host)
             .map(|held| self.matched(held.meta.endpoint, &held.wish.labels));
         of_vms.chain(of_reservations).collect()
-    }
-}
-
-/// `nowhere` is the level of fault domains that the host lacks, if that is why.
-fn refusal(rule: &Rule, nowhere: Option<&Scope>) -> PlacementRefusal {
-    let kind = rule.spec.kind.name();
-    let kind = match nowhere {
-        Some(Scope::Domain(level)) => format!("{kind}, and the host is in no {level}"),
-        Some(Scope::Host | Scope::Cluster | Scope::Datastore) | None => kind.to_owned(),
-    };
-    PlacementRefusal::RuleBroken { rule: rule.id, name: rule.name.clone(), kind }
-}
-
-fn least_if_spread(spoken: &RuleMatch, least: impl FnOnce() -> u32) -> u32 {
-    match spoken.kind() {
-        RuleKind::Spread { .. } => least(),
-        RuleKind::Together { .. }
-        | RuleKind::Apart { .. }
-        | RuleKind::AtMost { .. }
-        | RuleKind::Near { .. }
-        | RuleKind::Away { .. }
-        | RuleKind::Hosts { .. }
-        | RuleKind::Datastores { .. } => 0,
     }
 }

@@ -20,6 +20,7 @@
 
 mod broken;
 mod change;
+mod check;
 mod counts;
 mod evaluate;
 mod group;

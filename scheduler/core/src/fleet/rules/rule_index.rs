@@ -62,6 +62,11 @@ impl RuleMatch {
         self.rule.spec.kind.scope()
     }
 
+    /// Whether the rule keeps its members in one bucket.
+    pub fn attracts(&self) -> bool {
+        matches!(self.kind(), RuleKind::Together { .. } | RuleKind::Near { .. })
+    }
+
     pub fn key(&self) -> GroupKey {
         GroupKey { rule: self.rule.id, value: Arc::clone(&self.value) }
     }

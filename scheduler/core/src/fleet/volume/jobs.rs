@@ -10,7 +10,6 @@
 //!
 //! Does not: run jobs (the leader does), or inspect disks (nodes report their snapshots).
 
-use super::check_free;
 use crate::fleet::admit::invalid;
 use crate::fleet::names::{check_name, taken};
 use crate::fleet::{ApplyContext, Fleet, hash};
@@ -166,7 +165,7 @@ impl Fleet {
                     return Err(invalid("number of snapshots", &more, &rule));
                 }
                 let datastore = self.datastore(place).ok_or(Rejection::NoSuchDatastore(place))?;
-                check_free(volume.size, self.free_for_snapshots(datastore))?;
+                self.check_free_for_snapshot(datastore, volume.size)?;
                 self.check_volume_quotas(volume.endpoint(), &volume.store, volume.size)
             }
             VolumeWork::DropSnapshot { name } => {
@@ -207,7 +206,7 @@ impl Fleet {
             return Err(invalid("datastore", &datastore.name, rule));
         }
         self.check_takes_disks(to, volume.charge())?;
-        check_free(volume.charge(), self.free_on_datastore(datastore))?;
+        self.check_free(datastore, volume.charge())?;
         match self.volume_holders(volume.id).next() {
             Some((holder, _)) if !volume.snapshots.is_empty() => {
                 let names: Vec<&str> =

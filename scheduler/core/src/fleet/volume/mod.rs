@@ -17,6 +17,7 @@ mod files;
 pub(super) mod jobs;
 pub(super) mod mounts;
 pub(super) mod schedules;
+pub(super) mod server_steps;
 pub(super) mod shared;
 pub(super) mod stores;
 
@@ -34,8 +35,8 @@ use berth_model::rejection::NameKind;
 use berth_model::volume::{SIZE_MAX, SIZE_MIN, StorePlace};
 use berth_model::{
     Bytes, ContainerVm, DatastoreId, DockerAction, DockerEventBody, DockerEventSubject, EndpointId,
-    Epoch, FeatureLevel, HostId, JobState, PlacementRefusal, Rejection, Usage, Volume, VolumeId,
-    VolumePlace, VolumeState, VolumeStore,
+    Epoch, FeatureLevel, HostId, JobState, Rejection, Usage, Volume, VolumeId, VolumePlace,
+    VolumeState, VolumeStore,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -357,7 +358,7 @@ impl Fleet {
         more: Bytes,
     ) -> Result<(), Rejection> {
         let datastore = self.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
-        check_free(more, self.free_on_datastore(datastore))?;
+        self.check_free(datastore, more)?;
         self.check_volume_quotas(endpoint, label, more)
     }
 }
@@ -369,13 +370,6 @@ fn disk(size: Bytes) -> Usage {
 /// What a volume of this size is charged, see `Volume::charge`.
 fn with_snapshots(size: Bytes, snapshots: usize) -> Bytes {
     Bytes(size.0.saturating_mul(1 + snapshots as u64))
-}
-
-pub(super) fn check_free(needed: Bytes, free: Bytes) -> Result<(), Rejection> {
-    if needed <= free {
-        return Ok(());
-    }
-    Err(Rejection::DatastoreRefuses(PlacementRefusal::DiskShort { needed, free }))
 }
 
 pub(super) fn check_size(size: Bytes) -> Result<(), Rejection> {

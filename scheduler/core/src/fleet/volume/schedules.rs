@@ -8,9 +8,9 @@ use crate::fleet::admit::invalid;
 use crate::fleet::rules::check_selector;
 use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{FleetEventKind, Subject};
+use berth_model::event::Subject;
 use berth_model::volume::{MANUAL, SNAPSHOTS_MAX};
-use berth_model::{EndpointId, Rejection, VolumeSchedule};
+use berth_model::{ChangedPart, EndpointId, Rejection, VolumeSchedule};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ impl Fleet {
             check_schedule(schedule)?;
         }
         self.put_volume_schedule((endpoint, name), schedule);
-        self.emit(at, endpoint, Subject::Endpoint(endpoint), FleetEventKind::Changed);
+        self.emit_change(at, endpoint, Subject::Endpoint(endpoint), ChangedPart::VolumeSchedules);
         Ok(Change::EndpointConfigured { endpoint })
     }
 

@@ -21,9 +21,9 @@ use berth_model::shared_volume::{
 };
 use berth_model::volume::{KNOWN, Mount};
 use berth_model::{
-    Bytes, ContainerId, ContainerSpec, ContainerVm, Demand, EndpointId, ImageId, LogDriver,
-    MilliCpus, Network, NetworkId, Rejection, RestartPolicy, Trust, VmState, Volume, VolumeId,
-    VolumeMount, VolumeState,
+    Bytes, ContainerId, ContainerSpec, ContainerVm, Demand, EndpointId, FeatureLevel, ImageId,
+    LogDriver, MilliCpus, Network, NetworkId, Rejection, RestartPolicy, Trust, VmState, Volume,
+    VolumeId, VolumeMount, VolumeState,
 };
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
@@ -53,7 +53,10 @@ impl Fleet {
     }
 
     pub fn needs_file_server(&self, volume: VolumeId) -> bool {
-        self.volume_users(volume).any(|vm| vm.state.holds_volumes())
+        let awaits_restart = |vm: &ContainerVm| {
+            self.feature_level >= FeatureLevel::QUEUED_CLIENTS && self.is_recovering(vm.id)
+        };
+        self.volume_users(volume).any(|vm| vm.state.holds_volumes() || awaits_restart(vm))
     }
 
     pub(in crate::fleet) fn share_volume(&mut self, at: ApplyContext, id: VolumeId) -> Answer {

@@ -4,9 +4,9 @@ use super::{check_part, check_size};
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{FleetEventKind, Subject};
+use berth_model::event::Subject;
 use berth_model::volume::{DEFAULT_STORE, StorePlace, default_store_of};
-use berth_model::{Bytes, Cluster, EndpointId, Rejection, VolumeStore};
+use berth_model::{Bytes, ChangedPart, Cluster, EndpointId, Rejection, VolumeStore};
 use std::sync::Arc;
 
 impl Fleet {
@@ -70,7 +70,7 @@ impl Fleet {
             self.check_store(store)?;
         }
         self.put_volume_store((endpoint, label), store);
-        self.emit(at, endpoint, Subject::Endpoint(endpoint), FleetEventKind::Changed);
+        self.emit_change(at, endpoint, Subject::Endpoint(endpoint), ChangedPart::VolumeStores);
         Ok(Change::EndpointConfigured { endpoint })
     }
 

@@ -22,7 +22,7 @@ pub use subject::{MemberKey, MemberSpec, seed_of};
 
 use crate::fleet::Fleet;
 use berth_model::cluster::Admission;
-use berth_model::{ClusterId, Host, HostId, PlacementRefusal};
+use berth_model::{Cluster, ClusterId, ContainerId, Host, HostId, PlacementRefusal, Victim};
 use berth_scheduler_solvers::failover::{Handle, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 use tracker::ClusterTracker;
@@ -122,6 +122,35 @@ pub fn restart_plan(
         }
     }
     planned
+}
+
+/// The hosts that a cluster's restart plan gives to the container VMs that wait for their failover.
+/// Admission control has checked that plan, so the planner follows it. Empty for a cluster whose
+/// policy has no plan.
+///
+/// The plan is a first fit, so the rest of it stays the same while its restarts are made.
+pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId, HostId> {
+    if !matches!(
+        cluster.policy.admission,
+        Admission::HostFailures { .. } | Admission::FailoverHosts { .. }
+    ) {
+        return BTreeMap::new();
+    }
+    let silent = fleet.silences().filter(|incident| incident.cluster == cluster.id);
+    let lost: Vec<HostId> = silent.map(|incident| incident.host).collect();
+    let mut tracker = ClusterTracker::new(fleet, cluster);
+    for vm in fleet.recovering().filter(|vm| vm.state.charged().is_none()) {
+        let home = fleet.casualty(vm.id).map(|(incident, _)| incident.host);
+        if let Some(host) = home.filter(|id| lost.contains(id)).and_then(|id| fleet.host(id)) {
+            let member = MemberSpec::with_charge(vm, vm.spec.demand.charge(host.facts.vm_overhead));
+            tracker.take(fleet, host, MemberKey::Placed(Victim::ContainerVm(vm.id)), &member);
+        }
+    }
+    let targets = tracker.restart_plan(&lost).into_iter().filter_map(|(key, _, to)| {
+        let MemberKey::Placed(Victim::ContainerVm(id)) = key else { return None };
+        Some((id, to?))
+    });
+    targets.collect()
 }
 
 /// The dense numbers of one member and its host.

@@ -35,8 +35,11 @@ pub struct MemberSpec<'a> {
 
 impl<'a> MemberSpec<'a> {
     pub fn of_container(vm: &'a ContainerVm) -> Option<MemberSpec<'a>> {
-        let (_, charge) = vm.state.charged()?;
-        Some(MemberSpec {
+        vm.state.charged().map(|(_, charge)| MemberSpec::with_charge(vm, charge))
+    }
+
+    pub(super) fn with_charge(vm: &'a ContainerVm, charge: Resources) -> MemberSpec<'a> {
+        MemberSpec {
             endpoint: vm.endpoint(),
             demand: &vm.spec.demand,
             labels: vm.labels(),
@@ -47,7 +50,7 @@ impl<'a> MemberSpec<'a> {
             bound: vm.spec.demand.host.is_some()
                 || vm.displaced
                 || matches!(vm.state, VmState::Removing { .. }),
-        })
+        }
     }
 
     pub fn of_reservation(held: &'a Reservation) -> MemberSpec<'a> {

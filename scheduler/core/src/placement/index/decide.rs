@@ -12,7 +12,8 @@ use crate::placement::score::{DatastoreScore, worse};
 use crate::placement::{Delta, LoadBasis, PlacementQuery, datastore, scan};
 use berth_model::cluster::host::NumaNodes;
 use berth_model::placement::reservation::Placement;
-use berth_model::{Bytes, DatastoreId, Demand, HostId, RuleKind, Scope};
+use berth_model::{Bytes, ContainerVm, DatastoreId, Demand, HostId, RuleKind, Scope, Victim};
+use berth_wire::planted::{self, Bug};
 use std::cmp::Reverse;
 
 /// Fewer hosts than this are asked one by one: no class is made for what only they could take.
@@ -33,11 +34,29 @@ impl PlacementIndex {
     /// The same, but a container VM that fails over stays in its cluster if that has room.
     pub fn decide_at_home(&mut self, ask: &PlacementQuery<'_>) -> Option<Placement> {
         let may_leave = ask.demand.cluster.is_none() && self.fleet.clusters().len() > 1;
-        let at_home = ask.lost_in.filter(|_| may_leave).and_then(|home| {
-            let demand = Demand { cluster: Some(home), ..ask.demand.clone() };
-            self.decide(&PlacementQuery { demand: &demand, ..*ask })
-        });
-        at_home.or_else(|| self.decide(ask))
+        let Some(home) = ask.lost_in.filter(|_| may_leave) else { return self.decide(ask) };
+        if planted::is(Bug::HomeClusterPinned) {
+            let demand = &Demand { cluster: Some(home), ..ask.demand.clone() };
+            return self.decide(&PlacementQuery { demand, ..*ask }).or_else(|| self.decide(ask));
+        }
+        let at_home = self.decide(&PlacementQuery { within: Some(home), ..*ask });
+        at_home.or_else(|| self.decide(ask).filter(|_| !planted::is(Bug::FailoverStaysHome)))
+    }
+
+    /// Another datastore for the unused delta disk of a container VM that no host admits with its
+    /// present one. It scans all hosts.
+    pub fn decide_other_datastore(
+        &mut self,
+        ask: &PlacementQuery<'_>,
+        vm: &ContainerVm,
+    ) -> Option<DatastoreId> {
+        self.refresh();
+        let reservation = Vec::from_iter(ask.instead_of.map(Victim::Reservation));
+        let freed = self.foreseen().without(&reservation).without_delta(vm);
+        let ask = PlacementQuery { delta: Delta::Anywhere, instead_of: None, ..*ask };
+        let decide = |within| scan::decide(&freed, &self.guides, &PlacementQuery { within, ..ask });
+        let place = ask.lost_in.and_then(|home| decide(Some(home))).or_else(|| decide(None))?;
+        place.delta.filter(|datastore| vm.datastore != Some(*datastore))
     }
 
     /// The same among some hosts, by a plain scan: for what is seldom asked.
@@ -204,7 +223,7 @@ impl PlacementIndex {
     }
 
     fn range(&self, ask: &PlacementQuery<'_>) -> std::ops::Range<usize> {
-        match ask.demand.cluster {
+        match ask.cluster() {
             Some(cluster) => self.dense.layout.cluster_range(cluster),
             None => 0..self.dense.rows.len(),
         }
@@ -249,7 +268,8 @@ impl PlacementIndex {
         if view.group.is_empty() {
             return 0;
         }
-        if !ask.wish(matched).picks_hosts() {
+        let request = ask.wish(matched);
+        if !self.fleet.limits_buckets(&request) {
             return self.fleet.level(scope).map_or(0, |level| least(Some(&view.group), level));
         }
         let (dense, demand) = (&self.dense, ask.demand);
@@ -260,6 +280,9 @@ impl PlacementIndex {
                 && cluster.is_none_or(|number| number == Some(row.cluster as usize))
                 && demand.host.is_none_or(|host| dense.layout.hosts[leaf] == Some(host))
                 && demanded(leaf)
+                && dense.cold[leaf].as_ref().is_some_and(|cold| {
+                    request.anchors().all(|id| cold.facts.datastores.contains_key(&id))
+                })
         };
         let fewest = match dense.layout.axis(scope) {
             Some(axis) => {

@@ -14,7 +14,7 @@ impl PlacementIndex {
     /// where the quota refuses all.
     pub(super) fn gates(&self, ask: &PlacementQuery<'_>) -> Option<Vec<Option<Bytes>>> {
         let quota = self.quota_left(ask)?;
-        let pinned = ask.demand.cluster;
+        let pinned = ask.cluster();
         let keeps = ask.is_under_admission()
             && self.dense.policies.iter().any(|policy| kept(&policy.admission).is_some());
         if quota == Bytes(u64::MAX) && pinned.is_none() && !keeps {

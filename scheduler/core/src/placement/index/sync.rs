@@ -224,7 +224,7 @@ impl PlacementIndex {
     }
 
     /// The fleet with every ticket applied, to be asked what the rows do not tell.
-    pub(super) fn foreseen(&mut self) -> Arc<Fleet> {
+    pub(crate) fn foreseen(&mut self) -> Arc<Fleet> {
         if self.tickets.is_empty() {
             return Arc::clone(&self.fleet);
         }

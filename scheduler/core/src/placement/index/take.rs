@@ -5,6 +5,7 @@ use super::sync::Touched;
 use super::tickets::{FailoverTicket, Ticket, TicketAllocation, TicketCounts};
 use crate::fleet::admit::numa_share;
 use crate::fleet::rules::{Bucket, MatchedRules};
+use crate::placement::scan;
 use crate::placement::{Delta, PlacementQuery, victims};
 use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Bytes, DatastoreId, HostId, NumaNodes, ReservationId, Resources, Scope, Usage};
@@ -42,7 +43,24 @@ impl PlacementIndex {
     /// the smallest. Only where the cluster's policy lets one displace another.
     pub fn displace(&mut self, ask: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
         self.refresh();
-        victims::displace(&self.foreseen(), ask)
+        let fleet = self.foreseen();
+        match ask.instead_of {
+            Some(own) => victims::displace(&fleet.without(&[Victim::Reservation(own)]), ask),
+            None => victims::displace(&fleet, ask),
+        }
+    }
+
+    /// A placement and its victims, once the victims of pending decisions are `gone`. It scans all
+    /// hosts.
+    pub fn decide_without(
+        &mut self,
+        ask: &PlacementQuery<'_>,
+        gone: &[Victim],
+    ) -> Option<(Placement, Vec<Victim>)> {
+        self.refresh();
+        let fleet = self.foreseen().without(gone);
+        let place = scan::decide(&fleet, &self.guides, ask);
+        place.map(|place| (place, Vec::new())).or_else(|| victims::displace(&fleet, ask))
     }
 
     /// How many more of this shape fit, `most` at most: taken one by one and given back.

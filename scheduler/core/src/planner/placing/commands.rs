@@ -60,6 +60,8 @@ pub(super) struct BatchBuilder {
     last: Option<(Arc<PlacementSpec>, u32)>,
     items: Vec<ReserveItem>,
     held: Vec<BatchItem>,
+    /// The job that preempted last, and its victims.
+    victims: Option<(SlabKey, Vec<Victim>)>,
     bytes: usize,
     deadline: u64,
 }
@@ -86,6 +88,12 @@ impl BatchBuilder {
         self.bytes
     }
 
+    /// The victims that a job has in this batch. Those of another job can cause a conflict, which
+    /// is retried.
+    pub fn victims_of(&self, job: SlabKey) -> &[Victim] {
+        self.victims.as_ref().filter(|(key, _)| *key == job).map_or(&[], |(_, victims)| victims)
+    }
+
     pub fn push<R>(&mut self, jobs: &mut Slab<PlacementJob<R>>, decided: Decided) {
         let Decided { attempt, item, place, victims, ticket } = decided;
         let Some(job) = jobs.get_mut(attempt.key) else { return };
@@ -96,6 +104,9 @@ impl BatchBuilder {
             PlaceMode::Decide => return,
         };
         job.sent += 1;
+        if !victims.is_empty() {
+            self.victims = Some((attempt.key, [self.victims_of(attempt.key), &victims].concat()));
+        }
         self.deadline = self.deadline.max(job.deadline);
         self.bytes += ITEM_BYTES + ID_BYTES * (place.disks.len() + victims.len());
         let (id, endpoint) = (wanted.id, wanted.endpoint);

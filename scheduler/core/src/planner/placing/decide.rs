@@ -34,24 +34,19 @@ pub(super) fn class_of<R>(job: &PlacementJob<R>, item: &PlaceItemRequest) -> Att
     AttemptClass::Shape(item.endpoint, OrderedSpec(Arc::clone(job.wish(item.wish))))
 }
 
-/// Looks for a place and counts it; `item` is only noted. Nobody gives way on a host in `busy`:
-/// whose room that would be is not known any more.
+/// Looks for a place and counts it; `item` is only noted. `gone` are the victims of earlier items of
+/// the same command.
 fn find(
     mirror: &mut PlacementIndex,
     wanted: &PlaceItemRequest,
     wish: &PlacementSpec,
     item: u32,
-    busy: &[FoundPlacement],
+    gone: &[Victim],
 ) -> Option<FoundPlacement> {
     let ask = PlacementQuery::hold(wanted.endpoint, wish).with_id(wanted.id.as_bytes());
-    let (place, victims) = match mirror.decide(&ask) {
-        Some(place) => (place, Vec::new()),
-        None => mirror.displace(&ask).filter(|(place, _)| {
-            let same = |found: &FoundPlacement| {
-                found.place.host == place.host && !found.victims.is_empty()
-            };
-            !busy.iter().any(same)
-        })?,
+    let (place, victims) = match gone {
+        [] => mirror.decide(&ask).map(|it| (it, Vec::new())).or_else(|| mirror.displace(&ask))?,
+        _ => mirror.decide_without(&ask, gone)?,
     };
     let ticket = mirror.take(&ask, &place);
     Some(FoundPlacement { item, place, victims, ticket })
@@ -74,7 +69,7 @@ impl<R> PlacementWorker<R> {
         self.refresh();
         let Some(mirror) = &mut self.mirror else { return };
         self.counts.decided += 1;
-        match find(mirror, &wanted, &wish, item, &[]) {
+        match find(mirror, &wanted, &wish, item, builder.victims_of(attempt.key)) {
             Some(FoundPlacement { place, victims, ticket, .. }) => {
                 builder.push(&mut self.jobs, Decided { attempt, item, place, victims, ticket });
                 if attempt.first_of_class {
@@ -158,14 +153,17 @@ impl<R> PlacementWorker<R> {
     /// first without one.
     fn find_all(&mut self, key: SlabKey) -> (Vec<FoundPlacement>, Vec<UnplacedItem>) {
         self.refresh();
-        let (mut found, mut nowhere) = (Vec::new(), Vec::new());
+        let (mut found, mut nowhere, mut gone) = (Vec::new(), Vec::new(), Vec::new());
         let (Some(job), Some(mirror)) = (self.jobs.get(key), &mut self.mirror) else {
             return (found, nowhere);
         };
         for (item, wanted) in (0..).zip(&job.wanted.items) {
             self.counts.decided += 1;
-            match find(mirror, wanted, job.wish(wanted.wish), item, &found) {
-                Some(place) => found.push(place),
+            match find(mirror, wanted, job.wish(wanted.wish), item, &gone) {
+                Some(place) => {
+                    gone.extend(&place.victims);
+                    found.push(place);
+                }
                 None => {
                     nowhere.push(UnplacedItem { item, found_before: found.len() });
                     if job.wanted.gang.is_some() {

@@ -236,7 +236,12 @@ impl Fleet {
         if lost == next {
             return false;
         }
-        self.change_container(at, vm.id, |vm| vm.datastore = Some(next));
+        let tracks_use = self.feature_level >= FeatureLevel::UNUSED_DELTAS;
+        self.change_container(at, vm.id, |vm| {
+            vm.datastore = Some(next);
+            // No inspection has written to the new delta disk.
+            vm.visited &= !tracks_use;
+        });
         self.put_leftover(at, host, vm.id, Some(lost));
         self.replace_lost_copies(at, vm.id);
         self.emit(at, vm.endpoint(), Subject::ContainerVm(vm.id), FleetEventKind::DeltaReplaced);
@@ -250,7 +255,16 @@ impl Fleet {
     /// Whether any host is still to delete a delta of that container VM there. One that does not reach the
     /// datastore now counts too: it will delete whatever lies there once it does.
     pub(in crate::fleet) fn has_leftover_on(&self, store: DatastoreId, id: ContainerId) -> bool {
-        self.availability.kept.leftovers.iter().any(|((_, of), on)| (*of, *on) == (id, store))
+        self.leftovers_of(id).any(|on| on == store)
+    }
+
+    /// The datastores on which an earlier delta disk of the container VM awaits deletion.
+    pub(in crate::fleet) fn leftovers_of(
+        &self,
+        id: ContainerId,
+    ) -> impl Iterator<Item = DatastoreId> {
+        let all = self.availability.kept.leftovers.iter();
+        all.filter(move |((_, of), _)| *of == id).map(|(_, datastore)| *datastore)
     }
 
     /// A host has discarded what it had of a container VM; whether that was a leftover.

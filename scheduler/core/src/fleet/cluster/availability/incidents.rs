@@ -33,6 +33,11 @@ impl Fleet {
         self.availability.derived.open.contains_key(&id)
     }
 
+    /// The container VMs for which [`Self::is_recovering`] holds.
+    pub fn recovering(&self) -> impl Iterator<Item = &ContainerVm> {
+        self.availability.derived.open.keys().filter_map(|id| self.container(*id))
+    }
+
     /// How many are.
     pub fn recovering_count(&self) -> usize {
         self.availability.derived.open.len()
@@ -104,14 +109,13 @@ impl Fleet {
     /// The host is silent no more, or is gone. What was fenced there ends all the same.
     pub(in crate::fleet) fn end_silence(&mut self, at: ApplyContext, host: HostId, how: Milestone) {
         let Some(number) = self.incident_of(host).map(|incident| incident.number) else { return };
+        let keeps_time = self.feature_level >= FeatureLevel::STATUS_DETAILS;
         self.change_incident(at, number, |incident| {
             incident.ended = Some(at.time);
-            // Of a host that boots the keeper is there first: that is not what is to be remembered.
-            let grave = [Finding::Dead, Finding::Isolated, Finding::Unheard];
-            let was = |finding: &Finding| {
-                incident.timeline.iter().any(|(_, what)| *what == Milestone::Found(*finding))
-            };
-            incident.finding = grave.into_iter().find(was).unwrap_or(incident.finding);
+            if let Some((finding, since)) = incident.worst_finding() {
+                incident.finding = finding;
+                incident.found_at = if keeps_time { since } else { incident.found_at };
+            }
             note(incident, at.time, how);
         });
         self.consider_releasing(at);
@@ -132,6 +136,14 @@ impl Fleet {
             return Err(invalid("finding", finding.name(), rule));
         }
         evidence.truncate(EVIDENCE_MAX);
+        // The incident may end with its worst diagnosis, and then needs the evidence for that.
+        if let Some((worst, _)) = incident.worst_finding()
+            && ![worst, Finding::Dead].contains(&finding)
+            && self.feature_level >= FeatureLevel::STATUS_DETAILS
+        {
+            evidence.retain(|seen| !seen.supports(worst));
+            evidence.extend(incident.evidence.iter().filter(|seen| seen.supports(worst)));
+        }
         if incident.off.is_some() || !is_news && incident.evidence == evidence {
             return Ok(Change::Nothing);
         }

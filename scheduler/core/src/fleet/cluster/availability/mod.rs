@@ -37,8 +37,8 @@ mod tests;
 use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::availability::{AvailabilityPolicy, Finding, Incident};
 use berth_model::change::{Answer, Change};
-use berth_model::event::{FleetEventKind, Subject};
-use berth_model::{ClusterId, ContainerId, DatastoreId, HostId, Rejection, Timestamp};
+use berth_model::event::Subject;
+use berth_model::{ChangedPart, ClusterId, ContainerId, DatastoreId, HostId, Rejection, Timestamp};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -250,7 +250,7 @@ impl Fleet {
         // They are told of leases and isolation addresses.
         let hosts: Vec<HostId> = self.hosts_of(cluster).map(|host| host.id).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
-        self.emit_cell_event(at, Subject::Cluster(cluster), FleetEventKind::Changed);
+        self.emit_cell_change(at, Subject::Cluster(cluster), ChangedPart::AvailabilityPolicy);
         Ok(Change::PolicySet { cluster })
     }
 

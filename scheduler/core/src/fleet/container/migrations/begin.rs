@@ -117,6 +117,8 @@ impl Fleet {
         }
         let leaving = moves.iter().map(|one| self.leaving(at, *one));
         let mut waiting: Vec<_> = leaving.collect::<Result<_, _>>()?;
+        let has_one_target = moves.iter().all(|one| one.to == moves[0].to);
+        waiting.iter_mut().for_each(|(candidate, ..)| candidate.stays_together = has_one_target);
         let mut after = self.lifted(waiting.iter().map(|(traveller, ..)| traveller));
         let mut passages = Vec::new();
         while let Some((first, target, manner)) = waiting.first() {
@@ -136,8 +138,7 @@ impl Fleet {
         }
         for AdmittedMove { traveller, .. } in &passages {
             let mut rules = traveller.matched.required.iter();
-            if let Some(spoken) = rules.find(|one| self.leaves_behind(&after, one, traveller.from))
-            {
+            if let Some(spoken) = rules.find(|one| self.leaves_behind(&after, one, traveller)) {
                 let rule = spoken.rule.name.clone();
                 return Err(immovable(&traveller.vm, MigrationBlocker::LeavesBehind { rule }));
             }
@@ -247,8 +248,9 @@ impl Fleet {
         MigrationBlocker::Refused { host: host.facts.name.clone(), refusal }
     }
 
-    /// Whether the rule is broken for others because one left `from`; filters ask only where it arrives.
-    fn leaves_behind(&self, after: &Fleet, spoken: &RuleMatch, from: HostId) -> bool {
+    /// Whether the rule is broken for others because one has left; filters ask only where it arrives.
+    fn leaves_behind(&self, after: &Fleet, spoken: &RuleMatch, one: &MigrationCandidate) -> bool {
+        let from = one.from;
         let (Some(before), Some(now)) = (self.group_of(spoken), after.group_of(spoken)) else {
             return false;
         };
@@ -259,8 +261,12 @@ impl Fleet {
                 spoken.peer && left.is_some_and(|left| left.peers == 0)
             }
             RuleKind::Spread { scope, max_skew } => self.level(scope).is_some_and(|level| {
-                let [before, now] = [before, now]
-                    .map(|group| group.highest().saturating_sub(least(Some(group), level)));
+                let fewest = |group| match self.feature_level >= FeatureLevel::VIOLATED_RULES {
+                    true => self.least(spoken, group, &self.admission_request(one)),
+                    false => least(group, level),
+                };
+                let [before, now] =
+                    [before, now].map(|group| group.highest().saturating_sub(fewest(Some(group))));
                 let was_open = self.stand(from).is_some_and(|stand| stand.open);
                 was_open && now > before.max(*max_skew)
             }),
@@ -312,7 +318,11 @@ impl Fleet {
             }
         }
         let are_one = passages.len() > 1 && {
-            let companions = self.rack_move_members(passages[0].traveller.vm.id);
+            let first = passages[0].traveller.vm.id;
+            let mut companions = self.rack_move_members(first);
+            if self.feature_level >= FeatureLevel::VIOLATED_RULES {
+                companions.extend(self.bound_to(first, None));
+            }
             passages.iter().all(|one| companions.contains(&one.traveller.vm.id))
         };
         let busy: BTreeSet<MigrationLimit> = passing.keys().copied().collect();

@@ -8,9 +8,11 @@
 
 use super::super::removal::is_connected;
 use crate::fleet::Fleet;
+use crate::fleet::admit::Origin;
 use crate::fleet::admit::{AdmissionRequest, LoadBasis};
 use crate::fleet::cluster::loads::is_available;
-use crate::fleet::rules::{Bucket, MatchedRules, RuleMatch, Way};
+use crate::fleet::is_scope;
+use crate::fleet::rules::{MatchedRules, RuleMatch, Way};
 use crate::fleet::volume::mounts::datastores_of_vm;
 use berth_model::cluster::cpu::CPU_VENDOR_LABEL;
 use berth_model::container::device::DEVICES_LABEL;
@@ -18,9 +20,8 @@ use berth_model::migration::{MIGRATES_LABEL, is_rhel_upgrade, is_upgrade};
 use berth_model::mobility::MigrationBlocker;
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, FeatureLevel, Host,
-    HostId, PlacementRefusal, Rejection, Resources, RuleKind, Scope, VmState,
+    HostId, PlacementRefusal, Rejection, Resources, RuleKind, VmState,
 };
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// A container VM on a host that is considered for migration.
@@ -35,6 +36,8 @@ pub(crate) struct MigrationCandidate {
     /// With the memory that its machine has, whatever limits it was given since.
     pub demand: Demand,
     pub(super) delta: DatastoreId,
+    /// See [`Origin::stays_together`].
+    pub stays_together: bool,
 }
 
 pub(crate) fn immovable(vm: &ContainerVm, why: MigrationBlocker) -> Rejection {
@@ -52,7 +55,16 @@ impl Fleet {
         demand.machine_memory = Some(machine.max(demand.memory_class()));
         let matched = self.matched(vm.endpoint(), vm.labels());
         let delta = vm.datastore?;
-        Some(MigrationCandidate { vm, from, cluster: host.cluster, charge, matched, demand, delta })
+        Some(MigrationCandidate {
+            vm,
+            from,
+            cluster: host.cluster,
+            charge,
+            matched,
+            demand,
+            delta,
+            stays_together: true,
+        })
     }
 
     /// Whether it may leave its host in any manner.
@@ -112,70 +124,6 @@ impl Fleet {
             return self.check_cpu_models(source, target);
         }
         Err(MigrationBlocker::Unlike { host: target.facts.name.clone() })
-    }
-
-    /// It, and all in its cluster that required rules keep on one host with it, or with one of those.
-    pub fn companions(&self, id: ContainerId) -> BTreeSet<ContainerId> {
-        self.kept_with(id, Self::hosts_of_affinity_group)
-    }
-
-    /// The same, with those that they keep in one fault domain.
-    pub(crate) fn rack_move_members(&self, id: ContainerId) -> BTreeSet<ContainerId> {
-        self.kept_with(id, |fleet, spoken, from| {
-            let RuleKind::Together { scope: scope @ Scope::Domain(_) } = spoken.kind() else {
-                return fleet.hosts_of_affinity_group(spoken, from);
-            };
-            let Some((group, from)) = fleet.group_of(spoken).zip(fleet.host(from)) else {
-                return Vec::new();
-            };
-            let has_any = |host: &&Host| {
-                fleet.bucket(host, scope).is_some_and(|bucket| group.subjects_in(bucket) > 0)
-            };
-            fleet.hosts_of(from.cluster).filter(has_any).map(|host| host.id).collect()
-        })
-    }
-
-    fn kept_with(
-        &self,
-        id: ContainerId,
-        hosts_of: fn(&Fleet, &RuleMatch, HostId) -> Vec<HostId>,
-    ) -> BTreeSet<ContainerId> {
-        let mut found = BTreeSet::from([id]);
-        if self.groups.is_empty() {
-            return found;
-        }
-        let (mut next, mut asked) = (vec![id], BTreeSet::new());
-        while let Some(id) = next.pop() {
-            let Some(vm) = self.container(id) else { continue };
-            let Some((from, _)) = vm.state.charged() else { continue };
-            for spoken in &self.matched(vm.endpoint(), vm.labels()).required {
-                let key = spoken.key();
-                let hosts = hosts_of(self, spoken, from).into_iter();
-                let hosts = hosts.filter(|host| asked.insert((key.clone(), *host)));
-                for other in hosts.flat_map(|host| self.placed_on(host)) {
-                    let theirs = self.matched(other.endpoint(), other.labels());
-                    if theirs.required.iter().any(|one| one.key() == key) && found.insert(other.id)
-                    {
-                        next.push(other.id);
-                    }
-                }
-            }
-        }
-        found
-    }
-
-    /// Where those are that the rule keeps on one host with one on `from`.
-    fn hosts_of_affinity_group(&self, spoken: &RuleMatch, from: HostId) -> Vec<HostId> {
-        let Some(group) = self.group_of(spoken) else { return Vec::new() };
-        let cluster_of = |id| self.host(id).map(|host| host.cluster);
-        if matches!(spoken.kind(), RuleKind::Together { scope: Scope::Host }) {
-            let hosts = group.buckets().map(|(bucket, _)| HostId::from_bytes(bucket.0));
-            return hosts.filter(|host| cluster_of(*host) == cluster_of(from)).collect();
-        }
-        let is_near = matches!(spoken.kind(), RuleKind::Near { scope: Scope::Host, .. });
-        let here = group.tally(Bucket::host(from));
-        let are_both = here.is_some_and(|tally| tally.subjects > 0 && tally.peers > 0);
-        if is_near && are_both { vec![from] } else { Vec::new() }
     }
 
     /// Takes one out of what rules count and out of its cluster's load, or puts it back.
@@ -250,28 +198,59 @@ both clusters; share a datastore between them, or recreate the container there a
         self.admit(host, &AdmissionRequest { load, ..self.admission_request(one) })
     }
 
-    /// Whether no required rule would have one that is lifted move on from there. Of several buckets with those
-    /// who are to be together, filters admit any; only the fullest is for good.
+    /// Refuses a host from which a required rule would send a lifted candidate on, unless the rule
+    /// is no worse there than at its source.
     pub(crate) fn check_stable_target(
         &self,
         host: &Host,
         one: &MigrationCandidate,
     ) -> Result<(), PlacementRefusal> {
-        self.rule_against_host(host, &self.admission_request(one), true)?;
-        let is_with_few = |spoken: &&RuleMatch| {
-            let RuleKind::Together { scope } = spoken.kind() else { return false };
-            let place = self.group_of(spoken).zip(self.bucket(host, scope));
-            place.is_some_and(|(group, bucket)| group.subjects_in(bucket) < group.highest())
+        let request = self.admission_request(one);
+        self.rule_against_host(host, &request, true)?;
+        let source = request.origin.and_then(|origin| self.host(origin.host));
+        let is_worse = |rule: &&RuleMatch| {
+            let tolerated = source.map_or(0, |source| self.behind_majority(source, rule));
+            self.behind_majority(host, rule) > tolerated
         };
-        one.matched.required.iter().find(is_with_few).map_or(Ok(()), |spoken| {
+        one.matched.required.iter().find(is_worse).map_or(Ok(()), |spoken| {
             let (rule, name) = (spoken.rule.id, spoken.rule.name.clone());
             Err(PlacementRefusal::RuleBroken { rule, name, kind: spoken.kind().name().to_owned() })
         })
     }
 
+    /// The stored required rules that a lifted candidate violates on the host.
+    pub(crate) fn violated_on<'a>(
+        &self,
+        host: &Host,
+        one: &'a MigrationCandidate,
+    ) -> Vec<&'a RuleMatch> {
+        let request = self.admission_request(one);
+        let is_violated = |rule: &&RuleMatch| {
+            self.breaks_on(host, rule, &request) > 0 || self.behind_majority(host, rule) > 0
+        };
+        one.matched.required.iter().filter(|it| !is_scope(&it.rule)).filter(is_violated).collect()
+    }
+
+    /// For `together`: how many fewer members the host's bucket has than the fullest. The filters
+    /// admit any bucket with a member, but only the fullest is final.
+    fn behind_majority(&self, host: &Host, rule: &RuleMatch) -> u32 {
+        let RuleKind::Together { scope } = rule.kind() else { return 0 };
+        let place = self.group_of(rule).zip(self.bucket(host, scope));
+        place.map_or(0, |(group, bucket)| group.highest() - group.subjects_in(bucket))
+    }
+
+    pub(super) fn origin_of(&self, one: &MigrationCandidate) -> Option<Origin> {
+        let origin = Origin { host: one.from, stays_together: one.stays_together };
+        (self.feature_level >= FeatureLevel::VIOLATED_RULES).then_some(origin)
+    }
+
     /// Of no endpoint: its own has it in its quota already.
-    fn admission_request<'a>(&'a self, one: &'a MigrationCandidate) -> AdmissionRequest<'a> {
+    pub(super) fn admission_request<'a>(
+        &'a self,
+        one: &'a MigrationCandidate,
+    ) -> AdmissionRequest<'a> {
         let wish = AdmissionRequest::start(&one.demand, self.image_datastores(&one.vm), one.delta);
-        wish.by(EndpointId::SYSTEM, &one.matched)
+        let (origin, anchor) = (self.origin_of(one), self.anchor_of(&one.vm));
+        AdmissionRequest { origin, anchor, ..wish.by(EndpointId::SYSTEM, &one.matched) }
     }
 }

@@ -168,7 +168,11 @@ impl Fleet {
     ) -> AdmissionRequest<'a> {
         let wish = AdmissionRequest::start(&luggage.demand, None, one.delta);
         let delta = if luggage.delta { Delta::Anywhere } else { wish.delta };
-        AdmissionRequest { delta, ..wish.by(EndpointId::SYSTEM, &one.matched) }
+        AdmissionRequest {
+            delta,
+            origin: self.origin_of(one),
+            ..wish.by(EndpointId::SYSTEM, &one.matched)
+        }
     }
 
     /// Why a volume cannot go along, and what to do instead.

@@ -150,7 +150,7 @@ impl Fleet {
         // One whose volume or port was taken meanwhile stays down; one that its host refuses waits for another.
         if self.start_container(at, id).is_ok() {
             self.change_container(at, id, |vm| vm.restarts.pause_ms = PAUSE_UNASKED_MS);
-            let _ = self.start_on(at, id, host);
+            let _ = self.start_on(at, id, host, false);
         }
     }
 

@@ -5,8 +5,9 @@ use super::candidates::MigrationCandidate;
 use crate::fleet::rules::Way;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::mobility::{Manner, MigrationReason, Move};
-use berth_model::{ContainerId, ContainerVm, EndpointId, HostId, PlacementRefusal, Rejection};
+use berth_model::{ContainerId, ContainerVm, EndpointId, HostId, Rejection, Rule};
 use std::ops::Bound;
+use std::sync::Arc;
 
 impl Fleet {
     /// What `Migrate` would do.
@@ -55,19 +56,15 @@ impl Fleet {
         room.map(|(room, _)| self.hold(room, &one.matched, 0)).is_ok()
     }
 
-    /// The required rule that stands against one where it is. The fleet is afterwards as it was.
-    pub(crate) fn rule_against_rest(
-        &mut self,
-        one: &MigrationCandidate,
-    ) -> Option<PlacementRefusal> {
-        if one.matched.required.is_empty() {
-            return None;
-        }
-        self.lift(one, Way::Out);
-        let refusal =
-            self.host(one.from).and_then(|host| self.check_stable_target(host, one).err());
-        self.lift(one, Way::In);
-        refusal
+    /// The required rules that a container VM violates where it is. The fleet is afterwards as it was.
+    pub(crate) fn violated_by(&mut self, id: ContainerId) -> Vec<Arc<Rule>> {
+        let candidate = self.migration_candidate(id).filter(|it| !it.matched.required.is_empty());
+        let Some(one) = candidate else { return Vec::new() };
+        self.lift(&one, Way::Out);
+        let rules = self.host(one.from).into_iter().flat_map(|host| self.violated_on(host, &one));
+        let rules = rules.map(|matched| Arc::clone(&matched.rule)).collect();
+        self.lift(&one, Way::In);
+        rules
     }
 
     /// Those with a higher id, or all.
@@ -84,7 +81,7 @@ impl Fleet {
         self.indexes.topology
     }
 
-    fn at_present(&self) -> ApplyContext {
+    pub(in crate::fleet) fn at_present(&self) -> ApplyContext {
         ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM }
     }
 }

@@ -18,6 +18,7 @@ mod begin;
 mod candidates;
 mod copies;
 mod drains;
+mod groups;
 mod lookahead;
 mod settle;
 

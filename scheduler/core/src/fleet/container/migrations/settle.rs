@@ -6,12 +6,12 @@ use crate::fleet::admit::invalid;
 use crate::fleet::stored_text::stored_text;
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
-use berth_model::command::{Decision, PlaceItem};
+
 use berth_model::event::{FleetEventKind, Subject};
 use berth_model::migration::{MigrationCost, MigrationNumber, Progress};
 use berth_model::mobility::{Cause, Manner, Migration, MigrationOutcome, MigrationReason};
 use berth_model::{
-    ContainerId, ContainerVm, EndpointId, FeatureLevel, FoundVm, HostId, Rejection, Reservation,
+    ChangedPart, ContainerId, ContainerVm, EndpointId, FeatureLevel, FoundVm, HostId, Reservation,
     ReservationId, VmState,
 };
 use std::sync::Arc;
@@ -71,7 +71,12 @@ impl Fleet {
             Manner::Live => {
                 self.mark_host(from, at.index);
                 self.mark_host(to, at.index);
-                self.emit(at, endpoint, Subject::ContainerVm(id), FleetEventKind::Changed);
+                self.emit_change(
+                    at,
+                    endpoint,
+                    Subject::ContainerVm(id),
+                    ChangedPart::MigrationCancelled,
+                );
             }
             Manner::Cold => self.stay(at, id, why),
         }
@@ -198,7 +203,7 @@ impl Fleet {
         // It keeps its old pin if the target refuses it.
         let mut arrived = self.clone();
         arrived.repin(at, id, migration.cluster);
-        let outcome = match arrived.start_on(at, id, migration.to) {
+        let outcome = match arrived.start_on(at, id, migration.to, true) {
             Ok(()) => {
                 *self = arrived;
                 MigrationOutcome::Moved(MigrationCost { total_ms, ..MigrationCost::default() })
@@ -206,18 +211,6 @@ impl Fleet {
             Err(refused) => MigrationOutcome::Failed { why: stored_text(&refused) },
         };
         self.record_outcome(at, migration, outcome);
-    }
-
-    /// Places one that waits on the host that was chosen for it earlier.
-    pub(super) fn start_on(
-        &mut self,
-        at: ApplyContext,
-        id: ContainerId,
-        host: HostId,
-    ) -> Result<(), Rejection> {
-        let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
-        let decision = Decision::Host { host, epoch: self.incarnation.epoch_after(vm.epoch) };
-        self.place_at(at.index, PlaceItem { container: id, decision }).map(|_| ())
     }
 
     /// It is known never to have gone on at the target.

@@ -1,0 +1,90 @@
+//! The container VMs that must migrate together, because required rules bind them to each other.
+
+use crate::fleet::Fleet;
+use crate::fleet::rules::{Bucket, RuleMatch};
+use berth_model::{ContainerId, Host, HostId, RuleKind, Scope};
+use std::collections::BTreeSet;
+
+impl Fleet {
+    /// It, and all in its cluster that required rules keep on one host with it, or with one of those.
+    pub fn companions(&self, id: ContainerId) -> BTreeSet<ContainerId> {
+        self.kept_with(id, Self::hosts_of_affinity_group)
+    }
+
+    /// The same, with those that they keep in one fault domain.
+    pub(crate) fn rack_move_members(&self, id: ContainerId) -> BTreeSet<ContainerId> {
+        self.kept_with(id, |fleet, spoken, from| {
+            let RuleKind::Together { scope: scope @ Scope::Domain(_) } = spoken.kind() else {
+                return fleet.hosts_of_affinity_group(spoken, from);
+            };
+            let Some((group, from)) = fleet.group_of(spoken).zip(fleet.host(from)) else {
+                return Vec::new();
+            };
+            let has_any = |host: &&Host| {
+                fleet.bucket(host, scope).is_some_and(|bucket| group.subjects_in(bucket) > 0)
+            };
+            fleet.hosts_of(from.cluster).filter(has_any).map(|host| host.id).collect()
+        })
+    }
+
+    /// It, and all in its cluster that share a bucket with it under `together` or `near`, directly or
+    /// through others. With a `target`, only buckets count that a move to that host would leave.
+    pub(crate) fn bound_to(&self, id: ContainerId, target: Option<&Host>) -> BTreeSet<ContainerId> {
+        self.kept_with(id, |fleet, rule, from| {
+            let scope = rule.scope().filter(|_| rule.attracts());
+            let Some((scope, from)) = scope.zip(fleet.host(from)) else { return Vec::new() };
+            let bucket = fleet.bucket(from, scope);
+            if bucket.is_none() || target.is_some_and(|to| fleet.bucket(to, scope) == bucket) {
+                return Vec::new();
+            }
+            if *scope == Scope::Host {
+                return vec![from.id];
+            }
+            let hosts = fleet.hosts_of(from.cluster).filter(|it| fleet.bucket(it, scope) == bucket);
+            hosts.map(|host| host.id).collect()
+        })
+    }
+
+    fn kept_with(
+        &self,
+        id: ContainerId,
+        hosts_of: impl Fn(&Fleet, &RuleMatch, HostId) -> Vec<HostId>,
+    ) -> BTreeSet<ContainerId> {
+        let mut found = BTreeSet::from([id]);
+        if self.groups.is_empty() {
+            return found;
+        }
+        let (mut next, mut asked) = (vec![id], BTreeSet::new());
+        while let Some(id) = next.pop() {
+            let Some(vm) = self.container(id) else { continue };
+            let Some((from, _)) = vm.state.charged() else { continue };
+            for spoken in &self.matched(vm.endpoint(), vm.labels()).required {
+                let key = spoken.key();
+                let hosts = hosts_of(self, spoken, from).into_iter();
+                let hosts = hosts.filter(|host| asked.insert((key.clone(), *host)));
+                for other in hosts.flat_map(|host| self.placed_on(host)) {
+                    let theirs = self.matched(other.endpoint(), other.labels());
+                    if theirs.required.iter().any(|one| one.key() == key) && found.insert(other.id)
+                    {
+                        next.push(other.id);
+                    }
+                }
+            }
+        }
+        found
+    }
+
+    /// Where those are that the rule keeps on one host with one on `from`.
+    fn hosts_of_affinity_group(&self, spoken: &RuleMatch, from: HostId) -> Vec<HostId> {
+        let Some(group) = self.group_of(spoken) else { return Vec::new() };
+        let cluster_of = |id| self.host(id).map(|host| host.cluster);
+        if matches!(spoken.kind(), RuleKind::Together { scope: Scope::Host }) {
+            let hosts = group.buckets().map(|(bucket, _)| HostId::from_bytes(bucket.0));
+            return hosts.filter(|host| cluster_of(*host) == cluster_of(from)).collect();
+        }
+        let is_near = matches!(spoken.kind(), RuleKind::Near { scope: Scope::Host, .. });
+        let here = group.tally(Bucket::host(from));
+        let are_both = here.is_some_and(|tally| tally.subjects > 0 && tally.peers > 0);
+        if is_near && are_both { vec![from] } else { Vec::new() }
+    }
+}

@@ -1,0 +1,220 @@
+//! Checks a request against the required rules, using the fleet's counts.
+//!
+//! A start must satisfy every rule. A move may also go to a host on which a rule is violated no more
+//! than at its source.
+
+use super::evaluate::{self, PlacementBuckets};
+use super::{Bucket, GroupCounts, RuleMatch};
+use crate::fleet::Fleet;
+use crate::fleet::admit::{AdmissionRequest, Anchor};
+use crate::fleet::cluster::scope::is_scope;
+use berth_model::{Datastore, Host, PlacementRefusal, Rule, RuleKind, Scope};
+use berth_wire::planted::{self, Bug};
+
+impl Fleet {
+    /// The first required rule that a placement on `host` would break, datastores apart.
+    /// `counting: false` asks only those that count nothing: what is placed may be gone tomorrow.
+    pub fn rule_against_host(
+        &self,
+        host: &Host,
+        wish: &AdmissionRequest<'_>,
+        counting: bool,
+    ) -> Result<(), PlacementRefusal> {
+        for spoken in wish.matched.required.iter().filter(|it| counting || it.scope().is_none()) {
+            if self.breaks_on(host, spoken, wish) == 0 || self.is_no_worse(host, spoken, wish) {
+                continue;
+            }
+            if is_scope(&spoken.rule) {
+                return Err(PlacementRefusal::OtherCluster);
+            }
+            let nowhere = spoken.scope().filter(|scope| self.bucket(host, scope).is_none());
+            return Err(refusal(&spoken.rule, nowhere));
+        }
+        Ok(())
+    }
+
+    /// How often a placement on `host` would break the rule. Rules about datastores count zero.
+    pub(crate) fn breaks_on(
+        &self,
+        host: &Host,
+        rule: &RuleMatch,
+        request: &AdmissionRequest<'_>,
+    ) -> u32 {
+        match rule.scope() {
+            None => {
+                let cluster = self.cluster(host.cluster).map_or("", |it| it.name.as_str());
+                evaluate::host_breaks(rule, host, cluster)
+            }
+            Some(Scope::Datastore) => 0,
+            Some(scope) => {
+                let bucket = self.bucket(host, scope);
+                let place = bucket.as_ref().map(std::slice::from_ref);
+                let place = place.map_or(PlacementBuckets::Nowhere, PlacementBuckets::In);
+                let group = self.group_of(rule);
+                let least = least_if_spread(rule, || self.least(rule, group, request));
+                evaluate::breaks(rule, group, place, least)
+            }
+        }
+    }
+
+    /// Whether the request is a move that leaves a violated rule no worse than it is.
+    fn is_no_worse(&self, host: &Host, rule: &RuleMatch, request: &AdmissionRequest<'_>) -> bool {
+        let origin = request.origin.filter(|_| !planted::is(Bug::ViolationBlocksMoves));
+        let Some((origin, source)) = origin.and_then(|it| Some((it, self.host(it.host)?))) else {
+            return false;
+        };
+        if is_scope(&rule.rule) {
+            return source.cluster == host.cluster;
+        }
+        if let Some(scope) = rule.scope() {
+            let [from, to] = [source, host].map(|it| self.bucket(it, scope));
+            if from == to {
+                return true;
+            }
+            if from.is_none() || to.is_none() || rule.attracts() && !origin.stays_together {
+                return false;
+            }
+        }
+        self.breaks_on(host, rule, request) <= self.breaks_on(source, rule, request)
+    }
+
+    /// The first required rule that a disk on `datastore` would break on its own. Whether several
+    /// disks may lie apart is up to [`Self::disks_together`]. Neither is asked of one that is placed: its disks
+    /// lie where they do, and are counted there.
+    pub fn rule_against_datastore(
+        &self,
+        datastore: &Datastore,
+        wish: &AdmissionRequest<'_>,
+    ) -> Result<(), PlacementRefusal> {
+        if !wish.is_new() {
+            return Ok(());
+        }
+        for spoken in &wish.matched.required {
+            let kept = match spoken.scope() {
+                None => evaluate::datastore_breaks(spoken, datastore) == 0,
+                Some(Scope::Datastore) => {
+                    let bucket = [Bucket::datastore(datastore.id)];
+                    let group = self.group_of(spoken);
+                    let least = || self.least(spoken, group, wish);
+                    let least = least_if_spread(spoken, least);
+                    evaluate::allows(spoken, group, PlacementBuckets::In(&bucket), least)
+                }
+                Some(Scope::Host | Scope::Domain(_) | Scope::Cluster) => true,
+            };
+            if !kept {
+                return Err(refusal(&spoken.rule, None));
+            }
+        }
+        Ok(())
+    }
+
+    /// The required rule that wants all disks of a placement on one datastore, whichever: one that
+    /// keeps its subjects together on a datastore, and counts none yet.
+    pub fn disks_together<'a>(&self, wish: &AdmissionRequest<'a>) -> Option<&'a RuleMatch> {
+        wish.matched.required.iter().find(|spoken| {
+            wish.is_new()
+                && spoken.subject
+                && matches!(spoken.kind(), RuleKind::Together { scope: Scope::Datastore })
+                && self.group_of(spoken).is_none_or(|group| group.occupied() == 0)
+        })
+    }
+
+    /// For a `Spread`: the fewest subjects in any eligible bucket. A bucket is eligible if one of
+    /// its hosts is open and matches the request's cluster, host, labels, networks and required
+    /// host rules, and reaches the request's [`Anchor`]. Free capacity is ignored.
+    pub fn least(
+        &self,
+        spoken: &RuleMatch,
+        group: Option<&GroupCounts>,
+        wish: &AdmissionRequest<'_>,
+    ) -> u32 {
+        let (Some(group), Some(scope)) = (group, spoken.scope()) else { return 0 };
+        let Some(level) = self.level(scope) else { return 0 };
+        if let Scope::Datastore = scope {
+            return self
+                .least_of_datastores(group, &AdmissionRequest { anchor: Anchor::None, ..*wish });
+        }
+        if !self.limits_buckets(wish) {
+            return evaluate::least(Some(group), level);
+        }
+        let mut least = None;
+        for host in self.hosts_for(wish) {
+            let Some(bucket) = self.bucket(host, scope) else { continue };
+            let subjects = group.subjects_in(bucket);
+            if least.is_none_or(|least| subjects < least) && self.could_take(host, wish) {
+                if subjects == 0 {
+                    return 0;
+                }
+                least = Some(subjects);
+            }
+        }
+        least.unwrap_or(0)
+    }
+
+    /// Whether some open host may not be eligible for the request.
+    pub(crate) fn limits_buckets(&self, request: &AdmissionRequest<'_>) -> bool {
+        request.picks_hosts() || !request.anchors().all(|id| self.is_reached_by_all(id))
+    }
+
+    fn least_of_datastores(&self, group: &GroupCounts, wish: &AdmissionRequest<'_>) -> u32 {
+        let fewest = |datastore: &Datastore| group.subjects_in(Bucket::datastore(datastore.id));
+        let could = |datastore: &&Datastore| {
+            self.suits_any_disk(datastore, wish)
+                && datastore
+                    .hosts
+                    .iter()
+                    .filter_map(|id| self.host(*id))
+                    .any(|host| self.could_take(host, wish))
+        };
+        self.datastores().filter(could).map(fewest).min().unwrap_or(0)
+    }
+
+    /// Whether the host is open and is what the request demands, whatever it holds now.
+    pub fn could_take(&self, host: &Host, wish: &AdmissionRequest<'_>) -> bool {
+        self.stand(host.id).is_some_and(|stand| stand.open)
+            && wish.is_demanded(host)
+            && wish.anchors().all(|id| host.facts.datastores.contains_key(&id))
+            && (!wish.has_host_rules() || {
+                let strict = AdmissionRequest { origin: None, ..*wish };
+                self.rule_against_host(host, &strict, false).is_ok()
+            })
+    }
+
+    /// The hosts among which a request picks, as narrow as is cheap to tell.
+    pub fn hosts_for<'a>(
+        &'a self,
+        wish: &AdmissionRequest<'_>,
+    ) -> Box<dyn Iterator<Item = &'a Host> + 'a> {
+        match (wish.demand.host, wish.demand.cluster) {
+            (Some(host), _) => Box::new(self.host(host).into_iter()),
+            (None, Some(cluster)) => Box::new(self.hosts_of(cluster)),
+            (None, None) => match wish.anchors().next().and_then(|id| self.datastore(id)) {
+                Some(anchor) => Box::new(anchor.hosts.iter().filter_map(|id| self.host(*id))),
+                None => Box::new(self.hosts()),
+            },
+        }
+    }
+}
+
+/// `nowhere` is the level of fault domains that the host lacks, if that is why.
+fn refusal(rule: &Rule, nowhere: Option<&Scope>) -> PlacementRefusal {
+    let kind = rule.spec.kind.name();
+    let kind = match nowhere {
+        Some(Scope::Domain(level)) => format!("{kind}, and the host is in no {level}"),
+        Some(Scope::Host | Scope::Cluster | Scope::Datastore) | None => kind.to_owned(),
+    };
+    PlacementRefusal::RuleBroken { rule: rule.id, name: rule.name.clone(), kind }
+}
+
+fn least_if_spread(spoken: &RuleMatch, least: impl FnOnce() -> u32) -> u32 {
+    match spoken.kind() {
+        RuleKind::Spread { .. } => least(),
+        RuleKind::Together { .. }
+        | RuleKind::Apart { .. }
+        | RuleKind::AtMost { .. }
+        | RuleKind::Near { .. }
+        | RuleKind::Away { .. }
+        | RuleKind::Hosts { .. }
+        | RuleKind::Datastores { .. } => 0,
+    }
+}

@@ -1,0 +1,39 @@
+//! The next step in the life of a shared volume's file server.
+
+use crate::fleet::Fleet;
+use berth_model::{Timestamp, VmState, VolumeId};
+
+/// What the command `ReconcileFileServer` would do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileServerStep {
+    Start,
+    Stop,
+    Remove,
+}
+
+impl Fleet {
+    /// `None` if the file server is as its clients need it, or is changing already.
+    pub fn file_server_step(&self, volume: VolumeId, now: Timestamp) -> Option<FileServerStep> {
+        let is_needed = self.needs_file_server(volume);
+        let Some(server) = self.file_server(volume) else {
+            return (is_needed && self.volume(volume).is_some()).then_some(FileServerStep::Start);
+        };
+        match server.state {
+            VmState::Removing { .. } => None,
+            VmState::Starting { stop: Some(_), .. } | VmState::Running { stop: Some(_), .. } => {
+                None
+            }
+            VmState::Pending { .. }
+            | VmState::Waiting { .. }
+            | VmState::Starting { .. }
+            | VmState::Running { .. } => {
+                (!is_needed && !server.is_in_use(now)).then_some(FileServerStep::Stop)
+            }
+            VmState::Created | VmState::Exited { .. } if !is_needed => Some(FileServerStep::Remove),
+            // A restart policy or HA may be about to start it.
+            VmState::Created | VmState::Exited { .. } => (!server.is_restarting()
+                && !self.is_recovering(server.id))
+            .then_some(FileServerStep::Start),
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The last resort of a drain: a container VM leaves together with all that `together` and `near`
+//! bind to it, so that they arrive in another fault domain or cluster as one.
+//!
+//! Guarantees: they are spread over the emptiest hosts of the new domain, or else all go to one host.
+//!
+//! Does not: backtrack. A domain that could hold them only in another arrangement is skipped.
+
+use super::move_group::{MoveInitiator, MoveTarget, manner_of};
+use crate::fleet::rules::RuleMatch;
+use crate::fleet::{Fleet, MigrationCandidate};
+use berth_model::cluster::ClusterDrain;
+use berth_model::mobility::{Manner, Move};
+use berth_model::{ContainerId, Host};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// Domains that are tried in one search, and hosts of one domain that are tried for the whole group.
+const DOMAINS_MAX: usize = 32;
+const SINGLE_HOSTS_MAX: usize = 8;
+
+/// One for each domain that takes them all. `drain` is that of the whole cluster, if there is one.
+pub(super) fn targets(
+    fleet: &Fleet,
+    id: ContainerId,
+    drain: Option<&ClusterDrain>,
+) -> Vec<MoveTarget> {
+    let first = fleet.migration_candidate(id);
+    let Some(first) = first.filter(|it| it.matched.required.iter().any(RuleMatch::attracts)) else {
+        return Vec::new();
+    };
+    let is_wanted = |cluster: &_| match drain {
+        Some(drain) => drain.to.map_or(*cluster != first.cluster, |to| to == *cluster),
+        None => *cluster == first.cluster,
+    };
+    let clusters = fleet.clusters().map(|cluster| cluster.id).filter(is_wanted);
+    let hosts = clusters.flat_map(|cluster| fleet.hosts_of(cluster));
+    let mut domains: BTreeMap<_, Vec<&Host>> = BTreeMap::new();
+    for host in hosts.filter(|host| fleet.stand(host.id).is_some_and(|it| it.open)) {
+        domains.entry((host.cluster, &host.facts.supply.domain)).or_default().push(host);
+    }
+    let found = domains.into_values().take(DOMAINS_MAX).filter_map(|mut hosts| {
+        let members = members(fleet, id, hosts[0], drain.is_some_and(|it| it.move_pinned));
+        let lifted = fleet.lifted(&members);
+        hosts.sort_by_key(|host| Reverse(fleet.free_on_host(host).memory));
+        let singles = hosts.iter().take(SINGLE_HOSTS_MAX).map(|host| vec![*host]);
+        let moves = [hosts.clone()].into_iter().chain(singles).find_map(|hosts| {
+            assign_hosts(lifted.clone(), &members, hosts).filter(|it| fleet.after_moves(it).is_ok())
+        })?;
+        Some(MoveTarget::of_convoy(moves.first()?.to, moves))
+    });
+    let mut found: Vec<MoveTarget> = found.collect();
+    found.sort_by_key(MoveTarget::class);
+    found
+}
+
+fn members(
+    fleet: &Fleet,
+    id: ContainerId,
+    to: &Host,
+    move_pinned: bool,
+) -> Vec<MigrationCandidate> {
+    let ids = fleet.bound_to(id, Some(to));
+    let candidates = ids.iter().filter_map(|id| fleet.migration_candidate(*id));
+    let member = |mut one: MigrationCandidate| {
+        one.demand.cluster = one.demand.cluster.filter(|_| !move_pinned);
+        one
+    };
+    candidates.map(member).collect()
+}
+
+fn assign_hosts(
+    mut lifted: Fleet,
+    members: &[MigrationCandidate],
+    mut hosts: Vec<&Host>,
+) -> Option<Vec<Move>> {
+    let stays_together = members.len() == 1 || hosts.len() == 1;
+    let (mut moves, mut waiting) = (Vec::new(), members.to_vec());
+    waiting.iter_mut().for_each(|one| one.stays_together = stays_together);
+    while !waiting.is_empty() {
+        hosts.sort_by_key(|host| Reverse(lifted.free_on_host(host).memory));
+        // A subject of `near` is admitted only after its peer.
+        let (position, next) = waiting.iter().enumerate().find_map(|(position, one)| {
+            Some((position, assign_host(&mut lifted, one, &hosts, moves.len())?))
+        })?;
+        waiting.remove(position);
+        moves.push(next);
+    }
+    Some(moves)
+}
+
+/// Holds capacity on the first host that admits the candidate.
+fn assign_host(
+    lifted: &mut Fleet,
+    one: &MigrationCandidate,
+    hosts: &[&Host],
+    others: usize,
+) -> Option<Move> {
+    let manner = manner_of(lifted, &one.vm, MoveInitiator::Drain).ok()?;
+    hosts.iter().filter(|host| host.id != one.from).find_map(|host| {
+        let manner = if lifted.are_alike(one.from, host).is_ok() { manner } else { Manner::Cold };
+        let is_taken = lifted.project_capacity(one, (host.id, manner), others);
+        is_taken.then_some(Move { container: one.vm.id, to: host.id, manner })
+    })
+}

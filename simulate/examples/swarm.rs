@@ -1,0 +1,28 @@
+//! Runs only the swarm simulation on many seeds, on all cores. It prints each failure, how often each
+//! check ran, and the rarest meetings of two features. A single seed prints its trace.
+//!
+//! `cargo run -p berth-simulate --example swarm -- 1 20000`: first seed, number of seeds.
+
+use berth_simulate::simulation::{Options, Trace, swarm};
+use std::io::Write as _;
+
+const STEPS: u64 = 10_000;
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut arguments = std::env::args().skip(1);
+    let mut number = |otherwise| arguments.next().map_or(Ok(otherwise), |text| text.parse());
+    let (first, count): (u64, u64) = (number(1)?, number(1)?);
+    let mut out = std::io::stdout();
+    if count == 1 {
+        let outcome = swarm::run(Options { seed: first, steps: STEPS }, Trace::to(out));
+        return outcome.report.reason.map_or(Ok(()), |reason| Err(reason.into()));
+    }
+    let (failures, coverage) = swarm::run_many(first..first + count, STEPS);
+    for (seed, reason) in &failures {
+        writeln!(out, "seed {seed}: {reason}")?;
+    }
+    writeln!(out, "checks: {:?}", coverage.checks)?;
+    writeln!(out, "rarest meetings: {:?}", &coverage.meetings()[..3])?;
+    writeln!(out, "{} of {count} seeds failed", failures.len())?;
+    if failures.is_empty() { Ok(()) } else { Err("a property does not hold".into()) }
+}

@@ -1,0 +1,276 @@
+//! The simulated cell: the production fleet, planner and mover, advanced in ticks.
+
+use super::Violation;
+use super::coverage::{Coverage, Occasion};
+use super::features::Features;
+use super::nodes::{self, Outages};
+use super::properties;
+use crate::simulation::Trace;
+use crate::simulation::invariants::{Step, capacity, quotas, volumes};
+use crate::simulation::rng::SimRng;
+use berth_model::change::Answer;
+use berth_model::command::{Planned, Principal};
+use berth_model::mobility::Cause;
+use berth_model::{
+    Change, Command, CommandBody, ContainerId, EndpointId, HostId, RequestId, Timestamp,
+};
+use berth_scheduler_core::fleet::Fleet;
+use berth_scheduler_core::mobility::{Mover, Usage};
+use berth_scheduler_core::planner::{Plan, PlanOutcome, Planner};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+const TICK_MS: u64 = 1000;
+/// The pauses after which an idle cell is given another tick. They outlast the mover's rests, the
+/// balancer's hold time, the wait for a restart's dependencies, and the back-off after a failed
+/// migration.
+const PAUSES_MS: [u64; 3] = [40_000, 40_000, 700_000];
+/// The bound on progress: a cell settles within this many ticks with activity.
+const BUSY_TICKS_MAX: u32 = 250;
+
+pub struct Cell {
+    pub fleet: Arc<Fleet>,
+    pub now: u64,
+    pub rng: SimRng,
+    pub features: Features,
+    /// The features that consist of an earlier change, such as an added host.
+    pub history: Features,
+    /// Whether reports and plans may be late, and migrations may fail.
+    pub has_faults: bool,
+    pub outages: Outages,
+    /// The container VMs that a client has started and not stopped.
+    pub should_run: BTreeSet<ContainerId>,
+    /// Keeps the leader from migrating, while an operator follows its advice.
+    pub is_mover_paused: bool,
+    planner: Planner,
+    mover: Mover,
+    /// Proposed, and not committed yet.
+    plans: Vec<Plan>,
+    log: Rc<RefCell<(Trace, Coverage)>>,
+}
+
+impl Cell {
+    pub fn new(seed: u64, trace: Trace) -> Cell {
+        let mut rng = SimRng::new(seed);
+        Cell {
+            fleet: Arc::default(),
+            now: 0,
+            features: Features::random(&mut rng),
+            rng,
+            history: Features::default(),
+            has_faults: false,
+            outages: Outages::default(),
+            should_run: BTreeSet::new(),
+            is_mover_paused: false,
+            planner: Planner::default(),
+            mover: Mover::default(),
+            plans: Vec::new(),
+            log: Rc::new(RefCell::new((trace, Coverage::default()))),
+        }
+    }
+
+    /// An independent copy under a new leader. It writes to the same trace.
+    pub fn fork(&mut self) -> Cell {
+        Cell {
+            fleet: Arc::clone(&self.fleet),
+            rng: SimRng::new(self.rng.within(0..u64::MAX)),
+            outages: self.outages.clone(),
+            should_run: self.should_run.clone(),
+            planner: Planner::default(),
+            mover: Mover::default(),
+            plans: Vec::new(),
+            log: Rc::clone(&self.log),
+            ..*self
+        }
+    }
+
+    /// The new leader knows only the fleet.
+    pub fn elect_leader(&mut self) {
+        (self.planner, self.mover, self.plans) = Default::default();
+    }
+
+    /// True with this probability, while there are faults.
+    pub fn fault(&mut self, permille: u32) -> bool {
+        self.has_faults && self.rng.permille(permille)
+    }
+
+    pub fn apply(&mut self, body: CommandBody) -> Result<Answer, Violation> {
+        self.apply_as(EndpointId::SYSTEM, body)
+    }
+
+    /// Applies a command and checks the invariants.
+    pub fn apply_as(
+        &mut self,
+        endpoint: EndpointId,
+        body: CommandBody,
+    ) -> Result<Answer, Violation> {
+        let command = Command {
+            principal: Principal::Local,
+            endpoint,
+            request: RequestId::from_bytes([0; 16]),
+            traceparent: None,
+            key: None,
+            deadline: None,
+            condition: None,
+            body,
+        };
+        let (index, before) = (self.fleet.index() + 1, Arc::clone(&self.fleet));
+        let fleet = Arc::make_mut(&mut self.fleet);
+        let answer = fleet.apply(index, Timestamp(self.now), command.clone());
+        self.note(|| format!("applied: {index} {:?} -> {answer:?}", command.body));
+        let (before, after) = (&*before, &*self.fleet);
+        let step = Step { before, after, index, command: &command, answer: &answer, events: &[] };
+        let broken = capacity::check(&step).or_else(|| quotas::check(&step));
+        broken.or_else(|| volumes::check(&step)).map_or(Ok(()), Err)?;
+        properties::check_step(self, &step)?;
+        Ok(answer)
+    }
+
+    /// Applies a command that must be accepted.
+    pub fn require(&mut self, endpoint: EndpointId, body: CommandBody) -> Result<(), Violation> {
+        let name = body.name();
+        self.apply_as(endpoint, body)?.map(drop).map_err(|why| format!("{name} is rejected: {why}"))
+    }
+
+    /// Advances one second. Returns whether anything happened.
+    pub fn tick(&mut self) -> Result<bool, Violation> {
+        let index = self.fleet.index();
+        self.now += TICK_MS;
+        self.expire()?;
+        nodes::report(self)?;
+        self.plan()?;
+        if !self.is_mover_paused {
+            self.migrate()?;
+        }
+        Ok(self.fleet.index() > index)
+    }
+
+    /// Ticks until nothing happens any more, however long the cell waits.
+    pub fn settle(&mut self) -> Result<(), Violation> {
+        self.settle_until(|_| false)
+    }
+
+    /// The same, but it returns early once `is_done`.
+    pub fn settle_until(&mut self, is_done: impl Fn(&Cell) -> bool) -> Result<(), Violation> {
+        let (mut busy, mut idle) = (0, 0);
+        while busy < BUSY_TICKS_MAX {
+            if is_done(self) {
+                return Ok(());
+            } else if self.tick()? {
+                (busy, idle) = (busy + 1, 0);
+            } else if let Some(pause) = PAUSES_MS.get(idle) {
+                (self.now, idle) = (self.now + pause, idle + 1);
+            } else {
+                // Predictions start from the fleet's time.
+                return self.apply(CommandBody::Release { ids: Vec::new() }).map(drop);
+            }
+        }
+        Err(format!("progress: the cell is still busy after {BUSY_TICKS_MAX} ticks"))
+    }
+
+    /// Applies what is due by now, so that the next plan is made on the current fleet.
+    pub fn expire(&mut self) -> Result<(), Violation> {
+        if self.fleet.next_expiry().is_some_and(|due| due.0 <= self.now) {
+            drop(self.apply(CommandBody::Release { ids: Vec::new() })?);
+        }
+        Ok(())
+    }
+
+    /// Lets the planner decide once. With faults, its plan may be committed only with the next.
+    pub fn plan(&mut self) -> Result<(), Violation> {
+        if self.fleet.unplaced_count() > 0 {
+            let plan = self.planner.plan(&self.fleet, self.now);
+            if let Some((id, why)) = plan.disagreements.first() {
+                return Err(format!(
+                    "agreement: apply would reject the plan for {}: {why}",
+                    self.name(*id)
+                ));
+            }
+            self.plans.extend(Some(plan).filter(|plan| !plan.items.is_empty()));
+        }
+        if self.fault(150) {
+            return Ok(());
+        }
+        let plans = std::mem::take(&mut self.plans);
+        let is_alone = plans.len() == 1;
+        plans.into_iter().try_for_each(|plan| self.commit(plan, is_alone))
+    }
+
+    /// Each item is a command of its own, so that the oracle sees the fleet before it.
+    fn commit(&mut self, plan: Plan, is_alone: bool) -> Result<(), Violation> {
+        let is_current = is_alone && plan.planned_at == self.fleet.index();
+        let (planned, mut answers) = (Planned { at: plan.planned_at, by: 1 }, Vec::new());
+        for item in plan.items {
+            let place = CommandBody::Place { planned, items: vec![item.clone()] };
+            let Ok(Change::Placed { items }) = self.apply(place)? else {
+                return Err("agreement: apply rejects a whole plan".to_owned());
+            };
+            if let (true, [Err(why)]) = (is_current, &items[..]) {
+                let name = self.name(item.container);
+                return Err(format!("agreement: apply rejects the plan for {name}: {why}"));
+            }
+            answers.extend(items);
+        }
+        if is_current {
+            self.count("agreement of plans");
+        }
+        self.planner.settle(plan.number, &PlanOutcome::Applied(&answers), &self.fleet, self.now);
+        Ok(())
+    }
+
+    fn migrate(&mut self) -> Result<(), Violation> {
+        for proposal in self.mover.plan(&self.fleet, &Usage::default(), Timestamp(self.now)) {
+            if proposal.reason.cause != Cause::Drain {
+                proposal.moves.iter().for_each(|one| self.meet(Occasion::Migration, one.container));
+            }
+            self.count("agreement of migrations");
+            let rejected = |why| format!("agreement: apply rejects the mover's proposal: {why}");
+            self.apply(proposal.command())?.map_err(rejected)?;
+        }
+        Ok(())
+    }
+
+    /// Records the features of a container VM that is on a host.
+    pub fn meet(&self, occasion: Occasion, id: ContainerId) {
+        let Some(vm) = self.fleet.container(id) else { return };
+        if let Some(host) = vm.state.charged().and_then(|(host, _)| self.fleet.host(host)) {
+            self.log.borrow_mut().1.meet(occasion, Features::of(self, vm, host));
+        }
+    }
+
+    pub fn meet_on(&self, occasion: Occasion, host: HostId) {
+        self.fleet.placed_on(host).for_each(|vm| self.meet(occasion, vm.id));
+    }
+
+    /// Records that a check came to a verdict.
+    pub fn count(&self, check: &'static str) {
+        *self.log.borrow_mut().1.checks.entry(check).or_default() += 1;
+    }
+
+    pub fn note(&self, text: impl FnOnce() -> String) {
+        self.log.borrow_mut().0.line(self.now * 1000, text);
+    }
+
+    pub fn take_log(&self) -> (Trace, Coverage) {
+        self.log.take()
+    }
+
+    pub fn name(&self, id: ContainerId) -> String {
+        self.fleet.container(id).map_or_else(|| id.short(), |vm| vm.name.clone())
+    }
+
+    pub fn host_name(&self, id: Option<HostId>) -> &str {
+        id.and_then(|id| self.fleet.host(id)).map_or("no host", |host| &host.facts.name)
+    }
+
+    /// The host on which the container VM has its allocation.
+    pub fn host_of(&self, id: ContainerId) -> Option<HostId> {
+        self.fleet.container(id)?.state.charged().map(|(host, _)| host)
+    }
+
+    pub fn pick<T: Clone>(&mut self, from: impl IntoIterator<Item = T>) -> Option<T> {
+        self.rng.pick(&Vec::from_iter(from)).cloned()
+    }
+}

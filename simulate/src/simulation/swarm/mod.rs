@@ -1,0 +1,112 @@
+//! The swarm simulation: each seed switches on a random subset of the features that affect
+//! placement, so that any two of them meet in some failover, drain and migration (Groce et al.,
+//! "Swarm Testing", ISSTA 2012).
+//!
+//! ```text
+//!  operator, clients, faults ─► cell: fleet, planner, placement worker, mover ◄─► simulated nodes
+//!                                 │ each command, and each time the cell has settled
+//!                                 ▼
+//!                             properties ◄── oracle
+//! ```
+//!
+//! A run has several rounds. Each has random requests and faults, and then a calm in which the cell
+//! must settle. Hosts may stay dead and drained through the calm. Predictions are then tried on
+//! forks of the cell.
+//!
+//! Does not: simulate leases, networks or replication. A fence command confirms each dead host. The
+//! outage and group simulations test those parts.
+
+mod cell;
+mod clients;
+mod coverage;
+mod dump;
+mod features;
+mod nodes;
+mod operator;
+mod oracle;
+mod properties;
+#[cfg(test)]
+mod tests;
+mod topology;
+mod workload;
+
+pub use coverage::Coverage;
+
+use super::{Options, SimulationReport, SimulationVerdict, Trace, panic_message};
+use cell::Cell;
+use operator::Operator;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+const ROUNDS: u64 = 3;
+/// One tick counts as this many of [`Options::steps`].
+const STEPS_PER_TICK: u64 = 200;
+
+/// The description of a property that does not hold.
+type Violation = String;
+
+/// The result of one run.
+pub struct Outcome {
+    pub report: SimulationReport,
+    pub coverage: Coverage,
+    /// For the next simulation of the seed.
+    pub trace: Trace,
+}
+
+pub fn run(options: Options, trace: Trace) -> Outcome {
+    let mut cell = Cell::new(options.seed, trace);
+    let mut operator = Operator::default();
+    let ticks = options.steps.div_ceil(STEPS_PER_TICK * ROUNDS);
+    let result = catch_unwind(AssertUnwindSafe(|| run_rounds(&mut cell, &mut operator, ticks)));
+    let reason = match result {
+        Ok(result) => result.err(),
+        Err(panic) => Some(format!("panicked: {}", panic_message(panic.as_ref()))),
+    };
+    if let Some(reason) = &reason {
+        dump::lines(&cell).into_iter().for_each(|line| cell.note(|| format!("state: {line}")));
+        cell.note(|| format!("broken: {reason}"));
+    }
+    let report = SimulationReport {
+        seed: options.seed,
+        verdict: if reason.is_none() { SimulationVerdict::Pass } else { SimulationVerdict::Fail },
+        steps: cell.fleet.index(),
+        faults: operator.faults,
+        state_hash: format!("{:016x}", cell.fleet.state_hash()),
+        reason,
+    };
+    let (trace, coverage) = cell.take_log();
+    Outcome { report, coverage, trace }
+}
+
+/// Runs the seeds on all cores. Returns the failures in order, and the coverage of all runs.
+pub fn run_many(seeds: Range<u64>, steps: u64) -> (Vec<(u64, Violation)>, Coverage) {
+    let (mut failures, mut coverage) = (Vec::new(), Coverage::default());
+    let run = |seed| {
+        let outcome = run(Options { seed, steps }, Trace::default());
+        (outcome.report, outcome.coverage)
+    };
+    super::many::in_parallel(seeds, run, |(report, own)| {
+        coverage.add(&own);
+        failures.extend(report.reason.map(|reason| (report.seed, reason)));
+        true
+    });
+    (failures, coverage)
+}
+
+fn run_rounds(cell: &mut Cell, operator: &mut Operator, ticks: u64) -> Result<(), Violation> {
+    operator.set_up(cell)?;
+    for _ in 0..ROUNDS {
+        cell.has_faults = true;
+        for _ in 0..ticks {
+            operator.act(cell)?;
+            cell.tick()?;
+        }
+        cell.has_faults = false;
+        cell.note(|| "calm: the faults end".to_owned());
+        operator.end_faults(cell)?;
+        cell.settle()?;
+        properties::check_settled(cell)?;
+        properties::try_on_forks(cell)?;
+    }
+    cell.fleet.check_invariants()
+}

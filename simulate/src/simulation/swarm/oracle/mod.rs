@@ -1,0 +1,308 @@
+//! An independent model of which hosts admit a container VM, written from docs/placement.md.
+//!
+//! It reads only the fleet's stored records and counts by brute force. It shares no code with the
+//! filters, the planner or the placement index.
+
+mod admission;
+mod rules;
+
+use berth_model::{
+    Bytes, ClusterId, ContainerId, ContainerVm, Datastore, DatastoreId, Demand, EndpointId, Epoch,
+    Host, HostId, HostState, NumaNodes, Permille, Resources, Victim,
+};
+use berth_scheduler_core::fleet::Fleet;
+use std::collections::BTreeMap;
+
+/// Whether a host admits a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Yes,
+    /// With the reason.
+    No(&'static str),
+    /// Either result is allowed.
+    Either,
+}
+
+impl Verdict {
+    fn require(condition: bool, reason: &'static str) -> Verdict {
+        if condition { Verdict::Yes } else { Verdict::No(reason) }
+    }
+
+    fn and(self, next: impl FnOnce() -> Verdict) -> Verdict {
+        match self {
+            Verdict::Yes => next(),
+            Verdict::No(_) => self,
+            Verdict::Either => match next() {
+                no @ Verdict::No(_) => no,
+                Verdict::Yes | Verdict::Either => Verdict::Either,
+            },
+        }
+    }
+}
+
+/// A container VM or reservation that is allocated on a host.
+#[derive(Clone)]
+struct Occupant<'a> {
+    id: Victim,
+    endpoint: EndpointId,
+    labels: &'a BTreeMap<String, String>,
+    demand: &'a Demand,
+    host: &'a Host,
+    charge: Resources,
+    numa: NumaNodes,
+    datastores: Vec<DatastoreId>,
+    /// False for the capacity that a migration holds on its target.
+    counts_for_quota: bool,
+}
+
+/// A container VM that is to start or to move.
+#[derive(Clone)]
+pub struct Request<'a> {
+    pub id: ContainerId,
+    pub endpoint: EndpointId,
+    pub labels: &'a BTreeMap<String, String>,
+    pub demand: &'a Demand,
+    /// The pin to a cluster, which an operator's move overrides.
+    pub cluster: Option<ClusterId>,
+    /// The datastores that its host must reach.
+    pub datastores: Vec<DatastoreId>,
+    /// Those of them that hold its data.
+    pub data: Vec<DatastoreId>,
+    /// The cluster in which it was lost, if it is failing over.
+    pub lost_in: Option<ClusterId>,
+}
+
+#[derive(Clone)]
+pub struct Oracle<'a> {
+    fleet: &'a Fleet,
+    occupants: Vec<Occupant<'a>>,
+}
+
+impl<'a> Oracle<'a> {
+    pub fn new(fleet: &'a Fleet) -> Oracle<'a> {
+        let vms = fleet.containers().filter_map(|vm| {
+            let (host, charge) = vm.state.charged()?;
+            Some(Occupant {
+                id: Victim::ContainerVm(vm.id),
+                endpoint: vm.endpoint(),
+                labels: vm.labels(),
+                demand: &vm.spec.demand,
+                host: fleet.host(host)?,
+                charge,
+                numa: vm.numa,
+                datastores: volumes(vm).chain(vm.datastore).collect(),
+                counts_for_quota: true,
+            })
+        });
+        let reservations = fleet.reservations().filter_map(|held| {
+            Some(Occupant {
+                id: Victim::Reservation(held.id),
+                endpoint: held.meta.endpoint,
+                labels: &held.wish.labels,
+                demand: &held.wish.demand,
+                host: fleet.host(held.place.host)?,
+                charge: held.charge,
+                numa: held.place.numa,
+                datastores: held.place.delta.into_iter().chain(held.place.disks.clone()).collect(),
+                counts_for_quota: !held.is_for_migration(),
+            })
+        });
+        Oracle { fleet, occupants: vms.chain(reservations).collect() }
+    }
+
+    pub fn without(&self, ids: &[Victim]) -> Oracle<'a> {
+        let mut rest = self.clone();
+        rest.occupants.retain(|occupant| !ids.contains(&occupant.id));
+        rest
+    }
+
+    /// With the request allocated on the host. Which NUMA nodes it takes is not modelled.
+    pub fn with(&self, request: &Request<'a>, host: &'a Host) -> Oracle<'a> {
+        let mut more = self.clone();
+        more.occupants.push(Occupant {
+            id: Victim::ContainerVm(request.id),
+            endpoint: request.endpoint,
+            labels: request.labels,
+            demand: request.demand,
+            host,
+            charge: request.demand.charge(host.facts.vm_overhead),
+            numa: NumaNodes::NONE,
+            datastores: request.datastores.clone(),
+            counts_for_quota: true,
+        });
+        more
+    }
+
+    /// The container VM with its disks where they are.
+    pub fn request(&self, vm: &'a ContainerVm) -> Request<'a> {
+        let mut mounted = vm.spec.mounted().into_keys().filter_map(|id| self.fleet.volume(id));
+        let has_data = mounted.any(|volume| volume.epoch > Epoch(0));
+        let delta = vm.datastore.filter(|_| !self.has_empty_delta(vm));
+        Request {
+            id: vm.id,
+            endpoint: vm.endpoint(),
+            labels: vm.labels(),
+            demand: &vm.spec.demand,
+            cluster: vm.spec.demand.cluster,
+            datastores: volumes(vm).chain(vm.datastore).collect(),
+            data: volumes(vm).filter(|_| has_data).chain(delta).collect(),
+            lost_in: self.fleet.casualty(vm.id).map(|(incident, _)| incident.cluster),
+        }
+    }
+
+    /// Whether nothing has run on its delta disk: it is new, or replaces one that was lost.
+    pub fn has_empty_delta(&self, vm: &ContainerVm) -> bool {
+        let loss = self.fleet.casualty(vm.id);
+        vm.epoch == Epoch(0) || loss.is_some_and(|(_, it)| it.fresh_delta && it.epoch == vm.epoch)
+    }
+
+    /// Whether the request may start on the host.
+    pub fn starts(&self, request: &Request<'a>, host: &'a Host) -> Verdict {
+        self.fits(request, host)
+            .and(|| Verdict::require(self.allows_cluster(request, host.cluster), "its clusters"))
+            .and(|| Verdict::require(self.broken_rules(request, host).is_empty(), "a rule"))
+            .and(|| self.quota(request, host))
+            .and(|| self.admission(request, host))
+    }
+
+    /// Whether the request may move between the hosts. The oracle must not count it.
+    pub fn moves(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Verdict {
+        let stays = from.cluster == to.cluster;
+        let is_allowed = stays || self.allows_cluster(request, to.cluster);
+        self.fits(request, to)
+            .and(|| Verdict::require(is_allowed, "its clusters"))
+            .and(|| self.rules_for_move(request, from, to))
+            .and(|| match stays && is_available(from) {
+                true => Verdict::Yes,
+                false => self.percentage(request, to),
+            })
+    }
+
+    /// The checks that do not depend on why the request comes to the host.
+    pub fn fits(&self, request: &Request<'a>, host: &Host) -> Verdict {
+        let reaches = |id: &DatastoreId| host.facts.datastores.contains_key(id);
+        Verdict::require(self.is_open(host), "the host's state")
+            .and(|| Verdict::require(is_requested(request, host), "its pins or labels"))
+            .and(|| self.capacity(request.demand, host))
+            .and(|| Verdict::require(request.datastores.iter().all(reaches), "its disks"))
+    }
+
+    /// Whether the datastore takes a new delta disk of the request.
+    pub fn takes_delta(&self, request: &Request<'a>, datastore: &Datastore) -> Verdict {
+        let mut policies = datastore.hosts.iter().filter_map(|id| {
+            self.fleet.cluster(self.fleet.host(*id)?.cluster).map(|cluster| &cluster.policy)
+        });
+        assert!(policies.all(|it| it.disk_overcommit >= Permille(1000) && it.disk_reserve.0 == 0));
+        let has_room = datastore.charged + request.demand.disk <= datastore.capacity;
+        let leftovers = self.fleet.hosts().flat_map(|host| self.fleet.leftovers_on(host.id));
+        let is_clear = !{ leftovers }.any(|left| left == (request.id, datastore.id));
+        let is_pin = request.demand.datastore.is_none_or(|pinned| pinned == datastore.id);
+        Verdict::require(has_room && is_clear && is_pin && !datastore.maintenance, "no disk space")
+            .and(|| self.rules_for_disk(request, datastore))
+    }
+
+    /// The container VMs and reservations on the host whose priority is lower than the request's.
+    pub fn less_important(&self, request: &Request<'a>, host: HostId) -> Vec<Victim> {
+        let lower = self.on(host).filter(|it| it.demand.priority < request.demand.priority);
+        lower.map(|occupant| occupant.id).collect()
+    }
+
+    /// Whether its endpoint, and the failover policy if it was lost, allow the cluster.
+    pub fn allows_cluster(&self, request: &Request<'a>, cluster: ClusterId) -> bool {
+        let own = self.fleet.endpoint(request.endpoint).map(|endpoint| &endpoint.policy.clusters);
+        let home = request.lost_in.filter(|home| *home != cluster);
+        let failover = home.and_then(|id| self.fleet.cluster(id)?.failover_clusters.as_ref());
+        own.is_none_or(|own| own.is_empty() || own.contains(&cluster))
+            && failover.is_none_or(|allowed| allowed.contains(&cluster))
+    }
+
+    fn capacity(&self, demand: &Demand, host: &Host) -> Verdict {
+        let (needed, supply) = (demand.charge(host.facts.vm_overhead), &host.facts.supply);
+        let reserved: Bytes = self.on(host.id).map(|it| it.demand.memory_reservation).sum();
+        let reservable = self.limit(host, host.facts.capacity).memory;
+        let has_resource = |(name, count): (&String, &u64)| {
+            let held: u64 = self.on(host.id).filter_map(|it| it.demand.resources.get(name)).sum();
+            held + count <= supply.resources.get(name).copied().unwrap_or(0)
+        };
+        let has_numa = demand.numa.is_none_or(|width| {
+            let fitting = supply.numa.iter().enumerate().filter(|(position, node)| {
+                let bound = self.on(host.id).filter(|it| it.numa.0 >> position & 1 == 1);
+                let shares = bound.map(|it| share(it.charge, it.numa.count().into()));
+                covers(self.limit(host, node.capacity), sum(shares) + share(needed, width.into()))
+            });
+            fitting.count() >= usize::from(width)
+        });
+        let has_room = covers(self.limit(host, host.facts.capacity), self.load(host.id) + needed)
+            && (demand.memory_reservation == Bytes::ZERO
+                || reserved + demand.memory_reservation <= reservable);
+        Verdict::require(
+            has_room && has_numa && demand.resources.iter().all(has_resource),
+            CAPACITY,
+        )
+    }
+
+    fn quota(&self, request: &Request<'a>, host: &Host) -> Verdict {
+        let Some(endpoint) = self.fleet.endpoint(request.endpoint) else { return Verdict::Yes };
+        let own = self.occupants.iter().filter(|it| it.endpoint == endpoint.id);
+        let used = sum(own.filter(|it| it.counts_for_quota).map(|it| it.charge))
+            + request.demand.charge(host.facts.vm_overhead);
+        let fits = endpoint.quota.cpu.is_none_or(|most| used.cpu <= most)
+            && endpoint.quota.memory.is_none_or(|most| used.memory <= most);
+        Verdict::require(fits, "its quota")
+    }
+
+    /// `capacity × overcommit × (1 − reserve)`.
+    fn limit(&self, host: &Host, capacity: Resources) -> Resources {
+        let Some(cluster) = self.fleet.cluster(host.cluster) else { return capacity };
+        let (policy, rest) = (&cluster.policy, |reserve: Permille| Permille(1000 - reserve.0));
+        let memory = capacity.memory.permille(rest(policy.memory_reserve));
+        Resources {
+            cpu: capacity.cpu.permille(rest(policy.cpu_reserve)).permille(policy.cpu_overcommit),
+            memory: memory.permille(policy.memory_overcommit),
+        }
+    }
+
+    fn load(&self, host: HostId) -> Resources {
+        sum(self.on(host).map(|occupant| occupant.charge))
+    }
+
+    fn on(&self, host: HostId) -> impl Iterator<Item = &Occupant<'a>> {
+        self.occupants.iter().filter(move |occupant| occupant.host.id == host)
+    }
+}
+
+/// The reason of a verdict that preemption could change.
+pub const CAPACITY: &str = "capacity";
+
+pub fn is_connected(host: &Host) -> bool {
+    matches!(host.state, HostState::Connected { .. })
+}
+
+fn is_available(host: &Host) -> bool {
+    is_connected(host) && !host.maintenance
+}
+
+fn is_requested(request: &Request<'_>, host: &Host) -> bool {
+    let has_label = |(name, value): (&String, &String)| host.facts.labels.get(name) == Some(value);
+    request.demand.host.is_none_or(|pinned| pinned == host.id)
+        && request.cluster.is_none_or(|pinned| pinned == host.cluster)
+        && request.demand.host_labels.iter().all(has_label)
+}
+
+/// The datastores of its disk volumes.
+pub fn volumes(vm: &ContainerVm) -> impl Iterator<Item = DatastoreId> {
+    vm.spec.demand.disks.iter().filter_map(|disk| disk.datastore)
+}
+
+fn covers(limit: Resources, load: Resources) -> bool {
+    load.cpu <= limit.cpu && load.memory <= limit.memory
+}
+
+fn sum(parts: impl Iterator<Item = Resources>) -> Resources {
+    parts.fold(Resources::default(), |sum, part| sum + part)
+}
+
+fn share(mut whole: Resources, parts: u64) -> Resources {
+    (whole.cpu.0, whole.memory.0) = (whole.cpu.0.div_ceil(parts), whole.memory.0.div_ceil(parts));
+    whole
+}

@@ -1,0 +1,311 @@
+//! The oracle's model of required rules.
+//!
+//! A start must satisfy each rule. A move is judged by a measure of the whole violation, before and
+//! after it. The product instead compares one VM's position at its source and its target.
+
+use super::{Oracle, Request, Verdict, is_requested};
+use berth_model::{
+    ClusterId, ContainerId, Datastore, EndpointId, Host, HostId, Rule, RuleId, RuleKind, Scope,
+    Strength, Victim,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+type Labels = BTreeMap<String, String>;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Bucket<'a> {
+    Host(HostId),
+    Cluster(ClusterId),
+    Domain(&'a [(String, String)]),
+}
+
+/// A container VM or reservation that a rule counts.
+#[derive(Clone, Copy)]
+struct Member<'a> {
+    id: Victim,
+    is_subject: bool,
+    is_peer: bool,
+    labels: &'a Labels,
+    /// `None` on a host without the rule's fault domain level.
+    bucket: Option<Bucket<'a>>,
+}
+
+/// How badly one rule is violated. A state is no worse than another if neither part is.
+#[derive(Default)]
+struct Measure {
+    /// Grows faster than linearly with a bucket's excess, so that piling up counts as worse.
+    amount: usize,
+    /// The members that lack a bucket, a peer or an allowed host.
+    misplaced: BTreeSet<(Victim, bool)>,
+}
+
+impl<'a> Oracle<'a> {
+    /// The required rules that the request would violate on the host.
+    pub fn broken_rules(&self, request: &Request<'a>, host: &'a Host) -> BTreeSet<RuleId> {
+        let broken = self.rules_of(request).filter(|rule| !self.keeps(rule, request, host));
+        broken.map(|rule| rule.id).collect()
+    }
+
+    /// A move that leaves every rule no worse must be allowed. One that satisfies a rule at its
+    /// target and harms others at its source may be.
+    pub(super) fn rules_for_move(
+        &self,
+        one: &Request<'a>,
+        from: &'a Host,
+        to: &'a Host,
+    ) -> Verdict {
+        self.rules_of(one).fold(Verdict::Yes, |verdict, rule| {
+            verdict.and(|| {
+                let [before, after] = [from, to].map(|host| self.measure(rule, one, host));
+                if after.amount <= before.amount && after.misplaced.is_subset(&before.misplaced) {
+                    Verdict::Yes
+                } else if self.keeps(rule, one, to) {
+                    Verdict::Either
+                } else {
+                    Verdict::No("a rule")
+                }
+            })
+        })
+    }
+
+    /// Rules that count on datastores are modelled only as far as no other member exists.
+    pub(super) fn rules_for_disk(&self, request: &Request<'a>, store: &Datastore) -> Verdict {
+        self.rules_of(request).fold(Verdict::Yes, |verdict, rule| {
+            verdict.and(|| {
+                let is_subject = rule.spec.selector.matches(request.labels);
+                if let RuleKind::Datastores { within, not } = &rule.spec.kind {
+                    let volumes = request.demand.disks.iter().filter_map(|disk| disk.datastore);
+                    let mut all = volumes.filter_map(|id| self.fleet.datastore(id)).chain([store]);
+                    let suits = |it: &Datastore| (within.class.as_ref() == Some(&it.class)) != *not;
+                    Verdict::require(!is_subject || all.all(suits), "a rule")
+                } else if rule.spec.kind.scope() == Some(&Scope::Datastore) {
+                    self.counted_on_datastore(rule, request, store)
+                } else {
+                    Verdict::Yes
+                }
+            })
+        })
+    }
+
+    /// The other container VMs that rules bind to the request, and that a move between these hosts
+    /// would separate from it.
+    pub fn partners(
+        &self,
+        request: &Request<'a>,
+        from: &'a Host,
+        to: &'a Host,
+    ) -> Vec<ContainerId> {
+        let binding = self.rules_of(request).filter(|rule| {
+            matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
+                && bucket(rule, from) != bucket(rule, to)
+        });
+        let members = binding.flat_map(|rule| {
+            let is_here = move |it: &Member<'_>| it.bucket == bucket(rule, from);
+            self.members(rule, request).into_iter().filter(is_here)
+        });
+        let vms = members.filter_map(|member| match member.id {
+            Victim::ContainerVm(id) => Some(id).filter(|id| *id != request.id),
+            Victim::Reservation(_) => None,
+        });
+        vms.collect()
+    }
+
+    /// Whether a required `together` or `near` rule over hosts, fault domains or clusters applies.
+    pub fn is_attracted(&self, request: &Request<'a>) -> bool {
+        self.rules_of(request).any(|rule| {
+            matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
+                && rule.spec.kind.scope() != Some(&Scope::Datastore)
+        })
+    }
+
+    pub(super) fn has_required_rule(&self, endpoint: EndpointId, labels: &Labels) -> bool {
+        self.fleet.rules().any(|rule| applies(rule, endpoint, labels))
+    }
+
+    fn rules_of(&self, request: &Request<'a>) -> impl Iterator<Item = &'a Rule> + use<'a> {
+        let (endpoint, labels) = (request.endpoint, request.labels);
+        self.fleet.rules().map(AsRef::as_ref).filter(move |rule| applies(rule, endpoint, labels))
+    }
+
+    fn members(&self, rule: &Rule, request: &Request<'a>) -> Vec<Member<'a>> {
+        let others = self.occupants.iter().filter(|it| {
+            applies(rule, it.endpoint, it.labels) && is_same_group(rule, it.labels, request.labels)
+        });
+        others.map(|it| member(rule, it.id, it.labels, it.host)).collect()
+    }
+
+    fn keeps(&self, rule: &Rule, request: &Request<'a>, host: &'a Host) -> bool {
+        let own = member(rule, Victim::ContainerVm(request.id), request.labels, host);
+        if !counts_on_hosts(rule) {
+            return !own.is_subject || allows_host(rule, host);
+        }
+        if own.bucket.is_none() {
+            return !needs_bucket(rule, &own);
+        }
+        let others = self.members(rule, request);
+        let here = || others.iter().filter(|it| it.bucket == own.bucket);
+        let subjects = here().filter(|it| it.is_subject).count();
+        match &rule.spec.kind {
+            RuleKind::Together { .. } => {
+                subjects > 0 || others.iter().all(|it| it.bucket.is_none())
+            }
+            RuleKind::Apart { .. } | RuleKind::Away { .. } => {
+                here().all(|other| conflicts(rule, &own, other) == 0)
+            }
+            RuleKind::AtMost { count, .. } => subjects < *count as usize,
+            RuleKind::Spread { max_skew, .. } => {
+                subjects < self.fewest(rule, request, &others) + *max_skew as usize
+            }
+            RuleKind::Near { .. } => !lacks_peer(&own, &others),
+            RuleKind::Hosts { .. } | RuleKind::Datastores { .. } => true,
+        }
+    }
+
+    /// The rule's violation with the request on the host.
+    fn measure(&self, rule: &Rule, request: &Request<'a>, host: &'a Host) -> Measure {
+        let own = member(rule, Victim::ContainerVm(request.id), request.labels, host);
+        let mut measure = Measure::default();
+        if !counts_on_hosts(rule) {
+            measure.amount = usize::from(!self.keeps(rule, request, host));
+            return measure;
+        }
+        let mut all = self.members(rule, request);
+        all.push(own);
+        let mut buckets: BTreeMap<Bucket<'_>, Vec<&Member<'_>>> = BTreeMap::new();
+        for member in &all {
+            match member.bucket {
+                Some(bucket) => buckets.entry(bucket).or_default().push(member),
+                None if needs_bucket(rule, member) => {
+                    drop(measure.misplaced.insert((member.id, true)))
+                }
+                None => {}
+            }
+        }
+        let excess = |most: usize| {
+            let over = buckets.values().map(|members| members.len().saturating_sub(most));
+            over.map(|over| over * (over + 1) / 2).sum()
+        };
+        let pairs = |members: &Vec<&Member<'_>>| {
+            let with_earlier = |(at, one): (usize, &&Member<'_>)| {
+                members[..at].iter().map(|other| conflicts(rule, one, other)).sum::<usize>()
+            };
+            members.iter().enumerate().map(with_earlier).sum::<usize>()
+        };
+        measure.amount = match &rule.spec.kind {
+            RuleKind::Together { .. } => buckets.len().saturating_sub(1),
+            RuleKind::Apart { .. } | RuleKind::Away { .. } => buckets.values().map(pairs).sum(),
+            RuleKind::AtMost { count, .. } => excess(*count as usize),
+            RuleKind::Spread { max_skew, .. } => {
+                excess(self.fewest(rule, request, &all) + *max_skew as usize)
+            }
+            RuleKind::Near { .. } => {
+                let alone = all.iter().filter(|it| it.bucket.is_some() && lacks_peer(it, &all));
+                measure.misplaced.extend(alone.map(|member| (member.id, false)));
+                0
+            }
+            RuleKind::Hosts { .. } | RuleKind::Datastores { .. } => 0,
+        };
+        measure
+    }
+
+    /// The number of members in the emptiest bucket that is eligible for the request.
+    fn fewest(&self, rule: &Rule, request: &Request<'a>, members: &[Member<'a>]) -> usize {
+        let is_eligible = |host: &&Host| {
+            let is_selected = |it: &&Rule| it.spec.selector.matches(request.labels);
+            self.is_open(host)
+                && is_requested(request, host)
+                && self.allows_cluster(request, host.cluster)
+                && self.rules_of(request).filter(is_selected).all(|it| allows_host(it, host))
+                && request.data.iter().all(|id| host.facts.datastores.contains_key(id))
+        };
+        let buckets = self.fleet.hosts().filter(is_eligible).filter_map(|host| bucket(rule, host));
+        let count = |bucket| members.iter().filter(|it| it.bucket == Some(bucket)).count();
+        buckets.map(count).min().unwrap_or(0)
+    }
+
+    fn counted_on_datastore(
+        &self,
+        rule: &Rule,
+        request: &Request<'a>,
+        store: &Datastore,
+    ) -> Verdict {
+        let is_member = |endpoint, labels: &Labels| {
+            applies(rule, endpoint, labels) && is_same_group(rule, labels, request.labels)
+        };
+        let mut vms = self.fleet.containers().filter(|vm| vm.id != request.id);
+        let mut reservations = self.fleet.reservations();
+        let has_others = vms.any(|vm| is_member(vm.endpoint(), vm.labels()))
+            || reservations.any(|held| is_member(held.meta.endpoint, &held.wish.labels));
+        let has_one_store = request.demand.disks.iter().all(|it| it.datastore == Some(store.id));
+        let needs_peer = matches!(rule.spec.kind, RuleKind::Near { .. });
+        if has_others || needs_peer || !has_one_store { Verdict::Either } else { Verdict::Yes }
+    }
+}
+
+/// Whether the rule is required, and selects these labels as a subject or as a peer.
+fn applies(rule: &Rule, endpoint: EndpointId, labels: &Labels) -> bool {
+    rule.spec.strength == Strength::Required
+        && [EndpointId::SYSTEM, endpoint].contains(&rule.meta.endpoint)
+        && rule.spec.each.as_ref().is_none_or(|each| labels.contains_key(each))
+        && (rule.spec.selector.matches(labels) || is_peer(rule, labels))
+}
+
+fn is_peer(rule: &Rule, labels: &Labels) -> bool {
+    let (RuleKind::Near { with: peers, .. } | RuleKind::Away { from: peers, .. }) = &rule.spec.kind
+    else {
+        return false;
+    };
+    peers.matches(labels)
+}
+
+fn is_same_group(rule: &Rule, one: &Labels, other: &Labels) -> bool {
+    rule.spec.each.as_ref().is_none_or(|each| one.get(each) == other.get(each))
+}
+
+fn member<'a>(rule: &Rule, id: Victim, labels: &'a Labels, host: &'a Host) -> Member<'a> {
+    let (is_subject, is_peer) = (rule.spec.selector.matches(labels), is_peer(rule, labels));
+    Member { id, is_subject, is_peer, labels, bucket: bucket(rule, host) }
+}
+
+fn counts_on_hosts(rule: &Rule) -> bool {
+    rule.spec.kind.scope().is_some_and(|scope| *scope != Scope::Datastore)
+}
+
+fn bucket<'a>(rule: &Rule, host: &'a Host) -> Option<Bucket<'a>> {
+    match rule.spec.kind.scope()? {
+        Scope::Host => Some(Bucket::Host(host.id)),
+        Scope::Cluster => Some(Bucket::Cluster(host.cluster)),
+        Scope::Domain(level) => {
+            let path = &host.facts.supply.domain;
+            Some(Bucket::Domain(&path[..=path.iter().position(|(name, _)| name == level)?]))
+        }
+        Scope::Datastore => None,
+    }
+}
+
+/// The simulation's host rules select by label only.
+fn allows_host(rule: &Rule, host: &Host) -> bool {
+    let RuleKind::Hosts { within, not } = &rule.spec.kind else { return true };
+    within.labels.matches(&host.facts.labels) != *not
+}
+
+fn needs_bucket(rule: &Rule, member: &Member<'_>) -> bool {
+    member.is_subject || matches!(rule.spec.kind, RuleKind::Away { .. })
+}
+
+/// How often the two would violate `apart` or `away` in one bucket. `away` counts each direction.
+fn conflicts(rule: &Rule, one: &Member<'_>, other: &Member<'_>) -> usize {
+    if let RuleKind::Apart { unless_same, .. } = &rule.spec.kind {
+        return usize::from(unless_same.as_ref().is_none_or(|label| {
+            !one.labels.contains_key(label) || one.labels.get(label) != other.labels.get(label)
+        }));
+    }
+    usize::from(one.is_subject && other.is_peer) + usize::from(one.is_peer && other.is_subject)
+}
+
+/// A subject of `near` that is the only peer needs no other.
+fn lacks_peer(member: &Member<'_>, all: &[Member<'_>]) -> bool {
+    let peers = || all.iter().filter(|it| it.id != member.id && it.is_peer && it.bucket.is_some());
+    let is_only_peer = member.is_peer && peers().next().is_none();
+    member.is_subject && !is_only_peer && !peers().any(|peer| peer.bucket == member.bucket)
+}

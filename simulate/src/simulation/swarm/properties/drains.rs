@@ -1,0 +1,94 @@
+//! Progress of drains: in a settled cell, each container VM on a drained host has a real blocker.
+
+use crate::simulation::swarm::Violation;
+use crate::simulation::swarm::cell::Cell;
+use crate::simulation::swarm::oracle::{Oracle, Request, Verdict, is_connected};
+use berth_model::availability::{HaPolicy, Mobility};
+use berth_model::mobility::MigrationBlocker;
+use berth_model::{ContainerVm, Host, Rejection, Timestamp, Victim, VmState};
+use berth_scheduler_core::fleet::Fleet;
+use berth_scheduler_core::mobility::{Leaving, drain_status};
+
+pub fn check<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Violation> {
+    let fleet = &*cell.fleet;
+    let drained = fleet.drains().filter_map(|(id, _)| fleet.host(id));
+    for host in drained.filter(|host| is_connected(host)) {
+        let status = drain_status(fleet, host.id, Timestamp(cell.now));
+        for (id, leaving) in status.into_iter().flat_map(|status| status.left) {
+            let Some(vm) = fleet.container(id) else { continue };
+            cell.count("blockers of drains");
+            let blocked = format!("progress: {} stays on {}", vm.name, host.facts.name);
+            if !is_true(fleet, &leaving) {
+                return Err(format!("{blocked} without a lasting reason: {leaving:?}"));
+            }
+            if let Some(to) = fleet.hosts().find(|to| can_leave(fleet, oracle, vm, host, to)) {
+                return Err(format!("{blocked}, but {} admits it: {leaving:?}", to.facts.name));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether the blocker lasts, and what it says of a label or pin is so.
+fn is_true(fleet: &Fleet, leaving: &Leaving) -> bool {
+    let Leaving::Held(Rejection::Immovable { container, why }) = leaving else { return false };
+    let Some(vm) = fleet.containers().find(|vm| vm.name == *container) else { return false };
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other blockers depend on the target")]
+    match **why {
+        MigrationBlocker::Never => HaPolicy::of(&vm.spec).mobility == Mobility::Never,
+        MigrationBlocker::Pinned => vm.spec.demand.host.is_some(),
+        MigrationBlocker::PinnedToCluster => vm.spec.demand.cluster.is_some(),
+        MigrationBlocker::Limit { .. }
+        | MigrationBlocker::Moving
+        | MigrationBlocker::Starting
+        | MigrationBlocker::Disarmed => false,
+        _ => true,
+    }
+}
+
+/// Whether the drain may move the container VM to `to`, alone or with all that rules bind to it.
+fn can_leave<'a>(
+    fleet: &'a Fleet,
+    oracle: &Oracle<'a>,
+    vm: &'a ContainerVm,
+    from: &'a Host,
+    to: &'a Host,
+) -> bool {
+    let drain = fleet.cluster(from.cluster).and_then(|cluster| cluster.drain.as_ref());
+    let is_target = match drain {
+        Some(drain) => to.cluster != from.cluster && drain.to.is_none_or(|id| id == to.cluster),
+        None => to.cluster == from.cluster,
+    };
+    let overrides_pins = drain.is_some_and(|drain| drain.move_pinned);
+    let mut group: Vec<(Request<'a>, &Host)> = Vec::new();
+    let mut next = vec![vm.id];
+    while let Some(vm) = next.pop().and_then(|id| fleet.container(id)) {
+        if group.iter().any(|(member, _)| member.id == vm.id) {
+            continue;
+        }
+        let VmState::Running { host, .. } = vm.state else { return false };
+        let is_movable = |it: &&Host| is_connected(it) && it.cluster == from.cluster;
+        let Some(source) = fleet.host(host).filter(is_movable) else { return false };
+        if !is_target || HaPolicy::of(&vm.spec).mobility == Mobility::Never {
+            return false;
+        }
+        let mut request = oracle.request(vm);
+        request.cluster = request.cluster.filter(|_| !overrides_pins);
+        next.extend(oracle.partners(&request, source, to));
+        group.push((request, source));
+    }
+    if let [(request, _)] = &group[..] {
+        let others = oracle.without(&[Victim::ContainerVm(vm.id)]);
+        return others.moves(request, from, to) == Verdict::Yes;
+    }
+    // The oracle does not choose NUMA nodes.
+    let bound = group.iter().filter(|(request, _)| request.demand.numa.is_some()).count();
+    let ids: Vec<Victim> = group.iter().map(|(it, _)| Victim::ContainerVm(it.id)).collect();
+    let arrived = group.iter().fold(oracle.without(&ids), |oracle, (it, _)| oracle.with(it, to));
+    bound < 2
+        && group.iter().zip(&ids).all(|((request, source), id)| {
+            let others = arrived.without(&[*id]);
+            others.broken_rules(request, to).is_empty()
+                && others.moves(request, source, to) == Verdict::Yes
+        })
+}

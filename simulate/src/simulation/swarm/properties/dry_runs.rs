@@ -1,0 +1,101 @@
+//! Predictions of new placements come true: `capacity`, and dry runs.
+
+use crate::simulation::swarm::cell::Cell;
+use crate::simulation::swarm::clients::{self, PlacementRequest};
+use crate::simulation::swarm::{Violation, nodes, operator, workload};
+use berth_model::{Admission, Demand, EndpointId, GangId, PlacementSpec, ReservationId};
+use berth_scheduler_core::planner::placing::{PlaceAnswer, PlaceMode};
+use berth_scheduler_core::whatif::{self, WhatIfQuery, WhatIfResult};
+use std::sync::Arc;
+
+const HOLD: PlaceMode = PlaceMode::Hold { hold_ms: None };
+const COUNTED_MAX: u64 = 6;
+
+pub fn capacity(cell: &mut Cell) -> Result<(), Violation> {
+    let (endpoint, mut spec) = (workload::tenant(cell), workload::placement_spec(cell));
+    // `capacity` counts without preemption.
+    spec.demand.priority = -Demand::PRIORITY_MAX;
+    let query = WhatIfQuery::Capacity { endpoint, wish: Arc::new(spec.clone()), most: COUNTED_MAX };
+    let WhatIfResult::Capacity(predicted) = whatif::answer(&cell.fleet, &query) else {
+        return Err("a capacity query has the wrong kind of result".to_owned());
+    };
+    fill(&mut cell.fork(), endpoint, spec.clone(), predicted.now, "now")?;
+    if let Some((cluster, count)) = cell.pick(predicted.clusters) {
+        let mut pinned = spec.clone();
+        pinned.demand.cluster = Some(cluster);
+        fill(&mut cell.fork(), endpoint, pinned, count, "in a cluster")?;
+    }
+    let Some(loss) = predicted.after_loss else { return Ok(()) };
+    let lost: Vec<_> = cell.fleet.placed_on(loss.host).map(|vm| vm.id).collect();
+    cell.is_mover_paused = true;
+    nodes::power_off(cell, loss.host);
+    nodes::detect(cell)?;
+    operator::allow_failovers(cell)?;
+    cell.settle()?;
+    let down = lost.iter().filter(|id| cell.host_of(**id).is_none_or(|it| it == loss.host)).count();
+    if down as u64 != loss.homeless {
+        return Err(format!("prediction: capacity leaves {} VMs down, not {down}", loss.homeless));
+    }
+    fill(cell, endpoint, spec, loss.fit, "after a loss")
+}
+
+/// Reserves as many as fit, and compares their number with the prediction.
+fn fill(
+    cell: &mut Cell,
+    owner: EndpointId,
+    spec: PlacementSpec,
+    predicted: u64,
+    when: &str,
+) -> Result<(), Violation> {
+    let mut request = PlacementRequest::new(cell, owner, spec, COUNTED_MAX);
+    // A restart plan depends on the first half of each ID, which `capacity` takes to be zero.
+    let has_plan = |mode: &Admission| {
+        matches!(mode, Admission::HostFailures { .. } | Admission::FailoverHosts { .. })
+    };
+    if cell.fleet.clusters().any(|cluster| has_plan(&cluster.policy.admission)) {
+        let ids = 1..=u128::from(COUNTED_MAX);
+        request.ids = ids.map(|number| ReservationId::from_bytes(number.to_be_bytes())).collect();
+    }
+    let reserved = request.send(cell, HOLD)?.items.iter().flatten().count() as u64;
+    cell.count("capacity");
+    match reserved == predicted {
+        true => Ok(()),
+        false => Err(format!("prediction: capacity {when} is {predicted}, but {reserved} fit")),
+    }
+}
+
+pub fn placements(cell: &mut Cell) -> Result<(), Violation> {
+    let (owner, spec) = (workload::tenant(cell), workload::placement_spec(cell));
+    let (count, is_gang) = (cell.rng.within(1..5), cell.rng.permille(500));
+    let mut request = PlacementRequest::new(cell, owner, spec, count);
+    request.gang = is_gang.then(|| GangId::random(cell.rng.source()));
+    let places = |answer: PlaceAnswer| -> Vec<_> {
+        answer.items.into_iter().map(|item| item.ok().map(|it| (it.place, it.victims))).collect()
+    };
+    let predicted = places(request.send(cell, PlaceMode::Decide)?);
+    let actual = places(request.send(cell, HOLD)?);
+    cell.count("placement dry runs");
+    match predicted == actual {
+        true => Ok(()),
+        false => Err(format!("prediction: a dry run gives {predicted:?}, not {actual:?}")),
+    }
+}
+
+pub fn container(cell: &mut Cell) -> Result<(), Violation> {
+    let (owner, spec) = (workload::tenant(cell), workload::placement_spec(cell));
+    let new = workload::container(cell, owner, spec)?;
+    let id = new.id;
+    let trial = whatif::trial(&cell.fleet, owner, new.clone()).ok();
+    let predicted = trial.and_then(|trial| trial.place.ok()).map(|place| (place.host, place.delta));
+    cell.is_mover_paused = true;
+    if clients::create(cell, owner, new)? {
+        clients::start(cell, id)?;
+        cell.settle_until(|cell| cell.host_of(id).is_some())?;
+    }
+    let actual = cell.host_of(id).zip(cell.fleet.container(id).map(|vm| vm.datastore));
+    cell.count("container dry runs");
+    match predicted == actual {
+        true => Ok(()),
+        false => Err(format!("prediction: a dry run of a VM gives {predicted:?}, not {actual:?}")),
+    }
+}

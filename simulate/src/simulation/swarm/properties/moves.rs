@@ -1,0 +1,93 @@
+//! A violated rule blocks no move that leaves it no worse: neither an operator's, nor the repair of
+//! another rule. `drains` checks the same for drains.
+
+use crate::simulation::swarm::Violation;
+use crate::simulation::swarm::cell::Cell;
+use crate::simulation::swarm::coverage::Occasion;
+use crate::simulation::swarm::oracle::{Oracle, Verdict, is_connected};
+use berth_model::availability::{HaPolicy, Mobility};
+use berth_model::mobility::{Cause, MigrationReason, Move};
+use berth_model::{CommandBody, ContainerVm, FeatureLevel, Host, Victim, VmState};
+use berth_scheduler_core::fleet::Fleet;
+use berth_scheduler_core::mobility::moves_for;
+use std::sync::Arc;
+
+/// An operator moves a random container VM to a random host. Returns the moves that began.
+pub fn migrate_by_name(cell: &mut Cell) -> Result<Vec<Move>, Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let running = fleet.containers().filter_map(|vm| Some((vm, running_on(&fleet, vm)?)));
+    let Some((vm, from)) = cell.pick(running) else { return Ok(Vec::new()) };
+    let Some(to) = cell.pick(fleet.hosts().filter(|to| to.id != from.id)) else {
+        return Ok(Vec::new());
+    };
+    cell.meet(Occasion::Migration, vm.id);
+    let oracle = Oracle::new(&fleet).without(&[Victim::ContainerVm(vm.id)]);
+    let mut request = oracle.request(vm);
+    request.cluster = request.cluster.filter(|_| to.cluster == from.cluster);
+    // Migrations in progress count against limits, and make volumes busy.
+    let is_quiet = fleet.migrations().len() == 0 && fleet.volumes().all(|it| it.work().is_none());
+    let must_succeed = is_quiet
+        && fleet.feature_level() >= FeatureLevel::VIOLATED_RULES
+        && fleet.companions(vm.id).len() == 1
+        && oracle.moves(&request, from, to) == Verdict::Yes;
+    if must_succeed && !oracle.broken_rules(&request, to).is_empty() {
+        cell.count("moves under violated rules");
+    }
+    match moves_for(&fleet, vm.id, Some(to.id), cell.rng.permille(300)) {
+        Ok(moves) => {
+            let reason = MigrationReason::new(Cause::Operator, "");
+            let migrate = CommandBody::Migrate { moves: moves.clone(), reason };
+            let rejected = |why| format!("agreement: apply rejects an operator's move: {why}");
+            cell.apply(migrate)?.map(|_| moves).map_err(rejected)
+        }
+        Err(why) if must_succeed => {
+            Err(format!("violated rule: the move to {} makes nothing worse: {why}", to.facts.name))
+        }
+        Err(_) => Ok(Vec::new()),
+    }
+}
+
+/// Without faults, a migration that was accepted arrives, whether it is live or cold.
+pub fn complete_migration(cell: &mut Cell) -> Result<(), Violation> {
+    cell.is_mover_paused = true;
+    let moves = migrate_by_name(cell)?;
+    cell.tick()?;
+    match moves.iter().find(|one| cell.host_of(one.container) != Some(one.to)) {
+        Some(one) => {
+            let outcome = cell.fleet.ended_migrations().rfind(|it| it.container == one.container);
+            let (name, outcome) = (cell.name(one.container), outcome.and_then(|it| it.outcome()));
+            Err(format!("violated rule: the accepted move of {name} ends as {outcome:?}"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The leader has made every move within a cluster that repairs a rule and harms no other.
+pub fn check_repairs<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Violation> {
+    let fleet = &*cell.fleet;
+    for vm in fleet.containers().filter(|vm| HaPolicy::of(&vm.spec).mobility != Mobility::Never) {
+        let Some(from) = running_on(fleet, vm) else { continue };
+        let (others, request) = (oracle.without(&[Victim::ContainerVm(vm.id)]), oracle.request(vm));
+        let broken = others.broken_rules(&request, from);
+        if broken.is_empty() || others.is_attracted(&request) {
+            continue;
+        }
+        cell.count("repairs of rules");
+        let repairs = |to: &&'a Host| {
+            let left = others.broken_rules(&request, to);
+            left.len() < broken.len()
+                && left.is_subset(&broken)
+                && others.moves(&request, from, to) == Verdict::Yes
+        };
+        if let Some(to) = fleet.hosts().filter(|to| to.cluster == from.cluster).find(repairs) {
+            let (name, to) = (&vm.name, &to.facts.name);
+            return Err(format!("violated rule: a move of {name} to {to} would repair a rule"));
+        }
+    }
+    Ok(())
+}
+
+fn running_on<'a>(fleet: &'a Fleet, vm: &ContainerVm) -> Option<&'a Host> {
+    let VmState::Running { host, stop: None, .. } = vm.state else { return None };
+    fleet.host(host).filter(|host| is_connected(host) && fleet.casualty(vm.id).is_none())
+}

@@ -1,0 +1,64 @@
+//! A reservation converts whole, and decides only the first start. `safety` checks the host of that
+//! start.
+
+use crate::simulation::swarm::cell::Cell;
+use crate::simulation::swarm::{Violation, clients, workload};
+use berth_model::{
+    Bytes, CommandBody, ContainerId, Demand, FeatureLevel, PlacementSpec, Rejection, Reservation,
+};
+
+/// Creates a container VM on the reservation as `/v1` does, and usually starts it.
+pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId>, Violation> {
+    let (owner, reserved) = (held.meta.endpoint, &held.wish.demand);
+    let Demand { cpu, memory, machine_memory, priority, .. } = *reserved;
+    let demand =
+        Demand { cpu, memory, machine_memory, priority, disk: Bytes::gib(1), ..Demand::default() };
+    let mut spec = PlacementSpec { demand, ..PlacementSpec::default() };
+    let has_own_label = cell.rng.permille(150);
+    if has_own_label {
+        spec.labels.insert("app".to_owned(), "db".to_owned());
+    }
+    held.wish.pass_on(&mut spec.demand, &mut spec.labels);
+    let mut new = workload::container(cell, owner, spec)?;
+    new.reservation = Some(held.id);
+    let id = new.id;
+    let is_new_level = cell.fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS;
+    match cell.apply_as(owner, CommandBody::CreateContainer(Box::new(new)))? {
+        Err(why @ Rejection::OtherReservation(_)) if is_new_level && is_as_reserved(cell, held) => {
+            return Err(format!("reservation: {} cannot be used: {why}", held.id));
+        }
+        Err(_) => return Ok(None),
+        Ok(_) => cell.plan()?,
+    }
+    if let Some(vm) = cell.fleet.container(id).filter(|_| is_new_level) {
+        cell.count("conversions of reservations");
+        // Volumes add disks and `berth.*` host labels.
+        let mut own = Demand { disk: reserved.disk, disks: Vec::new(), ..vm.spec.demand.clone() };
+        own.host_labels.retain(|name, _| !name.starts_with("berth."));
+        if own != *reserved || !has_own_label && *vm.labels() != held.wish.labels {
+            return Err(format!("reservation: {:?} became {:?}", held.wish, (own, vm.labels())));
+        }
+    }
+    if cell.rng.permille(850) {
+        clients::start(cell, id)?;
+    }
+    Ok(Some(id))
+}
+
+/// The reservation still exists. It may have been preempted since the caller looked.
+fn is_as_reserved(cell: &Cell, held: &Reservation) -> bool {
+    cell.fleet.reservation(held.id) == Some(held)
+}
+
+/// After this, the oracle expects the container VM to fail over and migrate like any other.
+pub fn unpin(cell: &mut Cell, id: ContainerId) -> Result<(), Violation> {
+    let is_supported = cell.fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS;
+    let answer = cell.apply(CommandBody::UnpinContainer { id })?;
+    let vm = cell.fleet.containers_of(berth_model::EndpointId::SYSTEM).find(|vm| vm.id == id);
+    let Some(demand) = vm.map(|vm| &vm.spec.demand).filter(|_| is_supported) else { return Ok(()) };
+    cell.count("removals of pins");
+    match demand.host.is_some() || demand.datastore.is_some() {
+        true => Err(format!("reservation: {} is still pinned: {answer:?}", cell.name(id))),
+        false => Ok(()),
+    }
+}

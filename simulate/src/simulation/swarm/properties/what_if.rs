@@ -1,0 +1,109 @@
+//! Predictions of moves come true: `what-if`, and balancing advice.
+
+use crate::simulation::swarm::cell::Cell;
+use crate::simulation::swarm::coverage::Occasion;
+use crate::simulation::swarm::oracle::is_connected;
+use crate::simulation::swarm::{Violation, nodes, operator};
+use berth_model::mobility::Cause;
+use berth_model::{CommandBody, ContainerId, EndpointId, Host, HostId, Timestamp};
+use berth_scheduler_core::mobility::{Usage, advise};
+use berth_scheduler_core::whatif::{self, MoveSubject, Moves, WhatIfQuery, WhatIfResult};
+use std::sync::Arc;
+
+/// A random host that is up, sometimes with its rack or its cluster.
+pub fn failure_domain(cell: &mut Cell) -> Vec<HostId> {
+    let (fleet, dead) = (Arc::clone(&cell.fleet), cell.outages.dead_hosts.clone());
+    let up = || fleet.hosts().filter(|host| !dead.contains(&host.id));
+    let Some(first) = cell.pick(up()) else { return Vec::new() };
+    let draw = cell.rng.within(0..10);
+    let fails_too = |host: &&Host| match draw {
+        0 => host.cluster == first.cluster,
+        1 | 2 => host.facts.supply.domain == first.facts.supply.domain,
+        _ => host.id == first.id,
+    };
+    up().filter(fails_too).map(|host| host.id).collect()
+}
+
+pub fn lose(cell: &mut Cell) -> Result<(), Violation> {
+    let hosts = failure_domain(cell);
+    let predicted = ask(cell, &WhatIfQuery::LoseHosts { hosts: hosts.clone() })?;
+    let migrations = cell.fleet.ended_migration_count();
+    hosts.iter().for_each(|host| nodes::power_off(cell, *host));
+    nodes::detect(cell)?;
+    operator::allow_failovers(cell)?;
+    cell.settle()?;
+    super::check_settled(cell)?;
+    // A prediction assumes that nothing else moves meanwhile.
+    if cell.fleet.ended_migration_count() > migrations {
+        return Ok(());
+    }
+    compare(cell, "what-if lose", &predicted)
+}
+
+pub fn drain(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let busy = fleet.hosts().filter(|it| is_connected(it) && fleet.placed_on(it.id).count() > 0);
+    let Some(host) = cell.pick(busy).map(|host| host.id) else { return Ok(()) };
+    let predicted = ask(cell, &WhatIfQuery::Drain { host })?;
+    cell.require(EndpointId::SYSTEM, CommandBody::DrainHost { host })?;
+    cell.meet_on(Occasion::Drain, host);
+    cell.settle()?;
+    super::check_settled(cell)?;
+    let is_other = |cause| cause != Cause::Drain;
+    if cell
+        .fleet
+        .migrations_ended_after(fleet.ended_migration_count())
+        .any(|it| is_other(it.reason.cause))
+    {
+        return Ok(());
+    }
+    compare(cell, "what-if drain", &predicted)
+}
+
+/// An operator starts each proposal when the one before it has arrived.
+pub fn follow_advice(cell: &mut Cell) -> Result<(), Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let Some(cluster) = cell.pick(fleet.clusters().map(|it| it.id)) else { return Ok(()) };
+    let advice = |cell: &Cell| advise(&cell.fleet, &Usage::default(), cluster, Timestamp(cell.now));
+    let Some(given) = advice(cell).filter(|it| !it.proposals.is_empty()) else { return Ok(()) };
+    cell.is_mover_paused = true;
+    for proposal in &given.proposals {
+        proposal.moves.iter().for_each(|one| cell.meet(Occasion::Migration, one.container));
+        let rejected = |why| format!("prediction: apply rejects balancing advice: {why}");
+        cell.apply(proposal.command())?.map_err(rejected)?;
+        // The planner does not run, because a waiting VM could take the capacity that was freed.
+        (0..2).try_for_each(|_| nodes::report(cell))?;
+    }
+    cell.count("balancing advice");
+    let reached = advice(cell).map(|it| it.before);
+    match reached == Some(given.after) {
+        true => Ok(()),
+        false => Err(format!("prediction: the advice promised {:?}: {reached:?}", given.after)),
+    }
+}
+
+fn ask(cell: &Cell, query: &WhatIfQuery) -> Result<Moves, Violation> {
+    match whatif::answer(&cell.fleet, query) {
+        WhatIfResult::Moves(moves) => Ok(moves),
+        WhatIfResult::Capacity(_) => Err(format!("{query:?} has the wrong kind of result")),
+    }
+}
+
+fn compare(cell: &Cell, query: &'static str, predicted: &Moves) -> Result<(), Violation> {
+    for one in &predicted.moves {
+        let MoveSubject::ContainerVm(id) = one.subject else { continue };
+        cell.count(query);
+        let [expected, actual] =
+            [one.to.as_ref().ok().map(|it| it.host), new_host(cell, id, one.from)];
+        if expected != actual {
+            let (name, expected, actual) =
+                (cell.name(id), cell.host_name(expected), cell.host_name(actual));
+            return Err(format!("prediction: {query} sends {name} to {expected}, not {actual}"));
+        }
+    }
+    Ok(())
+}
+
+fn new_host(cell: &Cell, id: ContainerId, from: HostId) -> Option<HostId> {
+    cell.host_of(id).filter(|host| *host != from)
+}

@@ -1,0 +1,198 @@
+//! Random demands, labels, rules and container VMs.
+
+use super::Violation;
+use super::cell::Cell;
+use super::features::Feature;
+use super::topology::{FAST, GPU, SSD};
+use crate::simulation::fixture;
+use crate::synthetic;
+use berth_model::command::{NewContainer, NewRule, NewVolume};
+use berth_model::placement::rule::{DatastoreSelector, HostSelector, Term};
+use berth_model::shared_volume::SHARED_OPTION;
+use berth_model::volume::Mount;
+use berth_model::{
+    Bytes, CommandBody, ContainerId, ContainerSpec, Demand, EndpointId, MilliCpus, PlacementSpec,
+    RestartPolicy, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength, VolumeId, VolumeMount,
+    VolumePlace,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub const TENANTS: [EndpointId; 2] =
+    [EndpointId::from_bytes([1; 16]), EndpointId::from_bytes([2; 16])];
+/// A label of reservations: `reservation` or `gang`.
+pub const ORIGIN: &str = "origin";
+const APPS: [&str; 2] = ["db", "web"];
+const HA_LABELS: [(&str, &str); 6] = [
+    ("berth.ha", "off"),
+    ("berth.ha", "exactly-one"),
+    ("berth.ha.delta", "kept"),
+    ("berth.ha.delta", "expendable"),
+    ("berth.ha.move", "cold"),
+    ("berth.ha.move", "never"),
+];
+
+/// True for some of the requests of a seed that has the feature.
+fn uses(cell: &mut Cell, feature: Feature, permille: u32) -> bool {
+    cell.features.has(feature) && cell.rng.permille(permille)
+}
+
+pub fn tenant(cell: &mut Cell) -> EndpointId {
+    TENANTS[usize::from(cell.rng.permille(250))]
+}
+
+pub fn placement_spec(cell: &mut Cell) -> PlacementSpec {
+    let fleet = Arc::clone(&cell.fleet);
+    let machine = Bytes::mib(512 << cell.rng.within(0..3));
+    let mut demand = Demand {
+        cpu: MilliCpus(500 << cell.rng.within(0..3)),
+        memory: Bytes(machine.0 / 2),
+        machine_memory: Some(machine),
+        memory_reservation: if cell.rng.permille(150) { machine } else { Bytes::ZERO },
+        disk: Bytes::gib(1),
+        ..Demand::default()
+    };
+    // The pins of one request agree with each other.
+    if let Some(host) = cell.pick(fleet.hosts()) {
+        demand.host = uses(cell, Feature::HostPin, 150).then_some(host.id);
+        demand.cluster = uses(cell, Feature::ClusterPin, 250).then_some(host.cluster);
+        if uses(cell, Feature::DatastorePin, 250) {
+            demand.datastore = cell.pick(host.facts.datastores.keys().copied());
+        }
+    }
+    if uses(cell, Feature::HostLabels, 300) {
+        demand.host_labels.insert(FAST.0.to_owned(), FAST.1.to_owned());
+    }
+    if uses(cell, Feature::NamedResources, 300) {
+        demand.resources.insert(GPU.to_owned(), 1);
+    }
+    demand.numa = uses(cell, Feature::Numa, 300).then(|| cell.rng.within(1..3) as u8);
+    if uses(cell, Feature::Priority, 600) {
+        demand.priority = cell.rng.within(0..5) as i16 - 2;
+    }
+    let app = ("app", APPS[cell.rng.within(0..2) as usize]);
+    let shard = ("shard", if cell.rng.permille(500) { "1" } else { "2" });
+    let ha = uses(cell, Feature::HaLabels, 400).then(|| cell.pick(HA_LABELS)).flatten();
+    let labels = [app, shard].into_iter().chain(ha);
+    PlacementSpec { demand, labels: labels.map(|(k, v)| (k.to_owned(), v.to_owned())).collect() }
+}
+
+/// A container VM with this demand and these labels. It may get a new volume, or a shared one.
+pub fn container(
+    cell: &mut Cell,
+    owner: EndpointId,
+    PlacementSpec { demand, labels }: PlacementSpec,
+) -> Result<NewContainer, Violation> {
+    let restart = if cell.rng.permille(400) { RestartPolicy::Always } else { RestartPolicy::No };
+    let mut volumes = Vec::new();
+    for (feature, is_shared) in [(Feature::Volume, false), (Feature::FileServer, true)] {
+        if uses(cell, feature, 250) {
+            volumes.extend(volume(cell, owner, &demand, is_shared)?.map(mount));
+        }
+    }
+    let plain = fixture::spec(false, Vec::new(), restart);
+    let spec = ContainerSpec { image: synthetic::IMAGE, demand, labels, volumes, ..plain };
+    let id = ContainerId::random(cell.rng.source());
+    let name = format!("vm-{}", id.short());
+    Ok(NewContainer { id, name, spec, labels: BTreeMap::new(), reservation: None })
+}
+
+/// `None` if the cell refuses to create it.
+fn volume(
+    cell: &mut Cell,
+    owner: EndpointId,
+    demand: &Demand,
+    is_shared: bool,
+) -> Result<Option<VolumeId>, Violation> {
+    let fleet = Arc::clone(&cell.fleet);
+    let mut existing = fleet.volumes().filter(|it| it.is_shared() && it.endpoint() == owner);
+    if let Some(volume) = existing.next().filter(|_| is_shared) {
+        return Ok(Some(volume.id));
+    }
+    let host = demand.host.and_then(|id| fleet.host(id)).or(cell.pick(fleet.hosts()));
+    let Some((datastore, facts)) = cell.pick(host.into_iter().flat_map(|it| &it.facts.datastores))
+    else {
+        return Ok(None);
+    };
+    let id = VolumeId::random(cell.rng.source());
+    let options = is_shared.then(|| (SHARED_OPTION.to_owned(), true.to_string()));
+    let new = NewVolume {
+        id,
+        name: format!("volume-{}", fleet.index()),
+        store: facts.name.clone(),
+        place: VolumePlace::Disk { datastore: *datastore, folder: "volumes".to_owned() },
+        size: Bytes::gib(1),
+        options: options.into_iter().collect(),
+        labels: BTreeMap::new(),
+        anonymous: false,
+        epoch: None,
+        snapshots: Vec::new(),
+    };
+    Ok(cell.apply_as(owner, CommandBody::CreateVolume(Box::new(new)))?.ok().map(|_| id))
+}
+
+fn mount(volume: VolumeId) -> String {
+    let mount = VolumeMount {
+        volume,
+        path: format!("/{volume}"),
+        read_only: false,
+        copy: true,
+        keep: false,
+        link: None,
+        subpath: String::new(),
+        found: None,
+    };
+    Mount::Volume(mount).text()
+}
+
+/// `None` if the seed has no kind of rule.
+pub fn rule(cell: &mut Cell) -> Option<NewRule> {
+    let features = cell.features;
+    let scopes = [
+        (Feature::HostScope, Scope::Host),
+        (Feature::RackScope, Scope::Domain("rack".to_owned())),
+        (Feature::ZoneScope, Scope::Domain("zone".to_owned())),
+        (Feature::ClusterScope, Scope::Cluster),
+        (Feature::DatastoreScope, Scope::Datastore),
+    ];
+    let scope = cell.pick(scopes.into_iter().filter(|(feature, _)| features.has(*feature)));
+    let scope = || scope.clone().map_or(Scope::Host, |(_, scope)| scope);
+    let (peers, not) = (selector(cell), cell.rng.permille(300));
+    let unless_same = cell.rng.permille(300).then(|| "shard".to_owned());
+    let labels = Selector { terms: vec![Term::Exists(FAST.0.to_owned())] };
+    let hosts = HostSelector { labels, ..HostSelector::default() };
+    let stores = DatastoreSelector { class: Some(SSD.to_owned()), ..DatastoreSelector::default() };
+    let [count, max_skew] = [2..6, 1..3].map(|range| cell.rng.within(range) as u32);
+    let kinds = [
+        (Feature::Together, RuleKind::Together { scope: scope() }),
+        (Feature::Apart, RuleKind::Apart { scope: scope(), unless_same }),
+        (Feature::AtMost, RuleKind::AtMost { scope: scope(), count }),
+        (Feature::Spread, RuleKind::Spread { scope: scope(), max_skew }),
+        (Feature::Near, RuleKind::Near { scope: scope(), with: peers.clone() }),
+        (Feature::Away, RuleKind::Away { scope: scope(), from: peers }),
+        (Feature::HostRule, RuleKind::Hosts { within: hosts, not }),
+        (Feature::DatastoreRule, RuleKind::Datastores { within: stores, not }),
+    ];
+    let (_, kind) = cell.pick(kinds.into_iter().filter(|(feature, _)| features.has(*feature)))?;
+    let strength = match uses(cell, Feature::PreferredRule, 400) {
+        true => Strength::Preferred { weight: cell.rng.within(1..100) as u16 },
+        false => Strength::Required,
+    };
+    let each = cell.rng.permille(250).then(|| "shard".to_owned());
+    Some(NewRule {
+        id: RuleId::random(cell.rng.source()),
+        name: format!("rule-{}", cell.fleet.index()),
+        spec: RuleSpec { selector: selector(cell), each, strength, kind },
+        labels: BTreeMap::new(),
+    })
+}
+
+fn selector(cell: &mut Cell) -> Selector {
+    let terms = match cell.rng.within(0..10) as usize {
+        // File servers match this one too.
+        0 => Vec::new(),
+        1 => vec![Term::Exists("app".to_owned())],
+        draw => vec![Term::In("app".to_owned(), [APPS[usize::from(draw > 6)].to_owned()].into())],
+    };
+    Selector { terms }
+}
