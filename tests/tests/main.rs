@@ -36,6 +36,7 @@ mod pods;
 mod preload;
 mod programs;
 mod projects;
+mod random_user;
 mod refusals;
 mod released_names;
 mod released_state;

@@ -2,6 +2,7 @@
 //! read no leases, so an operator declares a host powered off.
 
 mod mobility;
+mod status;
 
 use berth_client::view::{AvailabilityPatch, ContainerVmView, DatastoreChange};
 use berth_client::{Client, ClientError, ListQuery, WriteOptions};

@@ -14,8 +14,8 @@
 //! between these parts are simulated. Volume disks have no lock, so the fleet alone must keep their
 //! writers apart.
 //!
-//! This simulation tests the scheduler group. Each seed also runs a second one, [`outage`], which
-//! tests fencing and migration.
+//! This simulation tests the scheduler group. Each seed also runs [`outage`], which tests fencing
+//! and migration, and [`swarm`], which mixes the features of placement.
 //!
 //! Guarantees: the same seed gives the same run, down to the last byte of its trace. A panic in
 //! production code fails the run.
@@ -94,19 +94,23 @@ pub enum SimulationVerdict {
     Fail,
 }
 
-/// Runs both simulations of one seed. The trace ends with the first that fails.
+/// Runs all three simulations of one seed. The trace ends with the first that fails.
 pub fn run(options: Options, trace: Trace) -> Result<SimulationReport, berth_metrics::Error> {
     let outage::Outcome { report: outages, trace, .. } = outage::run(options, None, trace);
     if outages.verdict == SimulationVerdict::Fail {
         return Ok(outages);
     }
+    let swarm::Outcome { report: placement, trace, .. } = swarm::run(options, trace);
+    if placement.verdict == SimulationVerdict::Fail {
+        return Ok(placement);
+    }
     let group = run_group(options, trace)?;
-    let bits =
-        |report: &SimulationReport| u64::from_str_radix(&report.state_hash, 16).unwrap_or_default();
+    let all = [&outages, &placement, &group];
+    let hashes = all.map(|report| u64::from_str_radix(&report.state_hash, 16).unwrap_or_default());
     Ok(SimulationReport {
-        steps: outages.steps + group.steps,
-        faults: outages.faults + group.faults,
-        state_hash: format!("{:016x}", bits(&outages) ^ bits(&group)),
+        steps: all.iter().map(|report| report.steps).sum(),
+        faults: all.iter().map(|report| report.faults).sum(),
+        state_hash: format!("{:016x}", hashes.iter().fold(0, |all, hash| all ^ hash)),
         ..group
     })
 }

@@ -9,8 +9,8 @@ use super::rules::{GroupCounts, GroupKey};
 use super::{ApplyContext, Fleet, HostLoad};
 use berth_model::event::FleetEventKind;
 use berth_model::{
-    Bytes, ClusterId, DatastoreId, EndpointId, HostAllocations, HostFacts, HostId, ImageId,
-    Resources, Usage, Victim, VmState,
+    Admission, Bytes, ClusterId, ClusterPolicy, DatastoreId, EndpointId, HostAllocations,
+    HostFacts, HostId, ImageId, Resources, Usage, Victim, VmState,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +23,19 @@ pub(crate) struct ProjectedHostLoad {
 }
 
 impl Fleet {
+    /// A copy in which no cluster has dedicated failover hosts.
+    pub(crate) fn without_failover_hosts(&self) -> Fleet {
+        let mut fleet = self.clone();
+        for cluster in self.clusters() {
+            if matches!(cluster.policy.admission, Admission::FailoverHosts { .. }) {
+                let policy = ClusterPolicy { admission: Admission::Off, ..cluster.policy.clone() };
+                // The rest of the policy was accepted before.
+                let _ = fleet.set_policy(self.at_present(), cluster.id, policy, None);
+            }
+        }
+        fleet
+    }
+
     pub(crate) fn project_hosts(&mut self, hosts: impl IntoIterator<Item = ProjectedHostLoad>) {
         for books in hosts {
             let ProjectedHostLoad { id, load, held } = books;

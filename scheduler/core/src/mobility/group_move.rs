@@ -73,9 +73,9 @@ fn assign_hosts(
     members: &[MigrationCandidate],
     mut hosts: Vec<&Host>,
 ) -> Option<Vec<Move>> {
-    let stays_together = members.len() == 1 || hosts.len() == 1;
+    let has_one_target = members.len() == 1 || hosts.len() == 1;
     let (mut moves, mut waiting) = (Vec::new(), members.to_vec());
-    waiting.iter_mut().for_each(|one| one.stays_together = stays_together);
+    MigrationCandidate::link(&mut Vec::from_iter(&mut waiting), has_one_target);
     while !waiting.is_empty() {
         hosts.sort_by_key(|host| Reverse(lifted.free_on_host(host).memory));
         // A subject of `near` is admitted only after its peer.

@@ -52,7 +52,7 @@ pub struct Mover {
     record: MigrationHistory,
     suspects: ViolationScan,
     /// Until when, and for how long that was.
-    resting: BTreeMap<ContainerId, (Timestamp, u64)>,
+    resting: BTreeMap<(ContainerId, Duty), (Timestamp, u64)>,
     topology: (u64, u64),
     balancers: BTreeMap<ClusterId, Balancer>,
 }
@@ -100,17 +100,17 @@ impl Mover {
         self.suspects.sweep(&mut round.ahead, round.now);
         round.searches_left = SEARCHES_MAX;
         for id in self.suspects.broken() {
-            self.attempt(round, id, Round::repair);
+            self.attempt(round, (id, Duty::Repair), Round::repair);
         }
         round.searches_left = SEARCHES_MAX;
         for id in self.suspects.misplaced() {
-            self.attempt(round, id, Round::fail_back);
+            self.attempt(round, (id, Duty::MoveBack), Round::fail_back);
         }
         round.searches_left = SEARCHES_MAX;
         let mut is_open = BTreeMap::new();
         for (id, home) in round.fleet.homes() {
             if *is_open.entry(home).or_insert_with(|| round.is_settled(home)) {
-                self.attempt(round, id, |round, id| round.move_back(id, home));
+                self.attempt(round, (id, Duty::MoveBack), |round, id| round.move_back(id, home));
             }
         }
         round.searches_left = SEARCHES_MAX;
@@ -119,7 +119,9 @@ impl Mover {
 
     /// A proposal was refused, or nobody knows what came of it.
     pub fn refused(&mut self, proposal: &MoveProposal, now: Timestamp) {
-        proposal.moves.iter().for_each(|one| self.rest(one.container, now));
+        for duty in [Duty::Drain, Duty::Repair, Duty::MoveBack] {
+            proposal.moves.iter().for_each(|one| self.rest((one.container, duty), now));
+        }
     }
 
     fn drain(&mut self, round: &mut Round<'_>, host: HostId) {
@@ -128,7 +130,9 @@ impl Mover {
         }
         for id in in_drain_order(round.fleet, host) {
             // One that waits for a limit is not overtaken by those after it.
-            if self.attempt(round, id, |round, id| round.drain(id, host)) == MoveAttempt::Waits {
+            if self.attempt(round, (id, Duty::Drain), |round, id| round.drain(id, host))
+                == MoveAttempt::Waits
+            {
                 return;
             }
         }
@@ -137,25 +141,25 @@ impl Mover {
     fn attempt<'a>(
         &mut self,
         round: &mut Round<'a>,
-        id: ContainerId,
-        duty: impl FnOnce(&mut Round<'a>, ContainerId) -> MoveAttempt,
+        (id, duty): (ContainerId, Duty),
+        search: impl FnOnce(&mut Round<'a>, ContainerId) -> MoveAttempt,
     ) -> MoveAttempt {
-        if self.resting.get(&id).is_some_and(|(until, _)| round.now < *until) {
+        if self.resting.get(&(id, duty)).is_some_and(|(until, _)| round.now < *until) {
             return MoveAttempt::Needless;
         }
-        let tried = duty(round, id);
+        let tried = search(round, id);
         match &tried {
-            MoveAttempt::Stuck(_) => self.rest(id, round.now),
+            MoveAttempt::Stuck(_) => self.rest((id, duty), round.now),
             MoveAttempt::Needless => self.suspects.acquit(&mut round.ahead, id),
             MoveAttempt::Begun | MoveAttempt::Waits | MoveAttempt::BacksOff => {}
         }
         tried
     }
 
-    fn rest(&mut self, id: ContainerId, now: Timestamp) {
-        let before = self.resting.get(&id).map_or(0, |(_, ms)| *ms);
+    fn rest(&mut self, key: (ContainerId, Duty), now: Timestamp) {
+        let before = self.resting.get(&key).map_or(0, |(_, ms)| *ms);
         let ms = (2 * before).clamp(REST_MIN_MS, REST_MAX_MS);
-        self.resting.insert(id, (later(now, ms), ms));
+        self.resting.insert(key, (later(now, ms), ms));
     }
 
     fn balance(&mut self, round: &mut Round<'_>, usage: &Usage) {
@@ -171,6 +175,15 @@ impl Mover {
             self.balancers.entry(cluster).or_default().tick(round, cluster, usage);
         }
     }
+}
+
+/// Why the mover searches for a target. Each duty backs off separately, so that one that is stuck does
+/// not starve the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Duty {
+    Drain,
+    Repair,
+    MoveBack,
 }
 
 fn later(time: Timestamp, ms: u64) -> Timestamp {

@@ -14,7 +14,7 @@ use crate::placement::failover_capacity::{FailoverCapacity, MemberSpec};
 use berth_model::mobility::{Cause, MigrationBlocker, MigrationReason, Move};
 use berth_model::system_vm::DRAIN_WAIT_MS;
 use berth_model::{
-    ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, Rejection,
+    ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, Rejection, RuleId,
     Timestamp, Victim,
 };
 use std::cmp::Reverse;
@@ -99,9 +99,18 @@ impl<'a> Round<'a> {
         let violated = self.ahead.violated_by(id);
         let Some(first) = violated.first() else { return MoveAttempt::Needless };
         let text = format!("rule {} ({}) is violated", first.name, first.spec.kind.name());
-        let is_better = |_: &MoveGroup, target: &MoveTarget| {
-            target.violated.len() < violated.len()
-                && target.violated.iter().all(|id| violated.iter().any(|rule| rule.id == *id))
+        let ahead = self.ahead.clone();
+        let is_better = |group: &MoveGroup, target: &MoveTarget| {
+            // A target does not count the violations among the members of a group.
+            let left: Vec<RuleId> =
+                match group.ids().nth(1).map(|_| ahead.after_moves(&target.moves)) {
+                    Some(Ok(mut after)) => {
+                        after.violated_by(id).iter().map(|rule| rule.id).collect()
+                    }
+                    Some(Err(_)) | None => target.violated.clone(),
+                };
+            left.len() < violated.len()
+                && left.iter().all(|id| violated.iter().any(|rule| rule.id == *id))
         };
         let reason = MigrationReason::new(Cause::Rule, text);
         self.search(id, reason, |round, host| round.is_settled(host.id), is_better)

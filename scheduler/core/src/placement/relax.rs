@@ -60,7 +60,7 @@ pub fn smallest(
     keeps: bool,
 ) -> Option<Relaxation> {
     let wish = ask.wish(matched);
-    if keeps && fits(fleet, &wish) {
+    if keeps && fits(fleet, &wish) && fits_without_admission(fleet, &wish) {
         return Some(Relaxation::WithoutAdmission);
     }
     let holds = |fleet: &Fleet, ask: &PlacementQuery<'_>| {
@@ -365,6 +365,8 @@ fn is_short_of_more(
 }
 
 fn fits_without_admission(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> bool {
+    // A failover host that opens is one more bucket for `spread`.
+    let fleet = &fleet.without_failover_hosts();
     let kept = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);
     let filters: Vec<_> = kept.map(|(_, filter)| filter).collect();
     fleet.hosts().any(|host| filters.iter().all(|filter| filter(fleet, host, wish).is_ok()))

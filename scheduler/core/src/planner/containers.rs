@@ -11,8 +11,8 @@
 use super::draft::awaited_server;
 
 use super::draft::{
-    DraftPlan, OpenItem, OpenPlan, VmAgeOrder, VmClass, has_left, is_unplaced, order_of,
-    recorded_refusal, shows,
+    DraftPlan, OpenItem, OpenPlan, VmAgeOrder, VmClass, has_arrived, has_left, is_unplaced,
+    order_of, recorded_refusal, shows,
 };
 use super::fair::FairQueue;
 use super::parked::Parked;
@@ -167,7 +167,19 @@ impl Planner {
                 self.consider(vm, since);
             }
         }
+        // Preempted reservations are gone at once, and no further change may come.
+        self.end_preemptions(fleet, now);
         conflicts
+    }
+
+    /// Queues the container VMs whose victims are gone.
+    fn end_preemptions(&mut self, fleet: &Fleet, now: u64) {
+        for (container, ticket) in self.displacing.follow(fleet) {
+            self.drop_ticket(ticket);
+            if let Some(vm) = fleet.container(container) {
+                self.consider(vm, now);
+            }
+        }
     }
 
     /// Brings the mirror and the queue up to `fleet`.
@@ -198,17 +210,15 @@ impl Planner {
             if let Some(older) = before.container(id).filter(|older| has_left(older, vm)) {
                 self.hopes.note_less_of(older.endpoint());
             }
+            if let Some(vm) = vm.filter(|vm| has_arrived(&before, fleet, vm)) {
+                self.hopes.note_victim(vm.spec.demand.priority);
+            }
             match vm {
                 Some(vm) => self.consider(vm, now),
                 None => self.forget(id, &before),
             }
         }
-        for (container, ticket) in self.displacing.follow(fleet) {
-            self.drop_ticket(ticket);
-            if let Some(vm) = fleet.container(container) {
-                self.consider(vm, now);
-            }
-        }
+        self.end_preemptions(fleet, now);
         for (id, since) in std::mem::take(&mut self.dependents) {
             let Some(vm) = fleet.container(id) else { continue };
             match awaited_server(fleet, vm) {

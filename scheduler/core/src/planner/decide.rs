@@ -15,7 +15,7 @@ use super::draft::{
 use super::parked::ParkedRefusal;
 use super::relocating::after_failures;
 use super::requeue::ChangeKinds;
-use crate::placement::{PlacementQuery, Ticket};
+use crate::placement::{Guides, PlacementQuery, Ticket, scan};
 use berth_model::command::{Decision, PlaceItem};
 use berth_model::{ContainerVm, Explanation, Placement, Rejection};
 use std::sync::Arc;
@@ -38,8 +38,11 @@ impl Planner {
         let ask = PlacementQuery::of_container(&fleet, vm);
         let is_distrusted =
             self.rejections.get(&vm.id).is_some_and(|it| *it > REJECTIONS_TOLERATED);
+        // Rules count a preemptor on its host already, but apply does not until it starts.
+        let may_miscount = !ask.matched(&fleet).required.is_empty() && self.is_preempting(draft);
+        let is_verified = is_distrusted || may_miscount;
         let decided = match vm.datastore.and_then(|_| self.choose_host(vm, &ask, draft)) {
-            Some(place) if !is_distrusted && self.leads_affinity_group(&ask) => {
+            Some(place) if !is_verified && self.leads_affinity_group(&ask) => {
                 self.decide_affinity_group(vm, place, &waiting, draft);
                 return true;
             }
@@ -51,9 +54,11 @@ impl Planner {
         let Some((mut decision, mut ticket)) = decided else {
             return self.refuse(vm, waiting, draft, None);
         };
-        if is_distrusted && let Err(rejection) = draft.verify(&self.open, vm.id, decision.clone()) {
+        if is_verified && let Err(rejection) = draft.verify(&self.open, vm.id, decision.clone()) {
             self.drop_ticket(ticket);
-            draft.disagreements.push((vm.id, rejection.clone()));
+            if !may_miscount {
+                draft.disagreements.push((vm.id, rejection.clone()));
+            }
             let Some(verified) = self.start_where_accepted(vm, &ask, draft) else {
                 return self.refuse(vm, waiting, draft, Some(rejection));
             };
@@ -70,10 +75,23 @@ impl Planner {
         ask: &PlacementQuery<'_>,
         draft: &mut DraftPlan,
     ) -> Option<Placement> {
+        let reserved =
+            ask.instead_of.and_then(|id| draft.fleet.reservation(id)).map(|it| it.place.host);
+        // The index counts a preemptor beside its victims, so a reserved host may look full.
+        if reserved.is_some() && self.is_preempting(draft) {
+            let place = scan::decide(draft.ahead(&self.open), &Guides::default(), ask);
+            if let Some(place) = place.filter(|place| Some(place.host) == reserved) {
+                return Some(place);
+            }
+        }
         let mirror = self.mirror.as_mut()?;
         let best = after_failures(mirror, ask, vm).or_else(|| mirror.decide_at_home(ask))?;
         let planned = draft.restart_target(&self.open, vm).filter(|host| *host != best.host);
         planned.and_then(|host| mirror.decide_among(ask, |id| id == host)).or(Some(best))
+    }
+
+    fn is_preempting(&self, draft: &DraftPlan) -> bool {
+        self.displacing.is_any_pending() || draft.has_preemption(&self.open)
     }
 
     fn leads_affinity_group(&mut self, ask: &PlacementQuery<'_>) -> bool {
@@ -222,6 +240,7 @@ impl Planner {
             true => ChangeKinds::ALL,
             false => ChangeKinds::that_help(&explanation),
         };
+        self.hopes.note_refusal(vm.spec.demand.priority);
         let refused = ParkedRefusal { endpoint: vm.endpoint(), kinds, at: self.hopes.now() };
         let parked = QueuedVm { since: waiting.since, class: None };
         self.parked.park(Arc::clone(&class), refused, order_of(vm), parked);

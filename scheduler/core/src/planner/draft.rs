@@ -98,6 +98,14 @@ pub(super) fn has_left(older: &ContainerVm, newer: Option<&ContainerVm>) -> bool
     })
 }
 
+/// Whether a container VM has come to a host on which it can be preempted.
+pub(super) fn has_arrived(older: &Fleet, newer: &Fleet, vm: &ContainerVm) -> bool {
+    let host_of = |vm: &ContainerVm| vm.state.charged().map(|(host, _)| host);
+    let cluster = host_of(vm).and_then(|id| newer.cluster(newer.host(id)?.cluster));
+    cluster.is_some_and(|it| it.policy.preemption)
+        && older.container(vm.id).and_then(host_of) != host_of(vm)
+}
+
 /// A plan under construction.
 pub(super) struct DraftPlan {
     pub number: u64,
@@ -141,6 +149,11 @@ impl DraftPlan {
         self.items.iter().any(|open| {
             matches!(&open.item.decision, Decision::Displace { host: on, .. } if *on == host)
         })
+    }
+
+    pub fn has_preemption(&self, open: &BTreeMap<u64, OpenPlan>) -> bool {
+        let mut all = open.values().flat_map(|open| &open.items).chain(&self.items);
+        all.any(|open| matches!(open.item.decision, Decision::Displace { .. }))
     }
 
     /// Keeps the fleet ahead up with what was decided.

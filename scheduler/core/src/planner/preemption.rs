@@ -38,6 +38,10 @@ impl Preemptions {
         self.leaving.is_empty() && !self.by_container.values().any(|pending| pending.host == host)
     }
 
+    pub fn is_any_pending(&self) -> bool {
+        !self.by_container.is_empty()
+    }
+
     pub fn waits(&self, container: ContainerId) -> bool {
         self.by_container.contains_key(&container)
     }

@@ -75,6 +75,8 @@ pub(super) struct RequeueTriggers {
     looks: u64,
     last: [u64; ChangeKinds::EACH.len()],
     quotas: BTreeMap<EndpointId, u64>,
+    /// Of all container VMs that have been refused.
+    highest_priority: Option<i16>,
 }
 
 impl RequeueTriggers {
@@ -125,6 +127,17 @@ impl RequeueTriggers {
     /// Something of `endpoint` is gone, which its sums may hide.
     pub fn note_less_of(&mut self, endpoint: EndpointId) {
         self.quotas.insert(endpoint, self.looks);
+    }
+
+    pub fn note_refusal(&mut self, priority: i16) {
+        self.highest_priority = self.highest_priority.max(Some(priority));
+    }
+
+    /// A container VM has arrived that a refused one of higher priority could preempt.
+    pub fn note_victim(&mut self, priority: i16) {
+        if Some(priority) < self.highest_priority {
+            self.mark(ChangeKinds::HOSTS);
+        }
     }
 
     /// Something that was decided here came to nothing: what it took is free again.

@@ -2,6 +2,7 @@
 //! that apply must accept completely.
 
 mod availability;
+mod meetings;
 mod random;
 mod volumes;
 

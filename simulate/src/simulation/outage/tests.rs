@@ -74,11 +74,15 @@ fn each_flaw_is_found_by_the_invariant_that_is_for_it() {
 }
 
 #[test]
-fn a_seed_is_a_storm_of_outages_and_then_one_of_the_group() {
+fn a_seed_runs_all_three_simulations() {
     let (options, paper) = (Options { seed: 1, steps: 600 }, Paper::default());
-    let both = super::super::run(options, Trace::to(paper.clone())).unwrap();
+    let all = super::super::run(options, Trace::to(paper.clone())).unwrap();
     let outages = run(options, None, Trace::default()).report;
     let group = super::super::run_group(options, Trace::default()).unwrap();
-    assert_eq!((both.verdict, both.steps), (SimulationVerdict::Pass, outages.steps + group.steps));
+    let swarm = super::super::swarm::run(options, Trace::default()).report;
+    assert_eq!(
+        (all.verdict, all.steps),
+        (SimulationVerdict::Pass, outages.steps + swarm.steps + group.steps)
+    );
     assert!(paper.text().contains("calm: the faults end"));
 }

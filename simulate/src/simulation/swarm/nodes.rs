@@ -92,7 +92,9 @@ fn facts_of(cell: &mut Cell, host: HostId) -> Vec<Fact> {
     let fleet = Arc::clone(&cell.fleet);
     let mut facts: Vec<Fact> =
         fleet.containers_on(host).filter_map(|vm| fact_of(cell, host, vm)).collect();
-    facts.extend(fleet.leftovers_on(host).map(|(container, _)| Fact::Discarded { container }));
+    // The assignment has one order for each container VM, so a run hides its old delta disk.
+    let leftovers = fleet.leftovers_on(host).filter(|(id, _)| cell.host_of(*id) != Some(host));
+    facts.extend(leftovers.map(|(container, _)| Fact::Discarded { container }));
     for open in fleet.migrations_to(host).filter(|it| cell.outages.dead_hosts.contains(&it.from)) {
         let (container, number, reason) = (open.container, open.number, "no source".to_owned());
         if open.manner == Manner::Live {

@@ -1,1 +1,64 @@
+//! Swarm simulations pass, cover every pair of features, are reproducible, and find injected bugs.
 
+use super::*;
+use crate::simulation::many::in_parallel;
+use crate::simulation::tests::{Paper, STEPS, first_seed, tell};
+use berth_wire::planted::{self, Bug};
+
+/// Each bug, and how the violation that it must cause begins.
+const PLANTED: [(Bug, &str); 5] = [
+    (Bug::FailoverStaysHome, "progress"),
+    (Bug::HomeClusterPinned, "agreement"),
+    (Bug::WhatIfIgnoresPolicy, "prediction"),
+    (Bug::ReservationPins, "reservation"),
+    (Bug::ViolationBlocksMoves, "violated rule"),
+];
+/// A bug that this many seeds do not find counts as missed.
+const SEEDS_MAX: u64 = 3000;
+const CHECKS: usize = 18;
+
+#[test]
+fn seeds_pass_and_every_pair_of_features_meets() {
+    let long = std::env::var_os("BERTH_LONG").is_some();
+    let (first, count) = (first_seed(long), if long { 5000 } else { 200 });
+    let (failures, coverage) = run_many(first..first + count, STEPS);
+    assert_eq!(failures, [], "for a trace: cargo run -p berth-simulate --example swarm -- SEED");
+    let meetings = coverage.meetings();
+    let missed: Vec<_> = meetings.iter().filter(|(count, _)| *count == 0).collect();
+    assert!(missed.is_empty(), "these never met: {missed:?}");
+    assert_eq!(coverage.checks.len(), CHECKS, "a check never ran: {:?}", coverage.checks);
+    tell(&format!(
+        "{count} seeds from {first}; the rarest of {} meetings: {:?}",
+        meetings.len(),
+        meetings[0]
+    ));
+}
+
+#[test]
+fn a_seed_is_reproducible() {
+    let trace = |seed| {
+        let paper = Paper::default();
+        run(Options { seed, steps: STEPS }, Trace::to(paper.clone()));
+        paper.text()
+    };
+    let first = trace(7);
+    assert!(first.lines().count() > 100);
+    assert!(first == trace(7), "two runs of a seed differ");
+    assert!(first != trace(8));
+}
+
+#[test]
+fn each_property_finds_its_planted_bug() {
+    for (bug, property) in PLANTED {
+        planted::plant(Some(bug));
+        let mut found = None;
+        let simulate = |seed| run(Options { seed, steps: STEPS }, Trace::default()).report;
+        in_parallel(1..SEEDS_MAX, simulate, |report| {
+            found = report.reason.filter(|it| it.starts_with(property)).zip(Some(report.seed));
+            found.is_none()
+        });
+        planted::plant(None);
+        let (reason, seed) = found.unwrap_or_else(|| panic!("`{property}` misses {bug:?}"));
+        tell(&format!("{bug:?}: seed {seed}: {reason}"));
+    }
+}

@@ -59,6 +59,8 @@ pub struct Origin {
     /// False if others move with it to different hosts. The counts omit all that move, so they cannot
     /// show whether such a move breaks `together` or `near`.
     pub stays_together: bool,
+    /// Each of its `near` rules has a peer that moves to the same host.
+    pub brings_peers: bool,
 }
 
 /// The disks of a request that hold data. `spread` ignores the hosts that do not reach them.

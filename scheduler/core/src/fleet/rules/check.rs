@@ -68,7 +68,8 @@ impl Fleet {
         }
         if let Some(scope) = rule.scope() {
             let [from, to] = [source, host].map(|it| self.bucket(it, scope));
-            if from == to {
+            let is_near = matches!(rule.kind(), RuleKind::Near { .. });
+            if from == to || is_near && origin.brings_peers && to.is_some() {
                 return true;
             }
             if from.is_none() || to.is_none() || rule.attracts() && !origin.stays_together {

@@ -2,6 +2,7 @@
 //! every later one.
 
 mod api_addresses;
+mod level_10;
 mod tenants;
 
 use super::super::format::{decode_command, encode_command};

@@ -24,6 +24,7 @@ mod revocations;
 mod rules;
 mod rules_random;
 mod shared_volumes;
+mod status;
 mod switches;
 mod system_vms;
 mod tenants;

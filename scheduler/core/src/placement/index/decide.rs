@@ -113,7 +113,7 @@ impl PlacementIndex {
         if !keeps && !sorts {
             return self.search(ask, matched, few, class, NoFinalCheck);
         }
-        let foreseen = self.foreseen();
+        let foreseen = self.foreseen_disks_and_groups();
         let mut keeping = std::mem::take(&mut self.keeping);
         let last = FinalChecks {
             foreseen: &foreseen,
@@ -319,7 +319,7 @@ impl PlacementIndex {
         self.latest = (host, leaf);
         let numa = self.nodes(ask, leaf)?;
         if RequestShape::sorts(ask, matched) {
-            let foreseen = self.foreseen();
+            let foreseen = self.foreseen_disks_and_groups();
             let chosen = datastore::choose(&foreseen, foreseen.host(host)?, ask, matched)?;
             return Some(Placement { host, numa, delta: chosen.delta, disks: chosen.disks });
         }

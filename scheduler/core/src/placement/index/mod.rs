@@ -79,6 +79,8 @@ pub struct PlacementIndex {
     latest: (HostId, usize),
     /// With every ticket applied; made when first needed.
     foreseen: Option<Arc<Fleet>>,
+    /// A ticket has added load to a host since `foreseen` was made.
+    has_unforeseen_load: bool,
 }
 
 impl PlacementIndex {
@@ -101,6 +103,7 @@ impl PlacementIndex {
             matched: (EndpointId::SYSTEM, BTreeMap::new(), Arc::default()),
             latest: (HostId::from_bytes([0; 16]), usize::MAX),
             foreseen: None,
+            has_unforeseen_load: false,
         }
     }
 

@@ -225,6 +225,14 @@ impl PlacementIndex {
 
     /// The fleet with every ticket applied, to be asked what the rows do not tell.
     pub(crate) fn foreseen(&mut self) -> Arc<Fleet> {
+        if std::mem::take(&mut self.has_unforeseen_load) {
+            self.foreseen = None;
+        }
+        self.foreseen_disks_and_groups()
+    }
+
+    /// The same, but the loads of hosts and the usage of endpoints may be outdated. It is rebuilt less often.
+    pub(super) fn foreseen_disks_and_groups(&mut self) -> Arc<Fleet> {
         if self.tickets.is_empty() {
             return Arc::clone(&self.fleet);
         }

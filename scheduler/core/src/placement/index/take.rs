@@ -101,6 +101,7 @@ impl PlacementIndex {
         if !taken.disks.is_empty() || !taken.groups.is_empty() {
             self.foreseen = None;
         }
+        self.has_unforeseen_load = true;
         self.arrivals += u64::from(taken.count);
         let number = self.tickets.add(taken);
         if let Some(taken) = self.tickets.get(number) {

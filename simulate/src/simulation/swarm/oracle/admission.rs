@@ -30,8 +30,9 @@ impl<'a> Oracle<'a> {
             Some(Admission::HostFailures { count }) => {
                 self.with(request, host).surely_survives(host.cluster, *count > 1)
             }
-            Some(Admission::FailoverHosts { .. }) => {
-                self.with(request, host).surely_survives(host.cluster, false)
+            Some(Admission::FailoverHosts { hosts }) => {
+                !hosts.contains(&host.id)
+                    && self.with(request, host).surely_survives(host.cluster, false)
             }
         };
         if is_safe { Verdict::Yes } else { Verdict::Either }

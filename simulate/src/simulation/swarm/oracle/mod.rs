@@ -241,7 +241,7 @@ impl<'a> Oracle<'a> {
         )
     }
 
-    fn quota(&self, request: &Request<'a>, host: &Host) -> Verdict {
+    pub fn quota(&self, request: &Request<'a>, host: &Host) -> Verdict {
         let Some(endpoint) = self.fleet.endpoint(request.endpoint) else { return Verdict::Yes };
         let own = self.occupants.iter().filter(|it| it.endpoint == endpoint.id);
         let used = sum(own.filter(|it| it.counts_for_quota).map(|it| it.charge))

@@ -5,8 +5,7 @@
 
 use super::{Oracle, Request, Verdict, is_requested};
 use berth_model::{
-    ClusterId, ContainerId, Datastore, EndpointId, Host, HostId, Rule, RuleId, RuleKind, Scope,
-    Strength, Victim,
+    ClusterId, Datastore, EndpointId, Host, HostId, Rule, RuleId, RuleKind, Scope, Strength, Victim,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,27 +86,18 @@ impl<'a> Oracle<'a> {
         })
     }
 
-    /// The other container VMs that rules bind to the request, and that a move between these hosts
+    /// The container VMs and reservations that rules bind to the request, and that a move between these hosts
     /// would separate from it.
-    pub fn partners(
-        &self,
-        request: &Request<'a>,
-        from: &'a Host,
-        to: &'a Host,
-    ) -> Vec<ContainerId> {
+    pub fn partners(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Vec<Victim> {
         let binding = self.rules_of(request).filter(|rule| {
             matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
-                && bucket(rule, from) != bucket(rule, to)
+                && bucket(rule, from).is_some_and(|own| Some(own) != bucket(rule, to))
         });
         let members = binding.flat_map(|rule| {
             let is_here = move |it: &Member<'_>| it.bucket == bucket(rule, from);
             self.members(rule, request).into_iter().filter(is_here)
         });
-        let vms = members.filter_map(|member| match member.id {
-            Victim::ContainerVm(id) => Some(id).filter(|id| *id != request.id),
-            Victim::Reservation(_) => None,
-        });
-        vms.collect()
+        members.map(|member| member.id).collect()
     }
 
     /// Whether a required `together` or `near` rule over hosts, fault domains or clusters applies.
@@ -176,7 +166,7 @@ impl<'a> Oracle<'a> {
             match member.bucket {
                 Some(bucket) => buckets.entry(bucket).or_default().push(member),
                 None if needs_bucket(rule, member) => {
-                    drop(measure.misplaced.insert((member.id, true)))
+                    measure.misplaced.insert((member.id, true));
                 }
                 None => {}
             }

@@ -61,7 +61,7 @@ fn can_leave<'a>(
     };
     let overrides_pins = drain.is_some_and(|drain| drain.move_pinned);
     let mut group: Vec<(Request<'a>, &Host)> = Vec::new();
-    let mut next = vec![vm.id];
+    let (mut next, mut leaves_reservation) = (vec![vm.id], false);
     while let Some(vm) = next.pop().and_then(|id| fleet.container(id)) {
         if group.iter().any(|(member, _)| member.id == vm.id) {
             continue;
@@ -74,7 +74,12 @@ fn can_leave<'a>(
         }
         let mut request = oracle.request(vm);
         request.cluster = request.cluster.filter(|_| !overrides_pins);
-        next.extend(oracle.partners(&request, source, to));
+        for partner in oracle.partners(&request, source, to) {
+            match partner {
+                Victim::ContainerVm(id) => next.push(id),
+                Victim::Reservation(_) => leaves_reservation = true,
+            }
+        }
         group.push((request, source));
     }
     if let [(request, _)] = &group[..] {
@@ -85,7 +90,9 @@ fn can_leave<'a>(
     let bound = group.iter().filter(|(request, _)| request.demand.numa.is_some()).count();
     let ids: Vec<Victim> = group.iter().map(|(it, _)| Victim::ContainerVm(it.id)).collect();
     let arrived = group.iter().fold(oracle.without(&ids), |oracle, (it, _)| oracle.with(it, to));
-    bound < 2
+    // A reservation cannot migrate, so the rule that binds it to the group is a real blocker.
+    !leaves_reservation
+        && bound < 2
         && group.iter().zip(&ids).all(|((request, source), id)| {
             let others = arrived.without(&[*id]);
             others.broken_rules(request, to).is_empty()

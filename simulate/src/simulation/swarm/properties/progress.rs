@@ -122,6 +122,7 @@ fn can_preempt<'a>(
     fleet.cluster(host.cluster).is_some_and(|cluster| cluster.policy.preemption)
         && oracle.starts(request, host) == Verdict::No(CAPACITY)
         && oracle.broken_rules(request, host).is_empty()
+        && oracle.quota(request, host) == Verdict::Yes
         && oracle.less_important(request, host.id).into_iter().any(|victim| {
             !is_protected(&victim)
                 && oracle.without(&[victim]).starts(request, host) == Verdict::Yes

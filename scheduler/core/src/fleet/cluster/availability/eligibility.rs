@@ -9,7 +9,9 @@ use berth_model::availability::witness::LeaseStatus;
 use berth_model::availability::{
     FailoverBlocker, Finding, HaPolicy, Incident, IsolationResponse, Promise,
 };
-use berth_model::{ContainerVm, Datastore, DatastoreId, Host, HostId, VmState};
+use berth_model::{
+    ContainerVm, Datastore, DatastoreId, FeatureLevel, Host, HostId, Scope, Victim, VmState,
+};
 use std::cmp::Reverse;
 
 /// Of one whose own stop would wait for ever.
@@ -119,8 +121,14 @@ impl Fleet {
         datastores.sort_by_key(|one| Reverse((one.hosts.len(), self.free_on_datastore(one))));
         // Where an earlier delta of it lies, that would be taken for the new one, and then be discarded.
         let has_leftover = |one: &Datastore| self.has_leftover_on(one.id, vm.id);
+        // Rules must not count the delta disk that is being replaced.
+        let counts_disks =
+            matched.required.iter().any(|rule| rule.scope() == Some(&Scope::Datastore));
+        let freed = (counts_disks && self.feature_level >= FeatureLevel::UNUSED_DELTAS)
+            .then(|| self.without(&[Victim::ContainerVm(vm.id)]).without_delta(vm));
+        let fleet = freed.as_ref().unwrap_or(self);
         let will_do = |one: &&Datastore| {
-            is_reached(&one.id) && !has_leftover(one) && self.admit_delta(one, &wish).is_ok()
+            is_reached(&one.id) && !has_leftover(one) && fleet.admit_delta(one, &wish).is_ok()
         };
         datastores.into_iter().find(will_do).map(|one| one.id).ok_or(FailoverBlocker::NoDatastore)
     }

@@ -118,7 +118,10 @@ impl Fleet {
         let leaving = moves.iter().map(|one| self.leaving(at, *one));
         let mut waiting: Vec<_> = leaving.collect::<Result<_, _>>()?;
         let has_one_target = moves.iter().all(|one| one.to == moves[0].to);
-        waiting.iter_mut().for_each(|(candidate, ..)| candidate.stays_together = has_one_target);
+        MigrationCandidate::link(
+            &mut Vec::from_iter(waiting.iter_mut().map(|it| &mut it.0)),
+            has_one_target,
+        );
         let mut after = self.lifted(waiting.iter().map(|(traveller, ..)| traveller));
         let mut passages = Vec::new();
         while let Some((first, target, manner)) = waiting.first() {

@@ -36,8 +36,29 @@ pub(crate) struct MigrationCandidate {
     /// With the memory that its machine has, whatever limits it was given since.
     pub demand: Demand,
     pub(super) delta: DatastoreId,
-    /// See [`Origin::stays_together`].
-    pub stays_together: bool,
+    /// See [`Origin`].
+    stays_together: bool,
+    brings_peers: bool,
+}
+
+impl MigrationCandidate {
+    /// Tells each candidate about the others of one move.
+    pub fn link(group: &mut [&mut MigrationCandidate], has_one_target: bool) {
+        let is_near = |rule: &&RuleMatch| matches!(rule.kind(), RuleKind::Near { .. });
+        let mut peers = Vec::new();
+        for one in &*group {
+            let rules = one.matched.required.iter().filter(is_near).filter(|rule| rule.peer);
+            peers.extend(rules.map(|rule| (rule.key(), one.vm.id)));
+        }
+        for one in group {
+            let has_peer = |rule: &RuleMatch| {
+                peers.iter().any(|(key, id)| *key == rule.key() && *id != one.vm.id)
+            };
+            let mut rules = one.matched.required.iter().filter(is_near).filter(|rule| rule.subject);
+            one.brings_peers = has_one_target && rules.all(has_peer);
+            one.stays_together = has_one_target;
+        }
+    }
 }
 
 pub(crate) fn immovable(vm: &ContainerVm, why: MigrationBlocker) -> Rejection {
@@ -64,6 +85,7 @@ impl Fleet {
             demand,
             delta,
             stays_together: true,
+            brings_peers: false,
         })
     }
 
@@ -240,7 +262,11 @@ both clusters; share a datastore between them, or recreate the container there a
     }
 
     pub(super) fn origin_of(&self, one: &MigrationCandidate) -> Option<Origin> {
-        let origin = Origin { host: one.from, stays_together: one.stays_together };
+        let origin = Origin {
+            host: one.from,
+            stays_together: one.stays_together,
+            brings_peers: one.brings_peers,
+        };
         (self.feature_level >= FeatureLevel::VIOLATED_RULES).then_some(origin)
     }
 

@@ -1,0 +1,76 @@
+//! The overview, the metrics and the predictions agree with what a host failure does.
+
+use super::*;
+use berth_model::FeatureLevel;
+
+#[test]
+fn the_container_vms_of_a_dead_host_are_reported_as_predicted() {
+    with_cell(1, |cell| async move {
+        let (node, admin) = (furnish_a_host(&cell).await, cell.admin().await);
+        let predicted = admin.v1("POST /what-if", json!({"lose": ["host-2"]})).await.expect(200);
+        let moves = predicted["moves"].as_array().unwrap();
+        let of = |name| moves.iter().find(|one| one["name"] == name).unwrap();
+        assert_eq!((&predicted["placed"], &of("web")["to"]["host"]), (&json!(1), &json!("host-1")));
+        assert!(of("job")["explanation"]["summary"].as_str().unwrap().contains("berth.ha=off"));
+
+        node.kill();
+        until(&cell, |fleet| fleet.incident_of(node.host).is_some()).await;
+        assert_eq!(admin.get("/container-vms/db").await["condition"], "unknown");
+        client(&cell).fence_host("host-2", &NONE).await.unwrap();
+        until(&cell, |fleet| fleet.recovering_count() == 0).await;
+
+        let overview = admin.get("/overview").await;
+        let counts = &overview["container_vms"];
+        assert_eq!((&counts["running"], &counts["lost"]), (&json!(1), &json!(2)));
+        let attention = overview["attention"].as_array().unwrap();
+        let db = attention.iter().find(|item| item["name"] == "default/db").unwrap();
+        let summary = db["summary"].as_str().unwrap();
+        assert!(db["critical"] == true && summary.contains("host-2 is dead: its delta"), "{db}");
+        assert_eq!(admin.get("/container-vms/db").await["condition"], "lost");
+        let metrics = http::get(cell.api, "/metrics").await.text();
+        assert!(metrics.contains(r#"down_container_vms{endpoint="default",reason="lost"} 2"#));
+    });
+}
+
+#[test]
+fn a_violated_required_rule_needs_attention() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        for name in ["web-1", "web-2"] {
+            run(&cell, name, json!({"labels": {"app": "web"}})).await;
+        }
+        let (admin, selector) = (cell.admin().await, json!([{"op": "exists", "label": "app"}]));
+        let rule =
+            json!({"name": "web", "select": selector, "rule": {"kind": "apart", "scope": "host"}});
+        admin.v1("POST /rules", rule).await.expect(201);
+        let item = &admin.get("/overview").await["attention"][0];
+        assert_eq!((&item["kind"], &item["name"]), (&json!("rule"), &json!("system/web")));
+        let metrics = http::get(cell.api, "/metrics").await.text();
+        assert!(metrics.contains(r#"berth_endpoint_violated_rules{endpoint="system"} 1"#));
+    });
+}
+
+#[test]
+fn a_reservation_passes_on_its_demand_and_only_a_requested_pin() {
+    with_cell(2, |cell| async move {
+        cell.load_busybox().await;
+        until(&cell, |fleet| fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS).await;
+        let admin = cell.admin().await;
+        for (name, pin) in [("free", None), ("pinned", Some("host-2"))] {
+            let mut demand =
+                json!({"memory_bytes": 256 << 20, "memory_reservation_bytes": 64 << 20});
+            pin.iter().for_each(|host| demand["host"] = json!(host));
+            let request = json!({"demand": demand, "labels": {"app": "web"}});
+            let body = json!({"endpoint": "default", "request": request, "reserve": true});
+            let held = &admin.v1("POST /placements", body).await.expect(201)["items"][0];
+            let vm = run(&cell, name, json!({"reservation": held["id"], "demand": {}})).await;
+            assert_eq!(json!(vm.host), held["place"]["host"]);
+            assert_eq!((&*vm.meta.labels["app"], vm.demand.host.as_deref()), ("web", pin));
+            assert_eq!(json!(vm.demand)["memory_reservation_bytes"], 64 << 20);
+        }
+        let unpinned = client(&cell).unpin_container_vm("pinned", &NONE).await.unwrap();
+        assert_eq!((unpinned.demand.host, unpinned.state.phase()), (None, "running"));
+        let events = admin.get("/events?newest=true&limit=1").await;
+        assert_eq!(events["items"][0]["detail"], "unpinned");
+    });
+}

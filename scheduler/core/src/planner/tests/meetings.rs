@@ -1,0 +1,68 @@
+//! The planner where features meet. The swarm simulation found each of these cases.
+
+use super::*;
+use berth_model::{Admission, FeatureLevel, PlacementSpec};
+use berth_wire::planted::{self, Bug};
+
+/// Container VMs 1 and 2 are spread over clusters and hosts 1 and 2, and host 1 is lost. Host 3 is empty,
+/// and in the other cluster.
+fn spread_failover() -> Story {
+    let mut cell = Cell::guarded(2);
+    cell.raise_level(FeatureLevel::NEWEST);
+    let mut facts = (*cell.fleet.host(host_id(2)).unwrap().facts).clone();
+    facts.name = "host-3".to_owned();
+    facts.cluster = cell.fleet.cluster(OTHER_CLUSTER).unwrap().name.clone();
+    facts.datastores.retain(|id, _| *id == store_id(100));
+    cell.host(3, facts);
+    cell.run_labelled(1, 1, 100, "app=web");
+    cell.run_labelled(2, 2, 100, "app=web");
+    cell.apply(rule(1, "app=web", RuleKind::Spread { scope: Scope::Host, max_skew: 1 })).unwrap();
+    cell.lose(1);
+    Story::of(cell)
+}
+
+#[test]
+fn a_failover_leaves_its_cluster_if_spread_requires_that() {
+    assert_eq!(spread_failover().step(), "vm-1: host 3 epoch 2\n");
+}
+
+#[test]
+fn after_two_rejections_the_planner_verifies_its_decision_and_reports_the_disagreement() {
+    planted::plant(Some(Bug::HomeClusterPinned));
+    let mut story = spread_failover();
+    for _ in 0..2 {
+        let plan = story.plan();
+        let answers = story.apply(&plan);
+        assert_eq!((story.settle(&plan, &answers), plan.disagreements.len()), (1, 0));
+    }
+    let plan = story.plan();
+    assert_eq!((&*shown(&plan.items), plan.disagreements.len()), ("vm-1: host 3 epoch 2\n", 1));
+    assert_eq!(story.apply(&plan), [Ok(vm_id(1))]);
+}
+
+#[test]
+fn a_preemptor_starts_as_soon_as_the_reservation_is_gone() {
+    let mut story = Story::of(Cell::guarded(1));
+    allow_preemption(&mut story.cell);
+    let held = PlacementSpec { demand: Demand { priority: -1, ..cpus(16) }, ..placement_spec("") };
+    story.cell.reserve(9, held, on(1)).unwrap();
+    wait(&mut story.cell, 1, cpus(1));
+    assert_eq!(story.step(), "vm-1: on host 1 place-9 give way\n");
+    assert_eq!(story.step(), "vm-1: host 1 epoch 1\n");
+}
+
+#[test]
+fn nothing_is_preempted_for_a_start_that_admission_control_refuses() {
+    let mut story = Story::of(Cell::guarded(2));
+    allow_preemption(&mut story.cell);
+    for n in [1, 2] {
+        story.cell.create_spec(n, 100, spec(Demand { priority: -1, ..cpus(8) }));
+        story.cell.run(n, n);
+    }
+    let policy = story.cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
+    let policy = ClusterPolicy { admission: Admission::HostFailures { count: 1 }, ..policy };
+    story.cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
+    wait(&mut story.cell, 3, cpus(12));
+    let planned = story.step();
+    assert!(planned.starts_with("vm-3: 0 of 2 hosts fit"), "{planned}");
+}

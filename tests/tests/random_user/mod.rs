@@ -1,0 +1,81 @@
+//! Random users on real processes. Several tenants and an operator send random requests through the
+//! Docker API, `/v1` and the command line, while schedulers, nodes and hosts are killed.
+//!
+//! No request may get a 500 or hang. After each round both APIs must agree about every object. After
+//! the deletion of everything, no object, allocation or file may be left.
+//!
+//! The seed determines each user's requests, but not how those of different users interleave.
+
+mod checks;
+mod operator;
+mod tenant;
+mod user;
+
+use std::time::Duration;
+
+use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
+use berth_tests::{by_length, command_line, is_long, wait};
+use tenant::Tenant;
+use user::{Action, User};
+
+const PORT_BASE: u16 = 28500;
+const ROUND: Duration = Duration::from_secs(20);
+const CLUSTERS: [&str; 2] = ["east", "west"];
+const HOSTS: [&str; 4] = ["h1", "h2", "h3", "h4"];
+const DATASTORES: [&str; 4] = ["shared", "shared-west", "h1-local", "h2-local"];
+const TENANTS: [&str; 3] = ["red", "green", "blue"];
+
+#[test]
+fn random_requests_and_faults_leave_both_apis_in_agreement_and_nothing_behind() {
+    let _claims = Claims::begin();
+    let seed = match std::env::var("BERTH_SEED") {
+        Ok(seed) => seed.parse().expect("BERTH_SEED is a number"),
+        Err(_) if is_long() => u64::from(rand::random::<u32>()),
+        Err(_) => 1,
+    };
+    claim(&format!("no request gets a 500 or hangs (BERTH_SEED={seed})"));
+    let cell = start_cell();
+    let tenants = TENANTS.map(|name| Tenant::create(&cell, name));
+    // The first tenant has two users, whose requests race.
+    let logins = tenants.iter().chain(&tenants[..1]).map(Some).chain([None]);
+    let mut users: Vec<User<'_>> =
+        logins.zip(0..).map(|(tenant, n)| User::new(&cell, tenant, seed * 8 + n)).collect();
+
+    for round in 1..=by_length(3, 30) {
+        let end = wait::now() + ROUND;
+        std::thread::scope(|scope| {
+            for user in &mut users {
+                scope.spawn(move || user.act_until(actions_of(user), end));
+            }
+        });
+        claim(&format!("both APIs agree after round {round}"));
+        users[..TENANTS.len()].iter_mut().for_each(checks::await_agreement);
+    }
+    let all = tenant::ACTIONS.iter().chain(operator::ACTIONS).map(|action| action.name);
+    let (succeeded, others): (Vec<_>, Vec<_>) =
+        all.partition(|name| users.iter().any(|user| user.succeeded.contains(name)));
+    assert!(succeeded.len() > 2 * others.len(), "these actions never succeeded: {others:?}");
+
+    claim("nothing is left after the deletion of everything");
+    let operator = &mut users.pop().expect("the operator");
+    operator::end_faults(operator);
+    users[..TENANTS.len()].iter_mut().for_each(checks::delete_everything);
+    checks::await_nothing_left(operator);
+    checks::assert_no_panic(&cell);
+}
+
+fn actions_of(user: &User<'_>) -> &'static [Action] {
+    if user.tenant.is_some() { tenant::ACTIONS } else { operator::ACTIONS }
+}
+
+/// The hosts are small, so that requests are refused and preempt each other.
+fn start_cell() -> Cell {
+    let options = "--hypervisor simulated --isolation processes --spares 0 --hosts 4 \
+                   --cluster east --cluster west --host-cpus 4 --host-memory-mib 2048";
+    let cell = Cell::up_with("ru", PORT_BASE, &Vec::from_iter(options.split_whitespace()));
+    for cluster in CLUSTERS {
+        command_line::ok(&cell, 1, &["ha", "set", cluster, "--lease-seconds", "10"]);
+    }
+    cell
+}

@@ -1,0 +1,100 @@
+//! The actions of the cell's operator, and the faults.
+
+use std::time::Duration;
+
+use berth_tests::wait;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::tenant::{CONTAINERS, VOLUMES, cli};
+use super::user::{Action, User, action};
+use super::{CLUSTERS, DATASTORES, HOSTS, TENANTS};
+
+const RECOVERY: Duration = Duration::from_secs(90);
+
+pub const ACTIONS: &[Action] = &[
+    action("migrate", 40, |it| {
+        let (tenant, name) = (it.pick(&TENANTS), it.pick(&CONTAINERS));
+        let options = ["", "", "--cold", "--cancel", "--to-cluster east", "--to-cluster west"];
+        cli(it, &options, &format!("migrate {tenant}/{name} --no-wait {{}}"))
+    }),
+    action("volume move", 6, |it| {
+        let (tenant, name) = (it.pick(&TENANTS), it.pick(&VOLUMES));
+        cli(it, &DATASTORES, &format!("volume move {tenant}/{name} --detach --to {{}}"))
+    }),
+    action("host drain", 3, |it| {
+        let host = it.pick(&HOSTS);
+        it.v1(&format!("POST /hosts/{host}/drain"), Value::Null).is_ok()
+    }),
+    action("host undrain", 16, |it| cli(it, &HOSTS, "host undrain {}")),
+    action("cluster drain", 1, |it| {
+        let cluster = it.pick(&CLUSTERS);
+        it.v1(&format!("POST /clusters/{cluster}/drain"), json!({})).is_ok()
+    }),
+    action("cluster undrain", 8, |it| cli(it, &CLUSTERS, "cluster undrain {}")),
+    action("datastore maintenance", 8, |it| {
+        let (datastore, begins) = (it.pick(&DATASTORES), it.percent(15));
+        it.v1(&format!("PATCH /datastores/{datastore}"), json!({"maintenance": begins})).is_ok()
+    }),
+    action("policy set", 6, |it| {
+        let change =
+            it.pick(&["--strategy pack", "--strategy spread", "--tolerate 0", "--preemption true"]);
+        cli(it, &CLUSTERS, &format!("policy set {{}} {change}"))
+    }),
+    action("what-if", 6, |it| {
+        let query = it.pick(&["lose", "drain"]);
+        cli(it, &HOSTS, &format!("what-if {query} {{}}"))
+    }),
+    action("capacity", 2, |it| it.cli("capacity --memory 256m").is_ok()),
+    action("balance", 3, |it| cli(it, &CLUSTERS, "balance {}")),
+    action("release brake", 3, |it| cli(it, &CLUSTERS, "ha release-brake {}")),
+    action("status", 6, |it| cli(it, &["status", "incident list", "get migrations"], "{}")),
+    action("kill a scheduler", 2, |it| kill(it, "scheduler", &[1, 2, 3])),
+    action("kill a node", 2, |it| kill(it, "node", &[1, 2, 3, 4])),
+    action("kill a host", 3, |it| {
+        let host = it.pick(&HOSTS);
+        it.dead_hosts.is_empty() && switch_power(it, "kill", host) && it.dead_hosts.insert(host)
+    }),
+    action("revive a host", 1, revive),
+];
+
+/// Leaves every scheduler and host running, and nothing in maintenance.
+pub fn end_faults(operator: &mut User<'_>) {
+    revive(operator);
+    (1..=3).for_each(|replica| operator.cell.await_scheduler(replica));
+    wait::until(RECOVERY, "every host is connected", || {
+        CLUSTERS
+            .iter()
+            .try_for_each(|it| operator.cli(&format!("cluster undrain {it}")).map(drop))?;
+        HOSTS.iter().try_for_each(|it| operator.cli(&format!("host undrain {it}")).map(drop))?;
+        let hosts = operator.list("/hosts")?;
+        let unwell = hosts.iter().find(|host| host["condition"] != "connected");
+        unwell.map_or(Ok(()), |host| Err(host.to_string()))
+    });
+}
+
+/// `berth up` restarts the process.
+fn kill(operator: &mut User<'_>, kind: &str, numbers: &[u16]) -> bool {
+    let (number, description) = (operator.pick(numbers), operator.cell.description());
+    let mut processes = description["processes"].as_array().expect("processes").iter();
+    let process = processes.find(|it| it["kind"] == kind && it["number"] == number);
+    let pid = process.and_then(|it| Pid::from_raw(it["pid"].as_i64()?.try_into().ok()?));
+    // The pid of a process that has ended may belong to another by now.
+    let state = operator.cell.state.path().to_string_lossy();
+    let is_ours = |pid: &Pid| {
+        let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
+        arguments.is_ok_and(|arguments| arguments.contains(&*state))
+    };
+    pid.filter(is_ours).is_some_and(|pid| kill_process(pid, Signal::KILL).is_ok())
+}
+
+fn revive(operator: &mut User<'_>) -> bool {
+    let Some(host) = operator.dead_hosts.pop_first() else { return false };
+    assert!(switch_power(operator, "revive", host), "{host} cannot be revived");
+    true
+}
+
+fn switch_power(operator: &User<'_>, verb: &str, host: &str) -> bool {
+    let state = operator.cell.state.path().display();
+    operator.cli(&format!("host {verb} {host} --state {state}")).is_ok()
+}

@@ -1,0 +1,132 @@
+//! One user: chooses actions, sends their requests to random replicas, and judges the responses.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use berth_tests::cell::Cell;
+use berth_tests::docker::{finish_within, spawn};
+use berth_tests::{from_environment, wait};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use serde_json::Value;
+
+use super::tenant::Tenant;
+
+/// A request that takes longer hangs.
+const HANG: Duration = Duration::from_secs(150);
+/// Pauses between two actions, which leave CPU time to the tests beside this one.
+const PAUSES: u32 = 4;
+
+/// Something that a user does. It returns whether its last request succeeded.
+pub struct Action {
+    pub name: &'static str,
+    pub weight: u32,
+    pub run: fn(&mut User<'_>) -> bool,
+}
+
+pub const fn action(name: &'static str, weight: u32, run: fn(&mut User<'_>) -> bool) -> Action {
+    Action { name, weight, run }
+}
+
+pub struct User<'a> {
+    pub cell: &'a Cell,
+    /// `None` for the cell's operator.
+    pub tenant: Option<&'a Tenant>,
+    /// The names of the actions that have succeeded.
+    pub succeeded: BTreeSet<&'static str>,
+    /// The hosts that it has killed and not revived.
+    pub dead_hosts: BTreeSet<&'static str>,
+    rng: StdRng,
+    replica: u16,
+}
+
+#[derive(Debug)]
+pub struct Response {
+    /// 0 if the connection failed, as it does while a scheduler restarts.
+    pub status: u16,
+    pub body: Value,
+}
+
+impl Response {
+    pub fn is_ok(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+
+    pub fn ok(self) -> Result<Value, String> {
+        if self.is_ok() { Ok(self.body) } else { Err(format!("{self:?}")) }
+    }
+}
+
+impl<'a> User<'a> {
+    pub fn new(cell: &'a Cell, tenant: Option<&'a Tenant>, seed: u64) -> Self {
+        let (succeeded, dead_hosts) = Default::default();
+        User { cell, tenant, succeeded, dead_hosts, rng: StdRng::seed_from_u64(seed), replica: 1 }
+    }
+
+    pub fn act_until(&mut self, actions: &[Action], end: Instant) {
+        while wait::now() < end {
+            self.replica = self.rng.random_range(1..=3);
+            let action = actions.choose_weighted(&mut self.rng, |it| it.weight).expect("weights");
+            if (action.run)(self) {
+                self.succeeded.insert(action.name);
+            }
+            (0..PAUSES).for_each(|_| wait::pause());
+        }
+    }
+
+    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
+        *from.choose(&mut self.rng).expect("something to pick")
+    }
+
+    pub fn percent(&mut self, percent: u32) -> bool {
+        self.rng.random_ratio(percent, 100)
+    }
+
+    /// `request` is a method and a path. A null `body` is not sent.
+    pub fn docker(&self, request: &str, body: Value) -> Response {
+        self.send(&self.cell.docker(self.replica).host.replace("tcp:", "http:"), request, body)
+    }
+
+    pub fn v1(&self, request: &str, body: Value) -> Response {
+        self.send(&format!("{}/v1", self.cell.api(self.replica)), request, body)
+    }
+
+    /// The items of a list of `/v1`.
+    pub fn list(&self, path: &str) -> Result<Vec<Value>, String> {
+        let page = self.v1(&format!("GET {path}?limit=1000"), Value::Null).ok()?;
+        page["items"].as_array().cloned().ok_or_else(|| format!("no items in {page}"))
+    }
+
+    /// Runs `berth`, and returns its output or its error.
+    pub fn cli(&self, line: &str) -> Result<String, String> {
+        let mut command = Command::new(from_environment("BERTH_BIN"));
+        command.args(line.split_whitespace()).env("BERTH_API", self.cell.api(self.replica));
+        command.envs(self.tenant.map(|tenant| ("BERTH_TOKEN", &tenant.token)));
+        let outcome = finish_within(spawn(command), &format!("berth {line}"), HANG);
+        // 2 is a usage error, which would be a mistake of this test.
+        let is_orderly = matches!(outcome.code, Some(0 | 1));
+        assert!(is_orderly && !outcome.stderr.contains("internal"), "berth {line}: {outcome:?}");
+        if outcome.code == Some(0) { Ok(outcome.stdout) } else { Err(outcome.stderr) }
+    }
+
+    fn send(&self, base: &str, request: &str, body: Value) -> Response {
+        let (method, path) = request.split_once(' ').expect("a method and a path");
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--globoff", "--write-out", "\n%{http_code}", "--request", method]);
+        if let Some(tenant) = self.tenant {
+            curl.args(["--header", &format!("Authorization: Bearer {}", tenant.token)]);
+        }
+        if !body.is_null() {
+            curl.args(["--json", &body.to_string()]);
+        }
+        curl.arg(format!("{base}{path}"));
+        let what = format!("{request} {body}");
+        let output = finish_within(spawn(curl), &what, HANG).stdout;
+        let (text, status) = output.rsplit_once('\n').expect("curl prints the status");
+        assert_ne!(status, "500", "{what}: {text}");
+        let body = serde_json::from_str(text).unwrap_or_else(|_| text.into());
+        Response { status: status.parse().expect("a status"), body }
+    }
+}
