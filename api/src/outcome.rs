@@ -4,6 +4,7 @@
 //! evaluates it on every new fleet. A state that began and ended between two fleets is inferred
 //! from the records that it left (epoch, last exit, removed containers), or is reported as unseen.
 
+use berth_model::availability::Finding;
 use berth_model::{
     ContainerId, ContainerVm, Epoch, Event, Exit, Explanation, FleetEventKind, HostState,
     Rejection, Subject, VmState,
@@ -188,6 +189,21 @@ pub fn stopped(fleet: &Fleet, id: ContainerId) -> Option<()> {
     (!is_stopping).then_some(())
 }
 
+/// Answered, with the host's name, once the container VM is on a host that is dead or unreachable, and no
+/// failover will end that. With `with_file_servers`, the same holds for the file servers that it needs.
+pub fn stranded(fleet: &Fleet, id: ContainerId, with_file_servers: bool) -> Option<String> {
+    let vm = fleet.container(id)?;
+    let servers = fleet.file_servers_of(vm).filter(|_| with_file_servers);
+    std::iter::once(vm).chain(servers).find_map(|vm| {
+        let incident = fleet.incident_of(vm.state.charged()?.0)?;
+        let is_due = || fleet.to_fence(incident).any(|(due, _)| due.id == vm.id);
+        let fails_over = fleet.is_fenced(vm) || fleet.moves_unasked(incident.cluster) && is_due();
+        let is_down =
+            matches!(incident.finding, Finding::Dead | Finding::Isolated | Finding::Unheard);
+        (is_down && !fails_over).then(|| incident.host_name.clone())
+    })
+}
+
 /// Answered once what was removed holds nothing on a host that could let go of it.
 pub fn released(fleet: &Fleet, id: ContainerId) -> Option<()> {
     let Some((host, _)) = fleet.container(id).and_then(|vm| vm.state.charged()) else {
@@ -284,6 +300,9 @@ mod tests {
         let host = cell.fleet.host(host_id(1)).unwrap();
         let refused = Rejection::HostRefuses { host: host.id, refusal: PlacementRefusal::Silent };
         let text = message(Rejection::GangBroken(Box::new(refused)));
-        assert!(text.contains(&format!("host {} became unsuitable", host.facts.name)), "{text}");
+        assert!(
+            text.contains(&format!("host {} cannot take the request", host.facts.name)),
+            "{text}"
+        );
     }
 }

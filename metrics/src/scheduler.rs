@@ -460,7 +460,7 @@ mod tests {
         SchedulerMetrics::register(&registry).unwrap();
         assert!(SchedulerMetrics::register(&registry).is_err());
         let families = registry.gather();
-        assert_eq!(families.len(), 44);
+        assert_eq!(families.len(), 45);
         for family in &families {
             let name = family.name();
             assert!(

@@ -229,7 +229,12 @@ impl From<StreamError> for DockerError {
             }
             StreamError::Refused(StreamRefusal::UnknownScheduler(_))
             | StreamError::Older(_)
-            | StreamError::Moved { .. } => Self::unavailable(error.to_string()),
+            | StreamError::Moved { .. }
+            | StreamError::Refused(StreamRefusal::DatastoreUnreachable(_))
+            | StreamError::HostUnknown(_)
+            | StreamError::Unreachable { .. }
+            | StreamError::Cut(_)
+            | StreamError::Silent(_) => Self::unavailable(error.to_string()),
             StreamError::Registry { trouble: RegistryErrorKind::Missing, .. } => {
                 Self::not_found(error.to_string())
             }
@@ -240,16 +245,10 @@ impl From<StreamError> for DockerError {
                 trouble: RegistryErrorKind::Other | RegistryErrorKind::Unreachable,
                 ..
             }
-            | StreamError::Refused(
-                StreamRefusal::DatastoreUnreachable(_) | StreamRefusal::Other(_),
-            )
-            | StreamError::HostUnknown(_)
+            | StreamError::Refused(StreamRefusal::Other(_))
             | StreamError::Address { .. }
-            | StreamError::Unreachable { .. }
             | StreamError::OtherHost { .. }
             | StreamError::Failed(_)
-            | StreamError::Cut(_)
-            | StreamError::Silent(_)
             | StreamError::Confused(_) => Self::internal(error.to_string()),
         }
     }

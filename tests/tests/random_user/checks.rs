@@ -1,6 +1,6 @@
 //! The agreement of both APIs, and the absence of leftovers.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, files_below};
@@ -11,6 +11,7 @@ use super::TENANTS;
 use super::user::User;
 
 const LIMIT: Duration = Duration::from_secs(90);
+const ID_DIGITS: usize = 64;
 const NONE: Value = Value::Null;
 
 /// Restart policies and failovers go on between two requests, so a difference may pass.
@@ -89,8 +90,9 @@ pub fn delete_everything(user: &mut User<'_>) {
         for name in own_networks(user)? {
             delete(user.docker(&format!("DELETE /networks/{name}"), NONE));
         }
-        for it in array(&user.docker("GET /images/json", NONE).ok()?) {
-            delete(user.docker(&format!("DELETE /images/{}?force=1", text(&it["Id"])), NONE));
+        // The removal of an image starts a garbage collection, which spares the images of container VMs.
+same(user.list("/container-vms")?, Vec::new())?;
+for it in array(&user.docker("GET /images/json", NONE).ok()?) { delete(user.docker(&format!("DELETE /images/{}?force=1", text(&it["Id"])), NONE));
         }
         if refusals.is_empty() { Ok(()) } else { Err(format!("{refusals:?}")) }
     });
@@ -122,10 +124,12 @@ pub fn await_nothing_left(operator: &User<'_>) {
         let stores =
             array(&description["datastores"]).iter().map(|it| Path::new(text(&it["path"])));
         let runs = array(&description["hosts"]).iter().map(|it| Path::new(text(&it["run"])));
-        let images = stores.flat_map(|path| files_below(&path.join("images")));
+        // The garbage collector keeps an image for an hour after it has marked it.
+        let is_unmarked = |file: &PathBuf| !file.with_file_name("unneeded").exists();
+        let images = stores.flat_map(|path| files_below(&path.join("images"))).filter(is_unmarked);
         let entries = runs.flat_map(|run| run.read_dir().expect("a run directory").flatten());
-        let left: Vec<_> =
-            images.chain(entries.map(|it| it.path()).filter(|it| it.is_dir())).collect();
+        let of_vms = entries.filter(|it| it.file_name().len() == ID_DIGITS).map(|it| it.path());
+        let left: Vec<_> = images.chain(of_vms).collect();
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
     for tenant in TENANTS {

@@ -108,6 +108,7 @@ async fn start_and_settle(
         });
         if ends { None } else { outcome::started(fleet, subject.id, index, Some(subject.epoch)) }
     });
+    let started = unless_stranded(call, (subject.id, index), true, started);
     match tokio::time::timeout(deadline, started).await {
         Ok(Ok(StartOutcome::Ran)) => {
             set_console_size(call, subject.id, vm).await;
@@ -123,7 +124,7 @@ async fn start_and_settle(
             Err(DockerError::conflict("the container was stopped before it started"))
         }
         Ok(Ok(StartOutcome::Removed)) => Err(DockerError::no_such_container(&subject.name)),
-        Ok(Err(ending)) => Err(ending.into()),
+        Ok(Err(error)) => Err(error),
         Err(_) => Err(DockerError::new(
             StatusCode::GATEWAY_TIMEOUT,
             format!(
@@ -132,6 +133,27 @@ async fn start_and_settle(
                 deadline.as_secs()
             ),
         )),
+    }
+}
+
+/// Waits for the outcome of the command at `index`, but not for a host that is down.
+async fn unless_stranded<T>(
+    call: &Call,
+    (id, index): (ContainerId, u64),
+    with_file_servers: bool,
+    settled: impl Future<Output = Result<T, outcome::SchedulerStopping>>,
+) -> Result<T, DockerError> {
+    let mut fleets = call.docker.scheduler.watch();
+    let stranded =
+        outcome::settled(&mut fleets, index, |it| outcome::stranded(it, id, with_file_servers));
+    tokio::select! {
+        biased;
+        outcome = settled => Ok(outcome?),
+        host = stranded => Err(DockerError::unavailable(format!(
+            "container {} depends on host {}, which is down; the request takes effect when the \
+             host returns or is fenced, and `berth status` has the details",
+            call.name, host?
+        ))),
     }
 }
 
@@ -194,6 +216,8 @@ fn failed(exit: &Exit) -> DockerError {
     };
     let status = match exit.code {
         126 | 127 => StatusCode::BAD_REQUEST,
+        _ if exit.is_lost_with_host() => StatusCode::SERVICE_UNAVAILABLE,
+        _ if said(&["was stopped before"]) => StatusCode::CONFLICT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
     DockerError::new(status, format!("the container could not be started: {reason}"))
@@ -289,11 +313,12 @@ pub async fn stop_and_wait(
         Err(error) => return Err(error.into()),
     };
     let down = outcome::settled(&mut fleets, index, |fleet| outcome::stopped(fleet, id));
-    let Some(grace) = order.grace_seconds else { return Ok(down.await?) };
+    let down = unless_stranded(call, (id, index), false, down);
+    let Some(grace) = order.grace_seconds else { return down.await };
     let deadline = Duration::from_secs(u64::from(grace)) + STOP_SLACK + outcome::flush_time(vm);
     match tokio::time::timeout(deadline, down).await {
-        Ok(down) => Ok(down?),
-        Err(_) => Err(DockerError::internal(format!(
+        Ok(down) => down,
+        Err(_) => Err(DockerError::unavailable(format!(
             "tried to stop container {}, but its host has not reported that it stopped; check that \
              the host is connected",
             call.name

@@ -2,11 +2,12 @@
 
 use super::{Capacity, Move, MoveSubject, WhatIfQuery, WhatIfResult, answer};
 use crate::fleet::testing::*;
+use berth_model::availability::{FENCES_LABEL, FENCES_WEAK};
 use berth_model::cluster::{Admission, ClusterPolicy};
 use berth_model::command::{CommandBody, Planned, Reserve, ReserveItem};
 use berth_model::{
-    Bytes, Demand, Filter, HostId, MilliCpus, NumaNodes, Permille, Placement, PlacementSpec,
-    ReservationId,
+    Bytes, Demand, FeatureLevel, Filter, HostId, MilliCpus, NumaNodes, Permille, Placement,
+    PlacementSpec, ReservationId,
 };
 use std::sync::Arc;
 
@@ -32,6 +33,18 @@ fn moves(cell: &Cell, question: &WhatIfQuery) -> Vec<Move> {
 
 fn targets(moves: &[Move]) -> Vec<Option<HostId>> {
     moves.iter().map(|one| one.to.as_ref().ok().map(|place| place.host)).collect()
+}
+
+/// As [`Cell::shared`], with hosts that can be fenced and can migrate.
+fn cell_with_failover(hosts: u8) -> Cell {
+    let mut cell = Cell::shared(hosts);
+    cell.raise_level(FeatureLevel::NEWEST);
+    for n in 1..=hosts {
+        let mut facts = migrating(facts(n, "main", &[100]));
+        facts.labels.insert(FENCES_LABEL.to_owned(), FENCES_WEAK.to_owned());
+        cell.host(n, facts);
+    }
+    cell
 }
 
 fn run_of(cell: &mut Cell, n: u8, host: u8, demand: Demand) {
@@ -67,7 +80,7 @@ fn an_empty_cell_has_no_capacity_and_nothing_to_lose() {
 
 #[test]
 fn after_a_loss_the_more_important_find_a_place_first_and_the_rest_says_why_not() {
-    let mut cell = Cell::shared(2);
+    let mut cell = cell_with_failover(2);
     run_of(&mut cell, 1, 1, cpus(2));
     run_of(&mut cell, 2, 1, Demand { priority: 3, ..cpus(2) });
     run_of(&mut cell, 3, 2, cpus(2));
@@ -85,7 +98,7 @@ fn after_a_loss_the_more_important_find_a_place_first_and_the_rest_says_why_not(
 
 #[test]
 fn what_is_kept_for_a_loss_is_there_for_it_and_not_for_a_drain() {
-    let mut cell = Cell::shared(3);
+    let mut cell = cell_with_failover(3);
     run_of(&mut cell, 1, 1, cpus(3));
     let policy = ClusterPolicy {
         admission: Admission::FailoverHosts { hosts: [host_id(3)].into() },
@@ -105,7 +118,7 @@ fn what_is_kept_for_a_loss_is_there_for_it_and_not_for_a_drain() {
 
 #[test]
 fn a_drain_moves_places_that_are_held_too() {
-    let mut cell = Cell::shared(2);
+    let mut cell = cell_with_failover(2);
     let wish = PlacementSpec {
         demand: Demand { disk: Bytes::ZERO, ..cpus(4) },
         labels: Default::default(),

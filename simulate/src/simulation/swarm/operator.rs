@@ -73,7 +73,7 @@ impl Operator {
             (Operator::set_endpoint_clusters, Some(Feature::EndpointClusters), 1),
             (Operator::change_rules, None, cell.rng.within(0..4)),
             (Operator::reserve, Some(Feature::Reservation), 2),
-            (Operator::reserve_gang, Some(Feature::Gang), 1),
+            (Operator::reserve_gang, Some(Feature::Gang), 2),
             (Operator::use_reservation, None, 4),
             (Operator::run_vm, None, cell.rng.within(4..14)),
             (Operator::set_quota, Some(Feature::Quota), 1),

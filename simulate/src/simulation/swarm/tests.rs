@@ -20,7 +20,7 @@ const CHECKS: usize = 18;
 #[test]
 fn seeds_pass_and_every_pair_of_features_meets() {
     let long = std::env::var_os("BERTH_LONG").is_some();
-    let (first, count) = (first_seed(long), if long { 5000 } else { 200 });
+    let (first, count) = (first_seed(long), if long { 5000 } else { 300 });
     let (failures, coverage) = run_many(first..first + count, STEPS);
     assert_eq!(failures, [], "for a trace: cargo run -p berth-simulate --example swarm -- SEED");
     let meetings = coverage.meetings();

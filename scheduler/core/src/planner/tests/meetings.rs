@@ -44,7 +44,10 @@ fn after_two_rejections_the_planner_verifies_its_decision_and_reports_the_disagr
 fn a_preemptor_starts_as_soon_as_the_reservation_is_gone() {
     let mut story = Story::of(Cell::guarded(1));
     allow_preemption(&mut story.cell);
-    let held = PlacementSpec { demand: Demand { priority: -1, ..cpus(16) }, ..placement_spec("") };
+    let held = PlacementSpec {
+        demand: Demand { priority: -1, disk: Bytes::ZERO, ..cpus(16) },
+        ..placement_spec("")
+    };
     story.cell.reserve(9, held, on(1)).unwrap();
     wait(&mut story.cell, 1, cpus(1));
     assert_eq!(story.step(), "vm-1: on host 1 place-9 give way\n");

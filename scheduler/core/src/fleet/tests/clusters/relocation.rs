@@ -154,9 +154,9 @@ fn a_rejected_relocation_changes_nothing() {
         (ENDPOINT, relocate(None, Some((1, "unknown", 102))), "not a valid volume store"),
         (ENDPOINT, relocate(None, Some((1, DEFAULT_STORE, 9))), "no such datastore"),
         (ENDPOINT, relocate(Some((1, 9)), volume), "no such datastore"),
-        (ENDPOINT, relocate(None, Some((2, DEFAULT_STORE, 101))), "became unsuitable"),
+        (ENDPOINT, relocate(None, Some((2, DEFAULT_STORE, 101))), "cannot be allocated"),
         // The volume fits, but the delta disk does not fit beside it.
-        (ENDPOINT, relocate(Some((1, 102)), volume), "became unsuitable"),
+        (ENDPOINT, relocate(Some((1, 102)), volume), "cannot be allocated"),
     ] {
         let refusal = cell.apply_command(command(sender, body)).unwrap_err().to_string();
         assert!(refusal.contains(text), "{refusal}");

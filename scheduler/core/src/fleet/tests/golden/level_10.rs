@@ -15,5 +15,5 @@ fn the_variants_of_feature_level_10() {
     let closed = [ClosedReason::Maintenance, ClosedReason::Full, ClosedReason::Slow]
         .map(|reason| PlacementRefusal::DatastoreClosed { datastore: "a".to_owned(), reason });
     let all = [stored(&unpin), stored(&parts.map(FleetEventKind::Updated)), stored(&closed)];
-    expect![""].assert_eq(&all.join(" "));
+    expect!["54200101010101010101010101010101010101010101010101010101010101010101 1600160c1617 150161001501610115016102"].assert_eq(&all.join(" "));
 }
