@@ -196,8 +196,9 @@ pub fn stranded(fleet: &Fleet, id: ContainerId, with_file_servers: bool) -> Opti
     let servers = fleet.file_servers_of(vm).filter(|_| with_file_servers);
     std::iter::once(vm).chain(servers).find_map(|vm| {
         let incident = fleet.incident_of(vm.state.charged()?.0)?;
-        let is_due = || fleet.to_fence(incident).any(|(due, _)| due.id == vm.id);
-        let fails_over = fleet.is_fenced(vm) || fleet.moves_unasked(incident.cluster) && is_due();
+
+        let fails_over =
+            fleet.is_fenced(vm) || fleet.to_fence(incident).any(|(due, _)| due.id == vm.id);
         let is_down =
             matches!(incident.finding, Finding::Dead | Finding::Isolated | Finding::Unheard);
         (is_down && !fails_over).then(|| incident.host_name.clone())

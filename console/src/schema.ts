@@ -134,6 +134,7 @@ export interface components {
             cell: string;
             cluster?: string | null;
             command: string[];
+            condition?: string | null;
             created: components["schemas"]["OpaqueRevision"];
             created_at_ms: number;
             datastore?: string | null;
@@ -270,6 +271,7 @@ export interface components {
         };
         EventView: {
             at_ms: number;
+            detail?: string | null;
             endpoint: string;
             id: string;
             kind: string;
@@ -639,6 +641,7 @@ export interface components {
             placed: number;
             refused: number;
             revision: components["schemas"]["OpaqueRevision"];
+            suspended?: string[];
         };
     };
     responses: never;

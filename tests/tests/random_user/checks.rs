@@ -91,8 +91,9 @@ pub fn delete_everything(user: &mut User<'_>) {
             delete(user.docker(&format!("DELETE /networks/{name}"), NONE));
         }
         // The removal of an image starts a garbage collection, which spares the images of container VMs.
-same(user.list("/container-vms")?, Vec::new())?;
-for it in array(&user.docker("GET /images/json", NONE).ok()?) { delete(user.docker(&format!("DELETE /images/{}?force=1", text(&it["Id"])), NONE));
+        same(user.list("/container-vms")?, Vec::new())?;
+        for it in array(&user.docker("GET /images/json", NONE).ok()?) {
+            delete(user.docker(&format!("DELETE /images/{}?force=1", text(&it["Id"])), NONE));
         }
         if refusals.is_empty() { Ok(()) } else { Err(format!("{refusals:?}")) }
     });

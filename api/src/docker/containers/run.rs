@@ -216,7 +216,9 @@ fn failed(exit: &Exit) -> DockerError {
     };
     let status = match exit.code {
         126 | 127 => StatusCode::BAD_REQUEST,
-        _ if exit.is_lost_with_host() => StatusCode::SERVICE_UNAVAILABLE,
+        _ if exit.is_lost_with_host() || said(&["berth incident show"]) => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
         _ if said(&["was stopped before"]) => StatusCode::CONFLICT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
