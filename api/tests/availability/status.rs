@@ -74,3 +74,21 @@ fn a_reservation_passes_on_its_demand_and_only_a_requested_pin() {
         assert_eq!(events["items"][0]["detail"], "unpinned");
     });
 }
+
+#[test]
+fn a_reservation_does_not_exempt_a_resized_container_from_the_quota() {
+    with_cell(1, |cell| async move {
+        let (admin, red) = (cell.admin().await, cell.tenant("red").await);
+        until(&cell, |fleet| fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS).await;
+        admin.v1("PATCH /endpoints/red", json!({"quota": {"cpu_millis": 1000}})).await.expect(200);
+        let reserve = json!({"request": {"demand": {"cpu_millis": 500}}, "reserve": true});
+        let held = &red.v1("POST /placements", reserve).await.expect(201)["items"][0];
+        let create = json!({"name": "web", "image": "busybox", "command": ["sleep"], "reservation": held["id"]});
+        red.v1("POST /container-vms?wait", create).await.expect(201);
+        red.docker("POST /containers/web/update", json!({"NanoCpus": 2_000_000_000}))
+            .await
+            .expect(200);
+        let refused = red.start("web").await;
+        assert!(refused.status >= 400 && refused.message().contains("quota"), "{refused:?}");
+    });
+}

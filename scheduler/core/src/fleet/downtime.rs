@@ -106,7 +106,8 @@ impl Fleet {
 
     fn on_unresponsive_hosts(&self) -> impl Iterator<Item = (&ContainerVm, Downtime)> {
         let hosts = self.silences().filter_map(|it| Some((it.host, Downtime::during(it)?)));
-        hosts.flat_map(|(host, reason)| self.placed_on(host).map(move |vm| (vm, reason)))
+        let all = hosts.flat_map(|(host, reason)| self.placed_on(host).map(move |vm| (vm, reason)));
+        all.filter(|(vm, _)| !matches!(vm.state, VmState::Removing { .. }))
     }
 
     fn failed_recoveries(&self) -> impl Iterator<Item = &ContainerVm> {

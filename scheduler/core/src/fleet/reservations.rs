@@ -306,6 +306,16 @@ impl Fleet {
             && demand.datastore.zip(held.place.delta).is_none_or(|(own, reserved)| own == reserved)
     }
 
+    /// Whether a start on the reserved host only takes over what the reservation has allocated. A
+    /// container VM that was resized since its creation may need more.
+    pub(crate) fn is_takeover(&self, held: &Reservation, demand: &Demand) -> bool {
+        let reserved = &held.wish.demand;
+        self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS
+            && demand.cpu <= reserved.cpu
+            && demand.memory_class() <= reserved.memory_class()
+            && demand.memory_reservation <= reserved.memory_reservation
+    }
+
     /// The rules for a start on the reserved host. Those in which the container VM only replaces its
     /// reservation are left out, because their counts do not change.
     pub(crate) fn rules_for_takeover(

@@ -33,8 +33,9 @@ pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Exp
             }
         }
     }
-    explanation.relaxation = if judge.has_refused_for_failover {
-        // Some host passes every filter but this one.
+    let needs_only_failover_capacity = judge.has_refused_for_failover
+        && relax::fits_without_admission(&fleet, &ask.wish(&matched));
+    explanation.relaxation = if needs_only_failover_capacity {
         Some(Relaxation::WithoutAdmission)
     } else {
         relax::smallest(&fleet, ask, &matched, !judge.failover.is_empty())

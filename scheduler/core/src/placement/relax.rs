@@ -364,7 +364,7 @@ fn is_short_of_more(
     })
 }
 
-fn fits_without_admission(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> bool {
+pub(super) fn fits_without_admission(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> bool {
     // A failover host that opens is one more bucket for `spread`.
     let fleet = &fleet.without_failover_hosts();
     let kept = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);

@@ -15,7 +15,7 @@ use crate::fleet::{Fleet, HostLoad};
 use berth_model::cluster::Strategy;
 use berth_model::cluster::host::NumaNodes;
 use berth_model::placement::reservation::{Placement, Victim};
-use berth_model::{Datastore, DatastoreId, FeatureLevel, Host, HostId, Reservation, Resources};
+use berth_model::{Datastore, DatastoreId, Host, HostId, Reservation, Resources};
 use std::cmp::Reverse;
 
 /// The best host, and the best datastores on it. One that takes over a reservation gets the reserved
@@ -77,7 +77,7 @@ fn decide_on_reservation(
 ) -> Option<Placement> {
     let (host, matched) = (freed.host(held.place.host)?, ask.matched(freed));
     let remaining = freed.rules_for_takeover(held, &matched);
-    let request = match freed.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS {
+    let request = match freed.is_takeover(held, ask.demand) {
         true => ask.wish(&remaining).already_allocated(),
         false => ask.wish(&matched),
     };

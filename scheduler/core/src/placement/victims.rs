@@ -18,6 +18,7 @@ use crate::fleet::rules::MatchedRules;
 use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Demand, Filter, Host, NumaNodes, Reservation, VmState};
+use std::cell::Cell;
 
 /// Steps of the search on one host.
 const STEPS_MAX: u32 = 20_000;
@@ -25,6 +26,9 @@ const STEPS_MAX: u32 = 20_000;
 const VICTIMS_MAX: usize = 16;
 /// Sets of victims that are tried for good, in their order.
 const TRIES_MAX: usize = 64;
+
+/// Sets of victims that admission control is asked about. Each rebuilds a cluster's restart plan.
+const ADMISSION_CHECKS_MAX: u32 = 16;
 
 /// A possible victim, and its allocation in each dimension that is short.
 #[derive(Clone, Debug)]
@@ -66,8 +70,9 @@ pub fn displace(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<(Placement, V
     }
     found.sort_by(|a, b| (a.0, score::host_order(a.1)).cmp(&(b.0, score::host_order(b.1))));
     found.truncate(TRIES_MAX);
+    let checks_left = Cell::new(ADMISSION_CHECKS_MAX);
     let attempt = |host, victims: Vec<Victim>| {
-        Some((place_without(fleet, host, ask, &matched, &victims)?, victims))
+        Some((place_without(fleet, host, ask, &matched, &victims, &checks_left)?, victims))
     };
     // A rule, a quota or a NUMA node can make a more costly victim the only one that helps.
     let any_single = || {
@@ -294,14 +299,20 @@ fn place_without(
     ask: &PlacementQuery<'_>,
     matched: &MatchedRules,
     victims: &[Victim],
+    checks_left: &Cell<u32>,
 ) -> Option<Placement> {
     let freed = fleet.without(victims);
     let host = freed.host(host.id)?;
     freed.admit(host, &ask.wish(matched)).ok()?;
     let chosen = datastore::choose(&freed, host, ask, matched)?;
-    if ask.is_under_admission() {
+    let cluster =
+        freed.cluster(host.cluster).filter(|it| FailoverCapacity::is_asked(&it.policy.admission));
+    if ask.is_under_admission() && cluster.is_some() {
+        checks_left.set(checks_left.get().checked_sub(1)?);
         let newcomer = ask.newcomer(host.facts.vm_overhead, chosen.delta, &chosen.disks);
-        FailoverCapacity::of(&freed).admit(&freed, host, &newcomer).ok()?;
+        FailoverCapacity::of_clusters(&freed, cluster.into_iter())
+            .admit(&freed, host, &newcomer)
+            .ok()?;
     }
     let numa = match ask.demand.numa {
         Some(_) => freed.choose_numa(host, ask.demand)?,

@@ -69,9 +69,9 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
                     it.place.delta != Some(*id) || has_volumes || has_other_rules(it)
                 })
         }
-        Decision::Host { host, .. } | Decision::Bound { host, .. } => {
-            held.is_some_and(|it| it.place.host != *host || has_other_rules(it))
-        }
+        Decision::Host { host, .. } | Decision::Bound { host, .. } => held.is_some_and(|it| {
+            it.place.host != *host || has_other_rules(it) || !fleet.is_takeover(it, &vm.spec.demand)
+        }),
         Decision::Displace { victims, .. } => {
             victims.iter().any(|victim| matches!(victim, Victim::Reservation(_)))
         }

@@ -96,7 +96,8 @@ impl Rehearsal {
             if is_done(&self.fleet) {
                 return;
             }
-            let is_busy = self.report() | self.reconcile_file_servers(false) | self.plan();
+            let is_busy =
+                self.fence() | self.report() | self.reconcile_file_servers(false) | self.plan();
             if !(is_busy || self.await_restart() || self.reconcile_file_servers(true)) {
                 return;
             }
@@ -134,6 +135,18 @@ impl Rehearsal {
         self.time = due;
         self.command(CommandBody::Release { ids: Vec::new() });
         true
+    }
+
+    /// Fences the container VMs of dead hosts that have become able to fail over, for example because a
+    /// rule's peer has. Returns whether there were any.
+    fn fence(&mut self) -> bool {
+        let before = Arc::clone(&self.fleet);
+        let due =
+            before.silences().filter(|it| it.off.is_some() && before.to_fence(it).next().is_some());
+        let fenced = due.map(|it| {
+            self.apply(EndpointId::SYSTEM, CommandBody::FenceHost { incident: it.number })
+        });
+        fenced.filter(Result::is_ok).count() > 0
     }
 
     /// Acts as the leader's controller, which stops unused file servers only after a delay. Returns

@@ -87,7 +87,9 @@ impl Fleet {
             Some(id) => {
                 // It counts in the reservation's stead, and asks for no more than that.
                 let held = self.claimable(endpoint, id, &spec.demand)?;
-                if held.place.delta.is_none() {
+                if held.place.delta.is_none()
+                    && self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS
+                {
                     self.check_quota(endpoint, Usage { containers: 0, ..more })?;
                 }
                 if self.feature_level < FeatureLevel::UNPINNED_RESERVATIONS

@@ -165,9 +165,8 @@ impl Fleet {
         let matched = self.matched(vm.endpoint(), vm.labels());
         let matched = self.with_failover_scope(matched, self.lost_in(id));
         let held = self.claimed(vm);
-        let takeover = held.filter(|held| {
-            held.place.host == host && self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS
-        });
+        let takeover =
+            held.filter(|held| held.place.host == host && self.is_takeover(held, &vm.spec.demand));
         let (matched, is_allocated) = match takeover {
             Some(held) => (self.rules_for_takeover(held, &matched), true),
             None if is_arrival => (MatchedRules::default(), true),

@@ -41,7 +41,11 @@ impl Fleet {
     /// Whether its delta disk is new, or replaces a lost one, and nothing has written to it.
     fn has_empty_delta(&self, vm: &ContainerVm) -> bool {
         let is_new = vm.epoch == Epoch(0) && self.is_newer_than_restore(&vm.meta);
-        let loss = self.casualty(vm.id).filter(|(_, lost)| lost.epoch == vm.epoch);
+        // A restored cell may have forgotten a run on the replacement.
+        let restored_at = self.incarnation.first_epoch().0;
+        let loss = self
+            .casualty(vm.id)
+            .filter(|(_, it)| it.epoch == vm.epoch && it.decided.0 >= restored_at);
         !vm.visited && (is_new || loss.is_some_and(|(_, lost)| lost.fresh_delta))
     }
 

@@ -51,7 +51,12 @@ impl Fleet {
                 let place = bucket.as_ref().map(std::slice::from_ref);
                 let place = place.map_or(PlacementBuckets::Nowhere, PlacementBuckets::In);
                 let group = self.group_of(rule);
-                let least = least_if_spread(rule, || self.least(rule, group, request));
+                // `least` may visit many hosts, and the datastore filter refuses this one in any case.
+                let reaches_disks =
+                    || request.anchors().all(|id| host.facts.datastores.contains_key(&id));
+                let least =
+                    || if reaches_disks() { self.least(rule, group, request) } else { u32::MAX };
+                let least = least_if_spread(rule, least);
                 evaluate::breaks(rule, group, place, least)
             }
         }
@@ -135,16 +140,17 @@ impl Fleet {
             return self
                 .least_of_datastores(group, &AdmissionRequest { anchor: Anchor::None, ..*wish });
         }
+        let of_all = evaluate::least(Some(group), level);
         if !self.limits_buckets(wish) {
-            return evaluate::least(Some(group), level);
+            return of_all;
         }
         let mut least = None;
         for host in self.hosts_for(wish) {
             let Some(bucket) = self.bucket(host, scope) else { continue };
             let subjects = group.subjects_in(bucket);
             if least.is_none_or(|least| subjects < least) && self.could_take(host, wish) {
-                if subjects == 0 {
-                    return 0;
+                if subjects <= of_all {
+                    return subjects;
                 }
                 least = Some(subjects);
             }

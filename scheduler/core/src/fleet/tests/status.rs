@@ -154,3 +154,15 @@ fn pins_are_removed_from_feature_level_10_on() {
     assert_eq!(restored.container(vm_id(1)).unwrap().spec.demand, demand());
     assert_eq!(cell.state_name(1), "running");
 }
+
+#[test]
+fn a_removal_on_a_dead_host_is_no_downtime() {
+    let mut cell = cell();
+    cell.run_labelled(1, 1, 101, "berth.ha=exactly-one");
+    cell.lose(1);
+    cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: true }).unwrap();
+    assert_eq!(
+        (down(&cell.fleet), cell.fleet.reported_counts(ENDPOINT).values().sum()),
+        (vec![], 0_u64)
+    );
+}

@@ -46,7 +46,14 @@ impl FailoverCapacity {
 
     /// Everything that the fleet's policies keep.
     pub fn of(fleet: &Fleet) -> FailoverCapacity {
-        let kept = fleet.clusters().filter(|cluster| Self::is_asked(&cluster.policy.admission));
+        Self::of_clusters(fleet, fleet.clusters())
+    }
+
+    pub(super) fn of_clusters<'a>(
+        fleet: &Fleet,
+        clusters: impl Iterator<Item = &'a Cluster>,
+    ) -> FailoverCapacity {
+        let kept = clusters.filter(|cluster| Self::is_asked(&cluster.policy.admission));
         let watches =
             kept.map(|cluster| (cluster.id, ClusterTracker::new(fleet, cluster))).collect();
         FailoverCapacity { watches }

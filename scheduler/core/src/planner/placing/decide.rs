@@ -46,7 +46,12 @@ fn find(
     let ask = PlacementQuery::hold(wanted.endpoint, wish).with_id(wanted.id.as_bytes());
     let (place, victims) = match gone {
         [] => mirror.decide(&ask).map(|it| (it, Vec::new())).or_else(|| mirror.displace(&ask))?,
-        _ => mirror.decide_without(&ask, gone)?,
+        _ => {
+            // The index still counts the victims. That only makes it too strict, unless rules count them.
+            let has_no_rule = mirror.matched(&ask).required.is_empty();
+            let free = has_no_rule.then(|| mirror.decide(&ask)).flatten();
+            free.map(|it| (it, Vec::new())).or_else(|| mirror.decide_without(&ask, gone))?
+        }
     };
     let ticket = mirror.take(&ask, &place);
     Some(FoundPlacement { item, place, victims, ticket })

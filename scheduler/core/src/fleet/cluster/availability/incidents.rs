@@ -141,8 +141,11 @@ impl Fleet {
             && ![worst, Finding::Dead].contains(&finding)
             && self.feature_level >= FeatureLevel::STATUS_DETAILS
         {
-            evidence.retain(|seen| !seen.supports(worst));
-            evidence.extend(incident.evidence.iter().filter(|seen| seen.supports(worst)));
+            let kept = || incident.evidence.iter().filter(|seen| seen.supports(worst));
+            evidence.retain(|seen| {
+                !seen.supports(worst) || kept().all(|it| it.datastore != seen.datastore)
+            });
+            evidence.extend(kept());
         }
         if incident.off.is_some() || !is_news && incident.evidence == evidence {
             return Ok(Change::Nothing);
