@@ -113,7 +113,10 @@ impl RequeueTriggers {
             }
             (None, _) | (_, None) => true,
         };
-        if has_freed || diff.datastores.iter().copied().any(freer) {
+        if has_freed
+            || newer.has_other_leftovers(older)
+            || diff.datastores.iter().copied().any(freer)
+        {
             self.mark(ChangeKinds::DATASTORES);
         }
         if has_freed || !diff.groups.is_empty() {

@@ -74,13 +74,19 @@ pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
     after.drain(host);
     let left = drain_status(&after.fleet, host, after.fleet.time()).map(|status| status.left);
     let left: BTreeMap<ContainerId, Leaving> = left.into_iter().flatten().collect();
-    let obstacle = |vm: &ContainerVm, _| match left.get(&vm.id)? {
-        Leaving::Held(rejection @ Rejection::Immovable { container, why }) => Some(match &**why {
-            _ if *container != vm.name => Obstacle::Blocker(rejection.to_string()),
-            MigrationBlocker::Nowhere(explanation) => Obstacle::NoHost(explanation.clone()),
-            own => Obstacle::Blocker(own.to_string()),
-        }),
-        _ => Some(Obstacle::Blocker("it has to wait for its turn".to_owned())),
+    let obstacle = |vm: &ContainerVm, _| {
+        let Leaving::Held(rejection @ Rejection::Immovable { container, why }) =
+            left.get(&vm.id)?
+        else {
+            return Some(Obstacle::Blocker("it has to wait for its turn".to_owned()));
+        };
+        Some(if *container != vm.name {
+            Obstacle::Blocker(rejection.to_string())
+        } else if let MigrationBlocker::Nowhere(explanation) = &**why {
+            Obstacle::NoHost(explanation.clone())
+        } else {
+            Obstacle::Blocker(why.to_string())
+        })
     };
     let mut moves = container_moves(fleet, &after.fleet, &[host], obstacle);
     moves.extend(reservation_moves(after, &[host]));
@@ -154,7 +160,9 @@ fn reservation_moves(mut after: Rehearsal, hosts: &[HostId]) -> Vec<Move> {
     let mut index: PlacementIndex = after.into_index();
     let outcome = |held: &Reservation| {
         let ask = PlacementQuery::hold(held.meta.endpoint, &held.wish).with_id(held.id.as_bytes());
-        let to = index.decide(&ask).inspect(|place| drop(index.take(&ask, place)));
+        let to = index.decide(&ask).inspect(|place| {
+            let _kept = index.take(&ask, place);
+        });
         let to =
             to.ok_or_else(|| Box::new(explain(&index.foreseen(), &ask, Explanation::HOSTS_MAX)));
         Move {

@@ -33,6 +33,7 @@ pub fn lines(cell: &Cell) -> Vec<String> {
         format!("{} {} {pins:?} {more:?} {volumes:?} {labels:?}", demand.cpu, demand.memory_class())
     };
     let vms = fleet.containers().map(|vm| {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "only refusals are shown")]
         let place = match &vm.state {
             VmState::Waiting { refused: Some(why), .. } => why.to_string(),
             _ => cell.host_name(cell.host_of(vm.id)).to_owned(),

@@ -267,6 +267,11 @@ impl Fleet {
         all.filter(move |((_, of), _)| *of == id).map(|(_, datastore)| *datastore)
     }
 
+    /// Whether the delta disks that await deletion may differ from those of `older`.
+    pub(crate) fn has_other_leftovers(&self, older: &Fleet) -> bool {
+        !self.availability.kept.leftovers.ptr_eq(&older.availability.kept.leftovers)
+    }
+
     /// A host has discarded what it had of a container VM; whether that was a leftover.
     pub(in crate::fleet) fn leftover_discarded(
         &mut self,
