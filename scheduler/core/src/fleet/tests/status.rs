@@ -156,10 +156,10 @@ fn pins_are_removed_from_feature_level_10_on() {
 }
 
 #[test]
-fn a_removal_on_a_dead_host_is_no_downtime() {
+fn a_removal_on_an_unresponsive_host_is_no_downtime() {
     let mut cell = cell();
     cell.run_labelled(1, 1, 101, "berth.ha=exactly-one");
-    cell.lose(1);
+    cell.silence(1);
     cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: true }).unwrap();
     assert_eq!(
         (down(&cell.fleet), cell.fleet.reported_counts(ENDPOINT).values().sum()),

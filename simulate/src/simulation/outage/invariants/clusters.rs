@@ -1,4 +1,4 @@
-//! No start or migration chooses a cluster that the endpoint may not use. A pinned container VM runs
+//! No start or migration enters a cluster that the endpoint may not use. A pinned container VM runs
 //! only in its cluster, and only a migration changes the pin. A failover leaves its cluster only for
 //! one of that cluster's failover clusters. Only an operator or a drain migrates between clusters.
 //!
@@ -7,7 +7,7 @@
 use super::super::layout::{FIRST_LOCAL, position};
 use super::super::world::OutageContext;
 use super::Step;
-use super::rules::chosen;
+use super::rules::{chosen, source_of};
 use berth_model::mobility::Cause;
 use berth_model::rejection::QuotaKind;
 use berth_model::{
@@ -83,7 +83,8 @@ fn against_pin(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
 fn against_policy(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
     let (fleet, to) = (step.before, cluster_of(step.after, chosen(step, vm)?));
     let allowed = &fleet.endpoint(vm.endpoint())?.policy.clusters;
-    if !allowed.is_empty() && !allowed.contains(&to) {
+    let stays = source_of(step, vm).is_some_and(|from| cluster_of(fleet, from) == to);
+    if !allowed.is_empty() && !allowed.contains(&to) && !stays {
         return Some("was placed outside the clusters of its endpoint");
     }
     if let Some(migration) = step.after.migration_of(vm.id) {

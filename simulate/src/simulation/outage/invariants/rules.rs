@@ -1,5 +1,6 @@
-//! No start, restart or migration chooses a host against a required rule. One that is on its way counts at both of
-//! its ends; those that set out together count where they go. It is found by plain counting, not as the fleet does it.
+//! No start or restart chooses a host against a required rule, and no migration makes a violation worse. A
+//! migrating container VM counts at both of its ends, and those that leave together count at their targets.
+//! The check counts by brute force, not as the fleet does.
 
 use super::super::fixture;
 use super::Step;
@@ -14,7 +15,11 @@ pub fn check(step: &Step<'_>) -> Option<String> {
         let late = Some(fixture::late_rule())
             .filter(|late| step.before.rules().any(|rule| rule.id == late.id));
         let mut rules = fixture::rules().into_iter().chain(late);
-        let rule = rules.find(|rule| is_against(step, &rule.spec, vm, host))?;
+        let source = source_of(step, vm);
+        let rule = rules.find(|rule| {
+            let tolerated = source.map_or(0, |from| violations(step, &rule.spec, vm, from));
+            violations(step, &rule.spec, vm, host) > tolerated
+        })?;
         Some(format!("{} was placed on {host} against the rule {}", vm.name, rule.name))
     })
 }
@@ -23,10 +28,17 @@ pub fn check(step: &Step<'_>) -> Option<String> {
 pub fn chosen(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     let (host, _) = vm.state.charged()?;
     if step.before.container(vm.id).is_none_or(|before| before.epoch != vm.epoch) {
-        return Some(host);
+        // The target of a cold migration was chosen when that began.
+        let arrives = step.before.migration_of(vm.id).is_some_and(|it| it.to == host);
+        return (!arrives).then_some(host);
     }
     let migration = step.after.migration_of(vm.id)?;
     step.before.migration_of(vm.id).is_none().then_some(migration.to)
+}
+
+/// The host that it leaves, if it is migrating.
+pub fn source_of(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
+    step.after.migration_of(vm.id).map(|migration| migration.from)
 }
 
 fn places(step: &Step<'_>, vm: &ContainerVm) -> Vec<HostId> {
@@ -38,9 +50,9 @@ fn places(step: &Step<'_>, vm: &ContainerVm) -> Vec<HostId> {
 }
 
 /// Covers only the kinds of rules that this simulation creates.
-fn is_against(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm, host: HostId) -> bool {
+fn violations(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm, host: HostId) -> usize {
     if rule.strength != Strength::Required || !rule.selector.matches(vm.labels()) {
-        return false;
+        return 0;
     }
     let facts = |id| step.after.host(id).map(|host| &host.facts);
     let is_near = |other: &HostId| match rule.kind.scope() {
@@ -57,15 +69,15 @@ fn is_against(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm, host: HostId) 
         others.map(|other| places(step, other)).filter(|places| !places.is_empty()).collect();
     let near = others.iter().filter(|places| places.iter().any(is_near)).count();
     match &rule.kind {
-        RuleKind::Apart { .. } => near > 0,
-        RuleKind::AtMost { count, .. } => near >= *count as usize,
-        RuleKind::Together { .. } => near == 0 && !others.is_empty(),
+        RuleKind::Apart { .. } => near,
+        RuleKind::AtMost { count, .. } => (near + 1).saturating_sub(*count as usize),
+        RuleKind::Together { .. } => usize::from(near == 0 && !others.is_empty()),
         RuleKind::Hosts { within, .. } => {
-            !facts(host).is_some_and(|it| within.names.contains(&it.name))
+            usize::from(!facts(host).is_some_and(|it| within.names.contains(&it.name)))
         }
         RuleKind::Spread { .. }
         | RuleKind::Near { .. }
         | RuleKind::Away { .. }
-        | RuleKind::Datastores { .. } => false,
+        | RuleKind::Datastores { .. } => 0,
     }
 }
