@@ -54,7 +54,7 @@ fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
     });
     let outcome = docker.run(&["run", "--rm", "busybox", "true"]);
     assert_ne!(outcome.code, Some(0), "{outcome:?}");
-    for word in ["0 of 3 hosts fit", "disk"] {
+    for word in ["0 of 3 hosts fit", "has no free space"] {
         assert!(outcome.stderr.contains(word), "{outcome:?}");
     }
 

@@ -39,7 +39,7 @@ pub struct Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveSubject {
     ContainerVm(ContainerId),
-    /// Reservations are not moved. The owner requests a new one, which would get this placement.
+    /// Reservations are not moved. The placement is that of the container VM that it stands for.
     Reservation(ReservationId),
 }
 
@@ -65,7 +65,7 @@ pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
             one.to = target.clone().ok_or_else(Box::default);
         }
     }
-    moves.extend(reservation_moves(after, hosts));
+    moves.extend(reservation_moves(after, hosts, true));
     Moves { revision_index: fleet.index(), moves, suspended }
 }
 
@@ -89,7 +89,7 @@ pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
         })
     };
     let mut moves = container_moves(fleet, &after.fleet, &[host], obstacle);
-    moves.extend(reservation_moves(after, &[host]));
+    moves.extend(reservation_moves(after, &[host], false));
     Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() }
 }
 
@@ -147,8 +147,9 @@ fn container_moves(
     placed.into_iter().map(outcome).collect()
 }
 
-/// The placements that the owners of the reservations on these hosts would get instead.
-fn reservation_moves(mut after: Rehearsal, hosts: &[HostId]) -> Vec<Move> {
+/// Where the reservations on these hosts would fit. After a loss they may use the failover capacity,
+/// because admission control has kept it for the container VMs that they stand for.
+fn reservation_moves(mut after: Rehearsal, hosts: &[HostId], is_loss: bool) -> Vec<Move> {
     let before = Arc::clone(&after.fleet);
     let all = before.reservations().filter(|held| !held.is_for_migration());
     let mut all: Vec<&Reservation> = all.filter(|it| hosts.contains(&it.place.host)).collect();
@@ -160,6 +161,8 @@ fn reservation_moves(mut after: Rehearsal, hosts: &[HostId]) -> Vec<Move> {
     let mut index: PlacementIndex = after.into_index();
     let outcome = |held: &Reservation| {
         let ask = PlacementQuery::hold(held.meta.endpoint, &held.wish).with_id(held.id.as_bytes());
+        let lost_in = before.host(held.place.host).filter(|_| is_loss).map(|host| host.cluster);
+        let ask = PlacementQuery { recovers: is_loss, lost_in, ..ask };
         let to = index.decide(&ask).inspect(|place| {
             let _kept = index.take(&ask, place);
         });

@@ -139,3 +139,15 @@ fn a_drain_moves_places_that_are_held_too() {
     assert_eq!(found[0].subject, MoveSubject::Reservation(id));
     assert_eq!(targets(&found), [Some(host_id(2))]);
 }
+
+#[test]
+fn a_lost_reservation_may_use_the_failover_capacity() {
+    let mut cell = cell_with_failover(2);
+    cell.reserve(1, placement_spec(""), on(1)).unwrap();
+    let most = Permille(900);
+    let admission = Admission::Percentage { cpu: most, memory: most };
+    let policy = ClusterPolicy { admission, ..ClusterPolicy::default() };
+    cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
+    let lost = moves(&cell, &WhatIfQuery::LoseHosts { hosts: vec![host_id(1)] });
+    assert_eq!(targets(&lost), [Some(host_id(2))]);
+}
