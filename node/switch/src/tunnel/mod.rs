@@ -72,7 +72,7 @@ impl Tunnel {
             peers: Mutex::new(Peers::new(secret.clone())),
             secret,
         });
-        tokio::spawn(beat(Arc::downgrade(&tunnel)));
+        actix_rt::spawn(beat(Arc::downgrade(&tunnel)));
         Ok(tunnel)
     }
 

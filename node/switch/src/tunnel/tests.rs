@@ -45,6 +45,22 @@ async fn frames_of_full_length_go_both_ways_and_on_after_a_restart() {
 }
 
 #[actix_rt::test]
+async fn the_timers_repeat_a_handshake_that_gets_no_response() {
+    let directory = tempfile::tempdir().unwrap();
+    let tunnel = open(directory.path()).await;
+    let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let peer = SwitchAddress { address: silent.local_addr().unwrap(), key: [9; 32] };
+    tunnel.know([peer].into());
+    let mut datagram = [0; ROOM];
+    // Each send may start a handshake, so the rest must come from the timers.
+    tunnel.send(&peer, NETWORK, b"once");
+    for _ in 0..3 {
+        let received = tokio::time::timeout(WAIT_TIMEOUT, silent.recv(&mut datagram));
+        received.await.expect("the handshake is sent again").unwrap();
+    }
+}
+
+#[actix_rt::test]
 async fn a_switch_that_lost_its_sessions_is_reached_by_those_who_did_not() {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (one, other) = (open(directories[0].path()).await, open(directories[1].path()).await);
