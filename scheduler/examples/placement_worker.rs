@@ -219,16 +219,7 @@ fn id(n: u64) -> [u8; 16] {
 }
 
 fn command(body: CommandBody) -> Command {
-    Command {
-        principal: Principal::Local,
-        endpoint: EndpointId::SYSTEM,
-        request: RequestId::from_bytes([0; 16]),
-        traceparent: None,
-        key: None,
-        deadline: None,
-        condition: None,
-        body,
-    }
+    Command::new(Principal::Local, EndpointId::SYSTEM, RequestId::from_bytes([0; 16]), body)
 }
 
 fn facts(n: usize) -> HostFacts {

@@ -99,16 +99,12 @@ impl Cell {
             CommandBody::SetVolumeStore { .. } | CommandBody::SetVolumeSchedule { .. }
         );
         self.time += 1;
-        let command = Command {
-            principal: Principal::Local,
-            endpoint: if for_operators { EndpointId::SYSTEM } else { ENDPOINT },
-            request: RequestId::from_bytes([3; 16]),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
+        let command = Command::new(
+            Principal::Local,
+            if for_operators { EndpointId::SYSTEM } else { ENDPOINT },
+            RequestId::from_bytes([3; 16]),
             body,
-        };
+        );
         self.fleet.apply(self.fleet.index() + 1, Timestamp(self.time), command).unwrap()
     }
 

@@ -59,6 +59,19 @@ pub struct Command {
     pub body: CommandBody,
 }
 
+impl Command {
+    /// A command without a trace context, an idempotency key, a deadline or a condition.
+    pub fn new(
+        principal: Principal,
+        endpoint: EndpointId,
+        request: RequestId,
+        body: CommandBody,
+    ) -> Command {
+        let (traceparent, key, deadline, condition) = (None, None, None, None);
+        Command { principal, endpoint, request, traceparent, key, deadline, condition, body }
+    }
+}
+
 /// What must still be so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {

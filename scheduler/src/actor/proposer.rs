@@ -112,14 +112,5 @@ pub(super) fn decode_answer(bytes: &[u8]) -> Answer {
 
 /// Such commands need no idempotency key: each says what is so, and is harmless twice.
 fn command(principal: Principal, body: CommandBody) -> Command {
-    Command {
-        principal,
-        endpoint: EndpointId::SYSTEM,
-        request: RequestId::random(&mut rand::rng()),
-        traceparent: None,
-        key: None,
-        deadline: None,
-        condition: None,
-        body,
-    }
+    Command::new(principal, EndpointId::SYSTEM, RequestId::random(&mut rand::rng()), body)
 }

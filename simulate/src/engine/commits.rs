@@ -56,16 +56,8 @@ impl Commits {
 
     pub fn apply(&mut self, body: CommandBody) -> Result<Change, Rejection> {
         self.index += 1;
-        let command = Command {
-            principal: Principal::Scheduler(1),
-            endpoint: ENDPOINT,
-            request: RequestId::from_bytes([0; 16]),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
-            body,
-        };
+        let command =
+            Command::new(Principal::Scheduler(1), ENDPOINT, RequestId::from_bytes([0; 16]), body);
         // A millisecond an entry: what is kept for a while only is forgotten in the end.
         self.fleet.apply(self.index, Timestamp(self.index), command)
     }

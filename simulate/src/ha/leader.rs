@@ -63,16 +63,8 @@ impl Leader {
     }
 
     pub fn apply(&mut self, body: CommandBody) -> Answer {
-        let command = Command {
-            principal: Principal::Scheduler(1),
-            endpoint: ENDPOINT,
-            request: RequestId::from_bytes([0; 16]),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
-            body,
-        };
+        let command =
+            Command::new(Principal::Scheduler(1), ENDPOINT, RequestId::from_bytes([0; 16]), body);
         let index = self.fleet.index() + 1;
         Arc::make_mut(&mut self.fleet).apply(index, Timestamp(self.now), command)
     }

@@ -208,16 +208,8 @@ impl Scheduler {
         purpose: Purpose,
         dice: &mut SimRng,
     ) {
-        let command = Command {
-            principal,
-            endpoint: EndpointId::SYSTEM,
-            request: RequestId::random(dice.source()),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
-            body,
-        };
+        let command =
+            Command::new(principal, EndpointId::SYSTEM, RequestId::random(dice.source()), body);
         let bytes = format::encode_command(&command);
         self.waiting.push((self.replica.propose(bytes, PROPOSE_TIMEOUT, urgency), purpose));
     }

@@ -180,16 +180,12 @@ mod tests {
         };
         let mut fleet = Fleet::default();
         let mut apply = |body| {
-            let command = Command {
-                principal: Principal::Local,
-                endpoint: EndpointId::SYSTEM,
-                request: RequestId::from_bytes([3; 16]),
-                traceparent: None,
-                key: None,
-                deadline: None,
-                condition: None,
+            let command = Command::new(
+                Principal::Local,
+                EndpointId::SYSTEM,
+                RequestId::from_bytes([3; 16]),
                 body,
-            };
+            );
             let index = fleet.index() + 1;
             fleet.apply(index, Timestamp(index), command).unwrap();
             fleet.events_after(0).is_err()

@@ -214,16 +214,7 @@ pub fn new_image(references: &[&str], datastore: u8) -> CommandBody {
 }
 
 pub fn command(endpoint: EndpointId, body: CommandBody) -> Command {
-    Command {
-        principal: Principal::Local,
-        endpoint,
-        request: RequestId::from_bytes([3; 16]),
-        traceparent: None,
-        key: None,
-        deadline: None,
-        condition: None,
-        body,
-    }
+    Command::new(Principal::Local, endpoint, RequestId::from_bytes([3; 16]), body)
 }
 
 /// An item that uses the first spec of its command.

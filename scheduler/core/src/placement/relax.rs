@@ -28,6 +28,8 @@ type ReducedDemand = (u64, Relaxation, Demand);
 
 /// Cuts that are tried against what clusters keep.
 const REDUCTIONS_TRIED: usize = 8;
+/// How many evenly spaced request IDs must pass admission control after a change.
+const IDS_TRIED: u64 = 16;
 /// Places in which one more host is tried.
 const DOMAINS_MAX: usize = 32;
 
@@ -63,9 +65,8 @@ pub fn smallest(
     if keeps && fits(fleet, &wish) && fits_without_admission(fleet, &wish) {
         return Some(Relaxation::WithoutAdmission);
     }
-    let holds = |fleet: &Fleet, ask: &PlacementQuery<'_>| {
-        !keeps || PlacementIndex::new(Arc::new(fleet.clone())).decide(ask).is_some()
-    };
+    let holds =
+        |fleet: &Fleet, ask: &PlacementQuery<'_>| !keeps || is_admitted_with_any_id(fleet, ask);
     let mut best: Option<(u64, Relaxation)> = None;
     let mut cuts: Vec<ReducedDemand> =
         fleet.hosts().flat_map(|host| reductions_for(fleet, host, &wish)).collect();
@@ -102,6 +103,15 @@ pub fn smallest(
         keep(&mut best, cost_of(&relaxation), relaxation);
     }
     best.map(|(_, relaxation)| relaxation)
+}
+
+/// The restart plan depends on the ID of the request, and a client that follows the advice sends a
+/// new ID. So the request is tried with its own, and with a sample of the others.
+fn is_admitted_with_any_id(fleet: &Fleet, ask: &PlacementQuery<'_>) -> bool {
+    let mut index = PlacementIndex::new(Arc::new(fleet.clone()));
+    let step = u64::MAX / (IDS_TRIED - 1);
+    let mut seeds = [ask.seed].into_iter().chain((0..IDS_TRIED).map(|n| n * step));
+    seeds.all(|seed| index.decide(&PlacementQuery { seed, ..*ask }).is_some())
 }
 
 fn keep(best: &mut Option<(u64, Relaxation)>, cost: u64, relaxation: Relaxation) {

@@ -44,16 +44,8 @@ impl Rehearsal {
     }
 
     pub fn apply(&mut self, endpoint: EndpointId, body: CommandBody) -> Answer {
-        let command = Command {
-            principal: Principal::Local,
-            endpoint,
-            request: RequestId::from_bytes([0; 16]),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
-            body,
-        };
+        let command =
+            Command::new(Principal::Local, endpoint, RequestId::from_bytes([0; 16]), body);
         let before = Arc::clone(&self.fleet);
         let answer = Arc::make_mut(&mut self.fleet).apply(before.index() + 1, self.time, command);
         self.changed.extend(self.fleet.containers_changed(&before).map(|(id, _)| id));

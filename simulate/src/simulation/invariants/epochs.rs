@@ -30,16 +30,12 @@ pub fn check(step: &Step<'_>) -> Option<String> {
 /// The state before, and what time made of it until the command came.
 fn aged(step: &Step<'_>) -> Fleet {
     let mut fleet = Fleet::clone(step.before);
-    let nothing = Command {
-        principal: Principal::Local,
-        endpoint: EndpointId::SYSTEM,
-        request: RequestId::from_bytes([0; 16]),
-        traceparent: None,
-        key: None,
-        deadline: None,
-        condition: None,
-        body: CommandBody::Release { ids: Vec::new() },
-    };
+    let nothing = Command::new(
+        Principal::Local,
+        EndpointId::SYSTEM,
+        RequestId::from_bytes([0; 16]),
+        CommandBody::Release { ids: Vec::new() },
+    );
     // It releases nothing; the cell may not even be set up.
     let _ = fleet.apply(step.after.index(), step.after.time(), nothing);
     fleet

@@ -200,16 +200,7 @@ impl CommittedState {
         around: &mut OutageContext,
     ) -> Result<Answer, String> {
         let (index, before) = (self.fleet.index() + 1, Arc::clone(&self.fleet));
-        let command = Command {
-            principal,
-            endpoint,
-            request: RequestId::from_bytes([0; 16]),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
-            body,
-        };
+        let command = Command::new(principal, endpoint, RequestId::from_bytes([0; 16]), body);
         let fleet = Arc::make_mut(&mut self.fleet);
         let answer = fleet.apply(index, Timestamp(around.now), command.clone());
         around.note("applied", || {

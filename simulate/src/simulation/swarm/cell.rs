@@ -106,16 +106,8 @@ impl Cell {
         endpoint: EndpointId,
         body: CommandBody,
     ) -> Result<Answer, Violation> {
-        let command = Command {
-            principal: Principal::Local,
-            endpoint,
-            request: RequestId::from_bytes([0; 16]),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
-            body,
-        };
+        let command =
+            Command::new(Principal::Local, endpoint, RequestId::from_bytes([0; 16]), body);
         let (index, before) = (self.fleet.index() + 1, Arc::clone(&self.fleet));
         let fleet = Arc::make_mut(&mut self.fleet);
         let answer = fleet.apply(index, Timestamp(self.now), command.clone());

@@ -82,16 +82,8 @@ impl Cell {
     }
 
     fn apply(&mut self, endpoint: EndpointId, body: CommandBody) -> Change {
-        let command = Command {
-            principal: Principal::Local,
-            endpoint,
-            request: RequestId::from_bytes([4; 16]),
-            traceparent: None,
-            key: None,
-            deadline: None,
-            condition: None,
-            body,
-        };
+        let command =
+            Command::new(Principal::Local, endpoint, RequestId::from_bytes([4; 16]), body);
         let index = self.0.index() + 1;
         self.0.apply(index, Timestamp(index), command).unwrap()
     }

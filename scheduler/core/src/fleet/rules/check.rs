@@ -1,14 +1,14 @@
 //! Checks a request against the required rules, using the fleet's counts.
 //!
 //! A start must satisfy every rule. A move may also go to a host on which a rule is violated no more
-//! than at its source.
+//! than at its source, apart from members that are leaving the source.
 
 use super::evaluate::{self, PlacementBuckets};
 use super::{Bucket, GroupCounts, RuleMatch};
 use crate::fleet::Fleet;
 use crate::fleet::admit::{AdmissionRequest, Anchor};
 use crate::fleet::cluster::scope::is_scope;
-use berth_model::{Datastore, Host, PlacementRefusal, Rule, RuleKind, Scope};
+use berth_model::{ContainerVm, Datastore, Host, PlacementRefusal, Rule, RuleKind, Scope, VmState};
 use berth_wire::planted::{self, Bug};
 
 impl Fleet {
@@ -81,7 +81,34 @@ impl Fleet {
                 return false;
             }
         }
-        self.breaks_on(host, rule, request) <= self.breaks_on(source, rule, request)
+        let (after, before) = [host, source].map(|it| self.breaks_on(it, rule, request)).into();
+        after <= before && after <= before.saturating_sub(self.transient_breaks(source, rule))
+    }
+
+    /// The breaks on a host that are about to end, because other members migrate out of its bucket or
+    /// are being removed from the host. They do not justify a lasting violation elsewhere.
+    fn transient_breaks(&self, host: &Host, rule: &RuleMatch) -> u32 {
+        let Some(scope) = rule.scope().filter(|_| !rule.attracts()) else { return 0 };
+        let Some(bucket) = self.bucket(host, scope) else { return 0 };
+        let is_inside = |id| self.host(id).is_some_and(|it| self.bucket(it, scope) == Some(bucket));
+        let is_removing = |vm: &&ContainerVm| matches!(vm.state, VmState::Removing { .. });
+        let outbound = self.migrations().filter(|it| !is_inside(it.to));
+        let migrating = outbound.filter_map(|it| self.container(it.container));
+        let removing = self.placed_on(host.id).filter(is_removing);
+        let mut leaving = GroupCounts::default();
+        for vm in migrating.chain(removing.filter(|vm| self.migration_of(vm.id).is_none())) {
+            let matched = self.matched(vm.endpoint(), vm.labels());
+            if vm.state.charged().is_some_and(|(id, _)| is_inside(id))
+                && let Some(member) = matched.required.iter().find(|it| it.key() == rule.key())
+            {
+                leaving.enter(member.counted(), &[bucket]);
+            }
+        }
+        if matches!(rule.kind(), RuleKind::AtMost { .. } | RuleKind::Spread { .. }) {
+            leaving.subjects_in(bucket)
+        } else {
+            evaluate::breaks(rule, Some(&leaving), PlacementBuckets::In(&[bucket]), 0)
+        }
     }
 
     /// The first required rule that a disk on `datastore` would break on its own. Whether several

@@ -150,6 +150,33 @@ fn rules_count_one_that_moves_on_both_hosts_and_never_against_itself() {
 }
 
 #[test]
+fn a_violation_that_is_ending_does_not_justify_a_new_one() {
+    let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
+    for kind in [apart, RuleKind::AtMost { scope: Scope::Host, count: 1 }] {
+        let mut cell = Cell::mobile(3);
+        cell.raise_level(FeatureLevel::VIOLATED_RULES);
+        for (vm, host) in [(1, 1), (2, 1), (3, 2)] {
+            cell.run_under(vm, host, "app=a");
+        }
+        cell.apply(rule(1, "app=a", kind)).unwrap();
+        let may_join_the_third = |fleet: &Fleet| {
+            let CommandBody::Migrate { moves, .. } = migrate(&[(1, 2)], Live) else {
+                unreachable!()
+            };
+            fleet.after_moves(&moves).is_ok()
+        };
+        assert!(may_join_the_third(&cell.fleet));
+        let before = cell.fleet.clone();
+        let remove = CommandBody::RemoveContainer { id: vm_id(2), force: true };
+        for departure in [migrate(&[(2, 3)], Live), remove] {
+            cell.fleet = before.clone();
+            cell.apply(departure).unwrap();
+            assert!(!may_join_the_third(&cell.fleet));
+        }
+    }
+}
+
+#[test]
 fn those_that_a_rule_keeps_together_move_as_one_and_only_they_exceed_a_limit() {
     let mut cell = Cell::mobile(4);
     cell.apply(rule(1, "app=a", RuleKind::Together { scope: Scope::Host })).unwrap();

@@ -269,6 +269,7 @@ impl<R> PlacementWorker<R> {
         let question = ExplainRequest {
             fleet: Arc::clone(mirror.fleet()),
             before: before.collect(),
+            id: wanted.id,
             endpoint: wanted.endpoint,
             wish: Arc::clone(job.wish(wanted.wish)),
             hosts: job.wanted.explain_hosts,

@@ -19,6 +19,8 @@ pub(super) struct ExplainRequest {
     pub fleet: Arc<Fleet>,
     /// Decided before it in the same request.
     pub before: Vec<AssumedPlacement>,
+    /// Admission control can refuse one ID and admit another.
+    pub id: ReservationId,
     pub endpoint: EndpointId,
     pub wish: Arc<PlacementSpec>,
     pub hosts: usize,
@@ -104,9 +106,9 @@ pub struct Explained {
 impl ExplainTask {
     /// Looks at every host.
     pub fn run(self) -> Explained {
-        let ExplainRequest { fleet, before, endpoint, wish, hosts } = self.question;
+        let ExplainRequest { fleet, before, id, endpoint, wish, hosts } = self.question;
         let index = fleet.index();
-        let ask = PlacementQuery::hold(endpoint, &wish);
+        let ask = PlacementQuery::hold(endpoint, &wish).with_id(id.as_bytes());
         let explanation = if before.is_empty() {
             explain(&fleet, &ask, hosts)
         } else {
@@ -135,16 +137,12 @@ fn with_held(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
         reserve.wishes.push(shape);
         reserve.items.push(ReserveItem { id, wish, endpoint, place, hold_ms: None, victims });
     }
-    let command = Command {
-        principal: Principal::Local,
-        endpoint: EndpointId::SYSTEM,
-        request: RequestId::from_bytes([0; 16]),
-        traceparent: None,
-        key: None,
-        deadline: None,
-        condition: None,
-        body: CommandBody::Reserve(Box::new(reserve)),
-    };
+    let command = Command::new(
+        Principal::Local,
+        EndpointId::SYSTEM,
+        RequestId::from_bytes([0; 16]),
+        CommandBody::Reserve(Box::new(reserve)),
+    );
     // What is rejected leaves its room free; the explanation is then of that state.
     let _ = fleet.apply(fleet.index(), fleet.time(), command);
     fleet

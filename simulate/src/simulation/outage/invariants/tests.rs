@@ -21,16 +21,7 @@ const LAYOUT: Layout = Layout { clusters: 2, hosts: 2, has_cell_wide: true };
 const VM: ContainerId = ContainerId::from_bytes([1; 32]);
 
 fn command(endpoint: EndpointId, body: CommandBody) -> Command {
-    Command {
-        principal: Principal::Local,
-        endpoint,
-        request: RequestId::from_bytes([0; 16]),
-        traceparent: None,
-        key: None,
-        deadline: None,
-        condition: None,
-        body,
-    }
+    Command::new(Principal::Local, endpoint, RequestId::from_bytes([0; 16]), body)
 }
 
 /// The fleet after the command, one second later.

@@ -161,6 +161,27 @@ fn a_delta_that_was_lost_is_replaced_and_discarded_when_its_host_is_back() {
 }
 
 #[test]
+fn a_restored_cell_does_not_move_a_delta_disk_that_may_have_been_used_since_the_backup() {
+    let mut cell = Cell::guarded(3);
+    cell.raise_level(berth_model::FeatureLevel::UNUSED_DELTAS);
+    // The first waits with the replacement for a lost delta disk, the second for its first start.
+    cell.run_labelled(1, 1, 101, "");
+    let incident = cell.fence(1, Finding::Unheard);
+    cell.confirm(incident, Proof::Timer);
+    cell.create(2, 100, demand());
+    cell.apply(CommandBody::StartContainer { id: vm_id(2) }).unwrap();
+    let movable =
+        |fleet: &Fleet| [1, 2].map(|n| fleet.has_unused_delta(fleet.container(vm_id(n)).unwrap()));
+    assert_eq!(movable(&cell.fleet), [true, true]);
+
+    let incarnation = berth_model::Incarnation(u32::try_from(cell.time / 1000).unwrap() + 1);
+    cell.fleet.begin_anew(cell.index + 1, incarnation);
+    assert_eq!([1, 2].map(|n| cell.state_name(n)), ["waiting"; 2]);
+    assert!(cell.fleet.casualty(vm_id(1)).is_some_and(|(_, it)| it.fresh_delta));
+    assert_eq!(movable(&cell.fleet), [false, false]);
+}
+
+#[test]
 fn higher_priorities_start_first_and_only_so_many_at_once() {
     let mut cell = Cell::guarded(3);
     set_policy(&mut cell, AvailabilityPolicy { restarts_per_host: 1, ..Default::default() });
