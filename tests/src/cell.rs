@@ -16,11 +16,11 @@ use crate::{abandoned, claims, from_environment, is_long, wait};
 /// Of each log, for a test that failed.
 const LAST_COMPLAINTS: usize = 8;
 
-/// In the ordinary run, unless a test says otherwise. The usual eight a host take a cell half a minute of a
+/// Without `--long`, unless a test says otherwise. The usual eight a host take a cell half a minute of a
 /// processor, and most of them are never used.
 const FEW_SPARES: [&str; 2] = ["--spares", "1"];
 
-/// For `berth up`, in a test with few starts: in the ordinary run its machines boot, for a template pays only
+/// For `berth up`, in a test with few starts: without `--long` its machines boot, for a template pays only
 /// from some five starts on.
 pub fn few_starts() -> &'static [&'static str] {
     if is_long() { &[] } else { &["--spares", "0"] }
@@ -50,6 +50,13 @@ impl Cell {
         Cell::up_prepared_with(name, port_base, arguments, |_| ())
     }
 
+    /// As `up_with`, but as users run it: with the default number of spare VMs, and without shared
+    /// templates.
+    pub fn up_with_defaults(name: &str, port_base: u16, arguments: &[&str]) -> Cell {
+        let arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
+        Cell::launch(name, port_base, arguments, None, |_| ())
+    }
+
     /// As `up`, after `prepare` has put into the state directory what is to be there beforehand.
     pub fn up_prepared(name: &str, port_base: u16, prepare: impl FnOnce(&Path)) -> Cell {
         Cell::begin(name, port_base, Vec::new(), prepare)
@@ -77,6 +84,16 @@ impl Cell {
             arguments.extend(FEW_SPARES.map(str::to_owned));
             templates = Templates::shared(&arguments).filter(|_| !is_simulated(&arguments));
         }
+        Cell::launch(name, port_base, arguments, templates, prepare)
+    }
+
+    fn launch(
+        name: &str,
+        port_base: u16,
+        arguments: Vec<String>,
+        templates: Option<Templates>,
+        prepare: impl FnOnce(&Path),
+    ) -> Cell {
         abandoned::take_down(&std::env::temp_dir());
         let state = tempfile::Builder::new().prefix("berth-").tempdir().expect("a state directory");
         prepare(state.path());
@@ -285,6 +302,14 @@ impl Cell {
     /// The archive of one of the images that `cargo xtask images` makes.
     pub fn image_archive(name: &str) -> PathBuf {
         PathBuf::from(from_environment("BERTH_IMAGES")).join(format!("{name}.tar"))
+    }
+
+    /// The lines of the cell's logs that report a panic. A process survives one in a background task.
+    pub fn panics(&self) -> Vec<String> {
+        let logs = files_below(&self.state.path().join("log"));
+        let text: String =
+            logs.iter().filter_map(|log| std::fs::read_to_string(log).ok()).collect();
+        text.lines().filter(|line| line.contains("panicked at")).map(str::to_owned).collect()
     }
 
     /// The logs go with the state directory, so what they say of a failure is said here.

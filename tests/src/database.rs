@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::docker::Docker;
-use crate::{by_length, wait};
+use crate::wait;
 
 /// Whether each transaction of the load is there as a whole.
 const WHOLE: &str = "select (select sum(delta) from pgbench_history) = (select sum(abalance) from \
@@ -69,8 +69,6 @@ pub fn check_transactions(docker: &Docker, name: &str) {
 /// # Panics
 /// If a table or an index is damaged.
 pub fn check_files(docker: &Docker, name: &str) {
-    // The two others are templates, which nobody writes to.
-    let which = by_length("--database=postgres", "--all");
-    let deeply = [which, "--install-missing", "--heapallindexed", "--parent-check"];
+    let deeply = ["--all", "--install-missing", "--heapallindexed", "--parent-check"];
     docker.ok(&[&["exec", "-u", "postgres", name, CHECK][..], &deeply].concat());
 }

@@ -11,34 +11,34 @@ use std::fs::File;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Whether this user may make none, and the test has run as root instead: itself, once more, under
-/// `sudo`.
+/// Returns `false` for root. Otherwise runs the calling test again under `sudo`, and returns `true`.
 ///
 /// # Panics
-/// If it failed there, or `sudo` wants a password.
-pub fn ran_as_root(test: &str) -> bool {
+/// If the test failed or did not run there, or if `sudo` needs a password.
+pub fn ran_as_root() -> bool {
     if rustix::process::geteuid().is_root() {
         return false;
     }
     let mut sudo = Command::new("sudo");
     sudo.args(["-n", "env"]);
-    let needed = ["BERTH_BIN", "BERTH_LONG", "BERTH_PREVIOUS", "BERTH_ASSETS", "BERTH_IMAGES"];
-    for variable in
-        needed.into_iter().chain(["BERTH_ACCELERATOR", "PATH", "NFS_GANESHA", "DOCKER_COMPOSE"])
-    {
-        sudo.args(std::env::var(variable).map(|value| format!("{variable}={value}")));
+    for (name, value) in std::env::vars() {
+        if name.starts_with("BERTH_") || ["PATH", "NFS_GANESHA", "DOCKER_COMPOSE"].contains(&&*name)
+        {
+            sudo.arg(format!("{name}={value}"));
+        }
     }
     sudo.arg(std::env::current_exe().expect("a test is a program"));
-    // Its whole name begins with that of its module.
-    let status = sudo.arg(format!("::{test}")).args(["--nocapture", "--test-threads=1"]).status();
-    let passed = status.is_ok_and(|status| status.success());
+    // The test harness names each thread after its test.
+    let test = std::thread::current().name().expect("the thread of a test").to_owned();
+    let output = sudo.args(["--exact", &test, "--nocapture"]).stderr(Stdio::inherit()).output();
+    let summary = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     assert!(
-        passed,
-        "{test} makes network namespaces: run it as root, or where sudo needs no password"
+        summary.as_ref().is_ok_and(|summary| summary.contains("test result: ok. 1 passed;")),
+        "{test} did not pass as root. It needs root, or sudo without a password: {summary:?}"
     );
     true
 }

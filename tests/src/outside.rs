@@ -49,6 +49,11 @@ impl Outside {
         ip(&["-n", namespace, "addr", "add", &address, "dev", "eth0"]);
         ip(&["-n", namespace, "link", "set", "lo", "up"]);
         ip(&["-n", namespace, "link", "set", "eth0", "up"]);
+        // To a guest, the addresses of other networks are external. Probes of them must stay on this machine.
+        for host in description["hosts"].as_array().expect("a list of hosts") {
+            let namespace = host["namespace"].as_str().expect("hosts have namespaces");
+            ip(&["-n", namespace, "route", "replace", "unreachable", "172.16.0.0/12"]);
+        }
         outside
     }
 

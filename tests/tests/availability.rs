@@ -17,7 +17,7 @@ use berth_tests::hosts::Host;
 use berth_tests::islands::ran_as_root;
 use berth_tests::redis::{self, Counter};
 use berth_tests::storage::{Loss, OwnMounts, Writes, retain_locks};
-use berth_tests::{is_long, wait};
+use berth_tests::{by_length, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ const LEASE_AND_MORE: Duration = Duration::from_secs(13);
 const NODES_PORT: u16 = PORT_BASE + 31;
 
 fn rounds() -> usize {
-    if is_long() { 5 } else { 1 }
+    by_length(1, 5)
 }
 
 struct Story {
@@ -48,7 +48,7 @@ struct Story {
 
 #[test]
 fn what_a_lost_host_ran_goes_on_elsewhere_and_never_twice() {
-    if ran_as_root("what_a_lost_host_ran_goes_on_elsewhere_and_never_twice") {
+    if ran_as_root() {
         return;
     }
     let _claims = Claims::begin();
@@ -75,10 +75,8 @@ fn what_a_lost_host_ran_goes_on_elsewhere_and_never_twice() {
         story.a_host_that_stood_still_does_not_go_on();
     }
     story.a_host_without_its_datastore_gives_way(Loss::Hangs);
-    if is_long() {
-        story.a_host_without_its_datastore_gives_way(Loss::Fails);
-    }
-    story.locks_that_are_kept_are_waited_for(Duration::from_secs(if is_long() { 90 } else { 0 }));
+    story.a_host_without_its_datastore_gives_way(Loss::Fails);
+    story.locks_that_are_kept_are_waited_for(Duration::from_secs(by_length(0, 90)));
     story.a_leader_that_nobody_reaches_moves_nothing();
     story.the_loss_of_a_node_moves_nothing();
     story.two_hosts_at_once_brake();
@@ -146,14 +144,12 @@ impl Story {
         let (decided, fenced) = (time("decided_at_ms"), time("fenced_at_ms"));
         assert_eq!(self.writes.within(decided - 1000..=fenced), [0; 0], "{casualty}");
         assert!(!self.writes.within(fenced..=u64::MAX).is_empty(), "the next run is not seen");
-        if is_long() {
-            let log = host.process(&self.cell, "node")["log"].as_str().map(PathBuf::from);
-            let told = format!("epoch={} verdict=", casualty["epoch"]);
-            wait::until(LIMIT, "the node tells of the end without its datastore", || {
-                let said = std::fs::read_to_string(log.as_ref().expect("a path"));
-                said.is_ok_and(|said| said.contains(&told)).then_some(()).ok_or(told.clone())
-            });
-        }
+        let log = host.process(&self.cell, "node")["log"].as_str().map(PathBuf::from);
+        let told = format!("epoch={} verdict=", casualty["epoch"]);
+        wait::until(LIMIT, "the node tells of the end without its datastore", || {
+            let said = std::fs::read_to_string(log.as_ref().expect("a path"));
+            said.is_ok_and(|said| said.contains(&told)).then_some(()).ok_or(told.clone())
+        });
         mounts.regain(&datastore);
         self.await_answer(&["get", "datastore", "shared"], "all reach it again", |shown| {
             shown["hosts"][2].is_string()

@@ -58,7 +58,7 @@ fn duration() -> Duration {
 
 #[test]
 fn what_clients_are_told_survives_the_faults_of_schedulers() {
-    if ran_as_root("what_clients_are_told_survives_the_faults_of_schedulers") {
+    if ran_as_root() {
         return;
     }
     let mut schedulers = Schedulers::start("berth-ch", 7);

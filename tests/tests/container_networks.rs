@@ -19,7 +19,7 @@ const ROUTER: &str = "10.7.0.1";
 #[test]
 fn container_vms_have_addresses_in_the_building() {
     let _claims = Claims::begin();
-    if !ran_as_root("container_vms_have_addresses_in_the_building") {
+    if !ran_as_root() {
         story("cs", 27000, "switch", &["scheduler", "node", "keeper"]);
     }
 }
@@ -27,7 +27,7 @@ fn container_vms_have_addresses_in_the_building() {
 #[test]
 fn with_the_kernel_no_process_is_needed_for_them() {
     let _claims = Claims::begin();
-    if !ran_as_root("with_the_kernel_no_process_is_needed_for_them") {
+    if !ran_as_root() {
         story("ck", 27100, "kernel", &["scheduler", "node", "keeper", "switch"]);
     }
 }

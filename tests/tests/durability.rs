@@ -110,7 +110,7 @@ struct Site {
 
 #[test]
 fn unsynced_writes_survive_every_ending_on_every_kind_of_storage() {
-    if ran_as_root("unsynced_writes_survive_every_ending_on_every_kind_of_storage") {
+    if ran_as_root() {
         return;
     }
     let _claims = Claims::begin();

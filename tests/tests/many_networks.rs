@@ -23,7 +23,7 @@ const OWN: [&str; 2] = ["eth0", "lo"];
 #[test]
 fn a_thousand_networks_come_and_go() {
     let _claims = Claims::begin();
-    if !ran_as_root("a_thousand_networks_come_and_go") {
+    if !ran_as_root() {
         story("mn", 27200, "switch");
     }
 }
@@ -31,7 +31,7 @@ fn a_thousand_networks_come_and_go() {
 #[test]
 fn the_kernel_keeps_nothing_of_a_thousand_networks() {
     let _claims = Claims::begin();
-    if !ran_as_root("the_kernel_keeps_nothing_of_a_thousand_networks") {
+    if !ran_as_root() {
         story("mk", 27300, "kernel");
     }
 }

@@ -45,7 +45,7 @@ struct Story {
 
 #[test]
 fn a_container_vm_moves_and_its_clients_lose_nothing() {
-    if ran_as_root("a_container_vm_moves_and_its_clients_lose_nothing") {
+    if ran_as_root() {
         return;
     }
     let _claims = Claims::begin();

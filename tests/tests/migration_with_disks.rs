@@ -12,7 +12,7 @@ use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::{self, host_of};
 use berth_tests::docker::finish;
 use berth_tests::tmpfs::Tmpfs;
-use berth_tests::{is_long, wait};
+use berth_tests::wait;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -57,9 +57,7 @@ fn a_container_vm_takes_its_disks_along_and_leaves_nothing_behind() {
     let docker = story.cell.docker(1);
     story.ask(&["ha", "set", "default", "--migration-bandwidth", "1m"]);
     story.goes_on_at(home);
-    if is_long() {
-        story.it_stays_whatever_dies(home, other);
-    }
+    story.it_stays_whatever_dies(home, other);
     let followed = story.cell.state.path().join("followed");
     let mut following = docker.command(&["logs", "-f", "counter"]);
     following.stdin(Stdio::null()).stdout(File::create(&followed).expect("a file"));
@@ -118,9 +116,7 @@ fn a_container_vm_takes_its_disks_along_and_leaves_nothing_behind() {
     assert!(log.lines().enumerate().all(|(number, line)| line == number.to_string()), "{log}");
     assert_eq!(fs::read_to_string(&followed).expect("what the client wrote"), log);
     assert_eq!(docker.run(&["start", "-a", "counter"]).stdout, log);
-    if is_long() {
-        story.a_volume_goes_along_alone(home, other, &log);
-    }
+    story.a_volume_goes_along_alone(home, other, &log);
 }
 
 impl Story {

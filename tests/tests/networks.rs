@@ -1,6 +1,5 @@
 //! Networks as containers have them on three hosts: who reaches whom, by connections that are made and data
 //! that is compared, also while switches, links, nodes and schedulers fail. The same story for each network driver.
-//! Hosts with different drivers go through the failures only with `--long`.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -12,7 +11,7 @@ use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::exposition::Targets;
 use berth_tests::islands::{ip, ran_as_root};
 use berth_tests::outside::{Outside, doors_that_answer, own_doors};
-use berth_tests::{by_length, command_line, is_long, leftovers, shell, wait};
+use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
 /// Each guest with its network and its host.
 const GUESTS: [(&str, &str, &str); 6] = [
@@ -60,7 +59,7 @@ struct Story {
 #[test]
 fn networks_reach_over_hosts_and_no_further() {
     let _claims = Claims::begin();
-    if !ran_as_root("networks_reach_over_hosts_and_no_further") {
+    if !ran_as_root() {
         story("nw", 26300, &["switch"]);
     }
 }
@@ -68,7 +67,7 @@ fn networks_reach_over_hosts_and_no_further() {
 #[test]
 fn networks_that_the_kernel_carries_reach_as_far() {
     let _claims = Claims::begin();
-    if !ran_as_root("networks_that_the_kernel_carries_reach_as_far") {
+    if !ran_as_root() {
         story("nk", 26500, &[]);
     }
 }
@@ -76,14 +75,13 @@ fn networks_that_the_kernel_carries_reach_as_far() {
 #[test]
 fn hosts_with_different_drivers_share_networks() {
     let _claims = Claims::begin();
-    if !ran_as_root("hosts_with_different_drivers_share_networks") {
+    if !ran_as_root() {
         story("nm", 26600, &["kernel", "switch"]);
     }
 }
 
 /// `drivers` are dealt to the hosts; without any they have the default of a root host, `kernel`.
 fn story(name: &str, port_base: u16, drivers: &[&str]) {
-    let is_mixed = drivers.len() > 1;
     let mut arguments: Vec<&str> =
         drivers.iter().flat_map(|driver| ["--network-driver", *driver]).collect();
     arguments.extend(["--replicas", by_length("1", "3")]);
@@ -116,10 +114,6 @@ fn story(name: &str, port_base: u16, drivers: &[&str]) {
     independently(|| story.each_host_serves_a_published_port());
     independently(|| story.ports_that_are_drawn_lead_to_their_guests());
     independently(|| story.large_transfers_arrive_whole_in_large_frames());
-    // The rest has been told for each driver alone.
-    if is_mixed && !is_long() {
-        return;
-    }
     independently(|| story.nothing_else_answers_a_guest());
     independently(|| story.who_is_disguised_is_not_heard());
     story.a_transfer_outlives_what_carries_it(name);
@@ -219,7 +213,6 @@ impl Story {
         let mut missed = Vec::new();
         for (asker, network, child) in asking {
             let outcome = finish(child, "docker exec");
-            // Addresses of other networks are the outside's, where anything may answer.
             let known = GUESTS.iter().map(|(name, ..)| *name).chain(["outside"]);
             let known: BTreeSet<&str> = known.collect();
             let answers: BTreeSet<&str> =

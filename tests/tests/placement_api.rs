@@ -14,66 +14,78 @@ use serde_json::{Value, json};
 /// Requests made up for one operation and phase; more with `--long`.
 const EXAMPLES: &str = "15";
 const EXAMPLES_LONG: &str = "200";
-/// `coverage` tries each bound of each field: ten thousand requests, and two thirds of the time.
-const PHASES: &str = "examples,fuzzing,stateful";
-const PHASES_LONG: &str = "examples,coverage,fuzzing,stateful";
 /// The same requests each time, so that a failure can be looked into.
 const SEED: &str = "1";
 
-const ADDRESS: &str = "127.0.0.1:18101";
-
 #[test]
 fn every_answer_is_what_the_document_promises_and_every_operation_can_succeed() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let server = Server::start(directory.path());
-    let document = fetch(&format!("http://{ADDRESS}/v1/openapi.json")).expect("the document");
-    let document: Value = serde_json::from_str(&document).expect("the document is JSON");
+    let server = Server::start("127.0.0.1:18101");
+    let document: Value = serde_json::from_str(&server.get("v1/openapi.json")).expect("JSON");
     let operations = operations(&document);
     assert!(operations.len() > 40, "only {} operations: {operations:?}", operations.len());
 
-    let outcome = schemathesis(directory.path());
-    assert!(outcome.is_ok(), "{}", outcome.unwrap_err());
-
-    let metrics = fetch(&format!("http://{ADDRESS}/metrics")).expect("the server's metrics");
-    let broken: Vec<&str> = metrics
-        .lines()
-        .filter(|line| line.starts_with("berth_api_requests_total{"))
-        .filter(|line| line.contains("status=\"500\""))
-        .collect();
-    assert!(broken.is_empty(), "{broken:?}");
-    let reached = successes(&metrics);
+    server.check("examples,fuzzing,stateful");
+    let reached = successes(&server.get("metrics"));
     let missed: Vec<_> = operations.difference(&reached).collect();
     assert!(missed.is_empty(), "operations that never succeeded: {missed:?}");
-    drop(server);
+}
+
+/// About ten thousand requests.
+#[test]
+fn each_bound_of_each_field_is_handled_as_the_document_promises() {
+    Server::start("127.0.0.1:18102").check("examples,coverage");
 }
 
 /// The example, built with the tests beside the binary.
-struct Server(Child);
+struct Server {
+    child: Child,
+    address: &'static str,
+    directory: tempfile::TempDir,
+}
 
 impl Server {
     /// Waits for the line that it writes once every object is there, a lost host among them.
-    fn start(directory: &Path) -> Server {
-        let said = directory.join("serve.out");
+    fn start(address: &'static str) -> Server {
+        let directory = tempfile::tempdir().expect("a directory");
+        let said = directory.path().join("serve.out");
         let beside = PathBuf::from(from_environment("BERTH_BIN"));
         let program = beside.parent().expect("a directory").join("examples/serve");
         let child = Command::new(&program)
-            .arg(ADDRESS)
+            .arg(address)
             .stdin(Stdio::null())
             .stdout(std::fs::File::create(&said).expect("a file"))
             .spawn()
             .unwrap_or_else(|error| panic!("{}: {error}", program.display()));
-        let server = Server(child);
+        let server = Server { child, address, directory };
         wait::until(Duration::from_secs(60), "the example serves", || {
             let said = std::fs::read_to_string(&said).map_err(|error| error.to_string())?;
             if said.ends_with('\n') { Ok(()) } else { Err(said) }
         });
         server
     }
+
+    fn get(&self, path: &str) -> String {
+        fetch(&format!("http://{}/{path}", self.address)).expect(path)
+    }
+
+    /// Runs these phases of Schemathesis. No request may get a 500.
+    fn check(&self, phases: &str) {
+        if let Err(report) = schemathesis(self.directory.path(), self.address, phases) {
+            panic!("{report}");
+        }
+        let metrics = self.get("metrics");
+        let broken: Vec<&str> = metrics
+            .lines()
+            .filter(|line| line.starts_with("berth_api_requests_total{"))
+            .filter(|line| line.contains("status=\"500\""))
+            .collect();
+        assert!(broken.is_empty(), "{broken:?}");
+    }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Err(error) = self.0.kill().and_then(|()| self.0.wait().map(|_| ())) {
+        if let Err(error) = self.child.kill().and_then(|()| self.child.wait().map(|_| ())) {
             eprintln!("the example could not be ended: {error}");
         }
     }
@@ -118,13 +130,13 @@ fn resolved<'a>(document: &'a Value, value: &'a Value) -> &'a Value {
     }
 }
 
-fn schemathesis(directory: &Path) -> Result<(), String> {
+fn schemathesis(directory: &Path, address: &str, phases: &str) -> Result<(), String> {
     let configuration =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/tests/schemathesis.toml");
-    let (examples, phases) = by_length((EXAMPLES, PHASES), (EXAMPLES_LONG, PHASES_LONG));
+    let examples = by_length(EXAMPLES, EXAMPLES_LONG);
     let output = Command::new(from_environment("SCHEMATHESIS"))
         .args(["--config-file", configuration.to_str().expect("a text path")])
-        .args(["run", &format!("http://{ADDRESS}/v1/openapi.json")])
+        .args(["run", &format!("http://{address}/v1/openapi.json")])
         .args(["--checks", "all", "--max-examples", examples, "--seed", SEED, "--no-color"])
         .args(["--phases", phases, "--workers", "1", "--generation-database", "none"])
         .current_dir(directory)

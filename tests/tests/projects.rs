@@ -54,7 +54,7 @@ struct Projects {
 #[test]
 fn the_example_projects_come_up_as_they_are_written() {
     let _claims = Claims::begin();
-    if ran_as_root("the_example_projects_come_up_as_they_are_written") {
+    if ran_as_root() {
         return;
     }
     // `shared_volumes` tests file servers with the default driver.

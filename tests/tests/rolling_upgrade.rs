@@ -1,8 +1,7 @@
 //! A cell is upgraded one process after the other, while clients write: nothing that was acknowledged
 //! is lost, and nobody waits longer than when a leader dies.
 //!
-//! With `cargo xtask test --long` it begins as the previous release (`xtask/src/release.rs`). Else this
-//! build stands on both sides, which is a rolling restart.
+//! The cell starts as the previous release, which `xtask/src/release.rs` builds.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use berth_tests::cell::fetch;
 use berth_tests::islands::ran_as_root;
 use berth_tests::load::{Caller, Load};
 use berth_tests::schedulers::{HOST, NODE_METRICS, READY, REPLICAS, Schedulers};
-use berth_tests::{by_length, from_environment, wait};
+use berth_tests::{from_environment, wait};
 
 const CLIENTS: usize = 2;
 /// Writes that must be accepted between two steps.
@@ -20,10 +19,6 @@ const MEANWHILE: usize = 20;
 /// What a pause may last on a busy machine, whatever the dead leader's was: hosts are not called
 /// silent by then.
 const PAUSE: Duration = Duration::from_secs(5);
-
-fn previous() -> String {
-    from_environment(by_length("BERTH_BIN", "BERTH_PREVIOUS"))
-}
 
 fn cell(caller: &Caller) -> Result<CellView, String> {
     match caller.ask(|api| async move { api.cell().await }) {
@@ -52,10 +47,10 @@ fn settle(load: &Load, caller: &mut Caller) -> usize {
 
 #[test]
 fn a_cell_is_upgraded_one_process_after_the_other_under_load() {
-    if ran_as_root("a_cell_is_upgraded_one_process_after_the_other_under_load") {
+    if ran_as_root() {
         return;
     }
-    let (old, new) = (previous(), from_environment("BERTH_BIN"));
+    let (old, new) = (from_environment("BERTH_PREVIOUS"), from_environment("BERTH_BIN"));
     let mut schedulers = Schedulers::start_with(&old, "berth-ro", 8);
     schedulers.start_node(&old);
     let load = Load::start(&schedulers, CLIENTS);

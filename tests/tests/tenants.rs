@@ -44,7 +44,7 @@ struct Tenant {
 
 #[test]
 fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
-    if ran_as_root("two_tenants_share_two_clusters_and_a_database_migrates_between_them") {
+    if ran_as_root() {
         return;
     }
     let _claims = Claims::begin();

@@ -11,7 +11,7 @@ use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::islands::{Door, ip, ran_as_root};
 use berth_tests::outside::{Outside, doors_that_answer, own_doors};
-use berth_tests::{command_line, is_long, leftovers, shell, wait};
+use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
 /// Each level, and who of these may begin: the container with the outside; others on its network with it, at
 /// a port that is not published, and at one that is; the outside with it, at one that is, and at another.
@@ -62,7 +62,7 @@ for my $at (@ARGV) {
 #[test]
 fn each_trust_level_lets_begin_whom_it_says() {
     let _claims = Claims::begin();
-    if !ran_as_root("each_trust_level_lets_begin_whom_it_says") {
+    if !ran_as_root() {
         levels("ts", 26700, "switch");
     }
 }
@@ -70,7 +70,7 @@ fn each_trust_level_lets_begin_whom_it_says() {
 #[test]
 fn the_kernel_holds_trust_levels_as_well() {
     let _claims = Claims::begin();
-    if !ran_as_root("the_kernel_holds_trust_levels_as_well") {
+    if !ran_as_root() {
         levels("tk", 26800, "kernel");
     }
 }
@@ -108,6 +108,7 @@ fn levels(name: &str, port_base: u16, driver: &str) {
         if found == reached { Ok(()) } else { Err(format!("{found:?}")) }
     });
 
+    let with_new_containers = by_length(2, LEVELS.len());
     let mut before = None;
     for (number, (level, begins)) in (1..).zip(LEVELS) {
         claim(&format!("{driver}: level {level}"));
@@ -115,7 +116,7 @@ fn levels(name: &str, port_base: u16, driver: &str) {
         network.make(&cell, &outside);
         match before.replace(level) {
             None => network.start(&docker),
-            Some(before) if !is_long() => network.take_over(&docker, before),
+            Some(before) if number > with_new_containers => network.take_over(&docker, before),
             Some(_) => {
                 remove_containers(&cell, &docker);
                 network.start(&docker);
@@ -254,7 +255,7 @@ impl Drop for Speaker {
 
 #[test]
 fn no_container_reaches_hosts_or_schedulers() {
-    if ran_as_root("no_container_reaches_hosts_or_schedulers") {
+    if ran_as_root() {
         return;
     }
     let _claims = Claims::begin();

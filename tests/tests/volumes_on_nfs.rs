@@ -13,7 +13,7 @@ use berth_tests::{command_line, leftovers, wait};
 
 #[test]
 fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
-    if ran_as_root("containers_share_a_volume_on_nfs_and_outlive_its_server") {
+    if ran_as_root() {
         return;
     }
     let _claims = Claims::begin();

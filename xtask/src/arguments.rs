@@ -7,6 +7,9 @@ use std::ffi::OsString;
 
 use anyhow::{Context, Result, bail};
 
+use crate::cargo::Workspace;
+use crate::test::shares::{self, SHARES};
+
 pub const USAGE: &str = "\
 Build, test and package berth.
 
@@ -16,10 +19,14 @@ commands:
   up [--release] [ARGUMENTS]
                            install missing packages, build, and run `berth up ARGUMENTS` with a
                            busybox image; --release builds the optimised binary, with benchmarks
-  test [FILTERS]           run all required checks, including tests with real guests; FILTERS are
-                           substrings of test names
-  test --quick             check formatting, and run the lints and the tests without guests
-  test --long [FILTERS]    run the tests with full counts, and additional ones; takes hours, in the
+  test                     run the lints, all tests without guests, and one story with real guests
+                           for each feature
+  test FILTERS             run the tests whose names contain one of FILTERS
+  test --quick             check formatting, and run the lints and the tests without fixtures
+  test --full              run every test
+  test --share N           run share N, 1 to 4, of what --full adds; `commit` chooses one from the
+                           hash of HEAD
+  test --long [FILTERS]    run every test with higher counts and durations; takes hours, in the
                            parts listed below
   test --part PART         run one part of --long; can be repeated
   fuzz [PACKAGE...]        fuzz the parsers with coverage feedback, each for BERTH_FUZZ seconds
@@ -84,7 +91,11 @@ pub enum Length {
     Quick,
     #[default]
     Ordinary,
-    /// More rounds of the same tests, and those that take long.
+    /// Every test.
+    Full,
+    /// One share of what `Full` adds, counted from 1.
+    Share(usize),
+    /// Every test, with higher counts and durations.
     Long,
 }
 
@@ -148,33 +159,48 @@ fn passed_on(mut rest: Vec<OsString>) -> (bool, Vec<OsString>) {
 fn test(rest: Vec<OsString>) -> Result<Command> {
     let mut install = true;
     let mut options = TestOptions::default();
-    let (mut quick, mut long) = (false, false);
+    let mut lengths = Vec::new();
     let mut rest = rest.into_iter().map(|argument| argument.into_string().ok());
     while let Some(argument) = rest.next() {
         let argument = argument.context("test names must be valid UTF-8")?;
         match argument.as_str() {
             NO_INSTALL => install = false,
-            "--quick" => quick = true,
-            "--long" => long = true,
-            "--part" => options.parts.push(
-                rest.next()
-                    .flatten()
-                    .context("--part needs a name; `cargo xtask help` lists them")?,
-            ),
+            "--quick" => lengths.push(Length::Quick),
+            "--full" => lengths.push(Length::Full),
+            "--share" => lengths.push(Length::Share(share(rest.next().flatten().as_deref())?)),
+            "--long" => lengths.push(Length::Long),
+            "--part" => {
+                let name = rest.next().flatten();
+                let name = name.context("--part needs a name; `cargo xtask help` lists them")?;
+                options.parts.push(name);
+                lengths.push(Length::Long);
+            }
             option if option.starts_with('-') => bail!("test: unknown option {option}"),
             _ => options.filters.push(argument),
         }
     }
-    if (quick || !options.parts.is_empty()) && !options.filters.is_empty() {
-        bail!("test: filters cannot be combined with --quick or --part");
-    }
-    options.length = match (quick, long || !options.parts.is_empty()) {
-        (true, true) => bail!("test: --quick cannot be combined with --long or --part"),
-        (true, false) => Length::Quick,
-        (false, true) => Length::Long,
-        (false, false) => Length::Ordinary,
+    lengths.dedup();
+    options.length = match lengths[..] {
+        [] => Length::Ordinary,
+        [length] => length,
+        _ => bail!("test: give only one of --quick, --full, --share and --long or --part"),
     };
+    let is_subset =
+        matches!(options.length, Length::Quick | Length::Share(_)) || !options.parts.is_empty();
+    if is_subset && !options.filters.is_empty() {
+        bail!("test: filters cannot be combined with --quick, --share or --part");
+    }
     Ok(Command::Test { install, options })
+}
+
+fn share(argument: Option<&str>) -> Result<usize> {
+    if argument == Some("commit") {
+        return shares::of_head(&Workspace::find()?);
+    }
+    let number = argument.and_then(|text| text.parse().ok());
+    let number = number.filter(|number| (1..=SHARES.len()).contains(number));
+    number
+        .with_context(|| format!("--share needs a number from 1 to {}, or `commit`", SHARES.len()))
 }
 
 /// Which of `known` are among the arguments; anything else is an error.
@@ -229,6 +255,15 @@ mod tests {
             ["--part", "--part api redis", "--part api --quick", "--quick --long", "--quick a"]
         {
             assert!(parse(&format!("test {wrong}")).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_share_must_exist_and_stands_alone() {
+        let options = TestOptions { length: Length::Share(4), ..TestOptions::default() };
+        assert_eq!(parse("test --share 4").unwrap(), Command::Test { install: true, options });
+        for wrong in ["", "0", "5", "one", "1 --share 2", "1 --full", "1 redis"] {
+            assert!(parse(&format!("test --share {wrong}")).is_err(), "{wrong}");
         }
     }
 

@@ -42,7 +42,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    fn flags(self) -> Vec<String> {
+    pub fn flags(self) -> Vec<String> {
         let features = match self {
             Profile::Minimal => DEV_FEATURES.to_owned(),
             Profile::Dev => format!("{DEV_FEATURES},berth/bench"),
@@ -177,10 +177,12 @@ impl Workspace {
     }
 }
 
-/// Builds the binary of another checkout, as it is locked there; returns the file.
+/// Builds the binary of another checkout, as it is locked there; returns the file. To save time, it is
+/// unoptimised and has no guest agent.
 pub fn build_elsewhere(source: &Path, target: &Path) -> Result<PathBuf> {
     let mut cargo = process::command(program());
-    cargo.args(["build", "--locked", "--package=berth", "--target-dir"]).arg(target);
+    cargo.args(["build", "--locked", "--package=berth", "--no-default-features", "--target-dir"]);
+    cargo.arg(target).env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env("CARGO_INCREMENTAL", "0");
     succeed(cargo.current_dir(source).stdout(Stdio::from(std::io::stderr())))?;
     Ok(target.join("debug/berth"))
 }

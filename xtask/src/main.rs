@@ -17,6 +17,7 @@ mod conda;
 mod fuzz;
 mod images;
 mod lab;
+mod nextest;
 mod package;
 mod python;
 mod release;

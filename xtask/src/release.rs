@@ -13,22 +13,13 @@ use anyhow::{Context, Result};
 use crate::cache::Cache;
 use crate::cargo;
 use crate::process::{self, succeed};
-use crate::test::parts::Tests;
 
 /// The commit of the newest release. docs/formats.md lists what else a release adds.
 const PREVIOUS: &str = "fdc6c2aedda4db0f0d47a828bbdcf26c728a6fb7";
 
 /// The one test that needs it.
-const TEST: &str = "rolling_upgrade::a_cell_is_upgraded_one_process_after_the_other_under_load";
-
-/// Whether the upgrade is among these tests of a long run.
-pub fn is_needed(tests: Tests, filters: &[String]) -> bool {
-    match tests {
-        Tests::Named => filters.iter().any(|filter| TEST.contains(filter.as_str())),
-        Tests::Cells(modules) => modules.iter().any(|module| TEST.starts_with(module)),
-        Tests::Units | Tests::Parsers | Tests::Guests | Tests::OtherCells => false,
-    }
-}
+pub const TEST: &str =
+    "berth-tests::whole rolling_upgrade::a_cell_is_upgraded_one_process_after_the_other_under_load";
 
 /// Builds it if the cache does not have it; returns the file.
 pub fn previous(repository: &Path, cache: &Cache) -> Result<OsString> {
@@ -54,7 +45,7 @@ fn check_history(repository: &Path, commit: &str) -> Result<()> {
     anyhow::ensure!(
         found.status.success(),
         "the previous release is built from commit {commit}, which is not in the history of {}; \
-         fetch the full history (`git fetch --unshallow`), or test without --long",
+         fetch the full history (`git fetch --unshallow`)",
         repository.display()
     );
     Ok(())
@@ -75,16 +66,6 @@ fn build(repository: &Path, commit: &str, folder: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test::parts::{LONG, Part, Work};
-
-    #[test]
-    fn only_whoever_runs_the_long_upgrade_waits_for_it() {
-        let named = |filter: &str| is_needed(Tests::Named, &[filter.to_owned()]);
-        assert!(named("is_upgraded") && !named("redis"));
-        let needs = |part: &&Part| matches!(part.work, Work::Tests(tests) if is_needed(tests, &[]));
-        let parts: Vec<&str> = LONG.iter().filter(needs).map(|part| part.name).collect();
-        assert_eq!(parts, ["replicas"]);
-    }
 
     #[test]
     fn the_previous_release_has_its_lists_and_state_in_the_tree() {

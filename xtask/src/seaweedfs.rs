@@ -1,4 +1,4 @@
-//! SeaweedFS, the S3 server that the long run tests backups against. Debian does not have it, so it is
+//! SeaweedFS, the S3 server that backups are tested against. Debian does not have it, so it is
 //! fetched from conda-forge into the cache.
 
 use std::path::PathBuf;
@@ -7,17 +7,13 @@ use anyhow::{Context, Result};
 
 use crate::cache::Cache;
 use crate::conda;
-use crate::test::parts::Tests;
 
 /// Names the program, for the test and for users who have their own.
 pub const VARIABLE: &str = "SEAWEEDFS";
 const VERSION: &str = "4.18";
-const TEST: &str = "volumes::backups::tests::server::\
-                    backups_are_made_verified_repaired_and_deleted_on_an_s3_server";
-
-pub fn is_needed(tests: Tests, filters: &[String]) -> bool {
-    tests == Tests::Units || filters.iter().any(|filter| TEST.contains(filter.as_str()))
-}
+/// The one test that needs it.
+pub const TEST: &str = "berth-node volumes::backups::tests::server::\
+                        backups_are_made_verified_repaired_and_deleted_on_seaweedfs";
 
 /// The file of the program `weed`.
 pub fn prepare(cache: &Cache) -> Result<PathBuf> {
@@ -25,6 +21,6 @@ pub fn prepare(cache: &Cache) -> Result<PathBuf> {
         return Ok(own.into());
     }
     conda::program(cache, "seaweedfs", VERSION, "weed").with_context(|| {
-        format!("the long run needs SeaweedFS: install micromamba, or set {VARIABLE} to `weed`")
+        format!("a test needs SeaweedFS: install micromamba, or set {VARIABLE} to `weed`")
     })
 }

@@ -1,15 +1,16 @@
-//! `cargo xtask test`: everything that must pass, real guests included, in one command.
+//! `cargo xtask test`: lints and tests, real guests included, in one command.
 //!
-//! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] lists the tests, and
-//! [`runs`] turns a part into command lines.
+//! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] and [`shares`] divide
+//! the tests, and [`runs`] runs them.
 //!
 //! Tests get `BERTH_BIN` (the binary), `BERTH_FUZZ` (seconds for each parser) and `BERTH_TEMPLATES`
-//! (where cells share VM templates). With `--long` they also get `BERTH_LONG=1`, `BERTH_PREVIOUS`
-//! (the previous release) and `SEAWEEDFS` (an S3 server).
+//! (where cells share VM templates). With `--long` they also get `BERTH_LONG=1`. One test gets
+//! `BERTH_PREVIOUS` (the previous release), and one `SEAWEEDFS` (an S3 server).
 
 mod fixtures;
 pub mod parts;
 mod runs;
+pub mod shares;
 
 use crate::fuzz;
 use std::ffi::OsString;
@@ -26,7 +27,8 @@ use crate::release;
 use crate::seaweedfs;
 use crate::steps::{Steps, say};
 use crate::tools;
-use parts::{Part, Tests, Work};
+use parts::{Part, Work};
+use runs::{Runner, Tests};
 
 type Environment = Vec<(String, OsString)>;
 
@@ -36,8 +38,15 @@ const SEE_CARGO: &str = "see Cargo's messages above";
 
 pub fn test(install: bool, options: &TestOptions) -> Result<()> {
     let mut steps = Steps::new();
+    let name_share = || {
+        if let Length::Share(number) = options.length {
+            say(&format!("to repeat this share: cargo xtask test --share {number}"));
+        }
+    };
+    name_share();
     let outcome = all(&mut steps, install, options);
     eprintln!("\n{}", steps.table());
+    name_share();
     if outcome.is_ok() {
         say("everything passed");
     }
@@ -72,12 +81,10 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
         })?;
         steps.step("clippy", SEE_CARGO, || workspace.check_lints())
     })?;
-    let seconds = match options.length {
-        Length::Quick => "1",
-        Length::Ordinary | Length::Long => "10",
-    };
-    environment.push(("BERTH_FUZZ".to_owned(), seconds.into()));
-    if options.length == Length::Long {
+    let runner = steps.step("nextest", SEE_CARGO, || Runner::new(&workspace, &options.filters))?;
+    let is_long = options.length == Length::Long;
+    environment.push(("BERTH_FUZZ".to_owned(), if is_long { "10" } else { "1" }.into()));
+    if is_long {
         environment.push(("BERTH_LONG".to_owned(), "1".into()));
     }
     // Beside the cells' state directories, so that hard links work.
@@ -88,17 +95,16 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     let step = |steps: &mut Steps, part: &Part| {
         let advice = match part.work {
             Work::Console => "see \"The console\" in CONTRIBUTING.md",
-            Work::Tests(_) | Work::Seeds | Work::Fuzz | Work::AgentCases => {
-                "`cargo xtask test NAME` runs a failed test alone"
-            }
+            Work::Tests(_) => "`cargo xtask test NAME` runs a failed test alone",
+            Work::Seeds | Work::Fuzz | Work::AgentCases | Work::DocTests => "see the output above",
         };
         steps.step(part.name, advice, || {
-            run(&workspace, install, part, options, environment.clone())
+            run(&workspace, &runner, install, part, is_long, environment.clone())
         })
     };
     let mut parts = parts.into_iter().peekable();
     while let Some(part) = parts.next() {
-        let is_fuzzing = matches!(part.work, Work::Tests(Tests::Parsers));
+        let is_fuzzing = matches!(part.work, Work::Tests(Tests::Parsers { .. }));
         let result = match parts.next_if(|next| is_fuzzing && matches!(next.work, Work::Console)) {
             // Fuzzing has no timeouts, so it takes the CPU time that the console's tests spend waiting.
             Some(console) => {
@@ -142,9 +148,10 @@ fn prepare(
 
 fn run(
     workspace: &Workspace,
+    runner: &Runner<'_>,
     install: bool,
     part: &Part,
-    options: &TestOptions,
+    is_long: bool,
     mut environment: Environment,
 ) -> Result<()> {
     match part.work {
@@ -163,16 +170,18 @@ fn run(
             let busybox = Apt::new(install).unpacked(&Cache::open()?, "busybox-static", false)?;
             workspace.run_guest_cases(&busybox, &environment)
         }
+        Work::DocTests => succeed(&mut workspace.dev(&["test", "--workspace", "--doc", "--quiet"])),
         Work::Tests(tests) => {
-            if options.length == Length::Long && release::is_needed(tests, &options.filters) {
+            let selected = runner.list(tests)?;
+            if selected.contains(release::TEST) {
                 let previous = release::previous(&workspace.root, &Cache::open()?)?;
                 environment.push(("BERTH_PREVIOUS".to_owned(), previous));
             }
-            if options.length == Length::Long && seaweedfs::is_needed(tests, &options.filters) {
+            if selected.contains(seaweedfs::TEST) {
                 let program = seaweedfs::prepare(&Cache::open()?)?;
                 environment.push((seaweedfs::VARIABLE.to_owned(), program.into()));
             }
-            runs::run(workspace, tests, options, &environment)
+            runner.run(tests, if is_long { "long" } else { "default" }, &environment)
         }
     }
 }

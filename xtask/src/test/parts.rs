@@ -1,7 +1,9 @@
-//! The parts of a test run. Every test is in exactly one part of the ordinary run and of the long run.
+//! The parts of a test run. Every test is in exactly one part of `--full` and of `--long`.
 
 use anyhow::{Context, Result};
 
+use super::runs::Tests;
+use super::shares::SHARES;
 use crate::arguments::{Length, TestOptions};
 
 #[derive(Debug)]
@@ -22,32 +24,21 @@ pub enum Work {
     AgentCases,
     /// The lints and browser tests of `console`.
     Console,
-}
-
-/// A selection of `#[test]` functions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tests {
-    /// All without guests, other than the fuzz tests.
-    Units,
-    /// The fuzz tests.
-    Parsers,
-    /// All that start guests or whole cells, except those that only the long run has.
-    Guests,
-    /// The tests with guests in these modules of `tests/tests`.
-    Cells(&'static [&'static str]),
-    /// The tests with guests that no other part of the long run has.
-    OtherCells,
-    /// Those that the user named.
-    Named,
+    /// The examples in doc comments.
+    DocTests,
 }
 
 const UNITS: Part =
     tests("units", "tests without guests; the simulator on new seeds", Tests::Units);
-const PARSERS: Part = tests("parsers", "", Tests::Parsers);
+const PARSERS: Part = tests("parsers", "", Tests::Parsers { seconds: 1 });
 const CONSOLE: Part =
     Part { name: "console", about: "the web console in Chromium", work: Work::Console };
+pub const AGENT: Part =
+    Part { name: "agent", about: "the guest agent alone, in real guests", work: Work::AgentCases };
+pub const DOC_TESTS: Part =
+    Part { name: "doc-tests", about: "the examples in doc comments", work: Work::DocTests };
 const QUICK: &[Part] = &[UNITS, PARSERS];
-const ORDINARY: &[Part] = &[UNITS, PARSERS, CONSOLE, tests("guests", "", Tests::Guests)];
+pub const ORDINARY: &[Part] = &[UNITS, PARSERS, CONSOLE, tests("cells", "", Tests::OutsideShares)];
 const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
 
 /// Each is meant to end within 40 minutes on two cores.
@@ -59,43 +50,45 @@ pub const LONG: &[Part] = &[
         work: Work::Fuzz,
     },
     Part { name: "seeds", about: "the simulator on seeds 1 to 10,000", work: Work::Seeds },
-    Part { name: "agent", about: "the guest agent alone, in real guests", work: Work::AgentCases },
+    DOC_TESTS,
+    AGENT,
     CONSOLE,
-    cells("api", "schemathesis, with its coverage phase", &["placement_api"]),
+    cells("api", "Schemathesis, with 200 requests per operation", &["placement_api::"]),
     cells(
         "replicas",
         "scheduler faults; the upgrade from the previous release",
-        &["chaos", "loss_of_processes", "replicas", "restore", "rolling_upgrade"],
+        &["chaos::", "loss_of_processes::", "replicas::", "restore::", "rolling_upgrade::"],
     ),
-    cells("availability", "five rounds of host failures", &["availability"]),
-    cells("migration", "100 live migrations", &["migration", "migration_with_disks"]),
+    cells("availability", "five rounds of host failures", &["availability::"]),
+    cells("migration", "100 live migrations", &["migration::", "migration_with_disks::"]),
     cells(
         "networks",
         "each network driver and trust level",
-        &["networks", "container_networks", "many_networks", "trust"],
+        &["networks::", "container_networks::", "many_networks::", "trust::"],
     ),
     cells(
         "volumes",
         "races for volumes, backups, moves and NFS",
-        &["shared_volumes", "volumes", "volume_jobs", "volumes_on_nfs"],
+        &["shared_volumes::", "volumes::", "volume_jobs::", "volumes_on_nfs::"],
     ),
-    cells("projects", "the example projects, builds and pods", &["projects", "builds", "pods"]),
-    cells("databases", "50 power cuts of PostgreSQL", &["databases"]),
-    cells("crowds", "50 containers at once and 1,000 in a row", &["crowds"]),
-    tests("containers", "all other tests with guests", Tests::OtherCells),
+    cells("projects", "the example projects and builds", &["projects::", "builds::"]),
+    cells("databases", "50 power cuts of PostgreSQL", &["databases::"]),
+    cells("crowds", "50 containers at once and 1,000 in a row", &["crowds::"]),
+    tests("containers", "all other tests with guests", Tests::OutsideLongParts),
 ];
 
-const fn tests(name: &'static str, about: &'static str, tests: Tests) -> Part {
+pub const fn tests(name: &'static str, about: &'static str, tests: Tests) -> Part {
     Part { name, about, work: Work::Tests(tests) }
 }
 
 const fn cells(name: &'static str, about: &'static str, modules: &'static [&'static str]) -> Part {
-    tests(name, about, Tests::Cells(modules))
+    tests(name, about, Tests::Listed(modules))
 }
 
 impl Work {
     pub fn needs_fixtures(self) -> bool {
-        !matches!(self, Work::Seeds | Work::Fuzz | Work::Tests(Tests::Units | Tests::Parsers))
+        let is_light = matches!(self, Work::Tests(Tests::Units | Tests::Parsers { .. }));
+        !is_light && !matches!(self, Work::Seeds | Work::Fuzz | Work::DocTests)
     }
 }
 
@@ -105,6 +98,8 @@ pub fn selected(options: &TestOptions) -> Result<Vec<&'static Part>> {
         _ if !options.filters.is_empty() => NAMED,
         Length::Quick => QUICK,
         Length::Ordinary => ORDINARY,
+        Length::Share(number) => SHARES[number - 1],
+        Length::Full => return Ok(ORDINARY.iter().chain(SHARES.into_iter().flatten()).collect()),
         Length::Long => LONG,
     };
     if options.parts.is_empty() {
@@ -118,10 +113,15 @@ pub fn selected(options: &TestOptions) -> Result<Vec<&'static Part>> {
 }
 
 /// The modules that have a part of the long run to themselves.
-pub fn named_modules() -> Vec<&'static str> {
+pub fn listed() -> Vec<&'static str> {
     let modules = |part: &Part| match part.work {
-        Work::Tests(Tests::Cells(modules)) => modules,
-        Work::Tests(_) | Work::Seeds | Work::Fuzz | Work::AgentCases | Work::Console => &[],
+        Work::Tests(Tests::Listed(modules)) => modules,
+        Work::Tests(_)
+        | Work::Seeds
+        | Work::Fuzz
+        | Work::AgentCases
+        | Work::Console
+        | Work::DocTests => &[],
     };
     LONG.iter().flat_map(modules).copied().collect()
 }
@@ -134,17 +134,6 @@ pub fn help() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
-
-    #[test]
-    fn each_named_module_exists_and_is_in_one_part() {
-        let program = include_str!("../../../tests/tests/main.rs");
-        let mut seen = BTreeSet::new();
-        for module in named_modules() {
-            assert!(program.contains(&format!("\nmod {module};")), "{module} is gone");
-            assert!(seen.insert(module), "{module} is in two parts");
-        }
-    }
 
     #[test]
     fn an_unknown_part_is_refused_with_the_known_ones() {

@@ -1,33 +1,26 @@
-//! Runs a selection of tests: with cargo-nextest where it is installed, else with `cargo test`.
+//! Selects tests, and lists or runs them with cargo-nextest.
 //!
-//! Tests with guests never run beside the others, some of which have timeouts of a second.
+//! Tests with cells never run beside the others, some of which have timeouts of a second.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, Result};
+use serde_json::Value;
 
-use super::Environment;
-use super::parts::{self, Tests};
-use crate::arguments::{Length, TestOptions};
-use crate::cargo::Workspace;
-use crate::process::{self, capture, succeed};
+use super::{Environment, parts, shares};
+use crate::cache::Cache;
+use crate::cargo::{Profile, Workspace};
+use crate::process::{capture, command, succeed};
+use crate::{nextest, seaweedfs};
 
-/// Modules of `tests/tests` that start no guests and need no fixtures.
-const LIGHT_MODULES: [&str; 3] = ["tidy", "manual", "released_names"];
-/// Tests of `tests/tests` that keep a core busy for minutes. The ordinary run has no time for them.
-const LONG_ONLY: [&str; 11] = [
-    "builds::builds_use_the_endpoints_images_registries_and_quota",
-    "container_networks::with_the_kernel_no_process_is_needed_for_them",
-    "many_networks::a_thousand_networks_come_and_go",
-    "networks::hosts_with_different_drivers_share_networks",
-    "pods::containers_in_a_pod_share_a_network_and_a_directory_through_a_migration",
-    "trust::the_kernel_holds_trust_levels_as_well",
-    "volume_jobs::a_database_is_backed_up_while_it_works",
-    "databases::no_commit_that_was_told_is_lost",
-    "bench::a_bench_of_storage_leaves_no_container_and_no_volume",
-    "programs::languages_pass_their_own_tests",
-    "programs::servers_withstand_their_benchmarks",
-];
-/// Test programs of the node that need the guest's kernel.
-const NODE_GUESTS: [&str; 2] = ["real_guest", "power_cut"];
+/// The test program of `tests/tests`.
+const END_TO_END: &str = "berth-tests::whole";
+/// Its modules that need no fixtures.
+const LIGHT_MODULES: [&str; 3] = ["tidy::", "manual::", "released_names::"];
+/// Tests of the node that need fixtures.
+const NODE_TESTS: [&str; 3] = ["berth-node::power_cut", "berth-node::real_guest", seaweedfs::TEST];
 /// Each cell has a dozen processes and its guests.
 const CELLS_MAX: usize = 4;
 /// These tests spend two thirds of their time waiting for elections, leases and timeouts.
@@ -35,164 +28,150 @@ const UNIT_TESTS_PER_CPU: usize = 3;
 /// A fuzz test runs for a fixed time, whatever else runs.
 const FUZZ_TESTS_PER_CPU: usize = 4;
 
-pub fn run(
-    workspace: &Workspace,
-    tests: Tests,
-    options: &TestOptions,
-    environment: &Environment,
-) -> Result<()> {
-    let mut commands = Vec::new();
-    if process::find("cargo-nextest").is_some() {
-        let mut nextest = workspace.dev(&["nextest", "run"]);
-        nextest.args(nextest_arguments(tests, options));
-        commands.push(nextest);
-    } else {
-        for arguments in cargo_test_arguments(tests, &options.filters, || cell_tests(workspace))? {
-            let mut cargo = workspace.dev(&["test", "--no-fail-fast"]);
-            cargo.args(arguments);
-            commands.push(cargo);
+/// A selection of `#[test]` functions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tests {
+    /// All that need no fixtures, other than the fuzz tests.
+    Units,
+    /// The fuzz tests, each for this long.
+    Parsers { seconds: u32 },
+    /// All that need fixtures and are in no share.
+    OutsideShares,
+    /// All that need fixtures and are in no other part of the long run.
+    OutsideLongParts,
+    /// Each entry is the start of test names in `tests/tests`. An entry that starts with `berth-`
+    /// is another test program, and after a space the name of one test in it.
+    Listed(&'static [&'static str]),
+    /// All that match the user's filters.
+    Named,
+}
+
+impl Tests {
+    fn filterset(self) -> String {
+        let (light, node) = (filterset_of(&LIGHT_MODULES), filterset_of(&NODE_TESTS));
+        let heavy = format!("({node} | (binary_id({END_TO_END}) - {light}))");
+        let parsers = "(binary(parsers) | test(/(^|::)parsers::/) | package(berth-fuzz))";
+        match self {
+            Tests::Units => format!("not ({parsers} | {heavy})"),
+            Tests::Parsers { .. } => format!("{parsers} - {heavy}"),
+            Tests::OutsideShares => format!("{heavy} - {}", filterset_of(&shares::listed())),
+            Tests::OutsideLongParts => format!("{heavy} - {}", filterset_of(&parts::listed())),
+            Tests::Listed(entries) => filterset_of(entries),
+            Tests::Named => "all()".to_owned(),
         }
     }
-    if tests == Tests::Units && options.length == Length::Long {
-        commands.push(workspace.dev(&["test", "--workspace", "--doc", "--quiet"]));
+
+    fn threads(self) -> usize {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        match self {
+            Tests::Units => cpus * UNIT_TESTS_PER_CPU,
+            Tests::Parsers { .. } => cpus * FUZZ_TESTS_PER_CPU,
+            Tests::OutsideShares | Tests::OutsideLongParts | Tests::Listed(_) | Tests::Named => {
+                CELLS_MAX.min(cpus + 1)
+            }
+        }
     }
-    let mut outcome = Ok(());
-    for mut command in commands {
-        command.envs(environment.iter().map(|(name, value)| (name, value)));
-        outcome = outcome.and(succeed(&mut command));
+}
+
+fn filterset_of(entries: &[&str]) -> String {
+    let terms = entries.iter().map(|entry| match entry.split_once(' ') {
+        Some((program, test)) => format!("(binary_id({program}) & test(={test}))"),
+        None if entry.starts_with("berth-") => format!("binary_id({entry})"),
+        None => format!("(binary_id({END_TO_END}) & test(/^{entry}/))"),
+    });
+    format!("({})", terms.collect::<Vec<_>>().join(" | "))
+}
+
+pub struct Runner<'a> {
+    workspace: &'a Workspace,
+    nextest: PathBuf,
+    /// Substrings of test names; none means all.
+    filters: &'a [String],
+}
+
+impl<'a> Runner<'a> {
+    pub fn new(workspace: &'a Workspace, filters: &'a [String]) -> Result<Runner<'a>> {
+        Ok(Runner { workspace, nextest: nextest::prepare(workspace, &Cache::open()?)?, filters })
     }
-    outcome
-}
 
-fn nextest_arguments(tests: Tests, options: &TestOptions) -> Vec<String> {
-    let modules = |modules: &[&str]| {
-        format!("(binary_id(berth-tests::whole) & test(/^({})::/))", modules.join("|"))
-    };
-    let node = NODE_GUESTS.map(|program| format!("binary_id(berth-node::{program})")).join(" | ");
-    let guests =
-        format!("({node} | (binary_id(berth-tests::whole) - {}))", modules(&LIGHT_MODULES));
-    let parsers =
-        format!("((binary(parsers) | test(/(^|::)parsers::/) | package(berth-fuzz)) - {guests})");
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    let cells = CELLS_MAX.min(cpus + 1);
-    let (filter, threads) = match tests {
-        Tests::Units => (format!("not ({parsers} | {guests})"), cpus * UNIT_TESTS_PER_CPU),
-        Tests::Parsers => (parsers, cpus * FUZZ_TESTS_PER_CPU),
-        Tests::Guests => (format!("{guests} - test(/^({})$/)", LONG_ONLY.join("|")), cells),
-        Tests::Cells(names) => (modules(names), cells),
-        Tests::OtherCells => (format!("{guests} - {}", modules(&parts::named_modules())), cells),
-        Tests::Named => ("all()".to_owned(), cells),
-    };
-    let profile = if options.length == Length::Long { "long" } else { "default" };
-    let mut arguments = words(&format!("--workspace --tests --profile={profile} -j{threads}"));
-    arguments.extend(["-E".to_owned(), filter]);
-    arguments.extend(options.filters.iter().cloned());
-    arguments
-}
-
-/// The arguments of each `cargo test`. `cell_tests` lists the tests of `tests/tests`, which are selected by
-/// their whole names: a filter would also match the end of another module's name.
-fn cargo_test_arguments(
-    tests: Tests,
-    filters: &[String],
-    cell_tests: impl FnOnce() -> Result<Vec<String>>,
-) -> Result<Vec<Vec<String>>> {
-    let crates = "--workspace --exclude=berth-tests";
-    let node = NODE_GUESTS.map(|program| format!("--test={program}")).join(" ");
-    let lines = match tests {
-        // `cargo test` cannot leave the fuzz tests out by program, so they run here.
-        Tests::Units => vec![
-            "--workspace --lib --bins --".to_owned(),
-            format!("{crates} --test=golden --test=http --test=parsers --test=whole --"),
-        ],
-        Tests::Guests | Tests::OtherCells => vec![format!("{crates} {node} -- --test-threads=2")],
-        Tests::Named => vec![format!("{crates} --tests --")],
-        Tests::Cells(_) => Vec::new(),
-        Tests::Parsers => return Ok(Vec::new()),
-    };
-    let mut runs: Vec<_> = lines.iter().map(|line| [&words(line), filters].concat()).collect();
-    let named = parts::named_modules();
-    let is_selected = |name: &String| {
-        let module = name.split("::").next().unwrap_or_default();
-        let is_light = LIGHT_MODULES.contains(&module);
-        let in_part = match tests {
-            Tests::Units => is_light,
-            Tests::Parsers => false,
-            Tests::Guests => !is_light && !LONG_ONLY.contains(&name.as_str()),
-            Tests::Cells(modules) => modules.contains(&module),
-            Tests::OtherCells => !is_light && !named.contains(&module),
-            Tests::Named => true,
-        };
-        in_part && (filters.is_empty() || filters.iter().any(|filter| name.contains(filter)))
-    };
-    let names: Vec<String> = cell_tests()?.into_iter().filter(is_selected).collect();
-    if !names.is_empty() {
-        runs.push([words(&format!("{WHOLE} -- --test-threads=1 --exact")), names].concat());
+    pub fn run(&self, tests: Tests, profile: &str, environment: &Environment) -> Result<()> {
+        let mut nextest = self.command("run", tests);
+        nextest.args([format!("--profile={profile}"), format!("-j{}", tests.threads())]);
+        nextest.envs(environment.iter().map(|(name, value)| (name, value)));
+        if let Tests::Parsers { seconds } = tests {
+            nextest.env("BERTH_FUZZ", seconds.to_string());
+        }
+        succeed(nextest.stdout(std::io::stderr()))
     }
-    Ok(runs)
-}
 
-/// Selects the program of `tests/tests`.
-const WHOLE: &str = "--package=berth --package=berth-tests --test=whole";
+    /// Each test as its program and its name, with a space between them.
+    pub fn list(&self, tests: Tests) -> Result<BTreeSet<String>> {
+        let mut nextest = self.command("list", tests);
+        let listing = capture(nextest.args(["--cargo-quiet", "--message-format=json"]))?;
+        let listing: Value = serde_json::from_str(&listing)?;
+        let mut names = BTreeSet::new();
+        for (program, suite) in
+            listing["rust-suites"].as_object().context("nextest lists no tests")?
+        {
+            for (name, test) in suite["testcases"].as_object().into_iter().flatten() {
+                if test["filter-match"]["status"] == "matches" {
+                    names.insert(format!("{program} {name}"));
+                }
+            }
+        }
+        Ok(names)
+    }
 
-fn cell_tests(workspace: &Workspace) -> Result<Vec<String>> {
-    let mut cargo = workspace.dev(&["test", "--quiet"]);
-    cargo.args(words(WHOLE)).args(["--", "--list"]).stdout(std::process::Stdio::piped());
-    let list = capture(&mut cargo).context("cannot list the tests")?;
-    Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
-}
-
-fn words(line: &str) -> Vec<String> {
-    line.split(' ').map(str::to_owned).collect()
+    fn command(&self, verb: &str, tests: Tests) -> Command {
+        let mut nextest = command(&self.nextest);
+        nextest.args(["nextest", verb, "--workspace", "--tests"]).args(Profile::Dev.flags());
+        nextest.args(["-E", &tests.filterset()]).args(self.filters);
+        nextest.current_dir(&self.workspace.root);
+        nextest
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test::parts::{LONG, Work};
+    use crate::release;
+    use crate::test::parts::{LONG, ORDINARY, Part, Work};
+    use crate::test::shares::SHARES;
 
-    const CELL_TESTS: [&str; 4] = ["tidy::a", "networks::b", "many_networks::c", "engine::d"];
-
-    fn without_nextest(tests: Tests, filters: &[&str]) -> Vec<String> {
-        let filters: Vec<String> = filters.iter().map(|filter| (*filter).to_owned()).collect();
-        let listed = || Ok(CELL_TESTS.map(str::to_owned).into());
-        cargo_test_arguments(tests, &filters, listed).unwrap().concat()
-    }
-
-    #[test]
-    fn without_nextest_each_test_with_a_cell_runs_once() {
-        let long = LONG.iter().filter_map(|part| match part.work {
-            Work::Tests(tests) => Some(tests),
-            Work::Seeds | Work::Fuzz | Work::AgentCases | Work::Console => None,
-        });
-        for parts in [long.collect(), vec![Tests::Units, Tests::Parsers, Tests::Guests]] {
-            let all: Vec<_> = parts.iter().flat_map(|tests| without_nextest(*tests, &[])).collect();
-            for name in CELL_TESTS.into_iter().chain(["--test=real_guest"]) {
-                assert_eq!(all.iter().filter(|word| *word == name).count(), 1, "{name}: {all:?}");
+    /// These parts must run each of the `missing` tests, and no test twice.
+    fn assert_each_runs_once<'a>(
+        runner: &Runner<'_>,
+        mut missing: BTreeSet<String>,
+        parts: impl Iterator<Item = &'a Part>,
+    ) {
+        for part in parts {
+            let tests = match part.work {
+                Work::Tests(tests) => tests,
+                Work::Fuzz => Tests::Parsers { seconds: 0 },
+                Work::Seeds | Work::AgentCases | Work::Console | Work::DocTests => continue,
+            };
+            for test in runner.list(tests).unwrap() {
+                assert!(missing.remove(&test), "{test} runs again in the part {}", part.name);
             }
         }
+        assert!(missing.is_empty(), "these never run: {missing:?}");
     }
 
     #[test]
-    fn without_nextest_a_name_selects_the_tests_that_contain_it() {
-        let words = without_nextest(Tests::Named, &["networks"]);
-        let chosen: Vec<_> = words.iter().filter(|word| word.contains("::")).collect();
-        assert_eq!(chosen, ["networks::b", "many_networks::c"]);
-    }
+    fn every_test_is_in_the_ordinary_run_or_in_one_share_and_in_one_long_part() {
+        let workspace = Workspace::find().unwrap();
+        let runner = Runner::new(&workspace, &[]).unwrap();
+        let all = runner.list(Tests::Named).unwrap();
+        // One share repeats the fuzz tests for longer.
+        let is_new = |part: &&Part| !matches!(part.work, Work::Tests(Tests::Parsers { .. }));
+        let shares = SHARES.into_iter().flatten().filter(is_new);
+        assert_each_runs_once(&runner, all.clone(), ORDINARY.iter().chain(shares));
+        assert_each_runs_once(&runner, all.clone(), LONG.iter());
 
-    /// `cargo test` is told each test program by name.
-    #[test]
-    fn without_nextest_no_test_program_is_left_out() {
-        let mut cargo = process::command("cargo");
-        cargo.args(["metadata", "--no-deps", "--format-version=1"]);
-        let metadata: serde_json::Value =
-            serde_json::from_str(&capture(&mut cargo).unwrap()).unwrap();
-        let words = [Tests::Units, Tests::Guests].map(|tests| without_nextest(tests, &[])).concat();
-        let packages = metadata["packages"].as_array().unwrap();
-        let targets = packages.iter().flat_map(|package| package["targets"].as_array().unwrap());
-        for target in targets.filter(|target| target["kind"][0] == "test") {
-            let name = target["name"].as_str().unwrap();
-            assert!(words.contains(&format!("--test={name}")), "{name} is not run");
+        for entry in [shares::listed(), parts::listed(), vec![release::TEST]].concat() {
+            let starts = [entry.to_owned(), format!("{END_TO_END} {entry}")];
+            let matches = |test: &String| starts.iter().any(|start| test.starts_with(start));
+            assert!(all.iter().any(matches), "`{entry}` matches no test");
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The life of backups on an S3 server: SeaweedFS if `SEAWEEDFS` names its program, as
-//! `cargo xtask test --long` does, else the stand-in.
+//! The life of backups on an S3 server: a mock, and SeaweedFS.
 
 use super::*;
 use crate::volumes::backups::s3::{Bucket, Settings};
@@ -72,14 +71,14 @@ async fn stored_chunks(bucket: &Bucket) -> Vec<Path> {
 }
 
 #[actix_rt::test]
-async fn backups_are_made_verified_repaired_and_deleted_on_an_s3_server() {
-    if let Some(program) = std::env::var_os("SEAWEEDFS") {
-        let server = SeaweedFs::start(program).await;
-        check(&server.address).await;
-    } else {
-        assert!(std::env::var_os("BERTH_LONG").is_none(), "a long run needs SEAWEEDFS");
-        check(&StandIn::start().await.address).await;
-    }
+async fn backups_are_made_verified_repaired_and_deleted_on_a_mock_s3_server() {
+    check(&StandIn::start().await.address).await;
+}
+
+#[actix_rt::test]
+async fn backups_are_made_verified_repaired_and_deleted_on_seaweedfs() {
+    let program = std::env::var_os("SEAWEEDFS").expect("`cargo xtask test seaweedfs` sets it");
+    check(&SeaweedFs::start(program).await.address).await;
 }
 
 async fn check(address: &str) {

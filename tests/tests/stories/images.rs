@@ -2,22 +2,17 @@
 //! named, made of containers, and removed.
 
 use berth_tests::cell::Cell;
-use berth_tests::claims::{Claims, claim, independently};
+use berth_tests::claims::{claim, independently};
 use berth_tests::docker::Docker;
 use berth_tests::registry::Registry;
 
-#[test]
-fn images_come_go_and_change_as_with_docker_engine() {
-    let _claims = Claims::begin();
-    let small = ["--hosts", "1", "--replicas", "1", "--insecure-registry", "10.83.0.0/16"];
-    let cell = Cell::up_with("im", 17200, &small);
+pub fn story(cell: &Cell) {
     let docker = cell.docker(1);
-    docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
-    let registry = Registry::start(&cell, 5000);
+    let registry = Registry::start(cell, 5000);
 
     independently(|| they_have_names(&docker));
     independently(|| they_go_to_a_registry_and_come_back(&docker, &registry));
-    independently(|| they_are_saved_and_loaded(&docker, &cell));
+    independently(|| they_are_saved_and_loaded(&docker, cell));
     independently(|| they_are_made_of_containers(&docker));
     independently(|| they_are_removed(&docker, &registry));
 }

@@ -3,15 +3,12 @@
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
-use berth_tests::claims::{Claims, claim};
+use berth_tests::claims::claim;
 use berth_tests::{command_line, from_environment, wait};
 
-#[test]
-fn containers_in_a_pod_share_a_network_and_a_directory_through_a_migration() {
-    let _claims = Claims::begin();
-    let cell = Cell::up_with("pd", 25500, &["--replicas", "1", "--hosts", "2"]);
+pub fn story(cell: &Cell) {
     let docker = cell.docker(1);
-    docker.load(&["busybox", "dockerd"]);
+    docker.load(&["dockerd"]);
     let run = |program: &str, line: &str| docker.run_in(cell.state.path(), program, line);
     let berth = |line: &str| run(&from_environment("BERTH_BIN"), line);
     let in_pod = |line: &str| run("docker", &format!("--context shop {line}")).expect_success(line);
@@ -26,7 +23,7 @@ fn containers_in_a_pod_share_a_network_and_a_directory_through_a_migration() {
         let refused = docker.run(&["create", option, "busybox"]);
         assert!(refused.stderr.contains("berth pod create"), "{refused:?}");
     }
-    command_line::ok(&cell, 1, &["endpoint", "set", "default", "--privileged", "true"]);
+    command_line::ok(cell, 1, &["endpoint", "set", "default", "--privileged", "true"]);
     berth(create).expect_success(create);
 
     claim("its engine needs TLS");
@@ -43,9 +40,9 @@ fn containers_in_a_pod_share_a_network_and_a_directory_through_a_migration() {
 
     claim("the pod migrates live");
     let started = in_pod("inspect -f {{.State.StartedAt}} web");
-    let away = if command_line::host_of(&cell, "shop") == "h1" { "h2" } else { "h1" };
-    command_line::ok(&cell, 1, &["migrate", "shop", "--to", away]);
-    assert_eq!(command_line::host_of(&cell, "shop"), away);
+    let away = if command_line::host_of(cell, "shop") == "h1" { "h2" } else { "h1" };
+    command_line::ok(cell, 1, &["migrate", "shop", "--to", away]);
+    assert_eq!(command_line::host_of(cell, "shop"), away);
     assert_eq!(in_pod("exec side wget -qO- http://127.0.0.1/page"), page);
     assert_eq!(in_pod("inspect -f {{.State.StartedAt}} web"), started);
 

@@ -4,17 +4,13 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use berth_tests::cell::{Cell, few_starts};
-use berth_tests::claims::{Claims, claim, independently};
+use berth_tests::cell::Cell;
+use berth_tests::claims::{claim, independently};
 use berth_tests::docker::{Docker, finish};
 use berth_tests::wait;
 
-#[test]
-fn a_running_container_can_be_worked_with() {
-    let _claims = Claims::begin();
-    let cell = Cell::up_with("in", 17300, few_starts());
+pub fn story(cell: &Cell) {
     let docker = cell.docker(1);
-    docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     let script = "trap 'exit 3' TERM; while :; do sleep 1; done";
     docker.ok(&["run", "-d", "--name", "box", "-e", "A=1", "busybox", "sh", "-c", script]);
 

@@ -4,21 +4,17 @@
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
-use berth_tests::claims::{Claims, claim, independently};
+use berth_tests::claims::{claim, independently};
 use berth_tests::docker::Docker;
 use berth_tests::wait;
 
-#[test]
-fn a_container_gets_what_it_asks_for() {
-    let _claims = Claims::begin();
-    let cell = Cell::up("eng", 23000);
+pub fn story(cell: &Cell) {
     let docker = cell.docker(1);
-    docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     independently(|| the_kernel_obeys(&docker));
     independently(|| an_init_reaps(&docker));
     independently(|| health_is_checked(&docker));
     independently(|| what_runs_is_updated(&docker));
-    independently(|| policies_hold(&docker, &cell));
+    independently(|| policies_hold(&docker, cell));
     independently(|| files_of_stopped_ones_are_there(&docker));
 }
 

@@ -1,0 +1,100 @@
+//! Divides what `--full` adds to the ordinary run into shares, so that each CI run can take one.
+//!
+//! A test that no share names is in the ordinary run. Keep each share within 15 minutes on two cores.
+
+use anyhow::{Context, Result};
+
+use super::parts::{AGENT, DOC_TESTS, Part, tests};
+use super::runs::Tests;
+use crate::cargo::Workspace;
+use crate::process::{capture, command};
+use crate::seaweedfs;
+
+pub const SHARES: [&[Part]; 4] = [
+    &[tests("storage", "", Tests::Listed(STORAGE))],
+    &[tests("fleet", "", Tests::Listed(FLEET))],
+    &[
+        tests("workloads", "", Tests::Listed(WORKLOADS)),
+        tests("parsers, 10 s each", "", Tests::Parsers { seconds: 10 }),
+    ],
+    &[tests("interfaces", "", Tests::Listed(INTERFACES)), AGENT, DOC_TESTS],
+];
+
+const STORAGE: &[&str] = &[
+    "bench::a_bench_of_storage",
+    "databases::",
+    "durability::",
+    "file_laws::",
+    "full_disk::",
+    "migration_with_disks::",
+    "released_state::a_cell_goes_on",
+    "shared_volumes::",
+    "volume_jobs::",
+    "volumes::a_volume_is_adopted",
+    "volumes::what_is_on_a_volume",
+    "volumes_on_nfs::",
+];
+
+const FLEET: &[&str] = &[
+    "availability::",
+    "bench::a_bench_of_networks",
+    "container_networks::",
+    "loss_of_processes::",
+    "many_networks::",
+    "metrics::prometheus_discovers",
+    "migration::",
+    "networks::",
+    "placement::",
+    "restore::",
+    "tenants::",
+    "trust::",
+];
+
+const WORKLOADS: &[&str] = &[
+    "builds::",
+    "compose::",
+    "crowds::",
+    "first_light::",
+    "guest_environment::",
+    "out_of_memory::",
+    "programs::",
+    "projects::",
+    "refusals::",
+    "soak::",
+];
+
+const INTERFACES: &[&str] = &[
+    "berth-node::power_cut",
+    "berth-node::real_guest",
+    "placement_api::each_bound",
+    "rolling_upgrade::",
+    seaweedfs::TEST,
+];
+
+/// The tests of all shares, as [`Tests::Listed`] names them.
+pub fn listed() -> Vec<&'static str> {
+    [STORAGE, FLEET, WORKLOADS, INTERFACES].concat()
+}
+
+/// The number of the share for the commit that is checked out, from 1.
+pub fn of_head(workspace: &Workspace) -> Result<usize> {
+    let mut git = command("git");
+    let commit = capture(git.args(["rev-parse", "HEAD"]).current_dir(&workspace.root))?;
+    of_commit(&commit).with_context(|| format!("`{commit}` is not a commit hash"))
+}
+
+fn of_commit(hash: &str) -> Option<usize> {
+    Some(usize::from_str_radix(hash.get(..4)?, 16).ok()? % SHARES.len() + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commits_select_each_share_in_turn() {
+        let shares = ["0000f", "0001f", "abcef", "fffff", "0004f"].map(of_commit);
+        assert_eq!(shares, [1, 2, 3, 4, 1].map(Some));
+        assert_eq!(of_commit("HEAD"), None);
+    }
+}
