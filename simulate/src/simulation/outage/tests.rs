@@ -39,6 +39,13 @@ fn cells_come_through_every_outage() {
 }
 
 #[test]
+fn seeds_with_rare_moves_under_a_violated_rule_pass() {
+    for seed in [353_482_618, 653_684_300] {
+        assert_eq!(simulate(seed, None).report.reason, None);
+    }
+}
+
+#[test]
 fn one_seed_is_one_storm_of_outages_to_the_last_byte() {
     let told = |seed| {
         let paper = Paper::default();

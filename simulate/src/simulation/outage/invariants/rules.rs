@@ -15,10 +15,13 @@ pub fn check(step: &Step<'_>) -> Option<String> {
         let late = Some(fixture::late_rule())
             .filter(|late| step.before.rules().any(|rule| rule.id == late.id));
         let mut rules = fixture::rules().into_iter().chain(late);
-        let source = source_of(step, vm);
         let rule = rules.find(|rule| {
-            let tolerated = source.map_or(0, |from| violations(step, &rule.spec, vm, from));
-            violations(step, &rule.spec, vm, host) > tolerated
+            let limit = tolerated(step, &rule.spec, vm);
+            // Members of one move are judged in turn, and those that may violate the rule more come later.
+            let is_later = |other: &ContainerVm| {
+                chosen(step, other).is_some() && tolerated(step, &rule.spec, other) > limit
+            };
+            violations(step, &rule.spec, vm, host, &is_later) > limit
         })?;
         Some(format!("{} was placed on {host} against the rule {}", vm.name, rule.name))
     })
@@ -41,6 +44,13 @@ pub fn source_of(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     step.after.migration_of(vm.id).map(|migration| migration.from)
 }
 
+/// The violations of a migrating container VM at its source, apart from members that are leaving.
+fn tolerated(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm) -> usize {
+    source_of(step, vm).map_or(0, |from| {
+        violations(step, rule, vm, from, &|other| source_of(step, other) == Some(from))
+    })
+}
+
 fn places(step: &Step<'_>, vm: &ContainerVm) -> Vec<HostId> {
     let ends = [
         vm.state.charged().map(|(host, _)| host),
@@ -49,8 +59,15 @@ fn places(step: &Step<'_>, vm: &ContainerVm) -> Vec<HostId> {
     chosen(step, vm).map_or_else(|| ends.into_iter().flatten().collect(), |host| vec![host])
 }
 
-/// Covers only the kinds of rules that this simulation creates.
-fn violations(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm, host: HostId) -> usize {
+/// Covers only the kinds of rules that this simulation creates. Rules that separate their members do not
+/// count the `ignored` ones.
+fn violations(
+    step: &Step<'_>,
+    rule: &RuleSpec,
+    vm: &ContainerVm,
+    host: HostId,
+    ignored: &dyn Fn(&ContainerVm) -> bool,
+) -> usize {
     if rule.strength != Strength::Required || !rule.selector.matches(vm.labels()) {
         return 0;
     }
@@ -64,7 +81,8 @@ fn violations(step: &Step<'_>, rule: &RuleSpec, vm: &ContainerVm, host: HostId) 
     let others = step
         .after
         .containers_of(ENDPOINT)
-        .filter(|other| other.id != vm.id && rule.selector.matches(other.labels()));
+        .filter(|other| other.id != vm.id && rule.selector.matches(other.labels()))
+        .filter(|other| matches!(rule.kind, RuleKind::Together { .. }) || !ignored(other));
     let others: Vec<_> =
         others.map(|other| places(step, other)).filter(|places| !places.is_empty()).collect();
     let near = others.iter().filter(|places| places.iter().any(is_near)).count();
