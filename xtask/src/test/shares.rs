@@ -1,6 +1,6 @@
 //! Divides what `--full` adds to the ordinary run into shares, so that each CI run can take one.
 //!
-//! A test that no share names is in the ordinary run. Keep each share within 15 minutes on two cores.
+//! A test that no share names is in the ordinary run. Keep each share within 20 minutes on two cores.
 
 use anyhow::{Context, Result};
 
@@ -17,7 +17,7 @@ pub const SHARES: [&[Part]; 4] = [
         tests("workloads", "", Tests::Listed(WORKLOADS)),
         tests("parsers, 10 s each", "", Tests::Parsers { seconds: 10 }),
     ],
-    &[tests("interfaces", "", Tests::Listed(INTERFACES)), AGENT, DOC_TESTS],
+    &[DOC_TESTS, AGENT, tests("interfaces", "", Tests::Listed(INTERFACES))],
 ];
 
 const STORAGE: &[&str] = &[
