@@ -81,12 +81,17 @@ fn decide_on_reservation(
         true => ask.wish(&remaining).already_allocated(),
         false => ask.wish(&matched),
     };
-    freed.admit(host, &AdmissionRequest { numa: Some(held.place.numa), ..request }).ok()?;
+    let admits = |numa: &NumaNodes| {
+        freed.admit(host, &AdmissionRequest { numa: Some(*numa), ..request }).is_ok()
+    };
+    // A lower overcommit can leave the reserved NUMA nodes too full, while others have room.
+    let numa =
+        [held.place.numa].into_iter().chain(freed.choose_numa(host, ask.demand)).find(admits)?;
     let delta = match ask.delta {
         Delta::Placed(id) | Delta::New(id) => Some(id),
         Delta::Anywhere => held.place.delta,
     };
-    Some(Placement { delta, ..held.place.clone() })
+    Some(Placement { numa, delta, ..held.place.clone() })
 }
 
 /// The best datastore for the delta of one that is to be created. With a reservation, the reserved

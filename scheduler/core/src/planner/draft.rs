@@ -70,7 +70,12 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
                 })
         }
         Decision::Host { host, .. } | Decision::Bound { host, .. } => held.is_some_and(|it| {
-            it.place.host != *host || has_other_rules(it) || !fleet.is_takeover(it, &vm.spec.demand)
+            let has_other_nodes =
+                matches!(decision, Decision::Bound { numa, .. } if *numa != it.place.numa);
+            it.place.host != *host
+                || has_other_nodes
+                || has_other_rules(it)
+                || !fleet.is_takeover(it, &vm.spec.demand)
         }),
         Decision::Displace { victims, .. } => {
             victims.iter().any(|victim| matches!(victim, Victim::Reservation(_)))
