@@ -52,7 +52,7 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
             workspace.build_berth(Profile::Release)
         })?,
         assets::prepare(&mut steps, &workspace, &cache, &apt, false)?,
-        steps.step("images", advice, || images::prepare(&cache, &apt))?,
+        steps.step("images", advice, || images::prepare(&cache, &apt, images::ImageSet::All))?,
         busybox.into_iter().find(|file| file.exists()).context("busybox-static lacks busybox")?,
     ];
     let mut bench = command("unshare");

@@ -77,7 +77,10 @@ fn run(command: Command) -> Result<()> {
         Command::Images { install } => {
             let apt = Apt::new(install);
             apt.ensure(&tools::to_make_images())?;
-            println!("{}", images::prepare(&Cache::open()?, &apt)?.display());
+            println!(
+                "{}",
+                images::prepare(&Cache::open()?, &apt, images::ImageSet::All)?.display()
+            );
         }
     }
     Ok(())

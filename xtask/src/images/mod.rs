@@ -38,18 +38,39 @@ const SOURCES: [&str; 7] = [
     include_str!("tree.rs"),
 ];
 
-/// Makes the images where they are not there yet, and returns their directory.
-pub fn prepare(cache: &Cache, apt: &Apt) -> Result<PathBuf> {
-    make(cache, apt, "images", &RECIPES.iter().collect::<Vec<_>>())
+/// Which images to build. Each set contains the sets before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ImageSet {
+    /// It takes a second.
+    Busybox,
+    /// What the ordinary tests load. It needs one Debian file system of the nine.
+    Basic,
+    All,
 }
 
-/// Makes the busybox image alone, which takes a second, and returns its archive.
+impl ImageSet {
+    fn of(recipe: &Recipe) -> ImageSet {
+        match recipe.name {
+            "busybox" => ImageSet::Busybox,
+            "hello-world" | "dockerd" => ImageSet::Basic,
+            _ => ImageSet::All,
+        }
+    }
+}
+
+/// Returns the archive of the busybox image.
 pub fn prepare_busybox(cache: &Cache, apt: &Apt) -> Result<PathBuf> {
-    let recipes: Vec<_> = RECIPES.iter().filter(|recipe| recipe.name == "busybox").collect();
-    Ok(make(cache, apt, "busybox", &recipes)?.join("busybox.tar"))
+    Ok(prepare(cache, apt, ImageSet::Busybox)?.join("busybox.tar"))
 }
 
-fn make(cache: &Cache, apt: &Apt, folder: &str, recipes: &[&Recipe]) -> Result<PathBuf> {
+/// Builds the set unless it is cached, and returns its directory. That has no other images, so a
+/// test that loads one fails with a full cache too.
+pub fn prepare(cache: &Cache, apt: &Apt, set: ImageSet) -> Result<PathBuf> {
+    let (folder, smaller) = match set {
+        ImageSet::Busybox => ("busybox", None),
+        ImageSet::Basic => ("basic-images", Some(ImageSet::Busybox)),
+        ImageSet::All => ("images", Some(ImageSet::Basic)),
+    };
     let mut key = Sha256::new();
     for source in SOURCES {
         let program = source.split("#[cfg(test)]").next().unwrap_or_default();
@@ -60,11 +81,17 @@ fn make(cache: &Cache, apt: &Apt, folder: &str, recipes: &[&Recipe]) -> Result<P
         return Ok(cache.path(&entry));
     }
     let busybox = apt.unpacked(cache, "busybox-static", false)?;
+    let smaller = smaller.map(|smaller| prepare(cache, apt, smaller)).transpose()?;
+    let recipes: Vec<_> = RECIPES.iter().filter(|recipe| ImageSet::of(recipe) == set).collect();
     cache.publish(&entry, |folder| {
+        for archive in smaller.map(fs::read_dir).transpose()?.into_iter().flatten() {
+            let archive = archive?;
+            fs::hard_link(archive.path(), folder.join(archive.file_name()))?;
+        }
         let work = folder.join(".work");
         fs::create_dir(&work).with_context(|| format!("cannot create {}", work.display()))?;
-        let bootstraps = Bootstraps::run(&work, recipes)?;
-        for recipe in recipes {
+        let bootstraps = Bootstraps::run(&work, &recipes)?;
+        for recipe in &recipes {
             let file = folder.join(format!("{}.tar", recipe.name));
             let layers = layers(recipe, &bootstraps, &busybox)
                 .and_then(|layers| archive::write(&file, &work, recipe, &layers))

@@ -31,7 +31,8 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
         let registry = apt.borrow(&cache, "docker-registry", "docker-registry")?;
         Ok((registry, apt.docker(&cache)?))
     })?;
-    let images = steps.step("images", advice, || images::prepare(&cache, &apt))?;
+    let images =
+        steps.step("images", advice, || images::prepare(&cache, &apt, images::ImageSet::All))?;
     let mut folders: Vec<PathBuf> = std::env::split_paths(&search_path()).collect();
     folders.extend(docker.parent().map(PathBuf::from));
     let mut suites = command("python3");

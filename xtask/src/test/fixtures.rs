@@ -20,7 +20,7 @@ use crate::assets;
 use crate::cache::Cache;
 use crate::cargo::Workspace;
 use crate::compose;
-use crate::images;
+use crate::images::{self, ImageSet};
 use crate::packages::{self, Apt};
 use crate::process::search_path;
 use crate::python;
@@ -30,7 +30,12 @@ use crate::steps::Steps;
 const ACCELERATOR: &str = "BERTH_ACCELERATOR";
 
 /// Fills the cache. The programs of [`crate::tools::to_test`] must be installed.
-pub fn prepare(steps: &mut Steps, workspace: &Workspace, install: bool) -> Result<Environment> {
+pub fn prepare(
+    steps: &mut Steps,
+    workspace: &Workspace,
+    install: bool,
+    set: ImageSet,
+) -> Result<Environment> {
     let apt = Apt::new(install);
     let cache = Cache::open()?;
     let borrowed = steps.step("borrowed programs", "Debian's archive must be reachable", || {
@@ -47,7 +52,7 @@ pub fn prepare(steps: &mut Steps, workspace: &Workspace, install: bool) -> Resul
     let assets = assets::prepare(steps, workspace, &cache, &apt, false)?;
     let images =
         steps.step("images", "Debian's archive must be reachable the first time", || {
-            images::prepare(&cache, &apt)
+            images::prepare(&cache, &apt, set)
         })?;
     let mut environment = vec![
         ("BERTH_ASSETS".to_owned(), assets.into()),

@@ -20,6 +20,7 @@ use anyhow::Result;
 use crate::arguments::{Length, TestOptions};
 use crate::cache::Cache;
 use crate::cargo::Workspace;
+use crate::images::ImageSet;
 use crate::packages::Apt;
 use crate::process::{command, succeed};
 use crate::python;
@@ -57,7 +58,8 @@ pub fn test(install: bool, options: &TestOptions) -> Result<()> {
 pub fn print_environment(install: bool) -> Result<()> {
     let mut steps = Steps::new();
     let workspace = Workspace::find()?;
-    for (name, value) in prepare(&mut steps, &workspace, install, true, |_| Ok(()))? {
+    for (name, value) in prepare(&mut steps, &workspace, install, Some(ImageSet::All), |_| Ok(()))?
+    {
         println!("export {name}='{}'", value.to_string_lossy().replace('\'', r"'\''"));
     }
     Ok(())
@@ -68,8 +70,8 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     workspace.tell_of_little_room()?;
     steps.step("format", "`cargo fmt --all` fixes it", || workspace.check_format())?;
     let parts = parts::selected(options)?;
-    let guests = parts.iter().any(|part| part.work.needs_fixtures());
-    let mut environment = prepare(steps, &workspace, install, guests, |steps| {
+    let images = parts.iter().filter_map(|part| part.work.images()).max();
+    let mut environment = prepare(steps, &workspace, install, images, |steps| {
         steps.step("ruff", "see its messages above", || {
             let mut ruff = command(python::RUFF.prepare(&Cache::open()?)?);
             succeed(ruff.args(["check", "--quiet", "--no-cache"]).current_dir(&workspace.root))
@@ -122,16 +124,16 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     outcome
 }
 
-/// Installs programs, then runs `check` and the build. Meanwhile it prepares the fixtures for guests, if they
-/// are wanted: that is mostly downloading.
+/// Installs programs, then runs `check` and the build. Meanwhile it prepares the fixtures for guests, unless
+/// `images` is `None`.
 fn prepare(
     steps: &mut Steps,
     workspace: &Workspace,
     install: bool,
-    guests: bool,
+    images: Option<ImageSet>,
     check: impl FnOnce(&mut Steps) -> Result<()>,
 ) -> Result<Environment> {
-    let tools = if guests { tools::to_test() } else { tools::to_test_without_guests() };
+    let tools = if images.is_some() { tools::to_test() } else { tools::to_test_without_guests() };
     steps.step("programs", "install the packages named below and try again", || {
         Apt::new(install).ensure(&tools)
     })?;
@@ -140,7 +142,9 @@ fn prepare(
             check(steps)?;
             steps.step("build", SEE_CARGO, || workspace.build_tests())
         },
-        |steps| if guests { fixtures::prepare(steps, workspace, install) } else { Ok(Vec::new()) },
+        |steps| {
+            images.map_or(Ok(Vec::new()), |set| fixtures::prepare(steps, workspace, install, set))
+        },
     )?;
     environment.push(("BERTH_BIN".to_owned(), berth.into()));
     Ok(environment)

@@ -3,8 +3,9 @@
 use anyhow::{Context, Result};
 
 use super::runs::Tests;
-use super::shares::SHARES;
+use super::shares::{INTERFACES, SHARES};
 use crate::arguments::{Length, TestOptions};
+use crate::images::ImageSet;
 
 #[derive(Debug)]
 pub struct Part {
@@ -86,9 +87,20 @@ const fn cells(name: &'static str, about: &'static str, modules: &'static [&'sta
 }
 
 impl Work {
-    pub fn needs_fixtures(self) -> bool {
-        let is_light = matches!(self, Work::Tests(Tests::Units | Tests::Parsers { .. }));
-        !is_light && !matches!(self, Work::Seeds | Work::Fuzz | Work::DocTests)
+    /// The images that it loads, or `None` if it needs no fixtures at all.
+    pub fn images(self) -> Option<ImageSet> {
+        match self {
+            Work::Tests(Tests::Units | Tests::Parsers { .. })
+            | Work::Seeds
+            | Work::Fuzz
+            | Work::DocTests => None,
+            Work::Tests(Tests::OutsideShares | Tests::Listed(INTERFACES))
+            | Work::AgentCases
+            | Work::Console => Some(ImageSet::Basic),
+            Work::Tests(Tests::Listed(_) | Tests::OutsideLongParts | Tests::Named) => {
+                Some(ImageSet::All)
+            }
+        }
     }
 }
 

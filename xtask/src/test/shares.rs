@@ -63,7 +63,7 @@ const WORKLOADS: &[&str] = &[
     "soak::",
 ];
 
-const INTERFACES: &[&str] = &[
+pub const INTERFACES: &[&str] = &[
     "berth-node::power_cut",
     "berth-node::real_guest",
     "placement_api::each_bound",
