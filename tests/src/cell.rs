@@ -1,5 +1,5 @@
 //! A cell of the test's own: `berth up` with its own name, ports and state directory, taken down
-//! when the test ends.
+//! when the test ends. The test fails if a process of the cell has panicked.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -305,10 +305,11 @@ impl Cell {
     }
 
     /// The lines of the cell's logs that report a panic. A process survives one in a background task.
-    pub fn panics(&self) -> Vec<String> {
+    fn panics(&self) -> Vec<String> {
         let logs = files_below(&self.state.path().join("log"));
-        let text: String =
-            logs.iter().filter_map(|log| std::fs::read_to_string(log).ok()).collect();
+        let bytes: Vec<u8> =
+            logs.iter().filter_map(|log| std::fs::read(log).ok()).flatten().collect();
+        let text = String::from_utf8_lossy(&bytes);
         text.lines().filter(|line| line.contains("panicked at")).map(str::to_owned).collect()
     }
 
@@ -331,13 +332,14 @@ impl Cell {
 
 impl Drop for Cell {
     fn drop(&mut self) {
-        if std::thread::panicking() || claims::any_failed() {
+        let panics = self.panics();
+        if std::thread::panicking() || claims::any_failed() || !panics.is_empty() {
             self.print_complaints();
         }
         if let Some(templates) = &self.templates {
             templates.take_from(self.state.path());
         }
-        // Not from_environment: a destructor must not panic.
+        // Not `from_environment`, which panics.
         let berth = std::env::var("BERTH_BIN").unwrap_or_default();
         let down = Command::new(berth)
             .arg("down")
@@ -361,6 +363,11 @@ impl Drop for Cell {
             Ok(output) => eprintln!("berth down: {}", String::from_utf8_lossy(&output.stderr)),
             Err(error) => eprintln!("berth down: {error}"),
         }
+        // A second panic during unwinding would abort the test program.
+        assert!(
+            panics.is_empty() || std::thread::panicking(),
+            "a process of the cell panicked: {panics:#?}"
+        );
     }
 }
 

@@ -14,7 +14,7 @@ mod volumes;
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
-use berth_tests::claims::{Claims, claim, independently};
+use berth_tests::claims::{Claims, independently};
 use berth_tests::islands::ran_as_root;
 use berth_tests::{command_line, wait};
 
@@ -64,8 +64,6 @@ fn run(up: impl FnOnce() -> Cell, stories: &[fn(&Cell)]) {
         docker.load(&["busybox"]);
         independently(|| story(&cell));
     }
-    claim("no process of the cell has panicked");
-    assert_eq!(cell.panics(), [""; 0]);
 }
 
 fn words(line: &str) -> Vec<&str> {
