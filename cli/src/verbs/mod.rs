@@ -19,6 +19,7 @@ pub mod monitoring;
 pub mod network;
 pub mod output;
 pub mod placement;
+mod polling;
 pub mod rejection;
 pub mod selector;
 #[cfg(feature = "bench")]

@@ -3,6 +3,7 @@
 use super::drain::{POLL_INTERVAL, how, report_changes, report_stranded};
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
+use crate::verbs::polling::retry_unavailable;
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail, ensure};
 use berth_cli_base::clock;
@@ -46,7 +47,7 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     {
         report_changes(&before, &view.left);
         tokio::time::sleep(POLL_INTERVAL).await;
-        let next = client.cluster_drain(&cluster).await;
+        let next = retry_unavailable(async || client.cluster_drain(&cluster).await).await;
         let next = next.with_context(|| format!("cannot get the drain status of {cluster}"))?;
         before = std::mem::replace(&mut view, next).left;
     }

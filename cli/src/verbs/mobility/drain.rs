@@ -5,6 +5,7 @@ use crate::verbs::cluster::incident;
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
+use crate::verbs::polling::retry_unavailable;
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::units::{self, parse_word, word};
@@ -113,7 +114,7 @@ pub async fn await_empty(
     while is_in_progress(&view) && clock::now() < deadline {
         report_changes(&before, &view.left);
         tokio::time::sleep(POLL_INTERVAL).await;
-        let answer = client.host_drain(&view.host).await;
+        let answer = retry_unavailable(async || client.host_drain(&view.host).await).await;
         let next =
             answer.with_context(|| format!("cannot get the drain status of {}", view.host))?;
         before = std::mem::replace(&mut view, next).left;

@@ -11,6 +11,7 @@ pub mod upgrade;
 
 use super::connection::Connection;
 use super::get::{self, Columns};
+use super::polling::retry_unavailable;
 use super::rejection::with_host_reasons;
 use anyhow::{Context, Result, bail};
 use berth_cli_base::{progress, units};
@@ -110,7 +111,9 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
 async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
     let began = berth_cli_base::clock::now();
     loop {
-        let answer = client.await_migration(number, PROGRESS_SECONDS).await;
+        let answer =
+            retry_unavailable(async || client.await_migration(number, PROGRESS_SECONDS).await)
+                .await;
         let one = answer.with_context(|| format!("cannot get the status of migration {number}"))?;
         if one.ended_at_ms.is_some() {
             return Ok(one);

@@ -4,6 +4,7 @@
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
 use crate::verbs::output::{self, Format};
+use crate::verbs::polling::retry_unavailable;
 use crate::verbs::rejection::with_host_reasons;
 use anyhow::{Context, Result, anyhow, bail};
 use berth_client::view::{JobStateView, VolumeJobRequest, VolumeView};
@@ -14,8 +15,6 @@ use std::time::Duration;
 /// hours.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Looks in a row that may find no scheduler that serves: a cell has a new leader within seconds.
-const MISSES_MAX: u32 = 60;
 
 const OPTIONS: WriteOptions = WriteOptions::NONE;
 
@@ -265,14 +264,8 @@ fn progress(view: &VolumeView, since: &str) -> Result<Option<u8>> {
 
 /// Fetches the current state of the volume from any scheduler that responds.
 pub async fn fetch_volume(client: &Client, volume: &str) -> Result<VolumeView> {
-    let mut misses = 0;
-    loop {
-        match client.volume(volume).await {
-            Err(error) if error.is_of_the_server() && misses < MISSES_MAX => misses += 1,
-            answer => return with_host_reasons(answer).context("cannot get the job's progress"),
-        }
-        tokio::time::sleep(INTERVAL_MAX).await;
-    }
+    let answer = retry_unavailable(async || client.volume(volume).await).await;
+    with_host_reasons(answer).context("cannot get the job's progress")
 }
 
 #[cfg(test)]
