@@ -125,10 +125,8 @@ pub async fn end(monitor: &Monitor) -> Result<(), MonitorError> {
 
 /// Of its disks, and of a memory of this size. `None` until the amount of disk data is known.
 pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Option<Progress>, MonitorError> {
-    let said = monitor.execute("query-migrate", Value::Null).await?;
-    let remaining = said.pointer("/ram/remaining").and_then(Value::as_u64);
-    let remaining = remaining.filter(|_| said["status"] == "active");
-    let (mut left, mut total) = (remaining.unwrap_or(memory.0).min(memory.0), memory.0);
+    let migration = monitor.execute("query-migrate", Value::Null).await?;
+    let (mut left, mut total) = (memory_left(&migration, memory).0, memory.0);
     for (name, job) in jobs(monitor).await? {
         if mirror_job::is_first(&name) {
             return Ok(None);
@@ -137,6 +135,17 @@ pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Option<Progres
         total = total.saturating_add(job.all.0);
     }
     Ok(Some(Progress { left: Bytes(left), total: Bytes(total) }))
+}
+
+/// `migration` is the answer to `query-migrate`. A VM that arrived by migration reports `completed`
+/// too, but without `ram`.
+fn memory_left(migration: &Value, memory: Bytes) -> Bytes {
+    let has_begun = matches!(
+        migration["status"].as_str(),
+        Some("active" | "pre-switchover" | "device" | "completed")
+    );
+    let remaining = migration.pointer("/ram/remaining").and_then(Value::as_u64);
+    Bytes(remaining.filter(|_| has_begun).unwrap_or(memory.0).min(memory.0))
 }
 
 /// Ends all jobs; answers what went wrong in any.
@@ -245,4 +254,23 @@ fn name(position: usize) -> String {
 fn mirror_failed(error: Option<String>) -> MonitorError {
     let reason = error.unwrap_or_else(|| "the disk copy is incomplete".to_owned());
     MonitorError::Refused { command: MIRROR.to_owned(), reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_memory_left_does_not_return_to_the_total_at_the_switchover() {
+        let left = |migration: Value| memory_left(&migration, Bytes(100)).0;
+        let sending =
+            |status, remaining| json!({ "status": status, "ram": { "remaining": remaining } });
+        assert_eq!(left(json!({})), 100);
+        assert_eq!(left(json!({ "status": "completed" })), 100);
+        assert_eq!(left(sending("setup", 0)), 100);
+        assert_eq!(left(sending("active", 120)), 100);
+        assert_eq!(left(sending("active", 40)), 40);
+        assert_eq!(left(sending("pre-switchover", 1)), 1);
+        assert_eq!(left(sending("completed", 0)), 0);
+    }
 }
