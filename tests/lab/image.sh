@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds the lab host: Debian 13 with systemd, an NFS server and the package's dependencies, but no berth.
-# usage: image.sh DIRECTORY     makes root.ext4, vmlinuz and initrd.img there
+# usage: image.sh DIRECTORY     makes root.ext4, vmlinuz, initrd.img and the program `qemu` there
 set -eu
 out=$1
 root=$out/tree
@@ -58,4 +58,16 @@ chroot "$root" mktirfs -o /boot/lab.img -m no -M no --include-modules=virtio_pci
 cp "$root/boot/vmlinuz-$release" "$out/vmlinuz"
 cp "$root/boot/lab.img" "$out/initrd.img"
 mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 -d "$root" "$out/root.ext4" 40G
+
+# The lab host runs under Debian 13's QEMU on any distribution. Under QEMU 7.2, it can hang while a nested guest boots.
+(cd "$root" && cp -a --parents usr/bin/qemu-system-x86_64 usr/lib/x86_64-linux-gnu usr/share/qemu usr/share/seabios "$out")
+cat > "$out/qemu" <<'END'
+#!/bin/sh
+usr=$(dirname "$0")/usr
+lib=$usr/lib/x86_64-linux-gnu
+export QEMU_MODULE_DIR="$lib/qemu"
+exec "$lib/ld-linux-x86-64.so.2" --library-path "$lib" "$usr/bin/qemu-system-x86_64" \
+    -L "$usr/share/qemu" -L "$usr/share/seabios" "$@"
+END
+chmod +x "$out/qemu"
 rm -rf --one-file-system "$root"

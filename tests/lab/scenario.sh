@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs on the lab host at each boot; see xtask/src/lab.rs. /media has the package and an image. The first check that
-# fails ends it. It leaves its status and the journal in /lab.
+# fails ends it. It leaves its status, the journal and a process list in /lab.
 set -eEuo pipefail
 STATE=/var/lib/lab
 LEASE=30
@@ -8,6 +8,7 @@ export DEBIAN_FRONTEND=noninteractive
 
 finish() {
     journalctl --no-pager -o short-monotonic > /lab/journal
+    ps -eo time,etime,pid,args --sort=-time > /lab/processes
     echo "$1" > /lab/status
     systemctl poweroff --force --force
 }
@@ -85,7 +86,10 @@ install() {
     berth init --advertise cell.example --datastore shared=/mnt/shared --watchdog /dev/watchdog \
         --set deadlines.boot_seconds=600 --set deadlines.setup_seconds=300 --set accelerator=kvm \
         --set clones.idle=1 --set clones.most=1 --set metrics_listen=127.0.0.1:7161
-    berth ha set default --lease-seconds $LEASE > /dev/null
+    # An unlimited migration saturates the one emulated CPU, and stalls every process for seconds.
+    berth ha set default --lease-seconds $LEASE --migration-bandwidth 2m --migration-seconds 900 > /dev/null
+    sed -i '/^silent_after_ms/d; s/^\[nodes\]$/&\nsilent_after_ms = 60000/' /etc/berth/scheduler.toml
+    grep -q ^silent_after_ms /etc/berth/scheduler.toml
     step 'the QEMU that makes the template is jailed'
     wait "$watcher"
     berth doctor > /tmp/doctor

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 
 use crate::cache::Cache;
 use crate::cargo::Workspace;
-use crate::packages::{Apt, QEMU, is_root};
+use crate::packages::{Apt, is_root};
 use crate::process::{command, succeed};
 use crate::steps::Steps;
 use crate::{images, package, tools};
@@ -77,8 +77,10 @@ fn boot(image: &Path, work: &Path) -> Result<()> {
         -device virtio-rng-pci -device i6300esb -action watchdog=reset \
         -device ipmi-bmc-sim,id=bmc -device isa-ipmi-kcs,bmc=bmc \
         -chardev file,id=console,path=console,append=on -serial chardev:console -serial stdio";
-    let mut qemu = command("timeout");
-    qemu.args(["--foreground", BOOT_TIMEOUT_SECONDS, QEMU]).args(machine.split_whitespace());
+    // The lab host's leases and watchdogs run on real time, so other work must not starve it.
+    let mut qemu = command("nice");
+    qemu.args(["-n", "-15", "timeout", "--foreground", BOOT_TIMEOUT_SECONDS]);
+    qemu.arg(image.join("qemu")).args(machine.split_whitespace());
     qemu.arg("-kernel").arg(image.join("vmlinuz")).arg("-initrd").arg(image.join("initrd.img"));
     qemu.arg("-append").arg(
         "root=/dev/vda rootfstype=ext4 rw console=ttyS0 mitigations=off panic=-1 cryptomgr.notests",
