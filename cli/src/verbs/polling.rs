@@ -3,20 +3,26 @@
 //! The operation continues while a scheduler restarts or a leader is elected, so the command keeps
 //! waiting too.
 
+use berth_cli_base::clock;
 use berth_client::ClientError;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A cell elects a new leader within seconds.
 const RETRIES_MAX: u32 = 60;
 
-/// Repeats `request` while no scheduler can serve it. Any other error is returned at once.
+/// Repeats `request` while no scheduler can serve it, but not after the `deadline` that the user set.
+/// Any other error is returned at once.
 pub async fn retry_unavailable<T>(
+    deadline: Option<Instant>,
     request: impl AsyncFn() -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {
+    let has_time = || deadline.is_none_or(|deadline| clock::now() < deadline);
     for _ in 0..RETRIES_MAX {
         match request().await {
-            Err(error) if error.is_of_the_server() => tokio::time::sleep(RETRY_INTERVAL).await,
+            Err(error) if error.is_of_the_server() && has_time() => {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
             answer => return answer,
         }
     }
@@ -29,20 +35,25 @@ mod tests {
     use std::cell::Cell;
 
     /// Returns whether the request succeeded, and how often it was sent.
-    async fn after_failures(failures: u32, error: fn() -> ClientError) -> (bool, u32) {
+    async fn after_failures(
+        failures: u32,
+        error: fn() -> ClientError,
+        deadline: Option<Instant>,
+    ) -> (bool, u32) {
         let sent = Cell::new(0);
         let request = async || {
             sent.set(sent.get() + 1);
             if sent.get() > failures { Ok(()) } else { Err(error()) }
         };
-        (retry_unavailable(request).await.is_ok(), sent.get())
+        (retry_unavailable(deadline, request).await.is_ok(), sent.get())
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_an_outage_is_retried_and_only_up_to_the_limit() {
         let outage = || ClientError::Silent("http://127.0.0.1:1".to_owned());
-        assert_eq!(after_failures(3, outage).await, (true, 4));
-        assert_eq!(after_failures(u32::MAX, outage).await, (false, RETRIES_MAX + 1));
-        assert_eq!(after_failures(3, || ClientError::TooLong).await, (false, 1));
+        assert_eq!(after_failures(3, outage, None).await, (true, 4));
+        assert_eq!(after_failures(u32::MAX, outage, None).await, (false, RETRIES_MAX + 1));
+        assert_eq!(after_failures(3, || ClientError::TooLong, None).await, (false, 1));
+        assert_eq!(after_failures(3, outage, Some(clock::now())).await, (false, 1));
     }
 }

@@ -47,7 +47,8 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     {
         report_changes(&before, &view.left);
         tokio::time::sleep(POLL_INTERVAL).await;
-        let next = retry_unavailable(async || client.cluster_drain(&cluster).await).await;
+        let next =
+            retry_unavailable(Some(deadline), async || client.cluster_drain(&cluster).await).await;
         let next = next.with_context(|| format!("cannot get the drain status of {cluster}"))?;
         before = std::mem::replace(&mut view, next).left;
     }

@@ -114,7 +114,8 @@ pub async fn await_empty(
     while is_in_progress(&view) && clock::now() < deadline {
         report_changes(&before, &view.left);
         tokio::time::sleep(POLL_INTERVAL).await;
-        let answer = retry_unavailable(async || client.host_drain(&view.host).await).await;
+        let answer =
+            retry_unavailable(Some(deadline), async || client.host_drain(&view.host).await).await;
         let next =
             answer.with_context(|| format!("cannot get the drain status of {}", view.host))?;
         before = std::mem::replace(&mut view, next).left;

@@ -111,9 +111,10 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
 async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
     let began = berth_cli_base::clock::now();
     loop {
-        let answer =
-            retry_unavailable(async || client.await_migration(number, PROGRESS_SECONDS).await)
-                .await;
+        let answer = retry_unavailable(None, async || {
+            client.await_migration(number, PROGRESS_SECONDS).await
+        })
+        .await;
         let one = answer.with_context(|| format!("cannot get the status of migration {number}"))?;
         if one.ended_at_ms.is_some() {
             return Ok(one);

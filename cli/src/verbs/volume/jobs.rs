@@ -264,7 +264,7 @@ fn progress(view: &VolumeView, since: &str) -> Result<Option<u8>> {
 
 /// Fetches the current state of the volume from any scheduler that responds.
 pub async fn fetch_volume(client: &Client, volume: &str) -> Result<VolumeView> {
-    let answer = retry_unavailable(async || client.volume(volume).await).await;
+    let answer = retry_unavailable(None, async || client.volume(volume).await).await;
     with_host_reasons(answer).context("cannot get the job's progress")
 }
 
