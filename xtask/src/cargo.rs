@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::process::{self, capture, succeed};
@@ -154,11 +154,18 @@ impl Workspace {
         succeed(&mut self.cargo(["fmt", "--all", "--check"]))
     }
 
-    /// Lints every target, and the binary once more as `up` builds it.
+    /// Lints every target, and the binary once more as `up` builds it. Clippy's messages are returned in
+    /// the error, because the output of the tests would bury them.
     pub fn check_lints(&self) -> Result<()> {
-        let deny = ["--", "-D", "warnings"];
-        succeed(self.dev(&["clippy"]).args(["--workspace", "--all-targets"]).args(deny))?;
-        succeed(self.cargo(["clippy", "--package=berth"]).args(Profile::Minimal.flags()).args(deny))
+        let mut everything = self.dev(&["clippy", "--workspace", "--all-targets"]);
+        let mut minimal = self.cargo(["clippy", "--package=berth"]);
+        for clippy in [&mut everything, minimal.args(Profile::Minimal.flags())] {
+            clippy.args(["--quiet", "--", "-D", "warnings"]);
+            let output = clippy.output().context("cannot run `cargo clippy`")?;
+            let messages = String::from_utf8_lossy(&output.stderr);
+            ensure!(output.status.success(), "`cargo clippy`: {}\n{messages}", output.status);
+        }
+        Ok(())
     }
 
     /// A Cargo subcommand with the features of the development build. The caller selects the packages,

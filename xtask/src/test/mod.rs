@@ -1,7 +1,7 @@
 //! `cargo xtask test`: lints and tests, real guests included, in one command.
 //!
 //! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] and [`shares`] divide
-//! the tests, and [`runs`] runs them.
+//! the tests, and [`runs`] runs them. Clippy runs beside the tests, in the CPU time that they leave idle.
 //!
 //! Tests get `BERTH_BIN` (the binary), `BERTH_FUZZ` (seconds for each parser) and `BERTH_TEMPLATES`
 //! (where cells share VM templates). With `--long` they also get `BERTH_LONG=1`. One test gets
@@ -80,8 +80,7 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
             let mut mypy = command(python::MYPY.prepare(&Cache::open()?)?);
             mypy.args(["--strict", "--no-error-summary", "tests/bench", "--cache-dir"]);
             succeed(mypy.arg(workspace.target.join("mypy")).current_dir(&workspace.root))
-        })?;
-        steps.step("clippy", SEE_CARGO, || workspace.check_lints())
+        })
     })?;
     let runner = steps.step("nextest", SEE_CARGO, || Runner::new(&workspace, &options.filters))?;
     let is_long = options.length == Length::Long;
@@ -92,7 +91,24 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     // Beside the cells' state directories, so that hard links work.
     let templates = tempfile::Builder::new().prefix("berth-templates-").tempdir()?;
     environment.push(("BERTH_TEMPLATES".to_owned(), templates.path().into()));
-    // A part that fails does not keep the others from running; the first failure is the answer.
+    let lint = |steps: &mut Steps| {
+        lower_priority(19)?;
+        steps.step("clippy", "see its messages below", || workspace.check_lints())
+    };
+    let test = |steps: &mut Steps| {
+        run_parts(steps, parts, |part| {
+            run(&workspace, &runner, install, part, is_long, environment.clone())
+        })
+    };
+    steps.in_parallel(test, lint).map(drop)
+}
+
+/// Runs every part, even after a failure, and returns the first failure.
+fn run_parts(
+    steps: &mut Steps,
+    parts: Vec<&Part>,
+    run: impl Fn(&Part) -> Result<()> + Sync,
+) -> Result<()> {
     let mut outcome = Ok(());
     let step = |steps: &mut Steps, part: &Part| {
         let advice = match part.work {
@@ -100,9 +116,7 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
             Work::Tests(_) => "`cargo xtask test NAME` runs a failed test alone",
             Work::Seeds | Work::Fuzz | Work::AgentCases | Work::DocTests => "see the output above",
         };
-        steps.step(part.name, advice, || {
-            run(&workspace, &runner, install, part, is_long, environment.clone())
-        })
+        steps.step(part.name, advice, || run(part))
     };
     let mut parts = parts.into_iter().peekable();
     while let Some(part) = parts.next() {
@@ -111,8 +125,7 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
             // Fuzzing has no timeouts, so it takes the CPU time that the console's tests spend waiting.
             Some(console) => {
                 let fuzz = |steps: &mut Steps| {
-                    // On Linux, this affects only this thread and its child processes.
-                    rustix::process::nice(10)?;
+                    lower_priority(10)?;
                     step(steps, part)
                 };
                 steps.in_parallel(|steps| step(steps, console), fuzz).map(drop)
@@ -122,6 +135,12 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
         outcome = outcome.and(result);
     }
     outcome
+}
+
+/// On Linux, this affects only the calling thread and its child processes.
+fn lower_priority(increment: i32) -> Result<()> {
+    rustix::process::nice(increment)?;
+    Ok(())
 }
 
 /// Installs programs, then runs `check` and the build. Meanwhile it prepares the fixtures for guests, unless

@@ -5,9 +5,11 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
+use tempfile::NamedTempFile;
 
 use super::{Environment, parts, shares};
 use crate::cache::Cache;
@@ -21,6 +23,8 @@ const END_TO_END: &str = "berth-tests::whole";
 const LIGHT_MODULES: [&str; 3] = ["tidy::", "manual::", "released_names::"];
 /// Tests of the node that need fixtures.
 const NODE_TESTS: [&str; 3] = ["berth-node::power_cut", "berth-node::real_guest", seaweedfs::TEST];
+/// Passes [`Runner::binaries`] on to the test that lists the tests.
+const BINARIES_VARIABLE: &str = "BERTH_TEST_BINARIES";
 /// Each cell has a dozen processes and its guests.
 const CELLS_MAX: usize = 4;
 /// These tests spend two thirds of their time waiting for elections, leases and timeouts.
@@ -85,19 +89,33 @@ fn filterset_of(entries: &[&str]) -> String {
 pub struct Runner<'a> {
     workspace: &'a Workspace,
     nextest: PathBuf,
+    /// The list of built test programs. With it nextest does not run `cargo test`, which would wait for
+    /// Clippy's lock on the target directory.
+    binaries: NamedTempFile,
     /// Substrings of test names; none means all.
     filters: &'a [String],
 }
 
 impl<'a> Runner<'a> {
     pub fn new(workspace: &'a Workspace, filters: &'a [String]) -> Result<Runner<'a>> {
-        Ok(Runner { workspace, nextest: nextest::prepare(workspace, &Cache::open()?)?, filters })
+        let nextest = nextest::prepare(workspace, &Cache::open()?)?;
+        let binaries = NamedTempFile::with_prefix("berth-test-binaries-")?;
+        if let Some(inherited) = env::var_os(BINARIES_VARIABLE) {
+            fs::copy(inherited, &binaries)?;
+        } else {
+            let mut list = command(&nextest);
+            list.args(["nextest", "list", "--workspace", "--tests"]).args(Profile::Dev.flags());
+            list.args(["--list-type=binaries-only", "--message-format=json", "--cargo-quiet"]);
+            succeed(list.current_dir(&workspace.root).stdout(binaries.reopen()?))?;
+        }
+        Ok(Runner { workspace, nextest, binaries, filters })
     }
 
     pub fn run(&self, tests: Tests, profile: &str, environment: &Environment) -> Result<()> {
         let mut nextest = self.command("run", tests);
         nextest.args([format!("--profile={profile}"), format!("-j{}", tests.threads())]);
         nextest.envs(environment.iter().map(|(name, value)| (name, value)));
+        nextest.env(BINARIES_VARIABLE, self.binaries.path());
         if let Tests::Parsers { seconds } = tests {
             nextest.env("BERTH_FUZZ", seconds.to_string());
         }
@@ -107,7 +125,7 @@ impl<'a> Runner<'a> {
     /// Each test as its program and its name, with a space between them.
     pub fn list(&self, tests: Tests) -> Result<BTreeSet<String>> {
         let mut nextest = self.command("list", tests);
-        let listing = capture(nextest.args(["--cargo-quiet", "--message-format=json"]))?;
+        let listing = capture(nextest.arg("--message-format=json"))?;
         let listing: Value = serde_json::from_str(&listing)?;
         let mut names = BTreeSet::new();
         for (program, suite) in
@@ -124,7 +142,7 @@ impl<'a> Runner<'a> {
 
     fn command(&self, verb: &str, tests: Tests) -> Command {
         let mut nextest = command(&self.nextest);
-        nextest.args(["nextest", verb, "--workspace", "--tests"]).args(Profile::Dev.flags());
+        nextest.args(["nextest", verb, "--binaries-metadata"]).arg(self.binaries.path());
         nextest.args(["-E", &tests.filterset()]).args(self.filters);
         nextest.current_dir(&self.workspace.root);
         nextest
