@@ -96,6 +96,10 @@ pub async fn run_with(
     let hypervisor =
         hypervisor(&settings, confiner.clone(), clones).await.map_err(NodeError::Hypervisor)?;
     metrics.shares.set(i64::from(hypervisor.weighs()));
+    let run_directory = settings.run_directory.clone();
+    if let Err(error) = blocking(move || vm::remove_incomplete_runs(&run_directory)).await {
+        tracing::warn!(%error, "cannot remove incomplete run directories");
+    }
     let left = vm::saved_settings(&settings.run_directory)
         .await
         .map_err(|source| NodeError::Adopt { path: settings.run_directory.clone(), source })?;

@@ -47,6 +47,7 @@ pub use disk_claim::{InspectionMarker, REFRESH_INTERVAL};
 pub use exec::{Exec, ExecEvents, ExecHandle, ExecStdin};
 pub use handle::{VmError, VmHandle, VmPhase};
 pub use host_shutdown::flush_and_power_off;
+pub(crate) use records::remove_incomplete_runs;
 pub use records::{RecordedExit, recorded_exit, saved_settings};
 
 use crate::networks::Networks;

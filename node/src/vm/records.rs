@@ -93,6 +93,25 @@ pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
     .await
 }
 
+/// Removes run directories that have no settings, and empty container directories. A node leaves them
+/// if it dies while it creates or removes a run, and they have no VM. Call it before any run starts.
+pub(crate) fn remove_incomplete_runs(run: &Path) -> io::Result<()> {
+    let is_container = |path: &PathBuf| {
+        let name = path.file_name().and_then(|name| name.to_str());
+        name.is_some_and(|name| name.parse::<ContainerId>().is_ok())
+    };
+    for container in directories(run)?.into_iter().filter(is_container) {
+        for epoch in directories(&container)? {
+            if !settings_path(&epoch).try_exists()? {
+                std::fs::remove_dir_all(epoch)?;
+            }
+        }
+        // This fails if a run remains.
+        let _ = std::fs::remove_dir(container);
+    }
+    Ok(())
+}
+
 pub(super) fn save_started(run_directory: &Path, started_at: Timestamp) -> io::Result<()> {
     FORMAT.write(&run_directory.join(STARTED_FILE), &Started { started_at }, false)
 }
@@ -227,6 +246,26 @@ mod tests {
     use super::*;
     use berth_model::guest::ExitCause;
     use berth_wire::record::RecordEncoder;
+
+    #[test]
+    fn incomplete_runs_are_removed_and_other_directories_are_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let [empty, incomplete, mixed] = ["a", "b", "c"].map(|digit| digit.repeat(64));
+        let path = |relative: &str| root.path().join(relative);
+        let [received, old, current] = [(&incomplete, 1), (&mixed, 1), (&mixed, 2)]
+            .map(|(container, epoch)| path(&format!("{container}/{epoch}")));
+        for directory in [&path(&empty), &received, &old, &current, &path("spares/1")] {
+            std::fs::create_dir_all(directory).unwrap();
+        }
+        std::fs::write(received.join(MIGRATION_FILE), "{}").unwrap();
+        // Unreadable settings may belong to a running VM.
+        std::fs::write(settings_path(&current), "unreadable").unwrap();
+
+        remove_incomplete_runs(root.path()).unwrap();
+
+        assert!(!path(&empty).exists() && !path(&incomplete).exists() && !old.exists());
+        assert!(settings_path(&current).exists() && path("spares/1").exists());
+    }
 
     #[test]
     fn a_log_is_whole_once_the_end_is_in_it_also_if_a_write_was_torn_and_repeated() {
