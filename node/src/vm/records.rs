@@ -106,8 +106,9 @@ pub(crate) fn remove_incomplete_runs(run: &Path) -> io::Result<()> {
                 std::fs::remove_dir_all(epoch)?;
             }
         }
-        // This fails if a run remains.
-        let _ = std::fs::remove_dir(container);
+        if directories(&container)?.is_empty() {
+            std::fs::remove_dir(container)?;
+        }
     }
     Ok(())
 }
