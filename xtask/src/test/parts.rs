@@ -42,7 +42,7 @@ const QUICK: &[Part] = &[UNITS, PARSERS];
 pub const ORDINARY: &[Part] = &[UNITS, PARSERS, CONSOLE, tests("cells", "", Tests::OutsideShares)];
 const NAMED: &[Part] = &[tests("tests", "", Tests::Named)];
 
-/// Each is meant to end within 40 minutes on two cores.
+/// Split a part that takes much more than 40 minutes on two idle cores.
 pub const LONG: &[Part] = &[
     UNITS,
     Part {
@@ -75,6 +75,16 @@ pub const LONG: &[Part] = &[
     cells("projects", "the example projects and builds", &["projects::", "builds::"]),
     cells("databases", "50 power cuts of PostgreSQL", &["databases::"]),
     cells("crowds", "50 containers at once and 1,000 in a row", &["crowds::"]),
+    cells(
+        "random",
+        "random requests, faults and file operations",
+        &["file_laws::", "random_user::"],
+    ),
+    cells(
+        "stories",
+        "the feature stories, Compose, durability and released state",
+        &["compose::", "durability::", "released_state::", "stories::"],
+    ),
     tests("containers", "all other tests with guests", Tests::OutsideLongParts),
 ];
 
