@@ -36,7 +36,7 @@ fn seeds_pass_and_every_pair_of_features_meets() {
 
 #[test]
 fn seeds_that_found_rare_bugs_pass() {
-    for seed in [7_895_895, 10_358_091, 786_070_502] {
+    for seed in [2267, 7_895_895, 10_358_091, 786_070_502] {
         assert_eq!(run(Options { seed, steps: STEPS }, Trace::default()).report.reason, None);
     }
 }

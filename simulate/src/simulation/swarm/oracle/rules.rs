@@ -5,7 +5,8 @@
 
 use super::{Oracle, Request, Verdict, is_requested};
 use berth_model::{
-    ClusterId, Datastore, EndpointId, Host, HostId, Rule, RuleId, RuleKind, Scope, Strength, Victim,
+    ClusterId, Datastore, EndpointId, Host, HostId, Rule, RuleId, RuleKind, Scope, Strength,
+    Victim, VmState,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,18 +47,30 @@ impl<'a> Oracle<'a> {
     }
 
     /// A move that leaves every rule no worse must be allowed. One that satisfies a rule at its
-    /// target and harms others at its source may be.
+    /// target and harms others at its source may be. So may one that is no worse only because of
+    /// members that are being removed from the source host.
     pub(super) fn rules_for_move(
         &self,
         one: &Request<'a>,
         from: &'a Host,
         to: &'a Host,
     ) -> Verdict {
+        let removed = self.fleet.containers().filter(
+            |vm| matches!(vm.state, VmState::Removing { host: Some(host), .. } if host == from.id),
+        );
+        let removed: Vec<_> = removed.map(|vm| Victim::ContainerVm(vm.id)).collect();
         self.rules_of(one).fold(Verdict::Yes, |verdict, rule| {
+            let is_no_worse = |oracle: &Oracle<'a>| {
+                let [before, after] = [from, to].map(|host| oracle.measure(rule, one, host));
+                after.amount <= before.amount && after.misplaced.is_subset(&before.misplaced)
+            };
             verdict.and(|| {
-                let [before, after] = [from, to].map(|host| self.measure(rule, one, host));
-                if after.amount <= before.amount && after.misplaced.is_subset(&before.misplaced) {
-                    Verdict::Yes
+                if is_no_worse(self) {
+                    let is_lasting = removed.is_empty()
+                        || attracts(rule)
+                        || self.keeps(rule, one, to)
+                        || is_no_worse(&self.without(&removed));
+                    if is_lasting { Verdict::Yes } else { Verdict::Either }
                 } else if self.keeps(rule, one, to) {
                     Verdict::Either
                 } else {
@@ -90,8 +103,7 @@ impl<'a> Oracle<'a> {
     /// would separate from it.
     pub fn partners(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Vec<Victim> {
         let binding = self.rules_of(request).filter(|rule| {
-            matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
-                && bucket(rule, from).is_some_and(|own| Some(own) != bucket(rule, to))
+            attracts(rule) && bucket(rule, from).is_some_and(|own| Some(own) != bucket(rule, to))
         });
         let members = binding.flat_map(|rule| {
             let is_here = move |it: &Member<'_>| it.bucket == bucket(rule, from);
@@ -102,10 +114,8 @@ impl<'a> Oracle<'a> {
 
     /// Whether a required `together` or `near` rule over hosts, fault domains or clusters applies.
     pub fn is_attracted(&self, request: &Request<'a>) -> bool {
-        self.rules_of(request).any(|rule| {
-            matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
-                && rule.spec.kind.scope() != Some(&Scope::Datastore)
-        })
+        self.rules_of(request)
+            .any(|rule| attracts(rule) && rule.spec.kind.scope() != Some(&Scope::Datastore))
     }
 
     pub(super) fn has_required_rule(&self, endpoint: EndpointId, labels: &Labels) -> bool {
@@ -230,6 +240,10 @@ impl<'a> Oracle<'a> {
         let needs_peer = matches!(rule.spec.kind, RuleKind::Near { .. });
         if has_others || needs_peer || !has_one_store { Verdict::Either } else { Verdict::Yes }
     }
+}
+
+fn attracts(rule: &Rule) -> bool {
+    matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
 }
 
 /// Whether the rule is required, and selects these labels as a subject or as a peer.
