@@ -1,6 +1,7 @@
 //! The conditions under which a host aborts a migration: it is cancelled or withdrawn, it times
 //! out, or its run must stop.
 
+use super::MigrationError;
 use crate::vm::handle::RunOrders;
 use berth_model::migration::MigrationOrder;
 use std::time::Duration;
@@ -29,14 +30,14 @@ impl AbortConditions {
     /// Does `work` unless the migration is given up before it is done, and then answers why.
     pub async fn during<T>(
         &mut self,
-        work: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
+        work: impl Future<Output = Result<T, MigrationError>>,
+    ) -> Result<T, MigrationError> {
         let MigrationOrder { number, seconds, .. } = self.order;
         let objection = |wishes: &RunOrders| {
             let order = wishes.migration.as_ref().map(|migration| &migration.part.order);
             match order.filter(|order| order.number == number && !wishes.kill) {
-                None => Some("the migration was withdrawn"),
-                Some(order) => order.cancelled.then_some("the migration was cancelled"),
+                None => Some(MigrationError::Withdrawn),
+                Some(order) => order.cancelled.then_some(MigrationError::Cancelled),
             }
         };
         let wished = &mut self.wished;
@@ -49,10 +50,9 @@ impl AbortConditions {
         let until = self.began + Duration::from_secs(seconds.into());
         tokio::select! {
             biased;
-            Some(reason) = objected => Err(reason.to_owned()),
-            true = ended => Err("the container VM stopped during the migration".to_owned()),
-            () = tokio::time::sleep_until(until) => Err(format!(
-                "the migration timed out after {seconds} s")),
+            Some(reason) = objected => Err(reason),
+            true = ended => Err(MigrationError::ContainerStopped),
+            () = tokio::time::sleep_until(until) => Err(MigrationError::TimedOut { seconds }),
             done = work => done,
         }
     }

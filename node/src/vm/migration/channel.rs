@@ -5,6 +5,7 @@
 //! - Each end is taken once.
 //! - Dropping the run's end closes the connection, and the reverse.
 
+use super::MigrationError;
 use super::MigrationRole;
 use berth_model::ContainerId;
 use berth_model::handover::Handover;
@@ -73,9 +74,8 @@ impl PartialEq for MigrationChannels {
 
 impl Eq for MigrationChannels {}
 
-/// Errors are why the migration is to be given up.
 impl ChannelEnd {
-    pub(super) async fn send(&mut self, said: Handover) -> Result<(), String> {
+    pub(super) async fn send(&mut self, said: Handover) -> Result<(), MigrationError> {
         if self.sender.send(said).await.is_ok() {
             return Ok(());
         }
@@ -86,11 +86,13 @@ impl ChannelEnd {
     }
 
     /// May be dropped while it waits.
-    pub(super) async fn receive(&mut self) -> Result<Handover, String> {
+    pub(super) async fn receive(&mut self) -> Result<Handover, MigrationError> {
         match self.receiver.recv().await {
-            Some(Handover::GivenUp(reason)) => Err(reason.chars().take(REASON_MAX).collect()),
+            Some(Handover::GivenUp(reason)) => {
+                Err(MigrationError::PeerAborted(reason.chars().take(REASON_MAX).collect()))
+            }
             Some(heard) => Ok(heard),
-            None => Err("the connection between the hosts was lost".to_owned()),
+            None => Err(MigrationError::ConnectionLost),
         }
     }
 
@@ -98,8 +100,4 @@ impl ChannelEnd {
         // Without room for it, the end of the link says as much.
         let _ = self.sender.try_send(Handover::GivenUp(reason.to_owned()));
     }
-}
-
-pub(super) fn unexpected_message() -> String {
-    "unexpected message from the other node".to_owned()
 }

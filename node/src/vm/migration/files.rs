@@ -9,12 +9,13 @@
 //! Writable disks are copied elsewhere.
 
 use super::ChannelEnd;
-use super::sending::{IDLE_TIMEOUT, timed_out};
+use super::MigrationError;
+use super::sending::IDLE_TIMEOUT;
 use crate::vm::records::{BASE_FILE, off_thread};
 use berth_model::Bytes;
 use berth_model::handover::Handover;
 use berth_model::stream::DATA_MAX;
-use berth_node_base::files::{is_full, sync_directory};
+use berth_node_base::files::sync_directory;
 use rustix::fs::{SeekFrom, seek};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -26,9 +27,6 @@ use tokio::time::timeout;
 
 /// A base disk until it is whole.
 pub(super) const BASE_COMING: &str = "base.coming";
-/// The error that is sent to the source, and from there to the client.
-pub(super) const FULL: &str = "the target's datastore is full: no space left for the disks; free \
-    space there, or choose another host";
 
 /// The source's progress for each file, by its name on the target.
 #[derive(Debug, Default)]
@@ -49,19 +47,20 @@ impl OutgoingFiles {
         conduit: &mut ChannelEnd,
         (name, path): (&str, &Path),
         bandwidth: Option<Bytes>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         let mut end = u64::MAX;
         loop {
             let (path, from) = (path.to_owned(), self.0.get(name).copied().unwrap_or(0));
             let piece = off_thread(move || next_piece(&path, from)).await;
-            let (offset, bytes, length) =
-                piece.map_err(|error| format!("the source's datastore failed: {error}"))?;
+            let (offset, bytes, length) = piece.map_err(MigrationError::SourceDatastore)?;
             let count = bytes.len() as u64;
             // A guest may write faster than this goes out.
             end = end.min(length);
             self.0.insert(name.to_owned(), offset + count);
             let piece = Handover::File { name: name.to_owned(), offset, bytes };
-            timeout(IDLE_TIMEOUT, conduit.send(piece)).await.map_err(|_| timed_out())??;
+            timeout(IDLE_TIMEOUT, conduit.send(piece))
+                .await
+                .map_err(|_| MigrationError::TargetUnresponsive)??;
             if let Some(bandwidth) = bandwidth {
                 let micros = count * 1_000_000 / bandwidth.0.max(1);
                 tokio::time::sleep(Duration::from_micros(micros)).await;
@@ -78,9 +77,14 @@ impl IncomingFiles {
         IncomingFiles { directory: directory.to_owned(), written: BTreeSet::new() }
     }
 
-    pub async fn write(&mut self, name: String, offset: u64, bytes: Vec<u8>) -> Result<(), String> {
+    pub async fn write(
+        &mut self,
+        name: String,
+        offset: u64,
+        bytes: Vec<u8>,
+    ) -> Result<(), MigrationError> {
         if name != BASE_COMING && !is_transferred(&name) {
-            return Err(super::channel::unexpected_message());
+            return Err(MigrationError::UnexpectedMessage);
         }
         let path = self.directory.join(&name);
         self.written.insert(name);
@@ -92,11 +96,11 @@ impl IncomingFiles {
             }
             file.write_all_at(&bytes, offset)
         };
-        off_thread(write).await.map_err(|error| unwritten(&error))
+        off_thread(write).await.map_err(MigrationError::from_target_write)
     }
 
     /// What has come is whole.
-    pub async fn keep(&mut self) -> Result<(), String> {
+    pub async fn keep(&mut self) -> Result<(), MigrationError> {
         let (directory, written) = (self.directory.clone(), std::mem::take(&mut self.written));
         let keep = move || {
             written.iter().try_for_each(|name| File::open(directory.join(name))?.sync_all())?;
@@ -105,7 +109,7 @@ impl IncomingFiles {
             }
             directory.ancestors().take(2).try_for_each(sync_directory)
         };
-        off_thread(keep).await.map_err(|error| unwritten(&error))
+        off_thread(keep).await.map_err(MigrationError::from_target_write)
     }
 }
 
@@ -126,10 +130,6 @@ pub(super) fn empty(directory: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-pub(super) fn unwritten(error: &io::Error) -> String {
-    if is_full(error) { FULL.to_owned() } else { format!("the target's datastore failed: {error}") }
 }
 
 /// Of each run its output, its end, and how far a syslog server has it.

@@ -14,6 +14,7 @@
 //! | `sending`, `receiving` | the source and target halves of the protocol |
 //! | `channel` | the channel to the other node, connected by streams |
 //! | `abort` | the conditions that abort a migration |
+//! | `error` | the failures that abort a migration |
 //!
 //! A VM paused for a migration resumes only on the host that the decision names. The other VM is
 //! gone before any outcome is reported.
@@ -24,6 +25,7 @@
 mod abort;
 mod channel;
 mod decision;
+mod error;
 mod files;
 mod ownership;
 mod receiving;
@@ -46,6 +48,7 @@ use berth_model::handover::AgentLink;
 use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
 use berth_model::{ContainerId, Fact, HostId};
 use berth_node_hypervisor::RunningVm;
+use error::MigrationError;
 use serde::{Deserialize, Serialize};
 use state_machine::{MigrationAction, MigrationInput, MigrationMachineState};
 use std::io;
@@ -175,9 +178,9 @@ impl MigrationParticipant {
                     let copied = match &mut work {
                         CopyWork::Send(sending) => sending.copy(self).await,
                         CopyWork::Receive(receiving) => receiving.copy(self).await,
-                        CopyWork::Nothing => Err("there is nothing to copy".to_owned()),
+                        CopyWork::Nothing => Err(MigrationError::NothingToCopy),
                     };
-                    copied.map_or_else(|reason| self.give_up(reason), |()| MigrationInput::Copied)
+                    copied.map_or_else(|error| self.give_up(&error), |()| MigrationInput::Copied)
                 }
                 MigrationAction::Propose(decision) => self.propose(decision).await,
                 MigrationAction::GoOn => self.resume_vm().await,
@@ -194,7 +197,8 @@ impl MigrationParticipant {
         }
     }
 
-    fn give_up(&mut self, reason: String) -> MigrationInput {
+    fn give_up(&mut self, error: &MigrationError) -> MigrationInput {
+        let reason = error.to_string();
         if let Some(conduit) = self.conduit.take() {
             conduit.give_up(&reason);
         }

@@ -14,6 +14,7 @@
 //! - A target that has asked neither resumes nor discards its VM on its own, even after a node
 //!   restart.
 
+use super::MigrationError;
 use super::sending::IDLE_TIMEOUT;
 use super::{ChannelEnd, MigrationDecision, MigrationParticipant, MigrationSide, decision};
 use crate::vm::handle::RunOrders;
@@ -31,15 +32,13 @@ pub(super) async fn grant(
     conduit: &mut ChannelEnd,
     settings: &VmSettings,
     order: &MigrationOrder,
-) -> Result<(), String> {
+) -> Result<(), MigrationError> {
     let (directory, number) = (settings.directory.clone(), order.number);
     match off_thread(move || decision::propose(&directory, number, MigrationDecision::Moved)).await
     {
         Ok(Some(MigrationDecision::Moved)) => conduit.send(Handover::Yours).await,
-        Ok(Some(MigrationDecision::Stayed) | None) => {
-            Err("the source had already aborted the migration".to_owned())
-        }
-        Err(error) => Err(format!("the source's datastore failed: {error}")),
+        Ok(Some(MigrationDecision::Stayed) | None) => Err(MigrationError::SourceAlreadyAborted),
+        Err(error) => Err(MigrationError::SourceDatastore(error)),
     }
 }
 

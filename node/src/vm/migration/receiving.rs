@@ -6,7 +6,7 @@
 //!
 //! The target never writes to a disk that the source owns.
 
-use super::channel::unexpected_message;
+use super::MigrationError;
 use super::storage::StorageReceiver;
 use super::{AbortConditions, ChannelEnd, MigrationChannels, MigrationParticipant};
 use crate::vm::records::{self, off_thread};
@@ -41,7 +41,10 @@ pub(in crate::vm) struct Receiving {
 
 impl Receiving {
     /// Until the machine has all of the source's.
-    pub(super) async fn copy(&mut self, party: &mut MigrationParticipant) -> Result<(), String> {
+    pub(super) async fn copy(
+        &mut self,
+        party: &mut MigrationParticipant,
+    ) -> Result<(), MigrationError> {
         let mut unpacking = StorageReceiver::new(party);
         let copied = self.copy_with(party, &mut unpacking).await;
         if copied.is_err() {
@@ -54,35 +57,39 @@ impl Receiving {
         &mut self,
         party: &mut MigrationParticipant,
         unpacking: &mut StorageReceiver,
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         let settings = party.settings.clone();
-        let unkept = |error| format!("cannot write to the target's run directory: {error}");
+
         let (kept, part) = (settings.clone(), party.part.clone());
         let keep = move || {
             std::fs::create_dir_all(&kept.run_directory)?;
             records::save_part(&kept.run_directory, &part)?;
             crate::vm_settings::save_settings(&kept)
         };
-        off_thread(keep).await.map_err(unkept)?;
+        off_thread(keep).await.map_err(MigrationError::TargetRunDirectory)?;
         let opened = self.passages.open(settings.container, party.part.clone());
         let conduit = party.conduit.insert(opened);
         let (mut heard, mut model) = (self.patience.during(conduit.receive()).await?, None);
         if let Handover::Model(named) = heard {
             (heard, model) = (self.patience.during(conduit.receive()).await?, Some(named));
         }
-        let Handover::Offer(offer) = heard else { return Err(unexpected_message()) };
+        let Handover::Offer(offer) = heard else { return Err(MigrationError::UnexpectedMessage) };
         let HandoverOffer { shape, started_at, log_credit } = *offer;
         party.log_credit = log_credit;
-        records::save_shape(&settings.run_directory, &shape).map_err(unkept)?;
-        records::save_started(&settings.run_directory, started_at).map_err(unkept)?;
+        records::save_shape(&settings.run_directory, &shape)
+            .map_err(MigrationError::TargetRunDirectory)?;
+        records::save_started(&settings.run_directory, started_at)
+            .map_err(MigrationError::TargetRunDirectory)?;
         let plan = self.plan(&settings, &shape)?;
-        records::save_base(&settings.run_directory, &plan.base).map_err(unkept)?;
+        records::save_base(&settings.run_directory, &plan.base)
+            .map_err(MigrationError::TargetRunDirectory)?;
         unpacking.make_room(&self.twins).await?;
         // In a directory that both reach it may lie already.
         let lacks_base = plan.base.starts_with(&settings.directory) && !plan.base.exists();
         self.patience.during(unpacking.fetch_files(conduit, lacks_base)).await?;
         unpacking.make_disks(self.hypervisor.as_ref(), &plan).await?;
-        let admission = crate::keeper::admit(&settings).await.map_err(|error| error.to_string())?;
+        let admission =
+            crate::keeper::admit(&settings).await.map_err(MigrationError::NotAdmitted)?;
         // Not given up half way, or nobody would have the machine.
         let awaiting = match &model {
             Some(model) => {
@@ -91,8 +98,7 @@ impl Receiving {
             None => self.hypervisor.receive(&plan, shape.balloon).await,
         };
         drop(admission);
-        let IncomingVm { machine, state } =
-            awaiting.map_err(|error| format!("the target VM did not start: {error}"))?;
+        let IncomingVm { machine, state } = awaiting.map_err(MigrationError::StartTargetVm)?;
         party.machine = Some(machine.clone());
         if let Some(model) = model {
             require_cpu(&model, machine.as_ref()).await?;
@@ -102,19 +108,18 @@ impl Receiving {
         // QEMU opened the log before the source's last output, and would append at the size of then.
         let reopened = async {
             let pushed = super::sending::push(&settings).await;
-            pushed.map_err(|error| format!("the target's datastore failed: {error}"))
+            pushed.map_err(MigrationError::TargetDatastore)
         };
         self.patience.during(reopened).await?;
         (party.cost, party.link) = (cost, Some(link));
         Ok(())
     }
 
-    fn plan(&self, settings: &VmSettings, shape: &VmShape) -> Result<LaunchPlan, String> {
+    fn plan(&self, settings: &VmSettings, shape: &VmShape) -> Result<LaunchPlan, MigrationError> {
         let mut plan = settings.plan();
         let nodes = plan.numa.len().max(1);
         if nodes != usize::from(shape.numa_nodes) {
-            let has = shape.numa_nodes;
-            return Err(format!("the guest has {has} NUMA nodes, but was placed on {nodes}"));
+            return Err(MigrationError::NumaMismatch { guest: shape.numa_nodes, placed: nodes });
         }
         if shape.image_datastore != settings.order.image_datastore && !plan.spec.is_file_server() {
             let reached = self.bases.get(&shape.image_datastore).cloned();
@@ -126,15 +131,13 @@ impl Receiving {
 }
 
 /// QEMU leaves out the features of a named CPU model, or of `host`, that this host lacks.
-async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(), String> {
-    let own =
-        machine.model().await.map_err(|error| format!("cannot query the target VM: {error}"))?;
+async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(), MigrationError> {
+    let own = machine.model().await.map_err(MigrationError::QueryTargetVm)?;
     match own.as_ref().and_then(|own| source.missing_in(own)) {
         None => Ok(()),
-        Some((register, bits)) => Err(format!(
-            "the target's CPU lacks features that the guest has (CPUID {register}, bits \
-             {bits:#x}); use a cold migration"
-        )),
+        Some((register, bits)) => {
+            Err(MigrationError::MissingCpuFeatures { register: register.to_owned(), bits })
+        }
     }
 }
 
@@ -154,11 +157,11 @@ async fn fill(
     machine: &dyn RunningVm,
     mut state: Box<dyn GuestStream>,
     unpacking: &mut StorageReceiver,
-) -> Result<(MigrationCost, Box<AgentLink>), String> {
+) -> Result<(MigrationCost, Box<AgentLink>), MigrationError> {
     unpacking.ready(conduit, machine).await?;
     let mut taken = 0;
     let (mut cost, link) = loop {
-        let silent = |_| format!("the source sent nothing for {} s", IDLE_TIMEOUT.as_secs());
+        let silent = |_| MigrationError::SourceUnresponsive(IDLE_TIMEOUT);
         let heard = timeout(IDLE_TIMEOUT, conduit.receive()).await.map_err(silent)??;
         if let Handover::Whole { cost, link } = heard {
             break (cost, link);
@@ -168,7 +171,7 @@ async fn fill(
             continue;
         };
         if let Err(error) = state.write_all(&piece).await {
-            return Err(failed(machine, &error).await);
+            return Err(failed(machine, error).await);
         }
         taken += piece.len() as u64;
         conduit.send(Handover::Took(taken)).await?;
@@ -177,7 +180,7 @@ async fn fill(
     // One that has read all that it needs may have closed it.
     let _ = state.shutdown().await;
     if let Err(error) = machine.came_in().await {
-        return Err(failed(machine, &error).await);
+        return Err(failed(machine, error).await);
     }
     unpacking.close(machine).await?;
     // Should the source not tell it.
@@ -187,10 +190,12 @@ async fn fill(
     Ok((cost, link))
 }
 
-async fn failed(machine: &dyn RunningVm, error: &dyn std::error::Error) -> String {
+async fn failed(
+    machine: &dyn RunningVm,
+    error: impl std::error::Error + Send + Sync + 'static,
+) -> MigrationError {
     match timeout(FINAL_MESSAGE_TIMEOUT, machine.ended()).await {
-        Ok(ended) if ended.last_words.is_empty() => "the target VM stopped".to_owned(),
-        Ok(ended) => format!("the target VM stopped: {}", ended.last_words),
-        Err(_) => format!("the target VM cannot load the source's state: {error}"),
+        Ok(ended) => MigrationError::TargetVmStopped { output: ended.last_words },
+        Err(_) => MigrationError::LoadState(Box::new(error)),
     }
 }

@@ -5,7 +5,7 @@
 //!   and its writes have left this host.
 //! - Little data is in flight at any time, because the paused guest must wait for all of it.
 
-use super::channel::unexpected_message;
+use super::MigrationError;
 use super::storage::StorageSender;
 use super::{AbortConditions, ChannelEnd, MigrationChannels, MigrationParticipant, ownership};
 use crate::vm::VmFacts;
@@ -45,23 +45,27 @@ pub(in crate::vm) struct Sending {
 
 impl Sending {
     /// Until the target says that the guest runs there.
-    pub(super) async fn copy(&mut self, party: &mut MigrationParticipant) -> Result<(), String> {
+    pub(super) async fn copy(
+        &mut self,
+        party: &mut MigrationParticipant,
+    ) -> Result<(), MigrationError> {
         let Sending { passages, patience, requests, started_at, log_credit, twins, facts } = self;
         let (mut packing, order) = (StorageSender::new(party), party.part.order.clone());
         let (began, settings) = (Instant::now(), party.settings.clone());
-        let machine = party.machine.clone().ok_or("the source VM has stopped")?;
+        let machine = party.machine.clone().ok_or(MigrationError::SourceVmStopped)?;
         let kept = records::save_part(&settings.run_directory, &party.part)
             .and_then(|()| records::shape(&settings.run_directory));
-        let shape =
-            kept.map_err(|error| format!("cannot access the source's run directory: {error}"))?;
+        let shape = kept.map_err(MigrationError::SourceRunDirectory)?;
         let conduit = party.conduit.insert(passages.open(settings.container, party.part.clone()));
         let (bandwidth, cost) = (party.part.order.bandwidth, &mut party.cost);
         let work = async {
             let shape = match shape {
                 Some(shape) => shape,
-                None => shape_of(&settings, machine.as_ref()).await.map_err(failed)?,
+                None => {
+                    shape_of(&settings, machine.as_ref()).await.map_err(MigrationError::SendVm)?
+                }
             };
-            if let Some(model) = machine.model().await.map_err(failed)? {
+            if let Some(model) = machine.model().await.map_err(MigrationError::SendVm)? {
                 conduit.send(Handover::Model(Box::new(model))).await?;
             }
             let offer = HandoverOffer { shape, started_at: *started_at, log_credit: *log_credit };
@@ -70,17 +74,16 @@ impl Sending {
             let _ = ask(requests, GuestLinkRequest::Sample).await;
             packing.send_files(conduit, twins).await?;
             packing.mirror(conduit, machine.as_ref()).await?;
-            let mut state = machine.send(bandwidth).await.map_err(failed)?;
-            let gone_out = async { machine.gone_out().await.map_err(failed) };
+            let mut state = machine.send(bandwidth).await.map_err(MigrationError::SendVm)?;
+            let gone_out = async { machine.gone_out().await.map_err(MigrationError::SendVm) };
             let switched = packing.switch_over(machine.as_ref());
             let (sent, halted_at, ()) =
                 tokio::try_join!(stream_state(&mut state, conduit), gone_out, switched)?;
             packing.send_log(conduit, None).await?;
             let (link, pushed) =
                 tokio::join!(ask(requests, GuestLinkRequest::HandOver), push(&settings));
-            pushed.map_err(|error| format!("the source's datastore failed: {error}"))?;
-            let link =
-                link.map(Box::new).ok_or("the source has no connection to the guest agent")?;
+            pushed.map_err(MigrationError::SourceDatastore)?;
+            let link = link.map(Box::new).ok_or(MigrationError::NoAgentConnection)?;
             let until_now = || MigrationCost {
                 total_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
                 downtime_ms: berth_node_base::clock::now().0.saturating_sub(halted_at.0),
@@ -90,7 +93,7 @@ impl Sending {
             let whole = Handover::Whole { cost: *cost, link };
             timeout(IDLE_TIMEOUT, hand_over(conduit, whole, &settings, &order))
                 .await
-                .map_err(|_| timed_out())??;
+                .map_err(|_| MigrationError::TargetUnresponsive)??;
             *cost = until_now();
             conduit.send(Handover::Cost(*cost)).await
         };
@@ -136,7 +139,7 @@ async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<VmSh
 async fn stream_state(
     state: &mut Box<dyn GuestStream>,
     conduit: &mut ChannelEnd,
-) -> Result<Bytes, String> {
+) -> Result<Bytes, MigrationError> {
     let (mut sent, mut taken) = (0, 0);
     let mut buffer = vec![0; DATA_MAX];
     loop {
@@ -144,19 +147,19 @@ async fn stream_state(
         tokio::select! {
             biased;
             heard = conduit.receive() => {
-                let Handover::Took(all) = heard? else { return Err(unexpected_message()) };
+                let Handover::Took(all) = heard? else { return Err(MigrationError::UnexpectedMessage) };
                 taken = all.min(sent);
             }
             read = state.read(&mut buffer), if has_room => {
-                let count = read.map_err(|error| failed(MonitorError::Io(error)))?;
+                let count = read.map_err(|error| MigrationError::SendVm(MonitorError::Io(error)))?;
                 if count == 0 {
                     return Ok(Bytes(sent));
                 }
                 sent += count as u64;
                 let piece = Handover::State(buffer[..count].to_vec());
-                timeout(IDLE_TIMEOUT, conduit.send(piece)).await.map_err(|_| timed_out())??;
+                timeout(IDLE_TIMEOUT, conduit.send(piece)).await.map_err(|_| MigrationError::TargetUnresponsive)??;
             }
-            () = tokio::time::sleep(IDLE_TIMEOUT), if !has_room => return Err(timed_out()),
+            () = tokio::time::sleep(IDLE_TIMEOUT), if !has_room => return Err(MigrationError::TargetUnresponsive),
         }
     }
 }
@@ -166,7 +169,7 @@ async fn hand_over(
     whole: Handover,
     settings: &VmSettings,
     order: &MigrationOrder,
-) -> Result<(), String> {
+) -> Result<(), MigrationError> {
     conduit.send(whole).await?;
     loop {
         let heard = conduit.receive().await?;
@@ -177,7 +180,7 @@ async fn hand_over(
             ownership::grant(conduit, settings, order).await?;
             continue;
         }
-        let Handover::Took(_) = heard else { return Err(unexpected_message()) };
+        let Handover::Took(_) = heard else { return Err(MigrationError::UnexpectedMessage) };
     }
 }
 
@@ -208,12 +211,4 @@ async fn ask<T>(
         answered.await.ok()
     };
     timeout(AGENT_LIMIT, asking).await.ok().flatten()
-}
-
-fn failed(error: MonitorError) -> String {
-    format!("cannot send the source VM: {error}")
-}
-
-pub(super) fn timed_out() -> String {
-    format!("the target did not respond for {} s", IDLE_TIMEOUT.as_secs())
 }

@@ -8,9 +8,9 @@
 //! A migration without storage exchanges no messages here. The source's files are deleted later, on
 //! the cell's order, once the cell knows of the move.
 
-use super::channel::unexpected_message;
-use super::files::{self, BASE_COMING, FULL, IncomingFiles, OutgoingFiles, unwritten};
-use super::sending::{IDLE_TIMEOUT, timed_out};
+use super::MigrationError;
+use super::files::{self, BASE_COMING, IncomingFiles, OutgoingFiles};
+use super::sending::IDLE_TIMEOUT;
 use super::{ChannelEnd, MigrationParticipant};
 use crate::vm::records::{self, off_thread};
 use crate::vm_settings::VmSettings;
@@ -20,8 +20,7 @@ use berth_model::migration::{Copies, MigrationOrder};
 use berth_model::stream::DATA_MAX;
 use berth_model::{Bytes, VolumeState};
 use berth_node_hypervisor::{
-    CopiedDisk, GuestStream, Hypervisor, LaunchError, LaunchPlan, Mirroring, MonitorError,
-    RunningVm,
+    CopiedDisk, GuestStream, Hypervisor, LaunchError, LaunchPlan, Mirroring, RunningVm,
 };
 use mirror_copy::{CopyDirectory, MirrorCopy};
 use std::io;
@@ -58,7 +57,7 @@ impl StorageSender {
         &mut self,
         conduit: &mut ChannelEnd,
         twins: &[MirrorCopy],
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         let mut heard = conduit.receive().await?;
         if let Handover::Wants { base } = heard {
             let (settings, bandwidth) = (self.settings.clone(), self.order.bandwidth);
@@ -69,7 +68,7 @@ impl StorageSender {
                 if has_delta { files::list(&directory) } else { Ok(Vec::new()) }
             };
             let names = off_thread(look).await;
-            for name in names.map_err(|error| format!("the source's datastore failed: {error}"))? {
+            for name in names.map_err(MigrationError::SourceDatastore)? {
                 let path = settings.directory.join(&name);
                 self.files.send(conduit, (&name, &path), bandwidth).await?;
             }
@@ -80,7 +79,7 @@ impl StorageSender {
             keep(conduit).await?;
             heard = conduit.receive().await?;
         }
-        if heard == Handover::Ready { Ok(()) } else { Err(unexpected_message()) }
+        if heard == Handover::Ready { Ok(()) } else { Err(MigrationError::UnexpectedMessage) }
     }
 
     /// Until the copies have all, and get whatever is written.
@@ -88,7 +87,7 @@ impl StorageSender {
         &mut self,
         conduit: &mut ChannelEnd,
         machine: &dyn RunningVm,
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         let disks = disks(&self.order.copies);
         if disks.is_empty() {
             return Ok(());
@@ -100,11 +99,16 @@ impl StorageSender {
         let (ours, theirs) = disks.into_iter().map(pair).unzip();
         conduit.carry(ours);
         let mirroring = mirroring(machine)?;
-        mirroring.mirror(theirs, self.order.bandwidth).await.map_err(not_copied)?;
+        mirroring
+            .mirror(theirs, self.order.bandwidth)
+            .await
+            .map_err(MigrationError::from_mirror_job)?;
         loop {
-            let in_step = mirroring.is_in_step().await.map_err(not_copied);
+            let in_step = mirroring.is_in_step().await.map_err(MigrationError::from_mirror_job);
             // A target that is gone says more than what follows from that.
-            timeout(IDLE_TIMEOUT, keep(conduit)).await.map_err(|_| timed_out())??;
+            timeout(IDLE_TIMEOUT, keep(conduit))
+                .await
+                .map_err(|_| MigrationError::TargetUnresponsive)??;
             if in_step? {
                 return self.send_log(conduit, self.order.bandwidth).await;
             }
@@ -113,11 +117,11 @@ impl StorageSender {
     }
 
     /// Beside the machine's state, whose last waits for this.
-    pub async fn switch_over(&self, machine: &dyn RunningVm) -> Result<(), String> {
+    pub async fn switch_over(&self, machine: &dyn RunningVm) -> Result<(), MigrationError> {
         if self.order.copies.is_empty() {
             return Ok(());
         }
-        mirroring(machine)?.switch_over().await.map_err(not_copied)
+        mirroring(machine)?.switch_over().await.map_err(MigrationError::from_mirror_job)
     }
 
     /// What the guest has said since that was done last.
@@ -125,7 +129,7 @@ impl StorageSender {
         &mut self,
         conduit: &mut ChannelEnd,
         bandwidth: Option<Bytes>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         if !self.has_delta() {
             return Ok(());
         }
@@ -151,20 +155,20 @@ impl StorageReceiver {
     }
 
     /// Empty directories for all that comes.
-    pub async fn make_room(&mut self, twins: &[MirrorCopy]) -> Result<(), String> {
+    pub async fn make_room(&mut self, twins: &[MirrorCopy]) -> Result<(), MigrationError> {
         if self.copies.delta.is_some() {
             let directory = self.settings.directory.clone();
             off_thread(move || files::empty(&directory))
                 .await
-                .map_err(|error| unwritten(&error))?;
+                .map_err(MigrationError::from_target_write)?;
         }
         let (container, epoch) = (self.settings.container, self.settings.epoch);
         for twin in all_of(twins, &self.copies)? {
             let disk = twin.disk.clone();
             let room = off_thread(move || twin.make_room()).await;
-            self.rooms.push(room.map_err(|error| unwritten(&error))?);
+            self.rooms.push(room.map_err(MigrationError::from_target_write)?);
             let claim = move || volumes::claim(&[disk], container, epoch).map_err(io::Error::other);
-            off_thread(claim).await.map_err(|error| unwritten(&error))?;
+            off_thread(claim).await.map_err(MigrationError::from_target_write)?;
         }
         Ok(())
     }
@@ -174,7 +178,7 @@ impl StorageReceiver {
         &mut self,
         conduit: &mut ChannelEnd,
         base: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         if self.copies.is_empty() && !base {
             return Ok(());
         }
@@ -194,7 +198,7 @@ impl StorageReceiver {
         &self,
         hypervisor: &dyn Hypervisor,
         plan: &LaunchPlan,
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         if self.copies.is_empty() {
             return Ok(());
         }
@@ -206,9 +210,9 @@ impl StorageReceiver {
         }
         hypervisor.prepare(&plan).await.map_err(|error| {
             if matches!(error, LaunchError::DatastoreFull(_)) {
-                return FULL.to_owned();
+                return MigrationError::TargetDatastoreFull;
             }
-            format!("the target cannot create the disks: {error}")
+            MigrationError::CreateDisks(error)
         })
     }
 
@@ -217,34 +221,41 @@ impl StorageReceiver {
         &self,
         conduit: &mut ChannelEnd,
         machine: &dyn RunningVm,
-    ) -> Result<(), String> {
+    ) -> Result<(), MigrationError> {
         if self.copies.is_empty() {
             return conduit.send(Handover::Ready).await;
         }
-        let streams = mirroring(machine)?.take(&disks(&self.copies)).await.map_err(not_copied)?;
+        let streams = mirroring(machine)?
+            .take(&disks(&self.copies))
+            .await
+            .map_err(MigrationError::from_mirror_job)?;
         conduit.send(Handover::Ready).await?;
         conduit.carry(streams);
         Ok(())
     }
 
     /// Handles file data or the request to keep the files. Any other message is an error.
-    pub async fn take(&mut self, conduit: &mut ChannelEnd, heard: Handover) -> Result<(), String> {
+    pub async fn take(
+        &mut self,
+        conduit: &mut ChannelEnd,
+        heard: Handover,
+    ) -> Result<(), MigrationError> {
         if heard == Handover::Keep {
             self.files.keep().await?;
             return conduit.send(Handover::Kept).await;
         }
         let Handover::File { name, offset, bytes } = heard else {
-            return Err(unexpected_message());
+            return Err(MigrationError::UnexpectedMessage);
         };
         self.files.write(name, offset, bytes).await
     }
 
     /// The machine has all.
-    pub async fn close(&self, machine: &dyn RunningVm) -> Result<(), String> {
+    pub async fn close(&self, machine: &dyn RunningVm) -> Result<(), MigrationError> {
         if self.copies.is_empty() {
             return Ok(());
         }
-        mirroring(machine)?.has_taken().await.map_err(not_copied)
+        mirroring(machine)?.has_taken().await.map_err(MigrationError::from_mirror_job)
     }
 
     /// The run will never be this host's.
@@ -281,28 +292,20 @@ fn disks(copies: &Copies) -> Vec<CopiedDisk> {
     copies.delta.map(|_| CopiedDisk::Delta).into_iter().chain(volumes).collect()
 }
 
-fn all_of(twins: &[MirrorCopy], copies: &Copies) -> Result<Vec<MirrorCopy>, String> {
+fn all_of(twins: &[MirrorCopy], copies: &Copies) -> Result<Vec<MirrorCopy>, MigrationError> {
     let are_all = twins.len() == copies.volumes.len();
-    are_all.then(|| twins.to_vec()).ok_or_else(|| "a volume's datastore is unreachable".to_owned())
+    are_all.then(|| twins.to_vec()).ok_or(MigrationError::VolumeUnreachable)
 }
 
-async fn keep(conduit: &mut ChannelEnd) -> Result<(), String> {
+async fn keep(conduit: &mut ChannelEnd) -> Result<(), MigrationError> {
     conduit.send(Handover::Keep).await?;
-    if conduit.receive().await? == Handover::Kept { Ok(()) } else { Err(unexpected_message()) }
-}
-
-fn mirroring(machine: &dyn RunningVm) -> Result<&dyn Mirroring, String> {
-    machine
-        .mirroring()
-        .ok_or_else(|| "this hypervisor does not support storage migration".to_owned())
-}
-
-/// A hypervisor tells of a full datastore only in words.
-fn not_copied(error: MonitorError) -> String {
-    let text = error.to_string();
-    if text.contains("No space left") {
-        FULL.to_owned()
+    if conduit.receive().await? == Handover::Kept {
+        Ok(())
     } else {
-        format!("cannot copy a disk: {text}")
+        Err(MigrationError::UnexpectedMessage)
     }
+}
+
+fn mirroring(machine: &dyn RunningVm) -> Result<&dyn Mirroring, MigrationError> {
+    machine.mirroring().ok_or(MigrationError::MirroringUnsupported)
 }
