@@ -42,7 +42,7 @@ fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
         ),
         (
             "berth-node-images",
-            &["model", "metrics", "tar", "node-base", "node-datastore", "node-squashfs"],
+            &["model", "wire", "metrics", "tar", "node-base", "node-datastore", "node-squashfs"],
         ),
         ("berth-node", &["model", "wire", "metrics", "lz4", "node-*"]),
         ("berth-api", &["model", "wire", "metrics", "scheduler*"]),

@@ -10,6 +10,7 @@
 
 mod own;
 mod revoked;
+mod server_verifier;
 mod trust;
 mod verifier;
 
@@ -37,6 +38,7 @@ use crate::link::{Link, LinkError};
 use own::OwnCertificate;
 pub(crate) use revoked::RevocationCheck;
 pub use revoked::Revoked;
+pub use server_verifier::{AnyCertificate, CertificatePolicy, ServerVerifier};
 pub use trust::{Pin, Trust};
 use verifier::{ClientVerifier, PeerVerifier};
 

@@ -131,37 +131,6 @@ impl Drop for OpenStream {
     }
 }
 
-const fn kind(request: &StreamRequest) -> &'static str {
-    match request {
-        StreamRequest::Attach { .. } => "attach",
-        StreamRequest::Logs { .. } | StreamRequest::LogsFrom { .. } => "logs",
-        // Only nodes ask for it.
-        StreamRequest::HandOver { .. } => "migration",
-        StreamRequest::LoadImages { .. } => "load",
-        StreamRequest::Signal { .. } => "signal",
-        StreamRequest::Resize { .. } => "resize",
-        StreamRequest::Stats { .. } => "stats",
-        StreamRequest::Exec { .. } => "exec",
-        StreamRequest::Errand { .. }
-        | StreamRequest::HaltedErrand { .. }
-        | StreamRequest::Visit { .. } => "errand",
-        StreamRequest::AwaitFrozen { .. } => "freeze",
-        StreamRequest::AwaitNics { .. } => "nics",
-        StreamRequest::Health { .. } => "health",
-        StreamRequest::DiskUse { .. } => "disk_use",
-        StreamRequest::SaveImages { .. } => "save",
-        StreamRequest::PullImages(_) => "pull",
-        StreamRequest::PushImage(_) => "push",
-        StreamRequest::MakeImage(_) => "make",
-        StreamRequest::AskRegistry { .. } | StreamRequest::SearchRegistry(_) => "registry",
-        StreamRequest::CollectImages { .. } => "collect",
-        StreamRequest::BringImage(_) => "bring",
-        StreamRequest::Volumes { .. }
-        | StreamRequest::Backups { .. }
-        | StreamRequest::NfsServer(_) => "volumes",
-    }
-}
-
 impl Streams {
     pub fn new(tls: Tls, metrics: ApiMetrics) -> Self {
         Self { tls, metrics }
@@ -173,7 +142,7 @@ impl Streams {
         host: &Host,
         request: StreamRequest,
     ) -> Result<NodeStream, StreamError> {
-        let mut open = OpenStream::new(self.metrics.clone(), kind(&request));
+        let mut open = OpenStream::new(self.metrics.clone(), request.metric_label());
         match tokio::time::timeout(ANSWER_TIMEOUT, self.dial(host, request)).await {
             Ok(Ok((sender, receiver))) => {
                 let host = host.facts.name.clone();

@@ -167,6 +167,37 @@ pub enum StreamRequest {
 }
 
 impl StreamRequest {
+    /// The value of the `kind` label in the stream metrics of schedulers and nodes.
+    pub const fn metric_label(&self) -> &'static str {
+        match self {
+            StreamRequest::Attach { .. } => "attach",
+            StreamRequest::Logs { .. } | StreamRequest::LogsFrom { .. } => "logs",
+            StreamRequest::HandOver { .. } => "migration",
+            StreamRequest::LoadImages { .. } => "load",
+            StreamRequest::Signal { .. } => "signal",
+            StreamRequest::Resize { .. } => "resize",
+            StreamRequest::Stats { .. } => "stats",
+            StreamRequest::Exec { .. } => "exec",
+            StreamRequest::Errand { .. }
+            | StreamRequest::HaltedErrand { .. }
+            | StreamRequest::Visit { .. } => "errand",
+            StreamRequest::AwaitFrozen { .. } => "freeze",
+            StreamRequest::AwaitNics { .. } => "nics",
+            StreamRequest::Health { .. } => "health",
+            StreamRequest::DiskUse { .. } => "disk_use",
+            StreamRequest::SaveImages { .. } => "save",
+            StreamRequest::PullImages(_) => "pull",
+            StreamRequest::PushImage(_) => "push",
+            StreamRequest::MakeImage(_) => "make",
+            StreamRequest::AskRegistry { .. } | StreamRequest::SearchRegistry(_) => "registry",
+            StreamRequest::CollectImages { .. } => "collect",
+            StreamRequest::BringImage(_) => "bring",
+            StreamRequest::Volumes { .. }
+            | StreamRequest::Backups { .. }
+            | StreamRequest::NfsServer(_) => "volumes",
+        }
+    }
+
     /// The first version of the protocol that has it.
     pub const fn since(&self) -> u16 {
         match self {

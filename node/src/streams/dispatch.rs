@@ -19,7 +19,7 @@ pub(super) async fn admit(
     slots: &Semaphore,
     execs: &Execs,
 ) {
-    let kind = kind(&request);
+    let kind = request.metric_label();
     let Ok(_slot) = slots.try_acquire() else {
         around.metrics.stream_refused(kind);
         let refused = FromNode::Refused(StreamRefusal::TooMany);
@@ -117,7 +117,7 @@ pub(super) async fn admit_node(
     slots: &Semaphore,
     execs: &Execs,
 ) {
-    let kind = kind(&request);
+    let kind = request.metric_label();
     let outcome = match (request, slots.try_acquire()) {
         (StreamRequest::SaveImages { images }, Ok(_slot)) => {
             let _open = OpenStreamGuard::new(around.metrics.streams_open(kind));
@@ -137,36 +137,5 @@ pub(super) async fn admit_node(
     if let Err(refusal) = outcome {
         tracing::info!(kind, %refusal, "stream from another node refused");
         around.metrics.stream_refused(kind);
-    }
-}
-
-/// As in `metrics::node::STREAM_KINDS`.
-pub(super) const fn kind(request: &StreamRequest) -> &'static str {
-    match request {
-        StreamRequest::Attach { .. } => "attach",
-        StreamRequest::Logs { .. } | StreamRequest::LogsFrom { .. } => "logs",
-        StreamRequest::HandOver { .. } => handover::KIND,
-        StreamRequest::LoadImages { .. } => "load",
-        StreamRequest::Signal { .. } => "signal",
-        StreamRequest::Resize { .. } => "resize",
-        StreamRequest::Stats { .. } => "stats",
-        StreamRequest::Exec { .. } => "exec",
-        StreamRequest::Errand { .. }
-        | StreamRequest::HaltedErrand { .. }
-        | StreamRequest::Visit { .. } => "errand",
-        StreamRequest::AwaitFrozen { .. } => "freeze",
-        StreamRequest::Health { .. } => "health",
-        StreamRequest::DiskUse { .. } => "disk_use",
-        StreamRequest::SaveImages { .. } => "save",
-        StreamRequest::PullImages(_) => "pull",
-        StreamRequest::PushImage(_) => "push",
-        StreamRequest::MakeImage(_) => "make",
-        StreamRequest::AskRegistry { .. } | StreamRequest::SearchRegistry(_) => "registry",
-        StreamRequest::CollectImages { .. } => "collect",
-        StreamRequest::BringImage(_) => "bring",
-        StreamRequest::Volumes { .. }
-        | StreamRequest::Backups { .. }
-        | StreamRequest::NfsServer(_) => "volumes",
-        StreamRequest::AwaitNics { .. } => "nics",
     }
 }

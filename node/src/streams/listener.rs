@@ -1,6 +1,6 @@
 //! Accepts connections, authenticates the peer and reads its request.
 
-use super::dispatch::{admit, admit_node, kind};
+use super::dispatch::{admit, admit_node};
 use super::exec::Execs;
 use super::{PROPAGATION_TIMEOUT, REQUEST_TIMEOUT, StreamContext, handover, hello, refuse};
 use berth_model::stream::{FromNode, MESSAGE_MAX, StreamRefusal, StreamRequest, ToNode};
@@ -92,7 +92,7 @@ async fn read_request(
                     replica = peer.id,
                     "refusing a scheduler that is not a replica of the cell"
                 );
-                around.metrics.stream_refused(kind(&request));
+                around.metrics.stream_refused(request.metric_label());
                 // Logged and counted.
                 let _ = refuse(link, StreamRefusal::UnknownScheduler(peer.id)).await;
                 return Ok(None);

@@ -4,15 +4,15 @@
 //! TLS. A [`Pin`] identifies a CA by its digest, for machines that do not have its files yet.
 
 use super::verifier::{ClientVerifier, PeerVerifier};
-use super::{Role, TlsError, read_certificates};
+use super::{AnyCertificate, Role, ServerVerifier, TlsError, read_certificates};
 use crate::pki::cell_of_authority;
 use rustls::client::Resumption;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+
+use rustls::crypto::ring;
 use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use sha2::{Digest as _, Sha256};
 use std::path::Path;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl Trust {
     /// Accepts any server. Only for the one request whose response is checked against a pin.
     pub fn anybody() -> Result<Self, rustls::Error> {
         let provider = Arc::new(ring::default_provider());
-        let verifier = Arc::new(AcceptAnyServer(provider.signature_verification_algorithms));
+        let verifier = Arc::new(ServerVerifier::new(&provider, AnyCertificate));
         let config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
@@ -91,45 +91,6 @@ impl Trust {
 
     pub fn client_config(&self) -> Arc<ClientConfig> {
         self.config.clone()
-    }
-}
-
-/// Accepts any server certificate. Used only for the request whose response is checked by a pin.
-#[derive(Debug)]
-struct AcceptAnyServer(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AcceptAnyServer {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(message, certificate, signed, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
     }
 }
 

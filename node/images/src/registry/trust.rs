@@ -4,19 +4,16 @@
 //! `<name>.key` is a client certificate.
 
 use super::RegistryError;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use berth_wire::tls::{AnyCertificate, CertificatePolicy, ServerVerifier};
 use rustls::client::{
     ResolvesClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name,
 };
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore,
-    SignatureScheme,
-};
+use rustls::{CertificateError, ClientConfig, InconsistentKeys, RootCertStore, SignatureScheme};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use x509_parser::parse_x509_certificate;
@@ -32,18 +29,18 @@ impl Trust {
     /// `directory` need not be there.
     pub fn config(&self, directory: &Path) -> Result<ClientConfig, RegistryError> {
         let provider = Arc::new(ring::default_provider());
-        let trusted = match self {
-            Trust::Authorities => Some(Trusted::load(directory)?),
-            Trust::Anybody => None,
+        let verifier = match self {
+            Trust::Authorities => ServerVerifier::new(&provider, Trusted::load(directory)?),
+            Trust::Anybody => ServerVerifier::new(&provider, AnyCertificate),
         };
         let clients = files(directory, "cert").into_iter();
         let clients = clients.map(|path| client_certificate(&path, &provider));
         let clients = ClientCertificates(clients.collect::<Result<_, _>>()?);
-        Ok(ClientConfig::builder_with_provider(provider.clone())
+        Ok(ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(RegistryError::Tls)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Verifier { provider, trusted }))
+            .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(Arc::new(clients)))
     }
 }
@@ -70,31 +67,23 @@ impl Trusted {
     }
 }
 
-#[derive(Debug)]
-struct Verifier {
-    provider: Arc<CryptoProvider>,
-    /// `None` accepts any certificate whose key the server has.
-    trusted: Option<Trusted>,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+impl CertificatePolicy for Trusted {
+    fn check(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
+
         now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(trusted) = &self.trusted else { return Ok(ServerCertVerified::assertion()) };
+    ) -> Result<(), rustls::Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         // As in Go, a certificate that is itself trusted needs no chain. webpki would refuse the
         // `CA:TRUE` that `openssl req -x509` gives a self-signed one.
-        if trusted.certificates.iter().any(|one| one[..] == end_entity[..]) {
+        if self.certificates.iter().any(|one| one[..] == end_entity[..]) {
             check_validity_and_purpose(end_entity, now)?;
         } else {
-            let algorithms = self.provider.signature_verification_algorithms.all;
-            let roots = &trusted.roots;
+            let algorithms = ring::default_provider().signature_verification_algorithms.all;
+            let roots = &self.roots;
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,
                 roots,
@@ -103,32 +92,7 @@ impl ServerCertVerifier for Verifier {
                 algorithms,
             )?;
         }
-        verify_server_name(&parsed, server_name)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        verify_server_name(&parsed, server_name)
     }
 }
 

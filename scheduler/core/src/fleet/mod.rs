@@ -19,6 +19,7 @@ pub mod admit;
 mod auth;
 mod cell;
 mod cluster;
+mod compat;
 mod container;
 mod diff;
 mod downtime;

@@ -80,10 +80,6 @@ impl Fleet {
         self.tokens.held.get(&id).map(AsRef::as_ref)
     }
 
-    pub fn token_named(&self, name: &str) -> Option<&Token> {
-        self.tokens().find(|token| token.name == name)
-    }
-
     /// The token whose secret is shown. `now` is the asked replica's clock: an idle cell has no
     /// newer stamp than that of its last command.
     pub fn token_shown(&self, shown: &Credential, now: Timestamp) -> Option<&Token> {

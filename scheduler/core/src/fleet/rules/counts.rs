@@ -49,11 +49,6 @@ impl Fleet {
         self.levels.level(scope)
     }
 
-    /// Every fault domain level that a host names, by name.
-    pub fn domain_levels(&self) -> impl Iterator<Item = (&String, &ScopeBuckets)> {
-        self.levels.domains()
-    }
-
     pub fn hosts_of(&self, cluster: ClusterId) -> impl Iterator<Item = &Host> {
         self.levels.hosts_of(cluster).filter_map(|id| self.host(id))
     }
