@@ -3,6 +3,7 @@
 //! Guarantees: `route` is always a path template, and `method` is always a method of a known route.
 //! The number of series does not grow with clients or containers.
 
+use crate::renamed::{Renamed, STREAM_OPERATIONS};
 use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
@@ -97,19 +98,13 @@ impl ApiMetrics {
                 "Open Docker connections that were hijacked from HTTP for attached streams.",
             )?,
             streams_open: IntGaugeVec::new(
-                Opts::new(
-                    "berth_api_streams_open",
-                    "Open streams from this scheduler to nodes, by \
-                     kind. `errand` is a guest operation such as `docker cp`, `make` is an image \
-                     import or commit, `bring` is an image transfer, and `collect` is image \
-                     garbage collection.",
-                ),
+                Opts::new("berth_api_streams_open", "Deprecated name of `berth_api_open_streams`."),
                 &["kind"],
             )?,
             streams_failed: IntCounterVec::new(
                 Opts::new(
                     "berth_api_streams_failed_total",
-                    "Streams to nodes that were refused, failed or were interrupted, by kind.",
+                    "Deprecated name of `berth_api_failed_streams_total`.",
                 ),
                 &["kind"],
             )?,
@@ -145,6 +140,21 @@ impl ApiMetrics {
         crate::register(registry, metrics.hijacked.clone())?;
         crate::register(registry, metrics.streams_open.clone())?;
         crate::register(registry, metrics.streams_failed.clone())?;
+        Renamed {
+            name: "berth_api_open_streams",
+            help: "Open streams from this scheduler to nodes. `guest_operation` is work of the \
+                guest agent such as `docker cp`, and `image_create` is an image import or commit.",
+            label: "operation",
+            values: STREAM_OPERATIONS,
+        }
+        .register(registry, metrics.streams_open.clone())?;
+        Renamed {
+            name: "berth_api_failed_streams_total",
+            help: "Streams to nodes that were refused, failed or were interrupted.",
+            label: "operation",
+            values: STREAM_OPERATIONS,
+        }
+        .register(registry, metrics.streams_failed.clone())?;
         for kind in STREAM_KINDS {
             metrics.streams_open.with_label_values(&[kind]).set(0);
             metrics.streams_failed.with_label_values(&[kind]).inc_by(0);

@@ -21,6 +21,7 @@ pub mod process;
 pub mod raft;
 #[cfg(test)]
 mod reference;
+mod renamed;
 pub mod scheduler;
 pub mod vm;
 

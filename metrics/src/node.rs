@@ -4,6 +4,7 @@
 //! Guarantees: no label identifies a container. The metrics of single container VMs are in `vm`.
 
 use crate::fencing::FencingMetrics;
+use crate::renamed::{Renamed, STREAM_OPERATIONS};
 use prometheus::{
     GaugeVec, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry,
@@ -179,15 +180,13 @@ impl NodeMetrics {
             streams_open: gauges(
                 registry,
                 "berth_node_streams_open",
-                "Open streams to this node, by kind. `errand` is a guest operation such as `docker \
-                 cp`, `make` is an image import or commit, `bring` is an image transfer, and \
-                 `collect` is image garbage collection.",
+                "Deprecated name of `berth_node_open_streams`.",
                 &["kind"],
             )?,
             streams_refused: counters(
                 registry,
                 "berth_node_streams_refused_total",
-                "Streams that this node refused, by kind.",
+                "Deprecated name of `berth_node_refused_streams_total`.",
                 &["kind"],
             )?,
             image_loads: counters(
@@ -302,9 +301,7 @@ impl NodeMetrics {
             switch_frames: counters(
                 registry,
                 "berth_node_switch_frames_total",
-                "Frames that the switch forwarded. `way` is the destination: `cable` (a VM on this \
-                 host), `host` (another host), `gateway` (this host's gateway), `answer` (the \
-                 switch's own reply to the sender) or `uplink` (an external network).",
+                "Deprecated name of `berth_node_switch_forwarded_frames_total`.",
                 &["way"],
             )?,
             switch_dropped: counters(
@@ -340,8 +337,36 @@ impl NodeMetrics {
                 "DHCP leases held for container VMs on this host.",
             )?,
         };
+        metrics.register_current_names(registry)?;
         metrics.start_at_zero();
         Ok(metrics)
+    }
+
+    fn register_current_names(&self, registry: &Registry) -> Result<(), prometheus::Error> {
+        Renamed {
+            name: "berth_node_open_streams",
+            help: "Open streams to this node. `guest_operation` is work of the \
+                guest agent such as `docker cp`, and `image_create` is an image import or commit.",
+            label: "operation",
+            values: STREAM_OPERATIONS,
+        }
+        .register(registry, self.streams_open.clone())?;
+        Renamed {
+            name: "berth_node_refused_streams_total",
+            help: "Streams that this node refused.",
+            label: "operation",
+            values: STREAM_OPERATIONS,
+        }
+        .register(registry, self.streams_refused.clone())?;
+        Renamed {
+            name: "berth_node_switch_forwarded_frames_total",
+            help: "Frames that the switch forwarded. `destination` is `vm` (a VM on this host), \
+                `host` (another host), `gateway` (this host's gateway), `reply` (the switch's own \
+                reply to the sender) or `uplink` (an external network).",
+            label: "destination",
+            values: &[("cable", "vm"), ("answer", "reply")],
+        }
+        .register(registry, self.switch_frames.clone())
     }
 
     /// A series that appears only with its first event hides that event from `rate`.
