@@ -13,8 +13,14 @@ fn a_network_that_keeps_all_addresses_gives_none_to_another() {
             json!({"Name": "back", "IPAM": ipam, "Options": {"berth.keep-addresses": which}})
         };
         let wrong = cell.send("/networks/create", network("some")).await;
-        let text = "invalid value for berth.keep-addresses: \"some\"; use drawn or all";
+        let text = "invalid value for berth.keep-addresses: \"some\"; use auto or all";
         assert_eq!((wrong.status, wrong.message()), (400, text.to_owned()));
+        for policy in ["auto", "drawn"] {
+            assert_eq!(cell.send("/networks/create", network(policy)).await.status, 201);
+            let shown = cell.get("/networks/back").await.json();
+            assert_eq!(shown["Options"], json!({"berth.keep-addresses": "drawn"}));
+            assert_eq!(cell.delete("/networks/back").await.status, 204);
+        }
         assert_eq!(cell.send("/networks/create", network("all")).await.status, 201);
         let shown = cell.get("/networks/back").await.json();
         assert_eq!(shown["Options"], json!({"berth.keep-addresses": "all"}));

@@ -44,7 +44,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     match format {
         Format::Json | Format::Yaml => output::structured(format, &left)?,
         Format::Table if is_empty => output::line(&format!("{datastore} is empty"))?,
-        Format::Table => output::table(&["kind", "name", "why it is there"], rows(&left))?,
+        Format::Table => output::table(&["kind", "name", "reason"], rows(&left))?,
     }
     if !is_empty {
         bail!("{datastore} is not empty; resolve the reasons above and drain it again");

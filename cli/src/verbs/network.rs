@@ -71,7 +71,7 @@ pub struct NetworkArguments {
     /// Trust level, which selects the allowed connections [default: published].
     #[arg(long, value_enum)]
     trust: Option<TrustName>,
-    /// Addresses that stay reserved while a container VM is stopped [default: drawn].
+    /// Addresses that stay reserved while a container VM is stopped [default: auto].
     #[arg(long, value_enum, value_name = "WHICH", conflicts_with = "dhcp")]
     keep_addresses: Option<KeptAddressesName>,
     #[command(flatten)]
@@ -107,7 +107,8 @@ impl From<TrustName> for Trust {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum KeptAddressesName {
     /// Keep auto-assigned addresses. A static --ip goes to the first container that starts with it.
-    Drawn,
+    #[value(alias = "drawn")]
+    Auto,
     /// Also keep the addresses set with --ip and --mac-address.
     All,
 }
@@ -115,7 +116,7 @@ enum KeptAddressesName {
 impl From<KeptAddressesName> for KeptAddresses {
     fn from(name: KeptAddressesName) -> Self {
         match name {
-            KeptAddressesName::Drawn => KeptAddresses::Drawn,
+            KeptAddressesName::Auto => KeptAddresses::Drawn,
             KeptAddressesName::All => KeptAddresses::All,
         }
     }

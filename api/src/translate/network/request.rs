@@ -75,6 +75,12 @@ impl NetworkRequest {
         check_name(&name)?;
         check_driver(self.driver.as_deref().unwrap_or_default())?;
         let mut options = self.options.unwrap_or_default();
+        // `auto` is stored under its released name, which older schedulers accept.
+        if let Some(policy) =
+            options.get_mut(KeptAddresses::OPTION).filter(|value| *value == "auto")
+        {
+            KeptAddresses::Drawn.name().clone_into(policy);
+        }
         let (mtu, trust) = read_options(&options)?;
         let configs = self.ipam.unwrap_or_default().config.unwrap_or_default();
         let (configs6, mut configs): (Vec<_>, Vec<_>) =
@@ -183,8 +189,7 @@ fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Inva
         }
         if option == KeptAddresses::OPTION {
             KeptAddresses::named(value).ok_or_else(|| {
-                let accepted = KeptAddresses::ACCEPTED;
-                Invalid::bad(format!("invalid value for {option}: {value:?}; use {accepted}"))
+                Invalid::bad(format!("invalid value for {option}: {value:?}; use auto or all"))
             })?;
             continue;
         }

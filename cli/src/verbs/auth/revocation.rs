@@ -76,7 +76,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             let revoked = with_host_reasons(connection.client()?.revocations().await)?;
             match connection.output {
                 Format::Table => {
-                    let header = ["holder", "issued until", "forgotten"];
+                    let header = ["subject", "issued until", "expires"];
                     let monitors = revoked.monitors.iter().map(|one| {
                         vec![
                             format!("monitor {}", one.id),

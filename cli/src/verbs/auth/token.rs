@@ -149,7 +149,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             tokens.sort_by(|a, b| a.name.cmp(&b.name));
             match connection.output {
                 Format::Table => {
-                    let header = ["name", "for", "over", "expires", "id"];
+                    let header = ["name", "role", "scope", "expires", "id"];
                     output::table(&header, tokens.iter().map(row).collect())
                 }
                 format @ (Format::Json | Format::Yaml) => output::structured(format, &tokens),

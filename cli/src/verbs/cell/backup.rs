@@ -102,7 +102,7 @@ fn print_summary(file: &Path, backup: &Backup) -> Result<()> {
         ("container VMs", fleet.containers().len().to_string()),
     ];
     let rows = rows.map(|(what, value)| vec![what.to_owned(), value]);
-    output::table(&["what", "value"], rows.to_vec())
+    output::table(&["property", "value"], rows.to_vec())
 }
 
 #[cfg(test)]

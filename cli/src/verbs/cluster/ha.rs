@@ -176,7 +176,7 @@ pub async fn run(verb: Verb) -> Result<()> {
 
 fn show(view: &AvailabilityView, format: Format) -> Result<()> {
     match format {
-        Format::Table => output::table(&["what", "value"], rows(view)),
+        Format::Table => output::table(&["property", "value"], rows(view)),
         Format::Json | Format::Yaml => output::structured(format, view),
     }
 }

@@ -69,8 +69,16 @@ pub async fn run(verb: Verb) -> Result<()> {
             if connection.output != Format::Table {
                 return output::structured(connection.output, &all);
             }
-            let header =
-                ["number", "host", "cluster", "began", "finding", "state", "restarted", "left"];
+            let header = [
+                "number",
+                "host",
+                "cluster",
+                "started",
+                "diagnosis",
+                "state",
+                "restarted",
+                "remaining",
+            ];
             output::table(&header, all.iter().map(row).collect())
         }
         Verb::Show { number, connection } => {
@@ -145,7 +153,7 @@ fn incident_report(incident: &IncidentView) -> String {
     let timeline = incident.timeline.iter();
     let timeline =
         timeline.map(|one| vec![after(one.at_ms), one.what.clone(), one.summary.clone()]);
-    part(&["when", "step", "what"], timeline.collect());
+    part(&["time", "step", "summary"], timeline.collect());
     part(&EVIDENCE, incident.evidence.iter().map(evidence).collect());
     let casualties = incident.casualties.iter().map(|one| {
         vec![
@@ -158,14 +166,14 @@ fn incident_report(incident: &IncidentView) -> String {
             remarks(one),
         ]
     });
-    let header = ["container VM", "fate", "decided", "fenced", "restarted", "on", "remarks"];
+    let header = ["container VM", "outcome", "decided", "fenced", "restarted", "host", "notes"];
     part(&header, casualties.collect());
     let left = incident.left.iter().map(|one| vec![one.name.clone(), one.reason.clone()]);
-    part(&["left there", "why"], left.collect());
+    part(&["not restarted", "reason"], left.collect());
     text
 }
 
-pub const EVIDENCE: [&str; 3] = ["lease on", "read by", "is"];
+pub const EVIDENCE: [&str; 3] = ["datastore", "witness", "lease"];
 
 pub fn evidence(seen: &EvidenceView) -> Vec<String> {
     let says = seen.says.as_ref().map(|says| format!(", and reports {says}")).unwrap_or_default();
@@ -200,10 +208,10 @@ mod tests {
         let told = "\
 incident 3 (open): h2 of main became unresponsive at 1970-01-01T00:00:01.000Z
 
-WHEN     STEP   WHAT
+TIME     STEP   SUMMARY
 +6.10 s  found  the host is dead
 
-CONTAINER VM  FATE       DECIDED  FENCED   RESTARTED  ON  REMARKS
+CONTAINER VM  OUTCOME    DECIDED  FENCED   RESTARTED  HOST  NOTES
 db            restarted  +6.20 s  +6.30 s  +7.05 s    h1
 ";
         assert_eq!(incident_report(&serde_json::from_value(incident).unwrap()), told);

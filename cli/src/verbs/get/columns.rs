@@ -308,7 +308,7 @@ pub const VOLUMES: Columns<VolumeView> = Columns {
         "snapshots",
         "state",
         "job",
-        "holder",
+        "attached to",
         "users",
     ],
     row: |volume| {
@@ -383,7 +383,7 @@ pub const VOLUME_STORES: Columns<VolumeStoreView> = Columns {
 };
 
 pub const RULES: Columns<RuleView> = Columns {
-    header: &["name", "endpoint", "select", "each", "rule", "strength", "speaks of", "kept"],
+    header: &["name", "endpoint", "select", "each", "rule", "strength", "matches", "satisfied"],
     row: |rule| {
         let status = rule.status.as_ref();
         let kept = status.map_or(String::new(), |status| match status.kept {

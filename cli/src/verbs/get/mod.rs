@@ -255,7 +255,7 @@ fn one<T: Serialize>(columns: &Columns<T>, item: &T, format: Format) -> Result<S
 
 fn cell(view: &CellView, format: Format) -> Result<String> {
     match format {
-        Format::Table => Ok(output::render_table(&["what", "value"], cell_rows(view))),
+        Format::Table => Ok(output::render_table(&["property", "value"], cell_rows(view))),
         Format::Json | Format::Yaml => output::serialize(format, view),
     }
 }

@@ -59,7 +59,10 @@ async fn apply(client: &Client, cluster: &str, ended: &mut Vec<MigrationView>) -
             let one = await_end(client, *number).await?;
             progress::line(&format!(
                 "{}: from {} to {}, {}",
-                one.name, one.from, one.to, one.state
+                one.name,
+                one.from,
+                one.to,
+                super::state_label(&one)
             ));
             ended.push(one);
         }
@@ -97,7 +100,7 @@ fn show(advice: &AdviceView, format: Format) -> Result<()> {
             "nothing should move{off}; hosts differ by {before} (goal: {goal})"
         ))?;
     } else {
-        output::table(&["name", "from", "to", "manner", "why"], rows.collect())?;
+        output::table(&["name", "from", "to", "mode", "reason"], rows.collect())?;
         let after = imbalance(advice.after);
         output::line(&format!("hosts differ by {before}, afterwards by {after} (goal: {goal})"))?;
     }

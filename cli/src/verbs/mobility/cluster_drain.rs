@@ -76,5 +76,5 @@ fn show(view: &ClusterDrainView, format: Format) -> Result<()> {
         return output::line(&format!("nothing runs in {}", view.cluster));
     }
     let rows = view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), how(one)]);
-    output::table(&["name", "state", "how"], rows.collect())
+    output::table(&["name", "state", "details"], rows.collect())
 }

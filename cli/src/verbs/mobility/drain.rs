@@ -158,7 +158,7 @@ fn show(view: &HostDrainView, format: Format) -> Result<()> {
         view.frozen.iter().map(|name| row(name, "frozen", "it starts when the host is back"));
     let held = view.placements.iter().map(|id| row(id, "placement", "nothing runs on it"));
     let rows: Vec<Vec<String>> = left.chain(frozen).chain(held).collect();
-    if rows.is_empty() { Ok(()) } else { output::table(&["name", "state", "how"], rows) }
+    if rows.is_empty() { Ok(()) } else { output::table(&["name", "state", "details"], rows) }
 }
 
 fn summary(view: &HostDrainView) -> String {

@@ -54,8 +54,8 @@ pub struct Arguments {
 
 pub const MIGRATIONS: Columns<MigrationView> = Columns {
     header: &[
-        "number", "name", "from", "to", "manner", "began", "state", "took", "downtime", "sent",
-        "why",
+        "number", "name", "from", "to", "mode", "started", "state", "duration", "downtime", "sent",
+        "reason",
     ],
     row: |one| {
         let took = one.ended_at_ms.map(|end| units::seconds(end.saturating_sub(one.began_at_ms)));
@@ -66,7 +66,7 @@ pub const MIGRATIONS: Columns<MigrationView> = Columns {
             one.to.clone(),
             one.manner.name().to_owned(),
             units::time(one.began_at_ms),
-            one.state.clone(),
+            state_label(one).to_owned(),
             took.unwrap_or_default(),
             one.downtime_ms.map(|ms| format!("{ms} ms")).unwrap_or_default(),
             one.sent_bytes.map(units::bytes).unwrap_or_default(),
@@ -76,6 +76,11 @@ pub const MIGRATIONS: Columns<MigrationView> = Columns {
     // They stay in the order of their numbers.
     name: |_| "",
 };
+
+/// A migration's state for display. The API's name for `migrating` is `going`.
+fn state_label(migration: &MigrationView) -> &str {
+    if migration.state == "going" { "migrating" } else { &migration.state }
+}
 
 pub async fn migrate(arguments: Arguments) -> Result<()> {
     let Arguments { container, to, to_cluster, cold, cancel, no_wait, connection } = arguments;
@@ -94,7 +99,10 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
         for one in &mut all {
             progress::line(&format!(
                 "{}: from {} to {}, {}",
-                one.name, one.from, one.to, one.state
+                one.name,
+                one.from,
+                one.to,
+                state_label(one)
             ));
             *one = await_end(&client, one.number).await?;
         }
@@ -122,6 +130,10 @@ async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
         let seconds = berth_cli_base::clock::now().duration_since(began).as_secs();
         let left = one.left_bytes.map(units::bytes).zip(one.total_bytes.map(units::bytes));
         let left = left.map(|(left, all)| format!(", {left} of {all} left")).unwrap_or_default();
-        progress::line(&format!("{}: still {} after {seconds} s{left}", one.name, one.state));
+        progress::line(&format!(
+            "{}: still {} after {seconds} s{left}",
+            one.name,
+            state_label(&one)
+        ));
     }
 }

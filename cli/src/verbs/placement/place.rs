@@ -133,7 +133,7 @@ fn show(answer: &PlacementsView, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::structured(format, answer);
     }
-    let header = &["cluster", "host", "datastore", "numa", "reservation", "gives way"];
+    let header = &["cluster", "host", "datastore", "numa", "reservation", "preempts"];
     let placed: Vec<Vec<String>> = answer.items.iter().filter_map(row).collect();
     if !placed.is_empty() {
         output::table(header, placed)?;
