@@ -1,4 +1,5 @@
-//! Who may ask the APIs for what: tokens, certificates, nobody. On a scheduler in this process.
+//! Tests of API authentication and authorization with tokens, certificates and anonymous callers,
+//! against an in-process scheduler.
 
 use berth_api::{Listener, Serving, v1};
 use berth_client::view::{CertifiedRole, GrantView, JoinRequest, RevocationRequest, TokenRequest};
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use crate::cell::volumes::Trouble;
 use crate::cell::{Cell, SMALL, http, node, with_cell};
 
-/// Makes a token as the local user, and answers its secret.
+/// Creates a token as the local user and returns its secret.
 async fn token(cell: &Cell, name: &str, role: &str, endpoint: Option<&str>) -> String {
     let mut body = json!({"name": name, "grant": {"kind": "api", "role": role}});
     if let Some(endpoint) = endpoint {
@@ -70,7 +71,7 @@ fn a_stream_of_events_ends_with_the_token_that_opened_it() {
         let mut stream = http::Open::send(cell.api, "GET", "/v1/events", &headers, "").await;
         assert_eq!(stream.status, 200);
         assert_eq!(http::delete(cell.api, "/v1/tokens/eyes").await.status, 204);
-        // Whole: it ended as it should, and was not waited for in vain.
+        // A complete body shows that the server ended the stream cleanly.
         stream.body().await.unwrap();
     });
 }
@@ -100,13 +101,15 @@ fn docker_streams_end_with_the_token_that_opened_them() {
         assert_eq!(http::delete(cell.api, "/v1/tokens/hands").await.status, 204);
         for stream in &mut streams {
             let ended = tokio::time::timeout(std::time::Duration::from_secs(30), stream.body());
-            // Logs are cut, since they are not whole; the others just end.
+            // The log stream is aborted because the logs are incomplete. The other streams end
+            // cleanly.
             let _ = ended.await.unwrap_or_else(|_| panic!("{} goes on", stream.head));
         }
     });
 }
 
-/// Whatever is added to the document is closed until its row says otherwise.
+/// Every operation in the OpenAPI document requires authentication unless it is explicitly declared
+/// public.
 #[test]
 fn nobody_gets_anything_but_what_is_for_all() {
     with_cell(0, |cell| async move {
@@ -115,7 +118,7 @@ fn nobody_gets_anything_but_what_is_for_all() {
         for (path, methods) in document["paths"].as_object().unwrap() {
             let path = path.replace(['{', '}'], "");
             for (method, operation) in methods.as_object().unwrap() {
-                // A page in a browser of this machine is not its user.
+                // A request from a web page in a local browser does not count as the local user.
                 let headers = [("origin", "http://evil.example")];
                 let method = method.to_uppercase();
                 let answer = http::request(cell.api, &method, &path, &headers, "").await;
@@ -225,7 +228,7 @@ fn the_docker_endpoint_holds_its_callers_to_the_same_roles() {
     });
 }
 
-/// As beyond loopback.
+/// Serves `/v1` with TLS, as on a non-loopback address.
 pub async fn serve(cell: &Cell) -> Serving {
     let registry = berth_metrics::Registry::new();
     let metrics = berth_metrics::api::ApiMetrics::register(&registry).unwrap();
@@ -246,7 +249,7 @@ fn with_tls_a_client_shows_a_token_or_a_certificate() {
         let refused = anonymous.hosts(&ListQuery::default()).await.unwrap_err();
         assert_eq!(refused.problem().unwrap().code, "unauthenticated");
 
-        // The first token: an operator with the CA issues a client certificate to request it.
+        // To get the first token, an operator uses a client certificate issued directly by the CA.
         let admin = cell.identity(Role::Client, "alice");
         let admin = Client::with(&servers, Security::Certificate(&admin)).unwrap();
         let request = TokenRequest {
@@ -263,7 +266,7 @@ fn with_tls_a_client_shows_a_token_or_a_certificate() {
         let denied = viewer.delete_host("host-1", &WriteOptions::NONE).await.unwrap_err();
         assert_eq!(denied.problem().unwrap().code, "forbidden");
 
-        // A tenant's certificate reaches its endpoint, and no further.
+        // A tenant's certificate gives access only to the tenant's endpoint.
         let tenant = cell.identity(Role::Endpoint, "default");
         let tenant = Client::with(&servers, Security::Certificate(&tenant)).unwrap();
         assert!(tenant.container_vms(&ListQuery::default()).await.is_ok());
@@ -291,10 +294,10 @@ fn a_revoked_certificate_is_refused_and_its_streams_end() {
         let request = revoke(CertifiedRole::Client, "alice");
         let revoked = bob.revoke_certificates(&request).await.unwrap();
         assert_eq!(bob.revocations().await.unwrap().items, [revoked]);
-        // Over the connection that is open, and over a new one.
+        // The certificate is refused on both the open connection and a new connection.
         let refused = alice.hosts(&ListQuery::default()).await.unwrap_err();
         assert!(refused.problem().is_none_or(|problem| problem.code == "unauthenticated"));
-        // It goes on elsewhere if it can, and it cannot.
+        // The client tries to resume the event stream, but every reconnection is refused.
         while events.next().await.expect("an error is the last").is_ok() {}
         bob.hosts(&ListQuery::default()).await.unwrap();
         let renewed = client(&cell.identity(Role::Client, "alice"));

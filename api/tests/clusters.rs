@@ -14,9 +14,9 @@ const CLUSTERS: [&str; 2] = ["main", "west"];
 /// How a container VM's disks can get to the other cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Storage {
-    /// Both hosts reach one datastore instead of their own.
+    /// Both hosts use one shared datastore instead of a datastore each.
     Shared,
-    /// A live migration copies them.
+    /// A live migration copies the disks.
     Mirrored,
     Separate,
 }
@@ -36,7 +36,8 @@ async fn join(cell: &Cell, number: u8, storage: Storage) -> node::Node {
     cell.join(facts).await
 }
 
-/// The admin and the tenant `red`, whose image is in `main`. `west` has no host yet.
+/// Creates the cluster `west`, without a host, and adds a host to `main`. Returns the admin and the
+/// tenant `red`, whose image is in `main`.
 async fn one_host(cell: &Cell, storage: Storage) -> (Caller, Caller) {
     let admin = cell.admin().await;
     let west = json!({"name": "west", "policy": {"cpu_model": "Nehalem"}});
@@ -55,7 +56,8 @@ fn pinned(cluster: &str) -> Value {
     json!({"Labels": {"berth.cluster": cluster}})
 }
 
-/// A host has room for one container of 2500 MiB, or three of 900 MiB.
+/// Returns a create body with a memory limit. A host fits one container of 2500 MiB, or three of
+/// 900 MiB.
 fn with_memory(mib: u64) -> Value {
     json!({"HostConfig": {"Memory": mib << 20}})
 }
@@ -68,7 +70,8 @@ async fn datastore_of(caller: &Caller, volume: &str) -> Value {
     caller.get(&format!("/volumes/{volume}")).await["datastore"].clone()
 }
 
-/// Both APIs must give the same explanation.
+/// Asserts that `/v1` and the Docker API give the same reason for the container's cluster, and that
+/// the reason contains `text`.
 async fn expect_reason(caller: &Caller, container: &str, text: &str) {
     let choice = caller.get(&format!("/container-vms/{container}/clusters")).await;
     assert!(choice["reason"].as_str().unwrap().contains(text), "{choice}");
@@ -376,7 +379,7 @@ fn what_only_one_cluster_or_host_reaches_is_listed_as_stranded() {
             red.run("running", pinned("west")).await;
             for place in ["clusters/west", "hosts/host-2"] {
                 let mut names = admin.list(&format!("/{place}/stranded"), "name").await;
-                // The image's anonymous volumes.
+                // Ignore the image's anonymous volumes, whose names have 64 characters.
                 names.retain(|name| name.len() < 64);
                 assert_eq!(names, expected);
             }

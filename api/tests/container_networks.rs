@@ -1,4 +1,5 @@
-//! Container networks: made by operators, joined by clients. And what container VMs of `/v1` are on.
+//! Tests of container networks, which operators create and Docker clients join, and of the default
+//! network of container VMs created through `/v1`.
 
 use berth_model::{ContainerId, Trust};
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ async fn put(cell: &Cell, name: &str, more: Value) -> http::Answer {
     http::request(cell.api, "PUT", &path, &headers, &body.to_string()).await
 }
 
-/// Status and code.
+/// Returns the HTTP status and the problem code.
 fn refused(answer: &http::Answer) -> (u16, Value) {
     (answer.status, answer.json()["code"].clone())
 }
@@ -189,7 +190,7 @@ fn whom_no_server_gives_an_address_is_not_connected() {
         let web = cell.get("/containers/web/json").await.json();
         let networks = web["NetworkSettings"]["Networks"].as_object().unwrap();
         assert_eq!(networks.keys().collect::<Vec<_>>(), ["bridge"]);
-        // It waits for its server, and not for this network.
+        // A missing DHCP lease on `lan` does not block connecting the container to another network.
         let connected = cell.send("/networks/own/connect", json!({"Container": "guest"})).await;
         assert_eq!(connected.status, 200, "{connected:?}");
     });

@@ -1,4 +1,4 @@
-//! A replica that has lost the others, over HTTP.
+//! HTTP tests of a replica that has lost contact with the other replicas.
 
 use berth_api::v1::{self, Limits};
 use berth_api::{Listener, Serving, docker};
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::cell::{WAIT_TIMEOUT, free_address, http, identity};
 
-/// Two replicas, of which neither can do without the other. The first serves both APIs.
+/// A cell of two replicas, so a quorum needs both. The first replica serves both APIs.
 struct Pair {
     first: Scheduler,
     second: Scheduler,
@@ -66,7 +66,7 @@ impl Pair {
     }
 }
 
-/// Its client would wait there for news that only the others have.
+/// Otherwise the client would keep waiting for events that only the other replicas have.
 #[test]
 fn streams_of_events_end_on_a_replica_that_is_cut_off() {
     let story = async {

@@ -1,12 +1,12 @@
-//! What the engine promises over the life of a container: restart policies, health checks, events,
-//! updates. On a scheduler and nodes in this process.
+//! Tests of Docker Engine behaviour over a container's lifetime: restart policies, health checks,
+//! events and updates. The scheduler and fake nodes run in this process.
 
 use berth_model::ContainerVm;
 use serde_json::{Value, json};
 
 use crate::cell::{Cell, http, with_cell};
 
-/// Waits until the container is as `wanted`, then inspects it.
+/// Waits until the container satisfies `condition`, then inspects it.
 async fn settled(cell: &Cell, name: &str, wanted: impl Fn(&ContainerVm) -> bool) -> Value {
     let mut fleets = cell.scheduler.watch();
     let is_so = |fleet: &std::sync::Arc<berth_scheduler::Fleet>| {
@@ -46,7 +46,8 @@ fn one_that_is_between_two_runs_shows_it_and_can_be_stopped() {
         let more = json!({"HostConfig": {"RestartPolicy": {"Name": "always"}}});
         cell.created("loop1", &["exit", "1"], more).await;
         cell.post("/containers/loop1/start").await;
-        // The pauses double: soon there is time to look.
+        // The restart backoff doubles each time. After four restarts it is long enough to inspect
+        // the container.
         let due = |vm: &ContainerVm| vm.restarts.due.is_some() && vm.restarts.count >= 4;
         let shown = settled(&cell, "loop1", due).await;
         let state = &shown["State"];
@@ -97,7 +98,7 @@ fn events_of_the_past_are_told_in_order_whoever_asks_when() {
         let mut wait = http::Open::send(cell.docker, "POST", &path, &[], "").await;
         cell.post("/containers/short/start").await;
         wait.body().await.unwrap();
-        // A time that is over ends the answer once all is told.
+        // With an `until` time in the past, the response ends after the last matching event.
         let told = cell.get("/events?since=1&until=99999999999.9").await;
         assert_eq!(told.status, 400, "a time beyond the wire's is refused: {told:?}");
         let until = cell.scheduler.watch().borrow().time().0 / 1000 + 1;

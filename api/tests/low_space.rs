@@ -1,4 +1,5 @@
-//! A scheduler whose disk is nearly full, over HTTP: what is new waits, the rest goes on.
+//! HTTP test of a scheduler whose disk is nearly full. It refuses to create objects, and still
+//! serves other requests.
 
 use berth_api::v1::Limits;
 use berth_scheduler::SpaceOptions;
@@ -9,7 +10,8 @@ use std::time::Duration;
 
 use crate::cell::{Cell, SMALL, WAIT_TIMEOUT, http};
 
-/// The replica's directory says itself how much is free.
+/// Fake free-space probe. Reads the number of bytes from the file `free` in the replica's
+/// directory.
 fn told(directory: &Path) -> io::Result<u64> {
     match std::fs::read_to_string(directory.join("free")) {
         Ok(text) => text.parse().map_err(io::Error::other),
@@ -17,9 +19,10 @@ fn told(directory: &Path) -> io::Result<u64> {
     }
 }
 
-/// Leaves so much room, and waits until the scheduler has seen it.
+/// Sets the reported free space to `bytes`, and waits until the scheduler's metrics show that value
+/// and the state `low`.
 async fn leave(cell: &Cell, bytes: u64, low: bool) {
-    // Renamed, so that nobody reads half of it.
+    // Write and rename, so that the probe never reads a partial file.
     let directory = cell.replica_directory();
     std::fs::write(directory.join("new"), bytes.to_string()).unwrap();
     std::fs::rename(directory.join("new"), directory.join("free")).unwrap();
@@ -74,7 +77,8 @@ fn a_nearly_full_disk_refuses_what_is_new_and_lets_the_rest_go_on() {
         let message = refused.json()["message"].as_str().unwrap().to_owned();
         assert!(message.contains("disk is nearly full"), "{message}");
 
-        // Deciding without holding, reading, ending, and what hosts say.
+        // Placement without a reservation, reads, deletions, stops and reports from nodes still
+        // work.
         let decide = json!({"request": {"demand": {"cpu_millis": 100}}});
         assert_eq!(send(&cell, "/v1/placements", decide).await.status, 200);
         assert_eq!(http::get(cell.api, "/v1/container-vms").await.status, 200);
@@ -83,7 +87,8 @@ fn a_nearly_full_disk_refuses_what_is_new_and_lets_the_rest_go_on() {
         let removed = http::delete(cell.docker, &format!("/v1.50/containers/{running}")).await;
         assert_eq!(removed.status, 204, "{removed:?}");
 
-        // A little more than the mark is not enough to begin again.
+        // Hysteresis: free space slightly above the low-water mark does not end the low-space
+        // state.
         leave(&cell, 1001, true).await;
         assert_eq!(send(&cell, "/v1/placements", place.clone()).await.status, 507);
         leave(&cell, 2000, false).await;

@@ -1,4 +1,4 @@
-//! The operations for Prometheus and the console.
+//! Tests of the API operations that Prometheus and the console use.
 
 use crate::access::serve;
 use crate::cell::caller::{Caller, EMPTY};
@@ -8,7 +8,8 @@ use berth_client::{Client, Security};
 use berth_wire::tls::{Role, Tls};
 use serde_json::{Value, json};
 
-/// The status of a request with this certificate, or `None` if the connection fails.
+/// Returns the HTTP status of a request with the client certificate `tls`, or `None` if the
+/// connection fails.
 async fn status(tls: &Tls, method: &str, url: String) -> Option<u16> {
     let config = (*tls.client_config_for(Role::Scheduler)).clone();
     let client = reqwest::Client::builder().no_proxy().use_preconfigured_tls(config);
@@ -72,7 +73,7 @@ fn a_scheduler_has_as_many_series_with_many_container_vms_as_with_one() {
     });
 }
 
-/// The names on each page of a list.
+/// Fetches every page of a list, and returns the item names of each page, joined by spaces.
 async fn pages(caller: &Caller, path: &str) -> Vec<String> {
     let (mut pages, mut page) = (Vec::new(), caller.get(path).await);
     loop {

@@ -1,4 +1,4 @@
-//! The placement API over HTTP, on a scheduler and nodes in this process.
+//! HTTP tests of the placement API, against an in-process scheduler and fake nodes.
 
 use berth_model::DatastoreId;
 use berth_model::view::{ContainerVmView, ListView, ProblemView};
@@ -41,7 +41,7 @@ fn a_container_vm_is_created_started_stopped_and_deleted() {
     });
 }
 
-/// Each host has a datastore of its own.
+/// Each host has its own local datastore.
 #[test]
 fn an_image_is_copied_to_where_it_is_used_first_and_binds_nobody_to_its_host() {
     with_cell(0, |cell| async move {
@@ -101,7 +101,7 @@ fn what_could_not_be_created_and_started_is_not_there() {
         cell.load_busybox().await;
         let hosts = http::get(cell.api, "/v1/hosts").await.json();
         let whole = hosts["items"][0]["capacity"]["memory_bytes"].as_u64().unwrap();
-        // It fits the host, but not beside what is held there.
+        // The VM fits on the empty host, but not next to the reservation.
         let held = json!({"reserve": true, "request": {"demand": {"memory_bytes": whole / 2}}});
         let held = http::post(cell.api, "/v1/placements", &held.to_string()).await;
         assert_eq!(held.status, 201, "{held:?}");
@@ -118,7 +118,8 @@ fn what_could_not_be_created_and_started_is_not_there() {
     });
 }
 
-/// It has run before, and what was taken back shows no trace.
+/// The VM has run before, and the refused start is rolled back without a trace in the VM's state.
+/// The retry must not report success.
 #[test]
 fn a_start_that_was_refused_is_refused_again_under_its_key() {
     with_cell(1, |cell| async move {
@@ -164,7 +165,7 @@ fn one_idempotency_key_has_one_effect() {
     });
 }
 
-/// Its first answer is lost; by then the program is over.
+/// Simulates a lost response: the retry arrives after the program has exited.
 #[test]
 fn a_start_that_is_asked_for_again_is_told_that_it_ran() {
     with_cell(1, |cell| async move {

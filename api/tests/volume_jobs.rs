@@ -1,4 +1,4 @@
-//! Volume jobs, from the request to the result in the fleet, with failures in between.
+//! Tests of volume jobs from the request to the result in the fleet, with injected failures.
 
 use berth_api::{Listener, docker};
 use berth_metrics::Registry;
@@ -36,7 +36,7 @@ async fn submit(scheduler: &Scheduler, endpoint: EndpointId, body: CommandBody) 
     scheduler.submit(request).await.unwrap();
 }
 
-/// Makes a volume, and wants a snapshot of it.
+/// Creates a volume and starts a snapshot job on it.
 async fn begin(scheduler: &Scheduler) {
     let mut fleets = scheduler.watch();
     fleets.wait_for(|fleet| fleet.feature_level() >= FeatureLevel::VOLUMES).await.unwrap();
@@ -65,7 +65,7 @@ async fn begin(scheduler: &Scheduler) {
     submit(scheduler, endpoint, CommandBody::StartVolumeJob { id: VOLUME, work }).await;
 }
 
-/// How it ended, and how many snapshots there are then.
+/// Waits for the job to end, and returns its final state and the volume's number of snapshots.
 async fn end(scheduler: &Scheduler) -> (JobState, usize) {
     let mut fleets = scheduler.watch();
     let ended = fleets.wait_for(|fleet| {

@@ -1,6 +1,6 @@
-//! Measures what the leader accepts while a follower that was away, and needs a snapshot of 64 MiB,
-//! catches up: three replicas in one process, mutual TLS on loopback, every write synced. Not a test:
-//! it prints figures and asserts nothing about them.
+//! Measures the leader's throughput while a restarted follower catches up from a 64 MiB snapshot.
+//! Uses three replicas in one process, with mutual TLS on loopback and every write synced. This is
+//! not a test: it prints figures and asserts nothing about them.
 //!
 //! `cargo run --release -p berth-raft --example catching_up -- [directory]`
 
@@ -25,7 +25,7 @@ const STATE_BYTES: usize = 64 << 20;
 const COMMAND_BYTES: usize = 200;
 const IN_FLIGHT: usize = 64;
 
-/// Counts, and is as large as a full cell.
+/// A state machine that counts commands, with a snapshot as large as a full cell's.
 struct Heavy(u64);
 
 impl StateMachine for Heavy {

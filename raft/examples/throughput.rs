@@ -20,7 +20,7 @@ use berth_wire::tls::{Identity, Role as Peer, Tls};
 const COMMAND_BYTES: usize = 200;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Counts; so the figures are those of the log alone.
+/// A state machine that only counts commands, so that the figures measure the Raft log alone.
 struct Counter(u64);
 
 impl StateMachine for Counter {

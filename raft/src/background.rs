@@ -1,14 +1,13 @@
-//! Background work that would block the loop. It runs on threads, or is run by the caller of a
-//! stepped replica.
+//! Background work that would block the Raft loop. It runs on threads, or on the caller's thread
+//! for a stepped (simulated) replica.
 
 use std::io;
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 
-/// A piece of background work.
 pub(crate) type BackgroundWork = Box<dyn FnOnce() + Send>;
 
-/// Runs background work.
+/// Runs background work on new threads, or queues it for the caller of a stepped replica.
 pub(crate) enum BackgroundRunner {
     Threads,
     ByHand(Sender<BackgroundWork>),
@@ -36,7 +35,8 @@ impl BackgroundRunner {
 }
 
 impl BackgroundTask {
-    /// Waits for its end. A panic in it was printed; what it was to bring just is not there.
+    /// Waits for the task to finish. A panic is ignored: it has already been printed, and the task
+    /// simply delivers no result.
     pub(crate) fn join(self) {
         match self {
             BackgroundTask::Thread(thread) => drop(thread.join()),

@@ -1,6 +1,6 @@
-//! What one log entry holds: a batch of commands, stamped by the leader.
+//! The content of one Raft log entry: a batch of commands with the leader's timestamp.
 //!
-//! Guarantees: a batch carries its format's version, and one of an unknown version is an error.
+//! Guarantees: a batch carries its format version, and decoding an unknown version is an error.
 
 use berth_wire::codec::{self, CodecError};
 use berth_wire::envelope::{self, EnvelopeError, Format};
@@ -9,10 +9,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 const FORMAT: Format = Format(0x5202);
 const VERSION: u16 = 1;
-/// Bound of one entry in bytes; a leader makes far smaller ones.
+/// Maximum size of a log entry in bytes. A leader creates far smaller entries.
 const LIMIT: usize = 64 << 20;
 
-/// Bytes that are encoded as one run instead of one by one.
+/// Bytes that serialize as one byte string instead of element by element.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Blob(pub(crate) Bytes);
 
@@ -44,14 +44,14 @@ impl<'de> Deserialize<'de> for Blob {
     }
 }
 
-/// Version 1 of an entry's content. Frozen.
+/// The content of a log entry. Version 1, frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Batch {
     pub(crate) time_ms: u64,
     pub(crate) commands: Vec<Blob>,
 }
 
-/// Why an entry cannot be read.
+/// An error decoding a log entry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BatchError {
     #[error(transparent)]

@@ -21,27 +21,27 @@ use crate::options::{Options, ReplicaId};
 use crate::replica::open_log;
 use crate::snapshots::{self, SnapshotError, Snapshots};
 
-/// Bytes of entries that are read at once.
+/// Maximum bytes of log entries to read at a time.
 const READ_BYTES: u64 = 16 << 20;
 
 /// The position of a group, according to one replica's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupPosition {
-    /// As certificates name it.
+    /// The cell's id, as it appears in certificates.
     pub cell: String,
     pub replica: ReplicaId,
-    /// Of the last entry.
+    /// Index of the last log entry.
     pub index: u64,
     pub term: u64,
-    /// The newest stamp; later ones must not go back behind it.
+    /// The latest leader timestamp in the log. Later timestamps must not be lower.
     pub time_ms: u64,
-    /// Where the others reached it.
+    /// The address at which the other replicas reached this replica.
     pub address: SocketAddr,
-    /// Who had a vote.
+    /// The voting members of the group.
     pub voters: Vec<ReplicaId>,
     /// All current and former members of the group.
     pub known: BTreeSet<ReplicaId>,
-    /// Up to here a quorum is known to have confirmed the entries.
+    /// Index of the last entry that is known to be committed.
     pub commit: u64,
 }
 
@@ -66,9 +66,10 @@ pub enum GroupBootstrapError {
     Restore { index: u64, detail: String },
 }
 
-/// Makes `replica` the one voter of a new group in an empty directory. Its state is `state`, which
-/// holds everything up to `index`; `address` is where others will reach it. Those of `past` stay out
-/// for good: their disks may hold another log under the same numbers.
+/// Makes `replica` the only voter of a new group in an empty directory. `state` is the state
+/// machine's snapshot at `index`, and `address` is where other replicas will reach the replica. The
+/// replica ids in `past` can never rejoin, because their disks may hold a different log at the same
+/// indexes.
 pub fn bootstrap_group(
     directory: &Path,
     cell: &str,
@@ -86,8 +87,9 @@ pub fn bootstrap_group(
     write(directory, &log, Durable::alone(cell, replica, members, position), time_ms, state)
 }
 
-/// The same in a directory that has a past: what `standing` says is over, and `state`, which takes
-/// the index behind it, is what the group of one goes on with.
+/// Like [`bootstrap_group`], for a directory that already holds a replica. Replaces the group
+/// described by `past` with a single-voter group that starts from the snapshot `state` at
+/// `past.index + 1`.
 pub fn rebootstrap_group(
     directory: &Path,
     past: &GroupPosition,
@@ -100,7 +102,7 @@ pub fn rebootstrap_group(
     write(directory, &log, durable, past.time_ms, state)
 }
 
-/// Brings `machine` up to the last entry that the files in `directory` hold.
+/// Restores `machine` from the files in `directory`, and applies all log entries, committed or not.
 pub fn last_state(
     directory: &Path,
     machine: &mut impl StateMachine,
@@ -148,7 +150,7 @@ pub fn last_state(
                 standing.known.extend(members.known());
                 continue;
             }
-            // A new leader began with it.
+            // An empty entry is the no-op that a new leader appends.
             if entry.data.is_empty() {
                 continue;
             }
@@ -163,13 +165,13 @@ pub fn last_state(
 }
 
 fn open(directory: &Path) -> Result<EngineLog, GroupBootstrapError> {
-    // Peers and addresses are of no meaning to files.
+    // Peers and addresses do not matter for opening the files, so use dummy values.
     let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
     let options = Options::new(1, Default::default(), nowhere, directory.to_owned());
     open_log(&options).map_err(|error| GroupBootstrapError::Open(Box::new(error)))
 }
 
-/// The snapshot first: the log's record, written last, is what makes it count.
+/// Writes the snapshot first. The log's record is written last and is the commit point.
 fn write(
     directory: &Path,
     log: &EngineLog,
@@ -184,7 +186,8 @@ fn write(
 }
 
 impl Durable {
-    /// The record of a group whose one voter has everything up to `position` in a snapshot.
+    /// Returns the durable record of a single-voter group whose snapshot covers the log up to
+    /// `position`.
     fn alone(cell: &str, replica: ReplicaId, members: Members, position: Position) -> Durable {
         Durable {
             cell: cell.to_owned(),

@@ -1,12 +1,12 @@
-//! The only place in this crate where time comes in.
+//! The only module in this crate that reads the clock.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The loop's current time. It is read once per turn, or supplied by the caller of a stepped
-/// replica.
+/// The Raft loop's current time. It is read once per iteration, or supplied by the caller of a
+/// stepped (simulated) replica.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
-    /// Never goes back; ticks and deadlines are counted on it.
+    /// Monotonic time, used for ticks and deadlines.
     pub at: Instant,
     /// Wall time in milliseconds. It may jump, so its user must keep timestamps monotonic.
     pub wall_ms: u64,
@@ -26,7 +26,7 @@ fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// A number that another start of this process is most unlikely to draw again.
+/// Returns a nonce that is very unlikely to repeat after a restart of this process.
 pub(crate) fn start_nonce() -> u64 {
     u64::try_from(since_epoch().as_nanos()).unwrap_or(u64::MAX)
 }

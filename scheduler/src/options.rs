@@ -1,6 +1,7 @@
-//! What a scheduler is told at start. Plain data; `validate` says what cannot stand.
+//! Startup options of a scheduler. They are plain data, and `validate` rejects invalid values.
 //!
-//! Does not: read configuration or the environment; the binary does, and fills these.
+//! Does not: read configuration or the environment. The binary does that and fills in these
+//! options.
 
 use crate::backup::schedule::BackupOptions;
 use berth_model::cluster::ClusterPolicy;
@@ -12,54 +13,57 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// By the name of a host: a program and its arguments, which succeeds only once the host is off or reset.
+/// Maps a host name to a fence command: a program and its arguments. The command must succeed only
+/// once the host is powered off or reset.
 pub type FenceCommands = BTreeMap<String, Vec<String>>;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Checked by the replica itself.
+    /// Raft options. The Raft replica validates them itself.
     pub raft: berth_raft::Options,
-    /// Where nodes dial in (mutual TLS).
+    /// Listen address for node connections (mutual TLS).
     pub nodes_listen: SocketAddr,
-    /// Where nodes are told to dial in; `None` for `nodes_listen`.
+    /// Address advertised to nodes. `None` means `nodes_listen`.
     pub nodes_advertise: Option<SocketAddr>,
     /// The `/v1` listener, which is advertised for service discovery.
     pub api: Option<ListenAddress>,
-    /// A host whose node was not heard for this long is marked silent. 1 s to 10 min.
+    /// A host is marked silent after this long without a message from its node. 1 s to 10 min.
     pub silent_after: Duration,
-    /// Run by the leader for a host that may be dead.
+    /// Commands that the leader runs to fence a host that may be dead.
     pub fence_commands: FenceCommands,
-    /// How long one try to commit a command of the scheduler's own may take. 100 ms to 1 min.
+    /// Timeout for one attempt to commit a command that the scheduler itself proposes. 100 ms to 1
+    /// min.
     pub propose_timeout: Duration,
-    /// Threads that plan container VMs on the leader, and as many that decide placement requests
-    /// on every replica, each with a mirror of the fleet of its own. 1 to 64.
+    /// Number of threads that plan container VMs on the leader. Every replica runs an equal number
+    /// of threads that decide placement requests. Each thread has its own placement index. 1 to 64.
     pub planners: usize,
-    /// Placement requests, counted in items, that may be under way on this replica; more are
-    /// refused as `SubmitError::Full`, and a request of more as `SubmitError::TooLarge`. 1,024 to
-    /// 1,048,576.
+    /// Maximum number of placement items in flight on this replica. Further requests fail with
+    /// `SubmitError::Full`, and a single request above the limit fails with
+    /// `SubmitError::TooLarge`. 1,024 to 1,048,576.
     pub placement_queue: usize,
-    /// The longest time for which a place may be held; `None` lets one be held until it is
-    /// released. 1 s to 366 days.
+    /// Maximum duration of a reservation. `None` allows a reservation to last until it is released.
+    /// 1 s to 366 days.
     pub max_hold: Option<Duration>,
-    /// When the disk of `raft.directory` counts as nearly full.
+    /// Low-space detection for the disk that holds `raft.directory`.
     pub space: SpaceOptions,
-    /// Backups that the replicas write in turn; `None` for none.
+    /// Scheduled backups, which the replicas write in turn. `None` disables them.
     pub backup: Option<BackupOptions>,
-    /// What the first leader of a new cell sets up. The cell's id is the one in the certificates.
+    /// Clusters and endpoints that the first leader of a new cell creates. The cell's id is taken
+    /// from the certificates.
     pub bootstrap: BootstrapOptions,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct SpaceOptions {
-    /// With less than so many bytes free, what can wait is refused as `SubmitError::LowSpace`. 0 for
-    /// never.
+    /// Below this number of free bytes, non-urgent commands fail with `SubmitError::LowSpace`. 0
+    /// disables the check.
     pub low_water: u64,
-    /// Tells how many bytes are free where a directory is.
+    /// Returns the free bytes on the file system that holds a directory.
     pub probe: fn(&Path) -> io::Result<u64>,
 }
 
 impl SpaceOptions {
-    /// Room for the log, and for two snapshots of a large cell.
+    /// Enough space for the Raft log and two snapshots of a large cell.
     pub const LOW_WATER: u64 = 512 << 20;
 }
 
@@ -69,7 +73,7 @@ impl Default for SpaceOptions {
     }
 }
 
-/// What an ordinary user may still write.
+/// Returns the bytes available to an unprivileged user.
 fn free_bytes(directory: &Path) -> io::Result<u64> {
     let space = rustix::fs::statvfs(directory)?;
     Ok(space.f_bavail.saturating_mul(space.f_frsize))
@@ -81,7 +85,7 @@ pub struct BootstrapOptions {
     pub endpoints: Vec<(String, EndpointDefaults)>,
 }
 
-/// Options that cannot stand.
+/// An invalid option.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
     #[error("silent_after is {} s; set it between 1 s and 10 min", .0.as_secs_f64())]
@@ -108,11 +112,12 @@ pub enum OptionsError {
 impl Options {
     pub const SILENT_AFTER: Duration = Duration::from_secs(5);
     pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-    /// More pay only on a machine that has cores to spare beside the replica's own threads.
+    /// More planner threads help only on a machine with spare cores beyond the replica's own
+    /// threads.
     pub const PLANNERS: usize = 1;
     pub const PLACEMENT_QUEUE: usize = 1 << 16;
 
-    /// Options with every timer at its default.
+    /// Creates options with default timeouts and limits.
     pub fn new(
         raft: berth_raft::Options,
         nodes_listen: SocketAddr,

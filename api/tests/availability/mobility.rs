@@ -1,4 +1,4 @@
-//! Migrations, drains and balancing, on played nodes that hand runs over at once.
+//! Tests of migrations, drains and balancing, on fake nodes that complete a migration immediately.
 
 use super::*;
 use berth_client::view::{HostPatch, MigrationsView};
@@ -12,7 +12,7 @@ async fn join(cell: &Cell, number: usize) -> node::Node {
     cell.join(facts).await
 }
 
-/// `host-1` with an image.
+/// Adds `host-1`, loads an image and returns a client.
 async fn begin(cell: &Cell) -> Client {
     join(cell, 1).await;
     cell.load_busybox().await;
@@ -124,7 +124,7 @@ fn advice_moves_nothing_until_it_is_applied() {
             run(&cell, &format!("web-{number}"), json!({})).await;
         }
         join(&cell, 2).await;
-        // Nothing is advised to go to a host that has only just come.
+        // Balancing does not propose a host that has only just joined, so poll for advice.
         let mut looks = tokio::time::interval(std::time::Duration::from_millis(250));
         let advice = loop {
             looks.tick().await;

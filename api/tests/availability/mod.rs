@@ -19,7 +19,7 @@ fn client(cell: &Cell) -> Client {
     Client::new(&[format!("http://{}", cell.api)], None).unwrap()
 }
 
-/// Code and detail.
+/// Returns the problem code and detail of a failed request.
 fn refusal<T: std::fmt::Debug>(answer: Result<T, ClientError>) -> (String, String) {
     let error = answer.unwrap_err();
     let problem = error.problem().unwrap_or_else(|| panic!("{error:?}"));
@@ -30,7 +30,7 @@ async fn until(cell: &Cell, is_so: impl Fn(&Fleet) -> bool) {
     cell.scheduler.watch().wait_for(|fleet| is_so(fleet)).await.unwrap();
 }
 
-/// With `more` in the body of its request.
+/// Starts a container VM through `/v1`, with the members of `extra` added to the request body.
 async fn run(cell: &Cell, name: &str, more: Value) -> ContainerVmView {
     let mut body = json!({"image": "busybox", "name": name, "endpoint": "default", "start": true,
         "command": ["sleep"], "demand": {"cpu_millis": 500, "memory_bytes": 256 << 20}});
@@ -42,7 +42,7 @@ async fn run(cell: &Cell, name: &str, more: Value) -> ContainerVmView {
     serde_json::from_slice(&made.body).unwrap()
 }
 
-/// What has happened, each as `what` or `what:phase`.
+/// Returns the cell's events, each formatted as `what` or `what:phase`.
 async fn events(cell: &Cell) -> Vec<String> {
     let page = http::get(cell.api, "/v1/events?limit=1000").await.json();
     let word = |event: &Value| {
@@ -107,7 +107,8 @@ fn an_operator_may_disarm_and_only_an_admin_set_timers() {
     });
 }
 
-/// Three container VMs on `host-2`, with their deltas on a datastore of its own; answers its node.
+/// Adds `host-2` with three container VMs whose delta disks are on a local datastore. Returns the
+/// host's node.
 async fn furnish_a_host(cell: &Cell) -> node::Node {
     let client = client(cell);
     cell.load_busybox().await;

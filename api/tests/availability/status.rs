@@ -1,4 +1,5 @@
-//! The overview, the metrics and the predictions agree with what a host failure does.
+//! Tests that the overview, the metrics and what-if predictions match the real effects of a host
+//! failure.
 
 use super::*;
 use berth_model::FeatureLevel;

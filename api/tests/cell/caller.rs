@@ -6,7 +6,7 @@ use berth_model::FeatureLevel;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 
-/// For a request without a body.
+/// An empty request body.
 pub const EMPTY: Value = Value::Null;
 
 #[derive(Clone)]
@@ -14,20 +14,21 @@ pub struct Caller {
     docker: SocketAddr,
     api: SocketAddr,
     headers: Vec<(&'static str, String)>,
-    /// Empty for the local admin.
+    /// The token's secret. Empty for the local admin.
     pub secret: String,
 }
 
 impl Cell {
-    /// The local user, once the cell has the feature level of tenants.
+    /// Waits until the cell's feature level supports tenants, and returns a caller for the local
+    /// admin.
     pub async fn admin(&self) -> Caller {
         self.until(|fleet| fleet.feature_level() >= FeatureLevel::TENANTS).await;
         let headers = vec![("content-type", "application/json".to_owned())];
         Caller { docker: self.docker, api: self.api, headers, secret: String::new() }
     }
 
-    /// Creates an endpoint with `busybox` and a default volume store on any datastore. Returns the
-    /// holder of its admin token, which is named `admin`.
+    /// Creates an endpoint with `busybox` and a default volume store on any datastore. Returns a
+    /// caller that uses the endpoint's admin token, which is named `admin`.
     pub async fn tenant(&self, name: &str) -> Caller {
         let admin = self.admin().await;
         admin.v1("POST /endpoints", json!({"name": name})).await.expect(201);
@@ -42,13 +43,13 @@ impl Cell {
 }
 
 impl Caller {
-    /// `token` is the response that created it.
+    /// Returns a caller that authenticates with `token`, the JSON response to a token creation.
     pub fn with_token(&self, token: &Value) -> Caller {
         let secret = token["secret"].as_str().unwrap().to_owned();
         Caller { secret: secret.clone(), ..self.with("authorization", &format!("Bearer {secret}")) }
     }
 
-    /// The same caller, whose requests have this header.
+    /// Returns a copy of this caller that sends the given header with every request.
     pub fn with(&self, name: &'static str, value: &str) -> Caller {
         let mut caller = self.clone();
         caller.headers.retain(|(other, _)| *other != name);
@@ -56,12 +57,13 @@ impl Caller {
         caller
     }
 
-    /// `line` is a method and a path without the version. A string body is sent as it is.
+    /// Sends a Docker API request. `line` is a method and a path without the version. A string body
+    /// is sent verbatim.
     pub async fn docker(&self, line: &str, body: Value) -> Answer {
         self.send(self.docker, "/v1.50", line, &body).await
     }
 
-    /// `line` is a method and a path below `/v1`.
+    /// Sends a `/v1` request. `line` is a method and a path below `/v1`.
     pub async fn v1(&self, line: &str, body: Value) -> Answer {
         self.send(self.api, "/v1", line, &body).await
     }
@@ -78,7 +80,7 @@ impl Caller {
         http::request(to, method, &format!("{prefix}{path}"), &self.headers(), &body).await
     }
 
-    /// Returns once the response's head has arrived.
+    /// Sends a request and returns as soon as the response headers have arrived.
     pub async fn open(&self, to: SocketAddr, method: &str, path: &str) -> Open {
         Open::send(to, method, path, &self.headers(), "").await
     }
@@ -92,7 +94,8 @@ impl Caller {
         loaded.expect_text(200, "Loaded image");
     }
 
-    /// `docker create` of a container that runs until it is stopped, with `more` in the body.
+    /// Creates a container that runs until it is stopped, with the members of `extra` added to the
+    /// request body.
     pub async fn create(&self, name: &str, more: Value) -> Answer {
         let mut body = json!({"Image": "busybox", "Cmd": ["sleep"]});
         for (key, value) in more.as_object().into_iter().flatten() {
@@ -112,12 +115,12 @@ impl Caller {
         created["Id"].as_str().unwrap().to_owned()
     }
 
-    /// The object at a path below `/v1`.
+    /// Fetches the object at a path below `/v1`.
     pub async fn get(&self, path: &str) -> Value {
         self.v1(&format!("GET {path}"), EMPTY).await.expect(200)
     }
 
-    /// One field of each item of a list below `/v1`, sorted.
+    /// Fetches a list below `/v1` and returns the sorted values of each item's `field`.
     pub async fn list(&self, path: &str, field: &str) -> Vec<String> {
         let list = self.get(path).await;
         let items = list["items"].as_array().unwrap().iter();

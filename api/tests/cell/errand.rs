@@ -7,7 +7,8 @@ use berth_model::container::guest_operation::{
 use berth_model::stream::{FromNode, OutputStream};
 use berth_wire::codec;
 
-/// One process, one file that was added, and a directory everywhere else.
+/// Returns canned output for a guest operation: one process, one added file, or a directory for any
+/// path.
 pub fn found(errand: &GuestOperation) -> Vec<FromNode> {
     let data = match errand {
         GuestOperation::Processes => codec::encode(&vec![ProcessInfo {

@@ -1,5 +1,5 @@
-//! Execs of a played node: each says back what it hears, and ends with its stdin. One to which nobody is
-//! attached ends at once.
+//! Execs on a fake node. An attached exec echoes its stdin and exits at EOF. A detached exec exits
+//! immediately.
 
 use berth_model::stream::{ExecRequest, FromNode, OutputStream, StreamRefusal, ToNode};
 use berth_model::{ContainerId, ExecId, ExecSpec, ExecState, ExecStatus};
@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Barrier;
 
-/// Those that were created, and which of them ended.
+/// The execs created on a fake node, with their states.
 #[derive(Default)]
 pub struct Execs {
     known: Mutex<BTreeMap<ExecId, ExecState>>,
-    /// If set, the next request waits at it twice, and is then refused as if the run had left.
+    /// If set, the next exec request waits at this barrier twice, and is then refused as if the VM
+    /// had migrated away.
     pub departure: Mutex<Option<Arc<Barrier>>>,
 }
 

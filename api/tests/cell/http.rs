@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 client that shows what is on the wire: heads, chunks, raw bytes.
+//! A small HTTP/1.1 client that exposes wire details: headers, chunks and raw bytes.
 
 use std::net::SocketAddr;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -20,7 +20,8 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// The JSON body, or null if the body is empty. Panics on any other status.
+    /// Returns the JSON body, or null if the body is empty. Panics unless the response has
+    /// `status`.
     #[track_caller]
     pub fn expect(&self, status: u16) -> serde_json::Value {
         assert_eq!(self.status, status, "{}", self.text());
@@ -38,7 +39,7 @@ impl Answer {
         self.json()["message"].as_str().unwrap_or_default().to_owned()
     }
 
-    /// A header's value, lower-case names.
+    /// Returns a header's value. The name is case-insensitive.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.head.lines().find_map(|line| {
             let (found, value) = line.split_once(':')?;
@@ -71,7 +72,7 @@ pub async fn request(
     Answer { status: open.status, head: open.head, body }
 }
 
-/// A request whose answer's head has come.
+/// An HTTP response whose headers have been read, but not its body.
 pub struct Open {
     pub status: u16,
     pub head: String,
@@ -91,7 +92,8 @@ impl Open {
         Self::send_on(stream, method, path, headers, body).await
     }
 
-    /// On a connection whose last answer was read to its end.
+    /// Sends a request on an existing connection. The previous response must have been read
+    /// completely.
     pub async fn send_on(
         mut stream: BufReader<TcpStream>,
         method: &str,
@@ -129,7 +131,7 @@ impl Open {
         })
     }
 
-    /// The whole body, or an error where it was cut off.
+    /// Reads the whole body. Fails if the body is truncated.
     pub async fn body(&mut self) -> std::io::Result<Vec<u8>> {
         let mut body = Vec::new();
         if self.is_head || matches!(self.status, 204 | 304) {
@@ -148,7 +150,7 @@ impl Open {
         Ok(body)
     }
 
-    /// The next chunk of a chunked body.
+    /// Reads the next chunk of a chunked body, or `None` at the end.
     pub async fn chunk(&mut self) -> std::io::Result<Option<Vec<u8>>> {
         let cut = || std::io::Error::from(std::io::ErrorKind::UnexpectedEof);
         let mut line = String::new();
@@ -163,14 +165,14 @@ impl Open {
     }
 }
 
-/// Attaches as the stock client does; answers the raw connection.
+/// Attaches to a container as the Docker CLI does, and returns the raw connection.
 pub async fn attach(address: SocketAddr, container: &str, query: &str) -> Open {
     let path = format!("/v1.50/containers/{container}/attach?{query}");
     let headers = [("connection", "Upgrade"), ("upgrade", "tcp"), ("content-type", "text/plain")];
     Open::send(address, "POST", &path, &headers, "").await
 }
 
-/// Takes multiplexed frames apart: stdout, stderr, errors of the daemon.
+/// Demultiplexes Docker stream frames into stdout, stderr and daemon errors.
 pub fn frames(mut bytes: &[u8]) -> [String; 3] {
     let mut streams: [Vec<u8>; 3] = Default::default();
     while !bytes.is_empty() {

@@ -1,4 +1,4 @@
-//! What a played node does with images: nothing is stored, and registries are made up.
+//! Image operations of a fake node. Nothing is stored, and registries are simulated.
 
 use berth_model::image::registry::{
     Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, PullSelector,
@@ -9,7 +9,7 @@ use berth_model::stream::{FromNode, ImageRecipe, LoadedImage, OutputStream, ToNo
 use berth_model::{BlobDigest, Bytes, ImageId, LayerId};
 use berth_wire::link::{LinkReceiver, LinkSender};
 
-/// Of all manifests.
+/// The digest of every fake manifest.
 const DIGEST: BlobDigest = BlobDigest::from_bytes([0xab; 32]);
 
 pub fn saved() -> Vec<FromNode> {
@@ -22,7 +22,7 @@ pub fn pushed() -> Vec<FromNode> {
     vec![layer, FromNode::Pushed { digest: DIGEST, size: Bytes(500) }]
 }
 
-/// Every registry has everything, and takes all passwords but `wrong`.
+/// Simulates a registry that has every image and accepts every password except `wrong`.
 pub fn registry(wanted: Option<PullSelector>, credentials: &Credentials) -> Vec<FromNode> {
     if credentials.password == "wrong" {
         let reason = "unauthorized: authentication required".to_owned();
@@ -43,7 +43,8 @@ pub fn registry(wanted: Option<PullSelector>, credentials: &Credentials) -> Vec<
     wanted.map(found).into_iter().collect()
 }
 
-/// Every registry has what is searched for, and says how it was asked.
+/// Simulates a registry search. The only result is the search term, and its description echoes the
+/// request's parameters.
 pub fn search(order: SearchOrder) -> Vec<FromNode> {
     let SearchOrder { registry, term, limit, credentials } = order;
     let description = format!("{registry}, {limit} for {:?}", credentials.username);
@@ -51,7 +52,8 @@ pub fn search(order: SearchOrder) -> Vec<FromNode> {
     vec![FromNode::Found(vec![found])]
 }
 
-/// The archive's text is the image's reference; `broken` is an archive that is none.
+/// Simulates `docker load`. The archive's text is the image reference, and `broken` simulates an
+/// invalid archive.
 pub async fn load(mut sender: LinkSender, mut receiver: LinkReceiver) {
     sender.send(&FromNode::Accepted).await.unwrap();
     let mut archive = Vec::new();
@@ -76,7 +78,8 @@ pub async fn load(mut sender: LinkSender, mut receiver: LinkReceiver) {
     let _ = sender.send(&FromNode::End).await;
 }
 
-/// Every tag is there but `none`; the way to `far` is cut, and `large` takes `room`.
+/// Simulates a pull. The tag `none` is missing, `far` has an unreachable registry, and `large`
+/// fails unless `has_space`. Other tags succeed.
 pub async fn pull(order: PullOrder, room: bool, mut sender: LinkSender) {
     sender.send(&FromNode::Accepted).await.unwrap();
     let PullSelector::Tag(tag) = order.wanted else { return };
@@ -104,7 +107,7 @@ pub async fn pull(order: PullOrder, room: bool, mut sender: LinkSender) {
     let _ = sender.send(&FromNode::End).await;
 }
 
-/// Whatever layer comes.
+/// Simulates creating an image from `recipe`, and discards the uploaded layer.
 pub async fn make(recipe: ImageRecipe, mut sender: LinkSender, mut receiver: LinkReceiver) {
     sender.send(&FromNode::Accepted).await.unwrap();
     while let Ok(Some(ToNode::Data(_))) = receiver.receive::<ToNode>().await {}
@@ -119,7 +122,8 @@ fn id_of(document: &str) -> ImageId {
     ImageId::from_bytes(<sha2::Sha256 as sha2::Digest>::digest(document.as_bytes()).into())
 }
 
-/// `layers:13` has two layers, of 1 and of 3 MiB; images of other names have none.
+/// Builds a fake image. `layers:13` has two layers, of 1 and 3 MiB. Images without the `layers:`
+/// prefix have no layers.
 fn image(reference: String) -> LoadedImage {
     let layer = |digit: u8| ImageLayer {
         id: LayerId::from_bytes([digit; 32]),

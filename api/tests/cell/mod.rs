@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a host of the cell gives.
+/// CPU and memory capacity of each fake host.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
     pub cpus: u64,
@@ -39,7 +39,7 @@ pub struct Size {
 
 pub const SMALL: Size = Size { cpus: 4, memory: Bytes::gib(4) };
 
-/// Longest that anything here may take.
+/// Timeout for a whole test or a single request.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Cell {
@@ -52,7 +52,7 @@ pub struct Cell {
     directory: tempfile::TempDir,
 }
 
-/// Runs `story` on a cell with `hosts` hosts, inside an actix system.
+/// Runs `test` on a cell with `hosts` hosts, inside an actix system.
 pub fn with_cell<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Cell) -> F) {
     actix_rt::System::new().block_on(async {
         let cell = Cell::start(hosts).await;
@@ -60,7 +60,7 @@ pub fn with_cell<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Cell) 
     });
 }
 
-/// As [`with_cell`], with hosts that know networks.
+/// Like [`with_cell`], but the hosts support networks.
 pub fn with_networks<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Cell) -> F) {
     with_cell(0, |mut cell| async move {
         for number in 1..=hosts {
@@ -80,12 +80,12 @@ impl Cell {
         Self::start_with(hosts, SMALL, Limits::default(), "127.0.0.1:0").await
     }
 
-    /// With hosts of that size, and `/v1` within limits at an address.
+    /// Starts a cell with hosts of `size`, serving `/v1` with `limits` on the address `at`.
     pub async fn start_with(hosts: usize, size: Size, limits: Limits, at: &str) -> Cell {
         Self::start_on(hosts, size, limits, at, SpaceOptions::default()).await
     }
 
-    /// On a disk that has so much space.
+    /// Like `start_with`, with custom low-space detection for the scheduler's disk.
     pub async fn start_on(
         hosts: usize,
         size: Size,
@@ -168,7 +168,7 @@ impl Cell {
         Cell { scheduler, docker: docker_at, api: api_at, nodes, authority, serving, directory }
     }
 
-    /// One more host, which is connected once this returns.
+    /// Adds a host and waits until it has registered.
     pub async fn join(&self, facts: HostFacts) -> Node {
         let name = facts.name.clone();
         let node = Node::start(facts, &self.authority, &self.directory, &self.scheduler).await;
@@ -177,7 +177,7 @@ impl Cell {
         node
     }
 
-    /// Where the scheduler's log and snapshots are.
+    /// Directory of the scheduler's Raft log and snapshots.
     pub fn replica_directory(&self) -> PathBuf {
         self.directory.path().join("raft")
     }
@@ -194,17 +194,17 @@ impl Cell {
         self.scheduler.watch().wait_for(|fleet| condition(fleet)).await.unwrap();
     }
 
-    /// A certificate of the cell.
+    /// Issues a certificate signed by the cell's CA.
     pub fn identity(&self, role: Role, id: &str) -> Tls {
         identity(&self.authority, &self.directory, role, id)
     }
 
-    /// Whom clients of the cell trust.
+    /// Path of the CA certificate that clients of the cell trust.
     pub fn authority_file(&self) -> PathBuf {
         self.directory.path().join("ca/ca.pem")
     }
 
-    /// Loads the image that the nodes know how to run, as `busybox:latest`.
+    /// Loads a fake image as `busybox:latest`.
     pub async fn load_busybox(&self) {
         let answer = http::post(self.docker, "/v1.50/images/load?quiet=1", "busybox:latest").await;
         assert_eq!(answer.status, 200, "{answer:?}");
@@ -216,7 +216,8 @@ impl Cell {
         http::post(self.docker, &path, &body.to_string()).await
     }
 
-    /// Creates a container that runs `command`, with `more` in its body; answers its id.
+    /// Creates a container that runs `command`, with the members of `extra` added to the request
+    /// body. Returns the container's id.
     pub async fn created(&self, name: &str, command: &[&str], more: serde_json::Value) -> String {
         let mut body = serde_json::json!({"Image": "busybox", "Cmd": command});
         for (key, value) in more.as_object().into_iter().flatten() {
@@ -255,7 +256,8 @@ pub fn identity(authority: &Authority, dir: &tempfile::TempDir, role: Role, id: 
     Tls::load(&files).unwrap()
 }
 
-/// A loopback address of this process alone: outgoing connections never take its ports.
+/// Returns an address on a loopback IP unique to this process, so that outgoing connections never
+/// take the port.
 pub fn free_address() -> SocketAddr {
     use std::sync::atomic::{AtomicU16, Ordering};
     static NEXT: AtomicU16 = AtomicU16::new(7001);

@@ -1,4 +1,5 @@
-//! A node that plays its part: session and streams as in `model`, programs instead of guests.
+//! A fake node. It implements the session and stream protocols of `model`, and simulates programs
+//! instead of running VMs.
 
 use super::errand::found;
 use super::exec::Execs;
@@ -33,13 +34,13 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-/// Every played host reaches this datastore.
+/// A datastore that every fake host reaches.
 pub const SHARED: DatastoreId = DatastoreId::from_bytes([0xdd; 16]);
 /// Image deletion on this datastore never finishes.
 pub const HANGING: DatastoreId = DatastoreId::from_bytes([0x11; 16]);
-/// A program with this argument is never done being migrated.
+/// A live migration never completes for a program that has this argument.
 pub const RESTLESS: &str = "restless";
-/// Of every other.
+/// Downtime reported for every completed live migration.
 pub const DOWNTIME_MS: u64 = 17;
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
 
@@ -52,26 +53,26 @@ pub struct Node {
 pub struct Played {
     runs: Mutex<BTreeMap<(ContainerId, Epoch), Arc<Run>>>,
     ordered: Mutex<BTreeSet<(ContainerId, Epoch)>>,
-    /// Those that go together are told at once.
+    /// Queue of facts for the scheduler. Each `Vec` is sent as one report.
     facts: mpsc::UnboundedSender<Vec<Fact>>,
     pub signals: Mutex<Vec<u8>>,
     pub execs: Execs,
-    /// Images that it was to copy from other datastores.
+    /// Received orders to copy an image from another datastore.
     pub brought: Mutex<Vec<ImageTransferOrder>>,
-    /// Where it was to delete images that nobody needs.
+    /// Datastores on which the node was ordered to delete unused images.
     pub collected: watch::Sender<Vec<DatastoreId>>,
-    /// Volumes whose disks it was to delete, and what epoch those had at most.
+    /// Volumes whose disks the node was ordered to delete, with the maximum epoch of each order.
     pub deleted: Mutex<BTreeMap<VolumeId, Epoch>>,
     pub jobs: volumes::Jobs,
-    /// What its switch would know.
+    /// The network directory that a real node would pass to its switch.
     pub directory: watch::Sender<Directory>,
-    /// The newest version of the protocol of streams that it speaks.
+    /// The highest stream protocol version that the node offers.
     pub protocol: AtomicU16,
-    /// External DHCP servers lease no addresses.
+    /// If set, external DHCP servers grant no leases.
     pub no_leases: AtomicBool,
-    /// See [`super::restless`].
+    /// If set, every stream reports a migration to this host. See [`super::restless`].
     pub moves_to: Mutex<Option<HostId>>,
-    /// Cuts every stream when it is dropped.
+    /// Tasks of the open streams. `cut_streams` aborts them.
     streams: Mutex<Vec<AbortHandle>>,
 }
 
@@ -109,7 +110,7 @@ impl Node {
         Node { host, played, tasks: vec![session.abort_handle(), streams.abort_handle()] }
     }
 
-    /// As kill -9 of the node would: session and streams are cut.
+    /// Simulates `kill -9` of the node by dropping its session and streams.
     pub fn kill(&self) {
         for task in &self.tasks {
             task.abort();
@@ -118,7 +119,8 @@ impl Node {
     }
 }
 
-/// What the host of that number says of itself: `host-1` is in rack `r1`, `host-3` in `r2`.
+/// Returns the facts of host `number`. Each rack has two hosts: `host-1` is in `r1`, and `host-3`
+/// in `r2`.
 pub fn facts(number: usize, size: Size) -> HostFacts {
     let datastore = DatastoreFacts {
         name: "shared".to_owned(),
@@ -164,7 +166,7 @@ pub fn facts(number: usize, size: Size) -> HostFacts {
     }
 }
 
-/// Those of a host that knows networks.
+/// Returns the labels of a host that supports networks.
 pub fn network_labels(number: usize) -> [(String, String); 2] {
     let number = u8::try_from(number).unwrap();
     let address = SocketAddr::from(([127, 0, 0, number], 7950));
@@ -172,7 +174,7 @@ pub fn network_labels(number: usize) -> [(String, String); 2] {
     [(NETWORKS_LABEL.to_owned(), KNOWN.to_owned()), (SWITCH_LABEL.to_owned(), switch.to_string())]
 }
 
-/// Those of hosts that take over each other's runs.
+/// Returns the labels that make hosts compatible for live migration.
 pub fn migration_labels() -> [(String, String); 1] {
     [(MIGRATES_LABEL.to_owned(), "played".to_owned())]
 }

@@ -1,4 +1,4 @@
-//! What the played nodes can run: a few programs with output, input and an end.
+//! Simulated programs for fake nodes, with output, input and an exit status.
 
 use berth_model::stream::OutputStream;
 use std::sync::Mutex;
@@ -7,23 +7,24 @@ use tokio::sync::watch;
 /// One run of a container VM.
 pub struct Run {
     pub records: Mutex<Vec<(OutputStream, u64, Vec<u8>)>>,
-    /// Counts what changed: output, or the end.
+    /// Incremented on each output record and when the run ends.
     pub changed: watch::Sender<u64>,
     pub ended: Mutex<bool>,
     pub words: Vec<String>,
 }
 
-/// What a program does at its start.
+/// The behaviour of a simulated program when it starts.
 pub enum First {
-    /// It ends at once, with this code.
+    /// Exits immediately with this code.
     Exit(i32),
-    /// It ends at once and well, but what it wrote may be missing. Nobody sees it run.
+    /// Exits immediately with code 0, but its disk writes may be lost. The start and the exit are
+    /// reported together.
     Unclean,
-    /// It goes on until it is stopped, or its stdin ends.
+    /// Runs until it is stopped or its stdin closes.
     GoOn,
-    /// As `GoOn`, and its health check succeeds.
+    /// Runs until it is stopped, and reports a successful health check.
     Well,
-    /// There is no such program.
+    /// The executable does not exist.
     Missing(String),
 }
 
@@ -35,7 +36,7 @@ impl Run {
 
     pub fn write(&self, stream: OutputStream, text: impl AsRef<[u8]>) {
         let mut records = self.records.lock().unwrap();
-        // Nanoseconds from a time of its own, so that nothing depends on a clock.
+        // Timestamps count nanoseconds from a fixed time, so that tests do not depend on a clock.
         let time = 1_700_000_000_000_000_000 + records.len() as u64;
         records.push((stream, time, text.as_ref().to_vec()));
         drop(records);
@@ -67,7 +68,7 @@ impl Run {
             }
             ["unclean"] => First::Unclean,
             ["well"] => First::Well,
-            // What the recorded clients run.
+            // Commands used by the recorded client sessions.
             ["false"] => First::Exit(1),
             [program @ ("uname" | "wget"), ..] => {
                 self.write(OutputStream::Stdout, format!("output of {program}\n"));

@@ -1,13 +1,15 @@
-//! A node whose runs migrate repeatedly, each time to the host `to`, while a client follows them.
+//! A fake node whose runs migrate repeatedly, each time to the host `to`, while a client streams
+//! from them.
 
 use berth_model::HostId;
 use berth_model::stream::{FromNode, OutputFrom, OutputStream, StreamRequest, ToNode};
 use berth_wire::link::{LinkReceiver, LinkSender};
 
-/// What its logs hold, a byte at each host.
+/// The run's log. A host serves one byte and then reports a migration.
 pub const LOG: &[u8] = b"one\ntwo";
 
-/// An attach gives back one piece of stdin before its run moves on.
+/// Serves an attach or logs stream. An attach echoes one chunk of stdin and then reports a
+/// migration.
 pub async fn serve(
     to: HostId,
     request: StreamRequest,

@@ -1,4 +1,4 @@
-//! Stores for volumes, and what a played node does with the disks in them: it has none.
+//! Volume store setup, and the volume operations of a fake node, which has no real disks.
 
 use super::{Cell, WAIT_TIMEOUT};
 use berth_model::command::{CommandBody, Principal};
@@ -19,13 +19,13 @@ use tokio::sync::watch;
 
 pub const NFS_SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 5);
 
-/// What becomes of a job instead of being done.
+/// A fault to inject into a volume job.
 pub enum Trouble {
     Refused,
     Hangs,
 }
 
-/// Jobs of volumes that a node was asked for, and what is in the way of the next ones.
+/// The volume jobs that a fake node received, and the faults to inject into its next jobs.
 #[derive(Default)]
 pub struct Jobs {
     pub asked: watch::Sender<Vec<Volume>>,
@@ -33,7 +33,8 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// Whether something was in the way of this: then it has its answer.
+    /// Records a job request and injects the next queued fault. Returns true if a fault was
+    /// injected, in which case the request is already answered.
     pub async fn trouble(&self, ask: &VolumeStreamRequest, sender: &mut LinkSender) -> bool {
         let VolumeStreamRequest::Work { volume, .. } = ask else { return false };
         self.asked.send_modify(|all| all.push(Volume::clone(volume)));
@@ -53,7 +54,7 @@ impl Jobs {
     }
 }
 
-/// Each takes 2 MiB.
+/// Returns the replies to a volume request. Every volume uses 2 MiB.
 pub fn asked(deleted: &mut BTreeMap<VolumeId, Epoch>, ask: VolumeStreamRequest) -> Vec<FromNode> {
     match ask {
         VolumeStreamRequest::Sizes(volumes) => {
@@ -68,17 +69,17 @@ pub fn asked(deleted: &mut BTreeMap<VolumeId, Epoch>, ask: VolumeStreamRequest) 
     }
 }
 
-/// Of every endpoint, in every store.
+/// Returns a fixed backup list, for any endpoint and any store.
 pub fn backups() -> Vec<FromNode> {
     vec![told(&Vec::from(["data/nightly-20261217T084123Z"]))]
 }
 
-/// One of them is there.
+/// Simulates probing an NFS server. Only `NFS_SERVER` responds.
 pub fn nfs_server(server: Ipv4Addr) -> Vec<FromNode> {
     if server == NFS_SERVER { Vec::new() } else { vec![FromNode::Failed("timed out".to_owned())] }
 }
 
-/// Every job is done at once, but for those that are to end.
+/// Completes a job immediately, or reports it as failed if it was cancelled.
 fn done(volume: &Volume) -> JobReport {
     let job = volume.job.as_ref().unwrap();
     let mut snapshots = volume.snapshots.clone();
@@ -99,7 +100,7 @@ fn told(value: &impl Serialize) -> FromNode {
 }
 
 impl Cell {
-    /// Has new volumes of the endpoint with this label made there.
+    /// Sets the volume store `label` of the `default` endpoint to `place`.
     pub async fn set_store(&self, label: &str, place: StorePlace) {
         self.set_store_with_quota(label, place, None).await;
     }

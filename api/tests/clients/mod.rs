@@ -1,5 +1,5 @@
-//! The recorded requests of docker CLI 29, Compose 5 and buildx, replayed without the programs and
-//! without guests. tests/fixtures/README.md says how to record them again.
+//! Replays recorded requests of docker CLI 29, Compose 5 and buildx, without those programs and
+//! without VMs. tests/fixtures/README.md describes how to record the requests again.
 
 mod replay;
 
@@ -106,7 +106,8 @@ fn compose_brings_two_services_up_recreates_one_and_takes_them_down() {
     });
 }
 
-/// Without the upgrade buildx would pull a BuildKit image. `docker::build` tests the calls that follow it.
+/// Without the h2c upgrade, buildx would pull a BuildKit image. `docker::build` tests the gRPC
+/// calls after the upgrade.
 #[test]
 fn buildx_gets_its_upgrade_to_grpc() {
     with_networks(1, |cell| async move {
@@ -119,13 +120,13 @@ fn buildx_gets_its_upgrade_to_grpc() {
     });
 }
 
-/// The step's last list of containers, by name.
+/// Returns the last container list that the step fetched, keyed by name.
 fn containers(step: &Step) -> BTreeMap<String, Value> {
     let list: Vec<Value> = serde_json::from_value(step.last(LIST).json()).unwrap();
     list.into_iter().map(|line| (line["Names"][0].as_str().unwrap().to_owned(), line)).collect()
 }
 
-/// Stdout and exit code of the container that the step ran.
+/// Returns the stdout and exit code of the container that the step ran.
 fn outcome(step: &Step) -> (String, Value) {
     let [stdout, _, _] = http::frames(&step.last("POST /containers/{id}/attach").body);
     (stdout, step.last("POST /containers/{id}/wait").json()["StatusCode"].take())

@@ -25,11 +25,11 @@ struct Recorded {
 pub struct Replay<'a> {
     cell: &'a Cell,
     remaining: VecDeque<Recorded>,
-    /// From recorded ids to those of this cell.
+    /// Maps recorded ids to the corresponding ids in this cell.
     ids: BTreeMap<String, String>,
 }
 
-/// The answers of one step, each with its operation: `GET /containers/{id}/json`.
+/// The responses of one step, each with its operation, such as `GET /containers/{id}/json`.
 pub struct Step(Vec<(String, Answer)>);
 
 impl<'a> Replay<'a> {
@@ -38,8 +38,8 @@ impl<'a> Replay<'a> {
         Replay { cell, remaining, ids: BTreeMap::new() }
     }
 
-    /// Replays the next step, which must be `name`. Every answer must have the recorded status, and decode
-    /// as its model.
+    /// Replays the next step, which must be `name`. Every response must have the recorded status
+    /// and decode as its bollard-stubs type.
     pub async fn step(&mut self, name: &str) -> Step {
         assert_eq!(self.remaining.front().map(|next| next.step.as_str()), Some(name));
         let (mut answers, mut streams) = (Vec::new(), Vec::new());
@@ -57,9 +57,9 @@ impl<'a> Replay<'a> {
                 );
             }
             match operation.as_str() {
-                // These end only when the client leaves.
+                // These streams end only when the client disconnects.
                 "GET /events" | "POST /grpc" => answers.push((operation, head_only(open))),
-                // These end after later requests of the step.
+                // These streams end only after later requests of the same step.
                 "POST /containers/{id}/wait" | "POST /containers/{id}/attach" => {
                     streams.push((operation, open));
                 }
@@ -86,7 +86,8 @@ impl<'a> Replay<'a> {
     async fn send(&self, request: &Recorded, operation: &str) -> Open {
         let body = match &request.body {
             Some(body) => body.to_string(),
-            // Archives are not recorded. The test node takes an image's name for one.
+            // Archives are not recorded. The fake node accepts an image name in place of an
+            // archive.
             None if operation == "POST /images/load" => "busybox:latest".to_owned(),
             None => String::new(),
         };
@@ -122,7 +123,7 @@ fn head_only(open: Open) -> Answer {
 
 async fn finish(mut open: Open) -> Answer {
     if open.status == 101 {
-        // The client has no input. The endpoint may have closed the connection already.
+        // The client has no stdin to send. The server may have closed the connection already.
         let _closed = open.stream.shutdown().await;
     }
     let body = open.body().await.unwrap();

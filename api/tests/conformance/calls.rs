@@ -1,20 +1,23 @@
-//! Calls of every served operation, with good and with bad input. The tests and the example
-//! `check_api_document` both make them, and each has its own check of the answers.
+//! Calls to every supported operation, with valid and invalid input. The conformance tests and the
+//! example `check_api_document` both send these calls, and each checks the responses in its own
+//! way.
 
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use serde_json::{Value, json};
 
 use crate::cell::{Cell, http, node};
 
-/// One call: its operation in the document, where it goes, what it carries, and what must come back.
+/// A test call: the operation in the API document, the path, the request body and the expected
+/// status.
 pub type Call = (&'static str, &'static str, &'static str, u16);
 
 const BAD_FILTER: &str = "filters=%7B%22frob%22%3A%5B%22x%22%5D%7D";
-/// What a stock client sends for a container without a network.
+/// The Docker CLI's create request for a container without a network.
 const STOCK: &str = include_str!("../../../tests/fixtures/create-requests/cli-run-no-network.json");
 
-/// In this order: later ones find what earlier ones left. `up` runs, `down` never did; EXEC is the exec that
-/// was created last.
+/// The calls must run in order, because later calls use the state left by earlier calls. The
+/// container `up` is running, and `down` was never started. `EXEC` is replaced with the id of the
+/// latest exec.
 pub const CALLS: &[Call] = &[
     ("GET /_ping", "/_ping", "", 200),
     ("HEAD /_ping", "/_ping", "", 200),
@@ -132,13 +135,14 @@ pub const CALLS: &[Call] = &[
     ("POST /exec/{id}/resize", "/exec/nope/resize?h=1&w=1", "", 404),
     ("POST /exec/{id}/start", "/exec/EXEC/start", r#"{"Detach":true}"#, 200),
     ("POST /exec/{id}/start", "/exec/nope/start", "{}", 404),
-    // Ended: before that its exit code is null, as the engine's, where the document has a number.
+    // The exec has exited by now. While it runs, its exit code is null as in Docker Engine, but the
+    // API document requires a number.
     ("GET /exec/{id}/json", "/exec/EXEC/json", "", 200),
     ("GET /exec/{id}/json", "/exec/nope/json", "", 404),
     ("DELETE /containers/{id}", "/containers/up", "", 409),
     ("DELETE /containers/{id}", "/containers/up?force=1", "", 204),
     ("DELETE /containers/{id}", "/containers/up", "", 404),
-    // Of all of the above.
+    // Returns the events of all the calls above.
     ("GET /events", "/events?since=0&until=NOW", "", 200),
 ];
 
@@ -147,7 +151,7 @@ const TWO_LIMITS: &str =
 const COMES_BACK_AND_GOES: &str =
     r#"{"Image":"busybox","HostConfig":{"AutoRemove":true,"RestartPolicy":{"Name":"always"}}}"#;
 
-/// Of things that are there, and with values that make no sense or ask for what is not done.
+/// Calls on existing objects, with invalid or unsupported values.
 pub const WRONG_VALUES: &[Call] = &[
     ("GET /images/json", "/images/json?BAD", "", 400),
     ("GET /images/{name}/json", "/images/busybox/json?platform=linux/arm64", "", 404),
@@ -228,7 +232,7 @@ pub const WRONG_VALUES: &[Call] = &[
     ("POST /exec/{id}/resize", "/exec/any/resize?h=x&w=1", "", 400),
 ];
 
-/// Much of what can be said of a container, for inspect to show.
+/// Returns a create body with many options set, so that inspect returns many fields.
 fn much() -> Value {
     json!({"HostConfig": {
         "Binds": ["kept:/kept"],
@@ -256,8 +260,9 @@ fn much() -> Value {
     }})
 }
 
-/// Makes `up` and `down`, then calls one after the other: every answer must have its status, and an
-/// error its message. `wrong` is given the operation and the answer, and returns any other fault.
+/// Creates the containers `up` and `down`, then sends `calls` in order. Every response must have
+/// the expected status, and every error must have a message. `validate` receives the operation and
+/// the response, and returns any other defect.
 pub async fn check(
     cell: &Cell,
     calls: &[Call],

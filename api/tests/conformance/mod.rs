@@ -9,17 +9,18 @@ use crate::cell::{http, with_cell, with_networks};
 use berth_api::docker::routes::{ROUTES, Served};
 use calls::{CALLS, WRONG_VALUES, check};
 
-/// These take no input that could be wrong.
+/// Operations that take no input that could be invalid.
 const HARMLESS: [&str; 5] =
     ["POST /build/cancel", "GET /_ping", "HEAD /_ping", "GET /info", "GET /version"];
-/// These take their connection over; tests of their own do that.
+/// Operations that hijack their connection. Separate tests cover them.
 const TAKEN_OVER: [&str; 4] = [
     "POST /containers/{id}/attach",
     "GET /containers/{id}/attach/ws",
     "POST /grpc",
     "POST /session",
 ];
-/// These succeed only with real guests, in `tests/tests/projects.rs` and `builds.rs`.
+/// Operations that succeed only with real VMs. `tests/tests/projects.rs` and `builds.rs` cover
+/// them.
 const NEED_GUESTS: [&str; 4] =
     ["POST /build", "POST /berth/files", "DELETE /berth/files", "GET /berth/files/archive"];
 
@@ -49,7 +50,7 @@ fn every_served_route_is_called_with_good_and_with_bad_input() {
 fn every_other_route_is_refused_with_a_message() {
     with_cell(0, |cell| async move {
         for (method, path, _) in ROUTES.iter().filter(|route| !matches!(route.2, Served::By(_))) {
-            // Nobody here is part of a swarm, as the engine says it.
+            // Docker Engine answers `/swarm/leave` with 503 when the node is not part of a swarm.
             let status = if *path == "/swarm/leave" { 503 } else { 501 };
             let path = path.replace("{id}", "some").replace("{name}", "some");
             let answer = http::request(cell.docker, method, &path, &[], "{}").await;

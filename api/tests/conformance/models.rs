@@ -1,10 +1,10 @@
-//! The type of bollard-stubs that each operation's answer must decode as.
+//! Maps each operation to the bollard-stubs type that its response must decode as.
 
 use crate::cell::http::Answer;
 use bollard_stubs::models::*;
 use serde::de::DeserializeOwned;
 
-/// Why a successful answer to `operation` does not decode.
+/// Returns the reason if a successful response to `operation` does not decode.
 pub fn fault(operation: &str, answer: &Answer) -> Option<String> {
     if answer.status >= 300 {
         return None;
@@ -55,7 +55,7 @@ struct VolumeInspect {
     _rest: Volume,
 }
 
-/// Later versions of the API, and so bollard-stubs, have another layout.
+/// Defined here because later API versions, and therefore bollard-stubs, use a different layout.
 #[derive(serde::Deserialize)]
 struct DiskUsage {
     #[serde(rename = "Images")]
@@ -66,7 +66,7 @@ struct DiskUsage {
     _volumes: Vec<Volume>,
 }
 
-/// Each line of the body is one value.
+/// Decodes each line of the body as a `T`, and returns the first error.
 fn decode<T: DeserializeOwned>(answer: &Answer) -> Option<String> {
     if answer.header("content-type") != Some("application/json") || answer.body.is_empty() {
         return Some(format!("no JSON: {}", answer.head));

@@ -1,4 +1,4 @@
-//! Which addresses containers keep while they are down: a network's policy.
+//! Tests of the network option that decides which addresses stopped containers keep.
 
 use crate::cell::with_networks;
 use serde_json::json;
@@ -7,7 +7,7 @@ use serde_json::json;
 fn a_network_that_keeps_all_addresses_gives_none_to_another() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        // With room for one.
+        // A /30 subnet has an address for only one container.
         let network = |which: &str| {
             let ipam = json!({"Config": [{"Subnet": "10.5.0.0/30"}]});
             json!({"Name": "back", "IPAM": ipam, "Options": {"berth.keep-addresses": which}})

@@ -1,4 +1,5 @@
-//! Builds on an endpoint whose builder cannot start. Tests with guests cover the builds themselves.
+//! Tests of builds on an endpoint whose builder cannot start. Tests with real VMs cover successful
+//! builds.
 
 use crate::cell::{http, with_cell};
 use hyper::Request;
@@ -8,7 +9,7 @@ const ADVICE: &str = "berth endpoint set default --builder-image IMAGE";
 #[test]
 fn the_classic_builder_can_send_its_whole_context_before_it_reads_the_error() {
     with_cell(0, |cell| async move {
-        // More than the socket buffers hold.
+        // The context is larger than the socket buffers.
         let context = "x".repeat(32 << 20);
         let answer = http::post(cell.docker, "/v1.50/build", &context).await;
         assert_eq!(answer.status, 500);

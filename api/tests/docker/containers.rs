@@ -1,4 +1,4 @@
-//! Containers from create to their end, and what is refused.
+//! Tests of the container lifecycle in the Docker API, and of refused requests.
 
 use crate::cell::{http, with_cell};
 use serde_json::json;
@@ -114,7 +114,7 @@ fn a_missing_program_fails_the_start_with_the_words_that_clients_know() {
         let start = cell.post(&format!("/containers/{id}/start")).await;
         assert_eq!(start.status, 400);
         assert!(start.message().contains("executable file not found"), "{start:?}");
-        // The stock client waits for the removal before it ends.
+        // The Docker CLI waits for the container's removal before it exits.
         wait.body().await.unwrap();
         assert_eq!(cell.get("/containers/json?all=1").await.json(), json!([]));
     });
@@ -142,7 +142,7 @@ fn a_full_cluster_refuses_with_its_reason_and_leaves_nothing_behind() {
         assert_eq!(never.status, 503, "{never:?}");
         assert!(never.message().contains("0 of 1 hosts fit"), "{never:?}");
         assert_eq!(cell.get("/containers/json?all=1").await.json(), json!([]));
-        // Room for two; the third is refused at its start and not left waiting.
+        // The host fits only one of these containers. Starting the second fails instead of waiting.
         for name in ["one-1", "two-2", "three-3"] {
             cell.created(name, &["sleep"], json!({"HostConfig": {"Memory": 1_500_000_000}})).await;
         }
@@ -163,7 +163,7 @@ fn a_wait_of_a_client_that_left_is_given_up() {
         let path = format!("/v1.50/containers/{id}/wait?condition=next-exit");
         let wait = http::Open::send(cell.docker, "POST", &path, &[], "").await;
         drop(wait);
-        // Only the connection that asks is left.
+        // Poll until the server has closed the Docker API connection.
         let deadline = tokio::time::Instant::now() + crate::cell::WAIT_TIMEOUT;
         loop {
             let metrics = http::get(cell.api, "/metrics").await.text();

@@ -1,4 +1,4 @@
-//! Volumes that grow by the label `berth.capacity`, and what is refused of that.
+//! Tests of growing volumes with the label `berth.capacity`, and of refused resizes.
 
 use crate::cell::volumes::NFS_SERVER;
 use crate::cell::{Cell, http, node, with_cell};
@@ -6,7 +6,7 @@ use berth_model::Bytes;
 use berth_model::volume::{DEFAULT_STORE, NfsExport, StorePlace};
 use serde_json::{Value, json};
 
-/// A store of 4 GiB in all.
+/// Sets the default volume store, with a quota of 4 GiB.
 async fn set_store(cell: &Cell) {
     let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
     cell.set_store_with_quota(DEFAULT_STORE, place, Some(Bytes::gib(4))).await;

@@ -1,4 +1,4 @@
-//! Images: loaded, pulled, named and removed.
+//! Tests of loading, pulling, tagging and removing images.
 
 use crate::cell::{SMALL, http, node, with_cell};
 use berth_model::{DatastoreId, stream};
@@ -21,7 +21,7 @@ fn an_image_is_loaded_recorded_and_shown() {
         assert_eq!(filtered.json(), json!([]));
         let refused = cell.get("/images/json?filters=%7B%22frob%22%3A%5B%22x%22%5D%7D").await;
         assert!(refused.message().starts_with("invalid filter 'frob'"), "{refused:?}");
-        // What `reference` was called before API 1.41.
+        // Before API 1.41, the `filter` parameter acts as the `reference` filter.
         for (version, name, count) in [(40, "busybox", 1), (40, "x", 0), (41, "x", 1)] {
             let path = format!("/v1.{version}/images/json?filter={name}");
             let found = http::get(cell.docker, &path).await.json();
@@ -42,7 +42,7 @@ fn a_layer_that_images_share_takes_its_room_once() {
     });
 }
 
-/// Lines of an answer, one JSON object each.
+/// Parses a response with one JSON object per line.
 fn lines(text: &str) -> Vec<serde_json::Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -79,14 +79,14 @@ fn a_pull_is_told_line_by_line_and_its_image_recorded() {
             assert_eq!(arm.status, 400);
             assert!(arm.message().contains("linux/arm64"), "{arm:?}");
         }
-        // What is no credentials is none.
+        // A malformed auth header is treated as no credentials.
         let path = "/v1.50/images/create?fromImage=played&tag=1";
         let headers = [("x-registry-auth", "%")];
         assert_eq!(http::request(cell.docker, "POST", path, &headers, "").await.status, 200);
         let elsewhere = pull("fromImage=localhost:5000/team/app&tag=1").await.text();
         let begins = json!({"status": "Pulling from team/app", "id": "1"});
         assert_eq!(lines(&elsewhere)[0], begins);
-        // There is room for it once there was made some.
+        // The pull succeeds after the deletion of unused images has freed space.
         let large = pull("fromImage=played&tag=large").await.text();
         assert!(large.contains("Status: Downloaded newer image for played:large"), "{large}");
     });
@@ -95,7 +95,7 @@ fn a_pull_is_told_line_by_line_and_its_image_recorded() {
 #[test]
 fn a_search_goes_to_the_registry_that_its_term_names() {
     with_cell(1, |cell| async move {
-        // {"username":"ann"}
+        // The header is the base64 encoding of `{"username":"ann"}`.
         let headers = [("x-registry-auth", "eyJ1c2VybmFtZSI6ImFubiJ9")];
         let search = async |what: &str| {
             let path = format!("/v1.50/images/search?{what}");
@@ -110,7 +110,7 @@ fn a_search_goes_to_the_registry_that_its_term_names() {
             "is_automated": false,
         }]);
         assert_eq!(found, shown);
-        // {"stars":["4"]}
+        // The filter is the URL encoding of `{"stars":["4"]}`.
         let few = search("term=box&filters=%7B%22stars%22%3A%5B%224%22%5D%7D").await;
         assert_eq!(few.json(), json!([]));
         cell.nodes[0].played.protocol.store(stream::PROTOCOL_MIN, Ordering::Relaxed);
@@ -124,7 +124,8 @@ fn a_search_goes_to_the_registry_that_its_term_names() {
 fn images_that_no_host_reaches_together_are_saved_together() {
     with_cell(0, |cell| async move {
         let mut nodes = Vec::new();
-        // Images enter where most hosts are, and of equals at the first.
+        // A new image goes to the datastore that most hosts reach. On a tie, it goes to the first
+        // datastore.
         for (number, reference) in [(2_u8, "one:1"), (1, "two:1")] {
             let mut facts = node::facts(number.into(), SMALL);
             let mut own = facts.datastores.pop_first().unwrap().1;
@@ -154,7 +155,8 @@ fn a_datastore_that_hangs_keeps_no_other_from_being_tidied() {
             cell.load_busybox().await;
             let removed = http::delete(cell.docker, "/v1.50/images/busybox").await;
             assert_eq!(removed.status, 200, "{removed:?}");
-            // It is asked once and no more, the other each time.
+            // The hanging datastore gets only one cleanup request. The shared datastore gets one
+            // per round.
             let is_done =
                 |all: &Vec<DatastoreId>| all.len() == round + 1 && all.contains(&node::HANGING);
             collected.wait_for(is_done).await.unwrap();
@@ -202,7 +204,7 @@ fn images_are_called_and_removed_as_the_engine_does_it() {
         assert_eq!(forced[1], json!({"Deleted": id}));
         assert_eq!(cell.get("/images/json").await.json(), json!([]));
         assert_eq!(cell.get("/images/busybox/json").await.status, 404);
-        // What was made of it still has all that it needs.
+        // A container created from the removed image can still start.
         assert_eq!(cell.post("/containers/one/start").await.status, 204);
         let pruned = cell.post("/images/prune").await.json();
         assert_eq!(pruned, json!({"ImagesDeleted": null, "SpaceReclaimed": 0}));
@@ -212,7 +214,7 @@ fn images_are_called_and_removed_as_the_engine_does_it() {
 #[test]
 fn who_still_sends_an_archive_hears_why_it_is_refused() {
     with_cell(1, |cell| async move {
-        // More than waits anywhere on its way.
+        // The archive is larger than all buffers between client and server.
         let archive = "x".repeat(32 << 20);
         for (method, path, status) in [
             ("PUT", "/containers/nope/archive?path=/", 404),

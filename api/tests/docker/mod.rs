@@ -1,4 +1,4 @@
-//! The Docker endpoint over HTTP, on a scheduler and nodes in this process.
+//! HTTP tests of the Docker API, against an in-process scheduler and fake nodes.
 
 mod addresses;
 mod build;

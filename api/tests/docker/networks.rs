@@ -1,11 +1,10 @@
-//! Networks as Docker's clients ask for them, and what they are told where it cannot be.
+//! Tests of network requests from Docker clients, and of the errors for invalid requests.
 
 use crate::cell::{Cell, http, with_cell, with_networks};
 use berth_model::{ContainerId, Host, HostState};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// Status and message of a refusal.
 fn told(answer: &http::Answer) -> (u16, String) {
     (answer.status, answer.message())
 }
@@ -361,7 +360,7 @@ fn what_a_container_cannot_have_on_a_network_is_told_in_the_engine_s_words() {
         assert_eq!(on("drawn", address("172.18.0.9")).await, (400, text.to_owned()));
         let text = "network-scoped alias is supported only for containers in user defined networks";
         assert_eq!(on("bridge", json!({"Aliases": ["a"]})).await, (400, text.to_owned()));
-        // As a 404 it would have its client pull the image.
+        // The status is 400 because a 404 would make the client pull the image.
         assert_eq!(on("nope", json!({})).await, (400, "network nope not found".to_owned()));
         assert_eq!(on("planned", address("10.5.0.9")).await.0, 201);
         let private = cell.send("/networks/drawn/connect", json!({"Container": "alone"})).await;

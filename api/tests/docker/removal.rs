@@ -1,15 +1,15 @@
-//! Removals and prunes delete no more than Docker Engine does.
+//! Tests that removals and prunes delete no more than Docker Engine does.
 
 use crate::cell::{Cell, http, node, with_cell, with_networks};
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use serde_json::json;
 
-/// Leaves an anonymous volume of a removed container; answers its name.
+/// Creates and removes a container, and returns the name of the anonymous volume left behind.
 async fn orphaned_volume(cell: &Cell) -> String {
     cell.load_busybox().await;
     let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
     cell.set_store(DEFAULT_STORE, place).await;
-    // Without `v=1` the volumes stay, even those of a container that would remove itself.
+    // Removal without `v=1` keeps the volumes, even for a container with `AutoRemove`.
     cell.created("first", &["true"], json!({"HostConfig": {"AutoRemove": true}})).await;
     let shown = cell.get("/containers/first/json").await.json();
     assert_eq!(http::delete(cell.docker, "/v1.50/containers/first").await.status, 204);
@@ -40,7 +40,7 @@ fn an_anonymous_volume_that_is_mounted_by_name_outlives_its_container() {
                 assert_eq!(cell.post("/containers/user/stop").await.status, 204);
                 let removed = http::delete(cell.docker, "/v1.50/containers/user?v=1").await;
                 assert_eq!(removed.status, if auto_remove { 404 } else { 204 });
-                // The volumes of the image's `VOLUME` have gone.
+                // The anonymous volumes for the image's `VOLUME` instruction were deleted.
                 assert_eq!(volume_names(&cell).await, [name.as_str()], "{host}");
             }
         }

@@ -1,4 +1,4 @@
-//! What a process says and hears: attach, logs and terminals.
+//! Tests of container input and output: attach, logs and terminals.
 
 use crate::cell::{Cell, http, with_cell};
 use futures_util::{SinkExt as _, StreamExt as _};
@@ -24,7 +24,7 @@ fn run_in_the_client_s_order_hears_every_byte_and_the_exit_code() {
             assert_eq!(attached.status, 101);
             assert!(attached.head.contains("application/vnd.docker.multiplexed-stream"));
             let path = format!("/v1.50/containers/{id}/wait?condition=removed");
-            // The head comes before anything is started.
+            // The response headers of the wait request arrive before the container starts.
             let mut wait = http::Open::send(cell.docker, "POST", &path, &[], "").await;
             assert_eq!(wait.status, 200);
             assert_eq!(cell.post(&format!("/containers/{id}/start")).await.status, 204);
@@ -108,7 +108,7 @@ fn logs_select_streams_times_and_tails() {
         assert_eq!(http::frames(&times.body)[0], "2023-11-14T22:13:20.000000000Z out\n");
         let tail = logs("/containers/logs1/logs?stdout=1&stderr=1&tail=1").await;
         assert_eq!(http::frames(&tail.body), ["", "err\n", ""]);
-        // No log driver keeps anything beside a line.
+        // No log driver stores extra attributes, so `details=1` adds only the separating space.
         let details = logs("/containers/logs1/logs?stdout=1&tail=many&details=1").await;
         assert_eq!(http::frames(&details.body)[0], " out\n");
         let since =
@@ -185,7 +185,8 @@ fn attach_with_logs_replays_what_was_written() {
     });
 }
 
-/// Asks as `dockerode` does where it is not told to do otherwise; the body repeats the query.
+/// Opens a stream without an HTTP upgrade, as `dockerode` does by default. That client repeats the
+/// query in the body.
 async fn plainly(docker: std::net::SocketAddr, path: &str) -> http::Open {
     let open = http::Open::send(docker, "POST", path, &[], r#"{"stdin":true}"#).await;
     assert_eq!(open.status, 200, "{}", open.head);
@@ -279,7 +280,7 @@ fn a_container_shows_the_execs_in_it_and_takes_none_while_it_is_paused() {
         let shown = async || cell.get("/containers/busy1/json").await.json()["ExecIDs"].take();
         assert_eq!(shown().await, json!(null));
         let _attached = plainly(cell.docker, &format!("/v1.50/exec/{first}/start")).await;
-        // It is told once it runs.
+        // The exec appears in `ExecIDs` only once it is running.
         while shown().await != json!([first]) {
             tokio::task::yield_now().await;
         }
@@ -292,7 +293,7 @@ fn a_container_shows_the_execs_in_it_and_takes_none_while_it_is_paused() {
 
 #[test]
 fn who_leaves_before_there_is_a_run_is_let_go() {
-    /// Waits until so many clients are attached.
+    /// Waits until `count` clients are attached.
     async fn attached(cell: &Cell, count: usize) {
         let line = format!("\nberth_api_hijacked_connections {count}\n");
         while !http::get(cell.api, "/metrics").await.text().contains(&line) {
@@ -307,7 +308,7 @@ fn who_leaves_before_there_is_a_run_is_let_go() {
         attached(&cell, 1).await;
         drop(open);
         attached(&cell, 0).await;
-        // The stock client closes its side at once where it has no stdin.
+        // The Docker CLI half-closes the connection immediately if it has no stdin.
         let mut open = http::attach(cell.docker, &id, "stdout=1&stream=1").await;
         let client = open.stream.get_mut();
         client.shutdown().await.unwrap();
@@ -315,7 +316,7 @@ fn who_leaves_before_there_is_a_run_is_let_go() {
         client.set_zero_linger().unwrap();
         drop(open);
         attached(&cell, 0).await;
-        // What it has said already keeps nobody here.
+        // Unread stdin data does not keep the connection open after a reset.
         let id = cell.created("never2", &["cat"], json!({"OpenStdin": true})).await;
         let mut open = http::attach(cell.docker, &id, "stdin=1&stdout=1&stream=1").await;
         let client = open.stream.get_mut();
@@ -333,7 +334,8 @@ fn a_quiet_client_is_soon_asked_whether_it_is_there() {
         let client = TcpStream::connect(cell.docker).await.unwrap();
         let ends = [cell.docker, client.local_addr().unwrap()];
         let [ours, theirs] = ends.map(|end| format!(":{:04X}", end.port()));
-        // The kernel's timers are in hundredths of a second; 02 are those of such questions.
+        // In /proc/net/tcp, timer type 02 is the keepalive timer, and its remaining time is in
+        // hundredths of a second.
         let is_soon = |line: &str| {
             let columns: Vec<&str> = line.split_whitespace().collect();
             let left = columns[5].strip_prefix("02:").map(|left| u64::from_str_radix(left, 16));
@@ -347,7 +349,7 @@ fn a_quiet_client_is_soon_asked_whether_it_is_there() {
     });
 }
 
-/// Opened as docker-py does, which says where it comes from.
+/// Opens a WebSocket with an `Origin` header, as docker-py does.
 async fn websocket(cell: &Cell, path: &str) -> WebSocketStream<TcpStream> {
     let tcp = TcpStream::connect(cell.docker).await.unwrap();
     let mut request = format!("ws://localhost{path}").into_client_request().unwrap();
@@ -400,7 +402,7 @@ fn one_that_does_not_run_has_its_numbers_too() {
         let first: serde_json::Value = serde_json::from_slice(&first).unwrap();
         assert_eq!(first["cpu_stats"]["cpu_usage"]["total_usage"], 0);
         cell.post("/containers/idle1/start").await;
-        // From then on they are those of the run.
+        // After the start, the stream carries the stats of the run.
         loop {
             let next = stats.chunk().await.unwrap().unwrap();
             let next: serde_json::Value = serde_json::from_slice(&next).unwrap();

@@ -1,4 +1,5 @@
-//! What the endpoint tells of itself, and who may ask.
+//! Tests of the Docker API's system routes, such as ping, info and events, and of connection
+//! handling and authentication.
 
 use crate::cell::{http, with_cell};
 use serde_json::json;
@@ -139,13 +140,13 @@ fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
     });
 }
 
-/// What plain HTTP gets out of a TLS listener.
+/// Sends plain HTTP to a TLS listener and returns the response.
 async fn http_without_tls(address: std::net::SocketAddr) -> String {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /_ping HTTP/1.1\r\nhost: d\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
-    // The listener may close before all is read; what came is what counts.
+    // The listener may close the connection early. Only the bytes received matter.
     let _ = stream.read_to_end(&mut answer).await;
     String::from_utf8_lossy(&answer).into_owned()
 }
@@ -182,7 +183,7 @@ fn a_query_may_hold_quotes_that_are_not_encoded() {
         let create = ("POST", "/v1.50/containers/create", r#"{"Image":"absent"}"#, 404);
         let mut open = http::Open::send(cell.docker, "GET", list, &[], "").await;
         assert_eq!((open.status, open.body().await.unwrap().as_slice()), (200, &b"[]\n"[..]));
-        // Later on the same connection, too.
+        // Unencoded quotes also work in later requests on the same connection.
         for (method, path, body, status) in [create, ("GET", list, "", 200)] {
             let headers = [("content-type", "application/json")];
             open = http::Open::send_on(open.stream, method, path, &headers, body).await;

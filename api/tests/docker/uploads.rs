@@ -1,4 +1,5 @@
-//! A client that is refused while it uploads gets the answer, and not a broken pipe.
+//! Tests that a client that is refused during an upload gets the error response instead of a broken
+//! pipe.
 
 use crate::cell::{http, with_cell};
 use serde_json::json;
@@ -6,7 +7,7 @@ use serde_json::json;
 #[test]
 fn a_refused_upload_can_be_sent_to_its_end() {
     with_cell(0, |cell| async move {
-        // More than the socket buffers hold.
+        // The body is larger than the socket buffers.
         let body = "x".repeat(16 << 20);
         for (method, path, status) in [
             ("POST", "/v1.50/no/such/path", 404),

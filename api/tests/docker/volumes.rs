@@ -1,4 +1,4 @@
-//! Volumes: made, mounted, shown and removed, and what is refused of them.
+//! Tests of creating, mounting, inspecting and removing volumes, and of refused volume requests.
 
 use crate::cell::volumes::NFS_SERVER;
 use crate::cell::{Cell, SMALL, http, node, with_cell};
@@ -22,7 +22,7 @@ fn encoded(filters: &Value) -> String {
     form_urlencoded::byte_serialize(filters.to_string().as_bytes()).collect()
 }
 
-/// Names of the volumes that pass.
+/// Returns the sorted names of the volumes that match `filters`.
 async fn listed(cell: &Cell, filters: Value) -> Vec<String> {
     let found = cell.get(&format!("/volumes?filters={}", encoded(&filters))).await.json();
     let names = found["Volumes"].as_array().unwrap().iter().map(|volume| volume["Name"].as_str());
@@ -31,7 +31,8 @@ async fn listed(cell: &Cell, filters: Value) -> Vec<String> {
     names
 }
 
-/// By path: the name of the volume there, and whether it can be written.
+/// Maps each of the container's volume mount paths to the volume's name and whether the mount is
+/// writable.
 async fn mounted(cell: &Cell, container: &str) -> BTreeMap<String, (String, bool)> {
     let shown = cell.get(&format!("/containers/{container}/json")).await.json();
     let mounts = shown["Mounts"].as_array().unwrap().iter();
@@ -42,7 +43,7 @@ async fn mounted(cell: &Cell, container: &str) -> BTreeMap<String, (String, bool
     mounts.collect()
 }
 
-/// Whether so many volumes are left, and no disk of another.
+/// Whether exactly `count` volumes exist and no volume is still being removed.
 fn is_left(fleet: &Fleet, count: usize) -> bool {
     let is_removed = |volume: &Volume| volume.state == VolumeState::Removing;
     fleet.volumes().count() == count && !fleet.volumes().any(is_removed)
@@ -120,7 +121,7 @@ fn filters_and_prune_go_by_the_labels_that_a_volume_was_given_last() {
             let labelled = patch(volume, json!({"labels": labels})).await;
             assert_eq!((labelled.status, &labelled.json()["labels"]), (200, &labels));
         };
-        // Docker takes names that other objects of `/v1` cannot have.
+        // Docker accepts label keys that are invalid for other `/v1` objects.
         label("data", json!({"tier": "1", "kept by": "me"})).await;
         assert_eq!(listed(&cell, json!({"label": ["tier=1"]})).await, ["data"]);
         assert!(listed(&cell, json!({"label": ["app"]})).await.is_empty());
@@ -175,7 +176,8 @@ fn what_cannot_be_is_refused_by_name() {
         container(json!({"Binds": ["data:/a"]}), &no_store("default")).await;
         let own = cell.create("", json!({"Image": "busybox", "Volumes": {"/a": {}}})).await;
         assert_eq!((own.status, own.message()), (400, no_store("default")));
-        // Without a store, what the image declares lies in the container's own disk.
+        // Without a volume store, the volumes that the image declares are stored in the container's
+        // delta disk.
         cell.created("old", &["sleep"], json!({})).await;
 
         cell.set_store(DEFAULT_STORE, on(node::SHARED)).await;
@@ -197,7 +199,7 @@ fn what_cannot_be_is_refused_by_name() {
         .await;
         let plugin = make(&cell, json!({"Driver": "x"})).await;
         assert_eq!((plugin.status, plugin.message().as_str()), (404, "plugin \"x\" not found"));
-        // A client that gets 404 here pulls the image.
+        // The status is 400 because a 404 would make the client pull the image.
         container(json!({"VolumeDriver": "x"}), "plugin \"x\" not found").await;
         container(json!({"VolumesFrom": ["nope"]}), "No such container: nope").await;
         container(
@@ -315,7 +317,8 @@ fn one_container_at_a_time_writes_a_volume_and_readers_share_it() {
         assert_eq!((&status["holder"], &status["state"]), (&json!("one"), &json!("ready")));
         assert_eq!((&status["store"], &status["datastore"]), (&json!("default"), &json!("shared")));
         assert_eq!(cell.get("/volumes").await.json()["Volumes"][0].get("Status"), None);
-        // One that removes itself is gone with its own volumes: its client waits for that.
+        // A failed start removes an `AutoRemove` container and its anonymous volumes, because the
+        // client waits for the removal.
         assert_eq!(start("once").await.status, 409);
         assert_eq!(cell.get("/containers/once/json").await.status, 404);
         assert_eq!(listed(&cell, json!({"dangling": ["true"]})).await, [""; 0]);
@@ -351,7 +354,7 @@ fn a_container_s_own_volumes_go_with_it_and_their_disks_after_them() {
             cell.post(&format!("/containers/{name}/wait?condition=not-running")).await;
         }
         assert_eq!(http::delete(cell.docker, "/v1.50/containers/stays").await.status, 204);
-        // `kept`, and what `stays` and `all` had.
+        // The volume `kept` remains, and the anonymous volumes of the containers `stays` and `all`.
         assert_eq!(listed(&cell, json!({})).await.len(), 3);
         assert_eq!(http::delete(cell.docker, "/v1.50/containers/all?v=1").await.status, 204);
         assert_eq!(listed(&cell, json!({})).await.len(), 2);
@@ -363,7 +366,7 @@ fn a_container_s_own_volumes_go_with_it_and_their_disks_after_them() {
         let deleted = cell.nodes[0].played.deleted.lock().unwrap().len();
         assert_eq!(deleted, 3);
 
-        // A node that takes more than a second is not waited for.
+        // Inspect omits `UsageData` if the node takes more than a second to answer, so retry.
         let mut usage = serde_json::Value::Null;
         while usage.is_null() {
             usage = cell.get("/volumes/kept").await.json()["UsageData"].take();
@@ -401,7 +404,8 @@ fn a_container_goes_where_its_volumes_lie_or_hears_where_that_is() {
         let lie = "; its volumes are on: v1 on local-1 (host host-1), v2 on local-2 (host host-2)";
         assert!(text.ends_with(lie), "{text}");
 
-        // A new one on any such datastore goes where the other is.
+        // A new volume in a class-based store is placed on the same datastore as the container's
+        // other volume.
         let class = StorePlace::Class { class: "local".to_owned(), folder: "any".to_owned() };
         cell.set_store("any", class).await;
         let config = json!({"Options": {"VolumeStore": "any"}});

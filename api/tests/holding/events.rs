@@ -1,4 +1,4 @@
-//! Events: pages, and streams that go on.
+//! Tests of `/v1/events`: pagination and streaming.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn events_are_followed_without_a_gap() {
             seen.extend(held.map(|event| event.id));
         }
         assert_eq!(seen, ids);
-        // A page tells the same; a filter leaves the rest out.
+        // Paged requests return the same events, and the `kind` filter omits all others.
         let query = EventsQuery {
             after: Some(from),
             kind: Some("placement".to_owned()),
@@ -75,12 +75,14 @@ fn a_stream_resumes_where_it_was_cut() {
     });
 }
 
-/// Its client would be cut for silence, and would later ask for what is not kept any more.
+/// Without heartbeats, the client would time out, and would then resume from a revision that is
+/// past retention.
 #[test]
 fn a_stream_says_how_far_it_is_while_only_other_things_happen() {
     actix_rt::System::new().block_on(async {
         let limits = Limits { heartbeat: Duration::from_millis(50), ..Limits::default() };
-        // Room for as many as come within a second.
+        // The host is large enough for all reservations that are created within their one-second
+        // lifetime.
         let size = Size { cpus: 4000, memory: Bytes::gib(4000) };
         let cell = Cell::start_with(1, size, limits, "127.0.0.1:0").await;
         let client = client(&cell);
@@ -90,7 +92,7 @@ fn a_stream_says_how_far_it_is_while_only_other_things_happen() {
         let from = client.newest().await.unwrap().0;
         let (mut text, mut heard) = (String::new(), BTreeSet::new());
         while heard.len() < 3 {
-            // More often than a quiet stream would say anything.
+            // Change the fleet more often than the heartbeat interval.
             client.reserve(item(1, "x"), Some(1), &NONE).await.unwrap();
             let piece = tokio::time::timeout(Duration::from_millis(1), open.chunk()).await;
             let Ok(piece) = piece else { continue };
@@ -117,7 +119,7 @@ fn streams_are_bounded_and_a_place_is_free_again_once_one_is_closed() {
         drop(open);
         let client = client(&cell);
         loop {
-            // The API sees that the client is gone when it has something to send.
+            // The server detects the closed connection only when it has an event to send.
             client.reserve(item(1, "x"), Some(1), &NONE).await.unwrap();
             let again = http::Open::send(cell.api, "GET", "/v1/events", &headers, "").await;
             if again.status == 200 {

@@ -1,4 +1,4 @@
-//! Placements, rules, policies, capacity and, in `events`, events over HTTP.
+//! HTTP tests of placements, rules, policies and capacity. The `events` module tests events.
 
 mod events;
 
@@ -22,7 +22,7 @@ fn client(cell: &Cell) -> Client {
     Client::new(&[format!("http://{}", cell.api)], None).unwrap()
 }
 
-/// So much of a host, labelled as one of an app.
+/// Returns a placement item that requests `cpu_millis` and 64 MiB, with the label `app`.
 fn item(cpu_millis: u64, app: &str) -> PlacementItem {
     PlacementItem {
         demand: DemandRequest {
@@ -73,7 +73,7 @@ fn a_place_is_held_kept_longer_and_given_back() {
 fn a_batch_is_held_in_part_and_a_gang_whole_or_not_at_all() {
     with_cell(2, |cell| async move {
         let client = client(&cell);
-        // Four CPUs a host, overcommitted four times: 16 on each of two hosts.
+        // Each of the two hosts has 4 CPUs with fourfold overcommit, so 16 allocatable CPUs.
         let batch = client.reserve_batch(vec![item(10_000, "a"); 3], None, &NONE).await.unwrap();
         assert_eq!((batch.placed, batch.refused), (2, 1));
         let refused = batch.items.iter().find_map(|item| item.explanation.as_ref()).unwrap();
@@ -124,11 +124,11 @@ fn one_key_holds_one_place() {
         let second = client.reserve(item(500, "web"), None, &keyed).await.unwrap();
         assert_eq!(first.items[0].id, second.items[0].id);
         assert_eq!(client.placements(&ListQuery::default()).await.unwrap().items.len(), 1);
-        // A cell begins with what the first release knew.
+        // A new cell starts at the first release's feature level. Wait until the level has risen.
         while client.cell().await.unwrap().feature_level < 2 {
             tokio::task::yield_now().await;
         }
-        // What was let go of is not held again by a request that comes late.
+        // A late retry does not recreate a reservation that was released.
         let id = first.items[0].id.clone().unwrap();
         let another = berth_model::IdempotencyKey::random(&mut rand::rng());
         let released = WriteOptions { key: Some(another), ..NONE };
@@ -188,7 +188,7 @@ fn rules_are_made_shown_with_what_breaks_them_replaced_and_removed() {
         assert!(
             status.broken.iter().all(|breach| breach.at.as_deref().unwrap().starts_with("host-"))
         );
-        // It holds for what comes: both hosts have one.
+        // The rule applies to new placements, and both hosts already have a `web` reservation.
         assert_eq!(code(client.reserve(item(100, "web"), None, &NONE).await), "no-room");
         let put = RulePut {
             select,

@@ -1,4 +1,4 @@
-//! The audit log: which requests it records, what an entry holds, and who may read it.
+//! Tests of the audit log: the requests that it records, the content of entries, and read access.
 
 use super::{rule, text, token};
 use crate::cell::caller::EMPTY;
@@ -9,13 +9,13 @@ use berth_model::view::AuditEntry;
 use serde_json::json;
 use std::time::Duration;
 
-/// The content of all its files.
+/// Returns the concatenated content of all audit log files.
 fn log(cell: &Cell) -> String {
     let files = std::fs::read_dir(cell.audit_directory()).unwrap();
     files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect()
 }
 
-/// The entries of the request whose response has this head.
+/// Returns the audit entries for the request id in the response headers `head`.
 fn entries(cell: &Cell, head: &str) -> Vec<AuditEntry> {
     let (log, head) = (log(cell), head.to_ascii_lowercase());
     let id = head.lines().find_map(|line| line.strip_prefix("x-request-id: ")).unwrap();
@@ -23,7 +23,8 @@ fn entries(cell: &Cell, head: &str) -> Vec<AuditEntry> {
     all.filter(|entry| entry.request_id == id).collect()
 }
 
-/// The entry of a request that streams its progress is written after the operation has ended.
+/// Polls for the audit entry of a request that streams progress. Such an entry is written only
+/// after the operation ends.
 async fn late_entry(cell: &Cell, answer: &Answer) -> AuditEntry {
     let mut polls = tokio::time::interval(Duration::from_millis(10));
     loop {

@@ -12,11 +12,11 @@ use std::time::Duration;
 const OWNER: &str = "acme";
 const OTHER: &str = "other";
 
-/// The first tenant.
+/// The tenant whose objects the other tenant must not see or change.
 struct Owner {
     caller: Caller,
     references: References,
-    /// Its names, ids, short ids and labels, longest first.
+    /// The owner's object names, ids, short ids and labels, longest first.
     secrets: Vec<String>,
 }
 
@@ -99,7 +99,7 @@ impl Owner {
         Owner { caller, references, secrets }
     }
 
-    /// The secrets that the response contains and the request did not.
+    /// Returns the secrets that appear in the response but not in the request.
     fn leaks(&self, request: &Request, answer: &Answer) -> Vec<&str> {
         let (sent, received) = (request.text(), format!("{}{}", answer.head, answer.text()));
         let secrets = self.secrets.iter().map(String::as_str);
@@ -119,7 +119,8 @@ impl Owner {
         })
     }
 
-    /// How the response differs from that to the same request about objects that do not exist.
+    /// Repeats the request with nonexistent object names, and describes any difference between the
+    /// two responses.
     async fn difference(
         &self,
         (cell, caller): (&Cell, &Caller),
@@ -135,7 +136,8 @@ impl Owner {
         (real != absent).then(|| format!("{real}\n  but for an absent object: {absent}"))
     }
 
-    /// Its objects in the fleet, and what its container has received on the node.
+    /// Captures the owner's objects in the fleet, and the output and exit state of the owner's
+    /// container on the node.
     async fn state(&self, cell: &Cell) -> Vec<String> {
         let exec = format!("GET /exec/{}/json", self.references["$exec"][0]);
         let exec = self.caller.docker(&exec, EMPTY).await.text();
@@ -173,7 +175,7 @@ async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Answer {
     if request.route != "POST /containers/create" || answer.status != 201 {
         return answer;
     }
-    // Networks and links are resolved at the start.
+    // Networks and links are resolved only when the container starts, so start it as well.
     let id = text(&answer.json()["Id"]);
     let started = caller.start(&id).await;
     caller.docker(&format!("DELETE /containers/{id}?force=1&v=1"), EMPTY).await.expect(204);
@@ -181,7 +183,7 @@ async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Answer {
     Answer { body: body.into_bytes(), ..started }
 }
 
-/// The status and body, without the parts that differ between any two requests.
+/// Returns the status and body, without the members that differ between any two requests.
 fn comparable(answer: &Answer) -> String {
     let body = match serde_json::from_slice(&answer.body) {
         Ok(Value::Object(mut members)) => {
@@ -211,7 +213,8 @@ fn no_route_shows_or_changes_the_objects_of_another_tenant() {
         templates.extend(on_own_network);
         let mut requests: Vec<_> =
             templates.iter().flat_map(|template| template.expand(&owner.references)).collect();
-        // Requests without a secret go first: the tenant's audit log repeats what it has sent.
+        // Send requests without a secret first, because the tenant's audit log echoes its earlier
+        // requests.
         requests.sort_by_cached_key(|request| owner.absent(&request.text()) != request.text());
 
         let before = owner.state(&cell).await;

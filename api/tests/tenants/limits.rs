@@ -1,4 +1,5 @@
-//! An endpoint's policy: how it is set, and how it limits ports, registries, objects and requests.
+//! Tests of setting an endpoint's policy, and of its limits on ports, registries, objects and
+//! requests.
 
 use crate::cell::caller::{Caller, EMPTY};
 use crate::cell::{with_cell, with_networks};
@@ -60,7 +61,7 @@ fn publishing(port: &str) -> Value {
     json!({"HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": port}]}}})
 }
 
-/// The error of starting a new container that publishes `port`.
+/// Creates a container that publishes `port`, and returns the error message of its failed start.
 async fn port_error(caller: &Caller, name: &str, port: &str) -> String {
     caller.create(name, publishing(port)).await.expect(201);
     let refused = caller.start(name).await;
@@ -104,7 +105,7 @@ fn a_port_range_is_reserved_for_its_endpoint_and_confines_it() {
     });
 }
 
-/// The fake node answers for every registry.
+/// The fake node simulates every registry.
 #[test]
 fn a_registry_allow_list_applies_to_its_endpoint_only() {
     with_cell(1, |cell| async move {

@@ -27,7 +27,7 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("not a string: {value}")).to_owned()
 }
 
-/// The ids that `docker ps --all` shows.
+/// Returns the container ids that `docker ps --all` lists.
 async fn containers(caller: &Caller) -> Vec<String> {
     let list = caller.docker("GET /containers/json?all=1", EMPTY).await.expect(200);
     list.as_array().unwrap().iter().map(|container| text(&container["Id"])).collect()
@@ -80,7 +80,7 @@ fn only_a_credential_of_the_cell_selects_an_endpoint_by_header() {
     });
 }
 
-/// A tenant with a running container and one object of every other kind.
+/// Creates a tenant with a running container and one object of every other kind.
 async fn populated(cell: &Cell, name: &str) -> Caller {
     let tenant = cell.tenant(name).await;
     tenant.docker("POST /networks/create", json!({"Name": "back"})).await.expect(201);
@@ -96,7 +96,7 @@ fn a_forced_deletion_removes_one_tenant_and_keeps_its_disks_unless_told_otherwis
     with_networks(1, |cell| async move {
         let (admin, bystander) = (cell.admin().await, populated(&cell, "blue").await);
         for (query, deletes_disks) in [("force=true", false), ("force&remove_volumes", true)] {
-            // The second round reuses the name.
+            // The second iteration reuses the deleted endpoint's name.
             let red = populated(&cell, "red").await;
             let volume = text(&red.get("/volumes/db").await["id"]).parse().unwrap();
             let force = format!("DELETE /endpoints/red?{query}");

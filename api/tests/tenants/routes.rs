@@ -1,5 +1,5 @@
 //! Requests for every route of both APIs, generated from the OpenAPI document and the Docker route
-//! table. A placeholder such as `$container` stands for each way to refer to such an object.
+//! table. A placeholder such as `$container` expands to every way of referring to such an object.
 
 use berth_api::docker::routes::{ROUTES, Served};
 use serde_json::Value;
@@ -17,12 +17,12 @@ pub struct Request {
     /// The method, path and query.
     pub line: String,
     pub body: String,
-    /// The header `Berth-Endpoint`, unless it is empty.
+    /// Value of the `Berth-Endpoint` header. The header is omitted if this is empty.
     pub endpoint: String,
 }
 
 impl Request {
-    /// Everything in it that can name an object.
+    /// Concatenates the parts of the request that can name an object.
     pub fn text(&self) -> String {
         format!("{} {} {}", self.line, self.endpoint, self.body)
     }
@@ -33,7 +33,7 @@ impl Request {
         Request { line, body, endpoint, ..self.clone() }
     }
 
-    /// One request for each combination of its placeholders' values.
+    /// Returns one request for each combination of placeholder values.
     pub fn expand(&self, references: &References) -> Vec<Request> {
         let text = self.text();
         let Some((name, values)) = references.iter().find(|(name, _)| text.contains(**name)) else {
@@ -49,8 +49,8 @@ impl Request {
     }
 }
 
-/// Replaces each path parameter according to the collection before it. An unknown collection gets
-/// `fallback`.
+/// Replaces each path parameter with the placeholder or name for the collection that precedes it.
+/// An unknown collection gets `fallback`.
 fn with_placeholders(template: &str, fallback: &'static str) -> String {
     let segments: Vec<&str> = template.split('/').collect();
     let filled = segments.windows(2).map(|pair| match pair[0] {
@@ -165,7 +165,8 @@ pub fn docker() -> Vec<Request> {
     requests
 }
 
-/// Socket addresses in the document's examples are replaced with `unused`.
+/// Returns requests for every `/v1` operation. Socket addresses in the document's examples are
+/// replaced with `unused`.
 pub fn v1(unused: SocketAddr) -> Vec<Request> {
     let document = berth_api::v1::document().unwrap();
     let mut requests = Vec::new();

@@ -1,4 +1,4 @@
-//! What a tenant reads and manages with its own token.
+//! Tests of the operations that a tenant can perform with its own token.
 
 use super::{placement, rule, text, token};
 use crate::cell::caller::EMPTY;

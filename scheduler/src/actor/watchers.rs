@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::watch;
 
-/// Counts those who hold a [`WatchGuard`].
+/// Counts the live [`WatchGuard`]s.
 #[derive(Clone, Debug, Default)]
 pub struct Watchers(Arc<AtomicUsize>);
 
@@ -41,7 +41,7 @@ impl Drop for WatchGuard {
     }
 }
 
-/// The newest fleet applied on this replica, to look at and to wait for.
+/// A watch receiver for the latest fleet applied on this replica.
 #[derive(Clone, Debug)]
 pub struct Fleets {
     fleet: watch::Receiver<Arc<Fleet>>,

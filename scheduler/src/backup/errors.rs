@@ -1,4 +1,4 @@
-//! Why a backup cannot be used.
+//! Errors from reading a backup.
 
 use berth_scheduler_core::fleet::format::FormatError;
 use berth_wire::envelope::EnvelopeError;

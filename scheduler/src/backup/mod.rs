@@ -40,7 +40,7 @@ const END: Format = Format(0x0105);
 const VERSION: u16 = 1;
 /// Bytes of the snapshot in one chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Longest record: a chunk with its number and envelope.
+/// Maximum size of a record: a chunk with its number and envelope.
 const RECORD_MAX: usize = CHUNK_BYTES + 64;
 
 /// Identifies the state in a backup. Version 1, frozen.
@@ -48,13 +48,13 @@ const RECORD_MAX: usize = CHUNK_BYTES + 64;
 pub struct BackupHeader {
     pub cell: CellId,
     pub incarnation: Incarnation,
-    /// Everything up to here in the cell's log is in it.
+    /// Index of the last Raft log entry included in the backup.
     pub index: u64,
-    /// The leader's stamp on the last of it.
+    /// The leader's timestamp on the last included log entry.
     pub time: Timestamp,
-    /// Version of the snapshot inside.
+    /// Format version of the fleet snapshot.
     pub format: u16,
-    /// The release that wrote it.
+    /// The berth release that wrote the backup.
     pub build: String,
 }
 
@@ -65,15 +65,15 @@ struct BackupTrailer {
     sha256: [u8; 32],
 }
 
-/// A backup that was read whole.
+/// A backup that was read completely and verified.
 #[derive(Clone, Debug)]
 pub struct Backup {
     pub header: BackupHeader,
     pub fleet: Fleet,
 }
 
-/// A backup of `fleet`, piece by piece; `None` of a cell that is not set up. Encodes the fleet
-/// first, which takes a second for 1,000,000 container VMs.
+/// Returns a backup of `fleet` as a sequence of byte buffers, or `None` if the cell is not
+/// initialized. Encodes the whole fleet first, which takes a second for 1,000,000 container VMs.
 pub fn write(fleet: &Fleet) -> Option<impl Iterator<Item = Vec<u8>> + Send + use<>> {
     let header = BackupHeader {
         cell: fleet.cell()?,
@@ -99,7 +99,7 @@ pub fn write(fleet: &Fleet) -> Option<impl Iterator<Item = Vec<u8>> + Send + use
     Some(std::iter::once(first).chain(pieces).chain(std::iter::once(last)))
 }
 
-/// Reads a backup and checks all of it.
+/// Reads and verifies a complete backup.
 pub fn read(mut input: impl Read) -> Result<Backup, BackupError> {
     let mut magic = [0; MAGIC.len()];
     fill(&mut input, &mut magic, 0)?;

@@ -1,4 +1,5 @@
-//! Made-up records in a backup. A damaged one is told by its checksums; these have them right.
+//! Fuzzes the records of a backup. Checksums detect plain corruption, so the generated records have
+//! valid checksums.
 
 use super::tests::cell;
 use super::*;
@@ -11,7 +12,8 @@ fn records_are_refused_or_make_the_same_fleet() {
     let [first, middle @ .., last] = &pieces[..] else { panic!("no whole backup") };
     let payload = |record: &[u8]| record[12..].to_vec();
     let first = payload(&first[MAGIC.len()..]);
-    // The first byte says which of the two stands for its record.
+    // The first input byte selects the record to replace: 0 for the header, otherwise the end
+    // record.
     let seeds = [[&[0][..], &first].concat(), [&[1][..], &payload(last)].concat()];
     let fuzz = Fuzz::new(seeds).with_memory(4 << 20, 256);
     fuzz.run(|input| -> Result<(), BackupError> {

@@ -26,14 +26,14 @@ fn every_release_can_be_upgraded_to_this_one() {
         let mut replayed = Fleet::default();
         for (index, time, command) in log {
             let command = format::decode_command(&command).unwrap();
-            // Refusals were refusals then.
+            // A command that is rejected on replay was also rejected when it was first applied.
             let _ = replayed.apply(index, Timestamp(time), command);
         }
         let backup = read(fs::File::open(file(release, "backup")).unwrap()).unwrap();
         assert_eq!(backup.fleet.state_hash(), replayed.state_hash(), "{release}");
         assert_eq!((backup.header.index, backup.fleet.hosts().len()), (replayed.index(), 3));
 
-        // And the cell can go on from it.
+        // The cell can start a new incarnation from the backup.
         let mut fleet = backup.fleet;
         fleet.begin_anew(fleet.index() + 1, Incarnation(9));
         assert_eq!(fleet.roll_call().unwrap().awaited.len(), 3);

@@ -26,9 +26,10 @@ pub struct RestoredCell {
     pub incarnation: Incarnation,
     pub replica: ReplicaId,
     pub container_vms: usize,
-    /// Hosts that have to answer.
+    /// Number of hosts that must answer the roll call.
     pub hosts: usize,
-    /// Entries that the lost quorum may not have confirmed, and which count now.
+    /// Number of log entries that were not known to be committed, and that the recovery applied
+    /// anyway.
     pub unconfirmed: u64,
 }
 
@@ -44,8 +45,8 @@ pub enum RestoreError {
     Alone,
 }
 
-/// Makes `replica` the first of a cell that goes on from `backup`, in an empty directory. Others will
-/// reach it at `address`.
+/// Restores `backup` into the empty `directory`, with `replica` as the cell's only replica. Other
+/// replicas will reach it at `address`.
 pub fn restore(
     backup: Backup,
     directory: &Path,
@@ -69,7 +70,8 @@ pub fn restore(
     restored_cell(&fleet, replica, 0)
 }
 
-/// Makes the replica whose files are in `directory` go on alone, with all that they hold.
+/// Turns the replica stored in `directory` into a single-replica group, keeping all its log
+/// entries.
 pub fn recover(directory: &Path, now: Timestamp) -> Result<RestoredCell, RestoreError> {
     let mut remains = OfflineMachine::default();
     let past = bootstrap::last_state(directory, &mut remains)?;
@@ -105,7 +107,8 @@ fn restored_cell(
 #[derive(Default)]
 struct OfflineMachine {
     fleet: Fleet,
-    /// The first command that this build cannot use. Nothing behind it is applied.
+    /// Index and error of the first command that this build cannot read. Later commands are not
+    /// applied.
     unreadable: Option<(u64, FormatError)>,
 }
 
@@ -119,7 +122,8 @@ impl OfflineMachine {
 
     fn take(&mut self, index: u64, time: Timestamp, command: &[u8]) -> Result<(), FormatError> {
         let command = format::decode_command(command)?;
-        // Refusals were refusals then.
+        // A command that is rejected on replay is rejected on every replica, so this is not an
+        // error.
         let _ = self.fleet.apply(index, time, command);
         self.fleet.check_readable()
     }
@@ -132,7 +136,7 @@ impl StateMachine for OfflineMachine {
         {
             self.unreadable = Some((index, error));
         }
-        // Nobody waits for an answer.
+        // No client waits for a response during offline recovery.
         Vec::new()
     }
 

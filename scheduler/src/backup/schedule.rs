@@ -1,12 +1,12 @@
-//! When a replica writes a backup of its own accord, under which name, and which ones go.
+//! Timing, file names and retention of scheduled backups.
 //!
 //! ```text
 //! every:     |──────── interval ────────|──────── interval ────────|
 //! windows:   | replica 1 | 2     | 3    | replica 1 | 2     | 3    |
 //! ```
-//! A replica writes only in its window, and only if none was written since its last one. So no two
-//! write at once; where all have one directory, the next takes the turn of one that is down; where
-//! each has its own, each is filled.
+//! A replica writes only in its window, and only if no backup was written since its previous
+//! window. So two replicas never write at once. With a shared directory, the next replica takes
+//! over from a replica that is down. With separate directories, every directory gets backups.
 //!
 //! Pure: the caller lists, writes and removes files.
 
@@ -17,21 +17,21 @@ use std::time::Duration;
 #[doc(hidden)]
 pub use crate::compat::in_backup_schedule::*;
 
-/// What backups a replica writes of its own accord.
+/// Settings for a replica's scheduled backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupOptions {
-    /// Best on another machine's disk, and the same for all replicas.
+    /// Destination directory. Ideally on another machine's disk, and shared by all replicas.
     pub directory: PathBuf,
-    /// 1 min to 30 days.
+    /// Interval between backups, from 1 min to 30 days.
     pub every: Duration,
-    /// So many of the newest stay, whatever their age; at least 1.
+    /// Number of newest backups to keep regardless of age. At least 1.
     pub keep: usize,
-    /// Whatever is younger stays too.
+    /// Backups younger than this duration are also kept.
     pub keep_for: Duration,
 }
 
 const EXTENSION: &str = "backup";
-/// Nobody takes so long to write one.
+/// Age after which a partial backup file counts as abandoned.
 const WRITING_MAX: Duration = Duration::from_secs(3600);
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -42,12 +42,13 @@ pub struct BackupFile {
     pub name: String,
 }
 
-/// `<cell>-20261217T084123Z-<index>.backup`: names of one cell sort by time.
+/// Returns a file name such as `<cell>-20261217T084123Z-<index>.backup`. A cell's backup names sort
+/// by time.
 pub fn name(cell: CellId, taken: Timestamp, index: u64) -> String {
     format!("{cell}-{}-{index}.{EXTENSION}", stamp(taken))
 }
 
-/// The cell's backups among the names in a directory, the oldest first.
+/// Returns the backups of `cell` among the file names `names`, oldest first.
 pub fn backup_files<'a>(cell: CellId, names: impl IntoIterator<Item = &'a str>) -> Vec<BackupFile> {
     let prefix = format!("{cell}-");
     let read = |name: &str| {
@@ -61,12 +62,13 @@ pub fn backup_files<'a>(cell: CellId, names: impl IntoIterator<Item = &'a str>) 
     kept
 }
 
-/// What a backup is called until it is whole.
+/// Returns the temporary file name that a backup has while it is being written.
 pub fn draft(name: &str) -> String {
     format!(".{name}.partial")
 }
 
-/// The cell's drafts among the names in a directory whose writer must have been killed.
+/// Returns the partial backups of `cell` in `names` that are so old that their writer must have
+/// been killed.
 pub fn abandoned<'a>(
     cell: CellId,
     names: impl IntoIterator<Item = &'a str>,
@@ -81,7 +83,7 @@ pub fn abandoned<'a>(
     names.into_iter().filter(is_abandoned).collect()
 }
 
-/// Whether the replica at `position` of `replicas` writes one now.
+/// Whether the replica at `position` among `replicas` replicas should write a backup at `now`.
 pub fn is_due(
     every: Duration,
     (position, replicas): (usize, usize),
@@ -96,7 +98,8 @@ pub fn is_due(
     in_window && newest.is_none_or(|newest| newest.0 + every < began + window)
 }
 
-/// Names of those that go; `kept` is as [`backup_files`] gives it.
+/// Returns the names of the backups to delete. `backups` must be sorted oldest first, as
+/// [`backup_files`] returns them.
 pub fn expired(options: &BackupOptions, kept: &[BackupFile], now: Timestamp) -> Vec<String> {
     let keep_ms = u64::try_from(options.keep_for.as_millis()).unwrap_or(u64::MAX);
     let old = kept.len().saturating_sub(options.keep.max(1));
@@ -104,7 +107,7 @@ pub fn expired(options: &BackupOptions, kept: &[BackupFile], now: Timestamp) -> 
     kept[..old].iter().filter(is_old).map(|one| one.name.clone()).collect()
 }
 
-/// UTC to the second, as ISO 8601 writes it in short.
+/// Formats `at` as UTC in the ISO 8601 basic format, to the second.
 pub fn stamp(at: Timestamp) -> String {
     let (year, month, day) = date(at.0 / DAY_MS);
     let second = at.0 % DAY_MS / 1000;
@@ -123,8 +126,8 @@ fn read_stamp(text: &str) -> Option<Timestamp> {
     Some(Timestamp(days * DAY_MS + seconds * 1000))
 }
 
-/// Days since 1970 as year, month and day of the Gregorian calendar. Years are counted from March,
-/// so that the leap day is a year's last (Howard Hinnant, "chrono-Compatible Low-Level Date
+/// Converts days since 1970 to a Gregorian year, month and day. Years are counted from March, so
+/// that the leap day is the last day of a year (Howard Hinnant, "chrono-Compatible Low-Level Date
 /// Algorithms", 2013).
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
@@ -193,7 +196,7 @@ mod tests {
         assert_eq!(read_stamp("20230229T000000Z"), None);
     }
 
-    /// Who writes when, minute by minute, over so many hours.
+    /// Simulates three replicas for `hours`, and returns the minute and the replica of each backup.
     fn play(hours: u64, shared: bool, up: impl Fn(usize, u64) -> bool) -> Vec<(u64, usize)> {
         let mut newest = [None; 3];
         let mut written = Vec::new();

@@ -1,4 +1,5 @@
-//! Inspect shows a request as it was made, and create and connect accept the output of inspect.
+//! Tests that inspect returns the fields of the create request unchanged, and that create and
+//! connect accept the output of inspect.
 
 mod samples;
 
@@ -11,12 +12,14 @@ use proptest::test_runner::TestRunner;
 use samples::Groups;
 use serde_json::{Value, json};
 
-/// Random requests of each kind, beside those of one part.
+/// Number of random requests per object kind, in addition to the single-part requests.
 const COMBINATIONS: usize = 12;
-/// Each request commits several commands, and a cell of a test has a deadline.
+/// Limits the requests per cell, because each request commits several commands and a test cell has
+/// a timeout.
 const REQUESTS_PER_CELL: usize = 12;
 
-/// `base` alone, with each part, and with random combinations of parts.
+/// Returns `base` alone, `base` with each single part, and `base` with random combinations of
+/// parts.
 fn requests(base: &Value, groups: &Groups) -> Vec<Value> {
     let choices: Vec<_> =
         groups.iter().map(|group| prop::option::of(prop::sample::select(group.clone()))).collect();
@@ -38,7 +41,8 @@ fn merge(whole: &mut Value, part: &Value) {
     }
 }
 
-/// Whether `shown` has all of `asked`. Objects may have more members, and lists more items at their end.
+/// Whether `actual` contains all of `expected`. Objects may have extra members, and lists may have
+/// extra trailing items.
 fn has(shown: &Value, asked: &Value) -> bool {
     if let (Some(shown), Some(asked)) = (shown.as_object(), asked.as_object()) {
         return asked.iter().all(|(name, it)| shown.get(name).is_some_and(|own| has(own, it)));
@@ -57,7 +61,8 @@ fn assert_has(shown: &Value, asked: &Value) {
     }
 }
 
-/// Whether `value` has the field at `path`, written as in the tables of fields.
+/// Whether `value` has the field at `path`. The path uses the syntax of the field tables, such as
+/// `CONTAINER_CREATE`.
 fn sets(value: &Value, path: &str) -> bool {
     let Some((first, rest)) = path.split_once('.') else { return value.get(path).is_some() };
     if let Some(list) = first.strip_suffix("[]") {
@@ -69,7 +74,7 @@ fn sets(value: &Value, path: &str) -> bool {
     }
 }
 
-/// The create request that Watchtower and Portainer make from the output of inspect.
+/// Builds a create request from inspect output, as Watchtower and Portainer do.
 fn copy_of(shown: &Value) -> Value {
     let mut request = shown["Config"].clone();
     request["HostConfig"] = shown["HostConfig"].clone();
@@ -93,7 +98,7 @@ async fn prepare(cell: &Cell) {
     cell.created("other", &["sleep"], json!({})).await;
 }
 
-/// Creates the object `sample` of this kind, inspects it and removes it.
+/// Creates an object of `kind` named `sample`, removes it again, and returns its inspect output.
 async fn inspect_new(cell: &Cell, kind: &str, request: &Value) -> Value {
     let made = cell.send(&format!("/{kind}/create?name=sample"), request.clone()).await;
     assert_eq!(made.status, 201, "{request}: {}", made.text());
@@ -105,7 +110,7 @@ async fn inspect_new(cell: &Cell, kind: &str, request: &Value) -> Value {
 
 #[test]
 fn the_samples_cover_every_field_that_a_client_can_set() {
-    // Every request has the first three, and the last is refused by its value.
+    // Every request already sets `Image`, `Cmd` or `Name`. An `IPv6Address` value is refused.
     let exempt = [".Image", ".Cmd", ".Name", ".IPv6Address"];
     for (table, groups) in [
         (CONTAINER_CREATE, samples::containers()),
@@ -121,7 +126,7 @@ fn the_samples_cover_every_field_that_a_client_can_set() {
     }
 }
 
-/// Checks each of `requests`, in as many cells as that takes.
+/// Runs `check` on each request, with a new cell for every `REQUESTS_PER_CELL` requests.
 fn for_each(requests: &[Value], check: impl AsyncFn(&Cell, &Value)) {
     for batch in requests.chunks(REQUESTS_PER_CELL) {
         with_networks(1, async |cell| {
@@ -236,7 +241,7 @@ fn an_endpoint_turns_placement_labels_off_and_the_field_stays() {
             let set = http::request(cell.api, "PATCH", "/v1/endpoints/default/docker", &json, body);
             assert_eq!(set.await.json()["placement_labels"], shown);
             let mut one = cell.get("/containers/other/json").await.json();
-            // Only inspect explains the cluster.
+            // `ClusterReason` appears only in inspect, not in the container list.
             one["Berth"].as_object_mut().unwrap().remove("ClusterReason").unwrap();
             let listed = cell.get("/containers/json").await.json()[0].take();
             assert!(one["Berth"]["Host"].is_string() && one["Berth"] == listed["Berth"], "{one}");

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 pub type Groups = Vec<Vec<Value>>;
 
-/// Each member of `fields` is a group of the values that it lists.
+/// Turns each member of `fields` into a group, with one part for each value that the member lists.
 fn each(fields: &Value, wrap: impl Fn(Value) -> Value) -> Groups {
     let group = |(name, values): (&String, &Value)| {
         values.as_array().unwrap().iter().map(|value| wrap(json!({name: value}))).collect()
@@ -16,7 +16,8 @@ fn host(fields: Value) -> Value {
     json!({"HostConfig": fields})
 }
 
-/// They need the networks `front` (10.9.0.0/24) and `back`, and the container `other`.
+/// Returns the parts of container requests. They need the networks `front` (10.9.0.0/24) and
+/// `back`, and the container `other`.
 pub fn containers() -> Groups {
     let config = json!({
         "Hostname": ["web"], "Domainname": ["example.test"], "User": ["1000:100"],
@@ -96,7 +97,7 @@ pub fn containers() -> Groups {
         memory.map(host).into(),
         cpu.map(host).into(),
         ending.map(host).into(),
-        // It masks no paths, whatever an earlier part says.
+        // A privileged container masks no paths, so this part overrides the paths of earlier parts.
         vec![host(json!({"Privileged": true, "MaskedPaths": [], "ReadonlyPaths": []}))],
         networks,
     ]);

@@ -1,4 +1,5 @@
-//! Placement requests through a real cell: decided where they arrive, held through the log.
+//! Tests of placement requests against a real cell. The replica that receives a request decides it,
+//! and the reservation is committed through the Raft log.
 
 use super::cell::*;
 use super::node::FakeNode;
@@ -16,12 +17,12 @@ use berth_scheduler_core::whatif;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// One cpu and 512 MiB without a disk.
+/// A demand for one CPU and 512 MiB of memory, without a disk.
 fn small() -> Demand {
     Demand { disk: Bytes::ZERO, ..demand() }
 }
 
-/// All memory of a host.
+/// A demand for all the memory of a host.
 fn whole() -> Demand {
     Demand { machine_memory: Some(Bytes::gib(4)), ..small() }
 }
@@ -51,7 +52,7 @@ fn held(answer: &PlaceAnswer) -> usize {
     answer.items.iter().filter(|item| item.is_ok()).count()
 }
 
-/// Hosts of 4 GiB without overcommit of memory.
+/// Starts `count` hosts with 4 GiB each and no memory overcommit.
 fn nodes(cell: &TestCell, count: u8) -> Vec<FakeNode> {
     (1..=count).map(|n| FakeNode::start(cell, host_id(n), facts(n, "main", &[100]))).collect()
 }
@@ -75,7 +76,7 @@ async fn one_place_is_held_through_a_follower_and_every_replica_shows_it() {
     let request = ask(1, small());
     let answer = follower.place(request.clone()).await.unwrap();
     let placed = answer.items[0].as_ref().unwrap();
-    // The replica that answered shows it at once.
+    // The reservation is immediately visible on the replica that answered.
     let fleet = follower.watch().borrow().clone();
     assert!(fleet.index() >= answer.revision_index);
     assert_eq!(fleet.reservation(request.items[0].id).unwrap().place, placed.place);
@@ -84,7 +85,7 @@ async fn one_place_is_held_through_a_follower_and_every_replica_shows_it() {
         assert_eq!(fleet.reservations().len(), 1);
         assert_eq!(fleet.check_invariants(), Ok(()));
     }
-    // Asked again through another replica, it is the same place.
+    // Retrying the request through another replica returns the same placement.
     let again = cell.any().place(request).await.unwrap();
     assert_eq!(again.items[0].as_ref().unwrap().place, placed.place);
     assert_eq!(linearizable(cell.any()).await.reservations().len(), 1);
@@ -138,7 +139,7 @@ async fn a_dry_run_leaves_nothing() {
     assert!(fleet.index() <= before + 3, "a dry run wrote something");
 }
 
-/// Both would be told from a fleet that may be hours old.
+/// A dry-run result or a refusal would be based on a fleet that may be hours old.
 #[actix_rt::test]
 async fn a_replica_that_is_cut_off_neither_refuses_nor_tells() {
     let mut cell = TestCell::started(3).await;
@@ -180,7 +181,7 @@ async fn replicas_that_decide_at_once_never_oversell() {
     let cell = TestCell::with_planners(3, 2).await;
     let _nodes = nodes(&cell, 4);
     all_with_hosts(&cell, 4).await;
-    // 16 places of a quarter of a host, and 24 who want one, through three replicas.
+    // 24 requests, sent through three replicas, compete for 16 slots of a quarter host each.
     let quarter = Demand { machine_memory: Some(Bytes::gib(1)), ..small() };
     let mut asking = Vec::new();
     for scheduler in cell.schedulers.values() {
@@ -207,7 +208,7 @@ async fn a_place_that_is_held_for_a_while_is_free_again_after_it() {
     let short = PlaceRequest { mode: PlaceMode::Hold { hold_ms: Some(50) }, ..ask(1, whole()) };
     let id = short.items[0].id;
     assert_eq!(held(&cell.any().place(short).await.unwrap()), 1);
-    // Whatever is written next brings the time with it.
+    // Any command advances the fleet's clock, which expires the reservation.
     let gone = async {
         while cell.any().watch().borrow().reservation(id).is_some() {
             submit(cell.any(), CommandBody::Release { ids: Vec::new() }).await;

@@ -1,5 +1,6 @@
-//! What a client is told when the cell cannot do what it asks: at once that there is too much, in
-//! time that nothing is known, and the truth when it asks again.
+//! Tests of the errors that a client gets from an overloaded cell or a cell without quorum. Excess
+//! commands are refused immediately, an unknown outcome is reported by the deadline, and a retry
+//! returns the real outcome.
 
 use super::cell::*;
 use crate::{Request, SubmitError};
@@ -9,11 +10,11 @@ use berth_model::{EndpointId, IdempotencyKey};
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
 
-/// Commands that one replica has under way at once.
+/// Maximum number of commands in flight on one replica.
 const IN_FLIGHT: u32 = 4096;
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// Makes endpoint `n`, under a key of its own.
+/// Builds a request that creates endpoint `n`, with an idempotency key derived from `n`.
 fn wish(n: u32, deadline: Duration) -> Request {
     let mut id = [0; 16];
     id[..4].copy_from_slice(&n.to_be_bytes());

@@ -1,4 +1,4 @@
-//! Cells that lost their schedulers, with hosts that never noticed.
+//! Tests of restoring a cell that lost its schedulers while its hosts kept running.
 
 use super::cell::*;
 use super::node::FakeNode;
@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
 
-/// Two hosts that run container VMs, and a third that will be lost.
+/// Starts two hosts that run container VMs, and a third host that the test will lose.
 async fn hosts(cell: &TestCell) -> (Vec<FakeNode>, FakeNode) {
     let start = |n| FakeNode::start(cell, host_id(n), facts(n, "main", &[100]));
     let (nodes, lost) = ([1, 2].map(start).into(), start(3));
@@ -28,7 +28,8 @@ fn runs(nodes: &[FakeNode]) -> Vec<(ContainerId, Epoch)> {
     nodes.iter().flat_map(|node| node.look(|machine| machine.runs.clone())).collect()
 }
 
-/// The new leader learns what runs, and until then does nothing.
+/// Completes the roll call, and checks that the new leader changes nothing until it knows which VMs
+/// are running.
 async fn call_the_roll(cell: &TestCell, nodes: &[FakeNode]) {
     let before = runs(nodes);
     let scheduler = cell.any();
@@ -95,7 +96,7 @@ async fn the_one_replica_that_is_left_goes_on_alone() {
     call_the_roll(&cell, &nodes).await;
 }
 
-/// They are started as always, and there is no backup.
+/// The scheduler starts normally on an empty directory, without a backup.
 #[actix_rt::test]
 async fn a_cell_that_is_founded_again_over_lost_disks_takes_back_what_runs() {
     let mut cell = TestCell::started(1).await;

@@ -1,4 +1,4 @@
-//! Who may have a session, and what it does with what it hears.
+//! Tests of node sessions: authentication, registration and message handling.
 
 use super::cell::*;
 use super::node::{FakeNode, dial};
@@ -11,7 +11,7 @@ use berth_wire::tls::Role;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The next message but those that tell where the schedulers are.
+/// Returns the next message, skipping scheduler address lists.
 async fn next(link: &mut Link) -> Option<FromScheduler> {
     loop {
         match link.receive().await.unwrap() {
@@ -108,7 +108,7 @@ async fn nodes_hear_from_every_replica_where_all_are_and_from_the_leader_when_th
         last = last.or((*id == leader).then_some(link));
     }
     let mut link = last.unwrap();
-    // Another address is told without being asked for.
+    // The leader pushes a changed address to the node.
     let follower = leader % 3 + 1;
     cell.crash(follower).await;
     cell.move_door(follower);
@@ -116,7 +116,7 @@ async fn nodes_hear_from_every_replica_where_all_are_and_from_the_leader_when_th
     let moved: BTreeMap<_, _> = (1..).zip(cell.doors()).collect();
     assert_ne!(moved, everywhere);
     assert_eq!(heard(&mut link).await.addresses, moved);
-    // One that is in no group is forgotten.
+    // The fleet drops the record of a replica that is not in the Raft group.
     submit(&cell.schedulers[&leader], speaks(9, FeatureLevel::NEWEST)).await;
     wait_for(&cell.schedulers[&leader], |fleet| fleet.speakers().eq(1..=3)).await;
 }
@@ -131,7 +131,7 @@ async fn a_node_that_falls_silent_is_recorded_and_what_runs_there_left_alone() {
     node.kill();
     wait_for(scheduler, |fleet| is_silent(fleet, 1)).await;
     assert_eq!(cell.any().watch().borrow().container(vm_id(1)).unwrap().state.name(), "running");
-    // What happened meanwhile is told when the node is back.
+    // After reconnecting, the node reports the exit that happened while it was disconnected.
     node.end(vm_id(1), 3);
     node.resume();
     wait_for(scheduler, |fleet| is_connected(fleet, 1)).await;
