@@ -11,19 +11,23 @@ pub(crate) mod reader;
 use berth_metrics::api::ApiMetrics;
 use berth_model::image::registry::{Distribution, FoundRepository, LayerStep, RegistryErrorKind};
 use berth_model::stream::{
-    DATA_MAX, FromNode, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN, StreamRefusal, StreamRequest,
-    ToNode,
+    DATA_MAX, ExecRequest, FromNode, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN, StreamRefusal,
+    StreamRequest, ToNode,
 };
 use berth_model::{Host, HostId};
 use berth_wire::hello::Hello;
-use berth_wire::link::{LinkError, LinkReceiver, LinkSender};
+use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use berth_wire::tls::{Role, Tls};
 use bytes::Bytes;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// A node that does not answer a request in this time is given up; it may have to look at a disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// A node accepts an exec's start only when the process runs. The guest agent starts processes one
+/// at a time, so a burst of execs in a busy guest takes longer than [`ANSWER_TIMEOUT`].
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(300);
 /// More than connections hold on their way.
 const UNTAKEN_MAX: usize = 128 << 20;
 
@@ -143,28 +147,25 @@ impl Streams {
         request: StreamRequest,
     ) -> Result<NodeStream, StreamError> {
         let mut open = OpenStream::new(self.metrics.clone(), request.metric_label());
-        match tokio::time::timeout(ANSWER_TIMEOUT, self.dial(host, request)).await {
-            Ok(Ok((sender, receiver))) => {
+        match self.dial(host, request).await {
+            Ok((sender, receiver)) => {
                 let host = host.facts.name.clone();
                 let receiver = StreamReceiver { receiver, host, ended: false, open };
                 Ok(NodeStream { sender, receiver })
             }
-            Ok(Err(error)) => {
+            Err(error) => {
                 open.failed = !matches!(error, StreamError::Moved { .. });
                 Err(error)
-            }
-            Err(_) => {
-                open.failed = true;
-                Err(StreamError::Silent(host.facts.name.clone()))
             }
         }
     }
 
-    async fn dial(
+    /// Connects to the node and sends the request.
+    async fn send_request(
         &self,
         host: &Host,
         request: StreamRequest,
-    ) -> Result<(LinkSender, LinkReceiver), StreamError> {
+    ) -> Result<(Link, SocketAddr), StreamError> {
         let name = &host.facts.name;
         let address = address_of(host).await?;
         let unreachable = |source| StreamError::Unreachable { host: name.clone(), address, source };
@@ -183,7 +184,23 @@ impl Streams {
         }
         link.set_limit(MESSAGE_MAX);
         link.send(&ToNode::Request(request)).await.map_err(unreachable)?;
-        match link.receive::<FromNode>().await {
+        Ok((link, address))
+    }
+
+    async fn dial(
+        &self,
+        host: &Host,
+        request: StreamRequest,
+    ) -> Result<(LinkSender, LinkReceiver), StreamError> {
+        let name = &host.facts.name;
+        let timed_out = |_| StreamError::Silent(name.clone());
+        let starts_exec =
+            matches!(request, StreamRequest::Exec { ask: ExecRequest::Start { .. }, .. });
+        let deadline =
+            Instant::now() + if starts_exec { EXEC_START_TIMEOUT } else { ANSWER_TIMEOUT };
+        let sent = timeout(ANSWER_TIMEOUT, self.send_request(host, request)).await;
+        let (mut link, address) = sent.map_err(timed_out)??;
+        match timeout_at(deadline, link.receive::<FromNode>()).await.map_err(timed_out)? {
             Ok(Some(FromNode::Accepted)) => Ok(link.split()),
             Ok(Some(FromNode::Refused(refusal))) => Err(StreamError::Refused(refusal)),
             Ok(Some(FromNode::Failed(reason))) => Err(StreamError::Failed(reason)),
@@ -208,7 +225,7 @@ impl Streams {
                 | FromNode::End,
             )) => Err(StreamError::Confused(name.clone())),
             Ok(None) => Err(StreamError::Cut(name.clone())),
-            Err(source) => Err(unreachable(source)),
+            Err(source) => Err(StreamError::Unreachable { host: name.clone(), address, source }),
         }
     }
 
@@ -219,7 +236,7 @@ impl Streams {
         request: StreamRequest,
     ) -> Result<Option<StreamChunk>, StreamError> {
         let (_sender, mut receiver) = self.open(host, request).await?.split();
-        match tokio::time::timeout(ANSWER_TIMEOUT, receiver.next()).await {
+        match timeout(ANSWER_TIMEOUT, receiver.next()).await {
             Ok(answer) => answer,
             Err(_) => Err(StreamError::Silent(host.facts.name.clone())),
         }
@@ -232,7 +249,7 @@ impl Streams {
             while receiver.next().await?.is_some() {}
             Ok(())
         };
-        match tokio::time::timeout(ANSWER_TIMEOUT, done).await {
+        match timeout(ANSWER_TIMEOUT, done).await {
             Ok(done) => done,
             Err(_) => Err(StreamError::Silent(host.facts.name.clone())),
         }

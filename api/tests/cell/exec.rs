@@ -6,6 +6,7 @@ use berth_model::{ContainerId, ExecId, ExecSpec, ExecState, ExecStatus};
 use berth_wire::link::{LinkReceiver, LinkSender};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::Barrier;
 
 /// The execs created on a fake node, with their states.
@@ -15,6 +16,8 @@ pub struct Execs {
     /// If set, the next exec request waits at this barrier twice, and is then refused as if the VM
     /// had migrated away.
     pub departure: Mutex<Option<Arc<Barrier>>>,
+    /// Time that the simulated guest takes to start a process.
+    pub start_delay: Mutex<Duration>,
 }
 
 impl Execs {
@@ -41,6 +44,10 @@ impl Execs {
             let _ = sender.send(&FromNode::Refused(StreamRefusal::NoSuchExec(exec))).await;
             return;
         };
+        if matches!(ask, ExecRequest::Start { .. }) {
+            let delay = *self.start_delay.lock().unwrap();
+            tokio::time::sleep(delay).await;
+        }
         sender.send(&FromNode::Accepted).await.unwrap();
         match ask {
             ExecRequest::Create { .. } | ExecRequest::Resize { .. } => {}

@@ -292,6 +292,22 @@ fn a_container_shows_the_execs_in_it_and_takes_none_while_it_is_paused() {
 }
 
 #[test]
+fn exec_starts_even_if_the_guest_takes_longer_than_the_node_response_timeout() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        cell.created("slow1", &["sleep"], json!({})).await;
+        cell.post("/containers/slow1/start").await;
+        // Other requests to a node time out after 20 s.
+        let delay = std::time::Duration::from_secs(21);
+        *cell.nodes[0].played.execs.start_delay.lock().unwrap() = delay;
+        let exec = cell.send("/containers/slow1/exec", json!({"Cmd": ["true"]})).await.json();
+        let path = format!("/exec/{}/start", exec["Id"].as_str().unwrap());
+        let started = cell.send(&path, json!({"Detach": true})).await;
+        assert_eq!(started.status, 200, "{started:?}");
+    });
+}
+
+#[test]
 fn who_leaves_before_there_is_a_run_is_let_go() {
     /// Waits until `count` clients are attached.
     async fn attached(cell: &Cell, count: usize) {

@@ -1,7 +1,7 @@
 //! What clients do with a container that runs: processes beside its main one, files in and out, a
 //! look at it, a pause; with the stock Docker client and a real guest.
 
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
@@ -110,7 +110,11 @@ fn a_hundred_at_once(docker: &Docker) {
         exec.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         children.push((number, exec.spawn().expect("the `docker` client is on PATH")));
     }
-    wait::until(Duration::from_secs(120), "all of them run", || {
+    wait::until(Duration::from_secs(300), "all 100 processes run", || {
+        let exited = |(_, child): &mut (_, Child)| child.try_wait().is_ok_and(|it| it.is_some());
+        if let Some(index) = children.iter_mut().position(exited) {
+            panic!("a client exited early: {:?}", finish(children.remove(index).1, "docker exec"));
+        }
         let running = docker.ok(&["top", "box", "-o", "args"]).matches("read line").count();
         if running == 100 { Ok(()) } else { Err(format!("{running} run")) }
     });
