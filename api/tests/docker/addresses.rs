@@ -19,7 +19,10 @@ fn a_network_that_keeps_all_addresses_gives_none_to_another() {
             assert_eq!(cell.send("/networks/create", network(policy)).await.status, 201);
             let shown = cell.get("/networks/back").await.json();
             assert_eq!(shown["Options"], json!({"berth.keep-addresses": "drawn"}));
-            assert_eq!(cell.delete("/networks/back").await.status, 204);
+            assert_eq!(
+                crate::cell::http::delete(cell.docker, "/v1.50/networks/back").await.status,
+                204
+            );
         }
         assert_eq!(cell.send("/networks/create", network("all")).await.status, 201);
         let shown = cell.get("/networks/back").await.json();
