@@ -11,7 +11,7 @@ const INTRODUCTION: &str = "\
 
 <!-- Generated from the code: UPDATE_EXPECT=1 cargo xtask test reference -->
 
-Every subcommand of `berth`. [Command line](../command-line.md) explains how to write sizes, durations and selectors.
+Every subcommand of `berth`. The sections after the table explain the syntax that they share.
 ";
 
 /// Shared flags must not have the name of a subcommand's own flag.
@@ -35,6 +35,7 @@ fn the_cli_reference_is_current() {
     let get = root.find_subcommand("get").unwrap();
     let shared: Vec<_> = get.get_arguments().filter(|one| api.contains(&one.get_id())).collect();
     let global: Vec<_> = root.get_arguments().filter(|one| one.is_global_set()).collect();
+    write!(page, "\n{}", include_str!("reference_introduction.md")).unwrap();
     write!(page, "\n## Global options\n{}", table(&global)).unwrap();
     write!(page, "\n## Connection options\n{}", table(&shared)).unwrap();
     for name in GROUPS.iter().flat_map(|(_, names)| *names) {

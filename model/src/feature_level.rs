@@ -80,8 +80,8 @@ impl FeatureLevel {
     /// Events name what changed, incidents keep their evidence, and refusals name the state of a
     /// datastore.
     pub const STATUS_DETAILS: FeatureLevel = FeatureLevel(10);
-    /// The highest that this build reads. Rises by one with each release that adds commands or changes
-    /// what one does.
+    /// The highest level that this build supports. It rises with each change that adds a command or
+    /// alters one, so a release may raise it by more than one.
     pub const NEWEST: FeatureLevel = FeatureLevel(10);
 }
 
