@@ -1,7 +1,7 @@
-//! The capacity of a set of hosts, and what is left of it after a failure.
+//! The capacity of a set of hosts, and the headroom that remains after a host failure.
 //!
-//! These are sums, so they ignore fragmentation and rules. [`crate::whatif`] gives an exact answer
-//! for one failure.
+//! The figures are sums, so they ignore fragmentation and placement rules. [`crate::whatif`] gives
+//! an exact answer for one failure.
 
 use crate::fleet::Fleet;
 use berth_model::{Admission, Cluster, Host, HostState, Resources};
@@ -9,25 +9,28 @@ use berth_model::{Admission, Cluster, Host, HostState, Resources};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
     pub hosts: u32,
-    /// Container VMs and reservations.
+    /// Number of container VMs and reservations on the hosts.
     pub placed: u32,
-    /// Of all hosts, without overcommit.
+    /// Total capacity of all hosts, without overcommit.
     pub physical: Resources,
-    /// Of the hosts that are connected and not in maintenance, with overcommit and reserves.
+    /// Capacity of the hosts that are connected and not in maintenance, after overcommit and
+    /// reserves.
     pub allocatable: Resources,
     pub allocated: Resources,
-    /// `None` for fewer than two hosts, where there is nothing to fail over to.
+    /// `None` for fewer than two hosts, because failover then has no target.
     pub headroom: Option<Headroom>,
 }
 
-/// What is left after the largest hosts fail. Negative if their load would not fit.
+/// The free capacity that remains after the largest hosts fail. Negative if the load would not fit
+/// on the surviving hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Headroom {
     pub cpu_millis: i64,
     pub memory_bytes: i64,
 }
 
-/// For as many failures as the cluster's admission control tolerates, and at least one.
+/// Returns a cluster's capacity. The headroom assumes as many host failures as admission control
+/// tolerates, and at least one.
 pub fn of_cluster(fleet: &Fleet, cluster: &Cluster) -> Capacity {
     let failures = match cluster.policy.admission {
         Admission::HostFailures { count } | Admission::Slots { failures: count, .. } => count,

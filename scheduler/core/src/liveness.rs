@@ -4,7 +4,7 @@
 //! late tick counts as one tick, so a stalled leader does not declare hosts unresponsive because of
 //! its own stall.
 //!
-//! Does not: read a clock or change the fleet. It only returns hosts.
+//! Does not: read a clock or change the fleet. The caller acts on the returned hosts.
 
 use berth_model::HostId;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub struct Liveness {
     silent_after_ticks: u64,
     now: u64,
-    /// When each host that counts as connected was last heard.
+    /// Tick of the last heartbeat from each connected host.
     heard: BTreeMap<HostId, u64>,
 }
 
@@ -22,7 +22,7 @@ impl Liveness {
         Self { silent_after_ticks, now: 0, heard: BTreeMap::new() }
     }
 
-    /// Forgets everything and gives each of `connected` the full time from now.
+    /// Discards all timers and starts a full timeout for each host in `connected`.
     pub fn restart(&mut self, connected: impl IntoIterator<Item = HostId>) {
         self.heard = connected.into_iter().map(|host| (host, self.now)).collect();
     }
@@ -31,8 +31,9 @@ impl Liveness {
         self.heard.insert(host, self.now);
     }
 
-    /// One tick has passed. Hosts that are silent as of this tick are named, and named again a full
-    /// time later unless they are heard or forgotten: the first word may have been lost.
+    /// Advances time by one tick and returns the hosts whose timeout has expired. A host is
+    /// returned again after each further timeout until it sends a heartbeat or is passed to
+    /// [`Liveness::forget`], because the caller's first report may have been lost.
     pub fn tick(&mut self) -> Vec<HostId> {
         self.now += 1;
         let (now, limit) = (self.now, self.silent_after_ticks);
@@ -46,13 +47,14 @@ impl Liveness {
         silent
     }
 
-    /// Those that were not heard for so many ticks, and are not recorded as silent yet.
+    /// Returns the hosts that have sent no heartbeat for at least `ticks` ticks and are not yet
+    /// recorded as silent.
     pub fn quiet(&self, ticks: u64) -> Vec<HostId> {
         let quiet = self.heard.iter().filter(|(_, heard)| self.now - **heard >= ticks);
         quiet.map(|(host, _)| *host).collect()
     }
 
-    /// The host is recorded as silent: nothing to wait for any more.
+    /// Stops tracking a host once the fleet has recorded it as silent.
     pub fn forget(&mut self, host: HostId) {
         self.heard.remove(&host);
     }

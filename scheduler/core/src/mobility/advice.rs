@@ -1,7 +1,8 @@
 //! Read-only queries for operators: possible targets of a container VM, obstacles to a drain, and
 //! recommended moves.
 //!
-//! Guarantees: each result comes from the planner's own code, on any replica's fleet.
+//! Guarantees: each result is computed by the planner's own code, and any replica's fleet can be
+//! queried.
 
 use super::cluster_plan::{self, ClusterPlan, LoadMetric};
 use super::history::MigrationHistory;
@@ -16,73 +17,79 @@ use berth_model::{
 };
 use berth_scheduler_solvers::balancing::Imbalance;
 
-/// Searches for a host in one answer.
+/// Maximum number of target searches in one query.
 const SEARCHES_MAX: u32 = 2048;
-/// Hosts about which the fleet is asked for one that an operator names.
+/// Maximum number of target hosts to validate against the fleet for an operator's migration
+/// request.
 const TRIES_MAX: usize = 32;
 
-/// What should move in one cluster.
+/// Recommended migrations for one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advice {
-    /// Index of the fleet that this is true of.
+    /// Log index of the fleet from which the advice was computed.
     pub revision_index: u64,
-    /// The cluster's, but reservations in place of use where nothing was measured.
+    /// The cluster's balancing goal. Falls back from usage to reservations if no usage was
+    /// measured.
     pub goal: BalancingGoal,
-    /// Once what is under way has arrived.
+    /// The imbalance after the migrations in progress have finished.
     pub before: Imbalance,
-    /// Once all proposals have, too.
+    /// The imbalance after all proposed migrations have also finished.
     pub after: Imbalance,
-    /// In their order: drains, rules, moves back, and unless the mode is off, balancing or packing.
+    /// Proposed moves in order: drains, rule repairs, moves back, and then balancing or packing
+    /// unless the balancing mode is off.
     pub proposals: Vec<MoveProposal>,
-    /// Hosts in use that could all be emptied, and switched off.
+    /// Occupied hosts that could all be emptied together and powered off.
     pub could_be_emptied: Vec<HostId>,
 }
 
-/// What is left on a host.
+/// The container VMs and reservations that remain on a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DrainStatus {
-    /// Without one, the rest says how a drain would go.
+    /// The host's active drain. If `None`, the other fields predict how a drain would proceed.
     pub drain: Option<Drain>,
-    /// In the order in which they leave.
+    /// The remaining container VMs and their status, in drain order.
     pub left: Vec<(ContainerId, Leaving)>,
-    /// Places that clients hold there; nothing moves them, and they keep no host from being switched off.
+    /// Client reservations on the host. They are never moved and do not prevent powering off the
+    /// host.
     pub reservations: Vec<ReservationId>,
-    /// Stopped for its shutdown, to start there again.
+    /// Container VMs that were stopped for the host's shutdown and will restart on the same host.
     pub frozen: Vec<ContainerId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leaving {
     UnderWay(Move),
-    /// It waits for its turn, and would go so.
+    /// The container VM is queued, and this move is planned for it.
     Next(Move),
-    /// It waits for its turn behind more than were looked at.
+    /// The container VM is queued beyond the search limit, so no move is planned yet.
     Later,
-    /// It was on its way here, and that is not settled yet.
+    /// The container VM is migrating to this host, and the outcome is not known yet.
     Arriving {
         from: HostId,
     },
-    /// Its last migration, or a companion's, did not move it; it is tried again then.
+    /// The last migration of the container VM or of a member of its move group failed. The next
+    /// attempt is at `until`.
     Failed {
         why: String,
         until: Timestamp,
     },
-    /// Says why, and what to do.
+    /// The container VM cannot move. The rejection gives the reason and the remedy.
     Held(Rejection),
-    /// A system VM whose transfer or build the drain waits for.
+    /// The container VM is a system VM with a transfer or build in progress, which the drain waits
+    /// for.
     InUse,
 }
 
 impl DrainStatus {
-    /// Whether nothing runs there any more, or can come to.
+    /// Returns whether no container VM runs on the host or is migrating to it.
     pub fn is_empty(&self) -> bool {
         self.left.is_empty()
     }
 }
 
-/// The moves for an operator's request: the container VM and its move group go to the named host,
-/// or else to the best host that admits them. `cold` stops them all. Otherwise only those whose
-/// label requires it are stopped.
+/// Returns the moves for an operator's request: the container VM and its move group go to the host
+/// `to`, or else to the best host that admits them. `cold` forces a cold migration of all members.
+/// Otherwise a member migrates cold only if its label requires it.
 pub fn moves_for(
     fleet: &Fleet,
     id: ContainerId,
@@ -106,8 +113,8 @@ pub fn moves_for(
     first_accepted(fleet, party.targets(|host| host.id != party.first().from, shunned)?)
 }
 
-/// The same for the best host of another cluster. A container VM that is pinned to its cluster is
-/// pinned to the new one afterwards.
+/// Like [`moves_for`], but targets the best host of another cluster. A container VM that is pinned
+/// to its cluster is pinned to the new cluster afterwards.
 pub fn moves_to_cluster(
     fleet: &Fleet,
     id: ContainerId,
@@ -128,7 +135,8 @@ pub fn moves_to_cluster(
     first_accepted(fleet, party.targets_abroad(Some(to), true, shunned)?)
 }
 
-/// The moves to the best target that apply would accept, or its rejection of the best target.
+/// Returns the moves to the best target that `apply` would accept. If it accepts none, returns the
+/// rejection of the best target.
 fn first_accepted(fleet: &Fleet, mut targets: Vec<MoveTarget>) -> Result<Vec<Move>, Rejection> {
     let taken = targets.iter().take(TRIES_MAX).position(|it| check(fleet, &it.moves).is_ok());
     let moves = targets.swap_remove(taken.unwrap_or(0)).moves;
@@ -139,7 +147,7 @@ fn check(fleet: &Fleet, moves: &[Move]) -> Result<(), Rejection> {
     fleet.clone().project_begun(moves, MigrationReason::new(Cause::Operator, ""))
 }
 
-/// `None` if there is no such host.
+/// Returns the drain status of a host, or `None` if the host does not exist.
 pub fn drain_status(fleet: &Fleet, host: HostId, now: Timestamp) -> Option<DrainStatus> {
     fleet.host(host)?;
     let record = MigrationHistory::of(fleet, now);
@@ -164,7 +172,7 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
     if round.is_in_use(id) {
         return Leaving::InUse;
     }
-    // Whether or not there is another host to ask.
+    // Report a blocker of the VM itself first, even if no other host exists.
     if let Some(vm) = round.fleet.container(id)
         && let Err(why) = manner_of(round.fleet, vm, MoveInitiator::Drain)
     {
@@ -186,8 +194,9 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
     }
 }
 
-/// `None` if there is no such cluster. Limits and hold time apart; in a cluster that is disarmed or braked only
-/// drains are proposed. It may take seconds where there are many hosts.
+/// Recommends migrations for a cluster, or returns `None` if the cluster does not exist. Ignores
+/// concurrency limits and the hold time. In a cluster that is disarmed or whose brake is engaged,
+/// only drains are proposed. May take seconds in a large cluster.
 pub fn advise(fleet: &Fleet, usage: &Usage, cluster: ClusterId, now: Timestamp) -> Option<Advice> {
     fleet.cluster(cluster)?;
     let policy = fleet.availability_policy(cluster).balancing;
@@ -218,7 +227,7 @@ pub fn advise(fleet: &Fleet, usage: &Usage, cluster: ClusterId, now: Timestamp) 
     Some(Advice { revision_index, goal, before, after, proposals, could_be_emptied })
 }
 
-/// All that comes before balancing.
+/// Plans the moves that take priority over balancing: drains, rule repairs and moves back.
 fn do_duties(round: &mut Round<'_>, cluster: ClusterId) {
     let fleet = round.fleet;
     let hosts: Vec<HostId> = fleet.hosts_of(cluster).map(|host| host.id).collect();

@@ -1,11 +1,13 @@
-//! When one cluster is balanced or packed.
+//! Decides when to balance or pack one cluster.
 //!
 //! ```text
-//!  even ── a look finds it uneven ─► held ── so does each look for the hold time ─► a scheme is carried out ─► even
+//!  even ── a check finds it uneven ─► held ── still uneven after the hold time ─► a plan is executed ─► even
 //! ```
-//! Guarantees: a scheme goes on to its end, which lies well within the threshold, so that a cluster is not balanced at
-//! every breath. Each step is checked again at its turn. A large cluster is looked at less often, and one that was
-//! even by its charges not at all until the fleet has changed.
+//!
+//! Guarantees: a plan runs to completion and ends well below the imbalance threshold, so that small
+//! load changes do not trigger balancing again. Each step is revalidated before it starts. A large
+//! cluster is checked less often. A cluster whose charges are even is not checked again until the
+//! fleet changes.
 
 use super::cluster_plan::{self, ClusterPlanStep, LoadMetric};
 use super::later;
@@ -14,20 +16,21 @@ use super::usage::Usage;
 use berth_model::availability::{Balancing, BalancingGoal};
 use berth_model::{ClusterId, Timestamp};
 
-/// Between two looks, and so much more for each host.
+/// Base interval between imbalance checks. Each host adds `CHECK_INTERVAL_MS_PER_HOST`.
 const CHECK_INTERVAL_MS: u64 = 5_000;
 const CHECK_INTERVAL_MS_PER_HOST: u64 = 20;
-/// The same after a look that planned and found nothing to move, times this.
+/// Multiplier for the check interval after planning found nothing to move.
 const FRUITLESS: u64 = 6;
-/// What is left of a scheme after so long is of another cluster than there is now.
+/// Age at which the remaining steps of a plan are discarded as stale.
 const PLAN_TIMEOUT_MS: u64 = 600_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Balancer {
-    /// What all else here was found under.
+    /// The balancing policy under which the other fields were computed. A policy change resets
+    /// them.
     policy: Option<Balancing>,
     next_look: Timestamp,
-    /// Index of the fleet whose charges were even.
+    /// Log index at which the cluster's charges were last found to be even.
     even_at: Option<u64>,
     uneven_since: Option<Timestamp>,
     steps: Vec<ClusterPlanStep>,
@@ -83,7 +86,8 @@ impl Balancer {
         (self.steps, self.planned_at, self.uneven_since) = (scheme.steps, now, None);
     }
 
-    /// Begins what can begin. A step that finds no room behind one that waits may need that one's.
+    /// Starts every step that can start now. A stuck step is kept if an earlier step is waiting,
+    /// because the earlier step may free the capacity that it needs.
     fn carry_out(&mut self, round: &mut Round<'_>) {
         let mut waits = false;
         self.steps.retain(|ClusterPlanStep { container, from, to, reason }| {

@@ -1,10 +1,10 @@
-//! Converts one cluster into the input of `balancing` and `packing`, and their plans into moves of
-//! the fleet.
+//! Converts one cluster into the input of the `balancing` and `packing` solvers, and their plans
+//! into migrations.
 //!
 //! Guarantees: container VMs that must move together form one row. No step violates a required rule
-//! or worsens a preferred one. No step exceeds a container VM's move budget or returns it to a host
-//! that it left within the hour. Balancing by usage works on averages, and a plan must also improve
-//! the latest measurements.
+//! or worsens a preferred rule. No step exceeds a container VM's move budget or returns it to a
+//! host that it left within the hour. Balancing by usage works on averages, and a plan must also
+//! improve the latest measurements.
 
 use super::move_group::{MoveGroup, MoveInitiator, Penalty, manner_of};
 use super::round::Round;
@@ -19,11 +19,14 @@ use berth_scheduler_solvers::packing::{self, Budget, Guide};
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-/// Of one scheme; what is left is planned afterwards.
+/// Maximum number of moves in one plan. Further moves are left to a later plan.
 const MOVES_MAX: u32 = 256;
 
-/// By threshold, from 1: the imbalance in millionths from which a cluster is balanced, what a move must gain in
-/// host-millionths, and up to how full a host is emptied by packing.
+/// Parameters for each balancing threshold setting, 1 to 5:
+///
+/// - the imbalance, in millionths, above which the cluster is balanced
+/// - the minimum gain of a move, in millionths of a host
+/// - the highest fill level at which packing empties a host
 const THRESHOLDS: [(u32, u32, Permille); 5] = [
     (300_000, 40_000, Permille(200)),
     (200_000, 20_000, Permille(350)),
@@ -32,7 +35,8 @@ const THRESHOLDS: [(u32, u32, Permille); 5] = [
     (30_000, 1_000, Permille(1000)),
 ];
 
-/// By threshold, from 1: while no host uses more of its cpu or memory, no container VM would run better elsewhere.
+/// Idle utilization for each balancing threshold setting, 1 to 5. If no host's CPU or memory usage
+/// exceeds it, no container VM would run better elsewhere.
 const IDLE: [Permille; 5] =
     [Permille(500), Permille(400), Permille(350), Permille(200), Permille(0)];
 
@@ -40,7 +44,7 @@ const IDLE: [Permille; 5] =
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LoadMetric<'a> {
     Charges,
-    /// Of one that was not measured, its charge.
+    /// Mean measured usage. The charge is used for a container VM without measurements.
     Mean(&'a Usage),
     Latest(&'a Usage),
 }
@@ -54,30 +58,32 @@ pub(super) struct ClusterPlanStep {
     pub reason: MigrationReason,
 }
 
-/// Steps in an order in which they fit, and the hosts that are empty afterwards.
+/// A balancing or packing plan: steps in a feasible order, and the hosts that are empty afterwards.
 #[derive(Debug, Default)]
 pub(super) struct ClusterPlan {
     pub steps: Vec<ClusterPlanStep>,
     pub emptied: Vec<HostId>,
 }
 
-/// A move group with the penalty of preferred rules at its current host.
+/// A move group with its penalty from preferred rules on its current host.
 type ScoredVm = (MoveGroup, Penalty);
 
-/// One cluster as the solvers' input.
+/// One cluster in the input format of the balancing and packing solvers.
 struct SolverRows<'a> {
     round: &'a Round<'a>,
     hosts: Vec<&'a Host>,
     host_rows: Vec<balancing::HostRow>,
     vm_rows: Vec<balancing::VmRow>,
-    /// The first of each row's companions.
+    /// The first container VM of the move group of each row in `vm_rows`.
     firsts: Vec<ContainerId>,
-    /// Made for the few about which a planner asks.
+    /// The move group of each row in `vm_rows`. Computed lazily, because a solver queries only a
+    /// few rows.
     parties: Vec<OnceCell<Option<Box<ScoredVm>>>>,
 }
 
 impl<'a> LoadMetric<'a> {
-    /// `None` where use is to be balanced and nothing of the cluster was measured.
+    /// Returns the metric for the cluster's balancing goal, or `None` if the goal is usage and no
+    /// VM in the cluster has been measured.
     pub fn of(fleet: &Fleet, cluster: ClusterId, usage: &'a Usage) -> Option<LoadMetric<'a>> {
         match fleet.availability_policy(cluster).balancing.goal {
             BalancingGoal::Reservations | BalancingGoal::Pack => Some(LoadMetric::Charges),
@@ -88,13 +94,14 @@ impl<'a> LoadMetric<'a> {
         }
     }
 
-    /// How unequal the hosts of a cluster are that can take anything.
+    /// Returns the load imbalance among the cluster's hosts that accept placements.
     pub fn imbalance(self, fleet: &Fleet, cluster: ClusterId) -> Imbalance {
         let rows: Vec<_> = hosts_in(fleet, cluster).map(|host| self.row(fleet, host)).collect();
         if rows.is_empty() { Imbalance::default() } else { balancing::imbalance(&rows, &[]) }
     }
 
-    /// Whether that is beyond the cluster's threshold; by use, both on average and lately, and with a host that is busy.
+    /// Returns whether the imbalance exceeds the cluster's threshold. When balancing by usage, both
+    /// the mean and the latest measurements must exceed it, and at least one host must be busy.
     pub fn is_uneven(self, fleet: &Fleet, cluster: ClusterId) -> bool {
         let balancing = fleet.availability_policy(cluster).balancing;
         let (threshold, ..) = threshold_of(balancing);
@@ -126,7 +133,7 @@ impl<'a> LoadMetric<'a> {
         }
     }
 
-    /// With all that is there as held.
+    /// Returns the solver row of a host, with all of its load counted as immovable.
     fn row(self, fleet: &Fleet, host: &Host) -> balancing::HostRow {
         let (limit, held_charge) = (fleet.limit_of_host(host), fleet.load_of_host(host).charged);
         let (size, held_load) = match self {
@@ -150,7 +157,8 @@ impl<'a> LoadMetric<'a> {
     }
 }
 
-/// What would make the hosts of a cluster more alike; nothing while they are within its threshold.
+/// Plans moves that even out the load of a cluster's hosts. The plan is empty while the imbalance
+/// is within the threshold.
 pub(super) fn balance(round: &Round<'_>, cluster: ClusterId, scale: LoadMetric<'_>) -> ClusterPlan {
     let fleet = &round.ahead;
     if !scale.is_uneven(fleet, cluster) {
@@ -182,7 +190,8 @@ pub(super) fn balance(round: &Round<'_>, cluster: ClusterId, scale: LoadMetric<'
     ClusterPlan { steps, emptied: Vec::new() }
 }
 
-/// What would leave hosts of a cluster empty: of those within its threshold, or of `any`.
+/// Plans moves that empty hosts of a cluster. Only hosts below the threshold's fill level are
+/// emptied, unless `any_host` is set.
 pub(super) fn pack(round: &Round<'_>, cluster: ClusterId, any: bool) -> ClusterPlan {
     let (.., share) = threshold_of(round.ahead.availability_policy(cluster).balancing);
     let rows = SolverRows::of(round, cluster, LoadMetric::Charges);
@@ -226,7 +235,7 @@ impl<'a> SolverRows<'a> {
         let (mut host_rows, mut vm_rows, mut firsts) = (Vec::new(), Vec::new(), Vec::new());
         let mut seen = BTreeSet::new();
         for (position, host) in hosts.iter().enumerate() {
-            // What may not move stays held.
+            // All load starts out as immovable. The load of each movable VM is subtracted below.
             let mut row = scale.row(fleet, host);
             row.may_receive = round.is_settled(host.id);
             let weigh = |id: ContainerId| {
@@ -266,7 +275,8 @@ impl<'a> SolverRows<'a> {
         SolverRows { round, hosts, host_rows, vm_rows, firsts, parties }
     }
 
-    /// Room apart, and as if nothing else moved; [`Self::replay`] finds what only fails together.
+    /// Returns whether a row's move group may move to a host, ignoring current load and all other
+    /// moves. [`Self::replay`] detects moves that fail only in combination.
     fn allows(&self, vm: usize, host: usize) -> bool {
         if self.vm_rows[vm].host == host {
             return true;
@@ -283,7 +293,8 @@ impl<'a> SolverRows<'a> {
             && !party.ids().any(|id| self.round.record.has_left(id, host.id))
     }
 
-    /// Those of a planner's moves that the fleet takes, and the fleet after them.
+    /// Applies a solver's moves to a copy of the fleet. Returns the accepted moves and the
+    /// resulting fleet.
     fn replay(&self, moves: impl Iterator<Item = (usize, usize)>) -> (Vec<ClusterPlanStep>, Fleet) {
         let (mut steps, mut fleet) = (Vec::new(), self.round.ahead.clone());
         for (vm, to) in moves {
@@ -302,7 +313,8 @@ impl<'a> SolverRows<'a> {
     }
 }
 
-/// Those that are connected, not in maintenance, and not kept for the loss of another.
+/// Returns the cluster's hosts that are connected, not in maintenance, and not reserved as failover
+/// hosts.
 pub(super) fn hosts_in(fleet: &Fleet, cluster: ClusterId) -> impl Iterator<Item = &Host> {
     fleet.hosts_of(cluster).filter(|host| fleet.stand(host.id).is_some_and(|stand| stand.open))
 }

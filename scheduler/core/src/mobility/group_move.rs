@@ -1,9 +1,10 @@
-//! The last resort of a drain: a container VM leaves together with all that `together` and `near`
-//! bind to it, so that they arrive in another fault domain or cluster as one.
+//! The last resort of a drain: a container VM moves to another fault domain or cluster together
+//! with all VMs that `together` and `near` rules bind to it.
 //!
-//! Guarantees: they are spread over the emptiest hosts of the new domain, or else all go to one host.
+//! Guarantees: the VMs are spread over the emptiest hosts of the new domain, or else all go to one
+//! host.
 //!
-//! Does not: backtrack. A domain that could hold them only in another arrangement is skipped.
+//! Does not: backtrack. A domain that could hold the VMs only in another arrangement is skipped.
 
 use super::move_group::{MoveInitiator, MoveTarget, manner_of};
 use crate::fleet::rules::RuleMatch;
@@ -14,11 +15,13 @@ use berth_model::{ContainerId, Host};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Domains that are tried in one search, and hosts of one domain that are tried for the whole group.
+/// Maximum number of fault domains tried in one search, and of hosts per domain tried as the single
+/// target of the whole group.
 const DOMAINS_MAX: usize = 32;
 const SINGLE_HOSTS_MAX: usize = 8;
 
-/// One for each domain that takes them all. `drain` is that of the whole cluster, if there is one.
+/// Returns one target for each fault domain that admits the whole group. `drain` is the active
+/// drain of the source cluster, if any.
 pub(super) fn targets(
     fleet: &Fleet,
     id: ContainerId,
@@ -78,7 +81,8 @@ fn assign_hosts(
     MigrationCandidate::link(&mut Vec::from_iter(&mut waiting), has_one_target);
     while !waiting.is_empty() {
         hosts.sort_by_key(|host| Reverse(lifted.free_on_host(host).memory));
-        // A subject of `near` is admitted only after its peer.
+        // The subject of a `near` rule is admitted only after its peer, so take the first member
+        // that can be placed.
         let (position, next) = waiting.iter().enumerate().find_map(|(position, one)| {
             Some((position, assign_host(&mut lifted, one, &hosts, moves.len())?))
         })?;
@@ -88,7 +92,8 @@ fn assign_hosts(
     Some(moves)
 }
 
-/// Holds capacity on the first host that admits the candidate.
+/// Reserves capacity in `fleet` on the first host that admits the candidate, and returns the move
+/// to that host.
 fn assign_host(
     lifted: &mut Fleet,
     one: &MigrationCandidate,

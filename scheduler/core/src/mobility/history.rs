@@ -1,8 +1,8 @@
 //! Migration history for the planner: which migrations failed, and which container VMs moved in the
 //! last hour.
 //!
-//! Guarantees: it is derived only from the fleet's history, so a new leader knows everything that the
-//! fleet still records.
+//! Guarantees: the history is derived only from the fleet's ended migrations, so a new leader
+//! recovers everything that the fleet still records.
 
 use super::later;
 use crate::fleet::Fleet;
@@ -11,20 +11,21 @@ use berth_model::{ContainerId, HostId, Timestamp};
 use std::collections::BTreeMap;
 
 const HOUR_MS: u64 = 3_600_000;
-/// After a migration that did not move it; twice as long with each further one, up to 640 s.
+/// Backoff after a failed or cancelled migration. It doubles with each consecutive failure, up to
+/// 640 s.
 const BACK_OFF_MS: u64 = 10_000;
 const DOUBLINGS_MAX: u32 = 6;
-/// How often what is older than an hour is dropped.
+/// Interval at which entries older than an hour are dropped.
 const PRUNING_MS: u64 = 60_000;
 
 /// Recent moves and failures, by container VM.
 #[derive(Debug, Default)]
 pub(super) struct MigrationHistory {
-    /// How many had ended when it last looked.
+    /// The fleet's count of ended migrations at the last update.
     seen: u64,
     pruned: Timestamp,
     failures: BTreeMap<ContainerId, Failure>,
-    /// When each left which host, and why.
+    /// The time, source host and cause of each container VM's completed migrations.
     moves: BTreeMap<ContainerId, Vec<(Timestamp, HostId, Cause)>>,
 }
 
@@ -33,9 +34,9 @@ pub(super) struct MigrationHistory {
 pub(super) struct Failure {
     pub to: HostId,
     pub why: String,
-    /// It is not tried again before.
+    /// Earliest time for the next migration attempt.
     pub until: Timestamp,
-    /// How many did in a row.
+    /// Number of consecutive failed or cancelled migrations.
     count: u32,
 }
 
@@ -87,12 +88,13 @@ impl MigrationHistory {
         self.failure(id).is_some_and(|failure| now < failure.until)
     }
 
-    /// How often balancing moved it in the last hour.
+    /// Returns how many times balancing moved the container VM in the last hour.
     pub fn balanced(&self, id: ContainerId) -> usize {
         self.moves_of(id).filter(|(.., cause)| *cause == Cause::Balance).count()
     }
 
-    /// Whether it was taken off this host in the last hour, and not for the host's sake.
+    /// Returns whether the container VM migrated off `host` in the last hour for a reason other
+    /// than a drain.
     pub fn has_left(&self, id: ContainerId, host: HostId) -> bool {
         self.moves_of(id).any(|(_, from, cause)| *from == host && *cause != Cause::Drain)
     }

@@ -11,7 +11,7 @@
 //! fleet as it will be after all migrations in progress. Only step 1 runs in a cluster that is
 //! disarmed or whose brake is engaged. The other steps do not undo each other: each respects
 //! required rules, and the last two do not worsen preferred rules. One call does a bounded amount
-//! of work, and almost none if there is nothing to do. All state between calls can be lost.
+//! of work, and almost none if there is nothing to do. State kept between calls can safely be lost.
 //!
 //! Does not: read a clock, or copy disks except for a drain.
 
@@ -40,36 +40,39 @@ use round::{MoveAttempt, Round, in_drain_order};
 use std::collections::{BTreeMap, BTreeSet};
 use violations::ViolationScan;
 
-/// Searches for a host in one call, for each of the duties; each looks at a whole cluster.
+/// Maximum number of target searches per planning step in one call. Each search scans a whole
+/// cluster.
 const SEARCHES_MAX: u32 = 32;
-/// What found no place is left alone for so long, twice as long each time.
+/// Initial backoff for a container VM for which no target was found. It doubles with each failure.
 const REST_MIN_MS: u64 = 1_000;
 const REST_MAX_MS: u64 = 32_000;
 
-/// See the module.
+/// The migration planner. See the module documentation.
 #[derive(Debug, Default)]
 pub struct Mover {
     record: MigrationHistory,
     suspects: ViolationScan,
-    /// Until when, and for how long that was.
+    /// Deadline and duration in milliseconds of the current backoff, by container VM and purpose of
+    /// the move.
     resting: BTreeMap<(ContainerId, Duty), (Timestamp, u64)>,
     topology: (u64, u64),
     balancers: BTreeMap<ClusterId, Balancer>,
 }
 
 impl Mover {
-    /// What is to begin now. `now` is by the clock of the fleet's stamps; once or twice a second is enough. The next
-    /// call should see a fleet to which these were applied.
+    /// Returns the migrations to start now. `now` must come from the same clock as the fleet's
+    /// timestamps. Calling this once or twice a second is enough. The returned proposals should be
+    /// applied to the fleet before the next call.
     pub fn plan(&mut self, fleet: &Fleet, usage: &Usage, now: Timestamp) -> Vec<MoveProposal> {
         self.plan_with(fleet, now, |mover, round| mover.improve(round, usage))
     }
 
-    /// The same for drains alone.
+    /// Like [`Self::plan`], but plans only drains.
     pub(crate) fn plan_drains(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<MoveProposal> {
         self.plan_with(fleet, now, |_, _| {})
     }
 
-    /// Plans the drains, and then `other_duties`.
+    /// Plans the drains, and then calls `other_steps`.
     fn plan_with(
         &mut self,
         fleet: &Fleet,
@@ -95,7 +98,7 @@ impl Mover {
         proposals
     }
 
-    /// Steps 2 to 4.
+    /// Plans rule repairs, moves back to preferred or former hosts, and balancing (steps 2 to 4).
     fn improve(&mut self, round: &mut Round<'_>, usage: &Usage) {
         self.suspects.sweep(&mut round.ahead, round.now);
         round.searches_left = SEARCHES_MAX;
@@ -117,7 +120,7 @@ impl Mover {
         self.balance(round, usage);
     }
 
-    /// A proposal was refused, or nobody knows what came of it.
+    /// Backs off the container VMs of a proposal that was rejected or whose outcome is unknown.
     pub fn refused(&mut self, proposal: &MoveProposal, now: Timestamp) {
         for duty in [Duty::Drain, Duty::Repair, Duty::MoveBack] {
             proposal.moves.iter().for_each(|one| self.rest((one.container, duty), now));
@@ -129,7 +132,8 @@ impl Mover {
             return;
         }
         for id in in_drain_order(round.fleet, host) {
-            // One that waits for a limit is not overtaken by those after it.
+            // Stop at the first container VM that has to wait, so that later VMs do not overtake
+            // it.
             if self.attempt(round, (id, Duty::Drain), |round, id| round.drain(id, host))
                 == MoveAttempt::Waits
             {
@@ -177,7 +181,7 @@ impl Mover {
     }
 }
 
-/// Why the mover searches for a target. Each duty backs off separately, so that one that is stuck does
+/// The reason for a target search. Each purpose has its own backoff, so that a stuck search does
 /// not starve the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Duty {

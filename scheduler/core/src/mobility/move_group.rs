@@ -1,8 +1,9 @@
 //! Move groups: container VMs that migrate together (usually just one), and their possible targets.
 //!
-//! Guarantees: a host that is refused here would also be refused by apply, or is excluded by a label.
+//! Guarantees: a host that is refused here would also be refused by `apply`, or is excluded by a
+//! label.
 //!
-//! Does not: guarantee the reverse. Members are checked one by one, and apply validates them
+//! Does not: guarantee the reverse. Members are checked one by one, and `apply` validates them
 //! together.
 
 use crate::fleet::admit::LoadBasis;
@@ -16,24 +17,25 @@ use berth_model::{
     Resources, RuleId, RuleKind,
 };
 
-/// The authority on which a group moves.
+/// The initiator of a move, which determines the allowed migration modes and targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MoveInitiator {
-    /// An operator named one of them.
+    /// An operator requested the migration of one member of the group.
     Named { cold: bool },
-    /// What cannot go live goes cold.
+    /// A drain. Members that cannot migrate live fall back to cold migration.
     Drain,
-    /// Nobody's: cold only where a label says so, and only to where no rule sends them on.
+    /// An automatic move. It is cold only if a label requires that, and targets only hosts from
+    /// which no rule would move the group again.
     Unasked,
 }
 
 /// Container VMs that migrate together.
 #[derive(Debug)]
 pub(super) struct MoveGroup {
-    /// The one that it was made for comes first.
+    /// The first member is the container VM for which the group was built.
     members: Vec<MoveGroupMember>,
     licence: MoveInitiator,
-    /// The fleet in which rules count none of them.
+    /// A copy of the fleet in which rules do not count the group's members.
     lifted: Fleet,
 }
 
@@ -41,16 +43,16 @@ pub(super) struct MoveGroup {
 #[derive(Debug)]
 struct MoveGroupMember {
     traveller: MigrationCandidate,
-    /// The gentlest that is open to it, wherever it goes.
+    /// The least disruptive migration mode that the VM allows, regardless of the target.
     manner: Result<Manner, MigrationBlocker>,
     fails_back: bool,
 }
 
-/// What preferred rules say against a place.
+/// The cost of the preferred rules that a placement violates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Penalty {
     pub all: u64,
-    /// Those on hosts alone, for the members that fail back.
+    /// The cost of preferred host rules only, summed over the members that fail back.
     pub hosts: u64,
 }
 
@@ -58,26 +60,27 @@ pub(super) struct Penalty {
 #[derive(Debug)]
 pub(super) struct MoveTarget {
     pub host: HostId,
-    /// Of those that are not there yet.
+    /// Moves for the members that are not already on the host.
     pub moves: Vec<Move>,
     pub penalty: Penalty,
-    /// The required rules that the group's first member would still violate there.
+    /// The required rules that the group's first member would still violate on the host.
     pub violated: Vec<RuleId>,
-    /// For so many of them disks have to be copied.
+    /// Number of members whose disks must be copied.
     copies: usize,
-    /// By the strategy of the cluster; the least is the best.
+    /// The host's score under the cluster's placement strategy. Lower is better.
     score: u64,
 }
 
 /// The reason why one host is not a valid target.
 enum TargetRefusal {
     Refused(PlacementRefusal),
-    /// The member at this position cannot go there.
+    /// The member at this position cannot migrate to the host.
     Held(usize, MigrationBlocker),
 }
 
 impl MoveTarget {
-    /// Its members go to several hosts, of which this is the first one's. Preferences count for nothing there.
+    /// Builds the target of a group that is spread over several hosts. `host` is the first member's
+    /// target. Preferred rules are ignored.
     pub fn of_convoy(host: HostId, moves: Vec<Move>) -> MoveTarget {
         MoveTarget {
             host,
@@ -89,7 +92,9 @@ impl MoveTarget {
         }
     }
 
-    /// Of two with the same, neither is worth waiting for.
+    /// Returns the target's quality class. Lower is better. Targets of equal class are
+    /// interchangeable, so the planner does not wait for a busy target if another of its class is
+    /// free.
     pub fn class(&self) -> (usize, usize, usize, u64, usize) {
         let cold = self.moves.iter().filter(|one| one.manner == Manner::Cold).count();
         (self.violated.len(), cold, self.copies, self.penalty.all, self.moves.len())
@@ -97,13 +102,15 @@ impl MoveTarget {
 }
 
 impl MoveGroup {
-    /// With its companions; `None` if it is on no host.
+    /// Builds the group of a container VM and the VMs that must move with it. Returns `None` if the
+    /// VM is not on a host.
     pub fn of(fleet: &Fleet, id: ContainerId, licence: MoveInitiator) -> Option<MoveGroup> {
         let others = fleet.companions(id).into_iter().filter(|other| *other != id);
         let mut travellers = vec![fleet.migration_candidate(id)?];
         travellers.extend(others.filter_map(|other| fleet.migration_candidate(other)));
         let lifted = fleet.lifted(&travellers);
-        // Whom one is to be near may come with it, and is not counted when it is asked alone.
+        // Skip `near` rules whose peer is in the group: the peer moves too, but is not counted when
+        // each member is checked alone.
         let rules = travellers.iter().flat_map(|one| &one.matched.required);
         let is_near = |kind: &RuleKind| matches!(kind, RuleKind::Near { .. });
         let peers = rules.filter(|spoken| spoken.peer && is_near(spoken.kind()));
@@ -129,18 +136,20 @@ impl MoveGroup {
         self.members.iter().map(|member| member.traveller.vm.id)
     }
 
-    /// Where they are.
+    /// Returns the group's penalty on its current hosts.
     pub fn penalty(&self) -> Penalty {
         self.penalty_at(|member| self.lifted.host(member.from))
     }
 
-    /// The moves that bring all of them there, and what is against that.
+    /// Returns the moves that bring all members to `host` and the group's penalty there, or `None`
+    /// if the host refuses the group.
     pub fn to(&self, host: &Host, load: LoadBasis) -> Option<(Vec<Move>, Penalty)> {
         let moves = self.screen(host, load).ok()?;
         Some((moves, self.penalty_at(|_| Some(host))))
     }
 
-    /// The same for a host that an operator named; what that says is left to the fleet.
+    /// Returns the moves to a host that an operator named. The caller must have the fleet check
+    /// that the host admits them.
     pub fn sent_to(&self, host: HostId) -> Result<Vec<Move>, Rejection> {
         let away = self.members.iter().filter(|member| member.traveller.from != host);
         away.map(|MoveGroupMember { traveller, manner, .. }| {
@@ -150,7 +159,8 @@ impl MoveGroup {
         .collect()
     }
 
-    /// Those among the hosts that `is_wanted`, the best first; of equals, `shunned` comes last. Never empty.
+    /// Returns the valid targets among the cluster's hosts that pass `is_wanted`, best first.
+    /// `failed_target` sorts last within its class. Returns an error instead of an empty list.
     pub fn targets(
         &self,
         is_wanted: impl Fn(&Host) -> bool,
@@ -160,7 +170,8 @@ impl MoveGroup {
         self.best_of(hosts.filter(|host| is_wanted(host)), shunned)
     }
 
-    /// The same in the cluster `to`, or in all other clusters of its endpoint.
+    /// Like [`Self::targets`], but searches the cluster `to`, or else all other clusters that the
+    /// group's endpoint may use.
     pub fn targets_abroad(
         &mut self,
         to: Option<ClusterId>,
@@ -273,7 +284,7 @@ impl MoveGroup {
         Ok(moves)
     }
 
-    /// Of those that are not there yet.
+    /// Returns the total charge on `host` of the members that are not already there.
     fn charge_on(&self, host: &Host) -> Resources {
         let away = self.members.iter().filter(|member| member.traveller.from != host.id);
         let charges = away.map(|member| member.traveller.demand.charge(host.facts.vm_overhead));
@@ -297,14 +308,15 @@ impl MoveGroup {
     }
 }
 
-/// What preferred rules on hosts say against this one.
+/// Returns the total cost of the preferred host rules that `host` violates.
 pub(super) fn host_penalty(fleet: &Fleet, matched: &MatchedRules, host: &Host) -> u64 {
     let cluster = fleet.cluster(host.cluster).map_or("", |cluster| cluster.name.as_str());
     let rules = matched.preferred.iter();
     rules.map(|spoken| u64::from(cost(spoken, host_breaks(spoken, host, cluster)))).sum()
 }
 
-/// How it may leave, whatever the target.
+/// Returns the migration mode (live or cold) for a container VM, regardless of the target, or the
+/// reason why the VM cannot move.
 pub(super) fn manner_of(
     fleet: &Fleet,
     vm: &ContainerVm,
@@ -322,6 +334,6 @@ pub(super) fn manner_of(
         (MoveInitiator::Drain | MoveInitiator::Unasked, Mobility::Cold) => Manner::Cold,
         (MoveInitiator::Named { .. }, Mobility::Never) | (_, Mobility::Live) => Manner::Live,
     };
-    // Nor is one stopped unasked in the midst of a pause or of a volume's job.
+    // Only a cold migration requested by an operator may interrupt a pause or a volume job.
     fleet.is_undisturbed(vm).map(|()| manner)
 }

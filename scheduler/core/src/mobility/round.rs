@@ -1,9 +1,9 @@
-//! One planning pass: the required moves, each for one container VM, and the fleet copies that
-//! include earlier decisions.
+//! One planning pass: finds a target for each container VM that should move, on copies of the fleet
+//! that include the pass's earlier decisions.
 //!
 //! Guarantees: a move is proposed only if it is admitted both now (with capacity held on both hosts
-//! and within the limits) and after all migrations have finished. A move that must wait for the
-//! first condition does not take a worse host instead.
+//! and within the concurrency limits) and after all migrations have finished. A move that must wait
+//! for the first condition does not take a worse host instead.
 
 use super::history::MigrationHistory;
 use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, host_penalty};
@@ -19,9 +19,10 @@ use berth_model::{
 };
 use std::cmp::Reverse;
 
-/// Nothing goes unasked to a host that has been heard for less: it may be gone again in a moment.
+/// Minimum time for which a host must be connected before automatic moves target it. A host that
+/// has just connected may disconnect again.
 const SETTLED_MS: u64 = 10_000;
-/// Hosts about which the fleet is asked in one search, once they have passed the screen.
+/// Maximum number of pre-screened target hosts that one search validates against the fleet.
 const TRIES_MAX: usize = 32;
 
 /// Moves that start together.
@@ -31,15 +32,16 @@ pub struct MoveProposal {
     pub reason: MigrationReason,
 }
 
-/// The result of trying to plan one required move.
+/// The result of trying to plan a move for one container VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MoveAttempt {
     Begun,
-    /// There is nothing to do about it.
+    /// The container VM does not need to move.
     Needless,
-    /// For a limit, for room that is being left, or for the next pass.
+    /// The move must wait for a concurrency limit, for capacity that another migration is freeing,
+    /// or for the next pass.
     Waits,
-    /// It or a companion is in use, or its last migration failed a short time ago.
+    /// A member of the move group is in use, or its last migration failed recently.
     BacksOff,
     Stuck(Rejection),
 }
@@ -48,9 +50,10 @@ pub(super) struct Round<'a> {
     pub fleet: &'a Fleet,
     pub record: &'a MigrationHistory,
     pub now: Timestamp,
-    /// When all that is under way or proposed has arrived.
+    /// The fleet after all running and proposed migrations have finished.
     pub ahead: Fleet,
-    /// With what is proposed just begun; `None` where nobody asks when a move could begin.
+    /// The fleet just after the proposed migrations have started. `None` if the pass ignores when a
+    /// move could start.
     begun: Option<Fleet>,
     pub proposals: Vec<MoveProposal>,
     pub searches_left: u32,
@@ -63,7 +66,7 @@ impl MoveProposal {
 }
 
 impl<'a> Round<'a> {
-    /// For what is to begin now.
+    /// Creates a pass that proposes only moves that can start now.
     pub fn within_limits(
         fleet: &'a Fleet,
         record: &'a MigrationHistory,
@@ -73,7 +76,7 @@ impl<'a> Round<'a> {
         Round { begun: Some(fleet.clone()), ..Round::sooner_or_later(fleet, record, now, most) }
     }
 
-    /// For what would be done, one move after the other. `most` bounds the searches.
+    /// Creates a pass that ignores concurrency limits, as if the moves ran one after another.
     pub fn sooner_or_later(
         fleet: &'a Fleet,
         record: &'a MigrationHistory,
@@ -84,7 +87,7 @@ impl<'a> Round<'a> {
         Round { fleet, record, now, ahead, begun: None, proposals, searches_left: most }
     }
 
-    /// Off a host that is drained.
+    /// Plans a move off a host that is being drained.
     pub fn drain(&mut self, id: ContainerId, host: HostId) -> MoveAttempt {
         if self.host_of(id) != Some(host) {
             return MoveAttempt::Needless;
@@ -94,14 +97,16 @@ impl<'a> Round<'a> {
         self.search(id, reason, |_, other| other.id != host, |_, _| true)
     }
 
-    /// To a host on which it violates fewer required rules, and no new one.
+    /// Plans a move to a host on which the container VM violates fewer required rules, and no
+    /// additional rule.
     pub fn repair(&mut self, id: ContainerId) -> MoveAttempt {
         let violated = self.ahead.violated_by(id);
         let Some(first) = violated.first() else { return MoveAttempt::Needless };
         let text = format!("rule {} ({}) is violated", first.name, first.spec.kind.name());
         let ahead = self.ahead.clone();
         let is_better = |group: &MoveGroup, target: &MoveTarget| {
-            // A target does not count the violations among the members of a group.
+            // `MoveTarget::violated` omits violations among the members of a group, so simulate the
+            // move for a group of several VMs.
             let left: Vec<RuleId> =
                 match group.ids().nth(1).map(|_| ahead.after_moves(&target.moves)) {
                     Some(Ok(mut after)) => {
@@ -116,12 +121,13 @@ impl<'a> Round<'a> {
         self.search(id, reason, |round, host| round.is_settled(host.id), is_better)
     }
 
-    /// To a host that its rules prefer.
+    /// Plans a move to a host that the container VM's rules prefer.
     pub fn fail_back(&mut self, id: ContainerId) -> MoveAttempt {
         let Some((matched, here)) = misplacement(&self.ahead, id) else {
             return MoveAttempt::Needless;
         };
-        // A host that is better only for a companion is found by that one's search.
+        // A host that is better only for another member of the move group is found by that member's
+        // own search.
         let is_preferred = |round: &Self, host: &Host| {
             host_penalty(round.fleet, &matched, host) < here && round.is_settled(host.id)
         };
@@ -133,7 +139,7 @@ impl<'a> Round<'a> {
         self.search(id, reason, is_preferred, is_better)
     }
 
-    /// To the host that it left for a maintenance.
+    /// Plans a move back to the host that the container VM left for maintenance.
     pub fn move_back(&mut self, id: ContainerId, home: HostId) -> MoveAttempt {
         let cluster = self.fleet.host(home).map(|home| home.cluster);
         if !cluster.is_some_and(|cluster| self.fleet.availability_policy(cluster).move_back) {
@@ -149,7 +155,8 @@ impl<'a> Round<'a> {
         )
     }
 
-    /// To this host, unless a rule of either strength is against that.
+    /// Plans a move to the host `to`, unless the move would violate a required rule or worsen a
+    /// preferred rule.
     pub fn send(&mut self, id: ContainerId, to: HostId, reason: MigrationReason) -> MoveAttempt {
         if self.host_of(id).is_none_or(|host| host == to) {
             return MoveAttempt::Needless;
@@ -161,12 +168,13 @@ impl<'a> Round<'a> {
         self.search(id, reason, |round, host| host.id == to && round.is_settled(to), is_no_worse)
     }
 
-    /// Where it will be.
+    /// Returns the container VM's host after all running and proposed migrations.
     pub fn host_of(&self, id: ContainerId) -> Option<HostId> {
         self.ahead.container(id)?.state.charged().map(|(host, _)| host)
     }
 
-    /// Whether a move would break a transfer or a build, and no drain has waited too long for that.
+    /// Returns whether a move would interrupt a transfer or build on a system VM. Returns false
+    /// once a drain of its host has waited `DRAIN_WAIT_MS`.
     pub fn is_in_use(&self, id: ContainerId) -> bool {
         let vm = self.fleet.container(id).filter(|vm| vm.is_in_use(self.now));
         vm.and_then(|vm| vm.state.charged()).is_some_and(|(host, _)| {
@@ -174,7 +182,8 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Whether things may go there that nobody asked for.
+    /// Returns whether automatic moves may target the host: it is not in maintenance and has been
+    /// connected for `SETTLED_MS`.
     pub fn is_settled(&self, host: HostId) -> bool {
         self.fleet.host(host).is_some_and(|host| match host.state {
             HostState::Connected { since } => {
@@ -184,13 +193,14 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Whether this pass can still have anything leave the host.
+    /// Returns whether this pass has searches left and the concurrency limits allow another
+    /// migration on the host.
     pub fn has_turn(&self, host: HostId) -> bool {
         let within = |begun: &Fleet| begun.host(host).is_some_and(|host| begun.has_turn(host));
         self.searches_left > 0 && self.begun.as_ref().is_none_or(within)
     }
 
-    /// Whether anything is under way in the cluster, or proposed.
+    /// Returns whether the cluster has a running or proposed migration.
     pub fn is_busy(&self, cluster: ClusterId) -> bool {
         self.begun.as_ref().unwrap_or(self.fleet).migrations().any(|one| one.cluster == cluster)
     }
@@ -281,7 +291,8 @@ impl<'a> Round<'a> {
                 awaited = Some(target.class());
                 continue;
             }
-            // Asked of one host only: it takes as long as all else together.
+            // Check failover capacity only for the chosen host: the check costs as much as the rest
+            // of the search.
             if matches!(reason.cause, Cause::Balance | Cause::MoveBack)
                 && let Err(why) = self.keeps_failover(&target)
             {
@@ -299,7 +310,7 @@ impl<'a> Round<'a> {
         MoveAttempt::Stuck(refused.unwrap_or_else(nowhere))
     }
 
-    /// Whether what the cluster keeps for the loss of hosts is still there afterwards.
+    /// Checks that the cluster still has its failover capacity after the moves.
     fn keeps_failover(&self, target: &MoveTarget) -> Result<(), MigrationBlocker> {
         let Some(host) = self.ahead.host(target.host) else { return Ok(()) };
         let cluster = self.ahead.cluster(host.cluster);
@@ -320,8 +331,9 @@ impl<'a> Round<'a> {
     }
 }
 
-/// The more important first, and of those the larger, while there is most room. File servers go last,
-/// because a client that moves cold writes to them while it stops.
+/// Returns a host's container VMs in drain order: by descending priority, then by descending memory
+/// size, so that large VMs move while the most capacity is free. File servers go last, because a
+/// client that migrates cold writes to its file server while it stops.
 pub(super) fn in_drain_order(fleet: &Fleet, host: HostId) -> Vec<ContainerId> {
     let placed = fleet.placed_on(host).map(|vm| {
         let demand = &vm.spec.demand;

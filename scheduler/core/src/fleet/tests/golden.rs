@@ -1,5 +1,5 @@
-//! Bytes that must never change: a log and a snapshot written by the first release are read by
-//! every later one.
+//! Golden tests of the stored formats. These bytes must never change: every later release reads the
+//! logs and snapshots that the first release wrote.
 
 mod api_addresses;
 mod level_10;
@@ -434,7 +434,7 @@ fn commands_of_feature_level_3() {
     expect!["01010400bc9e53f002100101010101010101010101010101010110030303030303030303030303030303030000000046100101010101010101010101010101010101"].assert_eq(&hex(&bytes));
 }
 
-/// Long, so only its hash is kept here; `a_snapshot_gives_back_the_fleet` reads it.
+/// The snapshot is long, so the test compares only its length and SHA-256 digest.
 #[test]
 fn snapshot_version_4() {
     let mut cell = Cell::shared(2);
@@ -458,7 +458,7 @@ fn snapshot_version_4() {
     assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
 }
 
-/// What comes behind version 4.
+/// Compares only the bytes that version 5 appends to a version 4 snapshot.
 #[test]
 fn snapshot_version_5() {
     let mut cell = Cell::shared(1);
@@ -479,7 +479,7 @@ fn snapshot_version_5() {
     assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
 }
 
-/// Replicas of the first release compare theirs with it.
+/// Replicas that run the first release compare their state hash with this value.
 #[test]
 fn the_hash_of_a_cell_without_volumes_is_as_it_was() {
     assert_eq!(format!("{:016x}", Fleet::default().state_hash()), "defbcc9cb599a078");

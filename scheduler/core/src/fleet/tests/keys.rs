@@ -1,4 +1,4 @@
-//! Idempotency keys, deadlines, and what time lets expire.
+//! Tests of idempotency keys, command deadlines and time-based expiry.
 
 use super::super::keys;
 use super::super::testing::*;
@@ -16,7 +16,7 @@ fn a_command_that_comes_again_has_one_effect_and_the_first_answer() {
     let before = cell.fleet.container(vm_id(1)).cloned();
     assert_eq!(cell.apply_with_key(7, create()), first);
     assert_eq!(cell.fleet.container(vm_id(1)).cloned(), before);
-    // Without the key it is a new request, for a name that is taken.
+    // Without the idempotency key, the command is a new request and fails on the duplicate name.
     assert!(matches!(cell.apply(create()), Err(Rejection::NameTaken { .. })));
 }
 
@@ -61,7 +61,7 @@ fn kept(keys: &keys::IdempotencyKeys, key: &IdempotencyKey) -> bool {
 
 #[test]
 fn keys_are_bounded_and_the_oldest_go_first() {
-    // A cell has room for so many until all of its replicas know of more.
+    // The cap on idempotency keys at the first feature level. A later level raises it.
     let once = 65_536;
     for (level, first_kept) in [(FeatureLevel::FIRST, 1), (FeatureLevel::NEWEST, 0)] {
         let mut keys = keys::IdempotencyKeys::default();
@@ -91,7 +91,7 @@ fn a_key_that_no_client_knows_is_kept_while_its_command_may_be_tried() {
     }
 }
 
-/// The leader raises the level while a scheduler tries a command of its client's again.
+/// The leader raises the feature level while a scheduler is retrying a client's command.
 #[test]
 fn a_fleeting_key_is_known_again_by_a_cell_whose_level_rose_meanwhile() {
     let mut cell = Cell::shared(1);

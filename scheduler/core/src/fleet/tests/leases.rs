@@ -1,5 +1,5 @@
-//! Addresses and MACs that clients specify. Several container VMs can request the same one, and one
-//! at a time holds it, unless their network keeps all leases.
+//! Tests of static IP and MAC addresses. Several container VMs can request the same address, and
+//! one VM at a time holds it, unless the network keeps all leases.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -20,7 +20,7 @@ fn held_by(n: u8, address: &str) -> Answer {
     Err(Rejection::AddressTaken { address: address.to_owned(), network, holder })
 }
 
-/// Whom switches are told of.
+/// Returns the containers in the neighbour table that is sent to the switches.
 fn neighbours(cell: &Cell) -> Vec<ContainerId> {
     cell.fleet
         .network_locations()
@@ -128,7 +128,7 @@ fn keeping(which: &str, new: NewNetwork) -> NewNetwork {
     NewNetwork { options: [(KeptAddresses::OPTION.to_owned(), which.to_owned())].into(), ..new }
 }
 
-/// Its network 1 has this policy.
+/// Returns a cell whose network 1 has the given `KeptAddresses` policy.
 fn cell_that_keeps(which: &str) -> Cell {
     let mut cell = Cell::with_networks(1);
     cell.apply(remove_network(1)).unwrap();

@@ -1,4 +1,5 @@
-//! Migrations: what is refused, what is held, what the nodes are told, and how each ends.
+//! Tests of migrations: blockers, capacity held on the target, orders sent to the nodes, and
+//! outcomes.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -42,7 +43,7 @@ fn placed(cell: &Cell, host: u8) -> u32 {
     cell.fleet.load_of_host(cell.fleet.host(host_id(host)).unwrap()).placed
 }
 
-/// Container VM 1 on its way from host 1 to host 2, of three.
+/// Returns a three-host cell in which container VM 1 is live-migrating from host 1 to host 2.
 fn under_way() -> Cell {
     let mut cell = Cell::mobile(3);
     cell.run(1, 1);
@@ -64,7 +65,7 @@ fn either_host_settles_a_live_migration_and_no_other_does() {
         assert_eq!([1, 2].map(|host| placed(&cell, host)), [0, 1]);
         assert_eq!(cell.fleet.container(vm_id(1)).unwrap().epoch, Epoch(1));
         assert_eq!(outcome(&cell).name(), "moved");
-        // What the other tells late does not settle the next one.
+        // The other host's late report of the first migration must not complete the next migration.
         cell.apply(migrate(&[(1, 1)], Live)).unwrap();
         let late = Fact::VmMoved { container: vm_id(1), number, cost: MigrationCost::default() };
         assert_eq!(cell.observe(3 - teller, late), Change::Nothing);
@@ -138,7 +139,7 @@ fn rules_count_one_that_moves_on_both_hosts_and_never_against_itself() {
     cell.run_under(1, 1, "app=a");
     cell.run_under(2, 2, "app=a");
     assert!(obstacle(&mut cell, migrate(&[(1, 2)], Live)).to_string().contains("rule-2"));
-    // They may change places, since both have room.
+    // The two VMs may swap hosts, since both hosts have free capacity.
     let mut swapping = Cell { fleet: cell.fleet.clone(), log: Vec::new(), ..cell };
     swapping.apply(migrate(&[(1, 2), (2, 1)], Live)).unwrap();
     cell.apply(migrate(&[(1, 3)], Live)).unwrap();

@@ -1,5 +1,5 @@
-//! Random commands on a cell in which things run and the planner of moves is at work; from an empty one they seldom
-//! come so far.
+//! Property test that applies random commands to a cell with running VMs and an active migration
+//! planner. Random commands that start from an empty cell rarely reach such a state.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -48,7 +48,8 @@ proptest! {
             let now = Timestamp(cell.time);
             for proposal in if plans { mover.plan(&cell.fleet, &usage, now) } else { Vec::new() } {
                 let (before, body): (_, CommandBody) = (cell.fleet.clone(), proposal.command());
-                // No time passes: nothing expires or restarts in between.
+                // Undo the test cell's clock tick, so that nothing expires or restarts between
+                // planning and applying.
                 cell.time -= 1;
                 let answer = cell.apply_as_system(body);
                 prop_assert!(answer.is_ok(), "{proposal:?}: {answer:?}");

@@ -1,4 +1,5 @@
-//! Migrations whose target does not reach the disks: where copies go, what is refused, and what is deleted.
+//! Tests of migrations to a host that cannot reach the VM's disks: placement of the copies,
+//! refusals and cleanup.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -12,7 +13,8 @@ use berth_model::{
     VolumeSnapshot, VolumeWork, Want,
 };
 
-/// Each host has datastore 100 + n to itself. Container VM 1 runs on host 1, with its image and volume 1.
+/// Returns a cell in which host n has only the local datastore 100 + n. Container VM 1 runs on host
+/// 1, with its image and volume 1 on that host's datastore.
 fn apart(hosts: u8) -> Cell {
     let mut cell = Cell::new();
     cell.raise_level(FeatureLevel::NEWEST);
@@ -35,7 +37,7 @@ fn charged(cell: &Cell) -> [Bytes; 2] {
     [101, 102].map(|n| cell.fleet.datastore(store_id(n)).unwrap().charged)
 }
 
-/// Where its delta and its volume lie.
+/// Returns the numbers of the datastores that store VM 1's delta disk and volume 1.
 fn places(cell: &Cell) -> [u8; 2] {
     let (vm, volume) = (cell.fleet.container(vm_id(1)), cell.fleet.volume(volume_id(1)));
     [vm.unwrap().datastore, volume.unwrap().datastore()].map(|id| id.unwrap().as_bytes()[0])
@@ -46,7 +48,7 @@ fn discards(cell: &Cell, host: u8) -> Option<u8> {
     (order.want == Want::Discard).then(|| order.datastore.as_bytes()[0])
 }
 
-/// The volume's job is done; answers what it was.
+/// Completes the job of volume 1 and returns the work that the job described.
 fn end_job(cell: &mut Cell, snapshots: Option<Vec<VolumeSnapshot>>) -> VolumeWork {
     let job = cell.fleet.volume(volume_id(1)).unwrap().job.clone().unwrap();
     let report = JobReport { state: JobState::Done { note: String::new() }, snapshots };
@@ -84,7 +86,8 @@ fn disks_are_charged_at_both_ends_until_the_run_has_moved_and_the_old_ones_are_d
     let cleared = end_job(&mut cell, None);
     assert!(matches!(cleared, VolumeWork::Clear { datastore, .. } if datastore == store_id(101)));
     assert_eq!(charged(&cell), [Bytes::ZERO, all]);
-    // The order to delete the old delta would meet the new one.
+    // Migrating back is refused: the pending order to delete the old delta disk would delete the
+    // new copy.
     assert!(refusal(&mut cell, migrate(&[(1, 1)], Live)).contains("still being deleted"));
     cell.discarded(1, 1);
     cell.apply(migrate(&[(1, 1)], Live)).unwrap();

@@ -1,4 +1,4 @@
-//! Networks through commands and facts: subnets, addresses, ports, and who is told.
+//! Tests of networks in the fleet: subnets, addresses, published ports and events.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -49,7 +49,7 @@ fn drawn(n: u8, name: &str) -> NewNetwork {
     NewNetwork { name: name.to_owned(), subnet: None, ..new_network(n) }
 }
 
-/// Networks that came, went, were joined or left, as their owner was told.
+/// Returns the network name and action of each Docker network event after log index `after`.
 fn told(cell: &Cell, after: u64) -> Vec<(String, DockerAction)> {
     let all = cell.fleet.happenings_after(after).unwrap().map(|happening| &happening.told);
     let networks = all.filter_map(|told| match &told.subject {
@@ -72,7 +72,8 @@ fn subnets_are_drawn_as_docker_draws_them_and_never_overlap_in_one_endpoint() {
     cell.apply(remove_network(3)).unwrap();
     cell.create_network(drawn(6, "c")).unwrap();
     assert_eq!(subnet(&cell, network_id(6)), "172.18.0.0/16");
-    // Twelve more of them, and then the next pool begins.
+    // Twelve more networks exhaust the first address pool, and allocation continues in the next
+    // pool.
     for n in 7..=19 {
         cell.create_network(drawn(n, &format!("n{n}"))).unwrap();
     }
@@ -83,7 +84,7 @@ fn subnets_are_drawn_as_docker_draws_them_and_never_overlap_in_one_endpoint() {
     let refused = cell.create_network(NewNetwork { subnet: Some(wide), ..new_network(20) });
     let (subnet, network) = (wide.to_string(), "net-1".to_owned());
     assert_eq!(refused, Err(Rejection::SubnetTaken { subnet, network }));
-    // Another endpoint does not see them.
+    // Subnets and names of networks do not conflict across endpoints.
     let new = NewNetwork { id: network_id(20), ..new_network(1) };
     let body = CommandBody::CreateNetwork(Box::new(new));
     cell.apply_command(command(OTHER_ENDPOINT, body)).unwrap();
@@ -251,7 +252,7 @@ fn what_runs_comes_to_networks_and_leaves_them() {
     assert_eq!(cell.apply(start(1)), gone);
     cell.apply(disconnect(1, 1)).unwrap();
     cell.run(1, 1);
-    // One that has the way out alone stays as it is.
+    // A container VM with outbound-only networking cannot be connected to a network.
     cell.create(2, 100, demand());
     assert!(matches!(cell.apply(connect(2, nic(2))), Err(Rejection::Invalid { .. })));
 }
@@ -269,7 +270,7 @@ fn a_port_is_that_of_the_first_who_starts() {
     assert_eq!(refused, Err(Rejection::PortTaken { port, holder }));
     cell.run(3, 1);
     assert_eq!(taken(&cell, 3), [81, 82]);
-    // A restart by its client keeps it.
+    // The container keeps its port during a client-requested restart.
     cell.apply(CommandBody::RestartContainer { id: vm_id(1), order: None }).unwrap();
     cell.exited(1, 1, epoch, 0);
     assert_eq!(cell.state_name(1), "waiting");
@@ -337,7 +338,7 @@ fn others_find_it_by_its_names_where_it_runs() {
     assert_eq!(neighbour(&cell), (format!("vm-1 web {id}"), switch(2)));
     cell.apply(CommandBody::RenameContainer { id: vm_id(1), name: "New".to_owned() }).unwrap();
     assert_eq!(neighbour(&cell), (format!("new web vm-1 {id}"), switch(2)));
-    // Its host's switch was made anew, with another key.
+    // The host registers a recreated switch, which has a different key.
     cell.host(2, switched(7, facts(2, "main", &[100])));
     assert_eq!(neighbour(&cell).1, switch(7));
     let published = cell.fleet.network_locations().published;
@@ -403,7 +404,8 @@ fn a_snapshot_has_networks_and_what_is_on_them() {
     decoded.check_invariants().unwrap();
     assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
     assert_eq!(decoded.network(network_id(1)), cell.fleet.network(network_id(1)));
-    // What it draws next does not hang on what it remembers of the last time.
+    // The decoded fleet must allocate the same next address, although it has no memory of the last
+    // allocation.
     let body = new_container(2, attached(vec![nic(1)], Vec::new()));
     let (index, time) = (cell.index + 1, Timestamp(cell.time + 1));
     decoded.apply(index, time, command(ENDPOINT, body.clone())).unwrap();
@@ -411,7 +413,7 @@ fn a_snapshot_has_networks_and_what_is_on_them() {
     assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
 }
 
-/// Each is drawn without a look at those before it, or this would take minutes.
+/// Address allocation must not scan the earlier allocations, or this test would take minutes.
 #[test]
 fn a_network_holds_twenty_thousand() {
     let mut cell = Cell::with_networks(1);

@@ -1,4 +1,4 @@
-//! Clusters, endpoints, hosts, datastores, images.
+//! Tests of clusters, endpoints, hosts, datastores and images.
 
 use super::super::Prefixed;
 use super::super::testing::*;
@@ -200,7 +200,7 @@ fn an_image_that_is_used_goes_by_force_alone_and_its_record_with_the_last_user()
     assert!(matches!(cell.fleet.image_by_prefix(ENDPOINT, "01"), Prefixed::None));
     let another = cell.apply(new_container(2, spec(demand())));
     assert_eq!(another, Err(Rejection::NoSuchImage(IMAGE)));
-    // What there is of it can still be started.
+    // The image's record and disk remain, so that its existing containers can still start.
     assert!(cell.fleet.image(ENDPOINT, IMAGE).is_some());
     assert!(cell.fleet.needed_images(store_id(100)).contains(&IMAGE));
     cell.exited(1, 1, epoch, 0);

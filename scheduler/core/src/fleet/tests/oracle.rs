@@ -1,5 +1,5 @@
-//! What one step may do to a fleet, told in the plainest way: no sum is raised above its limit, no
-//! newly placed one stands against a required rule, what differs is what `diff` says.
+//! Naive reference checks for one step of the fleet: no charge rises above its limit, no new
+//! placement violates a required rule, and `diff` reports the actual changes.
 
 use super::super::Fleet;
 use super::super::admit::AdmissionRequest;
@@ -11,14 +11,14 @@ use berth_model::{
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One that takes room, as a rule sees it.
+/// A container VM or reservation, with the properties that rules evaluate.
 struct One<'a> {
     owner: EndpointId,
     labels: &'a BTreeMap<String, String>,
     demand: &'a Demand,
     host: Option<HostId>,
     stores: BTreeSet<DatastoreId>,
-    /// It has come in this step: to its host, to its datastores.
+    /// Whether this step placed the occupant (on its host, on its datastores).
     fresh: (bool, bool),
 }
 
@@ -57,7 +57,7 @@ fn limits(before: &Fleet, after: &Fleet) -> Outcome {
     }
     for store in after.datastores() {
         let was = before.datastore(store.id).map_or(Bytes::ZERO, |store| store.charged);
-        // Snapshots are taken of what lies there, also in maintenance.
+        // A datastore in maintenance still allows snapshots of the volumes that it stores.
         let limit = match store.maintenance {
             true => after.limit_by_policy(store),
             false => after.limit_of_datastore(store),
@@ -88,7 +88,7 @@ fn quotas(before: &Fleet, after: &Fleet) -> Outcome {
     Ok(())
 }
 
-/// What `diff` names is what a plain comparison finds.
+/// Checks the result of `diff` against a direct comparison of the two fleets.
 fn difference(before: &Fleet, after: &Fleet) -> Outcome {
     let diff = after.diff(before);
     let hosts: BTreeSet<HostId> = before.hosts().chain(after.hosts()).map(|host| host.id).collect();
@@ -120,7 +120,7 @@ fn difference(before: &Fleet, after: &Fleet) -> Outcome {
     Ok(())
 }
 
-/// Rules are found as if each were asked.
+/// Checks the indexed rule lookup against a linear scan of all rules.
 fn matching(fleet: &Fleet) -> Outcome {
     for vm in fleet.containers() {
         let found = fleet.matched(vm.endpoint(), vm.labels());
@@ -139,15 +139,15 @@ fn matching(fleet: &Fleet) -> Outcome {
     Ok(())
 }
 
-/// After a step that placed: no fresh one stands against a required rule, told by comparing each
-/// with each. `alone` says that nothing else came or went with it.
+/// Checks by pairwise comparison that no placement made in this step violates a required rule.
+/// `alone` means that the step placed or ended nothing else.
 pub(super) fn check_rules(before: &Fleet, after: &Fleet, alone: bool) -> Outcome {
     prop_assert_eq!(rule_against(before, after, after, alone), None);
     Ok(())
 }
 
-/// The first required rule of `judge` that something stands against which came from `before` to
-/// `after`. The three hold the same hosts.
+/// Describes the first required rule of `judge` that is violated by a placement made between
+/// `before` and `after`. All three fleets must have the same hosts.
 pub(super) fn rule_against(
     before: &Fleet,
     after: &Fleet,

@@ -1,5 +1,5 @@
-//! Made-up bytes against commands and snapshots, checksums made anew. What can be read as a command
-//! must be answered by `apply`, and leave the fleet whole.
+//! Fuzz tests of command and snapshot decoding. Each input is sealed with a valid checksum. `apply`
+//! must handle every decodable command without a panic and preserve the fleet's invariants.
 
 use super::super::Fleet;
 use super::super::format::{FormatError, decode_command, encode_command};
@@ -12,13 +12,13 @@ use berth_model::{Epoch, RuleKind, Scope, Timestamp};
 use berth_wire::codec::{self, CodecError};
 use berth_wire::envelope::{self, Format};
 
-/// `payload` in the envelope that `sealed` has.
+/// Seals `payload` in an envelope with the same format and version as `sealed`.
 fn seal_as(sealed: &[u8], payload: &[u8]) -> Vec<u8> {
     let number = |at: usize| u16::from_le_bytes([sealed[at], sealed[at + 1]]);
     envelope::seal(Format(number(0)), number(2), payload)
 }
 
-/// Something of most kinds.
+/// Returns a cell with objects of most kinds.
 fn cell() -> Cell {
     let mut cell = Cell::shared(2);
     cell.create(1, 100, demand());
@@ -57,7 +57,7 @@ fn commands() {
         let command = decode_command(&seal_as(&sealed[0], input))?;
         let shown = format!("{command:?}");
         let mut fleet = cell.fleet.clone();
-        // An answer, whatever it is.
+        // Either result is acceptable, as long as `apply` does not panic.
         let _ = fleet.apply(cell.index + 1, Timestamp(cell.time + 1), command);
         if let Err(broken) = fleet.check_invariants() {
             panic!("{broken} after {shown}");
@@ -73,7 +73,7 @@ fn snapshots() {
     fuzz.run(|input| Fleet::decode(&seal_as(&sealed, input)));
 }
 
-/// A node's certificate says which host it is, and nothing of what it tells.
+/// A node's certificate proves only the host's identity. The content of its messages is untrusted.
 #[test]
 fn what_a_node_says() {
     let cell = cell();
@@ -110,7 +110,7 @@ fn what_a_node_says() {
             | FromNode::Usage(_) => return Ok(()),
         };
         let mut fleet = cell.fleet.clone();
-        // An answer, whatever it is.
+        // Either result is acceptable, as long as `apply` does not panic.
         let _ = fleet.apply(cell.index + 1, Timestamp(cell.time + 1), command(ENDPOINT, body));
         if let Err(broken) = fleet.check_invariants() {
             panic!("{broken} after {shown}");

@@ -1,4 +1,4 @@
-//! Apply has the last word on what was planned.
+//! Tests that `apply` validates each planned placement against the current state.
 
 use super::super::testing::*;
 use berth_model::change::Change;

@@ -1,4 +1,4 @@
-//! Policies, quotas and endpoints: what they allow, and what they keep.
+//! Tests of the limits set by cluster policies, quotas and endpoint settings.
 
 use super::super::admit::AdmissionRequest;
 use super::super::testing::*;
@@ -82,7 +82,7 @@ fn a_percentage_of_the_cluster_is_kept() {
     let refused = cell.reserve(5, placement_spec(""), on(1)).unwrap_err();
     let Rejection::HostRefuses { refusal, .. } = refused else { panic!("{refused:?}") };
     assert_eq!(refusal.to_string(), "50.0 % of the cluster's cpu is kept for the loss of a host");
-    // A host in maintenance counts for nothing.
+    // A host in maintenance is excluded from the cluster's capacity.
     cell.apply(CommandBody::SetMaintenance { host: host_id(2), maintenance: true }).unwrap();
     assert_eq!(cell.fleet.load_of_cluster(CLUSTER).hosts, 1);
 }
@@ -229,7 +229,7 @@ fn gib(name: &str, size: u64) -> DiskDemand {
 fn disks_of_many_sizes_go_where_they_fit() {
     let mut cell = Cell::shared(0);
     cell.host(1, facts(1, "main", &[100, 101, 102]));
-    // Each datastore is filled by one pair and by no other.
+    // The disks fit only as three specific pairs, each of which fills a datastore exactly.
     let disks = [("a", 60), ("b", 40), ("c", 70), ("d", 30), ("e", 55), ("f", 45)];
     let disks = disks.map(|(name, size)| gib(name, size)).to_vec();
     let demand = Demand { disk: Bytes::ZERO, disks, ..demand() };
@@ -280,7 +280,7 @@ fn numa_nodes_are_taken_where_they_fit_tightest() {
     ));
 }
 
-/// Whether some way to lay the disks out fits: every way is tried.
+/// Returns whether the disks fit on the datastores, by brute-force search.
 fn fits_somehow(free: &mut [u64], disks: &[u64]) -> bool {
     let Some((size, rest)) = disks.split_first() else { return true };
     (0..free.len()).any(|store| {

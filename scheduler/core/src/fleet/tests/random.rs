@@ -1,5 +1,6 @@
-//! Random commands, sensible and not: apply never panics, every invariant holds after each, two
-//! fleets fed alike are alike, a rejection changes nothing, and a snapshot gives back the fleet.
+//! Property test with random valid and invalid commands. `apply` never panics, the invariants hold
+//! after each command, identical logs produce identical fleets, a rejection changes nothing, and a
+//! snapshot round-trips.
 
 pub mod drawing;
 
@@ -13,7 +14,8 @@ use berth_model::{ContainerId, EndpointId, FeatureLevel, Timestamp};
 use drawing::{aimed, numbered, step};
 use proptest::prelude::*;
 
-/// How many things a command places or ends; `None` for one that places nothing.
+/// Returns the number of items that a command places or preempts, or `None` if it is not a
+/// placement command.
 fn placed_items(body: &CommandBody) -> Option<usize> {
     if let CommandBody::Place { items, .. } = body {
         return Some(items.len());
@@ -22,7 +24,8 @@ fn placed_items(body: &CommandBody) -> Option<usize> {
     Some(reserve.items.iter().map(|item| 1 + item.victims.len()).sum())
 }
 
-/// The encoded fleet without what goes on by itself: index, time, and what expires.
+/// Encodes the fleet after advancing its index and time, which also runs expiry. A rejected command
+/// must produce exactly this state.
 fn essence(fleet: &Fleet, index: u64, time: Timestamp) -> Vec<u8> {
     let mut fleet = fleet.clone();
     fleet.advance(index, time);
@@ -75,8 +78,8 @@ proptest! {
     }
 }
 
-/// A first-fit plan made on a fleet is taken whole by that fleet, raises no charge above the limit,
-/// and what still waits then fits nowhere.
+/// Builds and applies a first-fit plan. Checks that the fleet accepts every item, that no charge
+/// exceeds its limit, and that the VMs left waiting fit nowhere.
 fn plan_and_apply(
     one: &mut Fleet,
     two: &mut Fleet,
@@ -107,7 +110,7 @@ fn first_fit(fleet: &Fleet, id: ContainerId) -> Option<Decision> {
     let vm = fleet.container(id)?;
     let matched = fleet.matched(vm.endpoint(), vm.labels());
     let image = fleet.image_datastores(vm);
-    // What a reservation holds for it is free for it.
+    // The capacity of the VM's own reservation is available to the VM.
     let mut without = fleet.clone();
     if let Some(held) = vm.reservation {
         without.end_reservation(
@@ -130,7 +133,7 @@ fn first_fit(fleet: &Fleet, id: ContainerId) -> Option<Decision> {
     Some(Decision::Host { host: host.id, epoch: vm.epoch.next() })
 }
 
-/// Both fleets take every item and stay equal.
+/// Applies the plan to both fleets and checks that they accept every item and return equal results.
 fn apply_plan(
     one: &mut Fleet,
     two: &mut Fleet,

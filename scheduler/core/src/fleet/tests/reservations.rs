@@ -1,4 +1,4 @@
-//! Places that are held, and what container VMs and others make of them.
+//! Tests of reservations: capacity, expiry, gangs, preemption and use by container VMs.
 
 use super::super::keys;
 use super::super::testing::*;
@@ -23,7 +23,7 @@ fn sized(cpus: u64) -> PlacementSpec {
     wish
 }
 
-/// Preempts in `main`.
+/// Returns a cell with preemption enabled in the cluster `main`.
 fn preempting(hosts: u8) -> Cell {
     let mut cell = Cell::shared(hosts);
     let mut policy = cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
@@ -70,7 +70,7 @@ fn the_same_reservation_twice_is_one_whatever_place_is_offered() {
     assert_eq!(anothers, [Err(Rejection::NoSuchEndpoint)]);
 }
 
-/// Its client never heard the first answer.
+/// Simulates a client that retries because the first response was lost.
 #[test]
 fn a_repeated_request_does_not_hold_again_what_was_let_go_of() {
     let mut cell = Cell::shared(1);
@@ -88,7 +88,7 @@ fn a_repeated_request_does_not_hold_again_what_was_let_go_of() {
     assert_eq!(cell.reserve(1, sized(1), on(1)), Ok(reservation_id(1)), "it is forgotten by then");
 }
 
-/// Replicas of the first release look at no keys here.
+/// Replicas of the first release do not check idempotency keys when they apply a reservation.
 #[test]
 fn where_nothing_that_ended_is_remembered_a_used_key_stops_no_reservation() {
     let mut cell = Cell::shared(1);
@@ -96,7 +96,8 @@ fn where_nothing_that_ended_is_remembered_a_used_key_stops_no_reservation() {
     assert_eq!(cell.reserve(1, sized(1), on(1)), Ok(reservation_id(1)));
 }
 
-/// Its client waits: what was held goes, and there is room for the rest.
+/// A client is still waiting for the rest of its request when an earlier reservation of the request
+/// ends and frees capacity.
 #[test]
 fn a_request_goes_on_when_something_of_it_has_ended_but_does_not_begin_again() {
     let mut cell = Cell::shared(1);
@@ -149,7 +150,7 @@ fn a_gang_is_held_whole_or_not_at_all() {
     assert_eq!((placed(&cell, 1), cell.fleet.reservations().len()), (0, 0));
     let held = cell.reserve_all(vec![sized(2)], items([1, 1, 2]), gang);
     assert!(held.iter().all(Result::is_ok), "{held:?}");
-    // Without a gang, each on its own.
+    // Without a gang, each item is decided independently.
     let mut alone = Cell::shared(1);
     let some = alone.reserve_all(vec![sized(2)], items([1, 1, 1]), None);
     assert_eq!(some.iter().filter(|item| item.is_ok()).count(), 2);
@@ -214,7 +215,7 @@ fn a_more_important_one_displaces_reservations_only_where_the_policy_says_so() {
         let held = cell.reserve_all(vec![urgent], vec![item.clone()], None).remove(0);
         assert_eq!(held.is_ok(), may);
         assert_eq!(cell.fleet.reservation(reservation_id(1)).is_none(), may);
-        // Nobody displaces an equal.
+        // Preemption requires a strictly higher priority.
         let item = ReserveItem { id: reservation_id(3), ..item };
         let equal = cell.reserve_all(vec![sized(1)], vec![item], None).remove(0);
         assert!(matches!(equal, Err(Rejection::NotDisplaceable(_))));
@@ -251,7 +252,7 @@ fn a_container_vm_made_on_a_reservation_takes_its_room_over() {
     cell.place(1, Decision::Datastore(store_id(100))).unwrap();
     assert_eq!(cell.fleet.datastore(store_id(100)).unwrap().charged, Bytes::gib(10));
     cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
-    // The host is full but for what is held.
+    // Fill the host, so that only the reserved capacity remains.
     for n in 2..=4 {
         cell.reserve(n, sized(1), on(2)).unwrap();
     }
@@ -274,7 +275,7 @@ fn a_refused_step_leaves_the_reservation_as_it_was() {
         Err(Rejection::HostRefuses { refusal: PlacementRefusal::OtherHost, .. })
     ));
     assert!(cell.fleet.reservation(reservation_id(1)).is_some());
-    // Removed before it ran, it gives back the whole.
+    // Removing the container before its first run releases the whole reservation.
     cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
     assert!(cell.fleet.reservation(reservation_id(1)).is_none());
     assert_eq!(cell.fleet.usage(ENDPOINT), Default::default());

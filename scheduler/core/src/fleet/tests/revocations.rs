@@ -1,4 +1,5 @@
-//! Revoked certificates: whose commands count, whom it may not hit, and when it is forgotten.
+//! Tests of certificate revocation: rejected commands, protection of replicas, and expiry of
+//! revocations.
 
 use super::super::testing::*;
 use super::super::{Fleet, ReplicaInfo};
@@ -71,7 +72,8 @@ fn no_replica_is_cut_off_by_a_slip() {
     let refused = cell.apply(revoke("scheduler", "2"));
     assert_eq!(refused, Err(Rejection::ReplicaShows { replica: 2 }));
     assert!(cell.fleet.revocations().is_empty());
-    // Once it shows another, that one alone is kept. Who is not in the group needs none.
+    // After the replica presents a new certificate, only the new one is protected. A scheduler
+    // outside the Raft group has no protection.
     let ReplicaInfo { newest, nodes, certified_at: old } = cell.fleet.spoken_by(2).unwrap();
     let certified_at = Timestamp(cell.time);
     cell.apply(CommandBody::ReplicaSpeaks { replica: 2, newest, nodes, certified_at }).unwrap();
@@ -90,7 +92,8 @@ fn a_newer_one_can_be_kept_and_what_was_revoked_stays_so() {
     assert!(cell.fleet.revokes(&alice(700)) && !cell.fleet.revokes(&alice(701)));
     let again = cell.apply(revoke_until("client", "alice", 500));
     assert_eq!(again, Ok(Change::CertificatesRevoked { at: Timestamp(700) }));
-    // Nobody can say what will be issued.
+    // A cutoff in the future is clamped to the current time, so certificates issued later stay
+    // valid.
     cell.apply(revoke_until("client", "alice", u64::MAX)).unwrap();
     assert!(cell.fleet.revokes(&alice(cell.time)) && !cell.fleet.revokes(&alice(cell.time + 1)));
 }

@@ -1,4 +1,4 @@
-//! Rules, each kind on a small cell.
+//! Tests of each kind of placement rule on a small cell.
 
 use super::super::testing::*;
 use berth_model::command::{CommandBody, Decision};
@@ -32,7 +32,7 @@ fn rack() -> Scope {
     Scope::Domain("rack".to_owned())
 }
 
-/// Which of the four hosts take one more with these labels.
+/// Returns the hosts, out of 1 to 4, that would accept another reservation with these labels.
 fn taken_by(cell: &Cell, labels: &str) -> Vec<u8> {
     let wish = placement_spec(labels);
     (1..=4).filter(|n| trial(cell, &wish, on(*n)).is_ok()).collect()
@@ -109,7 +109,7 @@ fn a_spread_levels_the_buckets_that_could_take_one() {
     assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3, 4]);
     cell.reserve(3, placement_spec("app=web"), on(1)).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
-    // A rack without an open host could take none.
+    // A rack whose hosts are all in maintenance is excluded from the skew.
     for n in [3, 4] {
         let host = host_id(n);
         cell.apply(CommandBody::SetMaintenance { host, maintenance: true }).unwrap();
@@ -117,7 +117,7 @@ fn a_spread_levels_the_buckets_that_could_take_one() {
     assert_eq!(taken_by(&cell, "app=web"), [1, 2]);
     cell.apply(CommandBody::SetMaintenance { host: host_id(4), maintenance: false }).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [4]);
-    // Nor one that the request does not want.
+    // A rack that the request's host pin rules out is also excluded.
     let pinned = Demand { host: Some(host_id(1)), ..placement_spec("").demand };
     let pinned = PlacementSpec { demand: pinned, labels: labels("app=web") };
     assert_eq!(trial(&cell, &pinned, on(1)), Ok(()));
@@ -193,7 +193,7 @@ fn disks_are_kept_apart_and_on_the_datastores_that_a_rule_names() {
     let within = DatastoreSelector { ids: BTreeSet::from([store_id(101)]), ..Default::default() };
     cell.apply(rule(2, "app=web", RuleKind::Datastores { within, not: true })).unwrap();
     assert!(trial(&cell, &wish, disk(101).1).is_err());
-    // A stopped container VM has its disk there all the same.
+    // The delta disk of a stopped container VM still counts against the rule.
     cell.apply(CommandBody::RemoveRule { id: RuleId::from_bytes([2; 16]) }).unwrap();
     cell.apply(CommandBody::Release { ids: vec![reservation_id(1)] }).unwrap();
     let mut spec = spec(demand());
@@ -211,7 +211,7 @@ fn a_rule_that_comes_later_counts_what_is_there_and_reports_it() {
     cell.apply(rule(1, "app=web", RuleKind::AtMost { scope: rack(), count: 2 })).unwrap();
     assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
     assert_eq!(broken(&cell), [3]);
-    // A host that moves takes its counts along.
+    // When a host changes racks, its placements count in the new rack.
     cell.host(2, racked(2, "b"));
     assert_eq!(broken(&cell), [0_usize; 0]);
     assert_eq!(taken_by(&cell, "app=web"), [2, 3, 4]);
@@ -265,7 +265,8 @@ fn a_rule_says_what_is_wrong_with_it() {
     }
 }
 
-/// Spreading a database means spreading its data.
+/// A datastore rule must count volumes: spreading a database is useless unless its data is spread
+/// too.
 #[test]
 fn volumes_count_on_their_datastores_and_never_against_their_own_container() {
     let mut cell = Cell::with_volumes(3);

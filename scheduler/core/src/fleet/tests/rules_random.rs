@@ -1,5 +1,5 @@
-//! Random rules over placements that have room everywhere: what apply takes and refuses is what
-//! comparing each with each says.
+//! Property test of random rules on hosts with ample capacity. `apply` must accept and refuse the
+//! same placements as the pairwise oracle.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -15,7 +15,8 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Five hosts in two racks and two clusters, the last in no rack; three datastores.
+/// Returns a cell with five hosts in two clusters, and three datastores. Hosts 1 to 4 are in two
+/// racks, and host 5 has no rack.
 fn roomy() -> Cell {
     let mut cell = Cell::new();
     for n in 1..=5_u8 {
@@ -129,7 +130,7 @@ proptest! {
             let spec = RuleSpec { strength: Strength::Required, ..spec };
             let id = RuleId::from_bytes([n; 16]);
             let new = NewRule { id, name: format!("rule-{n}"), spec, labels: BTreeMap::new() };
-            // Some cannot stand; the others do.
+            // Some random rules are invalid. Ignore their rejection.
             cell.apply(CommandBody::CreateRule(Box::new(new))).ok();
         }
         for (n, step) in steps.into_iter().enumerate() {

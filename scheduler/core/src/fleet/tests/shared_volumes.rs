@@ -1,4 +1,5 @@
-//! Shared volumes: who opens the disk, who is on the storage network, and when the file server exists.
+//! Tests of shared volumes: disk ownership, storage network membership and the file server's
+//! lifecycle.
 
 use super::super::format::{decode_command, encode_command};
 use super::super::testing::*;
@@ -17,7 +18,8 @@ use berth_model::{
 pub(super) const RECONCILE: CommandBody =
     CommandBody::ReconcileFileServer { volume: berth_model::VolumeId::from_bytes([1; 16]) };
 
-/// Two hosts, and the volumes 1 (shared) and 2 on the local datastore of host 1.
+/// Returns a cell with two hosts. Volume 1 (shared) and volume 2 are on the local datastore of
+/// host 1.
 fn cell() -> Cell {
     let mut cell = Cell::with_volumes(2);
     cell.raise_level(FeatureLevel::SHARED_VOLUMES);

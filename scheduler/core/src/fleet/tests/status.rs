@@ -1,4 +1,5 @@
-//! What the fleet reports: downtime, evidence, events, and the reasons of refusals.
+//! Tests of the status that the fleet reports: downtime, incident evidence, events and refusal
+//! reasons.
 
 use super::super::testing::*;
 use super::super::{Downtime, Fleet};
@@ -100,7 +101,7 @@ fn a_closed_incident_keeps_the_evidence_of_its_diagnosis() {
     cell.run_labelled(1, 1, 100, "");
     let incident = cell.lose(1);
     let found_at = cell.fleet.incident(incident).unwrap().found_at;
-    // The keeper of a host that boots renews the lease before the node connects.
+    // While a host boots, its keeper renews the lease before its node connects.
     let lease = LeaseStatus::Renewed(HostConnectivity::AgentDown);
     let evidence = vec![Evidence { witness: host_id(99), datastore: store_id(100), lease }];
     cell.time += 60_000;

@@ -1,5 +1,5 @@
-//! What hosts tell of themselves, and what of it containers and other hosts cannot have. Numbers of
-//! networks, too.
+//! Tests of conflicts with the ports, addresses and switch keys that hosts report, and of network
+//! numbers and subnets.
 
 use super::super::testing::*;
 use super::networks::{start, taken};
@@ -10,7 +10,7 @@ use berth_model::report::Fact;
 use berth_model::{FoundVm, HostFacts, NetworkId, PublishedPort, Rejection, Subnet6, Timestamp};
 use std::net::Ipv4Addr;
 
-/// Of a host that needs these ports.
+/// Returns the facts of host `n`, which reserves `ports` for its own use.
 fn needing(n: u8, ports: &str) -> HostFacts {
     let mut facts = switched(n, facts(n, "main", &[100]));
     facts.labels.insert(OWN_PORTS_LABEL.to_owned(), ports.to_owned());
@@ -31,7 +31,7 @@ fn a_port_that_a_host_needs_is_no_containers() {
     let epoch = cell.run(2, 1);
     cell.run(3, 1);
     assert_eq!((taken(&cell, 2), taken(&cell, 3)), (vec![32_769], vec![32_770]));
-    // What becomes free is drawn next.
+    // A freed port is the next to be allocated.
     cell.exited(2, 1, epoch, 0);
     cell.run(4, 1);
     assert_eq!(taken(&cell, 4), [32_769]);
@@ -74,7 +74,7 @@ fn two_hosts_do_not_come_with_one_switch_key() {
     cell.apply(seen(3, 1)).unwrap();
 }
 
-/// Made by the same command of two logs, as after a restore.
+/// Two diverged logs create different networks at the same index, as can happen after a restore.
 #[test]
 fn a_network_that_comes_back_has_a_number_of_its_own() {
     let mut cell = Cell::with_networks(1);
@@ -113,7 +113,7 @@ fn ipv6_subnets_of_one_endpoint_do_not_overlap_either() {
     assert_eq!(refused, Err(Rejection::SubnetTaken { subnet, network }));
 }
 
-/// Each is made with a look at the endpoint's own alone.
+/// Creating a network must examine only the networks of the same endpoint.
 #[test]
 fn an_endpoint_has_two_thousand_networks() {
     let Cell { mut fleet, index, time, .. } = Cell::with_networks(1);

@@ -1,5 +1,5 @@
-//! A file server starts before its clients and stops after them, a lease protects it, and a run that
-//! ends without a flush is reported.
+//! Tests of system VMs. A file server starts before its clients and stops after them, a lease keeps
+//! it running, and a run that ends without a flush is reported.
 
 use super::super::format::{decode_command, encode_command};
 use super::super::testing::*;
@@ -20,7 +20,8 @@ use berth_model::{
 };
 use std::sync::Arc;
 
-/// Two hosts. Volume 1 is shared and volume 2 is not; all are on the datastore that both mount.
+/// Returns a cell with two hosts. Volume 1 is shared and volume 2 is not. Both are on the datastore
+/// that both hosts mount.
 fn cell() -> Cell {
     let mut cell = Cell::with_volumes(2);
     cell.raise_level(FeatureLevel::NEWEST);
@@ -35,7 +36,8 @@ fn cell() -> Cell {
     cell
 }
 
-/// Container 1 runs on `host`, and its file server on host 1.
+/// Returns a cell in which container 1 runs on `host` and its file server on host 1, with the
+/// container's epoch and the file server's ID.
 fn with_client(host: u8) -> (Cell, Epoch, ContainerId) {
     let mut cell = cell();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
@@ -67,7 +69,7 @@ fn losses(cell: &Cell) -> usize {
     events.filter(|event| event.what == FleetEventKind::WritesMayBeLost).count()
 }
 
-/// Applies plans until there is none, and returns their decisions in order.
+/// Plans and applies placements until the planner returns nothing. Returns the decisions in order.
 fn settle(cell: &mut Cell) -> Vec<PlaceItem> {
     let mut decided = Vec::new();
     loop {

@@ -1,4 +1,4 @@
-//! Endpoint policies: port ranges, image and network quotas, and tokens per endpoint.
+//! Tests of endpoint policies: port ranges, image and network quotas, and tokens per endpoint.
 
 mod events;
 mod removal;
@@ -30,13 +30,14 @@ fn apply_as(cell: &mut Cell, endpoint: EndpointId, body: CommandBody) -> Answer 
     cell.apply_command(command(endpoint, body))
 }
 
-/// Skips the invariant check, which is too slow for thousands of commands.
+/// Applies a command without the invariant check, which is too slow for thousands of commands.
 fn apply_unchecked(cell: &mut Cell, body: CommandBody) {
     cell.index += 1;
     cell.fleet.apply(cell.index, Timestamp(cell.time), command(ENDPOINT, body)).unwrap();
 }
 
-/// One host. Both endpoints have the image. `ENDPOINT` has network 1, and the other has network 2.
+/// Returns a cell with one host and two endpoints that both have the image. `ENDPOINT` has network
+/// 1, and `OTHER_ENDPOINT` has network 2.
 fn two_tenants(level: FeatureLevel) -> Cell {
     let mut cell = Cell::new();
     cell.raise_level(level);
@@ -54,7 +55,8 @@ fn ranges(texts: &[&str]) -> EndpointPolicy {
     EndpointPolicy { ports, ..EndpointPolicy::default() }
 }
 
-/// Starts a new container that publishes one port of `among`. Returns the port or the error text.
+/// Starts a new container that publishes one host port from the range `among`. Returns the port or
+/// the error text.
 fn publish(cell: &mut Cell, owner: EndpointId, n: u8, among: (u16, u16)) -> Result<u16, String> {
     let network = if owner == ENDPOINT { 1 } else { 2 };
     let spec = attached(vec![nic(network)], vec![port(among.0, among.1)]);

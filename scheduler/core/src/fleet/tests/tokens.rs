@@ -1,4 +1,4 @@
-//! Tokens: who is let in, for how long, and what they may still change.
+//! Tests of tokens: authentication, expiry, revocation and use counts.
 
 use super::super::testing::*;
 use berth_model::auth::token::{Digest, Joiner};
@@ -13,7 +13,7 @@ pub(super) fn token_id(n: u8) -> TokenId {
     TokenId::from_bytes([n; 16])
 }
 
-/// Of the whole cell, without an end.
+/// Returns a cell-wide token that never expires.
 pub(super) fn new_token(n: u8, grant: Grant) -> NewToken {
     NewToken {
         id: token_id(n),

@@ -1,4 +1,5 @@
-//! Jobs of volumes through commands: what is refused, what follows each end, and what is charged meanwhile.
+//! Tests of volume jobs: refusals, the effect of each outcome, and the space charged while a job
+//! runs.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -51,7 +52,8 @@ fn state(cell: &Cell) -> JobState {
     volume(cell).job.as_ref().unwrap().state.clone()
 }
 
-/// Tells of the present job of volume 1; its disk has these snapshots.
+/// Applies a report for the current job of volume 1. `snapshots` lists the snapshots in the
+/// volume's disk.
 fn tell(cell: &mut Cell, state: JobState, snapshots: &[&str]) -> Answer {
     let told = report(cell, state, snapshots);
     cell.apply(told)
@@ -67,13 +69,14 @@ fn report(cell: &Cell, state: JobState, snapshots: &[&str]) -> CommandBody {
     CommandBody::TellVolumeJob { id: volume_id(1), since, report }
 }
 
-/// On datastore 100, by the endpoint, and in the volume's store.
+/// Returns the disk space charged to datastore 100, to the endpoint, and to the default volume
+/// store.
 fn charged(cell: &Cell) -> [Bytes; 3] {
     let store = cell.fleet.volume_store_usage(ENDPOINT, DEFAULT_STORE);
     [cell.fleet.datastore(store_id(100)).unwrap().charged, cell.fleet.usage(ENDPOINT).disk, store]
 }
 
-/// With volume 1 of 10 GiB, which is on datastore 100.
+/// Returns a cell with the 10 GiB volume 1 on datastore 100.
 fn cell(hosts: u8) -> Cell {
     let mut cell = Cell::with_volumes(hosts);
     cell.create_volume(new_volume(1, 100)).unwrap();
@@ -102,7 +105,7 @@ fn a_snapshot_is_charged_from_its_beginning_until_the_disk_has_it_no_more() {
     assert_eq!(charged(&cell), [Bytes::gib(20); 3]);
     assert_eq!(cell.fleet.volumes_at_work().count(), 0);
 
-    // It grows with what it has.
+    // A resize raises the charge of the snapshot as well.
     cell.apply(CommandBody::ResizeVolume { id: volume_id(1), size: Bytes::gib(11) }).unwrap();
     assert_eq!(charged(&cell), [Bytes::gib(22); 3]);
     cell.apply(start(1, VolumeWork::DropSnapshot { name: "a".to_owned() })).unwrap();
@@ -170,7 +173,7 @@ fn a_snapshot_needs_room_and_no_end_to_maintenance() {
         let (label, store) = (DEFAULT_STORE.to_owned(), Some(Box::new(store)));
         CommandBody::SetVolumeStore { endpoint: ENDPOINT, label, store }
     };
-    // Below what is there: nothing new then.
+    // A quota below the current usage is accepted, but blocks new allocations.
     cell.apply_as_system(store(Some(Bytes::gib(15)))).unwrap();
     let (limit, used, needed) = (Bytes::gib(15).0, Bytes::gib(20).0, TEN.0);
     let over = Rejection::QuotaExceeded { what: QuotaKind::VolumeStore, limit, used, needed };
@@ -251,7 +254,7 @@ fn what_a_container_has_is_not_overwritten_and_what_is_overwritten_nobody_starts
         assert_eq!(cell.apply(body), busy("revert"));
     }
     tell(&mut cell, noted(""), &["a"]).unwrap();
-    // What only reads does not hinder a start.
+    // A job that does not overwrite the volume's data does not block a start.
     cell.apply(start(1, VolumeWork::DropSnapshot { name: "a".to_owned() })).unwrap();
     cell.run(1, 1);
 }
@@ -337,7 +340,7 @@ fn a_volume_that_moved_takes_its_containers_along() {
     let events = cell.fleet.happenings_after(before).unwrap().count();
     assert_eq!(events, 0, "the container is as it was");
 
-    // The chain goes on after a snapshot of the fleet.
+    // The move's clean-up job survives a snapshot round trip of the fleet.
     let mut cell = Cell { fleet: Fleet::decode(&cell.fleet.encode()).unwrap(), ..cell };
     tell(&mut cell, noted(""), &[]).unwrap();
     let job = volume(&cell).job.clone().unwrap();
@@ -363,7 +366,8 @@ fn what_a_move_left_is_told_with_its_end() {
 
     cell.apply(start(1, to(101))).unwrap();
     tell(&mut cell, noted(""), &[]).unwrap();
-    // Their endpoint, which may have meant the move, does not leave them there.
+    // Only an operator may cancel the clean-up of the old files. The endpoint's cancellation, which
+    // may have been meant for the move, is ignored.
     assert_eq!(tell(&mut cell, JobState::Cancelled, &[]), Ok(Change::Nothing));
     let cancel = report(&cell, JobState::Cancelled, &[]);
     cell.apply_as_system(cancel).unwrap();
@@ -392,11 +396,12 @@ fn a_removed_volume_is_there_until_its_job_has_ended() {
     let gone = || CommandBody::VolumeGone { id: volume_id(1) };
     assert_eq!(cell.apply(gone()), Ok(Change::Nothing));
     tell(&mut cell, failed("it was cancelled"), &[]).unwrap();
-    // It never ran, and may have left files.
+    // The volume was never used by a container, but the job may have left files to delete.
     cell.apply(gone()).unwrap();
     assert_eq!(cell.fleet.volumes().count(), 0);
 
-    // Where no host reaches the datastore any more, nobody ever tells of an end.
+    // If no host reaches the datastore, the job never ends. A second removal with `keep` drops the
+    // record.
     cell.create_volume(new_volume(1, 100)).unwrap();
     cell.apply(start(1, to(101))).unwrap();
     cell.apply(remove(false)).unwrap();
@@ -449,7 +454,7 @@ fn an_alarm_says_what_a_datastore_lacks() {
     assert_eq!(alarm(&cell).unwrap(), "10 GiB is allocated, above the limit of 5 GiB");
     seen(&mut cell, 100, 7);
     assert_eq!(alarm(&cell).unwrap(), "7 % of its space is free");
-    // Maintenance is no alarm.
+    // Maintenance does not raise an alarm.
     seen(&mut cell, 100, 90);
     let maintenance = true;
     let shut = CommandBody::SetDatastoreMaintenance { datastore: store_id(100), maintenance };

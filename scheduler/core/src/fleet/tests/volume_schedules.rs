@@ -1,4 +1,4 @@
-//! Schedules for volumes: who sets them, and what is refused.
+//! Tests of volume schedules: authorization and validation.
 
 use super::super::Fleet;
 use super::super::testing::*;

@@ -1,4 +1,4 @@
-//! Volumes through commands and facts: who has them, what they are charged, and when they go.
+//! Tests of volumes in the fleet: attachment, space accounting and removal.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -37,7 +37,7 @@ fn volume(cell: &Cell, n: u8) -> &Volume {
     cell.fleet.volume(volume_id(n)).unwrap()
 }
 
-/// On the shared datastore, and by the endpoint's quota.
+/// Returns the disk space charged to the shared datastore and to the endpoint's quota.
 fn charged(cell: &Cell) -> (Bytes, Bytes) {
     (cell.fleet.datastore(store_id(100)).unwrap().charged, cell.fleet.usage(ENDPOINT).disk)
 }
@@ -46,7 +46,7 @@ fn held(volume: &str, holder: &str) -> Rejection {
     Rejection::VolumeHeld { volume: volume.to_owned(), holder: holder.to_owned() }
 }
 
-/// Its run is over, and nothing is left of it.
+/// Ends the run of container `n`, removes the container, and reports its files as deleted.
 fn end(cell: &mut Cell, n: u8, epoch: Epoch) {
     cell.exited(n, 1, epoch, 0);
     cell.apply(CommandBody::RemoveContainer { id: vm_id(n), force: false }).unwrap();
@@ -71,7 +71,7 @@ fn a_volume_is_charged_from_its_creation_until_its_disk_is_gone() {
     assert_eq!(volume(&cell, 1).state, VolumeState::Removing);
     assert_eq!(cell.apply(remove(1, false)), Ok(Change::Nothing));
     assert_eq!((charged(&cell), cell.fleet.volumes_of(ENDPOINT).count()), ((TEN, TEN), 0));
-    // Its name is free.
+    // The name of a volume that is being removed can be reused.
     let namesake = NewVolume { name: "data-1".to_owned(), ..new_volume(2, 100) };
     cell.create_volume(namesake).unwrap();
     assert_eq!(cell.fleet.volume_named(ENDPOINT, "data-1").unwrap().id, volume_id(2));
@@ -103,7 +103,8 @@ fn what_no_start_asked_for_is_gone_at_once_and_so_is_the_record_of_a_disk_that_i
     }
     let left: Vec<_> = cell.fleet.volumes().map(|volume| (volume.id, volume.state)).collect();
     assert_eq!(left, [(volume_id(2), VolumeState::Removing)]);
-    // Its disk may be out of reach for good.
+    // Removal with `keep` drops the record without waiting, because the disk may be permanently
+    // unreachable.
     cell.apply(remove(2, true)).unwrap();
     assert_eq!(charged(&cell), (Bytes::ZERO, Bytes::ZERO));
 }
@@ -170,7 +171,7 @@ fn a_container_names_volumes_of_its_endpoint_and_asks_for_hosts_that_reach_them(
     let (name, datastore) = ("data-1".to_owned(), Some(store_id(101)));
     assert_eq!(demand.disks, [DiskDemand { name, datastore, ..DiskDemand::default() }]);
     assert_eq!(demand.host_labels, labels("berth.volumes=1"));
-    // Its limits can be changed all the same.
+    // The container's limits can still be updated although its demand includes volumes.
     let update = Box::new(ContainerUpdate { cpu: Some(MilliCpus(500)), ..Default::default() });
     cell.apply(CommandBody::UpdateContainer { id: vm_id(1), update }).unwrap();
 
@@ -386,7 +387,7 @@ fn stores_are_for_operators_to_set_and_go_with_their_endpoint() {
     let refused = cell.apply_as_system(set_store("b", Some(elsewhere)));
     assert_eq!(refused, Err(Rejection::NoSuchDatastore(store_id(9))));
 
-    // What lies in a store stays when its label goes.
+    // Removing a volume store leaves its existing volumes in place.
     cell.create_volume(new_volume(1, 100)).unwrap();
     cell.apply_as_system(set_store(DEFAULT_STORE, None)).unwrap();
     assert!(matches!(cell.create_volume(new_volume(2, 100)), Err(Rejection::Invalid { .. })));
@@ -430,7 +431,8 @@ fn a_datastore_in_maintenance_or_without_space_takes_nothing_new() {
     };
     cell.host(1, full(storing(1, &[100, 101])));
     assert_eq!(cell.create_volume(new_volume(3, 100)), refused);
-    // The first release went by sums alone, and its logs are read for good.
+    // The first release checked only allocated sums, not reported free space. Its logs must always
+    // replay with the same result.
     let mut cell = Cell::shared(1);
     cell.host(1, full(facts(1, "main", &[100])));
     cell.create(1, 100, demand());

@@ -1,4 +1,4 @@
-//! The fleet's part in pushed files: inspections of their volume, and the change from a copy to a
+//! Fleet state for pushed files: offline inspection of their volume, and conversion of a copy to a
 //! live mount. See [`berth_model::files`].
 
 use super::jobs::check_content;
@@ -15,12 +15,12 @@ use berth_model::{
 use std::sync::Arc;
 
 impl Fleet {
-    /// The volume of an endpoint's pushed files.
+    /// Returns the volume that stores the endpoint's pushed files.
     pub fn files_volume(&self, endpoint: EndpointId) -> Option<&Volume> {
         self.volume_named(endpoint, FILES_VOLUME).filter(|volume| volume.is_shared())
     }
 
-    /// The order for a VM on `host` that has nothing but the volume's disk.
+    /// Returns the run order for an inspection VM on `host` that attaches only the volume's disk.
     pub fn volume_inspection(&self, volume: &Volume, host: &Host) -> Option<RunOrder> {
         let spec = Arc::new(server_spec(volume, server_demand()));
         Some(RunOrder {
@@ -66,13 +66,16 @@ impl Fleet {
         self.make_copies_live(at, id, sources)
     }
 
-    /// The copies were lost with the delta disk, and no client is there to have them made again.
+    /// Converts a container's file copies to live mounts after its delta disk was lost. No client
+    /// is connected that could request new copies.
     pub(in crate::fleet) fn replace_lost_copies(&mut self, at: ApplyContext, id: ContainerId) {
         let copies = self.container(id).into_iter().flat_map(|vm| vm.spec.file_copies());
-        // A time zone may never have been pushed, and is UTC without its copy.
+        // Skip the time zone file: it may never have been pushed, and the container falls back to
+        // UTC without it.
         let copies = copies.filter(|copy| !copy.is_time_zone());
         let sources: Vec<String> = copies.map(|copy| copy.source).collect();
-        // If this is refused, the start fails with the name of the missing copy.
+        // If the conversion is refused, the start later fails with an error that names the missing
+        // copy.
         let _ = self.make_copies_live(at, id, &sources);
     }
 

@@ -1,12 +1,12 @@
 //! Volume jobs: long operations on a volume, one at a time, and their follow-up steps.
 //!
 //! ```text
-//!  StartVolumeJob ─► Going ──────────── Done, Failed ─► ended, kept for people
-//!                      └─► Cancelled ──┘      └─ of a move ─► Clear of what is left over ─► as the move ended
+//!  StartVolumeJob ─► Going ──────────── Done, Failed ─► ended, kept for users to read
+//!                      └─► Cancelled ──┘      └─ for a move ─► Clear leftover files ─► move's result
 //! ```
 //!
 //! Guarantees: a worker may die at any point, and the job is repeated from the state stored here. A
-//! disk is allocated on every datastore that may hold its files.
+//! volume is charged on every datastore that may hold its files.
 //!
 //! Does not: run jobs (the leader does), or inspect disks (nodes report their snapshots).
 
@@ -22,12 +22,13 @@ use berth_model::{
 };
 use std::sync::Arc;
 
-/// Longest `note` or `why`, in characters.
+/// Maximum length of a job's `note` or `why` text, in characters.
 const WORDS_MAX: usize = 500;
 const JUST_BEGUN: JobState = JobState::Going { permille: 0 };
 
 impl Fleet {
-    /// Those of which something goes on, in the order of their ids, those being removed too.
+    /// Returns the volumes that have an active job, in ID order, including volumes that are being
+    /// removed.
     pub fn volumes_at_work(&self) -> impl Iterator<Item = &Volume> {
         self.indexes.volumes_at_work.iter().filter_map(|id| self.volume(*id))
     }
@@ -52,7 +53,8 @@ impl Fleet {
         Ok(Change::VolumeChanged { volume: id })
     }
 
-    /// What is told late, of a job that has ended or of another, changes nothing.
+    /// Records a job's progress or result. Ignores reports for a job that has ended or is not the
+    /// volume's current job.
     pub(in crate::fleet) fn report_volume_job(
         &mut self,
         at: ApplyContext,
@@ -68,13 +70,14 @@ impl Fleet {
         };
         let snapshots = report.snapshots.map_or_else(|| volume.snapshots.clone(), valid_snapshots);
         let told = match (&job.work, report.state) {
-            // An endpoint that ends a move does not mean what is left of it, which would stay uncharged.
+            // An endpoint's cancellation is meant for the move, not for its clean-up. Cancelling
+            // the clean-up would leave files behind that are not charged.
             (VolumeWork::Clear { .. }, JobState::Cancelled)
                 if at.endpoint != EndpointId::SYSTEM =>
             {
                 return Ok(Change::Nothing);
             }
-            // Nobody has to be asked whether it is too late for that.
+            // A cancelled clean-up ends immediately, without confirmation from the worker.
             (VolumeWork::Clear { datastore, end: _ }, JobState::Cancelled) => {
                 let name = self.datastore(*datastore).map_or("", |found| found.name.as_str());
                 JobState::Failed { why: format!("its old files stay on {name}") }
@@ -99,7 +102,8 @@ impl Fleet {
         Ok(Change::VolumeChanged { volume: id })
     }
 
-    /// What writes over disks fails in a cell that was restored: they may have newer content since.
+    /// Fails all revert and restore jobs after the cell is restored from a backup. Their disks may
+    /// hold newer data that must not be overwritten.
     pub(in crate::fleet) fn give_up_overwriting(&mut self) {
         let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
         let volumes = self.volumes_at_work().filter(|volume| is_overwritten(volume));
@@ -113,15 +117,17 @@ impl Fleet {
         }
     }
 
-    /// It lies elsewhere: its users ask for hosts that reach it there, and their nodes are told.
+    /// After a volume has moved to another datastore, updates the disk demands of its users and
+    /// notifies their nodes.
     pub(in crate::fleet) fn follow_volume(&mut self, at: ApplyContext, id: VolumeId) {
         let users: Vec<ContainerId> = self.direct_users(id).map(|vm| vm.id).collect();
         for user in users {
             let Some(vm) = self.container(user) else { continue };
             let before = hash::container_made(vm);
             let mut spec = ContainerSpec::clone(&vm.spec);
-            // The disks are in the order in which `add_volume_demand` added them. A volume that a
-            // restored cell adopted may have a different name there.
+            // The demand's disks are in the order in which `add_volume_demand` added them. Names
+            // cannot be matched: a volume that a restored cell adopted may have a different name in
+            // the demand.
             let places = spec.mounted().into_keys().filter_map(|id| self.volume(id)?.datastore());
             for (disk, place) in spec.demand.disks.iter_mut().zip(places) {
                 disk.datastore = Some(place);
@@ -129,7 +135,7 @@ impl Fleet {
             self.hash.take(before);
             self.change_container(at, user, |vm| {
                 vm.spec = Arc::new(spec);
-                // What refused it was about another place.
+                // The recorded placement refusal applied to the volume's old datastore.
                 if let VmState::Pending { refused } | VmState::Waiting { refused, .. } =
                     &mut vm.state
                 {
@@ -224,8 +230,8 @@ impl Fleet {
         }
     }
 
-    /// Backups of one volume share pieces: who deletes one is alone with them, whichever volume the
-    /// job is of.
+    /// The backups of a volume share chunks, so deleting a backup needs exclusive access to their
+    /// folder. Checks for conflicts with the jobs of all the endpoint's volumes.
     fn check_folder(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
         let deletes = |work: &VolumeWork| matches!(work, VolumeWork::DropBackup { .. });
         let others = self.volumes_at_work().filter(|other| other.endpoint() == volume.endpoint());
@@ -240,7 +246,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// A disk that only readers have open cannot be changed. Where there is a writer, it is alone.
+    /// Rejects changes to a disk that is attached read-only. A writer is always the only holder, so
+    /// checking the first holder is enough.
     fn check_writable(&self, volume: &Volume) -> Result<(), Rejection> {
         match self.volume_holders(volume.id).next() {
             Some((reader, false)) => {
@@ -262,12 +269,12 @@ impl Fleet {
     }
 }
 
-/// Refuses while anything goes on.
+/// Returns an error if the volume has an active job.
 pub(in crate::fleet) fn check_idle(volume: &Volume) -> Result<(), Rejection> {
     volume.work().map_or(Ok(()), |work| Err(busy(volume, work)))
 }
 
-/// Refuses while the disk gets other content.
+/// Returns an error if a revert or restore job is overwriting the volume's disk.
 pub(in crate::fleet) fn check_content(volume: &Volume) -> Result<(), Rejection> {
     if is_overwritten(volume) { check_idle(volume) } else { Ok(()) }
 }
@@ -276,13 +283,14 @@ fn busy(volume: &Volume, work: &VolumeWork) -> Rejection {
     Rejection::VolumeBusy { volume: display_name(volume), work: work.name().to_owned() }
 }
 
-/// How people can ask for it: the name of one that is being removed may be another's by now.
+/// Returns the volume's name, or its ID if the volume is being removed, because another volume may
+/// have taken the name.
 pub(in crate::fleet) fn display_name(volume: &Volume) -> String {
     let is_named = volume.state != VolumeState::Removing;
     if is_named { volume.name.clone() } else { volume.id.to_string() }
 }
 
-/// Cancels a running job. The removal of a volume waits only for the cleanup after a move.
+/// Cancels a running job, unless the job is the clean-up after a move.
 pub(in crate::fleet) fn cancel(job: &mut VolumeJob) {
     let ends = matches!(job.state, JobState::Going { .. });
     if ends && !matches!(job.work, VolumeWork::Clear { .. }) {
@@ -290,14 +298,15 @@ pub(in crate::fleet) fn cancel(job: &mut VolumeJob) {
     }
 }
 
-/// Drops invalid snapshots. An attacker who escaped a guest could have written any to the disk.
+/// Drops snapshots with invalid names and caps their number. The list is untrusted: an attacker who
+/// escaped a guest could have written it to the disk.
 pub(in crate::fleet) fn valid_snapshots(mut snapshots: Vec<VolumeSnapshot>) -> Vec<VolumeSnapshot> {
     snapshots.retain(|snapshot| check_name(NameKind::Snapshot, &snapshot.name).is_ok());
     snapshots.truncate(SNAPSHOTS_MAX);
     snapshots
 }
 
-/// What becomes of a job of a volume at `place` that is told to be so far.
+/// Returns the job after applying the `reported` state. `place` is the volume's current datastore.
 fn next(job: VolumeJob, place: DatastoreId, told: JobState) -> VolumeJob {
     let VolumeJob { work, since, state } = job;
     let (work, state) = match (told, work) {
@@ -309,7 +318,8 @@ fn next(job: VolumeJob, place: DatastoreId, told: JobState) -> VolumeJob {
             (VolumeWork::Clear { datastore, end }, JUST_BEGUN)
         }
         (cleared, VolumeWork::Clear { datastore, end }) => {
-            // People asked for a move, and are told of that.
+            // The user requested a move, so present the result as the move's instead of the
+            // clean-up's.
             let to = if matches!(end, JobState::Done { .. }) { place } else { datastore };
             (VolumeWork::Move { to }, cut(joined(end, cleared)))
         }
@@ -318,7 +328,7 @@ fn next(job: VolumeJob, place: DatastoreId, told: JobState) -> VolumeJob {
     VolumeJob { work, since, state }
 }
 
-/// It never goes back, and what is cancelled stays so.
+/// Updates a job's progress. Progress never decreases, and a cancelled job stays cancelled.
 fn further(state: JobState, permille: u16) -> JobState {
     match state {
         JobState::Going { permille: before } => {
@@ -328,7 +338,7 @@ fn further(state: JobState, permille: u16) -> JobState {
     }
 }
 
-/// How a move ended, and why something is left of it.
+/// Returns a move's result, with the error of a failed clean-up appended.
 fn joined(end: JobState, cleared: JobState) -> JobState {
     let JobState::Failed { why: left } = cleared else { return end };
     let join = |text: String| if text.is_empty() { left } else { format!("{text}; {left}") };
@@ -348,7 +358,7 @@ fn cut(end: JobState) -> JobState {
     }
 }
 
-/// What a job that is done has changed.
+/// Applies the effects of a successful job to the volume.
 fn take_over(volume: &mut Volume, job: &VolumeJob) {
     match &job.work {
         VolumeWork::BackUp { store, name, keep: _ } => {
@@ -393,7 +403,7 @@ fn check_snapshot(volume: &Volume, name: &str) -> Result<(), Rejection> {
     ))
 }
 
-/// The backup store that a job needs, and the volume whose backups it is about.
+/// Returns the backup store and the volume name that identify the backup folder used by a job.
 fn folder<'a>(volume: &'a Volume, work: &'a VolumeWork) -> Option<(&'a str, &'a str)> {
     match work {
         VolumeWork::BackUp { store, .. } => Some((store.as_str(), volume.name.as_str())),
@@ -410,7 +420,7 @@ fn folder<'a>(volume: &'a Volume, work: &'a VolumeWork) -> Option<(&'a str, &'a 
     }
 }
 
-/// All of it becomes parts of paths.
+/// Validates a backup store name and a `volume/name` backup name, which become path components.
 fn check_backup(store: &str, backup: &str) -> Result<(), Rejection> {
     let is_name = |text: &str| check_name(NameKind::Volume, text).is_ok();
     let parts = backup.split_once('/');

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  CreateVolume ─► Planned ── VmStarted ─► Ready ── RemoveVolume ─► Removing ── VolumeGone ─► gone
-//!                     └─ RemoveVolume, never asked for by a start ──────────────────────────► gone
+//!                     └─ RemoveVolume, if the volume was never used ────────────────────────► gone
 //! ```
 //!
 //! Guarantees: a volume counts against its datastore and its endpoint's quota while its record
@@ -41,9 +41,10 @@ use berth_model::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Longest name of a folder or label.
+/// Maximum length of a folder name or label, in bytes.
 const PART_MAX: usize = 64;
-/// Beyond all that a cell ever gives: see `Incarnation::epoch_after`.
+/// Upper bound on an adopted volume's epoch, higher than any epoch that a cell assigns. See
+/// `Incarnation::epoch_after`.
 const EPOCH_MAX: Epoch = Epoch(u64::MAX / 2);
 
 impl Fleet {
@@ -51,12 +52,13 @@ impl Fleet {
         self.volumes.get(&id).map(AsRef::as_ref)
     }
 
-    /// Every volume, those being removed too, in the order of their ids.
+    /// Returns all volumes in ID order, including volumes that are being removed.
     pub fn volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.values().map(AsRef::as_ref)
     }
 
-    /// Those of one endpoint, or all for `EndpointId::SYSTEM`, without those being removed.
+    /// Returns the endpoint's volumes, or all volumes for `EndpointId::SYSTEM`. Omits volumes that
+    /// are being removed.
     pub fn volumes_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Volume> {
         let own = self.names.volumes.range((endpoint, String::new())..);
         let own = own.take_while(move |((owner, _), _)| *owner == endpoint);
@@ -70,18 +72,21 @@ impl Fleet {
         self.volume(*self.names.volumes.get(&(endpoint, name.to_owned()))?)
     }
 
-    /// The containers that mount it, also through a file server, but not the file server.
+    /// Returns the containers that mount the volume, directly or through a file server. Omits the
+    /// file server itself.
     pub fn volume_users(&self, id: VolumeId) -> impl Iterator<Item = &ContainerVm> {
         self.vms_with_volume(id).filter(|vm| !vm.spec.is_file_server())
     }
 
-    /// The container VMs that mount it directly. For a shared volume, that is its file server.
+    /// Returns the container VMs that mount the volume directly. For a shared volume, only the file
+    /// server does.
     pub fn direct_users(&self, id: VolumeId) -> impl Iterator<Item = &ContainerVm> {
         let is_shared = self.volume(id).is_some_and(Volume::is_shared);
         self.vms_with_volume(id).filter(move |vm| !is_shared || vm.spec.is_file_server())
     }
 
-    /// All that name it, but those of which only files are left.
+    /// Returns the container VMs whose spec refers to the volume, except removed VMs that only
+    /// await the deletion of their files.
     fn vms_with_volume(&self, id: VolumeId) -> impl Iterator<Item = &ContainerVm> {
         let users = self.indexes.volume_users.get(&id);
         let users = users.into_iter().flatten().filter_map(|id| self.container(*id));
@@ -110,8 +115,9 @@ impl Fleet {
                 VolumeState::Ready
             }
         };
-        // One that is adopted may have a record in another cell still, whose epochs began when that was founded:
-        // what follows the present time is above its next.
+        // An adopted volume may still have a record in another cell, whose epochs count up from
+        // that cell's creation time. The current time in milliseconds exceeds that cell's next
+        // epoch.
         let epoch = new.epoch.map_or(Epoch(0), |found| found.max(Epoch(at.time.0)));
         let volume = Volume {
             id: new.id,
@@ -132,18 +138,21 @@ impl Fleet {
         Ok(Change::VolumeCreated { volume: new.id })
     }
 
-    /// `keep` leaves the disk for later adoption, even if it was to be deleted.
+    /// Removes a volume. `keep` leaves the disk for later adoption, even if its deletion was
+    /// already requested.
     pub(super) fn remove_volume(&mut self, at: ApplyContext, id: VolumeId, keep: bool) -> Answer {
         let volume = self.touchable_volume(at, id)?;
         if volume.state == VolumeState::Removing && !keep {
             return Ok(Change::Nothing);
         }
-        // A disk that is kept must be closed first.
+        // With `keep`, the file server also blocks the removal, because the disk must be closed
+        // first.
         if let Some(user) = self.volume_users(id).next().or(self.file_server(id).filter(|_| keep)) {
             let what = format!("volume {}", volume.name);
             return Err(Rejection::InUse { what, by: format!("container VM {}", user.name) });
         }
-        // One that was cancelled may wait for a datastore that is lost for good.
+        // A cancelled job does not block the removal: it may be waiting for a permanently lost
+        // datastore.
         if keep && !volume.job.as_ref().is_some_and(|job| job.state == JobState::Cancelled) {
             check_idle(volume)?;
         }
@@ -151,7 +160,8 @@ impl Fleet {
         Ok(Change::VolumeChanged { volume: id })
     }
 
-    /// A node deleted the disk. What a job may still write is deleted after it.
+    /// Drops a volume's record after a node has deleted its disk. Ignored while a job is active,
+    /// because files that the job may still write must be deleted afterwards.
     pub(super) fn volume_gone(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
         let is_gone =
             |volume: &Volume| volume.state == VolumeState::Removing && volume.work().is_none();
@@ -183,14 +193,14 @@ impl Fleet {
         let more = with_snapshots(size - before, volume.snapshots.len());
         self.check_room(volume.endpoint(), &volume.store, datastore, more)?;
         self.change_volume(at, id, |volume| volume.size = size);
-        // What runs has it at once.
+        // Notify the hosts of running users, so that they see the new size immediately.
         let held_on = self.direct_users(id).filter_map(|vm| vm.state.charged());
         let hosts: Vec<HostId> = held_on.map(|(host, _)| host).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
         Ok(Change::VolumeChanged { volume: id })
     }
 
-    /// Nodes do nothing by labels, so none is told.
+    /// Replaces the volume's labels. Nodes do not use labels, so no node is notified.
     pub(super) fn label_volume(
         &mut self,
         at: ApplyContext,
@@ -216,7 +226,8 @@ impl Fleet {
         self.put_volume(volume);
     }
 
-    /// Nothing happens if it is unknown.
+    /// Applies `change` to the volume and updates the hash, charges and indexes. Does nothing if
+    /// the volume does not exist.
     pub(in crate::fleet) fn change_volume(
         &mut self,
         at: ApplyContext,
@@ -230,7 +241,8 @@ impl Fleet {
         self.put_volume(volume);
     }
 
-    /// Its name is free from now on; the record stays as long as there is a disk to delete.
+    /// Starts removing a volume. The name is freed immediately, but the record remains until the
+    /// disk is deleted.
     pub(super) fn give_up_volume(&mut self, at: ApplyContext, id: VolumeId, keep: bool) {
         let Some(volume) = self.volumes.get(&id).cloned() else { return };
         if volume.state != VolumeState::Removing {
@@ -238,7 +250,8 @@ impl Fleet {
             self.emit_volume_event(at, &volume, DockerAction::Removed);
         }
         self.remove_file_server(at, id);
-        // Starts that a restored cell forgot had epochs too, and what they wrote is to go as well.
+        // Runs that a restored cell has no record of also used epochs. Raise the volume's epoch
+        // above theirs, so that the deletion covers their writes too.
         let forgotten = self.incarnation.first_epoch();
         let untouched = self.is_unused(&volume);
         if keep || untouched || volume.datastore().is_none() {
@@ -286,7 +299,8 @@ impl Fleet {
 }
 
 impl Fleet {
-    /// Also one that is being removed. To other endpoints it does not exist.
+    /// Looks up a volume, even if it is being removed. Returns `NoSuchVolume` if the volume belongs
+    /// to another endpoint than the command's.
     pub(super) fn touchable_volume(
         &self,
         at: ApplyContext,
@@ -296,7 +310,7 @@ impl Fleet {
         volume.ok_or(Rejection::NoSuchVolume(id))
     }
 
-    /// Whether a new volume lies in the store that it names, and there is room for it.
+    /// Checks that a new volume's location belongs to its volume store and has enough free space.
     fn check_place(&self, endpoint: EndpointId, new: &NewVolume) -> Result<(), Rejection> {
         let class = match &new.place {
             VolumePlace::Disk { datastore, .. } => {
@@ -304,7 +318,7 @@ impl Fleet {
             }
             VolumePlace::Nfs { .. } => "",
         };
-        // Below the feature level, `*` is an ordinary class name.
+        // Below `FeatureLevel::TENANTS`, `*` is an ordinary class name instead of a wildcard.
         let is_wildcard = |store: &VolumeStore| matches!(&store.place, StorePlace::Class { class: own, .. } if own != class);
         let store = self.volume_store(endpoint, &new.store);
         let store =
@@ -335,7 +349,7 @@ impl Fleet {
         }
     }
 
-    /// Whether a reported volume can be at its reported location.
+    /// Returns whether a volume reported by a node has a valid location and size.
     pub(super) fn is_sound(&self, volume: &Volume) -> bool {
         match &volume.place {
             VolumePlace::Disk { datastore, folder } => {
@@ -349,7 +363,7 @@ impl Fleet {
         }
     }
 
-    /// Whether datastore and quotas have so much more.
+    /// Checks that the datastore and the quotas allow `additional` bytes to be allocated.
     fn check_room(
         &self,
         endpoint: EndpointId,
@@ -367,7 +381,8 @@ fn disk(size: Bytes) -> Usage {
     Usage { disk: size, ..Usage::default() }
 }
 
-/// What a volume of this size is charged, see `Volume::charge`.
+/// Returns the space charged for a volume of this size with `snapshots` snapshots. See
+/// `Volume::charge`.
 fn with_snapshots(size: Bytes, snapshots: usize) -> Bytes {
     Bytes(size.0.saturating_mul(1 + snapshots as u64))
 }
@@ -388,7 +403,7 @@ fn no_size(asked: Bytes) -> Rejection {
     invalid("volume size", &asked.to_string(), rule)
 }
 
-/// A directory below its export, and nowhere else.
+/// Checks that `directory` is a relative path that stays below the NFS export.
 fn check_directory(directory: &str) -> Result<(), Rejection> {
     if directory.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(invalid("volume directory", directory, "must be a path below the export"));
@@ -396,7 +411,7 @@ fn check_directory(directory: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// What becomes one part of a path, or of an address.
+/// Checks that `text` is safe to use as one component of a path or address.
 pub(super) fn check_part(what: &str, text: &str) -> Result<(), Rejection> {
     if text.len() <= PART_MAX && check_name(NameKind::Volume, text).is_ok() {
         return Ok(());

@@ -4,11 +4,11 @@
 //! removed and may still run. This is derived from its state and not stored separately.
 //!
 //! Guarantees: an attachment is refused while another container VM has the same disk attached and
-//! either of them writes it. The first to start wins, before any placement. Each start that writes
-//! a disk has a higher volume epoch than all earlier ones.
+//! either of them writes it. The first VM to start wins, before any placement. Each start that
+//! writes a disk has a higher volume epoch than all earlier starts.
 //!
-//! Does not: separate two attachments that a restored cell remembers. The disk's lock and the epoch
-//! stored next to it do that.
+//! Does not: resolve conflicting attachments in a restored cell. The disk's lock and the epoch
+//! stored next to the disk do that.
 
 use super::jobs::check_content;
 use crate::fleet::admit::invalid;
@@ -30,13 +30,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Fleet {
-    /// A volume of `vm` that another holds, so that `vm` cannot run now, and that other.
+    /// Finds a volume of `vm` that another container VM holds in a conflicting mode, which prevents
+    /// `vm` from running. Returns the volume and its holder.
     pub fn volume_held(&self, vm: &ContainerVm) -> Option<(&Volume, &ContainerVm)> {
         if planted::is(Bug::VolumesShared) {
             return None;
         }
         vm.spec.mounted().into_iter().find_map(|(id, writes)| {
-            // An NFS directory has any number of writers.
+            // Skip NFS volumes, which allow any number of writers.
             let volume = self.volume(id).filter(|volume| volume.datastore().is_some())?;
             let others = self.direct_users(id).filter(|one| one.id != vm.id);
             let mut holders = others.filter(|one| one.state.holds_volumes());
@@ -46,13 +47,15 @@ impl Fleet {
         })
     }
 
-    /// Those that have it now, and whether each writes it. A disk has one writer, or only readers.
+    /// Returns the container VMs that have the volume attached, and whether each writes it. A disk
+    /// has either one writer or only readers.
     pub fn volume_holders(&self, id: VolumeId) -> impl Iterator<Item = (&ContainerVm, bool)> {
         let holders = self.direct_users(id).filter(|vm| vm.state.holds_volumes());
         holders.map(move |vm| (vm, vm.spec.mounted().get(&id) == Some(&true)))
     }
 
-    /// What a node is told of the container: its spec, with its volumes and networks as they are now.
+    /// Returns the container's spec as sent to its node, with the current state of its volumes and
+    /// networks filled in.
     pub(crate) fn spec_for_node(&self, vm: &ContainerVm) -> Arc<ContainerSpec> {
         let spec = self.with_found_volumes(vm.endpoint(), &vm.spec);
         let mut all = spec.network.attachments().cloned();
@@ -76,7 +79,8 @@ impl Fleet {
         with_volumes(spec, |id| self.mountable(endpoint, id).ok().map(without_volatile_fields))
     }
 
-    /// [`Self::spec_for_node`] for the target of a migration, which has these copies of its volumes.
+    /// Like [`Self::spec_for_node`], but for the target of a migration. Copied volumes point to
+    /// their destination datastores in `copies`.
     pub(crate) fn spec_for_target(&self, vm: &ContainerVm, copies: &Copies) -> Arc<ContainerSpec> {
         with_volumes(&self.spec_for_node(vm), |id| {
             let mut volume = without_volatile_fields(self.mountable(vm.endpoint(), id).ok()?);
@@ -87,8 +91,8 @@ impl Fleet {
         })
     }
 
-    /// Puts what its volumes ask of a place into the demand of a new container VM: hosts that reach them all,
-    /// and whose nodes know volumes.
+    /// Adds the placement requirements of a new container VM's volumes to its demand: the host must
+    /// reach all their datastores, and its node must support volumes.
     pub(in crate::fleet) fn add_volume_demand(
         &self,
         endpoint: EndpointId,
@@ -114,7 +118,7 @@ impl Fleet {
             let volume = self.mountable(endpoint, id)?;
             spec.demand.host_labels.insert(VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
             if let Some(datastore) = volume.datastore() {
-                // It is charged by itself.
+                // The disk demand has size zero, because the volume is charged separately.
                 let (name, datastore) = (volume.name.clone(), Some(datastore));
                 spec.demand.disks.push(DiskDemand { name, datastore, ..DiskDemand::default() });
             }
@@ -127,7 +131,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Whether the container VM could hold its volumes from now on.
+    /// Checks that the container VM can attach all its volumes.
     pub(in crate::fleet) fn check_volumes(&self, vm: &ContainerVm) -> Result<(), Rejection> {
         if self.feature_level < FeatureLevel::VOLUMES {
             return Ok(());
@@ -144,7 +148,7 @@ impl Fleet {
         }
     }
 
-    /// One that the endpoint's container VMs may name.
+    /// Looks up a volume that the endpoint's container VMs may mount.
     fn mountable(&self, endpoint: EndpointId, id: VolumeId) -> Result<&Volume, Rejection> {
         let volume = self.volume(id).filter(|volume| {
             volume.endpoint() == endpoint && volume.state != VolumeState::Removing
@@ -154,8 +158,8 @@ impl Fleet {
 }
 
 impl Fleet {
-    /// A machine is about to open these disks. Each that it writes, or that is still to be made, gets the next
-    /// epoch; says whether there was any.
+    /// Advances the epoch of each disk that a VM with this spec is about to write or create.
+    /// Returns whether any epoch changed.
     pub(in crate::fleet) fn open_volumes(
         &mut self,
         at: ApplyContext,
@@ -177,7 +181,8 @@ impl Fleet {
         any
     }
 
-    /// A process runs that has these volumes: their disks are there.
+    /// Marks the spec's planned volumes as ready. Called once the container's process runs, which
+    /// proves that their disks exist.
     pub(in crate::fleet) fn volumes_made(&mut self, at: ApplyContext, spec: &ContainerSpec) {
         for id in spec.mounted().into_keys() {
             if self.volume(id).is_some_and(|volume| volume.state == VolumeState::Planned) {
@@ -186,7 +191,7 @@ impl Fleet {
         }
     }
 
-    /// Those that were made for a container go with it.
+    /// Removes the anonymous volumes of a removed container, unless another container uses them.
     pub(in crate::fleet) fn remove_anonymous(&mut self, at: ApplyContext, spec: &ContainerSpec) {
         let keeps_named = self.feature_level >= FeatureLevel::NAMED_MOUNTS;
         let goes = |it: &Volume| if keeps_named { spec.removes(it) } else { it.anonymous };
@@ -197,8 +202,8 @@ impl Fleet {
         }
     }
 
-    /// Takes back what a restored cell forgot of the volumes of a run that a node has. `runs`: its process
-    /// does, so that their disks are there.
+    /// Recovers volume records from a run that a node reports to a restored cell. `runs` means that
+    /// the container's process has started, so the disks exist.
     pub(in crate::fleet) fn recall_volumes(
         &mut self,
         at: ApplyContext,
@@ -206,7 +211,8 @@ impl Fleet {
         runs: bool,
     ) {
         for mount in spec.mounts() {
-            // The client of a file server does not know where the disk is.
+            // Skip mounts through a file server: a client's spec does not contain the disk's
+            // location.
             if let Mount::Volume(VolumeMount { found: Some(found), link, .. }) = mount
                 && !link.is_some_and(|link| link.is_client())
             {
@@ -222,9 +228,11 @@ impl Fleet {
         if !self.is_sound(&found) {
             return;
         }
-        // Earlier incarnations gave none above it.
+        // Clamp the reported epoch: earlier incarnations never assigned an epoch above the first
+        // epoch of this incarnation.
         let epoch = found.epoch.min(self.incarnation.first_epoch());
-        // It was kept and adopted after the backup: its disk is in use, and must not be deleted.
+        // The backup shows the volume as being removed, but it was later kept and adopted. The disk
+        // is in use and must not be deleted.
         if self.volume(found.id).is_some_and(|volume| volume.state == VolumeState::Removing) {
             self.give_up_volume(at, found.id, true);
         }
@@ -254,8 +262,8 @@ impl Fleet {
     }
 }
 
-/// Where the disks of a container VM lie, its volumes' too, each datastore once, ascending; nowhere before its
-/// delta has a place.
+/// Returns the datastores of a container VM's delta disk and volumes, sorted and deduplicated. The
+/// list is empty until the delta disk is placed.
 pub(in crate::fleet) fn datastores_of_vm(vm: &ContainerVm) -> Vec<DatastoreId> {
     let Some(delta) = vm.datastore else { return Vec::new() };
     let volumes = vm.spec.demand.disks.iter().filter_map(|disk| disk.datastore);
@@ -265,7 +273,8 @@ pub(in crate::fleet) fn datastores_of_vm(vm: &ContainerVm) -> Vec<DatastoreId> {
     all
 }
 
-/// The volume without the fields that change while it is mounted and do not affect the mount.
+/// Returns the volume without the fields that change while it is mounted and do not affect the
+/// mount.
 fn without_volatile_fields(volume: &Volume) -> Volume {
     let mut told = volume.clone();
     told.snapshots = Vec::new();
@@ -275,19 +284,22 @@ fn without_volatile_fields(volume: &Volume) -> Volume {
     told
 }
 
-/// A shared volume as the clients of its file server see it. Nothing in it changes while it is mounted.
+/// Returns a shared volume as the clients of its file server see it. The result does not change
+/// while the volume is mounted.
 fn as_exported(mut volume: Volume) -> Volume {
     volume.meta.labels.clear();
     let (place, state) = (client_place(), VolumeState::Ready);
     Volume { place, state, size: Bytes::ZERO, epoch: Epoch(0), ..volume }
 }
 
-/// The spec as the fleet keeps it, without what a node was told of its volumes.
+/// Returns the spec as the fleet stores it, without the volume details that are filled in for
+/// nodes.
 pub(in crate::fleet) fn without_volumes(spec: &Arc<ContainerSpec>) -> Arc<ContainerSpec> {
     with_volumes(spec, |_| None)
 }
 
-/// The same spec, if it names no volume.
+/// Fills in each volume mount with the result of `find`. Returns the original `Arc` if the spec has
+/// no volumes.
 fn with_volumes(
     spec: &Arc<ContainerSpec>,
     find: impl Fn(VolumeId) -> Option<Volume>,

@@ -22,13 +22,14 @@ impl Fleet {
         self.volume_schedules.get(&(endpoint, name.to_owned())).map(AsRef::as_ref)
     }
 
-    /// Of all endpoints, each with its name.
+    /// Returns the schedules of all endpoints as (endpoint, name, schedule).
     pub fn volume_schedules(&self) -> impl Iterator<Item = (EndpointId, &str, &VolumeSchedule)> {
         let schedules = self.volume_schedules.iter();
         schedules.map(|((endpoint, name), schedule)| (*endpoint, name.as_str(), &**schedule))
     }
 
-    /// Operators say what is made; `None` ends it, and what it made stays.
+    /// Sets a schedule, or removes it if `schedule` is `None`. Only cell operators may do this.
+    /// Existing snapshots and backups remain.
     pub(in crate::fleet) fn set_volume_schedule(
         &mut self,
         at: ApplyContext,
@@ -43,7 +44,7 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         if let Some(schedule) = &schedule {
-            // What it makes is named after it.
+            // The schedule's name becomes part of the names of its snapshots and backups.
             check_part("schedule name", &name)?;
             if name == MANUAL {
                 let rule = "the name is reserved for manual snapshots and backups";
@@ -56,7 +57,7 @@ impl Fleet {
         Ok(Change::EndpointConfigured { endpoint })
     }
 
-    /// Those of an endpoint that is no more.
+    /// Removes all schedules of a deleted endpoint.
     pub(in crate::fleet) fn forget_volume_schedules(&mut self, endpoint: EndpointId) {
         let own = self.volume_schedules().filter(|(owner, _, _)| *owner == endpoint);
         let names: Vec<String> = own.map(|(_, name, _)| name.to_owned()).collect();
@@ -89,7 +90,7 @@ fn check_schedule(schedule: &VolumeSchedule) -> Result<(), Rejection> {
             check_part("backup store", store)?;
             BACKUPS_MAX
         }
-        // The next is taken before the oldest goes.
+        // Leave one slot free: a new snapshot is taken before the oldest is deleted.
         None => SNAPSHOTS_MAX as u16 - 1,
     };
     if !(1..=most).contains(keep) {

@@ -1,9 +1,9 @@
-//! The next step in the life of a shared volume's file server.
+//! Computes the next lifecycle action for a shared volume's file server.
 
 use crate::fleet::Fleet;
 use berth_model::{Timestamp, VmState, VolumeId};
 
-/// What the command `ReconcileFileServer` would do.
+/// The action that a `ReconcileFileServer` command would take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileServerStep {
     Start,
@@ -12,7 +12,8 @@ pub enum FileServerStep {
 }
 
 impl Fleet {
-    /// `None` if the file server is as its clients need it, or is changing already.
+    /// Returns `None` if the file server's state matches its clients' needs, or a transition is
+    /// already in progress.
     pub fn file_server_step(&self, volume: VolumeId, now: Timestamp) -> Option<FileServerStep> {
         let is_needed = self.needs_file_server(volume);
         let Some(server) = self.file_server(volume) else {
@@ -30,7 +31,7 @@ impl Fleet {
                 (!is_needed && !server.is_in_use(now)).then_some(FileServerStep::Stop)
             }
             VmState::Created | VmState::Exited { .. } if !is_needed => Some(FileServerStep::Remove),
-            // A restart policy or HA may be about to start it.
+            // A restart policy or HA may be about to start the file server.
             VmState::Created | VmState::Exited { .. } => (!server.is_restarting()
                 && !self.is_recovering(server.id))
             .then_some(FileServerStep::Start),

@@ -4,10 +4,11 @@
 //!  a client starts ─► server created ─► placed ─► running ─ no client has the volume ─► stopped ─► removed
 //! ```
 //!
-//! Guarantees: a volume has at most one file server, and only that opens the disk. A file server is
-//! an ordinary container VM of the volume's endpoint, so quotas, HA and migration apply to it.
+//! Guarantees: a volume has at most one file server, and only the file server opens the disk. A
+//! file server is an ordinary container VM of the volume's endpoint, so quotas, HA and migration
+//! apply to it.
 //!
-//! Does not: keep time. The leader's controller submits `ReconcileFileServer` when it is due.
+//! Does not: run timers. The leader's controller submits `ReconcileFileServer` when it is due.
 
 use crate::fleet::admit::invalid;
 use crate::fleet::network::leases::AddressLease;
@@ -32,22 +33,23 @@ use std::sync::Arc;
 
 const SERVER_CPU: MilliCpus = MilliCpus(1000);
 const SERVER_MEMORY: Bytes = Bytes::mib(256);
-/// The delta disk holds only the list of NFS clients.
+/// Size of a file server's delta disk, which holds only the list of NFS clients.
 const SERVER_DISK: Bytes = Bytes::mib(64);
 const SIGTERM: u8 = 15;
 const LAST_SLOT: u8 = NICS_MAX as u8 - 1;
 
 impl Fleet {
-    /// The shared volumes that a container VM mounts or has mounted.
+    /// Returns the shared volumes that a container VM mounts or has mounted.
     pub fn shared_volumes(&self) -> impl Iterator<Item = VolumeId> {
         self.indexes.shared_volumes.iter().copied()
     }
 
-    /// It may be stopped, or being removed.
+    /// Returns the volume's file server, even if it is stopped or being removed.
     pub fn file_server(&self, volume: VolumeId) -> Option<&ContainerVm> {
         let lease = AddressLease::Address(shared_volume::SERVER);
         let all = self.indexes.claimants(NetworkId::of_storage(volume), lease);
-        // After a restore, an earlier one may still await its removal.
+        // After a restore, an earlier file server may still await removal. Prefer the current
+        // server.
         all.filter_map(|id| self.container(id))
             .min_by_key(|vm| matches!(vm.state, VmState::Removing { .. }))
     }
@@ -76,7 +78,7 @@ impl Fleet {
         Ok(Change::VolumeChanged { volume: id })
     }
 
-    /// Sets the option, and makes the volume's users clients of its file server.
+    /// Sets the volume's `shared` option and converts its users to clients of its file server.
     fn make_shared(&mut self, at: ApplyContext, id: VolumeId) -> Result<(), Rejection> {
         self.change_volume(at, id, |volume| {
             volume.options.retain(|name, _| !name.eq_ignore_ascii_case(SHARED_OPTION));
@@ -95,8 +97,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Adopts the storage NICs of a run that a host reports to a restored cell. The volume may have been
-    /// shared since the backup, and an address may have passed on from a container VM that was removed.
+    /// Adopts the storage NICs of a run that a host reports to a restored cell. Since the backup,
+    /// the volume may have become shared, and the address of a removed container VM may have been
+    /// reused.
     pub(in crate::fleet) fn recall_storage(
         &mut self,
         at: ApplyContext,
@@ -116,7 +119,8 @@ impl Fleet {
         }
         for (volume, link) in storage_links(&told.volumes) {
             if self.volume(volume).is_some_and(|it| it.datastore().is_some() && !it.is_shared()) {
-                // A user without a free NIC keeps its direct mount, and the disk's lock refuses it.
+                // Ignore a failure: a container without a free NIC slot keeps its direct mount, and
+                // the disk's lock keeps it from opening the disk.
                 let _ = self.make_shared(at, volume);
             }
             let lease = AddressLease::Address(link.address);
@@ -129,12 +133,13 @@ impl Fleet {
         }
     }
 
-    /// A client gets another address, and a file server is removed.
+    /// Frees a container VM's address on the volume's storage network. A client gets another
+    /// address, and a file server is removed.
     fn give_up_address(&mut self, at: ApplyContext, id: ContainerId, volume: VolumeId) {
         let own = self.container(id).and_then(|vm| storage_links(&vm.spec.volumes).remove(&volume));
         let Some(own) = own else { return };
         if !own.is_client() {
-            // Its removal may have begun already.
+            // Ignore the error if the file server is already being removed.
             let _ = self.remove_container(at, id, true);
         } else if let Some(address) =
             self.free_storage_address(volume, shared_volume::WRITERS.contains(own.address))
@@ -167,7 +172,7 @@ impl Fleet {
         }
     }
 
-    /// Gives the spec a storage NIC for each shared volume that it still mounts directly.
+    /// Adds a storage NIC to the spec for each shared volume that the spec still mounts directly.
     pub(in crate::fleet) fn link_shared_volumes(
         &mut self,
         at: ApplyContext,
@@ -205,7 +210,8 @@ impl Fleet {
         range.addresses().map(Ipv4Addr::from).find(is_free)
     }
 
-    /// `number` is the one that hosts already use, after a restore.
+    /// Creates the volume's storage network if it does not exist. After a restore, `number` is the
+    /// network number that hosts already use.
     fn ensure_storage_network(
         &mut self,
         at: ApplyContext,
@@ -219,7 +225,8 @@ impl Fleet {
         }
         let network = Network {
             id,
-            // No other network can have a name with spaces.
+            // The spaces prevent a name conflict, because user-defined network names cannot contain
+            // spaces.
             name: format!("storage network of {volume}"),
             subnet: shared_volume::SUBNET,
             gateway: shared_volume::GATEWAY,
@@ -285,7 +292,8 @@ impl Fleet {
     fn create_file_server(&mut self, at: ApplyContext, id: VolumeId) -> Answer {
         let volume = self.volume(id).filter(|volume| volume.is_shared());
         let volume = volume.ok_or(Rejection::NoSuchVolume(id))?;
-        // Clients reclaim their locks after a failover only if the delta disk survives it.
+        // Put the delta disk on the volume's datastore if that is shared: NFS clients can reclaim
+        // their locks after a failover only if the delta disk survives.
         let datastore = volume.datastore().and_then(|id| self.datastore(id));
         let datastore = datastore.filter(|it| it.hosts.len() > 1).map(|it| it.id);
         let demand = Demand { datastore, ..server_demand() };
@@ -304,10 +312,11 @@ impl Fleet {
         self.admit_container(ApplyContext { endpoint: volume.endpoint(), ..at }, new)
     }
 
-    /// For a volume that is being removed, and so has no clients.
+    /// Removes the file server and the storage network of a volume that is being removed and
+    /// therefore has no clients.
     pub(super) fn remove_file_server(&mut self, at: ApplyContext, volume: VolumeId) {
         if let Some(server) = self.file_server(volume).map(|vm| vm.id) {
-            // Its removal may have begun already.
+            // Ignore the error if the file server is already being removed.
             let _ = self.remove_container(at, server, true);
         }
         self.drop_network(at, NetworkId::of_storage(volume));
@@ -324,7 +333,8 @@ pub(super) fn set_link(spec: &mut ContainerSpec, volume: VolumeId, link: Storage
     spec.volumes = linked.map(|mount| mount.text()).collect();
 }
 
-/// Storage NICs take the highest slots, and other NICs the lowest.
+/// Returns the slot for a new storage NIC. Storage NICs take the highest slots, and other NICs the
+/// lowest.
 fn free_slot(spec: &ContainerSpec) -> Result<u8, Rejection> {
     let lowest = storage_links(&spec.volumes).values().map(|link| link.slot).min();
     let slot = lowest.map_or(LAST_SLOT, |slot| slot.saturating_sub(1));

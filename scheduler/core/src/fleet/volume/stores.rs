@@ -10,13 +10,13 @@ use berth_model::{Bytes, ChangedPart, Cluster, EndpointId, Rejection, VolumeStor
 use std::sync::Arc;
 
 impl Fleet {
-    /// Where new volumes of the endpoint go under this label.
+    /// Returns the endpoint's volume store with this label.
     pub fn volume_store(&self, endpoint: EndpointId, label: &str) -> Option<&VolumeStore> {
         self.volume_stores.get(&(endpoint, label.to_owned())).map(AsRef::as_ref)
     }
 
-    /// The store for volumes in `cluster` that name no store: the cluster's own default store, or else
-    /// the endpoint's.
+    /// Returns the label and store for volumes in `cluster` that specify no store: the cluster's
+    /// default store, or else the endpoint's.
     pub fn default_volume_store(
         &self,
         endpoint: EndpointId,
@@ -28,13 +28,13 @@ impl Fleet {
             .find_map(|label| self.volume_store(endpoint, &label).map(|store| (label, store)))
     }
 
-    /// Whether the store is the endpoint's default store, or that of a cluster.
+    /// Returns whether `label` names the default store of the endpoint or of a cluster.
     pub fn is_default_store(&self, label: &str) -> bool {
         let cluster = label.strip_prefix(DEFAULT_STORE).and_then(|rest| rest.strip_prefix('.'));
         label == DEFAULT_STORE || cluster.is_some_and(|name| self.cluster_named(name).is_some())
     }
 
-    /// The same of all its labels, in their order.
+    /// Returns all volume stores of the endpoint, ordered by label.
     pub fn volume_stores(
         &self,
         endpoint: EndpointId,
@@ -45,13 +45,15 @@ impl Fleet {
             .map(|((_, label), store)| (label.as_str(), &**store))
     }
 
-    /// What the volumes of one of its stores are charged, snapshots included.
+    /// Returns the space charged for the volumes in one of the endpoint's stores, including
+    /// snapshots.
     pub fn volume_store_usage(&self, endpoint: EndpointId, label: &str) -> Bytes {
         let usage = self.indexes.store_usage.get(&(endpoint, label.to_owned()));
         usage.copied().unwrap_or_default()
     }
 
-    /// Operators say where the volumes of an endpoint go. Those that are there stay where they are.
+    /// Sets a volume store, or removes it if `store` is `None`. Only cell operators may do this.
+    /// Existing volumes are not moved.
     pub(in crate::fleet) fn set_volume_store(
         &mut self,
         at: ApplyContext,
@@ -74,7 +76,7 @@ impl Fleet {
         Ok(Change::EndpointConfigured { endpoint })
     }
 
-    /// Those of an endpoint that is no more.
+    /// Removes all volume stores of a deleted endpoint.
     pub(in crate::fleet) fn forget_volume_stores(&mut self, endpoint: EndpointId) {
         let labels: Vec<String> =
             self.volume_stores(endpoint).map(|(label, _)| label.to_owned()).collect();

@@ -1,4 +1,4 @@
-//! The stored bytes of feature level 6.
+//! Golden tests of the stored formats of feature level 6.
 
 use super::*;
 use berth_model::monitoring::ListenAddress;

@@ -1,4 +1,4 @@
-//! The stored bytes of feature level 10.
+//! Golden tests of the stored formats of feature level 10.
 
 use super::*;
 use berth_model::placement::explanation::ClosedReason;

@@ -1,11 +1,11 @@
-//! The stored bytes of feature level 5.
+//! Golden tests of the stored formats of feature level 5.
 
 use super::*;
 use crate::fleet::event_reserve::RESERVE_MAX;
 use berth_model::command::Relocation;
 use berth_model::{DockerEvent, EndpointPolicy, Event, PortRange};
 
-/// No field has its default value.
+/// Returns a `SetEndpointPolicy` command in which every field has a non-default value.
 fn set_policy() -> CommandBody {
     let policy = EndpointPolicy {
         clusters: [CLUSTER, OTHER_CLUSTER].into(),
@@ -56,7 +56,7 @@ fn commands_of_feature_level_5() {
         01010400a53b6c290210000000000000000000000000000000001003030303030303030303030303030303000000004c0120050505050505050505050505050505050505050505050505050505050505050510666666666666666666666666666666660110060606060606060606060606060606060c64656661756c742e736964651067676767676767676767676767676767"#]].assert_eq(&lines.join("\n"));
 }
 
-/// Every field that version 6 adds has a value other than its default.
+/// Every field that snapshot version 6 adds has a non-default value in this test.
 #[test]
 fn snapshot_version_6() {
     let mut cell = Cell::new();
@@ -79,7 +79,8 @@ fn snapshot_version_6() {
     ] {
         cell.apply_as_system(body).unwrap();
     }
-    // Filling the reserves through commands would take tens of thousands of them.
+    // Fill the per-endpoint event reserves directly: doing so through the log would take tens of
+    // thousands of commands.
     let fleet = &mut cell.fleet;
     let event = fleet.endpoint_events_after(ENDPOINT, 0).unwrap().next().cloned().unwrap();
     let docker_event = fleet.docker_events_of(ENDPOINT).next().cloned().unwrap();

@@ -1,4 +1,5 @@
-//! Commands drawn at random, from small ranges, so that they meet the same objects.
+//! Proptest strategies for commands. IDs come from small ranges, so that commands often target the
+//! same objects.
 
 mod migrations;
 mod networks;
@@ -118,7 +119,7 @@ fn about_containers() -> impl Strategy<Value = CommandBody> {
             |(n, demand, auto_remove, labels, reservation, volume, network)| {
                 let mut spec = ContainerSpec { demand, network, ..mounting(volume.as_slice()) };
                 spec.auto_remove = auto_remove;
-                // Those that are not removed are started again.
+                // Containers without auto-remove get the `Always` restart policy.
                 spec.restart = if auto_remove { RestartPolicy::No } else { RestartPolicy::Always };
                 let CommandBody::CreateContainer(new) = new_container(n, spec) else {
                     unreachable!("a create");
@@ -435,7 +436,8 @@ fn new_demand() -> impl Strategy<Value = Demand> {
     )
 }
 
-/// A command, what may decorate it, and what the planner may do after it.
+/// Generates one step: a command, the milliseconds that pass before it, and whether the planner
+/// runs after it.
 pub fn step() -> impl Strategy<Value = (Command, u64, bool)> {
     let endpoint = prop_oneof![
         6 => Just(ENDPOINT),

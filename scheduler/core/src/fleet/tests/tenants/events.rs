@@ -1,4 +1,5 @@
-//! An endpoint that floods the shared event histories does not flush another endpoint's events.
+//! Tests that an endpoint that floods the shared event histories does not evict another endpoint's
+//! events.
 
 use super::*;
 use crate::fleet::ApplyContext;
@@ -7,7 +8,7 @@ use crate::fleet::event_reserve::RESERVE_MAX;
 use crate::fleet::events::EVENTS_MAX;
 use berth_model::{DockerEvent, Event, FleetEventKind, Subject};
 
-/// Each endpoint has created one container.
+/// Returns a cell in which each of the two endpoints has created one container.
 fn quiet(level: u8) -> Cell {
     let mut cell = two_tenants(FeatureLevel(level.into()));
     apply_as(&mut cell, OTHER_ENDPOINT, new_container(2, spec(demand()))).unwrap();
@@ -22,7 +23,7 @@ fn flood_docker_events(cell: &mut Cell, count: usize) {
     }
 }
 
-/// Emits the events directly, because that many commands would be slow.
+/// Emits the events directly, because applying a command for each event would be slow.
 fn flood_fleet_events(cell: &mut Cell, count: usize) {
     for _ in 0..count {
         cell.index += 1;
@@ -32,7 +33,7 @@ fn flood_fleet_events(cell: &mut Cell, count: usize) {
     cell.fleet.advance(cell.index, Timestamp(cell.time));
 }
 
-/// `None` if some events after `index` were dropped.
+/// Returns the owner's Docker events after `index`, or `None` if any were dropped.
 fn docker_events(cell: &Cell, owner: EndpointId, index: u64) -> Option<Vec<DockerEvent>> {
     Some(cell.fleet.docker_events_after(owner, index).ok()?.into_iter().cloned().collect())
 }
@@ -55,7 +56,7 @@ fn check_flood<T: PartialEq + std::fmt::Debug>(
     for cell in [&mut cell, &mut replica] {
         flood(cell, 10);
         assert_eq!(read(cell, OTHER_ENDPOINT, 0), before);
-        // The flooding endpoint loses its own oldest events, and is told so.
+        // The flooding endpoint loses its own oldest events, and a read reports the gap.
         let retained = shared + RESERVE_MAX;
         let oldest = cell.index - retained as u64;
         assert_eq!(read(cell, ENDPOINT, oldest).map(|events| events.len()), Some(retained));
@@ -68,7 +69,8 @@ fn check_flood<T: PartialEq + std::fmt::Debug>(
     assert_eq!(cell.fleet.events.reserve.of(OTHER_ENDPOINT).count(), 0);
     assert_eq!(cell.fleet.happenings.reserve.of(OTHER_ENDPOINT).count(), 0);
 
-    // Below the level there are no reserves, and raising it does not hide the gap.
+    // Below feature level 5 there are no per-endpoint event reserves. The gap is still reported
+    // after the level rises.
     let mut old = quiet(4);
     flood(&mut old, shared + 10);
     assert_eq!(read(&old, OTHER_ENDPOINT, 0), None);

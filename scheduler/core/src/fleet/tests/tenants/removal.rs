@@ -1,4 +1,4 @@
-//! The forced deletion of an endpoint.
+//! Tests of the forced deletion of an endpoint.
 
 use super::super::tokens::token_id;
 use super::*;
@@ -13,7 +13,8 @@ fn purge(cell: &mut Cell, remove_volumes: bool) -> Answer {
     cell.apply_as_system(CommandBody::PurgeEndpoint { id: ENDPOINT, remove_volumes })
 }
 
-/// `ENDPOINT` has an object of every kind. Container 1 runs, and writes volume 1.
+/// Returns a cell in which `ENDPOINT` has an object of every kind. Container 1 is running and
+/// mounts volume 1 read-write.
 fn populated() -> Cell {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     cell.apply_as_system(set_store(DEFAULT_STORE, Some(any_datastore()))).unwrap();
@@ -68,7 +69,7 @@ fn the_disks_of_volumes_are_kept_by_default() {
     }
     cell.discarded(1, 1);
     assert_eq!(purge(&mut cell, false), DONE);
-    // No record is left, so no node is told to delete the disk.
+    // No volume record remains, so no node receives an order to delete the disk.
     assert_eq!((cell.fleet.volumes().count(), cell.fleet.owned_by(ENDPOINT)), (0, None));
     assert_eq!(cell.fleet.datastore(store_id(100)).unwrap().charged, Bytes::ZERO);
     assert_eq!(purge(&mut cell, false), Err(Rejection::NoSuchEndpoint));

@@ -1,4 +1,4 @@
-//! The same about migrations and drains.
+//! Proptest strategies for migration and drain commands.
 
 use super::*;
 use crate::fleet::Fleet;
@@ -30,7 +30,8 @@ pub fn about_migrations() -> impl Strategy<Value = CommandBody> {
     ]
 }
 
-/// Nodes tell of the migration that they were told of.
+/// Sets the migration number in each reported outcome to that of the VM's open migration, as a real
+/// node would.
 pub fn numbered(fleet: &Fleet, mut command: Command) -> Command {
     if let CommandBody::Observe { facts, .. } = &mut command.body {
         for fact in facts {

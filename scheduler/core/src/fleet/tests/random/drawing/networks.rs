@@ -1,4 +1,5 @@
-//! The same about networks: few addresses and ports, so that container VMs compete for them.
+//! Proptest strategies for network commands. Addresses and ports are scarce, so that container VMs
+//! compete for them.
 
 use super::*;
 use berth_model::command::NewNetwork;
@@ -6,7 +7,7 @@ use berth_model::container::NetworkMode;
 use berth_model::{Attachments, ContainerId, Nic, PublishedPort};
 use std::net::Ipv4Addr;
 
-/// The external network, with or without DHCP.
+/// Number of the external network, which may or may not use DHCP.
 pub const BUILDING: u8 = 3;
 
 fn number() -> std::ops::Range<u8> {
@@ -33,7 +34,7 @@ pub fn about_networks() -> impl Strategy<Value = CommandBody> {
     ]
 }
 
-/// Of a new container VM.
+/// Generates the network mode of a new container VM.
 pub fn network() -> impl Strategy<Value = NetworkMode> {
     let port = (80..83_u16, 0..2_u16, 0..2_u8).prop_map(|(first, more, address)| {
         let address = Ipv4Addr::new(127 * address, 0, 0, address);
@@ -54,7 +55,7 @@ fn nic() -> impl Strategy<Value = Nic> {
     })
 }
 
-/// A server gave the container VM one of few addresses.
+/// Returns the fact that a DHCP server leased the container VM an address from a small range.
 pub fn leased(container: ContainerId, epoch: Epoch, last: u8) -> Fact {
     let address = Ipv4Addr::new(10, BUILDING, 0, 1 + last);
     Fact::NicLeased { container, epoch, network: network_id(BUILDING), address }

@@ -1,4 +1,5 @@
-//! Commands for endpoint policies, forced deletion, cluster drains, failover and relocation.
+//! Proptest strategies for endpoint policies, forced deletion, cluster drains, failover and
+//! relocation.
 
 use super::*;
 use berth_model::command::Relocation;

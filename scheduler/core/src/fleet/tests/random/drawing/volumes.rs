@@ -1,4 +1,4 @@
-//! The same about volumes, and where they may go.
+//! Proptest strategies for volume, volume store and datastore commands.
 
 use super::*;
 use crate::fleet::Fleet;
@@ -41,7 +41,8 @@ pub fn about_volumes() -> impl Strategy<Value = CommandBody> {
     ]
 }
 
-/// What is told of a job is aimed at the present one, see [`aimed`].
+/// Generates volume job commands. [`with_current_job`] later points each report at the volume's
+/// current job.
 fn about_jobs() -> impl Strategy<Value = CommandBody> {
     let id = (0..4_u8).prop_map(volume_id);
     let name = || "a|b";
@@ -72,7 +73,8 @@ fn about_jobs() -> impl Strategy<Value = CommandBody> {
     ]
 }
 
-/// Jobs are named by times that nobody can draw, and nodes tell of the snapshots that were taken.
+/// Points a job report at the volume's current job, because a random start time would never match.
+/// For a snapshot job, also fills in the snapshot list, as a real node would.
 pub fn aimed(fleet: &Fleet, mut command: Command) -> Command {
     if let CommandBody::TellVolumeJob { id, since, report } = &mut command.body
         && let Some(volume) = fleet.volume(*id)
