@@ -1,9 +1,10 @@
 //! Computes a node's assignment from the fleet.
 //!
-//! Guarantees: the same fleet gives the same assignment on every replica. Only the container VMs of
-//! that host are read, and the clients of a file server that is stopping: it runs until they have stopped.
+//! Guarantees: the same fleet gives the same assignment on every replica. Reads only that host's
+//! container VMs and the clients of a stopping file server, which runs until its clients have
+//! stopped.
 //!
-//! Does not: know what the node was sent before; the session does.
+//! Does not: track what the node was sent before; the session does.
 
 use crate::fleet::Fleet;
 use berth_model::container::StopOrder;
@@ -16,25 +17,27 @@ use std::collections::BTreeMap;
 
 const SIGKILL: u8 = 9;
 
-/// The whole for `host` as of the fleet's index, which becomes its generation.
+/// Returns the complete assignment of `host`. The fleet's log index becomes its generation.
 pub fn assignment_for(fleet: &Fleet, host: HostId) -> Assignment {
     let mut vms: BTreeMap<ContainerId, VmOrder> =
         fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm)).collect();
     let coming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
     vms.extend(coming.filter_map(|vm| migration_order(fleet, host, vm)));
-    // That of one which is here again waits until it has left.
+    // If the container has returned to this host, its orphaned disk is discarded only after it
+    // leaves again.
     for (id, order) in orphaned_disks(fleet, host) {
         vms.entry(id).or_insert(order);
     }
     Assignment { generation: Generation(fleet.index()), vms }
 }
 
-/// Deltas that were replaced, or left by a migration, as far as it still reaches them.
+/// Returns discard orders for delta disks that were replaced or left behind by a migration, on the
+/// datastores that `host` still reaches.
 fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (ContainerId, VmOrder)> {
     let reaches = move |datastore| {
         fleet.host(host).is_some_and(|host| host.facts.datastores.contains_key(&datastore))
     };
-    // After a restore the delta that counts may be found just there.
+    // After a restore, a disk recorded as orphaned may turn out to be the VM's current delta disk.
     let is_in_use =
         |id, datastore| fleet.container(id).and_then(|vm| vm.datastore) == Some(datastore);
     let reached =
@@ -42,8 +45,8 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
     reached.map(|(id, datastore)| (id, VmOrder { epoch: Epoch(0), datastore, want: Want::Discard }))
 }
 
-/// What either end of a live migration is told, whatever else is wanted of the run: that has to wait until it is
-/// known where the run is.
+/// Returns the order for the source or target host of a live migration. It overrides any other
+/// order for the run, which must wait until the migration has determined the run's host.
 fn migration_order(
     fleet: &Fleet,
     host: HostId,
@@ -86,7 +89,8 @@ fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, 
         VmState::Removing { charge: Some(_), .. } if fleet.has_stopping_clients(vm) => {
             Want::Run(Box::new(run_order(fleet, host, vm)?))
         }
-        // A discard cuts the power, so a run that writes a volume is killed first, and flushes.
+        // A discard powers the VM off, so a run that writes to a volume is killed first to let the
+        // guest flush.
         VmState::Removing { charge: Some(_), .. } if vm.spec.writes_volume() => {
             let order = StopOrder { signal: SIGKILL, grace_seconds: Some(0) };
             Want::Stop { run: Box::new(run_order(fleet, host, vm)?), order }
@@ -100,7 +104,7 @@ fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, 
     Some((vm.id, VmOrder { epoch: vm.epoch, datastore: vm.datastore?, want }))
 }
 
-/// What a host is told of a container VM that it runs, or whose files it is to show.
+/// Builds the description of a container VM for a host that runs it or reads its files.
 pub fn run_order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<RunOrder> {
     let host = fleet.host(host)?;
     Some(RunOrder {
@@ -115,16 +119,16 @@ pub fn run_order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<RunOrd
     })
 }
 
-/// The operating system's numbers of the nodes that are bound. One that the host lost since is left
-/// out: what runs keeps running, and a start that finds none of its nodes runs unbound.
+/// Returns the OS ids of the NUMA nodes that the VM is bound to. Nodes that the host has lost are
+/// omitted: a running VM keeps running, and a VM with no nodes left starts unbound.
 fn numa_ids(host: &berth_model::Host, nodes: NumaNodes) -> Vec<u16> {
     let known = &host.facts.supply.numa;
     nodes.positions().filter_map(|position| known.get(position)).map(|node| node.id).collect()
 }
 
-/// Where the base disk is read: beside the delta disk if it is there too, else the least id. If
-/// the host reaches none any more, an order must still stand, or what runs would be ended: then
-/// the least id of all.
+/// Chooses the datastore from which to read the base disk: the delta disk's datastore if it has the
+/// image, otherwise the reachable datastore with the lowest id. If none is reachable, falls back to
+/// the lowest id overall, because dropping the order would stop the running VM.
 fn image_datastore(
     fleet: &Fleet,
     host: &berth_model::Host,

@@ -22,9 +22,9 @@ use std::sync::Arc;
 pub struct SentDirectory {
     seen: NetworkLocations,
     place: PortScope,
-    /// The clusters whose switches it was sent.
+    /// The clusters whose switch addresses the host was sent.
     peers: BTreeSet<ClusterId>,
-    /// Networks that its container VMs are on.
+    /// The networks that the host's container VMs are attached to.
     on: BTreeSet<NetworkId>,
 }
 
@@ -32,7 +32,7 @@ pub struct SentDirectory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PortScope {
     cluster: ClusterId,
-    /// Each host of the cluster serves the published ports of its own container VMs alone.
+    /// Each host of the cluster serves only the published ports of its own container VMs.
     alone: bool,
 }
 
@@ -43,7 +43,7 @@ impl PortScope {
         Some(PortScope { cluster, alone })
     }
 
-    /// Where a port leads, if it is one of the cluster's.
+    /// Returns the target of a published port, if this cluster serves the port.
     fn target(&self, published: Option<&Arc<PublishedPorts>>) -> Option<PortTarget> {
         let (_, target) = published?.at.as_ref()?;
         let is_known = published?.served_by.contains(self.cluster);
@@ -51,8 +51,8 @@ impl PortScope {
     }
 }
 
-/// What is new for `host` since `sent`, which is brought up to date; the whole if that is `None`. `None` if
-/// nothing is new.
+/// Returns the changes to the directory of `host` since `sent`, and updates `sent`. Returns the
+/// full directory if `sent` is `None`, and `None` if nothing has changed.
 pub fn directory_for(
     fleet: &Fleet,
     host: HostId,
@@ -84,8 +84,8 @@ pub fn directory_for(
     (whole || update != nothing_new).then_some(update)
 }
 
-/// Hosts for which there may be something new since `seen`, which is brought up to date. Those that came to a
-/// network or left one are found by their assignments.
+/// Returns the hosts whose directory may have changed since `seen`, and updates `seen`. Hosts that
+/// joined or left a network are detected through their changed assignments instead.
 pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<HostId> {
     let now = fleet.network_locations();
     let before = std::mem::replace(seen, now.clone());
@@ -106,7 +106,7 @@ pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<H
     ends.chain(members).collect()
 }
 
-/// The clusters whose hosts serve other ports than before, or talk to other switches.
+/// Returns the clusters whose published ports or peer switches have changed.
 fn clusters_concerned(before: &NetworkLocations, now: &NetworkLocations) -> BTreeSet<ClusterId> {
     let mut scopes = BTreeSet::new();
     for (port, new) in changes(&before.published, &now.published) {
@@ -129,7 +129,7 @@ fn clusters_concerned(before: &NetworkLocations, now: &NetworkLocations) -> BTre
     clusters
 }
 
-/// The cluster itself, and those that serve a published port together with it.
+/// Returns `cluster` and every cluster that serves a published port together with it.
 fn peer_clusters(seen: &NetworkLocations, cluster: ClusterId) -> BTreeSet<ClusterId> {
     let mut peers = clusters_in(seen, seen.port_scopes.keys().filter(|it| it.contains(cluster)));
     peers.insert(cluster);
@@ -226,7 +226,8 @@ fn hosts(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<Swi
     news.filter(|(host, new)| switch(before, *host) != *new).collect()
 }
 
-/// Guests do not reach hosts, so a host without any need not know where they are.
+/// Returns the changed host addresses. A switch needs them only to block traffic from guests to
+/// hosts, so a host without guests on a network receives none.
 fn addresses(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<HostAddresses>)> {
     let needed = |sent: &SentDirectory| {
         if sent.on.is_empty() { OrdMap::new() } else { sent.seen.addresses.clone() }
@@ -243,7 +244,7 @@ fn addresses(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option
     hosts.into_iter().map(|host| (host, new.get(&host).map(|it| shown(host, it)))).collect()
 }
 
-/// What became of each entry that is not what it was.
+/// Returns each changed key with its new value, or with `None` if the key was removed.
 fn changes<'a, K: Ord + Copy, V: PartialEq>(
     before: &'a OrdMap<K, V>,
     now: &'a OrdMap<K, V>,
@@ -261,7 +262,8 @@ mod tests {
     use berth_model::network::Directory;
     use berth_model::{CommandBody, EndpointPolicy, FeatureLevel};
 
-    /// The endpoint may use only the cluster `main`. `fleet::tests::clusters` covers wider scopes.
+    /// Creates a cell whose endpoint may use only the cluster `main`. `fleet::tests::clusters`
+    /// covers wider scopes.
     fn limited_to_main(hosts: u8) -> Cell {
         let mut cell = Cell::with_networks(hosts);
         cell.raise_level(FeatureLevel::TENANTS);
@@ -278,9 +280,9 @@ mod tests {
     }
 
     impl Switch {
-        /// Tells it what is new, and compares that with the whole. Says how many networks,
-        /// neighbours, ports, hosts and addresses of hosts it knows now, or nothing if it was told
-        /// nothing.
+        /// Applies the next incremental update and checks the result against the full directory.
+        /// Returns the counts of networks, neighbours, ports, hosts and host addresses, or `None`
+        /// if there was no update.
         fn tell(&mut self, cell: &Cell, host: u8) -> Option<[usize; 5]> {
             let update = directory_for(&cell.fleet, host_id(host), &mut self.sent);
             let is_told = update.is_some();
@@ -313,7 +315,7 @@ mod tests {
         assert_eq!(tell(&cell), [Some([1, 2, 1, 2, 3]), Some([2, 3, 1, 2, 3]), None]);
         cell.exited(2, 2, epoch, 0);
         assert_eq!(tell(&cell), [Some([1, 1, 1, 2, 3]), Some([0, 0, 1, 2, 0]), None]);
-        // In another cluster there are other ports.
+        // A host that moves to another cluster receives that cluster's ports instead.
         cell.host(2, switched(2, facts(2, "side", &[100])));
         let other = Some([0, 0, 0, 2, 0]);
         assert_eq!(tell(&cell), [Some([1, 1, 1, 1, 3]), other, other]);

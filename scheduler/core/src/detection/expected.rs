@@ -8,10 +8,10 @@ use berth_model::availability::witness::{MachineKind, WatchedLease};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// More than these are not made ready within a lease.
+/// A host cannot prepare more templates than this within one lease period.
 const KINDS_MAX: usize = 3;
 
-/// Of what the watched hosts run, the commonest first.
+/// Returns the most common kinds of VM on the watched hosts, most frequent first.
 pub fn kinds(fleet: &Fleet, watched: &[WatchedLease]) -> Vec<MachineKind> {
     let hosts: BTreeSet<HostId> = watched.iter().map(|one| one.host).collect();
     let mut counted: Vec<(MachineKind, usize)> = Vec::new();

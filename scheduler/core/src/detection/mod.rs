@@ -2,9 +2,9 @@
 //! decides the next step.
 //!
 //! ```text
-//!  not heard for 2 s ─► witnesses watch its leases ─► sightings ─► JudgeHost ─► FenceHost
-//!                                   ▲                     │                         │
-//!                                   └── write the fence ◄─┼─────────────────────────┘
+//!  2 s no heartbeat ─► witnesses watch its leases ─► observations ─► JudgeHost ─► FenceHost
+//!                                   ▲                     │                           │
+//!                                   └── write the fence ◄─┼───────────────────────────┘
 //!                                                         └─► ConfirmFence
 //! ```
 //!
@@ -30,14 +30,14 @@ use berth_model::{CommandBody, FeatureLevel, HostId};
 use std::collections::{BTreeMap, BTreeSet};
 use suspect::Suspect;
 
-/// A host that was not heard for so long is watched.
+/// Time without a heartbeat after which witnesses start to watch a host's leases.
 pub const QUIET_MS: u64 = 2000;
-/// Between two looks; more is a stall of the leader itself.
+/// A longer gap between two detector polls means that the leader itself has stalled.
 const STALL_MS: u64 = 3000;
-/// A command that has not shown in the fleet is proposed again after so long.
+/// Delay before a command that has not been applied yet is proposed again.
 const RETRY_MS: u64 = 1000;
 const FENCE_COMMAND_RETRY_MS: u64 = 90_000;
-/// Hosts that are watched at once; those that run something come first.
+/// Maximum number of hosts watched at once. Hosts that run VMs have priority.
 const SUSPECTS_MAX: usize = 2048;
 
 /// An action for the leader to carry out.
@@ -49,7 +49,7 @@ pub enum DetectorAction {
         incident: u64,
         host_name: String,
     },
-    /// The leader itself was away for so long.
+    /// The leader itself stalled for `ms` milliseconds.
     Stalled {
         ms: u64,
     },
@@ -60,9 +60,9 @@ pub struct Detector {
     /// Names of hosts that have a fence command.
     switchable: BTreeSet<String>,
     suspects: BTreeMap<HostId, Suspect>,
-    /// By witness; none is empty.
+    /// The leases that each witness must watch. No list is empty.
     watched: BTreeMap<HostId, Vec<WatchedLease>>,
-    /// Witnesses whose part of that has changed.
+    /// Witnesses whose list of watched leases has changed and must be resent.
     uninformed: BTreeSet<HostId>,
     looked: Option<u64>,
 }
@@ -73,14 +73,16 @@ impl Detector {
         Detector { switchable, ..Detector::default() }
     }
 
-    /// For the beginning and the end of a reign.
+    /// Clears all detection state. Called when this replica gains or loses leadership.
     pub fn forget(&mut self) {
         *self = Detector::new(std::mem::take(&mut self.switchable));
     }
 
-    /// To be called at least each second, and whenever there are sightings or an incident has changed. `now` is
-    /// in milliseconds of any clock that does not go back. `quiet` were not heard for [`QUIET_MS`], and
-    /// `is_present` says who has a session.
+    /// Advances failure detection and returns the actions to take. Call it at least once a second,
+    /// and whenever lease observations arrive or an incident changes.
+    ///
+    /// `now` is a monotonic time in milliseconds. `quiet` lists the hosts without a heartbeat for
+    /// [`QUIET_MS`]. `is_present` returns whether a host has a session.
     pub fn look(
         &mut self,
         fleet: &Fleet,
@@ -95,14 +97,16 @@ impl Detector {
             steps.push(DetectorAction::Stalled { ms: away });
         }
         let mut hosts = suspects(fleet, quiet);
-        // Who only lacks a datastore can bear witness on its others.
+        // A host that has only lost a datastore can still be a witness on its other datastores.
         let is_only_cut = |host: &HostId| fleet.cut_of(*host).is_some() && !quiet.contains(host);
-        // While its silence is on the way to the log a host is neither, and its witnesses must go on counting.
+        // Until its incident is committed, a disconnected host is neither in `quiet` nor silent in
+        // the fleet. Keep it as a suspect so that its witnesses' timers continue.
         hosts.extend(
             self.suspects.keys().filter(|host| !is_present(**host) && fleet.host(**host).is_some()),
         );
         self.suspects.retain(|host, _| hosts.contains(host));
-        // Else the first host that is heard again would be given what the others run.
+        // Hold the timers while no host responds. Otherwise the first host to reconnect would
+        // receive the VMs of all the others.
         let is_deaf = hosts.len() > 1 && !fleet.hosts().any(|host| is_present(host.id));
         for host in hosts.iter().filter_map(|id| fleet.host(*id)) {
             let suspect = self.suspects.entry(host.id).or_insert_with(|| Suspect::new(now));
@@ -110,7 +114,8 @@ impl Detector {
                 is_present(other) && (!hosts.contains(&other) || is_only_cut(&other))
             });
             if let Some(incident) = fleet.cut_of(host.id) {
-                // It is heard: should it fall silent, its timers count from then.
+                // The host still responds. If it becomes unresponsive, its timers must start at
+                // that moment.
                 if is_only_cut(&host.id) {
                     suspect.since = now;
                 }
@@ -136,7 +141,8 @@ impl Detector {
         steps
     }
 
-    /// Of others than it was asked for, a witness says nothing.
+    /// Records a witness's lease observations. Ignores leases that the witness was not asked to
+    /// watch.
     pub fn sighted(&mut self, witness: HostId, sightings: &[LeaseObservation], now: u64) {
         for sighting in sightings {
             if let Some(suspect) = self.suspects.get_mut(&sighting.host) {
@@ -145,12 +151,12 @@ impl Detector {
         }
     }
 
-    /// What a host is to watch.
+    /// Returns the leases that `witness` must watch.
     pub fn watched_by(&self, witness: HostId) -> Vec<WatchedLease> {
         self.watched.get(&witness).cloned().unwrap_or_default()
     }
 
-    /// Hosts for which that has changed since this was last asked.
+    /// Returns the witnesses whose watched leases have changed since the last call.
     pub fn take_uninformed(&mut self) -> BTreeSet<HostId> {
         std::mem::take(&mut self.uninformed)
     }
@@ -171,7 +177,8 @@ impl Detector {
     }
 }
 
-/// All that a host is told, if its node and the cell know of that.
+/// Builds the complete lease watch message for `host`. Returns `None` unless both its node and the
+/// cell's feature level support HA.
 pub fn watch_for(fleet: &Fleet, host: HostId, watched: Vec<WatchedLease>) -> Option<LeaseWatch> {
     let host = fleet.host(host).filter(|host| suspect::knows_fences(host))?;
     if fleet.feature_level() < FeatureLevel::AVAILABILITY {
@@ -194,7 +201,8 @@ fn suspects(fleet: &Fleet, quiet: &[HostId]) -> BTreeSet<HostId> {
     busy.into_iter().chain(idle).take(SUSPECTS_MAX).collect()
 }
 
-/// What has come furthest goes first: a proof, a finding, a fence.
+/// Returns the next command for an unresponsive host. In order of priority: confirm a fence, update
+/// the finding, order a fence.
 fn next_command(
     fleet: &Fleet,
     incident: &Incident,
@@ -208,7 +216,8 @@ fn next_command(
     let judge = || {
         let (finding, evidence) =
             (found.filter(|_| incident.off.is_none())?, suspect.evidence(now));
-        // A lease that ends later than the others may be the one that an exactly-one waits for.
+        // Record a lease that expires later than the others: an exactly-one VM may be waiting for
+        // that lease.
         let is_news =
             finding != incident.finding || suspect::has_more_ends(&evidence, &incident.evidence);
         is_news.then_some(CommandBody::JudgeHost { incident: number, finding, evidence })
@@ -220,8 +229,8 @@ fn next_command(
     suspect.may_propose(&command, now, RETRY_MS).then_some(command)
 }
 
-/// The same of a host that has lost a datastore. Its runs are fenced only while the leases that the incident says
-/// have ended are those that are seen so now.
+/// Returns the next command for a host that has lost a datastore. Its runs are fenced only while
+/// the expired leases recorded in the incident match the current observations.
 fn next_of_cut(
     fleet: &Fleet,
     incident: &Incident,
@@ -242,7 +251,8 @@ fn next_of_cut(
     suspect.may_propose(&command, now, RETRY_MS).then_some(command)
 }
 
-/// With the strongest proof that is enough for any fenced run; `timer` is the last resort.
+/// Confirms the fence with the strongest proof that suffices for any fenced run. `timer` is the
+/// last resort.
 fn confirmation(
     fleet: &Fleet,
     incident: &Incident,
@@ -262,13 +272,14 @@ fn fencing(
     suspect: &mut Suspect,
     now: u64,
 ) -> Option<CommandBody> {
-    // It looks at every run, so not at each call.
+    // `to_fence` scans every run of the host, so it is rate-limited.
     let is_due = suspect.is_due_to_fence(fleet.availability_changed(), now, RETRY_MS);
     let any = is_due && fleet.to_fence(incident).next().is_some();
     any.then_some(CommandBody::FenceHost { incident: incident.number })
 }
 
-/// A host that may be dead is made so, if anything waits for that or may still hold the locks of its disks.
+/// Requests the fence command for a host that may be dead, if a failover is waiting for proof or
+/// the host may still hold disk locks.
 fn switch_off(
     fleet: &Fleet,
     incident: &Incident,

@@ -8,25 +8,25 @@ use berth_model::availability::{
 use berth_model::{CommandBody, DatastoreId, Host, HostId};
 use std::collections::BTreeMap;
 
-/// For each datastore: one may be wrong, or go away.
+/// Witnesses per datastore. A single witness could be wrong or disconnect.
 const WITNESSES: usize = 2;
-/// Hosts that are looked at to find them.
+/// Maximum number of hosts per datastore to consider as witnesses.
 const CANDIDATES_MAX: usize = 64;
-/// A sighting that was not told again for so long counts no more.
+/// A lease observation expires unless the witness repeats it within this time.
 const FRESH_MS: u64 = 3000;
 
 #[derive(Clone, Debug)]
 pub(super) struct Suspect {
-    /// Its timers count from here.
+    /// Start time of the timers for the isolated and unheard findings.
     pub since: u64,
-    /// When its fence command was last run.
+    /// When the host's fence command was last run.
     pub switched: Option<u64>,
-    /// By datastore and witness: the latest sighting, and when it came.
+    /// The latest lease observation and its arrival time, by datastore and witness.
     seen: BTreeMap<(DatastoreId, HostId), Option<(LeaseObservation, u64)>>,
-    /// When a lease of it was last seen to change.
+    /// When a witness last saw the host renew a lease.
     renewed: Option<u64>,
     proposed: Option<(CommandBody, u64)>,
-    /// `Fleet::availability_changed` and the time, when its runs were last looked at.
+    /// The value of `Fleet::availability_changed` and the time at the last scan for runs to fence.
     examined: Option<(u64, u64)>,
 }
 
@@ -40,8 +40,9 @@ impl Suspect {
         self.seen.keys().copied()
     }
 
-    /// Keeps those that still will do, for they have been counting. Others are the next by id, so that the work is
-    /// shared.
+    /// Updates the set of witnesses. Witnesses that are still eligible are kept, because their
+    /// lease timers are already running. New witnesses are the next hosts by id, which spreads the
+    /// load.
     pub fn choose_witnesses(
         &mut self,
         fleet: &Fleet,
@@ -54,7 +55,7 @@ impl Suspect {
             };
             is_heard(other) && fleet.host(other).is_some_and(reaches)
         };
-        // Its lease on one that it has lost proves as much as any.
+        // The host's lease on a datastore that it has lost is as valid a proof as any other lease.
         let mut datastores = fleet.lost_by(host.id);
         if !is_heard(host.id) {
             datastores.extend(host.facts.datastores.keys());
@@ -82,7 +83,7 @@ impl Suspect {
         }
     }
 
-    /// `None` while it is too early to say.
+    /// Diagnoses the host. Returns `None` while the evidence is inconclusive.
     pub fn finding(&self, policy: &AvailabilityPolicy, now: u64) -> Option<Finding> {
         let has_lasted =
             |since: u64, seconds: u32| now.saturating_sub(since) >= u64::from(seconds) * 1000;
@@ -96,7 +97,7 @@ impl Suspect {
         } else if says(HostConnectivity::Partitioned) {
             Some(Finding::Partitioned)
         } else if says(HostConnectivity::Isolated) {
-            // A link that is back within a lease costs nothing.
+            // Tolerate a link outage that is shorter than one lease period.
             has_lasted(self.since, policy.lease_seconds).then_some(Finding::Isolated)
         } else if is(LeaseStatus::Stale) {
             None
@@ -117,7 +118,8 @@ impl Suspect {
         self.fresh(now).map(evidence).collect()
     }
 
-    /// Of the evidence, that of leases on these datastores which have ended, and which nobody sees renewed.
+    /// Returns the evidence for the leases on `datastores` that have expired and that no witness
+    /// sees renewed.
     pub fn ends(&self, datastores: &[DatastoreId], now: u64) -> Vec<Evidence> {
         let (leases, mut evidence) = (self.leases(now), self.evidence(now));
         evidence.retain(|seen| {
@@ -127,7 +129,7 @@ impl Suspect {
         evidence
     }
 
-    /// What witnesses have seen since they wrote this fence, the strongest first.
+    /// Returns the proofs that witnesses have observed since they wrote `fence`, strongest first.
     pub fn proofs(&self, fence: FenceNumber, now: u64) -> Vec<Proof> {
         let leases = self.leases(now);
         let after =
@@ -140,7 +142,8 @@ impl Suspect {
         obeyed.into_iter().chain(ended.map(|seen| Proof::LeaseEnded(seen.datastore))).collect()
     }
 
-    /// Once for each change of incidents, and once in `again_ms` for what else may have changed.
+    /// Rate-limits the scan for runs to fence: true once per change to the incidents, and every
+    /// `again_ms` to catch other changes.
     pub fn is_due_to_fence(&mut self, changed: u64, now: u64, again_ms: u64) -> bool {
         let is_due = self.examined.is_none_or(|(at, then)| at != changed || now >= then + again_ms);
         if is_due {
@@ -149,7 +152,8 @@ impl Suspect {
         is_due
     }
 
-    /// Not while the same may be under way.
+    /// Returns false if an identical command was proposed within `again_ms` and may still be in
+    /// flight.
     pub fn may_propose(&mut self, command: &CommandBody, now: u64, again_ms: u64) -> bool {
         let is_new = |(last, then): &(CommandBody, u64)| last != command || now >= then + again_ms;
         let may = self.proposed.as_ref().is_none_or(is_new);
@@ -166,7 +170,8 @@ impl Suspect {
         })
     }
 
-    /// Each lease as the witness has it who knows most: a change is seen at once, an end only by who looked for long.
+    /// Returns each lease's status according to the best-informed witness. A renewal is visible at
+    /// once, but only a witness that has watched long enough can report an expiry.
     fn leases(&self, now: u64) -> BTreeMap<DatastoreId, LeaseStatus> {
         let weight = |lease: &LeaseStatus| match lease {
             LeaseStatus::Missing => 0,
@@ -187,7 +192,7 @@ pub(super) fn knows_fences(host: &Host) -> bool {
     host.facts.labels.contains_key(FENCES_LABEL)
 }
 
-/// Whether a lease has ended by `now` that had not by `recorded`.
+/// Returns whether `now` has an expired lease that is not expired in `recorded`.
 pub(super) fn has_more_ends(now: &[Evidence], recorded: &[Evidence]) -> bool {
     let has_ended = |one: &&Evidence| one.lease == LeaseStatus::Ended;
     let was_known = |one: &Evidence| {

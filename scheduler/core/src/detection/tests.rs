@@ -1,10 +1,11 @@
-//! What a leader makes of sightings, from the first suspicion to the proof.
+//! Tests of the failure detector, from the first suspicion of a host to the proof of its fence.
 
 use super::*;
 use crate::fleet::testing::*;
 use berth_model::availability::witness::{HostConnectivity, LeaseStatus};
 
-/// A leader of three hosts, of which the first runs an exactly-one and an at-least-one, and falls silent.
+/// The leader of a three-host cell. Host 1 runs an exactly-one VM and an at-least-one VM, and is
+/// unresponsive.
 struct Leader {
     cell: Cell,
     detector: Detector,
@@ -22,7 +23,8 @@ impl Leader {
         Leader { cell, detector, now: 0, switched: 0 }
     }
 
-    /// For so many seconds hosts 2 and 3 see this, and write what fences they are given.
+    /// Simulates `seconds` during which hosts 2 and 3 observe `leases` and write the fences that
+    /// they receive. Returns the finding and the states of the two VMs.
     fn sees(
         &mut self,
         seconds: u64,

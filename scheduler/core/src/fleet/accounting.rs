@@ -49,7 +49,8 @@ impl<'a> HostAllocation<'a> {
         }
     }
 
-    /// Of one container VM, at two times: of its demand, only what an update changes is compared.
+    /// Compares two allocations of the same container VM. Of the demand, it compares only the field
+    /// that an update can change.
     fn same(&self, other: &HostAllocation<'_>) -> bool {
         self.host == other.host
             && self.charge == other.charge
@@ -121,7 +122,8 @@ impl Fleet {
         self.change_container(at, id, |vm| vm.state = state);
     }
 
-    /// The caller computes `matched` and `wish_hash` from the spec, once for many reservations.
+    /// Adds a reservation and charges its resources. The caller computes `matched` and `spec_hash`
+    /// from the spec, once for many reservations.
     pub(super) fn hold(&mut self, held: Reservation, matched: &MatchedRules, wish_hash: u64) {
         let mut held = ReservationRecord::new(held, wish_hash);
         self.hash.add(held.hash);
@@ -131,7 +133,7 @@ impl Fleet {
         self.reservations.insert(held.id, Arc::new(held));
     }
 
-    /// Takes out one that no container VM claims any more.
+    /// Removes a reservation and releases its resources. No container VM may still claim it.
     pub(super) fn remove_reservation(&mut self, held: &ReservationRecord) {
         let matched = self.matched(held.meta.endpoint, &held.wish.labels);
         self.hash.take(held.hash);
@@ -140,7 +142,8 @@ impl Fleet {
         self.reservations.remove(&held.id);
     }
 
-    /// Changes what is not charged: its end, and whether it holds room for a delta.
+    /// Changes a reservation without changing its host charge. Only the expiry and the datastore of
+    /// the delta disk may change.
     pub(super) fn change_reservation(
         &mut self,
         at: ApplyContext,
@@ -190,7 +193,8 @@ impl Fleet {
         self.account_container(vm, after, Way::Out);
     }
 
-    /// Adds or subtracts the allocations of `vm`, except those that `other` also has.
+    /// Adds or subtracts the allocations of `vm`. Skips any allocation that is identical in
+    /// `other`.
     fn account_container(&mut self, vm: &ContainerVm, other: Option<&ContainerVm>, way: Way) {
         let hold = HostAllocation::of(vm).filter(|hold| {
             !other.and_then(HostAllocation::of).is_some_and(|other| hold.same(&other))
@@ -239,8 +243,9 @@ impl Fleet {
         }
     }
 
-    /// A container VM that is made on a reservation counts in its stead, but for cpu and memory,
-    /// which the reservation holds until the container VM is placed.
+    /// Records or removes a container VM's claim on a reservation. While claimed, the VM replaces
+    /// the reservation in the endpoint's disk and container usage. The reservation still holds CPU
+    /// and memory until the VM is placed.
     fn claim(&mut self, id: ReservationId, by: ContainerId, way: Way) {
         let Some(held) = self.reservations.get(&id).cloned() else { return };
         let disk = held.wish.demand.disk_total();
@@ -290,7 +295,8 @@ impl Fleet {
                 load.placed -= 1;
             }
         });
-        // Few hold more, and only for them is the host's record made anew.
+        // Few demands have countable resources or NUMA binding, so the host record is copied only
+        // for those.
         if !hold.demand.resources.is_empty() || !hold.numa.is_empty() {
             let Some(host) = self.hosts.get_mut(&hold.host) else { return };
             let host = Arc::make_mut(host);
@@ -324,7 +330,7 @@ impl Fleet {
         self.hash.add(hash::datastore_charge(datastore));
     }
 
-    /// Adds to what an endpoint holds, or takes from it.
+    /// Adds `amount` to an endpoint's quota usage, or subtracts it.
     pub(super) fn account_usage(&mut self, endpoint: EndpointId, amount: Usage, way: Way) {
         let usage = self.indexes.usage.entry(endpoint).or_default();
         match way {
@@ -346,12 +352,12 @@ impl Fleet {
         }
     }
 
-    /// Something became free or reachable: refused ones may fit now.
+    /// Records that capacity became free or reachable, so that refused placements are retried.
     pub(super) fn note_opportunity(&mut self, index: u64) {
         self.indexes.opportunity = self.indexes.opportunity.max(index);
     }
 
-    /// Hosts, where they stand, policies or rules are not what they were.
+    /// Records a change to hosts, their location in the topology, policies or rules.
     pub(super) fn topology_changed(&mut self) {
         let (_, count) = self.indexes.topology;
         self.indexes.topology = (self.index, count + 1);
@@ -387,13 +393,13 @@ fn hold_nodes(host: &mut Host, hold: &HostAllocation<'_>, way: Way) {
             Way::Out => held[position] - share,
         };
     }
-    // Short where none is bound, so that equal holds are equal values.
+    // Trim trailing empty entries, so that equal allocations compare equal.
     while held.last() == Some(&Resources::default()) {
         held.pop();
     }
 }
 
-/// What a change of a container VM is to those who watch.
+/// Returns the fleet event that watchers receive for a change to a container VM, if any.
 fn event_for(before: &ContainerVm, after: &ContainerVm) -> Option<FleetEventKind> {
     let code = state_code(&after.state);
     let waits = matches!(after.state, VmState::Waiting { .. });
@@ -416,7 +422,7 @@ fn event_for(before: &ContainerVm, after: &ContainerVm) -> Option<FleetEventKind
     }
 }
 
-/// Whether a state is one in which a placement is awaited.
+/// Returns whether a container VM in this state is waiting for a placement.
 pub(super) fn waits_for_place(state: &VmState) -> bool {
     matches!(state, VmState::Pending { .. } | VmState::Waiting { .. })
 }

@@ -88,7 +88,7 @@ use rules::{GroupCounts, GroupKey, Levels, RuleIndex};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Everything that a cell knows as of one index.
+/// The complete replicated state of a cell at one log index.
 #[derive(Clone, Debug, Default)]
 pub struct Fleet {
     index: u64,
@@ -99,7 +99,7 @@ pub struct Fleet {
     endpoints: OrdMap<EndpointId, Arc<Endpoint>>,
     hosts: OrdMap<HostId, Arc<HostRecord>>,
     datastores: OrdMap<DatastoreId, Arc<Datastore>>,
-    /// One record an endpoint that sees the image; the bytes on datastores are shared.
+    /// One record for each endpoint that can see the image. The files on datastores are shared.
     images: OrdMap<(ImageId, EndpointId), Arc<Image>>,
     containers: OrdMap<ContainerId, Arc<ContainerVm>>,
     reservations: OrdMap<ReservationId, Arc<ReservationRecord>>,
@@ -109,34 +109,35 @@ pub struct Fleet {
     /// By endpoint and name.
     volume_schedules: OrdMap<(EndpointId, String), Arc<VolumeSchedule>>,
     networks: OrdMap<NetworkId, Arc<Network>>,
-    /// The rules; how they are found is derived from them.
+    /// The placement rules, with lookup indexes derived from them.
     rules: RuleIndex,
     departed: DepartedLog,
     keys: IdempotencyKeys,
     events: EventLog,
-    /// What owners of endpoints are told.
+    /// Events for the `docker events` stream of each endpoint.
     happenings: DockerEventLog,
-    /// Of clusters that keep room for restarts.
+    /// The last placement in each cluster that reserves failover capacity. Detects concurrent
+    /// placements.
     promises: OrdMap<ClusterId, cluster::placement_conflicts::LastPlacement>,
     availability: cluster::availability::Availability,
     migrations: container::migrations::Migrations,
-    /// After a restore, until every host has answered.
+    /// Set after a restore, until every host has reported its running VMs.
     roll_call: Option<RollCall>,
     feature_level: FeatureLevel,
-    /// What replicas said of themselves.
+    /// The info that each replica has published, by replica id.
     speakers: OrdMap<u64, ReplicaInfo>,
     api_addresses: OrdMap<u64, ListenAddress>,
     tokens: Tokens,
     revoked: RevocationList,
-    // What follows is derived from the objects and not in snapshots.
+    // The remaining fields are derived from the objects and are not stored in snapshots.
     names: ObjectNames,
     indexes: Indexes,
     levels: Levels,
-    /// What hosts hold.
+    /// The resources allocated on each host.
     books: HostLoadTable,
-    /// Counts of what is placed, for rules.
+    /// Placement counts for each rule group.
     groups: OrdMap<GroupKey, Arc<GroupCounts>>,
-    /// Over all objects above but those that hold a sum of their own.
+    /// Hash sum of all objects above, except the collections that maintain their own sum.
     hash: hash::HashSum,
 }
 
@@ -153,7 +154,7 @@ impl ApplyContext {
         Meta { endpoint, created: self.index, modified: self.index, created_at: self.time, labels }
     }
 
-    /// Whether the command may touch what `owner` owns.
+    /// Returns whether the command may modify an object of the endpoint `owner`.
     fn may_touch(self, owner: EndpointId) -> bool {
         self.endpoint == EndpointId::SYSTEM || self.endpoint == owner
     }
@@ -199,13 +200,13 @@ impl Fleet {
         Ok(change)
     }
 
-    /// Whether a command with this key was applied, and that is still remembered.
+    /// Returns whether a command with this idempotency key was applied and the key has not expired.
     pub fn has_done(&self, key: &IdempotencyKey) -> bool {
         self.keys.has(key)
     }
 
-    /// Index and time go on even where nothing else does, and with the time go the things that
-    /// are kept for a while only.
+    /// Advances the index and the clock, even for a command that is then rejected. Removes expired
+    /// objects and queues the restarts whose delay has passed.
     fn advance(&mut self, index: u64, time: Timestamp) {
         self.index = self.index.max(index);
         self.time = self.time.max(time);
@@ -226,7 +227,8 @@ impl Fleet {
         step(self).inspect_err(|_| *self = before)
     }
 
-    /// An object that is gone was last changed never.
+    /// Checks the precondition of a conditional command. A missing object has the modification
+    /// index 0.
     fn check_condition(&self, condition: Condition) -> Result<(), Rejection> {
         let modified = match condition.subject {
             Subject::Cluster(id) => self.cluster(id).map(|one| one.meta.modified),

@@ -1,4 +1,5 @@
-//! Cpu, memory and what else a host has: how much may be charged, and whether that is enough.
+//! The capacity filter: computes a host's allocatable CPU, memory and countable resources, and
+//! checks that a request fits.
 
 use super::{AdmissionRequest, LoadBasis, left_after};
 use crate::fleet::Fleet;
@@ -6,12 +7,13 @@ use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Host, Permille, Resources};
 
 impl Fleet {
-    /// All that may be charged on a host.
+    /// Returns the allocatable CPU and memory of a host, after reserve and overcommit.
     pub fn limit_of_host(&self, host: &Host) -> Resources {
         self.limit_within(host, host.facts.capacity)
     }
 
-    /// All that may be charged on this part of a host.
+    /// Applies the cluster's reserve and overcommit to `capacity`, which is all or part of the
+    /// host.
     pub(super) fn limit_within(&self, host: &Host, capacity: Resources) -> Resources {
         let Some(cluster) = self.cluster(host.cluster) else { return capacity };
         let policy = &cluster.policy;
@@ -27,7 +29,8 @@ impl Fleet {
         }
     }
 
-    /// What may still be charged on a host: nothing where its capacity was lowered below that.
+    /// Returns the unallocated CPU and memory of a host. Saturates at zero if the host's capacity
+    /// was lowered below its allocations.
     pub fn free_on_host(&self, host: &Host) -> Resources {
         let (limit, charged) = (self.limit_of_host(host), self.load_of_host(host).charged);
         Resources {
@@ -36,13 +39,14 @@ impl Fleet {
         }
     }
 
-    /// All memory that may be reserved on a host: reservations are never overcommitted.
+    /// Returns the total memory available for memory reservations, which are never overcommitted.
     pub fn reservable_on_host(&self, host: &Host) -> Bytes {
         let reserve = self.cluster(host.cluster).map_or(Permille(0), |c| c.policy.memory_reserve);
         host.facts.capacity.memory.permille(left_after(reserve))
     }
 
-    /// Whether the cluster would keep these shares of what its hosts could be charged.
+    /// Checks that the fractions `cpu` and `memory` of the cluster's allocatable capacity would
+    /// stay free for failover.
     pub(super) fn kept_share(
         &self,
         host: &Host,

@@ -1,15 +1,17 @@
-//! Which demands can stand at all, wherever they would go.
+//! Validates demands, independently of any placement.
 
 use super::Disks;
 use crate::fleet::Fleet;
 use berth_model::{Bytes, Demand, MilliCpus, NumaNodes, Placement, Rejection, Shares};
 use std::collections::BTreeSet;
 
-/// Most labels, networks or countable resources that one demand names of each.
+/// Maximum number of labels, networks or countable resources in one demand. Each list is limited
+/// separately.
 const NAMED_MAX: usize = 64;
 
 impl Fleet {
-    /// Says what is wrong with a demand: values out of range, and things that are not there.
+    /// Rejects a demand that has out-of-range values or refers to a missing cluster, host or
+    /// datastore.
     pub(in super::super) fn check_demand(&self, demand: &Demand) -> Result<(), Rejection> {
         check_sizes(demand)?;
         check_named(demand)?;
@@ -28,7 +30,8 @@ impl Fleet {
     }
 }
 
-/// Whether a place names what the demand needs named, no more and no less.
+/// Checks that a placement has exactly one datastore for each disk of the demand, and NUMA nodes
+/// only if the demand asks for them.
 pub(in super::super) fn check_shape(demand: &Demand, place: &Placement) -> Result<(), Rejection> {
     if place.delta.is_some() != (demand.disk > Bytes::ZERO) {
         return Err(invalid(

@@ -1,10 +1,10 @@
-//! Which datastores take the disks of a placement.
+//! Assigns the disks of a placement to datastores.
 //!
-//! Guarantees: exact. If any assignment of the delta and the other disks to datastores in reach
-//! fits, one is found: largest disk first, tightest datastore first, and back where that led
-//! nowhere. Equal disks and equal datastores are not tried twice. The search is bounded by
-//! [`STEPS_MAX`]; a host whose disks cannot be sorted out within it is refused as too small.
-//! `disks_go_where_they_fit_exactly_if_they_can` holds it against trying everything.
+//! Guarantees: the search is exact. If any assignment of the delta disk and the other disks to
+//! reachable datastores fits, it is found. The search backtracks, takes the largest disk and the
+//! tightest datastore first, and skips equivalent choices. It is bounded by [`STEPS_MAX`]; a host
+//! that exceeds the bound is refused as too small. A test in `fleet::tests::policies` compares the
+//! result with a brute-force search.
 
 use super::{AdmissionRequest, Delta};
 use crate::fleet::Fleet;
@@ -12,20 +12,21 @@ use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Datastore, DatastoreId, Host};
 use std::collections::BTreeMap;
 
-/// Most steps of one search. Sixteen disks on a dozen datastores seldom need a hundred.
+/// Maximum number of steps in one search. Sixteen disks on a dozen datastores seldom need a
+/// hundred.
 const STEPS_MAX: u32 = 50_000;
 
-/// Where the disks beside the delta are to be.
+/// The datastores chosen for the disks other than the delta disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disks<'a> {
     Anywhere,
-    /// In the order of the demand's.
+    /// One datastore for each disk of the demand, in the same order.
     At(&'a [DatastoreId]),
 }
 
 /// A disk to create, and the datastores that could hold it by itself.
 struct NewDisk {
-    /// `None` is the delta.
+    /// Index in the demand's disks; `None` for the delta disk.
     position: Option<usize>,
     size: Bytes,
     candidates: Vec<DatastoreId>,
@@ -37,7 +38,7 @@ struct DatastoreConstraints<'a> {
     name: &'a str,
     size: Bytes,
     labels: &'a BTreeMap<String, String>,
-    /// Only this one.
+    /// If set, the only allowed datastore.
     fixed: Option<DatastoreId>,
 }
 
@@ -45,7 +46,7 @@ struct DatastoreConstraints<'a> {
 pub type DiskAssignment = (Option<DatastoreId>, Vec<DatastoreId>);
 
 impl Fleet {
-    /// The datastores that the disks would be made on, if they fit.
+    /// Chooses a datastore for each new disk, or refuses the host if the disks do not fit.
     pub fn choose_disks(
         &self,
         host: &Host,
@@ -74,7 +75,8 @@ impl Fleet {
         Ok(assign_disks(&parts, &taken, wish.demand.disks.len()))
     }
 
-    /// What disks that this host makes may still take there. Those that lie there already take nothing.
+    /// Returns the space on `datastore` that `host` may use for new disks. This is zero if the host
+    /// finds the datastore slow. Existing disks are not affected.
     pub fn free_for_host(&self, host: &Host, datastore: &Datastore) -> Bytes {
         if self.makes_disks(host, datastore.id) {
             self.free_on_datastore(datastore)
@@ -102,8 +104,8 @@ impl Fleet {
         constraints(&wish).any(|(_, asked)| suits(store, &asked))
     }
 
-    /// The most that the disk at `position` beside the delta could take on this host, were it the
-    /// only one.
+    /// Returns the largest size that the demand's disk at `position` could have on this host,
+    /// ignoring the other disks.
     pub fn room_for_disk(
         &self,
         host: &Host,
@@ -129,7 +131,8 @@ impl Fleet {
         Ok(parts)
     }
 
-    /// Datastores in reach that could take the disk, were they empty, without breaking a rule.
+    /// Returns the reachable datastores that meet the disk's constraints and the rules. Ignores
+    /// free space.
     fn candidates(
         &self,
         host: &Host,
@@ -154,7 +157,7 @@ impl Fleet {
         if candidates.is_empty() { Err(refusal) } else { Ok(candidates) }
     }
 
-    /// All on one datastore, the tightest that has room.
+    /// Puts all disks on a single datastore, choosing the tightest fit.
     fn on_one(
         &self,
         host: &Host,
@@ -173,7 +176,8 @@ impl Fleet {
     }
 }
 
-/// The disks that are to be made; the delta first, without a position among the others.
+/// Returns each new disk's index in the demand and its constraints. The delta disk is first and has
+/// no index.
 fn constraints<'a>(
     wish: &AdmissionRequest<'a>,
 ) -> impl Iterator<Item = (Option<usize>, DatastoreConstraints<'a>)> {
@@ -225,10 +229,10 @@ fn assign_disks(parts: &[NewDisk], taken: &[DatastoreId], disks: usize) -> DiskA
 
 /// The state of the backtracking search.
 struct DiskSearch<'a> {
-    /// Largest first.
+    /// The disks to place, largest first.
     parts: &'a [NewDisk],
     free: BTreeMap<DatastoreId, Bytes>,
-    /// For each of the first parts, where it went.
+    /// The datastore chosen for each disk placed so far.
     taken: Vec<DatastoreId>,
     steps: u32,
 }
@@ -242,7 +246,7 @@ impl DiskSearch<'_> {
             if self.steps > STEPS_MAX {
                 return false;
             }
-            // Of two equally free datastores that suit the same disks, either will do.
+            // Two datastores with equal free space that suit the same disks are interchangeable.
             let shape = (free, self.suited(id));
             if tried.contains(&shape) {
                 continue;
@@ -259,7 +263,7 @@ impl DiskSearch<'_> {
         false
     }
 
-    /// Datastores with room for the disk, the tightest first.
+    /// Returns the datastores with space for the disk, tightest fit first.
     fn fitting(&self, part: &NewDisk) -> Vec<(Bytes, DatastoreId)> {
         let mut fitting: Vec<(Bytes, DatastoreId)> = part
             .candidates
@@ -271,14 +275,15 @@ impl DiskSearch<'_> {
         fitting
     }
 
-    /// Which of the disks could lie there: bit `n` is the `n`th part.
+    /// Returns a bit mask in which bit `n` is set if the datastore is a candidate for disk `n`.
     fn suited(&self, id: DatastoreId) -> u32 {
         let parts = self.parts.iter().enumerate();
         parts.fold(0, |set, (n, part)| set | u32::from(part.candidates.contains(&id)) << n)
     }
 
     fn refusal(&self) -> PlacementRefusal {
-        // What is short is told of the largest disk: on its own if that does not fit, else of all.
+        // Report the largest disk that fits nowhere by itself. If there is none, report the total
+        // size.
         let most = |part: &NewDisk| {
             part.candidates.iter().filter_map(|id| self.free.get(id)).max().copied()
         };
@@ -322,7 +327,7 @@ pub(super) fn datastores(
 }
 
 impl Fleet {
-    /// The usual case: one disk, no list of candidates needed.
+    /// Fast path for the usual case of a single disk, which needs no search.
     fn room_for_one(
         &self,
         host: &Host,

@@ -32,22 +32,22 @@ use std::collections::BTreeSet;
 /// The request that the filters check against a host.
 #[derive(Clone, Copy, Debug)]
 pub struct AdmissionRequest<'a> {
-    /// Whose quota counts.
+    /// The endpoint whose quota is checked.
     pub endpoint: EndpointId,
     pub demand: &'a Demand,
-    /// The rules that speak of it, see [`Fleet::matched`].
+    /// The rules that select this request; see [`Fleet::matched`].
     pub matched: &'a MatchedRules,
-    /// Datastores that hold the image's base disk; `None` asks regardless of images.
+    /// Datastores that hold the image's base disk. `None` skips the image check.
     pub image: Option<&'a BTreeSet<DatastoreId>>,
     pub delta: Delta,
     pub disks: Disks<'a>,
-    /// The NUMA nodes that were chosen; `None` asks whether any would do.
+    /// The chosen NUMA nodes. `None` accepts any nodes that fit.
     pub numa: Option<NumaNodes>,
     pub load: LoadBasis,
-    /// It was lost with a host: what its cluster keeps was kept for it.
+    /// The VM is restarting after a host failure, so it may use the cluster's failover capacity.
     pub recovers: bool,
-    /// Where it is now, if it is to move. A rule that is violated there allows a target at which it
-    /// is no worse.
+    /// The VM's current location, if this is a move. A rule that is already violated there allows
+    /// any target that does not make the violation worse.
     pub origin: Option<Origin>,
     pub anchor: Anchor,
 }
@@ -56,14 +56,15 @@ pub struct AdmissionRequest<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub host: HostId,
-    /// False if others move with it to different hosts. The counts omit all that move, so they cannot
-    /// show whether such a move breaks `together` or `near`.
+    /// False if other VMs of the same move have different target hosts. The rule counts omit all
+    /// moving VMs, so they cannot show whether such a move breaks `together` or `near`.
     pub stays_together: bool,
-    /// Each of its `near` rules has a peer that moves to the same host.
+    /// Each of the VM's `near` rules has a peer that moves to the same host.
     pub brings_peers: bool,
 }
 
-/// The disks of a request that hold data. `spread` ignores the hosts that do not reach them.
+/// Selects which disks of a request hold data. `spread` ignores hosts that cannot reach these
+/// disks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Anchor {
     #[default]
@@ -72,30 +73,33 @@ pub enum Anchor {
     AllDisks,
 }
 
-/// Where the delta disk is, or is to be.
+/// The existing or planned location of the delta disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delta {
-    /// To be made on any datastore with room for it; none where the demand has no delta.
+    /// Create the delta disk on any datastore with space for it. Also used if the demand has no
+    /// delta disk.
     Anywhere,
-    /// To be made on this one.
+    /// Create the delta disk on this datastore.
     New(DatastoreId),
-    /// It lies on this one and is charged there.
+    /// The delta disk already exists on this datastore and is charged to it.
     Placed(DatastoreId),
 }
 
 /// Selects which of a host's CPU and memory counts as free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadBasis {
-    /// What nothing placed there holds.
+    /// Only the capacity that is not currently allocated.
     Now,
-    /// All of it: a create asks only that a host could ever take the container VM.
+    /// The full capacity. Creating a container VM requires only that some host could run it when
+    /// empty.
     Ever,
 }
 
 /// One check that can refuse a host. A host is admitted if all filters return `Ok`.
 pub type HostFilter = fn(&Fleet, &Host, &AdmissionRequest<'_>) -> Result<(), PlacementRefusal>;
 
-/// In the order of `model::Filter::ALL`: a host is counted under the first that refuses it.
+/// All filters, in the order of `model::Filter::ALL`. A refused host is counted under the first
+/// filter that refuses it.
 pub const FILTERS: &[HostFilter] = &[
     availability,
     rules,
@@ -107,8 +111,8 @@ pub const FILTERS: &[HostFilter] = &[
 ];
 
 impl<'a> AdmissionRequest<'a> {
-    /// For a create: which datastore. Of no endpoint in particular and under no rules, see
-    /// [`Self::by`].
+    /// Builds the request for a create, which needs only a datastore. No quota or rules apply
+    /// unless set with [`Self::by`].
     pub fn create(demand: &'a Demand, image: Option<&'a BTreeSet<DatastoreId>>) -> Self {
         Self {
             endpoint: EndpointId::SYSTEM,
@@ -125,7 +129,7 @@ impl<'a> AdmissionRequest<'a> {
         }
     }
 
-    /// For a start: which host reaches `datastore`.
+    /// Builds the request for a start, which needs a host that reaches `datastore`.
     pub fn start(
         demand: &'a Demand,
         image: Option<&'a BTreeSet<DatastoreId>>,
@@ -135,17 +139,18 @@ impl<'a> AdmissionRequest<'a> {
         Self { delta, load: LoadBasis::Now, ..Self::create(demand, image) }
     }
 
-    /// For both at once: which datastore and which host, were it created and started now.
+    /// Builds the request for a combined create and start, which needs both a datastore and a host
+    /// now.
     pub fn run(demand: &'a Demand, image: Option<&'a BTreeSet<DatastoreId>>) -> Self {
         Self { load: LoadBasis::Now, ..Self::create(demand, image) }
     }
 
-    /// Asked by this endpoint, under these rules.
+    /// Sets the endpoint whose quota applies and the rules that select the request.
     pub fn by(self, endpoint: EndpointId, matched: &'a MatchedRules) -> Self {
         Self { endpoint, matched, ..self }
     }
 
-    /// Whether it has disks that are still to be charged.
+    /// Returns whether the request's disks are not yet charged to datastores.
     pub fn is_new(&self) -> bool {
         match self.delta {
             Delta::Anywhere | Delta::New(_) => true,
@@ -153,7 +158,7 @@ impl<'a> AdmissionRequest<'a> {
         }
     }
 
-    /// The datastores of its [`Anchor`].
+    /// Returns the datastores of the disks that the request's [`Anchor`] selects.
     pub fn anchors(&self) -> impl Iterator<Item = DatastoreId> + use<'a> {
         let delta = match (self.anchor, self.delta) {
             (Anchor::AllDisks, Delta::Placed(datastore)) => Some(datastore),
@@ -163,13 +168,13 @@ impl<'a> AdmissionRequest<'a> {
         delta.into_iter().chain(volumes.iter().filter_map(|disk| disk.datastore))
     }
 
-    /// For capacity that is already allocated to it, and that it only takes over. Its quota and
-    /// admission control do not apply again.
+    /// Marks the request as taking over capacity that is already allocated to it, so that quota and
+    /// admission control are not applied twice.
     pub fn already_allocated(self) -> Self {
         Self { endpoint: EndpointId::SYSTEM, recovers: true, ..self }
     }
 
-    /// Whether it asks for some hosts rather than any.
+    /// Returns whether the request restricts the set of eligible hosts.
     pub fn picks_hosts(&self) -> bool {
         let demand = self.demand;
         demand.host.is_some()
@@ -192,19 +197,20 @@ impl<'a> AdmissionRequest<'a> {
         })
     }
 
-    /// Whether the host is one of those that it demands: cluster, host, labels and networks.
+    /// Returns whether `host` matches the demand's cluster, host, label and network constraints.
     pub fn is_demanded(&self, host: &Host) -> bool {
         demanded(host, self).is_ok() && unreached_network(host, self).is_none()
     }
 }
 
 impl Fleet {
-    /// Asks every filter; the first refusal counts.
+    /// Runs all filters and returns the first refusal.
     pub fn admit(&self, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
         FILTERS.iter().try_for_each(|filter| filter(self, host, wish))
     }
 
-    /// Whether a delta disk may be made on `datastore`: there is room, and a host for it.
+    /// Checks that `datastore` has space for a new delta disk, and that some host that reaches it
+    /// admits the request.
     pub fn admit_delta(
         &self,
         datastore: &Datastore,
@@ -226,8 +232,8 @@ impl Fleet {
         Err(refusal)
     }
 
-    /// Whether the cluster keeps the host free for the loss of another. Once one is lost that is
-    /// not kept itself, none is kept any more.
+    /// Returns whether the cluster keeps `host` free as a dedicated failover host. All failover
+    /// hosts are released once any other host of the cluster is unresponsive.
     pub fn is_kept(&self, host: &Host) -> bool {
         let Some(cluster) = self.cluster(host.cluster) else { return false };
         let Admission::FailoverHosts { hosts } = &cluster.policy.admission else { return false };
@@ -237,9 +243,9 @@ impl Fleet {
                 .any(|other| !hosts.contains(&other.id) && is_silent(other))
     }
 
-    /// All that may be charged on a datastore: nothing more where no space is left, whatever its disks could
-    /// still grow to, nor in maintenance. Where hosts of several clusters reach it, the most careful overcommit
-    /// and the largest reserve count.
+    /// Returns the allocatable size of a datastore. This is zero in maintenance, and when the
+    /// datastore is physically full, regardless of overcommit. If several clusters reach the
+    /// datastore, the lowest overcommit and the largest reserve apply.
     pub fn limit_of_datastore(&self, datastore: &Datastore) -> Bytes {
         let shut = datastore.maintenance || datastore.free == Bytes::ZERO;
         if shut && self.feature_level >= FeatureLevel::VOLUMES {
@@ -248,7 +254,7 @@ impl Fleet {
         self.limit_by_policy(datastore)
     }
 
-    /// The same, whatever space is left, and also in maintenance.
+    /// Like [`Self::limit_of_datastore`], but ignores maintenance and physical free space.
     pub fn limit_by_policy(&self, datastore: &Datastore) -> Bytes {
         let (overcommit, reserve) = self.disk_policy(datastore.id);
         datastore.capacity.permille(left_after(reserve)).permille(overcommit)
@@ -258,7 +264,8 @@ impl Fleet {
         self.limit_of_datastore(datastore).saturating_sub(datastore.charged)
     }
 
-    /// The least overcommit and the largest reserve of the clusters whose hosts reach it.
+    /// Returns the lowest overcommit and the largest reserve among the clusters that reach the
+    /// datastore.
     fn disk_policy(&self, id: DatastoreId) -> (Permille, Permille) {
         let mut policy: Option<(Permille, Permille)> = None;
         for cluster in self.levels.clusters_at(id).filter_map(|id| self.cluster(id)) {
@@ -332,7 +339,7 @@ fn unreached_network<'a>(host: &Host, wish: &AdmissionRequest<'a>) -> Option<&'a
     wish.demand.networks.iter().find(|network| !reached.contains(*network))
 }
 
-/// What of the cluster's admission policy can be told from sums.
+/// Checks the parts of the cluster's admission policy that need only resource totals.
 fn admission(
     fleet: &Fleet,
     host: &Host,
@@ -355,13 +362,15 @@ fn admission(
     }
 }
 
-/// Whether it is a move that leaves the load of the cluster's available hosts as it is.
+/// Returns whether the request is a move that does not change the total load on the cluster's
+/// available hosts.
 fn stays_in_cluster(fleet: &Fleet, host: &Host, request: &AdmissionRequest<'_>) -> bool {
     let source = request.origin.and_then(|origin| fleet.host(origin.host));
     source.is_some_and(|it| it.cluster == host.cluster && !is_silent(it) && !it.maintenance)
 }
 
-/// Names hosts that a failover policy keeps; for the loss of a host none has to be silent.
+/// Returns the dedicated failover hosts that an admission policy lists, even if a host failure has
+/// released them.
 pub fn kept_hosts(admission: &Admission) -> Option<&BTreeSet<HostId>> {
     match admission {
         Admission::FailoverHosts { hosts } => Some(hosts),

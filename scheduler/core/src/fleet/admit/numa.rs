@@ -1,15 +1,15 @@
-//! Which NUMA nodes a container VM is bound to.
+//! Chooses the NUMA nodes that a container VM is bound to.
 //!
-//! Guarantees: each chosen node has room for an even share of cpu and memory, under the cluster's
-//! overcommit; the choice is the tightest fit (least memory left, then least cpu, then the first),
-//! so it is the same wherever it is made.
+//! Guarantees: each chosen node has capacity for an even share of the VM's CPU and memory, under
+//! the cluster's overcommit. The choice is deterministic: the tightest fit by remaining memory,
+//! then by remaining CPU, then the lowest position.
 
 use super::{AdmissionRequest, LoadBasis};
 use crate::fleet::Fleet;
 use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Demand, Host, MilliCpus, NumaNodes, Resources};
 
-/// What one of `width` nodes carries of a charge, rounded up.
+/// Returns each node's share of a charge that is spread over `width` nodes, rounded up.
 pub fn numa_share(charge: Resources, width: u32) -> Resources {
     let width = u64::from(width.max(1));
     Resources {
@@ -19,8 +19,8 @@ pub fn numa_share(charge: Resources, width: u32) -> Resources {
 }
 
 impl Fleet {
-    /// The nodes that would be taken now; none for a demand that binds to none, `None` where too
-    /// few have room.
+    /// Chooses NUMA nodes for a demand. Returns the empty set if the demand has no NUMA binding,
+    /// and `None` if too few nodes have capacity.
     pub fn choose_numa(&self, host: &Host, demand: &Demand) -> Option<NumaNodes> {
         let Some(width) = demand.numa else { return Some(NumaNodes::NONE) };
         let mut fitting = self.fitting(host, demand, LoadBasis::Now);
@@ -33,7 +33,8 @@ impl Fleet {
         Some(NumaNodes::of(&chosen))
     }
 
-    /// Nodes with room for a share: memory left, cpu left, position.
+    /// Returns the nodes that fit one share of the demand, as (remaining memory, remaining CPU,
+    /// position).
     fn fitting(
         &self,
         host: &Host,

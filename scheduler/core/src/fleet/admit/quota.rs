@@ -1,8 +1,8 @@
-//! What an endpoint may hold, against what it holds.
+//! Checks an endpoint's usage against its quota.
 //!
-//! Cpu and memory count while they are charged on a host; disks and the number of container VMs
-//! from create to the end. So a create asks for the latter, a start for the former, and a
-//! placement that is to be held for all four.
+//! CPU and memory count while they are charged on a host. Disk space and the number of container
+//! VMs count from creation to removal. A create therefore checks disk and count, a start checks CPU
+//! and memory, and a reservation checks all four.
 
 use super::{AdmissionRequest, LoadBasis};
 use crate::fleet::Fleet;
@@ -11,7 +11,7 @@ use berth_model::rejection::QuotaKind;
 use berth_model::{Bytes, EndpointId, Host, Rejection, Usage};
 
 impl Fleet {
-    /// What would not fit any more if the endpoint took `more`; `None` if all does.
+    /// Returns the first quota that `more` would exceed, or `None` if it fits.
     pub fn quota_short(&self, endpoint: EndpointId, more: Usage) -> Option<PlacementRefusal> {
         let quota = &self.endpoint(endpoint)?.quota;
         let used = self.usage(endpoint);
@@ -32,7 +32,7 @@ impl Fleet {
             })
     }
 
-    /// The same as an answer to a command.
+    /// Like [`Self::quota_short`], but returns the failure as a command rejection.
     pub(in super::super) fn check_quota(
         &self,
         endpoint: EndpointId,
@@ -46,7 +46,8 @@ impl Fleet {
         }
     }
 
-    /// Whether a volume in this store may be charged so much more: there, and by the endpoint.
+    /// Checks `more` bytes of volume space against both the volume store's quota and the endpoint's
+    /// quota.
     pub(in super::super) fn check_volume_quotas(
         &self,
         endpoint: EndpointId,

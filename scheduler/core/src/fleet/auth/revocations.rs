@@ -14,13 +14,13 @@ use berth_model::change::{Answer, Change};
 use berth_model::{FeatureLevel, Rejection, Timestamp};
 use std::sync::Arc;
 
-/// Every node is told all of them.
+/// The list is capped because every node receives all of it.
 pub(in crate::fleet) const REVOCATIONS_MAX: usize = 1000;
-/// What the certificates of replicas name as their role, and those of tenants.
+/// Role names in the certificates of replicas and of tenants.
 const SCHEDULER: &str = "scheduler";
 const ENDPOINT: &str = "endpoint";
-/// No certificate of an endpoint is valid for longer. Every replica must count alike, so that it changes
-/// with a feature level only.
+/// Maximum lifetime of an endpoint certificate. All replicas must use the same value, so changing
+/// it requires a new feature level.
 pub(in crate::fleet) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 1000;
 
 /// The cell's revocations. They are read far more often than changed, so the list is shared as a
@@ -28,9 +28,9 @@ pub(in crate::fleet) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 100
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct RevocationList {
     held: Arc<Revocations>,
-    /// When the first is forgotten.
+    /// The earliest expiry of any entry.
     next_end: Option<Timestamp>,
-    /// 0 while there are none.
+    /// 0 if the list is empty.
     hash: u64,
 }
 
@@ -55,19 +55,19 @@ impl RevocationList {
 }
 
 impl Fleet {
-    /// By holder.
+    /// Returns the active revocations, keyed by certificate subject.
     pub fn revocations(&self) -> &Arc<Revocations> {
         &self.revoked.held
     }
 
-    /// Whether this certificate counts no longer.
+    /// Returns whether the certificate is revoked.
     pub fn revokes(&self, shown: &Certificate) -> bool {
         let revocation = self.revoked.held.get(&shown.holder);
         revocation.is_some_and(|revocation| shown.issued_at <= revocation.at)
     }
 
-    /// Those that were issued `until` then, or until now. `longest_ms` is how long a certificate may be
-    /// valid. What was revoked before stays so.
+    /// Revokes the certificates of `holder` that were issued up to `until` (default: now).
+    /// `longest_ms` is the maximum lifetime of a certificate. Earlier revocations stay in effect.
     pub(in crate::fleet) fn revoke_certificates(
         &mut self,
         at: ApplyContext,
@@ -106,10 +106,10 @@ impl Fleet {
         Ok(Change::CertificatesRevoked { at: until })
     }
 
-    /// Those of an endpoint that is gone, all that were issued until now.
+    /// Revokes all certificates issued so far for a removed endpoint.
     pub(in crate::fleet) fn revoke_endpoint(&mut self, at: ApplyContext, name: &str) {
         let holder = CertificateSubject::new(ENDPOINT, name);
-        // A certificate cannot name everything that an endpoint can be called.
+        // Not every endpoint name is a valid certificate subject.
         if self.feature_level < FeatureLevel::ENDPOINTS_REVOKED || !holder.is_well_formed() {
             return;
         }
@@ -120,7 +120,8 @@ impl Fleet {
         self.revoked = RevocationList::new(held);
     }
 
-    /// Endpoints come and go, and few names come back: those that went first make way.
+    /// Enforces the cap by evicting the oldest revocations of removed endpoints. Endpoints are
+    /// removed often, and their names are rarely reused.
     fn make_room(&self, held: &mut Revocations) {
         while held.len() > REVOCATIONS_MAX {
             let gone = held.iter().filter(|(holder, _)| {
@@ -132,7 +133,7 @@ impl Fleet {
         }
     }
 
-    /// What is derived from the entries is as it would be made again, and none should be gone.
+    /// Checks that the derived fields match the entries and that no entry has outlived its expiry.
     pub(in crate::fleet) fn check_revocations(&self) -> Result<(), String> {
         if RevocationList::new((*self.revoked.held).clone()) != self.revoked {
             return Err(format!("revocations contradict themselves: {:?}", self.revoked));

@@ -25,7 +25,7 @@ const TENANT_TOKENS_MAX: usize = 100;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct Tokens {
     held: OrdMap<TokenId, Arc<Token>>,
-    /// Those that end by themselves, the next first.
+    /// The tokens that have an expiry time, earliest first.
     by_end: OrdSet<(Timestamp, TokenId)>,
     hash: HashSum,
 }
@@ -56,7 +56,7 @@ impl Tokens {
         }
     }
 
-    /// Those of an endpoint that is no more.
+    /// Deletes the tokens of a removed endpoint.
     pub fn forget_endpoint(&mut self, endpoint: EndpointId) {
         let of = self.held.values().filter(|token| token.meta.endpoint == endpoint);
         let ids: Vec<TokenId> = of.map(|token| token.id).collect();
@@ -71,7 +71,7 @@ impl Tokens {
 }
 
 impl Fleet {
-    /// In the order of their ids.
+    /// Returns all tokens, ordered by id.
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {
         self.tokens.held.values().map(AsRef::as_ref)
     }
@@ -80,13 +80,14 @@ impl Fleet {
         self.tokens.held.get(&id).map(AsRef::as_ref)
     }
 
-    /// The token whose secret is shown. `now` is the asked replica's clock: an idle cell has no
-    /// newer stamp than that of its last command.
+    /// Returns the valid token that matches a credential. `now` is the local replica's clock, which
+    /// is needed because the fleet's time only advances with commands.
     pub fn token_shown(&self, shown: &Credential, now: Timestamp) -> Option<&Token> {
         self.token(shown.id()).filter(|token| token.admits(shown, now.max(self.time)))
     }
 
-    /// Who held a token or certificate when they asked, and does not any more, changes nothing.
+    /// Rejects a command whose token or certificate has become invalid since the request was
+    /// authenticated.
     pub(in crate::fleet) fn check_principal(&self, principal: &Principal) -> Result<(), Rejection> {
         match principal {
             Principal::Token(id) if self.token(*id).is_none() => Err(Rejection::TokenEnded),
@@ -154,7 +155,8 @@ impl Fleet {
         Ok(Change::TokenSpent { left })
     }
 
-    /// The tokens as they are found again from their bytes, and nothing that should be gone.
+    /// Checks that the expiry index and the hash match the tokens, and that no token is expired or
+    /// belongs to an unknown endpoint.
     pub(in crate::fleet) fn check_tokens(&self) -> Result<(), String> {
         let mut fresh = Tokens::default();
         self.tokens().cloned().for_each(|token| fresh.put(token));

@@ -1,4 +1,4 @@
-//! The first command of a cell, and what clusters and endpoints must look like.
+//! Bootstraps a cell, and validates cluster policies and endpoint defaults.
 
 use crate::fleet::names::{check_name, taken};
 use crate::fleet::{ApplyContext, Fleet};
@@ -26,7 +26,7 @@ impl Fleet {
         if change == Change::Bootstrapped {
             self.incarnation = Incarnation(0).next(at.time);
             self.feature_level = level;
-            // They were created before the level was known.
+            // The clusters were created before the feature level was set.
             for mut cluster in self.clusters().cloned().collect::<Vec<_>>() {
                 self.reset_protections(&mut cluster);
                 self.put_cluster(cluster);
@@ -35,7 +35,8 @@ impl Fleet {
         Ok(change)
     }
 
-    /// Sets the cell up, once. Several replicas may try; all but the first change nothing.
+    /// Initializes the cell. Several replicas may propose this; only the first command has an
+    /// effect.
     pub(in crate::fleet) fn bootstrap(&mut self, at: ApplyContext, bootstrap: Bootstrap) -> Answer {
         if self.cell.is_some() {
             return Ok(Change::Nothing);
@@ -93,7 +94,7 @@ fn check_distinct<'a, Id: Ord + ToString + 'a>(
     Ok(())
 }
 
-/// Whether the values can stand, whatever the cluster.
+/// Validates the values of a cluster policy that do not depend on a particular cluster.
 pub(in crate::fleet) fn check_policy(policy: &ClusterPolicy) -> Result<(), Rejection> {
     check_permille("cpu overcommit", policy.cpu_overcommit, 1000..=16_000)?;
     check_permille("memory overcommit", policy.memory_overcommit, 1000..=4_000)?;
@@ -103,7 +104,8 @@ pub(in crate::fleet) fn check_policy(policy: &ClusterPolicy) -> Result<(), Rejec
     check_permille("disk reserve", policy.disk_reserve, 0..=900)?;
     check_admission(&policy.admission)?;
     let model = &policy.cpu_model;
-    // It becomes part of a hypervisor's command line, where a comma starts the next setting.
+    // The CPU model becomes part of the hypervisor's command line, where a comma starts the next
+    // option.
     let is_name = |name: &str| {
         let fits = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.'));
         fits && (1..=64).contains(&name.len())

@@ -17,7 +17,7 @@ impl Fleet {
         self.feature_level
     }
 
-    /// Whether this build reads all that the cell's log may hold from now on.
+    /// Checks that this build can decode every command that the cell's feature level allows.
     pub fn check_readable(&self) -> Result<(), FormatError> {
         let (found, newest) = (self.feature_level, FeatureLevel::NEWEST);
         if found <= newest {
@@ -26,7 +26,7 @@ impl Fleet {
         Err(FormatError::FeatureLevel { found, newest })
     }
 
-    /// The level that all of `replicas` read, if it is higher than the cell's.
+    /// Returns the highest level that all `replicas` support, if it is higher than the cell's.
     pub fn next_level(&self, replicas: &[u64]) -> Option<FeatureLevel> {
         let spoken = replicas.iter().map(|replica| Some(self.spoken_by(*replica)?.newest));
         let lowest = spoken.min().flatten()?;
@@ -50,7 +50,7 @@ impl Fleet {
         if to <= self.feature_level {
             return Ok(Change::Nothing);
         }
-        // A replica may have gone back to an older release since the leader looked.
+        // A replica may have been downgraded since the leader proposed this command.
         if self.next_level(replicas).is_none_or(|highest| highest < to) {
             return Err(Rejection::LevelTooLow { needed: to, level: self.feature_level });
         }

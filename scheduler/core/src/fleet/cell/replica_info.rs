@@ -16,21 +16,21 @@ use std::sync::Arc;
 /// The info that one replica has published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaInfo {
-    /// The highest feature level that it reads.
+    /// The highest feature level that the replica supports.
     pub newest: FeatureLevel,
-    /// Its listener for nodes.
+    /// The address on which the replica listens for nodes.
     pub nodes: SocketAddr,
-    /// When the certificate was issued that it shows.
+    /// Issue time of the replica's current certificate.
     pub certified_at: Timestamp,
 }
 
 impl Fleet {
-    /// What a replica said last.
+    /// Returns the info that `replica` last published.
     pub fn spoken_by(&self, replica: u64) -> Option<ReplicaInfo> {
         self.speakers.get(&replica).copied()
     }
 
-    /// Replicas that spoke and did not leave.
+    /// Returns the ids of the replicas that have published their info and have not left.
     pub fn speakers(&self) -> impl Iterator<Item = u64> {
         self.speakers.keys().copied()
     }
@@ -40,7 +40,8 @@ impl Fleet {
         self.api_addresses.get(&replica).copied()
     }
 
-    /// What nodes are told; `None` before the cell is set up and while nobody has spoken.
+    /// Returns the scheduler list that is sent to nodes. `None` until the cell is bootstrapped and
+    /// a replica has published its info.
     pub fn schedulers(&self) -> Option<Schedulers> {
         let cell: CellId = self.cell.filter(|_| !self.speakers.is_empty())?;
         let addresses = self.speakers.iter().map(|(replica, speaker)| (*replica, speaker.nodes));

@@ -1,18 +1,18 @@
-//! The roll call: after a restore, the fleet is older than the VMs that run, so it resyncs with
+//! The roll call: after a restore, the fleet is older than the running VMs, so it resyncs with
 //! every host.
 //!
 //! ```text
-//!  begin_anew ─► every host is awaited ── RollAnswered, GiveUpHost ─► none is ─► all goes on
-//!                    │ a host comes that the backup did not know: it is awaited, too
-//!                    │ VmFound: taken over as it runs, known or not
-//!                    └ nothing is made, started, stopped, removed or placed
+//!  start_new_incarnation ─► all hosts awaited ── RollAnswered, GiveUpHost ─► none awaited ─► done
+//!                             │ a host that is not in the backup connects: it is awaited too
+//!                             │ VmFound: the running VM is adopted, known or not
+//!                             └ nothing is created, started, stopped, removed or placed
 //! ```
 //!
-//! Guarantees: a run that a node reports is never ended because the cell forgot it. It is adopted
-//! under its owner, or as an orphan of the system endpoint if its endpoint is gone too. Epochs
-//! continue above any that earlier incarnations could have assigned. Runs that a given-up host
-//! reports later are adopted in the same way, as are their volumes and networks. A host's claim to
-//! a run that was never ordered is ignored.
+//! Guarantees: a run that a node reports is never stopped because the cell has no record of it. It
+//! is adopted under its owner, or as an orphan of the system endpoint if its endpoint is unknown
+//! too. Epochs continue above any that earlier incarnations could have assigned. Runs that a
+//! given-up host reports later are adopted in the same way, as are their volumes and networks. A
+//! host's claim to a run that was never ordered is ignored.
 //!
 //! Does not: restore container VMs that were not running. Their directories stay on their
 //! datastores.
@@ -33,10 +33,12 @@ use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// On a container VM whose endpoint the cell does not know any more: that endpoint's id.
+/// Label on an orphaned container VM. The value is the id of the VM's original endpoint, which the
+/// cell does not know.
 pub const ORPHAN_OF: &str = "berth.orphan-of";
 
-/// Hosts that have yet to say what runs there; never empty.
+/// A roll call in progress. `awaited` is the non-empty set of hosts that have not yet reported
+/// their running VMs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RollCall {
     pub since: Timestamp,
@@ -44,16 +46,18 @@ pub struct RollCall {
 }
 
 impl Fleet {
-    /// While there is one, nothing is started, stopped or deleted on any host.
+    /// Returns the roll call in progress. During a roll call nothing is started, stopped or deleted
+    /// on any host.
     pub fn roll_call(&self) -> Option<&RollCall> {
         self.roll_call.as_ref()
     }
 
-    /// Makes of a remembered state the first one of a new incarnation, as of `index`.
+    /// Turns a restored state into the initial state of a new incarnation at `index`, and starts
+    /// the roll call.
     pub fn begin_anew(&mut self, index: u64, incarnation: Incarnation) {
         self.index = self.index.max(index);
         self.incarnation = incarnation;
-        // Other replicas than before; each says anew what it is.
+        // The new incarnation has different replicas, which publish their own info.
         self.speakers = OrdMap::new();
         self.api_addresses = OrdMap::new();
         self.give_up_overwriting();
@@ -62,7 +66,7 @@ impl Fleet {
         self.roll_call = (!awaited.is_empty()).then_some(RollCall { since: self.time, awaited });
     }
 
-    /// Whether a command must wait until the roll call is over.
+    /// Rejects commands that must wait for the end of the roll call.
     pub(in crate::fleet) fn check_roll_call(&self, body: &CommandBody) -> Result<(), Rejection> {
         let Some(call) = &self.roll_call else { return Ok(()) };
         match body {
@@ -165,7 +169,8 @@ impl Fleet {
         Ok(if changed { Change::HostChanged { host } } else { Change::Nothing })
     }
 
-    /// A host that the cell does not remember may run what it remembers elsewhere.
+    /// Adds a newly joined host to the roll call. It may be running VMs that the backup records on
+    /// other hosts.
     pub(in crate::fleet) fn await_new_host(&mut self, host: HostId) {
         if self.feature_level >= FeatureLevel::NEW_HOSTS_AWAITED
             && let Some(call) = &mut self.roll_call
@@ -174,7 +179,8 @@ impl Fleet {
         }
     }
 
-    /// The host has said all, or nothing more is expected of it.
+    /// Removes `host` from the roll call, because it has reported all its VMs or was given up.
+    /// Returns whether it was awaited.
     pub(in crate::fleet) fn roll_answered(&mut self, at: ApplyContext, host: HostId) -> bool {
         let Some(call) = &mut self.roll_call else { return false };
         if call.awaited.remove(&host).is_none() {
@@ -183,7 +189,7 @@ impl Fleet {
         if call.awaited.is_empty() {
             self.roll_call = None;
             self.wake_frozen(None);
-            // Every node gets an assignment now, and what waited is planned.
+            // The roll call is over: send every node its assignment and retry waiting placements.
             let hosts: Vec<HostId> = self.hosts.keys().copied().collect();
             hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
             self.note_opportunity(at.index);
@@ -191,7 +197,8 @@ impl Fleet {
         true
     }
 
-    /// Something runs on a host, whether or not the cell remembers it.
+    /// Processes a host's report of a running VM, known to the cell or not. Returns whether the
+    /// fleet changed.
     pub(in crate::fleet) fn vm_found(
         &mut self,
         at: ApplyContext,
@@ -200,7 +207,8 @@ impl Fleet {
     ) -> bool {
         let id = found.container;
         let Some(vm) = self.container(id) else {
-            // What was removed since the restore is to end; what was forgotten is not.
+            // A VM that was removed after the restore must stop. A VM that is missing from the
+            // backup is adopted.
             let forgotten = found.epoch > Epoch(0)
                 && self.departed(id).is_none()
                 && self.datastore(found.datastore).is_some();
@@ -214,14 +222,14 @@ impl Fleet {
         }
         let has_moved = self.has_moved(vm, host, &found);
         if found.epoch == vm.epoch && !has_moved {
-            // It may have come to other networks since the backup.
+            // The VM may have joined other networks since the backup.
             if self.roll_call.is_some() && assigned_host(&vm.state) == Some(host) {
                 self.recall_nics(at, id, &found.run.spec);
             }
             let started = found.started_at;
             return started.is_some_and(|ms| self.vm_started(at, host, id, found.epoch, ms));
         }
-        // This incarnation remembers every epoch that it gave: the host made this one up.
+        // This incarnation records every epoch that it assigns, so the reported epoch is bogus.
         if found.epoch >= self.incarnation.first_epoch() {
             return false;
         }
@@ -238,7 +246,7 @@ impl Fleet {
         let numa = self.bound(host, &found);
         self.recall_volumes(at, &found.run.spec, found.started_at.is_some());
         self.recall_nics(at, id, &found.run.spec);
-        // Its delta may have been replaced since the backup.
+        // The VM's delta disk may have been replaced since the backup.
         let is_believed = self.feature_level >= FeatureLevel::AVAILABILITY
             && self.datastore(found.datastore).is_some();
         self.change_container(at, id, |vm| {
@@ -254,7 +262,7 @@ impl Fleet {
         true
     }
 
-    /// Makes the record again of a container VM that was made after the backup.
+    /// Recreates the record of a container VM that was created after the backup.
     fn take_back(&mut self, at: ApplyContext, host: HostId, found: FoundVm) {
         let state = self.state_of(host, &found);
         let numa = self.bound(host, &found);
@@ -274,7 +282,7 @@ impl Fleet {
         if let Some(told) = run.spec.network.attachments() {
             let kept = self.recall_attachments(at, id, endpoint, told);
             let is_storage = |nic: &Nic| nic.network.shared_volume().is_some();
-            // A node sees storage NICs also on a container VM without a network.
+            // The node's spec includes storage NICs even for a container VM without a network.
             let network = match !told.nics.is_empty() && told.nics.iter().all(is_storage) {
                 true => NetworkMode::None,
                 false => NetworkMode::Attached(Box::new(kept)),
@@ -307,7 +315,8 @@ impl Fleet {
         self.add_container(at, vm);
     }
 
-    /// Charged in full, whatever the host has: it runs there.
+    /// Returns the state of a reported VM. The VM is charged in full even if that exceeds the
+    /// host's capacity, because it is already running there.
     fn state_of(&self, host: HostId, found: &FoundVm) -> VmState {
         let overhead = self.host(host).map(|host| host.facts.vm_overhead).unwrap_or_default();
         let charge = found.run.spec.demand.charge(overhead);
@@ -327,7 +336,7 @@ impl Fleet {
         NumaNodes::of(&positions.filter(is_bound).collect::<Vec<usize>>())
     }
 
-    /// The name that it had, or one like it if that was given to another since.
+    /// Returns the VM's original name, or `found-<id>` if that name is invalid or taken.
     fn free_name_like(&self, endpoint: EndpointId, name: String, id: ContainerId) -> String {
         let fits = check_name(NameKind::Container, &name).is_ok();
         if fits && !self.names.containers.contains_key(&(endpoint, name.clone())) {

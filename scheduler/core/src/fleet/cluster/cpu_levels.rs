@@ -1,8 +1,9 @@
 //! The CPU level and flags of a cluster, and hosts that lack them.
 //!
-//! Invariant: a host that lacks its cluster's level or flags is in maintenance, so no placement or migration chooses
-//! it. A new host that lacks them is refused. With the model `auto`, the level and the protections rise to what all
-//! hosts have, and fall to that only while no other host runs anything.
+//! Invariant: a host that lacks its cluster's level or flags is in maintenance, so no placement or
+//! migration chooses it. A new host that lacks them is refused. With the model `auto`, the level
+//! and the protection flags rise to the best that all hosts support. They fall to match a weaker
+//! host only while no other host runs a VM.
 
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet};
@@ -14,13 +15,15 @@ use berth_model::{
 use std::collections::BTreeSet;
 
 impl Fleet {
-    /// Why the host cannot run the guests of its cluster, and what to do about it.
+    /// If the host's CPU cannot run its cluster's guests, returns a message with the reason and the
+    /// remedy.
     pub fn cpu_mismatch(&self, host: &Host) -> Option<String> {
         mismatch(self.cluster_with_level(host.cluster)?, &host.facts)
     }
 
-    /// Refuses a host that is new to the cluster and below a level that cannot fall. During a roll call it is
-    /// admitted, into maintenance: the cell must hear what runs there.
+    /// Refuses a joining host whose CPU is below a cluster level that cannot be lowered. During a
+    /// roll call the host is admitted into maintenance instead, because the cell needs its report
+    /// of running VMs.
     pub(in crate::fleet) fn check_joining_cpu(
         &self,
         id: HostId,
@@ -40,7 +43,8 @@ impl Fleet {
         }
     }
 
-    /// The host is new to its cluster, or has another level than before.
+    /// Adjusts the cluster's CPU level, or puts the host into maintenance, after a host has joined
+    /// the cluster or its CPU has changed.
     pub(in crate::fleet) fn host_cpu_changed(&mut self, at: ApplyContext, id: HostId) {
         let Some(host) = self.host(id).filter(|host| host.facts.cpu_level().is_some()) else {
             return;
@@ -51,13 +55,13 @@ impl Fleet {
         } else if self.may_lower(cluster, id, &host.facts) {
             self.follow_weakest_host(at, cluster.id);
         } else {
-            // The host exists, and maintenance can always begin.
+            // Cannot fail: the host exists, and entering maintenance is always allowed.
             let _ = self.set_maintenance(at, id, true);
         }
     }
 
-    /// Gives a cluster with the model `auto` the higher level or further protections that all its hosts have.
-    /// Neither falls, although a host in maintenance may lack it.
+    /// Raises the level and protection flags of a cluster with the model `auto` to the best that
+    /// all its hosts support. Never lowers them, even if a host in maintenance lacks them.
     pub(in crate::fleet) fn raise_cpu_level(&mut self, at: ApplyContext, id: ClusterId) {
         let cluster = self.cluster_with_level(id).filter(|one| one.has_auto_cpu());
         let Some((before, level)) = cluster.and_then(|it| Some((it, it.cpu_level()?))) else {
@@ -75,7 +79,8 @@ impl Fleet {
         }
     }
 
-    /// Makes a new cluster, or one with a new model, check CPU flags. QEMU's named models stay unchecked.
+    /// Enables CPU flag checks for a cluster that is new or has a new CPU model. QEMU's named
+    /// models are not checked.
     pub(in crate::fleet) fn reset_protections(&self, cluster: &mut Cluster) {
         if self.feature_level < FeatureLevel::CPU_FLAGS || cluster.cpu_level().is_none() {
             cluster.meta.labels.remove(CPU_PROTECTIONS_LABEL);
@@ -86,7 +91,8 @@ impl Fleet {
         }
     }
 
-    /// Prepares a cluster whose model was changed, or refuses a level that a host in service lacks.
+    /// Recomputes the level and flags of a cluster whose CPU model changed. Rejects a model that a
+    /// host in service does not support.
     pub(in crate::fleet) fn adopt_cpu_model(&self, cluster: &mut Cluster) -> Result<(), Rejection> {
         if self.feature_level < FeatureLevel::CPU_LEVELS {
             return Ok(());
@@ -132,7 +138,8 @@ impl Fleet {
         self.emit_cell_change(at, Subject::Cluster(id), ChangedPart::CpuModel);
     }
 
-    /// A flag that the model names is never given up.
+    /// Returns whether the cluster's level may fall to match the host `weak`. A flag that the CPU
+    /// model names explicitly is never dropped.
     fn may_lower(&self, cluster: &Cluster, weak: HostId, facts: &HostFacts) -> bool {
         let is_busy = |host: &Host| host.id != weak && self.placed_on(host.id).next().is_some();
         let is_named =
@@ -217,7 +224,7 @@ mod tests {
         cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy })
     }
 
-    /// With the model `auto`, and a host for each level.
+    /// Creates a cell with the CPU model `auto` and one host for each entry of `levels`.
     fn cell(levels: &[CpuLevel]) -> Cell {
         let mut cell = Cell::mobile(1);
         set_model(&mut cell, AUTO).unwrap();
@@ -314,7 +321,7 @@ mod tests {
         assert_eq!((level(&cell), model_on(&cell, 1).as_str()), (None, "Nehalem"));
     }
 
-    /// A host that lacks all protections but these.
+    /// Registers host `n` with only the listed CPU protection flags.
     fn join_with(cell: &mut Cell, n: u8, protections: &str) -> Answer {
         let mut facts = facts_with(n, V3);
         let lacks = ["pcid", "smep", "ssbd"].into_iter().filter(|it| !protections.contains(it));

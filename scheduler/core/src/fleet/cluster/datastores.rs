@@ -1,7 +1,9 @@
-//! Datastores exist because a node said that its host reaches them.
+//! Datastores. A datastore's record is created when a node first reports that its host reaches it.
 //!
-//! Guarantees: `hosts` of a datastore and `facts.datastores` of hosts say the same. Does not: forget
-//! a datastore by itself when no host reaches it any more; disks may still be charged there.
+//! Guarantees: a datastore's `hosts` and the hosts' `facts.datastores` always agree.
+//!
+//! Does not: remove a datastore automatically when no host reaches it; disks may still be charged
+//! there.
 
 use crate::fleet::container::docker_events::is_reported_destroyed;
 use crate::fleet::container::removal::is_connected;
@@ -24,14 +26,15 @@ use berth_model::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The most hosts that an alarm names for each fault.
+/// Maximum number of hosts that an alarm names for each fault.
 const NAMED_MAX: usize = 4;
 
 /// The problems that connected hosts report, by datastore name, with the names of the hosts.
 pub type DatastoreProblems<'a> = BTreeMap<&'a str, BTreeMap<DatastoreFault, BTreeSet<&'a str>>>;
 
 impl Fleet {
-    /// Looks at every host: to be asked once for all datastores. What a silent host found is left out.
+    /// Collects the datastore problems that connected hosts report. Scans every host, so call it
+    /// once and reuse the result for all datastores.
     pub fn datastore_troubles(&self) -> DatastoreProblems<'_> {
         let mut troubles: DatastoreProblems<'_> = BTreeMap::new();
         for host in self.hosts().filter(|host| is_connected(&host.state)) {
@@ -43,8 +46,8 @@ impl Fleet {
         troubles
     }
 
-    /// What an operator should see to: hosts that cannot use it or find it slow, locks that do not hold,
-    /// little space, or more promised than may be.
+    /// Returns an alarm message if the datastore needs an operator's attention: hosts cannot use it
+    /// or find it slow, its locks are broken, space is low, or allocations exceed the limit.
     pub fn datastore_alarm(
         &self,
         datastore: &Datastore,
@@ -62,7 +65,7 @@ impl Fleet {
         (!alarms.is_empty()).then(|| alarms.join("; "))
     }
 
-    /// The worst that connected hosts have found.
+    /// Returns the worst lock behaviour that any connected host has reported for the datastore.
     pub fn locks_of(&self, datastore: &Datastore) -> Locks {
         let hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
         let heard = hosts.filter(|host| is_connected(&host.state));
@@ -70,8 +73,8 @@ impl Fleet {
         found.fold(Locks::default(), Locks::and)
     }
 
-    /// Seconds from the loss of a host until its disks there can be opened elsewhere, as far as that is known.
-    /// `None` where there is no other host.
+    /// Estimates the seconds from the loss of a host until another host can open its disks on the
+    /// datastore. Returns `None` if fewer than two hosts reach the datastore.
     pub fn recovery_on(&self, datastore: &Datastore, locks: Locks) -> Option<u32> {
         let hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
         let leases = hosts.map(|host| self.availability_policy(host.cluster).lease_seconds);
@@ -88,18 +91,20 @@ impl Fleet {
         (*charged > limit).then(|| format!("{charged} is allocated, above the limit of {limit}"))
     }
 
-    /// Whether the host makes new disks on a datastore that it reaches: not where it finds it slow.
+    /// Returns whether `host` may create disks on a datastore that it reaches. It may not if it
+    /// finds the datastore slow.
     pub fn makes_disks(&self, host: &Host, datastore: DatastoreId) -> bool {
         self.feature_level < FeatureLevel::VOLUMES || !host.facts.finds_slow(datastore)
     }
 
-    /// Whether any host does. One that no host reaches is not slow.
+    /// Returns whether any host may create disks on the datastore. A datastore that no host reaches
+    /// does not count as slow.
     pub fn takes_disks(&self, datastore: &Datastore) -> bool {
         let mut hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
         datastore.hosts.is_empty() || hosts.any(|host| self.makes_disks(host, datastore.id))
     }
 
-    /// What lies there stays, and is used as before.
+    /// Maintenance blocks only new disks. Existing disks stay on the datastore and remain in use.
     pub(in crate::fleet) fn set_datastore_maintenance(
         &mut self,
         at: ApplyContext,
@@ -127,7 +132,7 @@ impl Fleet {
         Ok(Change::DatastoreChanged { datastore: id })
     }
 
-    /// Refuses a new disk where no host would make it.
+    /// Rejects a new disk on a datastore that all its hosts find slow.
     pub(in crate::fleet) fn check_takes_disks(
         &self,
         id: DatastoreId,
@@ -141,8 +146,8 @@ impl Fleet {
         }
     }
 
-    /// The refusal of a disk for which a datastore has only `free` bytes. If that is because of its
-    /// state, the refusal says so.
+    /// Builds the refusal for a disk that needs more than the `free` bytes of a datastore. Names
+    /// the cause if the datastore is in maintenance, full or slow.
     pub(in crate::fleet) fn lack_of_space(
         &self,
         datastore: &Datastore,
@@ -164,7 +169,7 @@ impl Fleet {
         }
     }
 
-    /// Refuses a disk for which the datastore has no room.
+    /// Rejects a disk that exceeds the datastore's unallocated space.
     pub(in crate::fleet) fn check_free(
         &self,
         datastore: &Datastore,
@@ -177,7 +182,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// The same for a snapshot, which maintenance does not prevent.
+    /// Like [`Self::check_free`], but for a snapshot, which is allowed during maintenance.
     pub(in crate::fleet) fn check_free_for_snapshot(
         &self,
         datastore: &Datastore,
@@ -186,7 +191,8 @@ impl Fleet {
         self.check_free(&Datastore { maintenance: false, ..datastore.clone() }, needed)
     }
 
-    /// One that is gone for good. What is being removed went with it; copies of images did, too.
+    /// Removes a permanently lost datastore. Pending deletions on it count as done, and its image
+    /// copies are dropped.
     pub(in crate::fleet) fn forget_datastore(
         &mut self,
         at: ApplyContext,
@@ -216,7 +222,7 @@ impl Fleet {
         Ok(Change::DatastoreChanged { datastore: id })
     }
 
-    /// Something that keeps it from being forgotten, in words.
+    /// Describes an object that prevents the datastore's removal, for the error message.
     fn needs_datastore(&self, datastore: &Datastore) -> Option<String> {
         let id = datastore.id;
         if let Some(host) = datastore.hosts.iter().find_map(|id| self.host(*id)) {
@@ -254,7 +260,8 @@ impl Fleet {
         })
     }
 
-    /// Whether these facts can stand beside what the fleet holds.
+    /// Checks that the datastore names that a host reports are valid, distinct and not used by
+    /// other datastores.
     pub(in crate::fleet) fn check_datastores(
         &self,
         reached: &BTreeMap<DatastoreId, DatastoreFacts>,
@@ -270,7 +277,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Takes over what one host says of the datastores that it reaches.
+    /// Updates the datastore records from one host's report of the datastores that it reaches.
     pub(in crate::fleet) fn datastores_seen(
         &mut self,
         at: ApplyContext,
@@ -323,7 +330,8 @@ impl Fleet {
             self.hash.add(hash::datastore_charge(&datastore));
             Arc::new(datastore)
         });
-        // Thousands of hosts may reach it: it is changed where it lies, not copied.
+        // Modify the record in place. Copying it is expensive, because thousands of hosts may reach
+        // the datastore.
         let datastore = Arc::make_mut(datastore);
         if is_known {
             self.hash.take(hash::datastore(datastore));
@@ -352,7 +360,7 @@ fn facts_unchanged(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> b
     known.free == facts.free && changed_part(known, host, facts).is_none()
 }
 
-/// What a report changes, other than the free space.
+/// Returns the first property that a report changes, ignoring free space.
 fn changed_part(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> Option<ChangedPart> {
     let parts = [
         (known.name != facts.name, ChangedPart::Name),
@@ -364,7 +372,8 @@ fn changed_part(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> Opti
     parts.into_iter().find_map(|(differs, part)| differs.then_some(part))
 }
 
-/// `h1 finds it read-only; h2, h3 find it slow`; of many hosts the first ones.
+/// Formats problems as `h1 reports it as read-only; h2, h3 report it as slow`. Long host lists are
+/// truncated.
 fn describe_problems(found: &BTreeMap<DatastoreFault, BTreeSet<&str>>) -> String {
     let told = found.iter().map(|(trouble, hosts)| {
         let named: Vec<&str> = hosts.iter().copied().take(NAMED_MAX).collect();
@@ -378,13 +387,14 @@ fn describe_problems(found: &BTreeMap<DatastoreFault, BTreeSet<&str>>) -> String
     told.collect::<Vec<String>>().join("; ")
 }
 
-/// Whether the container VM has or will have files on the datastore that may be needed.
+/// Returns whether the container VM has files on the datastore that may still be needed, or is
+/// pinned to it.
 fn needs(vm: &ContainerVm, datastore: DatastoreId) -> bool {
     let on_it = vm.datastore == Some(datastore) || vm.spec.demand.datastore == Some(datastore);
     on_it && !is_reported_destroyed(&vm.state)
 }
 
-/// Whether the volume lies there and waits for a node that deletes it.
+/// Returns whether the volume is on the datastore and is waiting for a node to delete it.
 fn awaits_deletion_on(volume: &Volume, datastore: DatastoreId) -> bool {
     volume.state == VolumeState::Removing && volume.datastore() == Some(datastore)
 }

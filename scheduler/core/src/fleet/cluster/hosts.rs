@@ -1,8 +1,10 @@
-//! Hosts: registered by their nodes, silent when nothing was heard of them, in maintenance when an
-//! operator says so.
+//! Hosts. A host is registered by its node, becomes silent when its heartbeats stop, and enters
+//! maintenance on an operator's command.
 //!
-//! Guarantees: capacity that is lowered is recorded as it is; what is charged above it stays and
-//! nothing new is placed there. Does not: touch what runs on a silent host; `availability` does.
+//! Guarantees: a reduced capacity is recorded as reported. Allocations above it stay, and nothing
+//! new is placed on the host.
+//!
+//! Does not: change the VMs of a silent host; `availability` does.
 
 use crate::fleet::admit::{invalid, kept_hosts};
 use crate::fleet::names::{check_name, taken};
@@ -20,7 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Fleet {
-    /// A node registered, or what it says of its host changed.
+    /// Records a host whose node has registered or has reported changed facts.
     pub(in crate::fleet) fn host_seen(
         &mut self,
         at: ApplyContext,
@@ -80,7 +82,7 @@ impl Fleet {
                 facts: Arc::new(facts.clone()),
                 held: HostAllocations::default(),
                 row: 0,
-                // Its labels are those of its facts.
+                // A host's labels are stored in its facts.
                 meta: at.meta(EndpointId::SYSTEM, BTreeMap::new()),
             },
         };
@@ -117,7 +119,8 @@ impl Fleet {
         Ok(Change::HostChanged { host: id })
     }
 
-    /// Nothing was heard of a host past the timer. What runs there is left alone until more is known.
+    /// Marks a host as silent after its heartbeat timeout. Its runs are unchanged until the host is
+    /// diagnosed.
     pub(in crate::fleet) fn host_silent(&mut self, at: ApplyContext, id: HostId) -> Answer {
         let Some(before) = self.hosts.get(&id) else { return Err(Rejection::NoSuchHost) };
         match before.state {
@@ -169,7 +172,8 @@ impl Fleet {
         Ok(Change::HostChanged { host: id })
     }
 
-    /// A host is given up. Its datastores stay: others may reach them, and disks may lie there.
+    /// Removes a host. Its datastores stay, because other hosts may reach them and they may hold
+    /// disks.
     pub(in crate::fleet) fn remove_host(&mut self, at: ApplyContext, id: HostId) -> Answer {
         let Some(host) = self.hosts.get(&id).cloned() else { return Err(Rejection::NoSuchHost) };
         let what = format!("host {}", host.facts.name);
@@ -199,7 +203,8 @@ impl Fleet {
         Ok(Change::HostRemoved { host: id })
     }
 
-    /// Something on the host that is still to end, in words.
+    /// Describes a container VM or reservation that prevents the host's removal, for the error
+    /// message.
     fn held_on(&self, id: HostId) -> Option<String> {
         let vm = self.containers_on(id).next();
         let vm = vm.or_else(|| self.container(self.migrations_to(id).next()?.container));
@@ -209,7 +214,7 @@ impl Fleet {
         })
     }
 
-    /// With a host lost, those that were kept for it take what was refused.
+    /// A host loss releases the dedicated failover hosts, so refused placements may now fit.
     fn note_opportunity_of_failover(&mut self, at: ApplyContext, lost: HostId) {
         let cluster = self.host(lost).and_then(|host| self.cluster(host.cluster));
         if cluster.is_some_and(|cluster| kept_hosts(&cluster.policy.admission).is_some()) {
@@ -218,8 +223,8 @@ impl Fleet {
     }
 }
 
-/// The most significant change of a host's facts. Free space and the retention of locks are
-/// measurements, and a datastore's own properties have their own events.
+/// Returns the most significant change to a host's facts. Ignores free space and lock retention,
+/// which are measurements, and datastore properties, which have their own events.
 fn changed_part(old: &HostFacts, new: &HostFacts) -> Option<ChangedPart> {
     fn labels(facts: &HostFacts) -> impl Iterator<Item = (&String, &String)> {
         facts.labels.iter().filter(|(name, _)| !name.starts_with(RETENTION_LABEL))

@@ -12,7 +12,7 @@ use berth_model::{ClusterId, Host, HostId, HostState};
 use std::sync::Arc;
 
 impl Fleet {
-    /// Puts a host in place of what was known of it, with the same charges.
+    /// Inserts or replaces a host's record. The host's allocations are preserved.
     pub(in crate::fleet) fn put_host(&mut self, mut host: Host) {
         let id = host.id;
         let cluster = host.cluster;
@@ -48,7 +48,7 @@ impl Fleet {
         }
     }
 
-    /// Takes out a host that holds nothing.
+    /// Removes the record of a host that has no allocations.
     pub(in crate::fleet) fn take_host(&mut self, host: &Host) {
         self.hash.take(hash::host(host));
         self.hash.take(hash::host_charge(host, self.load_of_host(host)));
@@ -64,7 +64,8 @@ impl Fleet {
         self.topology_changed();
     }
 
-    /// Whether failover hosts are kept depends on the others of their cluster.
+    /// Reindexes the cluster's dedicated failover hosts. Whether they are reserved depends on the
+    /// state of the other hosts.
     fn refresh_failover_hosts(&mut self, cluster: ClusterId) {
         let Some(cluster) = self.clusters.get(&cluster) else { return };
         let kept = crate::fleet::admit::kept_hosts(&cluster.policy.admission).cloned();
@@ -73,7 +74,7 @@ impl Fleet {
         }
     }
 
-    /// What the host adds to its cluster's load, by the policy as it stands.
+    /// Adds or subtracts the host's share of its cluster's totals, under the current policy.
     fn load_host(&mut self, host: &Host, way: Way) {
         if !is_available(host) {
             return;
@@ -99,7 +100,7 @@ impl Fleet {
         }
     }
 
-    /// The load of a cluster from nothing: its policy changed.
+    /// Recomputes a cluster's totals after its policy has changed.
     pub(in crate::fleet) fn reload_cluster(&mut self, cluster: ClusterId) {
         self.indexes.loads.remove(&cluster);
         let hosts: Vec<HostId> = self.levels.hosts_of(cluster).collect();
@@ -111,7 +112,8 @@ impl Fleet {
     }
 }
 
-/// Whether what the host has counts for its cluster.
+/// Returns whether the host counts towards its cluster's totals: it is connected and not in
+/// maintenance.
 pub(in crate::fleet) fn is_available(host: &Host) -> bool {
     match host.state {
         HostState::Connected { .. } => !host.maintenance,

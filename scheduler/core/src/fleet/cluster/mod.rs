@@ -45,8 +45,9 @@ impl Fleet {
         Ok(Change::ClusterCreated { cluster: id })
     }
 
-    /// What is placed against the new policy stays; nothing new is. `None` leaves it to the hosts that did
-    /// so to serve published ports.
+    /// Sets a cluster's placement policy. Existing placements that violate the new policy stay; new
+    /// placements must comply. If `ports_where_it_runs` is `None`, the choice of hosts that serve
+    /// published ports is unchanged.
     pub(super) fn set_policy(
         &mut self,
         at: ApplyContext,

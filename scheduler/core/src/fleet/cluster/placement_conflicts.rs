@@ -24,7 +24,8 @@ pub(in crate::fleet) struct LastPlacement {
 }
 
 impl Fleet {
-    /// Takes note of a placement on `host`, unless another planner was quicker.
+    /// Records a placement on `host`. Rejects it if another planner has placed in that cluster
+    /// since the plan was made.
     pub(in crate::fleet) fn record_placement(
         &mut self,
         planned: Planned,
@@ -42,7 +43,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Puts another promise in place of a cluster's, or none.
+    /// Sets or clears a cluster's last placement.
     pub(in crate::fleet) fn put_last_placement(
         &mut self,
         cluster: ClusterId,
@@ -60,7 +61,8 @@ impl Fleet {
         }
     }
 
-    /// The cluster of a host, if what it keeps depends on all that is placed in it.
+    /// Returns the host's cluster if its failover capacity depends on all placements in the
+    /// cluster.
     fn cluster_with_failover_capacity(&self, host: HostId) -> Option<ClusterId> {
         let cluster = self.cluster(self.host(host)?.cluster)?;
         match cluster.policy.admission {

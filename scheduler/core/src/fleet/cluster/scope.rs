@@ -1,8 +1,8 @@
-//! The clusters in which a container VM may be placed: those of its endpoint, and after a host
-//! failure the failover clusters of the cluster that it ran in.
+//! The clusters in which a container VM may be placed: its endpoint's clusters and, after a host
+//! failure, the failover clusters of the cluster that it ran in.
 //!
-//! Each limit becomes a required rule on hosts that is derived, never stored or listed. So the
-//! filters, the placement index and migrations enforce it like any other rule.
+//! Each limit becomes a required host rule that is derived, never stored or listed. The filters,
+//! the placement index and migrations therefore enforce it like any other rule.
 
 use crate::fleet::rules::{MatchedRules, RuleMatch};
 use crate::fleet::{ApplyContext, Fleet, hash};
@@ -17,14 +17,14 @@ use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Whether the rule is a cluster scope. Stored rules have a name.
+/// Returns whether the rule is a derived cluster scope. Only those have no name.
 pub(crate) fn is_scope(rule: &Rule) -> bool {
     rule.name.is_empty()
 }
 
 impl Fleet {
-    /// The rule that allows only these clusters. Its id follows from them, so requests with equal
-    /// scopes share a class in the placement index.
+    /// Builds a rule that allows only the given clusters. The rule's id is a hash of the cluster
+    /// names, so requests with equal scopes share a class in the placement index.
     pub(in crate::fleet) fn cluster_scope(&self, ids: &BTreeSet<ClusterId>) -> RuleMatch {
         let names = ids.iter().filter_map(|id| self.cluster(*id)).map(|it| it.name.clone());
         let within = HostSelector { clusters: names.collect(), ..HostSelector::default() };
@@ -70,7 +70,7 @@ impl Fleet {
         matched
     }
 
-    /// The cluster in which the container VM was lost, while it is failing over.
+    /// Returns the cluster in which the container VM was lost, while the VM is failing over.
     pub fn lost_in(&self, id: ContainerId) -> Option<ClusterId> {
         self.casualty(id).map(|(incident, _)| incident.cluster)
     }
@@ -102,8 +102,9 @@ impl Fleet {
         self.levels.clusters_at(datastore)
     }
 
-    /// The cluster of the container VM's current or last host. Before its first start, the cluster
-    /// that it is pinned to, or the only one that can reach its delta disk.
+    /// Returns the cluster of the container VM's current or last host. Before the first start,
+    /// returns the cluster that the VM is pinned to, or the only cluster that reaches its delta
+    /// disk.
     pub fn cluster_of(&self, vm: &ContainerVm) -> Option<&Cluster> {
         let host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
         let by_host = host.and_then(|id| self.host(id)).map(|host| host.cluster);
@@ -158,7 +159,7 @@ impl Fleet {
         unknown.map_or(Ok(()), |id| Err(Rejection::NoSuchCluster(id.to_string())))
     }
 
-    /// Names a setting that refers to the cluster.
+    /// Describes a setting that refers to the cluster and so prevents its removal.
     pub(super) fn cluster_named_by(&self, id: ClusterId) -> Option<String> {
         let endpoint = self.endpoints().find(|endpoint| {
             endpoint.policy.clusters.contains(&id) || endpoint.policy.default_cluster == Some(id)
@@ -172,7 +173,8 @@ impl Fleet {
         })
     }
 
-    /// Pins a container VM that is pinned to another cluster to the cluster of its migration target.
+    /// Moves a container VM's cluster pin to `to`, the cluster of its migration target. Does
+    /// nothing if the VM is not pinned.
     pub(in crate::fleet) fn repin(&mut self, at: ApplyContext, id: ContainerId, to: ClusterId) {
         let is_elsewhere = |vm: &&ContainerVm| vm.spec.demand.cluster.is_some_and(|own| own != to);
         let vm = self.container(id).filter(|_| self.feature_level >= FeatureLevel::TENANTS);

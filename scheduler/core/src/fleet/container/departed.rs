@@ -1,7 +1,7 @@
-//! How container VMs ended that are gone, kept a short while for those who wait for them.
+//! The exit status of removed container VMs, kept briefly for clients that are waiting for them.
 //!
-//! Guarantees: bounded; each is kept five minutes of leader time at most, and the oldest go first
-//! when there are more than [`DEPARTED_MAX`].
+//! Guarantees: the log is bounded. An entry is kept for at most five minutes of leader time, and
+//! the oldest entries are evicted when there are more than [`DEPARTED_MAX`].
 
 use crate::fleet::hash::{self, HashSum};
 use berth_model::{ContainerId, Exit, Timestamp};
@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 pub(in crate::fleet) const DEPARTED_MAX: usize = 4096;
 pub(in crate::fleet) const KEPT_MS: u64 = 5 * 60 * 1000;
 
-/// A container VM that is gone.
+/// The record of a removed container VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departed {
-    /// How its last run ended; `None` if it never ran.
+    /// Exit status of the VM's last run; `None` if it never ran.
     pub exit: Option<Exit>,
-    /// When its record went.
+    /// When the VM was removed.
     pub at: Timestamp,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct DepartedLog {
     by_id: OrdMap<ContainerId, Departed>,
-    /// The same, oldest first.
+    /// Index of the entries by removal time, oldest first.
     by_age: OrdSet<(Timestamp, ContainerId)>,
     hash: HashSum,
 }

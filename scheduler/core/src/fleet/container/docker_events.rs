@@ -20,18 +20,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(in crate::fleet) const DOCKER_EVENTS_MAX: usize = 8192;
-/// Bytes of names, labels and commands: a client may write long ones.
+/// Maximum total bytes of names, labels and commands in the log. Clients can make these long.
 const TEXT_MAX: usize = 16 << 20;
 pub(in crate::fleet) const SIGKILL: u8 = 9;
 
 /// The recent Docker events of all endpoints.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct DockerEventLog {
-    /// Ascending by index. Shared, since a copy of the fleet copies whole stretches of it.
+    /// Events in log index order. Each is in an `Arc`, because modifying a cloned fleet copies
+    /// whole chunks of the vector.
     ring: Vector<Arc<DockerEvent>>,
-    /// Index of the newest that was dropped.
+    /// Log index of the newest dropped event.
     dropped: u64,
-    /// See [`TEXT_MAX`].
+    /// Total bytes of client-supplied text, limited by [`TEXT_MAX`].
     text: usize,
     hash: HashSum,
     pub reserve: EventReserve<Arc<DockerEvent>>,
@@ -76,7 +77,8 @@ impl DockerEventLog {
 }
 
 impl Fleet {
-    /// Everything that happened after `index`, in order.
+    /// Returns the Docker events of all endpoints after `index`, in order. Fails if any of them was
+    /// dropped.
     pub fn happenings_after(
         &self,
         index: u64,
@@ -90,13 +92,14 @@ impl Fleet {
         Ok(log.ring.focus().narrow(first..).into_iter().map(AsRef::as_ref))
     }
 
-    /// All retained Docker events of one endpoint, oldest first. They outlast the shared history.
+    /// Returns all retained Docker events of one endpoint, oldest first. Includes the endpoint's
+    /// reserve of events that were dropped from the shared log.
     pub fn docker_events_of(&self, owner: EndpointId) -> impl Iterator<Item = &DockerEvent> {
         let reserved = self.happenings.reserve.of(owner).map(AsRef::as_ref);
         reserved.chain(self.happenings.iter().filter(move |event| event.endpoint == owner))
     }
 
-    /// The same after `index`, if none of them is missing.
+    /// Returns one endpoint's Docker events after `index`. Fails if any of them was dropped.
     pub fn docker_events_after(
         &self,
         owner: EndpointId,
@@ -112,7 +115,7 @@ impl Fleet {
         Ok(self.docker_events_of(owner).filter(|event| event.index > index).collect())
     }
 
-    /// How a run ended that was followed by others since, if that is remembered.
+    /// Returns the exit code of an earlier run, if its `Died` event is still in the log.
     pub fn end_of_run(&self, id: ContainerId, run: Epoch) -> Option<i32> {
         self.happenings.ring.iter().rev().find_map(|happening| {
             let DockerAction::Died { epoch, code, .. } = happening.told.deed else { return None };
@@ -122,7 +125,7 @@ impl Fleet {
         })
     }
 
-    /// All that is remembered, oldest first.
+    /// Returns all Docker events in the shared log, oldest first.
     pub fn happenings(&self) -> impl Iterator<Item = &DockerEvent> {
         self.happenings.iter()
     }
@@ -157,7 +160,7 @@ impl Fleet {
         self.emit_docker_event(at, vm.endpoint(), DockerEventBody { subject: named(vm), deed });
     }
 
-    /// What lies between two successive states of one container VM.
+    /// Emits the Docker events for the change between two successive states of a container VM.
     pub(in crate::fleet) fn emit_actions(
         &mut self,
         at: ApplyContext,
@@ -190,7 +193,7 @@ impl Fleet {
     }
 }
 
-/// A container as its owner calls it.
+/// Builds the event subject for a container: its id, name, image, network kind and labels.
 fn named(vm: &ContainerVm) -> DockerEventSubject {
     DockerEventSubject::Container {
         id: vm.id,
@@ -201,7 +204,8 @@ fn named(vm: &ContainerVm) -> DockerEventSubject {
     }
 }
 
-/// Whether its owner has been told that it is gone: nothing of it runs, and its name is free.
+/// Returns whether Docker's `destroy` event was emitted for the container: its VM has stopped and
+/// its name is free.
 pub(in crate::fleet) fn is_reported_destroyed(state: &VmState) -> bool {
     matches!(state, VmState::Removing { charge: None, .. })
 }
@@ -211,7 +215,8 @@ fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) ->
     if before.name != after.name {
         deeds.push(DockerAction::Renamed { before: before.name.clone() });
     }
-    // A volume that was moved is nothing to the container, and of its networks others tell.
+    // Moving a volume or changing the cluster pin is not a container update, and network changes
+    // have their own events.
     let is_moved = before.spec.demand.disks != after.spec.demand.disks
         || before.spec.demand.cluster != after.spec.demand.cluster
         || before.spec.network != after.spec.network;
@@ -229,7 +234,7 @@ fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) ->
         match &after.state {
             VmState::Running { .. } if after.is_paused() => deeds.push(DockerAction::Paused),
             VmState::Running { .. } => deeds.push(DockerAction::Unpaused),
-            // The end of the run ended that, too.
+            // The pause ended with the run, so no `Unpaused` event is emitted.
             VmState::Pending { .. }
             | VmState::Created
             | VmState::Waiting { .. }
@@ -252,7 +257,7 @@ fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) ->
     deeds
 }
 
-/// Networks that what runs came to or left in this step.
+/// Returns the network connect and disconnect events for this change of a running VM.
 fn rewired(before: &ContainerVm, after: &ContainerVm) -> Vec<(NetworkId, DockerAction)> {
     let is_ending = |state: &VmState| matches!(state, VmState::Removing { charge: Some(_), .. });
     let ran = matches!(before.state, VmState::Running { .. }) || is_ending(&before.state);
@@ -286,7 +291,7 @@ fn end(deeds: &mut Vec<DockerAction>, before: &ContainerVm, exit: &Exit, now: Ti
     }
 }
 
-/// How a process that ran has ended in this step.
+/// Returns the exit status if this state change ended a running process.
 fn ended<'a>(before: &VmState, after: &'a VmState) -> Option<&'a Exit> {
     let ran = matches!(
         before,
@@ -306,7 +311,7 @@ fn ended<'a>(before: &VmState, after: &'a VmState) -> Option<&'a Exit> {
     }
 }
 
-/// The signal of a stop that was ordered in this step, or of a removal by force.
+/// Returns the signal if this state change ordered a stop or a forced removal.
 fn newly_signalled(before: &VmState, after: &VmState) -> Option<u8> {
     let VmState::Running { stop: earlier, .. } = before else { return None };
     match after {
@@ -388,7 +393,7 @@ mod tests {
         assert_eq!(told(&cell, since), "paused unpaused renamed:vm-1 unhealthy");
     }
 
-    /// Adds an event as a cell without reserves does.
+    /// Adds an event like a cell whose feature level has no per-endpoint event reserves.
     fn record(log: &mut DockerEventLog, event: DockerEvent) {
         log.push(event);
         while let Some(oldest) = log.pop_excess() {

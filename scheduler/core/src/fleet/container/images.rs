@@ -124,7 +124,7 @@ impl Fleet {
         Ok(Change::ImageRemoved { image: id, whole })
     }
 
-    /// Drops the records of an image that were removed and that no container VM needs any more.
+    /// Drops the removed records of an image once no container VM uses them.
     pub(in crate::fleet) fn forget_images(&mut self, id: ImageId) {
         let records = self.images.range((id, EndpointId::SYSTEM)..);
         let removed: Vec<EndpointId> = records
@@ -142,7 +142,7 @@ impl Fleet {
         }
     }
 
-    /// A migration has brought it there.
+    /// Records that a migration has copied the image to the datastore `to`.
     pub(in crate::fleet) fn image_came(
         &mut self,
         at: ApplyContext,
@@ -159,7 +159,8 @@ impl Fleet {
         }
     }
 
-    /// What else lies on a datastore that is gone for good lies elsewhere, too.
+    /// Removes a permanently lost datastore from all image records. The caller has checked that
+    /// every visible image has another copy.
     pub(in crate::fleet) fn forget_copies(&mut self, at: ApplyContext, datastore: DatastoreId) {
         let held = self.images.values().filter(|image| image.datastores.contains(&datastore));
         let held: Vec<Arc<Image>> = held.cloned().collect();
@@ -173,8 +174,8 @@ impl Fleet {
         }
     }
 
-    /// Images whose bytes must stay on a datastore: those that any endpoint sees, and those of every
-    /// container VM.
+    /// Returns the images whose files must stay on a datastore: all images recorded there, and the
+    /// image of every container VM.
     pub fn needed_images(&self, datastore: DatastoreId) -> BTreeSet<ImageId> {
         let recorded =
             self.images.iter().filter(|(_, image)| image.datastores.contains(&datastore));
@@ -186,7 +187,7 @@ impl Fleet {
         self.users_of_image(id, endpoint).next().is_some()
     }
 
-    /// The record of an image that its endpoint sees.
+    /// Returns a copy of an endpoint's image record, unless the endpoint has removed the image.
     fn removable(&self, endpoint: EndpointId, id: ImageId) -> Result<Image, Rejection> {
         let image = self.images.get(&(id, endpoint)).filter(|image| !image.removed);
         image.map(|image| Image::clone(image)).ok_or(Rejection::NoSuchImage(id))

@@ -35,7 +35,7 @@ use berth_model::{
 use berth_wire::planted::{self, Bug};
 use std::sync::Arc;
 
-/// Docker's grace where neither the request nor the container names one.
+/// Docker's default stop timeout, used if neither the request nor the container sets a timeout.
 const STOP_GRACE_SECONDS: u32 = 10;
 
 impl Fleet {
@@ -85,7 +85,8 @@ impl Fleet {
             None if planted::is(Bug::QuotaUnchecked) => {}
             None => self.check_quota(endpoint, more)?,
             Some(id) => {
-                // It counts in the reservation's stead, and asks for no more than that.
+                // The VM replaces the reservation in the quota usage, and may not demand more than
+                // was reserved.
                 let held = self.claimable(endpoint, id, &spec.demand)?;
                 if held.place.delta.is_none()
                     && self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS
@@ -136,7 +137,8 @@ impl Fleet {
         Ok(Change::ContainerCreated { container: new.id })
     }
 
-    /// What a container VM can be made with; a placement may ask for more.
+    /// Validates a container VM's demand, which has stricter limits than a general placement
+    /// request.
     fn check_container_demand(&self, demand: &Demand) -> Result<(), Rejection> {
         if demand.disk == Bytes::ZERO {
             return Err(Rejection::Invalid {
@@ -204,7 +206,7 @@ impl Fleet {
         let comes_back = vm.displaced || vm.comes_back;
         let mut state = vm.state.clone();
         match &mut state {
-            // One that is to be started again stays down.
+            // A VM with a scheduled restart stays stopped: the restart is cancelled below.
             VmState::Exited { .. } if vm.restarts.due.is_some() => {}
             VmState::Pending { .. } | VmState::Created | VmState::Exited { .. } => {
                 return Ok(Change::Nothing);
@@ -236,7 +238,8 @@ impl Fleet {
         Ok(Change::ContainerChanged { container: id })
     }
 
-    /// What runs waits for a place again once it has ended, also if it would remove itself then.
+    /// Stops a running container VM and queues it for placement after it exits, even with
+    /// auto-remove. Starts a VM that is not running.
     pub(super) fn restart_container(
         &mut self,
         at: ApplyContext,
@@ -264,7 +267,8 @@ impl Fleet {
         Ok(Change::ContainerChanged { container: id })
     }
 
-    /// The container VM, if the command may touch it. To other endpoints it does not exist.
+    /// Returns the container VM if the command may modify it. Another endpoint's VM is reported as
+    /// not found.
     pub(super) fn touchable(
         &self,
         at: ApplyContext,
@@ -276,7 +280,7 @@ impl Fleet {
     }
 }
 
-/// How the container VM is stopped where nobody says how.
+/// Returns the container VM's default stop signal and grace period.
 pub(super) fn own_stop(vm: &ContainerVm) -> StopOrder {
     StopOrder {
         signal: vm.spec.stop_signal,
@@ -295,7 +299,7 @@ fn check_signal(signal: u8) -> Result<(), Rejection> {
     })
 }
 
-/// Two stops at once: the later signal is sent, and whichever grace is shorter ends both.
+/// Merges two concurrent stop orders: the later signal and the shorter grace period win.
 fn join_orders(earlier: StopOrder, later: StopOrder) -> StopOrder {
     let grace_seconds = match (earlier.grace_seconds, later.grace_seconds) {
         (Some(a), Some(b)) => Some(a.min(b)),

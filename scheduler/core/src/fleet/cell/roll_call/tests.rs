@@ -1,4 +1,4 @@
-//! What a restored cell makes of what its hosts say.
+//! Tests of how a restored cell processes its hosts' reports.
 
 use super::*;
 use crate::fleet::testing::*;
@@ -9,12 +9,12 @@ use berth_model::report::Fact;
 
 const AGAIN: Incarnation = Incarnation(1_700_000_000);
 
-/// As its backup remembers it.
+/// Backs the cell up and restores it as a new incarnation.
 fn restored(mut cell: Cell) -> Cell {
     let mut fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
     fleet.begin_anew(fleet.index() + 1, AGAIN);
     cell.index = fleet.index();
-    // What a replica starts from.
+    // A replica starts from a snapshot, so encode and decode the restored state.
     cell.fleet = Fleet::decode(&fleet.encode()).unwrap();
     assert_eq!(cell.fleet.state_hash(), fleet.state_hash());
     cell
@@ -65,7 +65,7 @@ fn nothing_is_touched_until_each_host_has_answered_or_was_given_up() {
     cell.apply(CommandBody::StartContainer { id: vm_id(2) }).unwrap();
 }
 
-/// Its replicas lost their disks, and what they found has the same id.
+/// All replicas lost their disks and created a new cell with the same id.
 #[test]
 fn a_cell_that_is_founded_anew_takes_back_what_its_hosts_run() {
     let mut cell = Cell::empty();
@@ -87,7 +87,7 @@ fn a_cell_that_is_founded_anew_takes_back_what_its_hosts_run() {
     assert!(cell.run(2, 1) >= incarnation.first_epoch());
 }
 
-/// It may run what the backup remembers on another.
+/// The new host may be running a VM that the backup records on another host.
 #[test]
 fn a_host_that_joined_after_the_backup_is_awaited_too() {
     let mut cell = Cell::shared(1);
@@ -149,7 +149,7 @@ fn what_the_cell_forgot_comes_back_to_its_owner_or_is_an_orphan() {
     let nobody = EndpointId::from_bytes([99; 16]);
     cell.observe(1, found(7, 3, ENDPOINT));
     cell.observe(1, found(8, 1, nobody));
-    // Its name was given to another after the backup had been taken.
+    // VM 9 was given the name of VM 1 after the backup was taken.
     let Fact::VmFound(mut namesake) = found(9, 1, ENDPOINT) else { panic!("a run") };
     namesake.run.name = cell.fleet.container(vm_id(1)).unwrap().name.clone();
     cell.observe(1, Fact::VmFound(namesake));
@@ -163,7 +163,7 @@ fn what_the_cell_forgot_comes_back_to_its_owner_or_is_an_orphan() {
     assert_eq!(wanted.vms.len(), 3, "all of them go on running");
 }
 
-/// What the host of the seventh container VM tells a cell that does not know it.
+/// Builds the `VmFound` report that host 1 sends for container VM 7.
 fn seven(cell: &Cell, epoch: Epoch) -> Fact {
     let vm = cell.fleet.container(vm_id(7)).unwrap();
     let run = crate::assignment::run_order(&cell.fleet, host_id(1), vm).unwrap();
@@ -198,7 +198,7 @@ fn a_volume_whose_removal_was_taken_back_after_the_backup_is_kept() {
     assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().state, VolumeState::Ready);
 }
 
-/// Made after the backup, as was the container.
+/// Both the volume and the container were created after the backup.
 #[test]
 fn volumes_of_a_run_that_was_forgotten_come_back_with_it() {
     let mut cell = Cell::with_volumes(1);
@@ -220,17 +220,17 @@ fn volumes_of_a_run_that_was_forgotten_come_back_with_it() {
     let spec = &cell.fleet.container(vm_id(7)).unwrap().spec;
     assert_eq!(spec.volumes, mounting(&[(7, true)]).volumes, "as its client named them");
 
-    // What was written since the backup is deleted too.
+    // Removing the volume also deletes the data written since the backup.
     cell.apply(CommandBody::RemoveContainer { id: vm_id(7), force: true }).unwrap();
     cell.exited(7, 1, epoch, 137);
     cell.apply(CommandBody::RemoveVolume { id: volume_id(7), keep: false }).unwrap();
     assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().epoch, AGAIN.first_epoch());
-    // One that the backup holds as never started may have been since.
+    // A volume that the backup records as never used may have been used since.
     cell.apply(CommandBody::RemoveVolume { id: volume_id(8), keep: false }).unwrap();
     assert_eq!(cell.fleet.volume(volume_id(8)).unwrap().state, VolumeState::Removing);
 }
 
-/// Of two with one address or port, the one that the cell remembers keeps it.
+/// If two VMs have the same address or port, the VM in the backup keeps it.
 #[test]
 fn networks_of_a_run_that_was_forgotten_come_back_with_it() {
     let mut cell = Cell::with_networks(1);
@@ -251,7 +251,8 @@ fn networks_of_a_run_that_was_forgotten_come_back_with_it() {
     assert_eq!((addresses, kept.ports[0].taken), (vec!["10.1.0.3".into(), "10.3.0.2".into()], 81));
 }
 
-/// Else container VMs of the system's endpoint would look for their own and find that.
+/// Otherwise the system endpoint's container VMs would use the orphan's network as their default
+/// network.
 #[test]
 fn the_default_network_of_an_orphan_is_not_that_of_the_system() {
     let mut cell = Cell::with_networks(1);
@@ -271,7 +272,7 @@ fn the_default_network_of_an_orphan_is_not_that_of_the_system() {
     assert_eq!(cell.attachments(7).nics.len(), 1);
 }
 
-/// The cell remembers the run, and not that it came to another network since.
+/// The backup records the run, but not the network that it joined later.
 #[test]
 fn what_runs_stays_on_networks_that_it_came_to_after_the_backup() {
     let mut cell = Cell::with_networks(1);

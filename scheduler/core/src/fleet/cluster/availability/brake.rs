@@ -13,7 +13,7 @@ use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{ClusterId, Rejection, Timestamp};
 use std::collections::BTreeMap;
 
-/// Silences that begin within so long count together.
+/// Hosts that become unresponsive within this window count together towards the threshold.
 const WINDOW_MS: u64 = 60_000;
 
 impl Fleet {
@@ -41,7 +41,8 @@ impl Fleet {
         Ok(if released { Change::PolicySet { cluster } } else { Change::Nothing })
     }
 
-    /// A host of this cluster has just fallen silent.
+    /// Engages the brake if the threshold is crossed. Called when a host of `cluster` becomes
+    /// unresponsive.
     pub(super) fn consider_braking(&mut self, at: ApplyContext, cluster: ClusterId) {
         if self.brakes() == self.clusters.len() {
             return;
@@ -60,7 +61,8 @@ impl Fleet {
         }
     }
 
-    /// A host is silent no more.
+    /// Releases the brakes that are back within their threshold. Called when a host stops being
+    /// unresponsive.
     pub(super) fn consider_releasing(&mut self, at: ApplyContext) {
         if self.brakes() == 0 {
             return;
@@ -81,7 +83,8 @@ impl Fleet {
         }
     }
 
-    /// Hosts in maintenance are switched off on purpose.
+    /// Returns whether the incident counts towards the brake. Hosts in maintenance do not count,
+    /// because they are switched off on purpose.
     fn is_lost(&self, incident: &Incident) -> bool {
         let is_silent = incident.ended.is_none() && incident.finding != Finding::DatastoreLost;
         is_silent && self.host(incident.host).is_some_and(|host| !host.maintenance)
@@ -100,7 +103,7 @@ impl Fleet {
         self.availability.derived.silent_in.get(&cluster).copied().unwrap_or(0)
     }
 
-    /// Whether it was otherwise.
+    /// Engages or releases a cluster's brake. Returns whether its state changed.
     fn set_brake(&mut self, at: ApplyContext, cluster: ClusterId, on: bool) -> bool {
         if self.is_braked(cluster) == on {
             return false;

@@ -27,7 +27,7 @@ use berth_model::{ContainerVm, DatastoreId, HostId};
 mod tests;
 
 impl Fleet {
-    /// The incident of a connected host whose runs lack a datastore.
+    /// Returns the incident of a connected host that has lost a datastore needed by its runs.
     pub fn cut_of(&self, host: HostId) -> Option<&Incident> {
         self.incident(*self.availability.derived.cut.get(&host)?)
     }
@@ -36,8 +36,9 @@ impl Fleet {
         self.availability.derived.cut.values().filter_map(|number| self.incident(*number))
     }
 
-    /// Those that its node is to use, and does not reach. One that was taken out of its configuration is not
-    /// among them: its keeper would not heed a lease there.
+    /// Returns the datastores that are configured on `host` but unreachable from it. A datastore
+    /// that was removed from the configuration does not count, because the keeper ignores its lease
+    /// there.
     pub fn lost_by(&self, host: HostId) -> Vec<DatastoreId> {
         let Some(facts) = self.host(host).map(|host| &host.facts) else { return Vec::new() };
         let named = |(name, _): (&str, _)| self.names.datastores.get(name).copied();
@@ -45,14 +46,15 @@ impl Fleet {
         troubled.filter(|id| !facts.datastores.contains_key(id)).collect()
     }
 
-    /// Datastores of its disks that `host` has lost.
+    /// Returns the datastores that hold disks of `vm` and that `host` has lost.
     pub(super) fn lost_datastores_of(&self, host: HostId, vm: &ContainerVm) -> Vec<DatastoreId> {
         let (mut lost, needed) = (self.lost_by(host), datastores_of_vm(vm));
         lost.retain(|id| needed.contains(id));
         lost
     }
 
-    /// A connected host has said what it reaches.
+    /// Opens or updates a datastore loss incident after a connected host has reported its
+    /// datastores.
     pub(in crate::fleet) fn note_cut(&mut self, at: ApplyContext, host: HostId) {
         if !self.host(host).is_some_and(|host| host.facts.labels.contains_key(FENCES_LABEL)) {
             return;
@@ -78,7 +80,8 @@ impl Fleet {
         }
     }
 
-    /// After each command: the datastore may be back, or the last run that needed it gone.
+    /// Ends the incidents whose datastore is reachable again or is not needed by any run. Called
+    /// after each command.
     pub(super) fn clear_datastore_losses(&mut self, at: ApplyContext) {
         let hosts = self.availability.derived.cut.keys().copied();
         let clear: Vec<HostId> =
@@ -86,7 +89,7 @@ impl Fleet {
         clear.into_iter().for_each(|host| self.end_datastore_loss(at, host, Milestone::Cleared));
     }
 
-    /// What was fenced there ends all the same.
+    /// Ends a host's datastore loss incident. Runs that are already fenced must still stop.
     pub(super) fn end_datastore_loss(&mut self, at: ApplyContext, host: HostId, how: Milestone) {
         let Some(number) = self.cut_of(host).map(|incident| incident.number) else { return };
         self.change_incident(at, number, |incident| {
@@ -95,7 +98,7 @@ impl Fleet {
         });
     }
 
-    /// Datastores that the host has lost, and that a run there has a disk on.
+    /// Returns the datastores that `host` has lost and that hold a disk of one of its runs.
     fn missed_on(&self, host: HostId) -> impl Iterator<Item = DatastoreId> {
         let is_missed = move |id: &DatastoreId| {
             self.placed_on(host).any(|vm| datastores_of_vm(vm).contains(id))

@@ -7,7 +7,8 @@ use berth_model::volume::KNOWN;
 use berth_model::{ContainerSpec, FeatureLevel, Rejection};
 
 impl Fleet {
-    /// An older keeper would ignore all `berth.ha` labels of such a container, so it is kept off those hosts.
+    /// Restricts a container whose `berth.ha.after` delays are not in seconds to upgraded hosts. An
+    /// older keeper would ignore all of its `berth.ha` labels.
     pub(in crate::fleet) fn ask_for_delay_units(
         &self,
         spec: &mut ContainerSpec,

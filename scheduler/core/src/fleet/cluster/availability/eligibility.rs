@@ -1,4 +1,5 @@
-//! Whether a run on a host with an incident may be fenced, and whether it could restart elsewhere.
+//! Decides whether a run on a host with an incident may be fenced, and whether it could restart
+//! elsewhere.
 
 use crate::fleet::Fleet;
 use crate::fleet::admit::AdmissionRequest;
@@ -14,16 +15,17 @@ use berth_model::{
 };
 use std::cmp::Reverse;
 
-/// Of one whose own stop would wait for ever.
+/// Upper bound on the grace period of a fenced run. Also used if its stop timeout is unlimited.
 const GRACE_SECONDS_MAX: u32 = 300;
 
 impl Fleet {
-    /// What keeps this run from being fenced, whether or not its cluster is armed or braked. Else how many seconds
-    /// it gets to stop by itself.
+    /// Returns the grace period in seconds that the run gets if it is fenced, or the reason why it
+    /// cannot be fenced. Ignores whether the cluster is armed or braked.
     pub fn rescue(&self, incident: &Incident, vm: &ContainerVm) -> Result<u32, FailoverBlocker> {
         let care = HaPolicy::of(&vm.spec);
         let ends = self.may_end(incident, vm, &care);
-        // Before `NoProof`, for which a host is switched off: that is of no use to what has nowhere to go.
+        // Check for a restart target before returning `NoProof`. `NoProof` triggers the fence
+        // command, which is pointless for a VM that cannot restart anywhere.
         let may_yet =
             matches!(ends, Ok(_) | Err(FailoverBlocker::NoProof | FailoverBlocker::LeaseLasts));
         if may_yet && wants_to_run(vm) {
@@ -34,7 +36,8 @@ impl Fleet {
         }
         let grace_seconds = ends?;
         if let Some(migration) = self.migration_of(vm.id) {
-            // It may run at either end, so both must be lost, and as surely as its promise asks.
+            // A migrating VM may be running on either host, so both must be lost, with the
+            // certainty that its HA guarantee requires.
             let ends = [migration.from, migration.to].map(|host| self.incident_of(host));
             let is_sure = |end: &Incident| end.off.is_some() || care.promise == Promise::AtLeastOne;
             if !ends.into_iter().all(|end| end.is_some_and(is_sure)) {
@@ -83,7 +86,9 @@ impl Fleet {
         }
     }
 
-    /// Where its delta would lie without the host `lost`: where it is, or where an empty one is made.
+    /// Returns the datastore of the VM's delta disk after a failover from the host `lost`: the
+    /// current datastore if another host reaches it, otherwise a datastore for a new, empty delta
+    /// disk.
     pub(crate) fn next_datastore(
         &self,
         vm: &ContainerVm,
@@ -117,9 +122,10 @@ impl Fleet {
         let matched = self.with_failover_scope(self.matched(vm.endpoint(), vm.labels()), home);
         let wish = AdmissionRequest::create(demand, image).by(vm.endpoint(), &matched);
         let mut datastores: Vec<&Datastore> = self.datastores().collect();
-        // One that is shared will not be lost with the next host.
+        // Prefer shared datastores, which survive the next host failure.
         datastores.sort_by_key(|one| Reverse((one.hosts.len(), self.free_on_datastore(one))));
-        // Where an earlier delta of it lies, that would be taken for the new one, and then be discarded.
+        // Skip a datastore with an orphaned delta disk of this VM. The old disk would be mistaken
+        // for the new one and then discarded.
         let has_leftover = |one: &Datastore| self.has_leftover_on(one.id, vm.id);
         // Rules must not count the delta disk that is being replaced.
         let counts_disks =
@@ -133,7 +139,8 @@ impl Fleet {
         datastores.into_iter().find(will_do).map(|one| one.id).ok_or(FailoverBlocker::NoDatastore)
     }
 
-    /// Whether a connected host that `is_target` reaches this datastore and the others.
+    /// Returns whether some connected host that satisfies `is_target` reaches `datastore` and all
+    /// of `others`.
     fn is_reached_by(
         &self,
         is_target: impl Fn(&Host) -> bool,
@@ -149,7 +156,7 @@ impl Fleet {
     }
 }
 
-/// Whether it is to be started again if this run is lost.
+/// Returns whether the VM should be restarted if its current run is lost.
 pub(super) fn wants_to_run(vm: &ContainerVm) -> bool {
     match &vm.state {
         VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {

@@ -28,7 +28,8 @@ const UNKNOWN_EXIT_CODE: i32 = 255;
 const SIGKILL: u8 = 9;
 
 impl Fleet {
-    /// The runs that `FenceHost` would add to the incident's fence, each with its grace in seconds.
+    /// Returns the runs that `FenceHost` would add to the incident's fence, each with its grace
+    /// period in seconds.
     pub fn to_fence<'a>(
         &'a self,
         incident: &'a Incident,
@@ -42,7 +43,8 @@ impl Fleet {
             .filter_map(|vm| Some((vm, self.rescue(incident, vm).ok()?)))
     }
 
-    /// What witnesses are to write, while any run is left that may go on.
+    /// Returns the fence that witnesses must write, or `None` if no fenced run can still be
+    /// running.
     pub fn fence_of(&self, incident: &Incident) -> Option<Fence> {
         let fenced =
             incident.casualties.iter().filter(|(_, one)| one.fate == RecoveryState::Fenced);
@@ -55,7 +57,7 @@ impl Fleet {
         incident.fence.filter(|_| !runs.is_empty()).map(|number| Fence { number, runs })
     }
 
-    /// The fenced runs for which this proof is enough.
+    /// Returns the fenced runs whose HA guarantee is satisfied by `proof`.
     pub fn proved_by<'a>(
         &'a self,
         incident: &'a Incident,
@@ -72,19 +74,20 @@ impl Fleet {
             Proof::LeaseEnded(_) | Proof::Timer => {
                 HaPolicy::of(&vm.spec).promise == Promise::AtLeastOne
             }
-            // Only its node says that, of each run by itself.
+            // This proof comes only from the VM's own node, separately for each run.
             Proof::Reported => false,
         })
     }
 
-    /// How its node is to end it, should it hear of that before its keeper does.
+    /// Returns the stop order for a fenced run, in case the node learns of the fence before its
+    /// keeper does.
     pub fn fence_order(&self, vm: &ContainerVm) -> Option<StopOrder> {
         let (_, casualty) = self.casualty(vm.id).filter(|_| self.is_fenced(vm))?;
         let signal = if casualty.grace_seconds == 0 { SIGKILL } else { vm.spec.stop_signal };
         Some(StopOrder { signal, grace_seconds: Some(casualty.grace_seconds) })
     }
 
-    /// Deltas that the host is to delete, and where they lie.
+    /// Returns the orphaned delta disks that `host` must delete, with their datastores.
     pub fn leftovers_on(&self, host: HostId) -> impl Iterator<Item = (ContainerId, DatastoreId)> {
         let first = (host, ContainerId::from_bytes([0; 32]));
         let from = self.availability.kept.leftovers.range(first..);
@@ -101,7 +104,7 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         for (id, _) in &more {
-            // It was lost before, and has not come to rest since: this incident takes it over.
+            // If the VM is still recovering from an earlier incident, this incident takes it over.
             self.set_fate(at, *id, RecoveryState::Ended);
             self.cancel_migration_of(at, *id);
         }
@@ -130,7 +133,8 @@ impl Fleet {
     ) -> Answer {
         let incident = self.active_incident(number)?;
         let host = incident.host;
-        // A newer fence names runs of which this proof knows nothing.
+        // A proof applies only to its own fence. A newer fence may list runs that the proof does
+        // not cover.
         let proved = incident.fence == Some(fence) && self.prove(at, number, proof);
         Ok(if proved { Change::HostChanged { host } } else { Change::Nothing })
     }
@@ -163,7 +167,7 @@ impl Fleet {
         Ok(Change::HostChanged { host })
     }
 
-    /// Whether it was enough for any.
+    /// Ends the fenced runs for which `proof` suffices. Returns whether there were any.
     fn prove(&mut self, at: ApplyContext, number: u64, proof: Proof) -> bool {
         let Some(incident) = self.incident(number) else { return false };
         let (host, name) = (incident.host, incident.host_name.clone());
@@ -182,7 +186,8 @@ impl Fleet {
         true
     }
 
-    /// A fenced run has ended. Its container VM waits for its turn, if it is to run at all.
+    /// Records that a fenced run has ended, and queues its container VM for a restart if it should
+    /// still run.
     pub(in crate::fleet) fn lose(
         &mut self,
         at: ApplyContext,
@@ -194,7 +199,7 @@ impl Fleet {
         self.abandon_migration_of(at, id);
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         let again = wants_to_run(&vm);
-        // A node reports a power cut by a fence like a kill.
+        // A node reports a VM that a fence powered off as if it had received SIGKILL.
         let is_killed = exit.code == 128 + i32::from(SIGKILL) && exit.error.is_empty();
         let exit = match is_killed && self.feature_level >= FeatureLevel::FLUSH_EVENTS {
             true => exit.not_flushed("the VM was fenced"),
@@ -214,7 +219,8 @@ impl Fleet {
         } else {
             self.leave_host(at, id, VmState::Exited { exit, started_at, finished_at: at.time });
         }
-        // A host that tells of the end itself is back, and can have it again unless it lacks a datastore.
+        // A host that reports the exit itself is connected again. It can reuse the delta disk
+        // unless it has lost one of the VM's datastores.
         let is_back = proof == Proof::Reported && self.lost_datastores_of(host, &vm).is_empty();
         let fresh_delta = again && !is_back && self.replace_delta(at, host, &vm);
         if again {
@@ -229,7 +235,8 @@ impl Fleet {
         });
     }
 
-    /// Whether its delta was out of reach, and it has another now.
+    /// Assigns a new, empty delta disk if no failover target reaches the old disk. Returns whether
+    /// the disk was replaced.
     fn replace_delta(&mut self, at: ApplyContext, host: HostId, vm: &ContainerVm) -> bool {
         let next = self.next_datastore(vm, &HaPolicy::of(&vm.spec), host).ok();
         let (Some(lost), Some(next)) = (vm.datastore, next) else { return false };
@@ -252,8 +259,9 @@ impl Fleet {
         self.availability.kept.leftovers.contains_key(&(host, id))
     }
 
-    /// Whether any host is still to delete a delta of that container VM there. One that does not reach the
-    /// datastore now counts too: it will delete whatever lies there once it does.
+    /// Returns whether any host must still delete an orphaned delta disk of the VM on `store`. A
+    /// host that cannot reach the datastore counts too, because it deletes the VM's disk there once
+    /// it can.
     pub(in crate::fleet) fn has_leftover_on(&self, store: DatastoreId, id: ContainerId) -> bool {
         self.leftovers_of(id).any(|on| on == store)
     }
@@ -272,7 +280,8 @@ impl Fleet {
         !self.availability.kept.leftovers.ptr_eq(&older.availability.kept.leftovers)
     }
 
-    /// A host has discarded what it had of a container VM; whether that was a leftover.
+    /// Processes a host's report that it has discarded a VM's files. Returns whether they were an
+    /// orphaned delta disk.
     pub(in crate::fleet) fn leftover_discarded(
         &mut self,
         at: ApplyContext,
@@ -288,7 +297,7 @@ impl Fleet {
         was
     }
 
-    /// The host is gone for good.
+    /// Drops the orphaned disk records of a host that was removed.
     pub(in crate::fleet) fn forget_leftovers(&mut self, at: ApplyContext, host: HostId) {
         let left: Vec<ContainerId> = self.leftovers_on(host).map(|(id, _)| id).collect();
         left.into_iter().for_each(|id| self.put_leftover(at, host, id, None));
@@ -306,8 +315,8 @@ impl Fleet {
         self.mark_host(host, at.index);
     }
 
-    /// A host tells of the end of a run that is not the container VM's any more. Whether that had been given up
-    /// while it went on.
+    /// Processes the exit of a superseded run. If the run was still running after it was declared
+    /// ended, records the overlap in its incident and returns true.
     pub(in crate::fleet) fn note_overlap(
         &mut self,
         at: ApplyContext,
@@ -316,7 +325,7 @@ impl Fleet {
         exit: &Exit,
         finished_at: Timestamp,
     ) -> bool {
-        // One that was given up on its way may have arrived.
+        // A run that was declared lost during a migration may have reached the target host.
         let was_awaited = || {
             self.ended_migrations()
                 .any(|one| (one.container, one.epoch, one.to) == (id, epoch, host))
@@ -329,14 +338,15 @@ impl Fleet {
                 one.epoch == epoch && given_up && one.overlapped_until.is_none()
             })
         };
-        // An exactly-one that was still there had been frozen, or kept its successor from its disks.
+        // An exactly-one VM never overlaps: a surviving old run was either frozen or locked the new
+        // run out of its disks.
         if self
             .container(id)
             .is_some_and(|vm| HaPolicy::of(&vm.spec).promise == Promise::ExactlyOne)
         {
             return false;
         }
-        // Of a machine that was gone when its node came back, nobody knows since when.
+        // If the VM was already dead when its node restarted, the real exit time is unknown.
         let found =
             self.incidents().rev().find(overlaps).filter(|_| exit.code != UNKNOWN_EXIT_CODE);
         let Some(number) = found.map(|incident| incident.number) else { return false };
@@ -349,7 +359,7 @@ impl Fleet {
     }
 }
 
-/// The record of a run that is to end.
+/// Creates the incident record for a newly fenced run.
 pub(super) fn fenced(vm: &ContainerVm, grace_seconds: u32, time: Timestamp) -> AffectedVm {
     AffectedVm {
         name: vm.name.clone(),

@@ -1,4 +1,4 @@
-//! Incidents. One opens when a host becomes unresponsive, and records the diagnosis.
+//! Incidents. An incident opens when a host becomes unresponsive, and records the diagnosis.
 
 use crate::fleet::admit::invalid;
 use crate::fleet::container::removal::is_connected;
@@ -17,33 +17,34 @@ const MILESTONES_MAX: usize = 64;
 const EVIDENCE_MAX: usize = 64;
 
 impl Fleet {
-    /// The latest time that it was lost with a host, as long as that is remembered.
+    /// Returns the latest stored incident that affected the container VM, and the VM's record in
+    /// it.
     pub fn last_loss_of(&self, id: ContainerId) -> Option<(&Incident, &AffectedVm)> {
         self.incidents().rev().find_map(|incident| Some((incident, incident.casualties.get(&id)?)))
     }
 
-    /// Whether its present run is to end, for its host was taken for lost.
+    /// Returns whether the VM's current run is fenced: ordered to stop because its host is
+    /// considered lost.
     pub fn is_fenced(&self, vm: &ContainerVm) -> bool {
         self.casualty(vm.id)
             .is_some_and(|(_, one)| one.fate == RecoveryState::Fenced && one.epoch == vm.epoch)
     }
 
-    /// Whether it was lost with a host, and has yet to run again.
+    /// Returns whether the container VM is affected by an incident and its recovery is unfinished.
     pub fn is_recovering(&self, id: ContainerId) -> bool {
         self.availability.derived.open.contains_key(&id)
     }
 
-    /// The container VMs for which [`Self::is_recovering`] holds.
+    /// Returns the container VMs for which [`Self::is_recovering`] is true.
     pub fn recovering(&self) -> impl Iterator<Item = &ContainerVm> {
         self.availability.derived.open.keys().filter_map(|id| self.container(*id))
     }
 
-    /// How many are.
     pub fn recovering_count(&self) -> usize {
         self.availability.derived.open.len()
     }
 
-    /// The one of which more is to come.
+    /// Returns the incident and the record of a container VM whose recovery is unfinished.
     pub fn casualty(&self, id: ContainerId) -> Option<(&Incident, &AffectedVm)> {
         let incident = self.incident(*self.availability.derived.open.get(&id)?)?;
         Some((incident, incident.casualties.get(&id)?))
@@ -57,7 +58,8 @@ impl Fleet {
         }
     }
 
-    /// Answers the host's cluster; `None` where the cell knows no incidents yet.
+    /// Creates and stores an incident. Returns the host's cluster, or `None` if the cell's feature
+    /// level has no incidents.
     pub(super) fn begin_incident(
         &mut self,
         at: ApplyContext,
@@ -71,7 +73,7 @@ impl Fleet {
         Some(cluster)
     }
 
-    /// Takes the next number. The caller stores the incident.
+    /// Builds an incident with the next incident number. The caller stores it.
     pub(super) fn new_incident(
         &mut self,
         at: ApplyContext,
@@ -99,14 +101,16 @@ impl Fleet {
         })
     }
 
-    /// Of hosts that fell silent before the cell knew incidents.
+    /// Opens incidents for hosts that became unresponsive before the feature level supported
+    /// incidents.
     pub(in crate::fleet) fn open_missing_incidents(&mut self, at: ApplyContext) {
         let silent = self.hosts().filter(|host| !is_connected(&host.state)).map(|host| host.id);
         let missing: Vec<HostId> = silent.filter(|id| self.incident_of(*id).is_none()).collect();
         missing.into_iter().for_each(|host| self.open_incident(at, host));
     }
 
-    /// The host is silent no more, or is gone. What was fenced there ends all the same.
+    /// Ends the incident of an unresponsive host that has returned or was removed. Runs that are
+    /// already fenced must still stop.
     pub(in crate::fleet) fn end_silence(&mut self, at: ApplyContext, host: HostId, how: Milestone) {
         let Some(number) = self.incident_of(host).map(|incident| incident.number) else { return };
         let keeps_time = self.feature_level >= FeatureLevel::STATUS_DETAILS;
@@ -136,7 +140,8 @@ impl Fleet {
             return Err(invalid("finding", finding.name(), rule));
         }
         evidence.truncate(EVIDENCE_MAX);
-        // The incident may end with its worst diagnosis, and then needs the evidence for that.
+        // Keep the evidence for the worst diagnosis so far, because a closed incident shows that
+        // diagnosis.
         if let Some((worst, _)) = incident.worst_finding()
             && ![worst, Finding::Dead].contains(&finding)
             && self.feature_level >= FeatureLevel::STATUS_DETAILS
@@ -165,7 +170,7 @@ impl Fleet {
         self.emit_cell_event(at, Subject::Host(host), FleetEventKind::HostFound(finding));
     }
 
-    /// The incident, if its host is still silent, or still lacks a datastore.
+    /// Returns the incident if its host is still unresponsive or still lacks a datastore.
     pub(super) fn active_incident(&self, number: u64) -> Result<&Incident, Rejection> {
         let incident = self.incident(number).filter(|incident| incident.ended.is_none());
         incident.ok_or_else(|| {
@@ -188,7 +193,8 @@ impl Fleet {
         self.availability.put_incident(at.index, incident);
     }
 
-    /// Changes the casualty of which more is to come.
+    /// Changes the record of a VM whose recovery is unfinished. Adds the `Recovered` milestone
+    /// after the incident's last such VM.
     pub(super) fn change_affected_vm(
         &mut self,
         at: ApplyContext,

@@ -18,8 +18,8 @@
 //! | `recovery` | the restart order |
 //!
 //! Guarantees: a run keeps its host, its allocation and its volumes until there is a proof that
-//! satisfies its HA guarantee (`an_exactly_one_waits_for_the_lease_where_its_disks_are`). A fenced
-//! run ends even if its host returns. A run that could not restart anywhere is not fenced.
+//! satisfies its HA guarantee (`exactly_one_vm_waits_for_lease_on_its_own_datastore`). A fenced run
+//! ends even if its host returns. A run that could not restart anywhere is not fenced.
 //!
 //! Does not: run timers or read leases; `detection` does that on the leader.
 
@@ -43,7 +43,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Incidents that are kept after their end.
+/// Maximum number of closed incidents that are kept.
 const CLOSED_MAX: usize = 1024;
 
 static DEFAULT_POLICY: AvailabilityPolicy = AvailabilityPolicy::DEFAULT;
@@ -52,7 +52,7 @@ static DEFAULT_POLICY: AvailabilityPolicy = AvailabilityPolicy::DEFAULT;
 pub(in crate::fleet) struct Availability {
     kept: StoredAvailability,
     derived: AvailabilityIndexes,
-    /// Index of the last change.
+    /// Log index of the last change to an incident, brake or policy.
     changed: u64,
 }
 
@@ -61,9 +61,9 @@ pub(in crate::fleet) struct Availability {
 pub(in crate::fleet) struct StoredAvailability {
     policies: OrdMap<ClusterId, Arc<AvailabilityPolicy>>,
     incidents: OrdMap<u64, Arc<Incident>>,
-    /// Since when each cluster is braked.
+    /// The time at which each engaged brake was engaged, by cluster.
     brakes: OrdMap<ClusterId, Timestamp>,
-    /// Deltas that were replaced; the host that had one discards it when it is back.
+    /// Delta disks that were replaced. The old host discards the disk when it reconnects.
     leftovers: OrdMap<(HostId, ContainerId), DatastoreId>,
     incidents_opened: u64,
     fences_ordered: u64,
@@ -72,15 +72,15 @@ pub(in crate::fleet) struct StoredAvailability {
 /// Indexes that are derived from the stored state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct AvailabilityIndexes {
-    /// Hosts that are silent, and their incidents.
+    /// The incident number of each unresponsive host.
     silent: OrdMap<HostId, u64>,
     silent_in: OrdMap<ClusterId, u32>,
-    /// Hosts that are connected and have lost a datastore, and their incidents.
+    /// The incident number of each connected host that has lost a datastore.
     cut: OrdMap<HostId, u64>,
-    /// Casualties of which more is to come, and their incidents.
+    /// The incident number of each affected VM whose recovery is unfinished.
     open: OrdMap<ContainerId, u64>,
     closed: OrdSet<u64>,
-    /// Of all that is kept but the counts.
+    /// Hash sum of the stored state, excluding the two counters.
     hash: hash::HashSum,
 }
 
@@ -98,7 +98,8 @@ impl Availability {
         self.kept.clone()
     }
 
-    /// 0 for a fleet that never had any of it, whose hash is that of the first release.
+    /// Returns 0 for a fleet that has no HA state, so that the fleet's hash matches the first
+    /// release's.
     pub fn hash(&self) -> u64 {
         let mut sum = self.derived.hash;
         if self.kept.incidents_opened > 0 {
@@ -107,7 +108,7 @@ impl Availability {
         sum.get()
     }
 
-    /// Whether what is derived is what a snapshot would give.
+    /// Checks that the indexes equal those rebuilt from the stored state.
     pub fn check(&self) -> Result<(), String> {
         let fresh = Availability::from_snapshot(self.kept.clone()).derived;
         if fresh == self.derived {
@@ -167,7 +168,7 @@ impl AvailabilityIndexes {
     }
 }
 
-/// Puts an entry into a map or takes it out, and keeps the sum over the entries.
+/// Inserts a map entry, or removes it if `value` is `None`, and updates the hash sum.
 fn put<K: Ord + Clone + Serialize, V: Clone + Serialize>(
     map: &mut OrdMap<K, V>,
     sum: &mut hash::HashSum,
@@ -188,7 +189,7 @@ impl Fleet {
         self.availability.kept.policies.get(&cluster).map_or(&DEFAULT_POLICY, AsRef::as_ref)
     }
 
-    /// Oldest first: the open ones, and the last 1,024 others.
+    /// Returns all open incidents and the last 1,024 closed incidents, oldest first.
     pub fn incidents(&self) -> impl DoubleEndedIterator<Item = &Incident> {
         self.availability.kept.incidents.values().map(AsRef::as_ref)
     }
@@ -197,22 +198,22 @@ impl Fleet {
         self.availability.kept.incidents.get(&number).map(AsRef::as_ref)
     }
 
-    /// That of a host's present silence.
+    /// Returns the incident of a host that is currently unresponsive.
     pub fn incident_of(&self, host: HostId) -> Option<&Incident> {
         self.incident(*self.availability.derived.silent.get(&host)?)
     }
 
-    /// Those of hosts that are silent.
+    /// Returns the incidents of all currently unresponsive hosts.
     pub fn silences(&self) -> impl Iterator<Item = &Incident> {
         self.availability.derived.silent.values().filter_map(|number| self.incident(*number))
     }
 
-    /// Is another whenever an incident, a brake or a policy has changed.
+    /// Returns the log index of the last change to an incident, brake or HA policy.
     pub fn availability_changed(&self) -> u64 {
         self.availability.changed
     }
 
-    /// The next few hosts of its cluster that are connected.
+    /// Returns up to three connected hosts of the same cluster that follow `host` in id order.
     pub fn neighbours_of(&self, host: &berth_model::Host) -> Vec<&berth_model::Host> {
         const LOOKS: usize = 64;
         const NEIGHBOURS: usize = 3;
@@ -247,14 +248,14 @@ impl Fleet {
         self.hash.take(hash::cluster(&before));
         self.hash.add(hash::cluster(&after));
         self.clusters.insert(cluster, Arc::new(after));
-        // They are told of leases and isolation addresses.
+        // Resend the lease period and the isolation addresses to the cluster's hosts.
         let hosts: Vec<HostId> = self.hosts_of(cluster).map(|host| host.id).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
         self.emit_cell_change(at, Subject::Cluster(cluster), ChangedPart::AvailabilityPolicy);
         Ok(Change::PolicySet { cluster })
     }
 
-    /// The cluster is gone.
+    /// Deletes the HA policy and the brake of a removed cluster.
     pub(in crate::fleet) fn forget_availability(&mut self, cluster: ClusterId) {
         let Availability { kept, derived, .. } = &mut self.availability;
         put(&mut kept.policies, &mut derived.hash, cluster, None);

@@ -1,8 +1,8 @@
-//! Hosts that come back without their VMs before those were fenced, as after a quick reboot; and runs that
-//! a node ended because their disks stayed dead after an NFS outage.
+//! Runs that a node reports as lost before they were fenced: after a quick host reboot, or because
+//! their disks did not recover from an NFS outage.
 //!
-//! The node's report is the proof that a run has ended, so nothing is fenced, and neither the brake nor disarming
-//! holds the restart back. Recovery is the same as after a fence.
+//! The node's report proves that the run has ended, so nothing is fenced, and the restart proceeds
+//! even if the cluster is braked or disarmed. Recovery is the same as after a fence.
 
 use super::fences::{fenced, lost_exit};
 use super::incidents::note;
@@ -14,8 +14,9 @@ use berth_model::{ContainerId, Epoch, FeatureLevel, HostId, VmState};
 const SAME_OUTAGE_MS: u64 = 60_000;
 
 impl Fleet {
-    /// Whether its present run is known to have started. A node that fails to start that run has lost it: the host
-    /// has restarted, and a datastore is not mounted yet. Runs from before a restore are not started again.
+    /// Returns whether the VM's current run is known to have started. If a node then fails to start
+    /// that run, the run was lost: the host has rebooted and a datastore is not mounted yet. Runs
+    /// from before a restore are excluded, because they are never started again.
     pub(in crate::fleet) fn has_started(&self, id: ContainerId) -> bool {
         self.container(id).is_some_and(|vm| {
             matches!(vm.state, VmState::Running { .. })
@@ -23,8 +24,9 @@ impl Fleet {
         })
     }
 
-    /// The run was gone when the node of `host` started (`Dead`), or had lost its disks (`DatastoreLost`). Returns
-    /// false if it is to end as any other: it is stale or fenced, or has `berth.ha=off`.
+    /// Recovers a run that was missing when the node of `host` started (`Dead`) or had lost its
+    /// disks (`DatastoreLost`). Returns false if the caller must treat the report as an ordinary
+    /// exit: the run is stale or fenced, or has `berth.ha=off`.
     pub(in crate::fleet) fn lose_as_reported(
         &mut self,
         at: ApplyContext,
@@ -43,7 +45,7 @@ impl Fleet {
         if !HaPolicy::of(&vm.spec).fails_over {
             return false;
         }
-        // It may still be recovering from an earlier incident.
+        // The VM may still be recovering from an earlier incident.
         self.set_fate(at, id, RecoveryState::Ended);
         self.change_incident(at, number, |incident| {
             incident.casualties.insert(id, fenced(&vm, 0, at.time));
@@ -57,7 +59,8 @@ impl Fleet {
         true
     }
 
-    /// The incident that has just ended with the host's return, or a new one if nobody noticed the outage.
+    /// Returns the incident that has just ended with the host's return, or creates a closed
+    /// incident if the outage was not detected.
     fn incident_of_report(
         &mut self,
         at: ApplyContext,
@@ -89,7 +92,8 @@ impl Fleet {
     }
 }
 
-/// Removes the milestones of runs that were reported just before, so that one milestone counts them all.
+/// Removes a trailing `Reported` milestone and returns its run count, so that consecutive reports
+/// merge into one milestone.
 fn take_reported(incident: &mut Incident) -> u32 {
     match incident.timeline[..] {
         [.., (_, Milestone::Proved { proof: Proof::Reported, runs })] => {
@@ -144,7 +148,7 @@ mod tests {
     fn vms_lost_in_an_unnoticed_reboot_restart_and_share_one_incident() {
         let mut cell = cell(2);
         cell.run_labelled(1, 1, 100, "berth.ha=exactly-one");
-        // No other host reaches this delta.
+        // No other host reaches this VM's delta disk.
         cell.run_labelled(2, 1, 101, "berth.ha.delta=kept");
         report_lost(&mut cell, 1, &[1]);
         report_lost(&mut cell, 1, &[2, 1]);

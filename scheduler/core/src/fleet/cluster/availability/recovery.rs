@@ -1,12 +1,13 @@
 //! The restart order of container VMs that were lost with their hosts.
 //!
-//! A queued container VM has exited and is due in ten minutes, as under a restart policy. Clients
-//! see it as restarting and can stop it. When its turn comes, the due time moves forward.
+//! A queued container VM is in the exited state with a restart due in ten minutes, as under a
+//! restart policy. Clients see it as restarting and can stop it. When its turn comes, the restart
+//! is moved to an earlier time.
 //!
-//! Guarantees: within a cluster, a container VM waits while one of higher priority is starting, until
-//! its dependencies are ready, and while the cluster's limits are reached. One that cannot be
-//! placed or waits for a retry does not block others. A start that finds a disk locked is retried
-//! until the disk is free.
+//! Guarantees: within a cluster, a container VM waits while a VM of higher priority is starting,
+//! until its dependencies are ready, and while the cluster's restart limits are reached. A VM that
+//! cannot be placed or is waiting for a retry does not block others. A start that finds a disk
+//! locked is retried until the disk is free.
 
 use crate::fleet::container::removal::is_connected;
 use crate::fleet::volume::mounts::datastores_of_vm;
@@ -19,20 +20,22 @@ use berth_model::{
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// After so long one starts whatever it waits for: containers may name each other.
+/// Maximum wait in the restart queue. The limit is needed because `berth.ha.after` dependencies can
+/// form a cycle.
 pub(super) const RESTART_WAIT_MS: u64 = 600_000;
-/// Starts that may fail for another reason than a lock.
+/// Maximum number of failed starts. Starts that fail on a disk lock are retried beyond this limit.
 const FAILURES_MAX: u32 = 120;
 const RETRY_MS: u64 = 1000;
 const RETRY_MS_MAX: u64 = 5000;
-/// After a start that found a disk locked, as it is while a file server keeps the locks of a host that is gone.
-/// The node has tried for seconds by then, and the lock may go at any moment.
+/// Retry delay after a start found a disk locked, as happens while a file server keeps the locks of
+/// a dead host. It is short because the node has already retried for seconds and the lock may be
+/// released at any moment.
 const RETRY_LOCKED_MS: u64 = 250;
 
 /// Counts the restarts in progress.
 #[derive(Default)]
 struct RestartsInFlight {
-    /// How many, and the highest priority among them.
+    /// By cluster: the number of restarts in progress and their highest priority.
     in_clusters: BTreeMap<ClusterId, (u32, i16)>,
     on_datastores: BTreeMap<DatastoreId, u32>,
 }
@@ -48,7 +51,8 @@ impl RestartsInFlight {
 }
 
 impl Fleet {
-    /// After each command: takes note of what became of casualties, and starts those whose turn it is.
+    /// Updates the recovery state of affected VMs and restarts the next VMs in the queue. Called
+    /// after each command.
     pub(in crate::fleet) fn recover(&mut self, at: ApplyContext) {
         self.clear_datastore_losses(at);
         if self.availability.derived.open.is_empty() || self.roll_call.is_some() {
@@ -66,7 +70,8 @@ impl Fleet {
         self.restart_due();
     }
 
-    /// A start of it has failed. When it is tried again, if that was a restart after the loss of its host.
+    /// Records a failed start and returns the time of the retry. Returns `None` if the start was
+    /// not an HA restart or has failed too often.
     pub(in crate::fleet) fn retry_recovery(
         &mut self,
         at: ApplyContext,
@@ -88,7 +93,7 @@ impl Fleet {
         Some(Timestamp(at.time.0.saturating_add(pause)))
     }
 
-    /// `None` where it stays as it is.
+    /// Returns the VM's new recovery state, or `None` if it is unchanged.
     fn next_fate(&self, id: ContainerId) -> Option<RecoveryState> {
         let (_, casualty) = self.casualty(id)?;
         let Some(vm) = self.container(id) else { return Some(RecoveryState::Ended) };
@@ -119,7 +124,7 @@ impl Fleet {
         }
     }
 
-    /// Those whose turn it is, and when each is to start.
+    /// Returns the queued VMs that may restart next, each with its start time.
     fn turns(&self) -> Vec<(ContainerId, Timestamp)> {
         let (mut starts, mut queued) = (RestartsInFlight::default(), Vec::new());
         for id in self.availability.derived.open.keys() {
@@ -177,7 +182,8 @@ impl Fleet {
             && datastores_of_vm(vm).iter().all(is_free)
     }
 
-    /// The hosts that are left in the cluster. If there are none, those of its failover clusters.
+    /// Returns the number of available hosts in the cluster or, if it has none, in its failover
+    /// clusters.
     fn restart_hosts(&self, id: ClusterId) -> u32 {
         let own = self.load_of_cluster(id).hosts;
         if own > 0 || self.feature_level < FeatureLevel::TENANTS {
@@ -188,7 +194,8 @@ impl Fleet {
         others.map(|cluster| self.load_of_cluster(cluster.id).hosts).sum()
     }
 
-    /// When its file servers and all that it names are ready; `None` while that is not known.
+    /// Returns when the VM's file servers and `berth.ha.after` dependencies are all ready, or
+    /// `None` if that time is not yet known.
     fn ready_at(&self, vm: &ContainerVm) -> Option<Timestamp> {
         if self.feature_level >= FeatureLevel::SYSTEM_VMS
             && self.file_servers_of(vm).any(|server| self.is_recovering(server.id))
@@ -205,9 +212,9 @@ impl Fleet {
         if self.is_recovering(other.id) {
             return None;
         }
-        // What is down on purpose is not waited for.
+        // Do not wait for a dependency that was stopped on purpose.
         let VmState::Running { host, started_at, .. } = other.state else { return Some(self.time) };
-        // It may be the next to be fenced.
+        // The dependency's host is unresponsive, so the dependency may be fenced next.
         if self.incident_of(host).is_some() {
             return None;
         }
@@ -215,7 +222,7 @@ impl Fleet {
             Readiness::Healthy => {
                 other.health.is_none_or(|health| health == Health::Healthy).then_some(self.time)
             }
-            // Its start is by its host's clock, which may be ahead.
+            // `started_at` is from the host's clock, which may be ahead of the fleet's.
             Readiness::Started { seconds } => {
                 Some(Timestamp(started_at.min(self.time).0 + u64::from(seconds) * 1000))
             }

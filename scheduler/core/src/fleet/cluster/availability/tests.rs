@@ -1,4 +1,4 @@
-//! What becomes of container VMs on hosts that are lost.
+//! Tests of fencing and restarting the container VMs of lost hosts.
 
 use crate::assignment::assignment_for;
 use crate::fleet::Fleet;
@@ -21,7 +21,7 @@ fn hindrance(cell: &Cell, incident: u64, n: u8) -> Option<FailoverBlocker> {
     fleet.rescue(fleet.incident(incident).unwrap(), fleet.container(vm_id(n)).unwrap()).err()
 }
 
-/// Places one that waits.
+/// Places the waiting VM `n` on `host` with the next epoch.
 fn place(cell: &mut Cell, n: u8, host: u8) -> Epoch {
     let epoch = cell.fleet.incarnation().epoch_after(cell.fleet.container(vm_id(n)).unwrap().epoch);
     cell.place(n, Decision::Host { host: host_id(host), epoch }).unwrap();
@@ -164,7 +164,8 @@ fn a_delta_that_was_lost_is_replaced_and_discarded_when_its_host_is_back() {
 fn a_restored_cell_does_not_move_a_delta_disk_that_may_have_been_used_since_the_backup() {
     let mut cell = Cell::guarded(3);
     cell.raise_level(berth_model::FeatureLevel::UNUSED_DELTAS);
-    // The first waits with the replacement for a lost delta disk, the second for its first start.
+    // VM 1 is waiting with a replacement for its lost delta disk. VM 2 is waiting for its first
+    // start.
     cell.run_labelled(1, 1, 101, "");
     let incident = cell.fence(1, Finding::Unheard);
     cell.confirm(incident, Proof::Timer);

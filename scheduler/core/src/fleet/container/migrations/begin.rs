@@ -1,7 +1,9 @@
-//! `Migrate`: everything is checked again, then room is held and the records are opened.
+//! Applies `Migrate`: validates the moves again, reserves capacity on the targets and opens the
+//! migration records.
 //!
-//! Guarantees: the moves of one command are taken all or none, and judged by how things stand once all of them have
-//! arrived. Limits hold; only those that rules keep together may be more, and then go alone.
+//! Guarantees: the moves of one command are accepted or rejected together, based on the state after
+//! all of them have completed. Concurrency limits are enforced. Only a group of VMs that rules keep
+//! together may exceed a limit, and only if no other migration counts against it.
 
 use super::super::restarts::PAUSE_UNASKED_MS;
 use super::candidates::{MigrationCandidate, immovable};
@@ -78,12 +80,14 @@ impl Fleet {
         Ok(Change::MigrationsBegun { numbers: numbers.collect() })
     }
 
-    /// Whether anything may move in the cluster that no operator asked for.
+    /// Returns whether automatic migrations, which no operator requested, are allowed in the
+    /// cluster.
     pub fn moves_unasked(&self, cluster: ClusterId) -> bool {
         self.availability_policy(cluster).armed && !self.is_braked(cluster)
     }
 
-    /// Refuses what cannot be done to one that moves; `what` ends a sentence: "be paused".
+    /// Rejects an operation on a migrating container VM. `what` completes the error message, for
+    /// example "be paused".
     pub(in crate::fleet) fn check_at_rest(
         &self,
         vm: &ContainerVm,
@@ -95,13 +99,13 @@ impl Fleet {
         }
     }
 
-    /// The same for all who have the volume.
+    /// Rejects a volume operation if any container VM that uses the volume is migrating.
     pub(in crate::fleet) fn check_users_at_rest(&self, id: VolumeId) -> Result<(), Rejection> {
         let what = "have a volume resized or run a volume job";
         self.direct_users(id).try_for_each(|vm| self.check_at_rest(vm, what))
     }
 
-    /// Checks all but limits.
+    /// Validates the moves of one command, except for the concurrency limits.
     pub(super) fn admit_moves(
         &self,
         at: ApplyContext,
@@ -125,7 +129,8 @@ impl Fleet {
         let mut after = self.lifted(waiting.iter().map(|(traveller, ..)| traveller));
         let mut passages = Vec::new();
         while let Some((first, target, manner)) = waiting.first() {
-            // One that is to be near another is admitted only after that one.
+            // A VM with a `near` rule can be admitted only after its peer, so search for an
+            // admissible move.
             let is_taken = |(one, target, manner): &(MigrationCandidate, HostId, Manner)| {
                 after.room_for(at, one, (*target, *manner), passages.len()).is_ok()
             };
@@ -149,7 +154,7 @@ impl Fleet {
         Ok(passages)
     }
 
-    /// What is asked of one move alone.
+    /// Runs the checks that apply to a single move, independently of the other moves.
     fn leaving(
         &self,
         at: ApplyContext,
@@ -166,7 +171,7 @@ impl Fleet {
         }
         if target.cluster != traveller.cluster && self.feature_level >= FeatureLevel::TENANTS {
             self.check_target_cluster(vm, target.cluster).map_err(refuse)?;
-            // It is pinned to the target's cluster on arrival.
+            // The VM is pinned to the target's cluster on arrival.
             traveller.demand.cluster = None;
         }
         if one.manner == Manner::Live {
@@ -176,7 +181,9 @@ impl Fleet {
         Ok((traveller, one.to, one.manner))
     }
 
-    /// What would hold the room of one that is lifted, after so many others of its command.
+    /// Builds the target reservation for a candidate. `self` must be a copy of the fleet that does
+    /// not count the candidate at its source. `others` is the number of moves already admitted in
+    /// this command.
     pub(super) fn room_for(
         &self,
         at: ApplyContext,
@@ -192,8 +199,9 @@ impl Fleet {
         if self.reservation(id).is_some() {
             return Err(Rejection::OtherReservation(id));
         }
-        // Its disks are charged already, but for copies. Pinned, no restart plan moves it; of this priority, nothing
-        // displaces it.
+        // Reserve disk space only for copies, because the VM's disks are already charged. The host
+        // pin keeps restart plans from moving the reservation, and the top priority prevents its
+        // preemption.
         let demand = Demand {
             disk,
             disks,
@@ -217,7 +225,8 @@ impl Fleet {
         Ok((room, copies))
     }
 
-    /// Whether the host takes one that is lifted, and what it gets of its disks.
+    /// Checks that `host` admits the candidate, and chooses datastores for the disks that must be
+    /// copied.
     fn disk_targets(
         &self,
         host: &Host,
@@ -251,7 +260,8 @@ impl Fleet {
         MigrationBlocker::Refused { host: host.facts.name.clone(), refusal }
     }
 
-    /// Whether the rule is broken for others because one has left; filters ask only where it arrives.
+    /// Returns whether the VM's departure violates the rule for the VMs that stay. The filters
+    /// check only the target host.
     fn leaves_behind(&self, after: &Fleet, spoken: &RuleMatch, one: &MigrationCandidate) -> bool {
         let from = one.from;
         let (Some(before), Some(now)) = (self.group_of(spoken), after.group_of(spoken)) else {
@@ -282,7 +292,8 @@ impl Fleet {
         }
     }
 
-    /// Whether limits let one more migration leave the host, wherever to.
+    /// Returns whether the host and cluster limits allow another migration from `host`, regardless
+    /// of the target.
     pub(crate) fn has_turn(&self, host: &Host) -> bool {
         let limits = self.availability_policy(host.cluster).migration;
         let near = self.migrations().filter(|one| self.touches(one, host.cluster));
@@ -296,7 +307,8 @@ impl Fleet {
             || self.host(migration.from).is_some_and(|from| from.cluster == cluster)
     }
 
-    /// The limits that a migration counts against. One between clusters counts in both.
+    /// Returns the limits that a migration counts against. A migration between clusters counts
+    /// against both clusters.
     fn gates(
         &self,
         vm: &ContainerVm,
@@ -381,7 +393,8 @@ impl Fleet {
             Migration { copies, ..self.new_record(at, &vm, [from, to], manner, reason) };
         let (number, wish) = (migration.number, hash::placement_spec(&room.wish));
         self.hold(room, &matched, wish);
-        // Nobody can have been quicker than this index; planners that do not know of it are overtaken.
+        // Cannot fail, because no placement is newer than this index. Recording it rejects
+        // concurrent plans that have not seen the reservation.
         let _ = self.record_placement(Planned { at: at.index, by: 0 }, to);
         if manner == Manner::Cold {
             self.order_stop(at, vm.id, true);
@@ -393,7 +406,7 @@ impl Fleet {
         number
     }
 
-    /// Takes the next number.
+    /// Builds a migration record with the next migration number.
     pub(super) fn new_record(
         &mut self,
         at: ApplyContext,
@@ -427,7 +440,7 @@ impl Fleet {
         }
     }
 
-    /// Has a run stopped as its own spec says.
+    /// Orders a run to stop with the signal and grace period from its spec.
     pub(super) fn order_stop(&mut self, at: ApplyContext, id: ContainerId, comes_back: bool) {
         self.change_container(at, id, |vm| {
             let order = own_stop(vm);

@@ -1,16 +1,16 @@
 //! Migrations of container VMs, and host drains.
 //!
 //! ```text
-//!  Migrate ─► open, room held on the target ─┬─ live: VmMoved ─────────────────────► moved
-//!               │                            ├─ cold: its run ends, the next is placed ─┘
-//!               │                            └─ VmStayed, or the run is over ─► failed, cancelled
-//!               └─ CancelMigration, a stop, a silent host ─► live: to be given up; cold: cancelled
+//!  Migrate ─► open, target capacity reserved ─┬─ live: VmMoved ─────────────────────► moved
+//!               │                             ├─ cold: the run ends, the next is placed ─┘
+//!               │                             └─ VmStayed, or the run exits ─► failed, cancelled
+//!               └─ CancelMigration, a stop, a silent host ─► live: abort ordered; cold: cancelled
 //! ```
 //!
 //! Guarantees: until a migration ends, its container VM is allocated on the source and a
-//! reservation holds the same amount on the target. Rules count it on both hosts, and quotas count
-//! it once. Only the two nodes decide the outcome of a live migration, and neither receives an
-//! order to end the run before they have.
+//! reservation holds the same amount on the target. Rules count the VM on both hosts, and quotas
+//! count it once. Only the two nodes decide the outcome of a live migration, and neither receives
+//! an order to end the run before they have decided.
 //!
 //! Does not: choose container VMs or targets; `mobility` does.
 
@@ -33,28 +33,28 @@ use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// How many that have ended are remembered.
+/// Maximum number of ended migrations that are kept.
 const ENDED_MAX: usize = 1024;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::fleet) struct Migrations {
-    /// How many there ever were.
+    /// Total number of migrations ever started.
     begun: u64,
     open: OrdMap<ContainerId, Arc<Migration>>,
-    /// In the order of their ends.
+    /// The most recently ended migrations, oldest first.
     ended: Vector<Arc<Migration>>,
     drains: OrdMap<HostId, Drain>,
     /// Runs that were stopped for a shutdown of their host.
     frozen: OrdMap<ContainerId, (HostId, Epoch)>,
-    /// The hosts that container VMs left for a maintenance and are to return to.
+    /// For each container VM that left a host for maintenance, the host to which it should return.
     homes: OrdMap<ContainerId, HostId>,
-    /// Those that may be started once the present command is done; empty between commands.
+    /// Container VMs that may be started after the current command. Empty between commands.
     due: OrdSet<ContainerId>,
-    /// Of the entries; zero without any.
+    /// Hash sum of the entries; zero if there are none.
     hash: HashSum,
 }
 
-/// What a snapshot holds of them, each list in its order.
+/// The snapshot form of [`Migrations`]. Each list keeps the order of its collection.
 #[derive(Serialize, Deserialize)]
 pub(in crate::fleet) struct StoredMigrations {
     begun: u64,
@@ -66,38 +66,39 @@ pub(in crate::fleet) struct StoredMigrations {
 }
 
 impl Fleet {
-    /// The one that is open.
+    /// Returns the container VM's migration in progress.
     pub fn migration_of(&self, container: ContainerId) -> Option<&Migration> {
         self.migrations.open.get(&container).map(AsRef::as_ref)
     }
 
-    /// Those that are open, in the order of their container VMs.
+    /// Returns the migrations in progress, ordered by container id.
     pub fn migrations(&self) -> impl ExactSizeIterator<Item = &Migration> {
         self.migrations.open.values().map(AsRef::as_ref)
     }
 
-    /// Those that are open, and lead to this host.
+    /// Returns the migrations in progress whose target is `host`.
     pub fn migrations_to(&self, host: HostId) -> impl Iterator<Item = &Migration> {
         self.migrations().filter(move |migration| migration.to == host)
     }
 
-    /// An open one, or one that is remembered.
+    /// Looks up a migration that is in progress or has recently ended.
     pub fn migration(&self, number: MigrationNumber) -> Option<&Migration> {
         let mut all = self.migrations().chain(self.ended_migrations().rev());
         all.find(|migration| migration.number == number)
     }
 
-    /// The last thousand or so, in the order of their ends.
+    /// Returns the last 1,024 ended migrations, in the order in which they ended.
     pub fn ended_migrations(&self) -> impl DoubleEndedIterator<Item = &Migration> {
         self.migrations.ended.iter().map(AsRef::as_ref)
     }
 
-    /// How many have ever ended.
+    /// Returns the total number of migrations that have ever ended.
     pub fn ended_migration_count(&self) -> u64 {
         self.migrations.begun.saturating_sub(self.migrations.open.len() as u64)
     }
 
-    /// Those that ended after so many had, as far as they are remembered.
+    /// Returns the retained migrations that ended after [`Self::ended_migration_count`] was
+    /// `count`.
     pub fn migrations_ended_after(&self, count: u64) -> impl Iterator<Item = &Migration> {
         let ended = &self.migrations.ended;
         let more = usize::try_from(self.ended_migration_count().saturating_sub(count));
@@ -105,7 +106,7 @@ impl Fleet {
         (first..ended.len()).filter_map(|position| ended.get(position)).map(AsRef::as_ref)
     }
 
-    /// What holds the room of an open one on its target.
+    /// Returns the reservation that holds capacity on the target of a migration in progress.
     pub fn room_of(&self, migration: &Migration) -> Option<&Reservation> {
         self.reservation(ReservationId::of_migration(migration.number.count))
     }
@@ -118,12 +119,13 @@ impl Fleet {
         self.migrations.drains.iter().map(|(host, drain)| (*host, drain))
     }
 
-    /// Those that were stopped for its shutdown, and start again when it is back.
+    /// Returns the container VMs that were stopped for a shutdown of `host` and restart when it
+    /// returns.
     pub fn frozen_on(&self, host: HostId) -> impl Iterator<Item = ContainerId> {
         self.migrations.frozen.iter().filter(move |(_, (on, _))| *on == host).map(|(id, _)| *id)
     }
 
-    /// Whether it is among [`Self::frozen_on`] of any host.
+    /// Returns whether the container VM is in [`Self::frozen_on`] for any host.
     pub fn is_frozen(&self, id: ContainerId) -> bool {
         self.migrations.frozen.contains_key(&id)
     }
@@ -133,7 +135,7 @@ impl Fleet {
         self.migrations.homes.iter().map(|(id, host)| (*id, *host))
     }
 
-    /// Names what is not so of migrations and drains.
+    /// Checks the invariants of migrations and drains, and describes the first violation.
     pub(in crate::fleet) fn check_migrations(&self) -> Result<(), String> {
         for migration in self.migrations() {
             let vm = self.container(migration.container).filter(|vm| vm.epoch == migration.epoch);
@@ -166,7 +168,8 @@ impl Fleet {
 }
 
 impl Migrations {
-    /// Their part of the state hash; zero in a cell that never had any, nor a drain.
+    /// Returns the migrations' part of the state hash; zero if the cell never had a migration or a
+    /// drain.
     pub fn hash(&self) -> u64 {
         self.hash.get().wrapping_add(self.begun)
     }
@@ -225,7 +228,8 @@ impl From<StoredMigrations> for Migrations {
     }
 }
 
-/// Puts another entry in place of one, or none, and keeps the sum of their hashes. Gives what was there.
+/// Inserts a map entry, or removes it if `new` is `None`, and updates the hash sum. Returns the
+/// previous value.
 fn put<K: Ord + Copy + Serialize, V: Clone + Serialize>(
     map: &mut OrdMap<K, V>,
     sum: &mut HashSum,

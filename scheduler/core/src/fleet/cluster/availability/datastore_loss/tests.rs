@@ -1,4 +1,5 @@
-//! What becomes of runs whose host keeps its session and loses a datastore, with a leader that looks on.
+//! Tests of failover from a host that keeps its session but loses a datastore, driven by the
+//! failure detector.
 
 use crate::assignment::assignment_for;
 use crate::detection::{Detector, DetectorAction};
@@ -12,8 +13,8 @@ use berth_model::availability::{
 use berth_model::command::{CommandBody, Decision};
 use berth_model::{ContainerSpec, DatastoreFault, Exit, Fact, HostFacts, Timestamp};
 
-/// Three hosts. The first runs an exactly-one, an at-least-one and one that stays on the shared datastore 100, and
-/// a fourth on its own.
+/// A cell of three hosts and its failure detector. Host 1 runs three VMs on the shared datastore
+/// 100 (exactly-one, at-least-one, HA off) and a fourth VM on its local datastore.
 struct Story {
     cell: Cell,
     detector: Detector,
@@ -52,7 +53,8 @@ impl Story {
         self.cell.apply(CommandBody::SetAvailability { cluster: CLUSTER, policy }).unwrap();
     }
 
-    /// For five seconds hosts 2 and 3 see this of what they are to watch, and write what fences they are given.
+    /// Simulates five seconds during which hosts 2 and 3 observe `leases` and write the fences that
+    /// they receive. Returns the states of the four VMs.
     fn sees(&mut self, leases: [LeaseStatus; 2]) -> [&'static str; 4] {
         for _ in 0..20 {
             self.now += 250;
