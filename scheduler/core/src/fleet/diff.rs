@@ -1,8 +1,8 @@
-//! What differs between two states of one fleet, found without looking at what is the same.
+//! Computes the difference between two states of a fleet, without visiting unchanged parts.
 //!
-//! The maps are persistent trees that share what did not change, and imbl's difference skips nodes
-//! that are shared by pointer: the cost grows with what changed since, not with the fleet. Two
-//! fleets that share nothing give the same answer more slowly.
+//! The maps are persistent trees that share unchanged nodes, and imbl's diff skips nodes that are
+//! shared by pointer. The cost therefore grows with the number of changes, not with the size of the
+//! fleet. Two fleets that share no nodes give the same result, more slowly.
 
 use super::rules::GroupKey;
 use super::{Fleet, LoadChange};
@@ -13,20 +13,22 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use std::collections::BTreeSet;
 
-/// Ids of what came, went or changed, ascending, each once.
+/// Ids of the objects that were added, removed or changed, in ascending order and without
+/// duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Diff {
-    /// But for those on which only more or less is placed.
+    /// Changed hosts, excluding those on which only the load changed.
     pub hosts: Vec<HostId>,
-    /// In the order of their rows.
+    /// Changes of host loads, ordered by row in the host load table.
     pub loads: Vec<LoadChange>,
     pub datastores: Vec<DatastoreId>,
-    /// Counts of rules.
+    /// Rule groups whose counts changed.
     pub groups: Vec<GroupKey>,
-    /// Whose usage or quota changed.
+    /// Endpoints whose usage or quota changed.
     pub endpoints: Vec<EndpointId>,
-    /// Hosts came or went, or are connected, in maintenance, labelled or standing otherwise than
-    /// before, or policies or rules changed: whatever was derived from those is out of date.
+    /// Whether hosts were added or removed, a host's connectivity, maintenance mode, labels or
+    /// position changed, or policies or rules changed. If so, all data derived from the topology is
+    /// stale.
     pub topology: bool,
 }
 
@@ -37,7 +39,7 @@ impl Diff {
 }
 
 impl Fleet {
-    /// What changed from `older` to `self`.
+    /// Returns the changes from `older` to `self`.
     pub fn diff(&self, older: &Fleet) -> Diff {
         let endpoints: BTreeSet<EndpointId> = changed(&older.indexes.usage, &self.indexes.usage)
             .chain(changed(&older.endpoints, &self.endpoints))
@@ -52,8 +54,8 @@ impl Fleet {
         }
     }
 
-    /// Container VMs that came, went or changed since `older`, as they are now; `None` for those
-    /// that are gone.
+    /// Returns the container VMs that were added, removed or changed since `older`, each with its
+    /// current state, or `None` if it was removed.
     pub fn containers_changed<'a>(
         &'a self,
         older: &'a Fleet,
@@ -61,7 +63,7 @@ impl Fleet {
         changed(&older.containers, &self.containers).map(|id| (id, self.container(id)))
     }
 
-    /// The same of reservations.
+    /// Like [`Self::containers_changed`], for reservations.
     pub fn reservations_changed<'a>(
         &'a self,
         older: &'a Fleet,
@@ -69,14 +71,15 @@ impl Fleet {
         changed(&older.reservations, &self.reservations).map(|id| (id, self.reservation(id)))
     }
 
-    /// Whether images, or where they lie, differ from `older`'s.
+    /// Whether the images or their locations differ from those in `older`.
     pub fn has_other_images(&self, older: &Fleet) -> bool {
         !self.images.ptr_eq(&older.images)
     }
 }
 
 impl Fleet {
-    /// Who is listed on a host, and when its assignment changed, is not the host's own.
+    /// Ignores changes that affect only a host's list of VMs or the index of its last assignment
+    /// change.
     fn changed_hosts(&self, older: &Fleet) -> Vec<HostId> {
         if older.hosts.ptr_eq(&self.hosts) {
             return Vec::new();

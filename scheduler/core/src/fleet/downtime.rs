@@ -1,6 +1,6 @@
-//! The container VMs that should run and do not, for status pages and metrics.
+//! Finds the container VMs that should be running but are down, for status pages and metrics.
 //!
-//! Guarantees: the time does not depend on the number of container VMs that run on connected hosts.
+//! Guarantees: the cost does not depend on the number of container VMs that run on connected hosts.
 //!
 //! Does not: count a container VM that a client has stopped, or whose process has ended by itself.
 
@@ -9,28 +9,28 @@ use berth_model::availability::{Finding, Incident, RecoveryState};
 use berth_model::{ContainerId, ContainerVm, EndpointId, VmState};
 use std::collections::BTreeMap;
 
-/// A container VM is in a restart loop from this many restarts in a row.
+/// Number of consecutive restarts from which a container VM counts as being in a restart loop.
 const RESTART_LOOP_MIN: u32 = 3;
 
-/// Why a container VM that should run does not, or may not.
+/// The reason why a container VM that should be running is down, or may be down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Downtime {
-    /// Its host is dead, and it has not failed over.
+    /// The VM's host is dead, and the VM has not failed over.
     Lost,
-    /// Its host is unresponsive, and may be dead.
+    /// The VM's host is unresponsive, and may be dead.
     Unknown,
-    /// It is failing over.
+    /// The VM is failing over.
     Recovering,
-    /// HA has given up, because its starts on other hosts failed.
+    /// HA has given up, because the VM failed to start on other hosts.
     Failed,
-    /// No host or datastore admits it.
+    /// No host or datastore admits the VM.
     Unplaced,
-    /// It keeps exiting, and waits for its next restart.
+    /// The VM keeps exiting, and is waiting for its next restart.
     Restarting,
 }
 
 impl Downtime {
-    /// Its name in the API and in metrics.
+    /// The name used in the API and in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Downtime::Lost => "lost",
@@ -42,7 +42,7 @@ impl Downtime {
         }
     }
 
-    /// `None` if the host's lease shows that its container VMs still run.
+    /// Returns `None` if the host's lease shows that its container VMs are still running.
     const fn during(incident: &Incident) -> Option<Downtime> {
         match incident.finding {
             Finding::Dead => Some(Downtime::Lost),
@@ -53,7 +53,8 @@ impl Downtime {
 }
 
 impl Fleet {
-    /// `Lost` or `Unknown`, if the container VM's recorded state cannot be trusted.
+    /// Returns `Lost` or `Unknown` if a host failure makes the container VM's recorded state
+    /// unreliable.
     pub fn downtime_of_host(&self, vm: &ContainerVm) -> Option<Downtime> {
         Downtime::during(self.incident_of(vm.state.charged()?.0)?)
     }
@@ -84,8 +85,8 @@ impl Fleet {
         down
     }
 
-    /// The number of `owner`'s container VMs in each state. Those on unresponsive hosts count as `lost`
-    /// or `unknown` instead.
+    /// The number of `owner`'s container VMs in each state. VMs on unresponsive hosts count as
+    /// `lost` or `unknown` instead.
     pub fn reported_counts(&self, owner: EndpointId) -> BTreeMap<&'static str, u64> {
         let names = VmState::NAMES
             .into_iter()

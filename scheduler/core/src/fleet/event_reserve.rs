@@ -10,9 +10,10 @@ use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Per endpoint. Docker Engine keeps as many events in total.
+/// Maximum number of events in an endpoint's reserve. Equals the size of Docker Engine's whole
+/// event buffer.
 pub(super) const RESERVE_MAX: usize = 256;
-/// Bytes of client-supplied text per endpoint.
+/// Maximum bytes of client-supplied text in an endpoint's reserve.
 const TEXT_MAX: usize = 256 << 10;
 
 pub(super) trait Retained: Clone + Serialize {
@@ -42,7 +43,7 @@ impl Retained for Arc<DockerEvent> {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct EventReserve<T: Clone> {
-    /// The index of the newest event that was dropped before the cell kept reserves.
+    /// Log index of the newest event that was dropped before the cell started to keep reserves.
     floor: u64,
     shares: OrdMap<EndpointId, Share<T>>,
     hash: HashSum,
@@ -51,7 +52,7 @@ pub(super) struct EventReserve<T: Clone> {
 #[derive(Clone, Debug, PartialEq)]
 struct Share<T: Clone> {
     events: Vector<T>,
-    /// The index of the newest event that was dropped from it.
+    /// Log index of the newest event that was dropped from this endpoint's reserve.
     dropped: u64,
     text: usize,
 }
@@ -67,7 +68,7 @@ impl<T: Clone> Default for EventReserve<T> {
 }
 
 impl<T: Retained> EventReserve<T> {
-    /// An empty reserve of a history that has dropped the events up to `floor`.
+    /// Creates an empty reserve for a history that has dropped the events up to index `floor`.
     pub fn empty(floor: u64) -> Self {
         Self { floor, ..Self::default() }
     }
@@ -102,7 +103,7 @@ impl<T: Retained> EventReserve<T> {
         self.floor.max(self.shares.get(&owner).map_or(0, |share| share.dropped))
     }
 
-    /// Oldest first.
+    /// The endpoint's reserved events, oldest first.
     pub fn of(&self, owner: EndpointId) -> impl DoubleEndedIterator<Item = &T> {
         self.shares.get(&owner).into_iter().flat_map(|share| share.events.iter())
     }

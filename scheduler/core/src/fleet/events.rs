@@ -14,22 +14,22 @@ use imbl::Vector;
 
 pub(super) const EVENTS_MAX: usize = 65_536;
 
-/// Events that were asked for are gone.
+/// The requested events have been dropped from the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "events up to index {oldest} have been compacted; list the objects again and watch from that \
      revision"
 )]
 pub struct Compacted {
-    /// The first index after which all events are there.
+    /// The lowest log index after which the event history is complete.
     pub oldest: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct EventLog {
-    /// Ascending by index.
+    /// The retained events, in ascending order of log index.
     ring: Vector<Event>,
-    /// Index of the newest that was dropped.
+    /// Log index of the newest dropped event.
     dropped: u64,
     hash: HashSum,
     pub reserve: EventReserve<Event>,
@@ -42,7 +42,7 @@ impl EventLog {
         Self { ring: ring.into(), dropped, hash, reserve: EventReserve::empty(dropped) }
     }
 
-    /// Returns the event that it dropped to make room.
+    /// Appends an event. Returns the oldest event if it was dropped to stay within the limit.
     pub fn push(&mut self, event: Event) -> Option<Event> {
         self.hash.add(hash::event(&event));
         self.ring.push_back(event);
@@ -75,7 +75,8 @@ impl EventLog {
     }
 
     fn retained_after(&self, index: u64) -> impl Iterator<Item = &Event> {
-        // Several share an index: the search ends between two indexes, never on one.
+        // Several events can share a log index. Never return `Equal`, so that the search ends after
+        // the last of them.
         let before = |event: &Event| match event.index <= index {
             true => std::cmp::Ordering::Less,
             false => std::cmp::Ordering::Greater,
@@ -85,7 +86,7 @@ impl EventLog {
     }
 }
 
-/// A number for each, those with data apart.
+/// Returns a distinct number for each event kind and payload, for the state hash.
 pub(super) fn code(what: FleetEventKind) -> u64 {
     match what {
         FleetEventKind::Created => 1,
@@ -114,7 +115,7 @@ pub(super) fn code(what: FleetEventKind) -> u64 {
     }
 }
 
-/// The state's place in `VmState::NAMES`.
+/// Returns the state's index in `VmState::NAMES`.
 pub(super) fn state_code(state: &VmState) -> u8 {
     match state {
         VmState::Pending { .. } => 0,
@@ -128,12 +129,13 @@ pub(super) fn state_code(state: &VmState) -> u8 {
 }
 
 impl Fleet {
-    /// Everything that happened after `index`, in order.
+    /// Returns all events after log index `index`, in order.
     pub fn events_after(&self, index: u64) -> Result<impl Iterator<Item = &Event>, Compacted> {
         self.events.after(index)
     }
 
-    /// The events of one endpoint after `index`, in order. They outlast the shared history.
+    /// Returns one endpoint's events after `index`, in order, including events that the shared
+    /// history has dropped.
     pub fn endpoint_events_after(
         &self,
         owner: EndpointId,
@@ -190,14 +192,14 @@ impl Fleet {
         self.emit_change(at, EndpointId::SYSTEM, subject, part);
     }
 
-    /// The event for a node's report on a known object. `part` is `None` if only measurements
-    /// changed, which is no event.
+    /// Returns the event for a node's report on a known object. `part` is `None` if only
+    /// measurements changed, which emits no event.
     pub(super) fn event_of_report(&self, part: Option<ChangedPart>) -> Option<FleetEventKind> {
         let is_old = self.feature_level < FeatureLevel::STATUS_DETAILS;
         part.map(FleetEventKind::Updated).or(is_old.then_some(FleetEventKind::Changed))
     }
 
-    /// Of an object of the cell's own.
+    /// Emits an event for an object that belongs to the cell, not to an endpoint.
     pub(super) fn emit_cell_event(
         &mut self,
         at: ApplyContext,

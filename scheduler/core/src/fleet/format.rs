@@ -12,7 +12,8 @@ use berth_wire::envelope::{self, EnvelopeError, Format};
 const COMMAND: Format = Format(0x0101);
 const COMMAND_VERSION: u16 = 4;
 
-/// Largest command in bytes. A log entry holds several, and a frame between replicas an entry.
+/// Maximum size of a command in bytes. A log entry holds several commands, and must fit into one
+/// frame between replicas.
 pub const COMMAND_MAX: usize = 4 << 20;
 
 /// Stored bytes that this build cannot use.

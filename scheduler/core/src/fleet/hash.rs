@@ -1,13 +1,13 @@
-//! The state hash, kept while the state changes.
+//! The state hash, which is updated incrementally.
 //!
-//! Guarantees: it is the sum of the hashes of all objects, so taking one out and putting another in
-//! costs as much as the two; two fleets that went different ways to the same state have the same
-//! hash. `invariants` compares it with one made from nothing. Replicas compare it to find out that
-//! they diverged; it withstands mistakes, not malice.
+//! Guarantees: the state hash is the sum of the hashes of all objects, so replacing an object costs
+//! only two object hashes. Two fleets that reach the same state by different paths have the same
+//! hash. `invariants` compares it with a hash computed from scratch. Replicas compare it to detect
+//! divergence. It detects bugs, but is not cryptographically secure.
 //!
-//! What is kept as a sum of other objects (charges) is mixed in by its numbers, the rest by its
-//! encoding. Hosts and reservations change most: they have short ways of their own. The mixing step
-//! is a folded 64-bit multiplication, as in wyhash (Wang Yi, 2019).
+//! Totals over other objects (charges) are hashed as numbers, and everything else by its encoding.
+//! Hosts and reservations change most often, so they have dedicated fast paths. The mixing step is
+//! a folded 64-bit multiplication, as in wyhash (Wang Yi, 2019).
 
 use super::{Fleet, HostLoad};
 use berth_model::{
@@ -124,14 +124,14 @@ pub(super) fn cluster(cluster: &Cluster) -> u64 {
 
 pub(super) fn endpoint(endpoint: &Endpoint) -> u64 {
     let hash = encoded(HashedKind::Endpoint, endpoint);
-    // Without these fields, the hash is the one that earlier releases compute.
+    // If these fields are unset, the hash equals the hash that earlier releases compute.
     match endpoint.deleting || endpoint.policy != EndpointPolicy::default() {
         true => encoded(HashedKind::Endpoint, &(hash, &endpoint.policy, endpoint.deleting)),
         false => hash,
     }
 }
 
-/// Without what is charged, see [`host_charge`].
+/// Hashes a host without its charges, which [`host_charge`] covers.
 pub(super) fn host(host: &Host) -> u64 {
     let bare = Host { held: HostAllocations::default(), ..Host::clone(host) };
     encoded(HashedKind::Host, &bare)
@@ -148,8 +148,8 @@ pub(super) fn host_charge(host: &Host, load: HostLoad) -> u64 {
     bound.fold(mixer, |mixer, bound| mixer.number(bound.cpu.0).number(bound.memory.0)).end()
 }
 
-/// Without what is charged, see [`datastore_charge`], and without its hosts: that they reach it
-/// stands in their facts, and there may be thousands.
+/// Hashes a datastore without its charges, which [`datastore_charge`] covers, and without its host
+/// list. The list may have thousands of entries, and the hosts' facts hold the same information.
 pub(super) fn datastore(datastore: &Datastore) -> u64 {
     let bare =
         Datastore { charged: Bytes::ZERO, hosts: Arc::default(), ..Datastore::clone(datastore) };
@@ -163,8 +163,8 @@ pub(super) fn datastore_charge(datastore: &Datastore) -> u64 {
         .end()
 }
 
-/// Of one in maintenance, beside the others. A cell without any has the hash that replicas of the first
-/// release give it.
+/// An additional hash for a datastore in maintenance. It is separate so that a cell with no such
+/// datastore has the same state hash as in the first release.
 pub(super) fn datastore_shut(id: DatastoreId) -> u64 {
     Mixer::new(HashedKind::DatastoreShut).id(id.as_bytes()).end()
 }
@@ -217,7 +217,7 @@ pub(super) fn container_state(vm: &ContainerVm) -> u64 {
     );
     let state =
         vm.relocated_from.map_or(state, |from| encoded(HashedKind::ContainerState, &(state, from)));
-    // A cell without any of it has the hash that replicas of the first release give it.
+    // If these fields are unset, the hash equals the hash that the first release computes.
     match (vm.comes_back, vm.ended_before, &*vm.failed_on) {
         (false, None, []) => state,
         besides => encoded(HashedKind::ContainerState, &(state, besides)),
@@ -228,7 +228,7 @@ pub(super) fn placement_spec(wish: &PlacementSpec) -> u64 {
     encoded(HashedKind::Wish, wish)
 }
 
-/// `wish` is the hash of the reservation's spec, which many reservations share.
+/// `spec_hash` is the hash of the reservation's spec, which many reservations share.
 pub(super) fn reservation(held: &Reservation, wish: u64) -> u64 {
     let place = &held.place;
     let zero = [0; 16];
@@ -277,13 +277,15 @@ pub(super) fn event(event: &Event) -> u64 {
     mixer.number(super::events::code(event.what)).end()
 }
 
-/// Of an entry that is kept for a while: idempotency keys, ends of container VMs, tokens, replicas.
+/// Hashes an auxiliary entry, such as an idempotency key, a removed container VM's exit, a token or
+/// a replica.
 pub(super) fn kept(entry: &impl Serialize) -> u64 {
     encoded(HashedKind::Kept, entry)
 }
 
 impl Fleet {
-    /// Equal on all replicas at one index; costs the same whatever the fleet's size.
+    /// Returns the hash of the replicated state, which is equal on all replicas at a given log
+    /// index. The cost does not depend on the fleet's size.
     pub fn state_hash(&self) -> u64 {
         let cell = self.cell.map(|cell| *cell.as_bytes()).unwrap_or_default();
         let awaited = self.roll_call.iter().flat_map(|call| &call.awaited);
@@ -317,7 +319,7 @@ impl Fleet {
             .end()
     }
 
-    /// The sum from nothing.
+    /// Recomputes the sum of all object hashes from scratch.
     pub(super) fn fresh_hash(&self) -> HashSum {
         let mut sum = HashSum::default();
         self.clusters().for_each(|one| sum.add(cluster(one)));

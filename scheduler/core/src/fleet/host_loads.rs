@@ -6,24 +6,25 @@
 //!
 //! Guarantees: a row keeps its position while its host exists.
 //!
-//! Does not: know what is placed; `accounting` does.
+//! Does not: track individual placements; `accounting` does.
 
 use berth_model::{Bytes, HostId, Resources};
 use imbl::Vector;
 use std::sync::Arc;
 
-/// What the container VMs and reservations placed on a host hold of it.
+/// The resources allocated to the container VMs and reservations on a host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostLoad {
-    /// What they are charged.
+    /// Total CPU and memory charged to the host's container VMs and reservations.
     pub charged: Resources,
-    /// Memory reservations.
+    /// Sum of the memory reservations.
     pub reserved: Bytes,
-    /// How many they are.
+    /// Number of container VMs and reservations on the host.
     pub placed: u32,
 }
 
-/// A host whose load differs between two states, or on which something took another's place.
+/// A host whose load differs between two states, or on which one placement replaced an equal
+/// placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadChange {
     pub row: u32,
@@ -38,7 +39,8 @@ struct HostLoadRow {
     charged: Resources,
     reserved: Bytes,
     placed: u32,
-    /// Counts what came and went, so that one in place of another like it is a change too.
+    /// Incremented on every change, so that replacing a placement with an equal placement is also
+    /// detected.
     turns: u32,
 }
 
@@ -58,7 +60,7 @@ pub(super) struct HostLoadTable {
 }
 
 impl HostLoadTable {
-    /// A row for a host that holds nothing yet.
+    /// Allocates an empty row for a host, and returns the row number.
     pub fn enter(&mut self, host: HostId) -> u32 {
         let hosts = Arc::make_mut(&mut self.hosts);
         let Some(number) = self.vacant.pop_back() else {
@@ -67,12 +69,12 @@ impl HostLoadTable {
             return u32::try_from(hosts.len() - 1).unwrap_or(u32::MAX);
         };
         hosts[number as usize] = host;
-        // A host that comes back to its row is a change to those who saw it go.
+        // Bump the version, so that a host that is added again in its old row shows up as changed.
         self.change(number, |load| *load = HostLoad::default());
         number
     }
 
-    /// Gives a row up; its host holds nothing any more.
+    /// Frees the row of a removed host, which must have no allocations left.
     pub fn leave(&mut self, number: u32) {
         if let Some(row) = self.rows.get_mut(number as usize) {
             row.turns = row.turns.wrapping_add(1);
@@ -80,7 +82,7 @@ impl HostLoadTable {
         }
     }
 
-    /// How many rows there are, vacant ones too.
+    /// The number of rows, including vacant rows.
     pub fn rows(&self) -> usize {
         self.rows.len()
     }
@@ -98,7 +100,8 @@ impl HostLoadTable {
         }
     }
 
-    /// Rows that are not as in `older`, ascending. Pages that both share are not looked at.
+    /// Returns the rows that differ from `older`, in ascending order. Skips the pages that both
+    /// tables share.
     pub fn changed(&self, older: &HostLoadTable) -> Vec<LoadChange> {
         let mut changes = Vec::new();
         let (mut older_pages, mut pages) = (older.rows.leaves(), self.rows.leaves());
@@ -152,9 +155,9 @@ mod tests {
         Enter,
         Leave(usize),
         Hold(usize),
-        /// One comes and another like it goes.
+        /// Adds a placement and removes an equal placement.
         Swap(usize),
-        /// The state to compare with from now on.
+        /// Saves the current state as the baseline for later comparisons.
         Publish,
     }
 
@@ -174,7 +177,7 @@ mod tests {
             steps in prop::collection::vec(step(), 1..600),
         ) {
             let mut books = HostLoadTable::default();
-            // By row: the host, how many are placed there, and how often that was touched.
+            // The model, by row: the host, its number of placements, and its number of changes.
             let mut plain: BTreeMap<u32, (HostId, u32, u32)> = BTreeMap::new();
             let mut published = (books.clone(), plain.clone());
             for (number, step) in (0..).zip(steps) {

@@ -29,22 +29,22 @@ pub(super) type QueuePosition = (i32, u64, ContainerId);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Indexes {
-    /// Reservations that end by themselves, the next first.
+    /// Reservations that have an expiry time, earliest first.
     pub expiries: OrdSet<(Timestamp, ReservationId)>,
-    /// Ended container VMs that are started again by themselves, the next first.
+    /// Exited container VMs with a scheduled restart, earliest first.
     pub restarts: OrdSet<(Timestamp, ContainerId)>,
-    /// Reservations that a container VM is made on.
+    /// Claimed reservations, each with the container VM that claims it.
     pub claims: OrdMap<ReservationId, ContainerId>,
-    /// Pending and waiting ones.
+    /// Container VMs in the state `Pending` or `Waiting`.
     pub unplaced: OrdSet<QueuePosition>,
     pub unplaced_of: OrdMap<EndpointId, OrdSet<QueuePosition>>,
-    /// Being removed, and no connected host reaches what they left behind.
+    /// Container VMs that are being removed, and whose files no connected host reaches.
     pub homeless: OrdSet<ContainerId>,
-    /// Container VMs by the volumes that they name; none stands without any.
+    /// The container VMs that reference each volume. Unused volumes have no entry.
     pub volume_users: OrdMap<VolumeId, OrdSet<ContainerId>>,
-    /// Those of which a job goes on.
+    /// Volumes with a job in progress.
     pub volumes_at_work: OrdSet<VolumeId>,
-    /// What volumes are charged, by endpoint and label of their store; none stands at nothing.
+    /// Space charged to volumes, by endpoint and volume store label. Has no zero entries.
     pub store_usage: OrdMap<(EndpointId, String), Bytes>,
     pub containers: OrdSet<(EndpointId, ContainerId)>,
     pub images: OrdSet<(EndpointId, ImageId)>,
@@ -55,41 +55,41 @@ pub(super) struct Indexes {
     /// The number of published ports that each set of clusters serves.
     pub port_scopes: OrdMap<ServingClusters, u32>,
     pub networks: OrdSet<(EndpointId, NetworkId)>,
-    /// Which network has which number.
+    /// Networks by network number.
     pub numbers: OrdMap<u32, NetworkId>,
     /// The volumes that have a storage network.
     pub shared_volumes: OrdSet<VolumeId>,
     /// Addresses and MACs on networks, with the container VMs that hold or request them; see
     /// `leases`.
     pub leases: OrdSet<(NetworkId, AddressLease, ContainerId)>,
-    /// No address of the network below it is free. It spares a search and says nothing else, so that replicas
-    /// agree whatever it is.
+    /// For each network, a lower bound on the first free address. Only a search hint: replicas
+    /// allocate the same address whatever its value is.
     pub free: OrdMap<NetworkId, u32>,
-    /// Ports of hosts that are held; see `ports`.
+    /// Host ports that container VMs hold; see `ports`.
     pub published: OrdMap<HostPort, Arc<PublishedPorts>>,
-    /// Of those that are drawn for every address, none below it is free. Says no more than `free`
-    /// does.
+    /// A lower bound on the first free port, for ports that are allocated on all addresses. Only a
+    /// search hint, like `free`.
     pub free_ports: OrdMap<Protocol, u16>,
-    /// Who runs on which network or is about to.
+    /// The container VMs that are running or starting on each network, by address.
     pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
-    /// Where switches of hosts are reached, and in which cluster.
+    /// The cluster and switch address of each host.
     pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
     pub switch_keys: OrdSet<([u8; 32], HostId)>,
     pub host_addresses: OrdMap<HostId, Arc<HostAddresses>>,
-    /// The same, by address.
+    /// The contents of `host_addresses`, ordered by address.
     pub addresses: OrdSet<(IpAddr, HostId)>,
-    /// Ports that hosts need themselves.
+    /// Ports that hosts use for their own services.
     pub own_ports: OrdSet<(u16, HostId)>,
-    /// What endpoints hold; none stands at nothing.
+    /// Resource usage by endpoint. Has no zero entries.
     pub usage: OrdMap<EndpointId, Usage>,
     pub loads: OrdMap<ClusterId, ClusterLoad>,
-    /// By state, in the order of `VmState::NAMES`.
+    /// Number of container VMs in each state, in the order of `VmState::NAMES`.
     pub counts: [u64; VmState::NAMES.len()],
     pub hosts: HostCounts,
-    /// When each host's assignment may last have changed.
+    /// Hosts, ordered by the last log index at which their assignment may have changed.
     pub host_changes: OrdSet<(u64, HostId)>,
     pub opportunity: u64,
-    /// Index and number of the last change of hosts, policies or rules.
+    /// Log index and sequence number of the last change of hosts, policies or rules.
     pub topology: (u64, u64),
 }
 
@@ -99,9 +99,9 @@ pub(super) struct Indexes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HostRecord {
     pub host: Host,
-    /// Container VMs that its assignment speaks of.
+    /// The container VMs in the host's assignment.
     pub vms: OrdSet<ContainerId>,
-    /// Index at which its assignment may last have changed.
+    /// The last log index at which the host's assignment may have changed.
     pub changed: u64,
 }
 
@@ -129,12 +129,12 @@ impl DerefMut for HostRecord {
 pub(super) struct ReservationRecord {
     held: Reservation,
     pub hash: u64,
-    /// Its host's.
+    /// The row of the reservation's host in the host load table.
     pub row: u32,
 }
 
 impl ReservationRecord {
-    /// `wish` is the hash of the reservation's spec.
+    /// `spec_hash` is the hash of the reservation's spec.
     pub fn new(held: Reservation, wish: u64) -> Self {
         let hash = hash::reservation(&held, wish);
         Self { held, hash, row: u32::MAX }
@@ -148,7 +148,7 @@ impl Deref for ReservationRecord {
     }
 }
 
-/// How many hosts are in which state. One in maintenance is connected or silent too.
+/// The number of hosts in each state. A host in maintenance also counts as connected or silent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostCounts {
     pub connected: u64,
@@ -160,7 +160,7 @@ pub struct HostCounts {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterLoad {
     pub hosts: u32,
-    /// What may be charged.
+    /// Total allocatable CPU and memory.
     pub limit: Resources,
     pub charged: Resources,
 }
@@ -202,7 +202,8 @@ impl Indexes {
         }
     }
 
-    /// Indexes a container VM by its endpoint and volumes. It never loses a volume.
+    /// Indexes a container VM by its endpoint and volumes. A volume is never removed from an
+    /// existing VM.
     pub fn add_user(&mut self, vm: &ContainerVm) {
         self.containers.insert((vm.endpoint(), vm.id));
         for id in vm.spec.all_volumes() {
@@ -276,7 +277,7 @@ impl Indexes {
     }
 }
 
-/// The host whose assignment speaks of the container VM.
+/// Returns the host whose assignment includes the container VM.
 pub(super) fn assigned_host(state: &VmState) -> Option<HostId> {
     match state {
         VmState::Starting { host, .. } | VmState::Running { host, .. } => Some(*host),
@@ -288,7 +289,7 @@ pub(super) fn assigned_host(state: &VmState) -> Option<HostId> {
     }
 }
 
-/// What a reservation takes of datastores, disk by disk.
+/// Returns the datastore and size of each disk of a reservation.
 pub(super) fn disks_of(held: &Reservation) -> impl Iterator<Item = (DatastoreId, Bytes)> {
     let (demand, place) = (&held.wish.demand, &held.place);
     let delta = place.delta.map(|delta| (delta, demand.disk));
@@ -305,7 +306,7 @@ fn is_unassigned_removal(state: &VmState) -> bool {
 }
 
 impl Fleet {
-    /// The host's assignment may differ from now on.
+    /// Records that the host's assignment may have changed at log index `index`.
     pub(super) fn mark_host(&mut self, id: HostId, index: u64) {
         let Some(record) = self.hosts.get_mut(&id) else { return };
         if record.changed == index {
@@ -346,8 +347,9 @@ impl Fleet {
         self.mark_host(host, index);
     }
 
-    /// Makes names, indexes, counts and the hash from the objects of a snapshot. Every host counts
-    /// as changed and every refusal as worth another try: a new reader knows nothing yet.
+    /// Rebuilds names, indexes, counts and the hash from the objects of a snapshot. Marks every
+    /// host as changed and every refused placement for a retry, because a new reader has no earlier
+    /// state.
     pub(super) fn rebuild(&mut self) {
         self.indexes =
             Indexes { opportunity: self.index, topology: (self.index, 0), ..Indexes::default() };
@@ -426,7 +428,8 @@ fn usage_of(vm: &ContainerVm) -> Usage {
     Usage { cpu: charge.cpu, memory: charge.memory, disk, containers: 1 }
 }
 
-/// A claimed one counts as the container VM that claims it, but for cpu and memory.
+/// A claimed reservation adds only CPU and memory, because the claiming container VM already counts
+/// for disk space and as a container.
 fn usage_of_reservation(held: &Reservation, claimed: bool) -> Usage {
     if held.is_for_migration() {
         return Usage::default();

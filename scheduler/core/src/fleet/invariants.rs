@@ -1,4 +1,4 @@
-//! What must hold of a fleet after every command, for tests and simulations.
+//! Invariants that a fleet must satisfy after every command, for tests and simulations.
 
 use super::admit::numa_share;
 use super::indexes::{Indexes, assigned_host, disks_of};
@@ -18,7 +18,8 @@ impl Fleet {
         self.check_leases()
     }
 
-    /// Names what contradicts itself in what a snapshot holds; indexes are made anew from that.
+    /// Checks that the data stored in a snapshot is consistent. Skips the indexes, which are
+    /// rebuilt from that data.
     pub(super) fn check_contents(&self) -> Result<(), String> {
         self.check_sums()?;
         self.check_references()?;
@@ -27,7 +28,7 @@ impl Fleet {
         self.check_tokens()
     }
 
-    /// Sums equal their parts.
+    /// Checks that the stored totals of hosts and datastores equal the sums of their allocations.
     fn check_sums(&self) -> Result<(), String> {
         let mut on_hosts: BTreeMap<HostId, HostTotals> = BTreeMap::new();
         let mut on_datastores = BTreeMap::new();
@@ -73,7 +74,7 @@ impl Fleet {
         }
     }
 
-    /// What objects point at is there, and points back where it should.
+    /// Checks that referenced objects exist, and that back references match.
     fn check_references(&self) -> Result<(), String> {
         for host in self.hosts() {
             if self.cluster(host.cluster).is_none() {
@@ -133,7 +134,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Nothing of networks is held twice. A port or a number that is stands once in its index.
+    /// Checks that no address, host port or network number is allocated twice. A duplicate port or
+    /// number has only one index entry, so comparing counts detects it.
     fn check_leases(&self) -> Result<(), String> {
         let mut held = BTreeSet::new();
         if !self.containers().flat_map(leases::held).all(|lease| held.insert(lease)) {
@@ -152,7 +154,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Names and indexes are those that the objects give.
+    /// Checks that the names and indexes equal those rebuilt from the objects.
     fn check_indexes(&self) -> Result<(), String> {
         let mut fresh = self.clone();
         fresh.rebuild();

@@ -1,14 +1,16 @@
-//! Idempotency keys: one key, one effect.
+//! Idempotency keys: a command takes effect at most once per key.
 //!
-//! Guarantees: a command that comes again under its key gets the answer of the first time and
-//! changes nothing; another command under the same key is refused. Keys are forgotten ten minutes
-//! of leader time after their use, and the oldest sooner when there are more than [`KEYS_MAX`]: as
-//! many as a cell commits in a minute at the most. Fleeting keys, which no client knows, are forgotten
-//! after [`TRANSIENT`]. Reservations that have ended are kept here too, under their ids, if their
-//! request can come again: see `reservations`. Does not: keep rejections. A rejected command changed
-//! nothing, so trying it again is harmless.
+//! Guarantees: a command that is retried with the same key gets the original answer and changes
+//! nothing. A different command with that key is refused. Keys expire ten minutes of leader time
+//! after their use. The oldest are evicted earlier if there are more than [`KEYS_MAX`], which is
+//! the most that a cell commits in a minute. Transient ("fleeting") keys, which no client knows,
+//! expire after [`TRANSIENT`]. Ended reservations are also stored here under their ids, if their
+//! request can be retried: see `reservations`.
 //!
-//! Cells below [`FeatureLevel::LASTING_KEYS`] have room for fewer, and make no difference between them.
+//! Does not: store rejections. A rejected command changed nothing, so retrying it is harmless.
+//!
+//! Cells below [`FeatureLevel::LASTING_KEYS`] store fewer keys, and treat transient keys like all
+//! others.
 
 use super::hash::{self, HashSum};
 use berth_model::change::{Answer, Change};
@@ -20,11 +22,11 @@ use sha2::{Digest, Sha256};
 use std::time::Duration;
 
 pub(super) const KEYS_MAX: usize = 524_288;
-/// Of cells below [`FeatureLevel::LASTING_KEYS`].
+/// Maximum number of keys in cells below [`FeatureLevel::LASTING_KEYS`].
 const KEYS_MAX_ONCE: usize = 65_536;
 pub(super) const RETENTION_MS: u64 = 10 * 60 * 1000;
 
-/// How long a command without a client's key may be tried for.
+/// How long a command without a client-supplied key may be retried.
 pub const TRANSIENT: Duration = Duration::from_secs(30);
 const TRANSIENT_MS: u64 = TRANSIENT.as_millis() as u64;
 
@@ -35,7 +37,8 @@ pub(super) type Fingerprint = [u8; 32];
 pub(super) struct KeyRecord {
     pub fingerprint: Fingerprint,
     pub change: Change,
-    /// It is forgotten [`RETENTION_MS`] later; before its use, for one that is forgotten sooner.
+    /// The record expires [`RETENTION_MS`] after this time. Backdated for transient keys, so that
+    /// they expire sooner.
     pub used_at: Timestamp,
 }
 
@@ -43,13 +46,13 @@ pub(super) struct KeyRecord {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct IdempotencyKeys {
     kept: OrdMap<IdempotencyKey, KeyRecord>,
-    /// The same, oldest first.
+    /// The keys ordered by age, oldest first.
     by_age: OrdSet<(Timestamp, IdempotencyKey)>,
     hash: HashSum,
 }
 
-/// What makes two requests the same: who asks, for which endpoint, for what. Nobody can come with
-/// another command under a fleeting key.
+/// Hashes the fields that identify a request: principal, endpoint and body. Transient keys need no
+/// fingerprint, because no client can reuse them for another command.
 pub(super) fn fingerprint(
     level: FeatureLevel,
     key: &IdempotencyKey,
@@ -72,7 +75,7 @@ impl IdempotencyKeys {
         self.kept.contains_key(key)
     }
 
-    /// The answer to a command whose key was used before.
+    /// Returns the stored answer if the key has been used before.
     pub fn answer(
         &self,
         level: FeatureLevel,
@@ -80,7 +83,8 @@ impl IdempotencyKeys {
         fingerprint: &Fingerprint,
     ) -> Option<Answer> {
         let kept = self.kept.get(key)?;
-        // The first try of one that is fleeting now may have come when there was no such thing.
+        // A transient key may have been stored with a fingerprint, before the feature level was
+        // raised.
         Some(if kept.fingerprint == *fingerprint || is_transient(level, key) {
             Ok(kept.change.clone())
         } else {

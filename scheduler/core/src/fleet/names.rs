@@ -1,8 +1,9 @@
-//! Who holds which name, and which texts can be names at all.
+//! The index of object names, and the validation of names.
 //!
-//! Guarantees: a name leads to exactly the object that shows it (checked by `invariants`). Names of
-//! clusters, hosts, datastores and endpoints are unique in the cell; those of container VMs, volumes,
-//! networks, rules and image references in their endpoint. What is being removed holds no name.
+//! Guarantees: each name maps to exactly the object that has this name (checked by `invariants`).
+//! Names of clusters, hosts, datastores and endpoints are unique in the cell. Names of container
+//! VMs, volumes, networks, rules and image references are unique in their endpoint. An object that
+//! is being removed holds no name.
 
 use super::Fleet;
 use berth_model::rejection::NameKind;
@@ -12,9 +13,9 @@ use berth_model::{
 };
 use imbl::OrdMap;
 
-/// Longest name in bytes; longest image reference too.
+/// Maximum length of a name in bytes.
 const NAME_MAX: usize = 255;
-/// Image references are longer: registry, path, tag.
+/// Maximum length of an image reference in bytes, including registry, path and tag.
 const REFERENCE_MAX: usize = 512;
 
 /// The index from names to objects.
@@ -31,8 +32,8 @@ pub(super) struct ObjectNames {
     pub networks: OrdMap<(EndpointId, String), NetworkId>,
 }
 
-/// A name that holds in every place where names are shown: letters, digits, `_`, `.` and `-`, the
-/// first a letter or digit.
+/// Checks that a name is safe to show anywhere: it has only letters, digits, `_`, `.` and `-`, and
+/// starts with a letter or digit.
 pub(super) fn check_name(kind: NameKind, name: &str) -> Result<(), Rejection> {
     let wrong = |rule: String| Rejection::Invalid {
         what: format!("{kind} name"),

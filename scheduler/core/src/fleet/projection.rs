@@ -29,7 +29,7 @@ impl Fleet {
         for cluster in self.clusters() {
             if matches!(cluster.policy.admission, Admission::FailoverHosts { .. }) {
                 let policy = ClusterPolicy { admission: Admission::Off, ..cluster.policy.clone() };
-                // The rest of the policy was accepted before.
+                // Cannot fail: the rest of the policy has already been validated.
                 let _ = fleet.set_policy(self.at_present(), cluster.id, policy, None);
             }
         }
@@ -69,7 +69,7 @@ impl Fleet {
         }
     }
 
-    /// What endpoints and clusters would hold more.
+    /// Adds projected usage to endpoints, and projected load to clusters.
     pub(crate) fn project_more<'a>(
         &mut self,
         usage: impl IntoIterator<Item = (&'a EndpointId, &'a Usage)>,
@@ -89,7 +89,7 @@ impl Fleet {
         }
     }
 
-    /// As it will be once these have given way.
+    /// Returns the fleet as it will be once the victims have been preempted.
     pub(crate) fn without(&self, victims: &[Victim]) -> Fleet {
         let mut fleet = self.clone();
         let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
@@ -104,7 +104,8 @@ impl Fleet {
         fleet
     }
 
-    /// With the image on every datastore, as it would be copied to wherever it is needed.
+    /// Returns a copy in which the image is on every datastore, because it would be copied to
+    /// wherever it is needed.
     pub(crate) fn with_image_everywhere(&self, endpoint: EndpointId, id: ImageId) -> Fleet {
         let mut fleet = self.clone();
         let owner = self.image(endpoint, id).map(|image| image.meta.endpoint);
@@ -114,9 +115,9 @@ impl Fleet {
         fleet
     }
 
-    /// With one more host like `like`, with nothing on it: where that one stands, on the datastores
-    /// that it shares with others and on fresh ones in place of its own. `None` where there is no
-    /// such host or another cannot be.
+    /// Returns a copy with an additional empty host like `like`: in the same position, on the same
+    /// shared datastores, and with new datastores in place of the local datastores. Returns `None`
+    /// if `like` does not exist or the new host is rejected.
     pub(crate) fn with_one_like(&self, like: HostId) -> Option<(Fleet, HostId)> {
         let host = self.host(like)?;
         let fresh = |mut bytes: [u8; 16]| {

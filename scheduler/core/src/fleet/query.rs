@@ -1,4 +1,4 @@
-//! Reading a fleet: every lookup that other code makes. Nothing here changes anything.
+//! Read-only queries on a fleet.
 
 use super::{ClusterLoad, Departed, Fleet, HostCounts, HostLoad};
 use berth_model::{
@@ -9,7 +9,7 @@ use berth_model::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What a prefix of an id names.
+/// The result of a lookup by id prefix.
 #[derive(Clone, Copy, Debug)]
 pub enum Prefixed<'a, T> {
     None,
@@ -34,25 +34,25 @@ pub struct ReservationsByHost<'a> {
 }
 
 impl<'a> ReservationsByHost<'a> {
-    /// In the order of their ids.
+    /// The host's reservations, ordered by id.
     pub fn on(&self, host: &Host) -> &[&'a Reservation] {
         self.by_row.get(host.row as usize).map_or(&[], Vec::as_slice)
     }
 }
 
 impl Fleet {
-    /// Everything up to this index of the log is applied.
+    /// The index of the last applied log entry.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The leader's stamp on the last command applied.
+    /// The leader's timestamp on the last applied command.
     pub fn time(&self) -> Timestamp {
         self.time
     }
 
-    /// When something happens by time alone: a reservation ends, or an ended container VM is started
-    /// again.
+    /// The time of the next timed action: a reservation's expiry, or the restart of an exited
+    /// container VM.
     pub fn next_expiry(&self) -> Option<Timestamp> {
         let reservation = self.indexes.expiries.get_min().map(|(until, _)| *until);
         let restart = self.indexes.restarts.get_min().map(|(due, _)| *due);
@@ -68,12 +68,12 @@ impl Fleet {
         self.incarnation
     }
 
-    /// This state's name for clients; `None` until the cell is set up.
+    /// The revision that identifies this state to clients. `None` until the cell is set up.
     pub fn revision(&self) -> Option<Revision> {
         self.revision_at(self.index)
     }
 
-    /// The name of the state at `index`, for objects' created and modified.
+    /// The revision for log index `index`, as shown in an object's `created` and `modified` fields.
     pub fn revision_at(&self, index: u64) -> Option<Revision> {
         Some(Revision { cell: self.cell?, incarnation: self.incarnation, index })
     }
@@ -110,7 +110,7 @@ impl Fleet {
         self.hosts.get(&id).map(|record| &record.host)
     }
 
-    /// What is charged on a host of this fleet.
+    /// The resources allocated on a host, which must belong to this fleet.
     pub fn load_of_host(&self, host: &Host) -> HostLoad {
         self.load_of_row(host.row)
     }
@@ -140,7 +140,8 @@ impl Fleet {
         self.datastore(*self.names.datastores.get(name)?)
     }
 
-    /// All images that `endpoint` sees; `EndpointId::SYSTEM` sees everyone's, each owner's record.
+    /// The images that are visible to `endpoint`. `EndpointId::SYSTEM` gets every endpoint's
+    /// images, with one record per owner.
     pub fn images_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Image> {
         let all = || self.images.values().map(AsRef::as_ref);
         all_or_own(endpoint, all, self.owned_images(endpoint)).filter(|image| !image.removed)
@@ -153,8 +154,8 @@ impl Fleet {
         ids.filter_map(move |(_, id)| self.images.get(&(*id, owner))).map(AsRef::as_ref)
     }
 
-    /// An image as `endpoint` has it, also one that it removed while there are container VMs of it;
-    /// `EndpointId::SYSTEM` gets the first owner's record.
+    /// Returns `endpoint`'s record of an image, including a removed image that container VMs still
+    /// use. `EndpointId::SYSTEM` falls back to the first owner's record.
     pub fn image(&self, endpoint: EndpointId, id: ImageId) -> Option<&Image> {
         let own = self.images.get(&(id, endpoint)).map(AsRef::as_ref);
         if own.is_some() || endpoint != EndpointId::SYSTEM {
@@ -164,8 +165,8 @@ impl Fleet {
         first.filter(|((found, _), _)| *found == id).map(|(_, image)| image.as_ref())
     }
 
-    /// The image that holds `name:tag` in `endpoint`; for `EndpointId::SYSTEM`, its own or else
-    /// that of the first endpoint that has one.
+    /// Returns the image that `name:tag` refers to in `endpoint`. For `EndpointId::SYSTEM`, falls
+    /// back to the first endpoint with that reference.
     pub fn image_by_reference(&self, endpoint: EndpointId, reference: &str) -> Option<&Image> {
         if let Some(id) = self.names.references.get(&(endpoint, reference.to_owned())) {
             return self.image(endpoint, *id);
@@ -190,24 +191,25 @@ impl Fleet {
                 .take_while(|((id, _), _)| id.to_string().starts_with(prefix))
                 .filter(|((_, owner), _)| endpoint == EndpointId::SYSTEM || *owner == endpoint)
                 .filter(|(_, image)| !image.removed)
-                // Several endpoints' records of one image are one image.
+                // Count an image once, even if several endpoints have a record of it.
                 .filter(move |((id, _), _)| last.replace(*id) != Some(*id))
                 .map(|(_, image)| image.as_ref()),
         )
     }
 
-    /// Every container VM, those being removed too, in the order of their ids.
+    /// All container VMs, including VMs that are being removed, ordered by id.
     pub fn containers(&self) -> impl ExactSizeIterator<Item = &ContainerVm> {
         self.containers.values().map(AsRef::as_ref)
     }
 
-    /// Those of one endpoint, or all for `EndpointId::SYSTEM`, without those being removed.
+    /// An endpoint's container VMs, or all VMs for `EndpointId::SYSTEM`. Omits VMs that are being
+    /// removed.
     pub fn containers_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &ContainerVm> {
         let vms = all_or_own(endpoint, || self.containers(), self.owned_containers(endpoint));
         vms.filter(move |vm| is_seen_by(vm, endpoint))
     }
 
-    /// Includes those being removed. In the order of their ids.
+    /// The container VMs that `owner` owns, including VMs that are being removed, ordered by id.
     pub(super) fn owned_containers(&self, owner: EndpointId) -> impl Iterator<Item = &ContainerVm> {
         let [first, last] = [0, u8::MAX].map(|byte| (owner, ContainerId::from_bytes([byte; 32])));
         self.indexes.containers.range(first..=last).filter_map(|(_, id)| self.container(*id))
@@ -244,7 +246,7 @@ impl Fleet {
         )
     }
 
-    /// Those that run, start or are to be discarded on one host, in the order of their ids.
+    /// The container VMs that a host is starting, running or discarding, ordered by id.
     pub fn containers_on(&self, host: HostId) -> impl Iterator<Item = &ContainerVm> {
         let vms = self.hosts.get(&host).map(|record| &record.vms);
         vms.into_iter().flatten().filter_map(|id| self.container(*id))
@@ -259,14 +261,15 @@ impl Fleet {
         self.reservations.values().map(|record| &***record)
     }
 
-    /// Those of one endpoint, or all for `EndpointId::SYSTEM`, without the rooms of migrations.
+    /// An endpoint's reservations, or all reservations for `EndpointId::SYSTEM`. Omits the
+    /// reservations of migrations.
     pub fn reservations_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Reservation> {
         self.reservations()
             .filter(|held| !held.is_for_migration())
             .filter(move |held| endpoint == EndpointId::SYSTEM || held.meta.endpoint == endpoint)
     }
 
-    /// The container VM that is made on a reservation.
+    /// The container VM that claims a reservation.
     pub fn claimant(&self, id: ReservationId) -> Option<&ContainerVm> {
         self.container(*self.indexes.claims.get(&id)?)
     }
@@ -276,13 +279,13 @@ impl Fleet {
         self.containers_on(host).filter(|vm| vm.state.charged().is_some())
     }
 
-    /// The reservations on a host, in the order of their ids. Looks at all there are; for many hosts
-    /// see [`Self::reservations_by_host`].
+    /// The reservations on a host, ordered by id. Scans all reservations, so use
+    /// [`Self::reservations_by_host`] for many hosts.
     pub fn reservations_on(&self, host: HostId) -> impl Iterator<Item = &Reservation> {
         self.reservations().filter(move |held| held.place.host == host)
     }
 
-    /// All reservations, host by host.
+    /// All reservations, grouped by host.
     pub fn reservations_by_host(&self) -> ReservationsByHost<'_> {
         let mut by_row = vec![Vec::new(); self.books.rows()];
         for record in self.reservations.values() {
@@ -306,13 +309,13 @@ impl Fleet {
         self.rule(*self.names.rules.get(&(endpoint, name.to_owned()))?)
     }
 
-    /// What an endpoint holds.
+    /// The resources that count against an endpoint's quota.
     pub fn usage(&self, endpoint: EndpointId) -> Usage {
         self.indexes.usage.get(&endpoint).copied().unwrap_or_default()
     }
 
-    /// What the hosts of a cluster that are connected and not in maintenance may be charged, and
-    /// are.
+    /// The allocatable and allocated resources of a cluster's hosts that are connected and not in
+    /// maintenance.
     pub fn load_of_cluster(&self, cluster: ClusterId) -> ClusterLoad {
         self.indexes.loads.get(&cluster).copied().unwrap_or_default()
     }
@@ -328,12 +331,13 @@ impl Fleet {
         networks
     }
 
-    /// Pending and waiting ones: the highest priority first, of one priority the oldest.
+    /// The pending and waiting container VMs, by descending priority and then oldest first.
     pub fn unplaced(&self) -> impl Iterator<Item = &ContainerVm> {
         self.indexes.unplaced.iter().filter_map(|(_, _, id)| self.container(*id))
     }
 
-    /// The same, each endpoint's own, for those who take turns among endpoints.
+    /// Like [`Self::unplaced`], but grouped by endpoint, for round-robin placement across
+    /// endpoints.
     pub fn unplaced_by_endpoint(
         &self,
     ) -> impl Iterator<Item = (EndpointId, impl Iterator<Item = &ContainerVm>)> {
@@ -343,7 +347,7 @@ impl Fleet {
         })
     }
 
-    /// How many are pending or waiting.
+    /// The number of pending or waiting container VMs.
     pub fn unplaced_count(&self) -> usize {
         self.indexes.unplaced.len()
     }
@@ -357,7 +361,7 @@ impl Fleet {
         self.indexes.hosts
     }
 
-    /// How a container VM ended that is gone since a few minutes at most.
+    /// The exit status of a container VM that was removed within the last few minutes.
     pub fn departed(&self, id: ContainerId) -> Option<&Departed> {
         self.departed.get(id)
     }
@@ -370,7 +374,7 @@ impl Fleet {
             .map(|(_, host)| *host)
     }
 
-    /// Index of the last command that may have made room for a container VM that was refused.
+    /// Log index of the last command that may have freed capacity for a refused container VM.
     pub fn opportunity(&self) -> u64 {
         self.indexes.opportunity
     }
@@ -391,7 +395,7 @@ fn is_seen_by(vm: &ContainerVm, endpoint: EndpointId) -> bool {
         && !matches!(vm.state, VmState::Removing { .. })
 }
 
-/// The least id whose hex form starts with `prefix`; `None` if none does.
+/// Returns the lowest id whose hex form starts with `prefix`, or `None` if the prefix is invalid.
 fn first_id(prefix: &str) -> Option<[u8; 32]> {
     if prefix.is_empty() || prefix.len() > 64 {
         return None;

@@ -1,12 +1,15 @@
-//! Places that are held: taken, kept for longer, given back.
+//! Reservations: creating, extending and releasing them.
 //!
 //! ```text
-//!  Reserve ──► held ── Release, expiry, a container VM placed on it, a victim's end ──► gone
+//!  Reserve ──► held ── Release, expiry, takeover by a container VM, preemption ──► gone
 //! ```
 //!
-//! Guarantees: each item is checked again at the index that takes it; a gang is taken whole or not at
-//! all; the same reservation asked for twice is held once, even if it has ended meanwhile. Does not: choose a place; nor keep one
-//! past its time: expiry goes by the leader's stamp, with whatever command brings it.
+//! Guarantees: each item is checked again at the log index that applies it. A gang is applied
+//! atomically. A repeated request never creates its reservation a second time, even if the
+//! reservation has ended meanwhile. Expiry uses the leader's timestamp, and happens with any
+//! command that advances the time.
+//!
+//! Does not: choose placements.
 
 use super::admit::{AdmissionRequest, Delta, Disks, LoadBasis, check_shape};
 use super::keys::Fingerprint;
@@ -23,12 +26,12 @@ use berth_model::{
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// One shape of a `Reserve`, evaluated once for all items that share it.
+/// One placement spec of a `Reserve` command, evaluated once for all items that share it.
 struct ReserveShape {
     wish: Arc<PlacementSpec>,
     checked: Result<(), Rejection>,
     hash: u64,
-    /// For the endpoint that the last item named.
+    /// The matched rules, cached for the endpoint of the previous item.
     matched: Option<(EndpointId, MatchedRules)>,
 }
 
@@ -54,8 +57,9 @@ impl Fleet {
         Ok(Change::Reserved { items: answers })
     }
 
-    /// Requests that come again, of which something has ended. One that goes on asks for nothing twice:
-    /// what it still waits for comes without what it had.
+    /// Returns the requests that are replays, recognised by an item whose reservation has already
+    /// ended. A request that is still in progress never resubmits an item: it sends only the items
+    /// that are still unplaced.
     fn ended_requests(&self, items: &[ReserveItem]) -> BTreeSet<IdempotencyKey> {
         if self.feature_level < FeatureLevel::ENDED_RESERVATIONS {
             return BTreeSet::new();
@@ -137,7 +141,7 @@ impl Fleet {
         Ok(id)
     }
 
-    /// What would be charged there, if it is admitted.
+    /// Runs the placement filters, and returns the resources that the placement would be charged.
     fn admit_place(
         &self,
         endpoint: EndpointId,
@@ -161,7 +165,7 @@ impl Fleet {
         Ok(demand.charge(host.facts.vm_overhead))
     }
 
-    /// Ends reservations on `host` for something of `priority`.
+    /// Preempts reservations on `host` for a request of `priority`.
     fn displace_reservations(
         &mut self,
         at: ApplyContext,
@@ -198,13 +202,14 @@ impl Fleet {
         Ok(())
     }
 
-    /// Whether the policy of the host's cluster lets one displace another.
+    /// Whether the policy of the host's cluster allows preemption.
     pub(super) fn preempts(&self, host: HostId) -> bool {
         let cluster = self.host(host).and_then(|host| self.cluster(host.cluster));
         cluster.is_some_and(|cluster| cluster.policy.preemption)
     }
 
-    /// Ids that are not there, or are another's, are left out of the count.
+    /// Releases reservations. Unknown ids and other endpoints' reservations are skipped and not
+    /// counted.
     pub(super) fn release(&mut self, at: ApplyContext, ids: &[ReservationId]) -> Answer {
         let mut count = 0;
         for id in ids {
@@ -244,7 +249,7 @@ impl Fleet {
         Ok(Change::Extended { reservation: id })
     }
 
-    /// Those whose time is over give back what they hold.
+    /// Releases the reservations that have expired.
     pub(super) fn expire_reservations(&mut self) {
         while let Some((until, id)) = self.indexes.expiries.get_min().copied() {
             if until > self.time {
@@ -256,7 +261,7 @@ impl Fleet {
         }
     }
 
-    /// Takes a reservation out. A container VM that was made on it goes on without.
+    /// Removes a reservation. A container VM that claimed it continues without a reservation.
     pub(super) fn end_reservation(
         &mut self,
         at: ApplyContext,
@@ -278,8 +283,8 @@ impl Fleet {
         self.emit(at, held.meta.endpoint, Subject::Reservation(id), why);
     }
 
-    /// The reservation that a new container VM is to be made on: its own endpoint's, not given to
-    /// another, and with room for all that is asked.
+    /// Returns the reservation if a new container VM may claim it: it must belong to the VM's
+    /// endpoint, be unclaimed, and cover the demand.
     pub(super) fn claimable(
         &self,
         endpoint: EndpointId,
@@ -296,8 +301,8 @@ impl Fleet {
         if is_usable { Ok(held) } else { Err(Rejection::OtherReservation(id)) }
     }
 
-    /// Whether the reservation has room for the demand, and satisfies its pins. One without a delta
-    /// disk does not limit the size of that.
+    /// Whether the reservation covers the demand and satisfies its pins. A reservation without a
+    /// delta disk does not limit the delta disk's size.
     fn is_within(&self, held: &Reservation, demand: &Demand) -> bool {
         let disk = held.place.delta.map_or(Bytes::ZERO, |_| demand.disk);
         let request = AdmissionRequest::create(demand, None);
@@ -306,7 +311,7 @@ impl Fleet {
             && demand.datastore.zip(held.place.delta).is_none_or(|(own, reserved)| own == reserved)
     }
 
-    /// Whether a start on the reserved host only takes over what the reservation has allocated. A
+    /// Whether a start on the reserved host needs no more than the reservation has allocated. A
     /// container VM that was resized since its creation may need more.
     pub(crate) fn is_takeover(&self, held: &Reservation, demand: &Demand) -> bool {
         let reserved = &held.wish.demand;
@@ -316,8 +321,8 @@ impl Fleet {
             && demand.memory_reservation <= reserved.memory_reservation
     }
 
-    /// The rules for a start on the reserved host. Those in which the container VM only replaces its
-    /// reservation are left out, because their counts do not change.
+    /// Returns the rules to check for a start on the reserved host. Omits the rules under which the
+    /// container VM only replaces its reservation, because their counts do not change.
     pub(crate) fn rules_for_takeover(
         &self,
         held: &Reservation,
@@ -329,13 +334,13 @@ impl Fleet {
         rules
     }
 
-    /// The reservation that a container VM is made on, if it still stands.
+    /// The reservation that a container VM claims, if it still exists.
     pub(super) fn claimed(&self, vm: &ContainerVm) -> Option<&Reservation> {
         self.reservation(vm.reservation?)
     }
 }
 
-/// Whether what was held for one demand has room for another.
+/// Whether the `reserved` demand covers the `requested` demand.
 fn covers(held: &Demand, asked: &Demand) -> bool {
     asked.cpu <= held.cpu
         && asked.memory_class() <= held.memory_class()
@@ -352,7 +357,8 @@ fn covers(held: &Demand, asked: &Demand) -> bool {
         && (!asked.shares.any() || held.shares.any())
 }
 
-/// The filters look at where disks are to go, not at where the demand wants them.
+/// Checks the demand's datastore pins. The filters check only the chosen datastores, and ignore the
+/// pins.
 fn check_pins(demand: &Demand, place: &Placement) -> Result<(), Rejection> {
     let disks = demand.disks.iter().map(|disk| disk.datastore).zip(&place.disks);
     let delta = place.delta.iter().map(|delta| (demand.datastore, delta));
@@ -365,7 +371,7 @@ fn check_pins(demand: &Demand, place: &Placement) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// The datastores of a place, each once, ascending.
+/// The datastores of a placement, sorted and without duplicates.
 pub(super) fn datastores_of(place: &Placement) -> Vec<DatastoreId> {
     let mut all: Vec<DatastoreId> = place.delta.into_iter().chain(place.disks.clone()).collect();
     all.sort_unstable();

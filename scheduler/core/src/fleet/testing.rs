@@ -46,7 +46,7 @@ pub fn host_id(n: u8) -> HostId {
     HostId::from_bytes([n; 16])
 }
 
-/// Where nodes reach a replica.
+/// The address at which nodes connect to a replica.
 pub fn nodes_of(replica: u64) -> SocketAddr {
     let port = u16::try_from(replica).expect("tests count few replicas");
     SocketAddr::from(([192, 0, 2, 1], port))
@@ -77,16 +77,16 @@ pub struct Cell {
     pub fleet: Fleet,
     pub index: u64,
     pub time: u64,
-    /// Index, time and bytes of every command, as a log holds them.
+    /// Index, time and encoding of every command, as stored in a log.
     pub log: Vec<(u64, u64, Vec<u8>)>,
 }
 
-/// As a cell of the first release began.
+/// The command that initialised a cell in the first release.
 pub fn bootstrap() -> CommandBody {
     CommandBody::Bootstrap(first_objects())
 }
 
-/// As one begins now.
+/// The command that initialises a cell at the newest feature level.
 pub fn found_cell() -> CommandBody {
     CommandBody::FoundCell { bootstrap: first_objects(), level: FeatureLevel::NEWEST }
 }
@@ -111,7 +111,7 @@ fn first_objects() -> Bootstrap {
     }
 }
 
-/// 4 cpus and 4 GiB; datastores of 100 GiB each.
+/// Facts of a host with 4 CPUs, 4 GiB of memory, and datastores of 100 GiB each.
 pub fn facts(n: u8, cluster: &str, datastores: &[u8]) -> HostFacts {
     HostFacts {
         name: format!("host-{n}"),
@@ -142,12 +142,12 @@ pub fn facts(n: u8, cluster: &str, datastores: &[u8]) -> HostFacts {
     }
 }
 
-/// The label of a host that finds this wrong with a datastore of [`facts`].
+/// The label with which a host reports a fault of a datastore from [`facts`].
 pub fn problem_label(datastore: u8, trouble: DatastoreFault) -> (String, String) {
     (format!("{DATASTORE_LABEL}store-{datastore}"), trouble.name().to_owned())
 }
 
-/// One cpu, a class of 1 GiB, a disk of 10 GiB, anywhere.
+/// An unpinned demand for one CPU, the 1 GiB memory class and a 10 GiB disk.
 pub fn demand() -> Demand {
     Demand {
         cpu: MilliCpus::whole(1),
@@ -217,7 +217,7 @@ pub fn command(endpoint: EndpointId, body: CommandBody) -> Command {
     Command::new(Principal::Local, endpoint, RequestId::from_bytes([3; 16]), body)
 }
 
-/// An item that uses the first spec of its command.
+/// A reservation item that uses the first spec of its command.
 pub fn reserve_item(n: u8, place: Placement) -> ReserveItem {
     let id = reservation_id(n);
     ReserveItem { id, wish: 0, endpoint: ENDPOINT, place, hold_ms: None, victims: Vec::new() }
@@ -229,13 +229,13 @@ pub fn labels(text: &str) -> BTreeMap<String, String> {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// A demand without disks, under labels.
+/// A placement spec with these labels and no disks.
 pub fn placement_spec(labels: &str) -> PlacementSpec {
     let demand = Demand { disk: Bytes::ZERO, ..demand() };
     PlacementSpec { demand, labels: self::labels(labels) }
 }
 
-/// On a host, without disks.
+/// A placement on `host`, without disks.
 pub fn on(host: u8) -> Placement {
     Placement { host: host_id(host), numa: NumaNodes::NONE, delta: None, disks: Vec::new() }
 }
@@ -245,7 +245,7 @@ pub fn selector(labels: &str) -> Selector {
     Selector { terms: terms.map(|(name, value)| Term::In(name, [value].into())).collect() }
 }
 
-/// A required rule of `ENDPOINT` over what `labels` selects.
+/// Creates a required rule that selects `labels`.
 pub fn rule(n: u8, labels: &str, kind: RuleKind) -> CommandBody {
     let strength = Strength::Required;
     CommandBody::CreateRule(Box::new(NewRule {
@@ -263,7 +263,7 @@ impl Default for Cell {
 }
 
 impl Cell {
-    /// As if its only replica had said to read so much.
+    /// Raises the feature level, as if the only replica had announced support for it.
     pub fn raise_level(&mut self, to: FeatureLevel) {
         self.apply(speaks(1, to)).unwrap();
         self.apply(CommandBody::RaiseLevel { to, replicas: vec![1] }).unwrap();
@@ -273,14 +273,14 @@ impl Cell {
         Cell { fleet: Fleet::default(), index: 0, time: 1_000_000, log: Vec::new() }
     }
 
-    /// Set up, no hosts yet.
+    /// An initialised cell without hosts.
     pub fn new() -> Cell {
         let mut cell = Cell::empty();
         assert_eq!(cell.apply(bootstrap()), Ok(Change::Bootstrapped));
         cell
     }
 
-    /// `hosts` hosts in `main` that all reach datastore 100, which holds the image.
+    /// A cell with `hosts` hosts in cluster `main`. All reach datastore 100, which holds the image.
     pub fn shared(hosts: u8) -> Cell {
         let mut cell = Cell::new();
         for n in 1..=hosts {
@@ -322,7 +322,7 @@ impl Cell {
         }
     }
 
-    /// Held for ever, for `ENDPOINT`.
+    /// Creates a reservation for `ENDPOINT` that never expires.
     pub fn reserve(
         &mut self,
         n: u8,
@@ -347,7 +347,7 @@ impl Cell {
         }
     }
 
-    /// Created on `store`.
+    /// Creates container VM `n` on datastore `store`.
     pub fn create(&mut self, n: u8, store: u8, demand: Demand) {
         self.create_spec(n, store, spec(demand));
     }
@@ -360,7 +360,8 @@ impl Cell {
         self.place(n, Decision::Datastore(store_id(store))).unwrap();
     }
 
-    /// Created if it is not there yet, and started on `host`, not yet known to run.
+    /// Places container VM `n` on `host`, creating it first if needed. The VM is left in
+    /// `Starting`.
     pub fn start(&mut self, n: u8, host: u8) -> Epoch {
         if self.fleet.container(vm_id(n)).is_none() {
             self.create(n, 100, demand());
@@ -372,7 +373,7 @@ impl Cell {
         epoch
     }
 
-    /// Started on `host` and known to run.
+    /// Starts container VM `n` on `host`, and reports it as running.
     pub fn run(&mut self, n: u8, host: u8) -> Epoch {
         let epoch = self.start(n, host);
         self.started(n, host, epoch);
@@ -402,7 +403,7 @@ impl Cell {
         self.fleet.container(vm_id(n)).expect("container VM").state.clone()
     }
 
-    /// One word, or `gone`.
+    /// The name of the VM's state, or `gone` if it does not exist.
     pub fn state_name(&self, n: u8) -> &'static str {
         self.fleet.container(vm_id(n)).map_or("gone", |vm| vm.state.name())
     }

@@ -135,7 +135,7 @@ impl Fleet {
             }
         });
         if is_to_restart {
-            // It runs, and its own stop order is a sound one.
+            // Cannot fail: the VM is running, and its own stop order is valid.
             let _ = self.restart_container(
                 ApplyContext { endpoint: EndpointId::SYSTEM, ..at },
                 id,
@@ -145,7 +145,7 @@ impl Fleet {
         true
     }
 
-    /// The run is over, whether or not its process ever ran.
+    /// Records the end of a run, whether or not its process ever started.
     fn vm_ended(
         &mut self,
         at: ApplyContext,
@@ -222,7 +222,8 @@ impl Fleet {
         true
     }
 
-    /// Into a state without cpu and memory: nothing is bound, nobody is displaced or restarted any more.
+    /// Puts the VM into a state that holds no CPU or memory. Clears its NUMA binding, its
+    /// preemption and restart flags, and its failure counts.
     pub(in crate::fleet) fn leave_host(
         &mut self,
         at: ApplyContext,

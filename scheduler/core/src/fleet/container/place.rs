@@ -1,9 +1,9 @@
-//! What the planner decided, checked again on the fleet as it is now.
+//! Applies the planner's decisions, after checking them again against the current fleet.
 //!
-//! Guarantees: an item is taken whole or refused alone; a taken one breaks no filter at the index
-//! that takes it, and each start gets the epoch after the last. A reservation that a container VM is
-//! made on gives up its room in the step that takes it: the delta's part when the delta is placed,
-//! the rest when it is to run.
+//! Guarantees: each item is applied atomically, and a refusal affects no other item. An applied
+//! item passes all filters at its log index, and each start gets the next epoch. A reservation that
+//! a container VM claims is released in the step that uses it: the disk space when the delta disk
+//! is placed, and the rest when the run is placed.
 
 use super::own_stop;
 use crate::fleet::admit::AdmissionRequest;
@@ -24,12 +24,13 @@ struct RunPlacement {
     host: HostId,
     epoch: Epoch,
     numa: Option<NumaNodes>,
-    /// It ends a cold migration, which was admitted to this host before the container VM stopped.
+    /// Whether this start completes a cold migration, which was admitted to this host before the
+    /// container VM stopped.
     is_arrival: bool,
 }
 
 impl Fleet {
-    /// Takes one decision, or says why it cannot stand any more.
+    /// Applies one decision, or returns the reason why it is outdated.
     pub(crate) fn place_at(
         &mut self,
         index: u64,
@@ -91,7 +92,8 @@ impl Fleet {
         self.on_reservation(id, |fleet| fleet.place_run(at, planned, id, run)).map(drop)
     }
 
-    /// A step that first gives up what a reservation holds is undone whole if it is refused.
+    /// Runs `step`, atomically if the VM claims a reservation, so that a refusal also undoes the
+    /// release of the reservation.
     fn on_reservation(
         &mut self,
         id: ContainerId,
@@ -137,7 +139,8 @@ impl Fleet {
             vm.state = VmState::Created;
         });
         if self.container(id).is_some_and(|vm| vm.spec.is_file_server()) {
-            // If a job keeps it from starting now, the leader's controller starts it later.
+            // If a volume job blocks the start, the leader's controller starts the file server
+            // later.
             let _ = self.start_container(at, id);
         }
         Ok(id)
@@ -155,7 +158,7 @@ impl Fleet {
         let (VmState::Waiting { ended, .. }, Some(datastore)) = (&vm.state, vm.datastore) else {
             return Err(Rejection::NotWaiting(id));
         };
-        // A start that failed was no run.
+        // A failed start does not count as a run.
         let ended = ended.as_ref().filter(|ended| ended.started_at.is_some());
         let ended_before = ended.map(|ended| ended.finished_at).or(vm.ended_before);
         let ended_before = ended_before.filter(|_| self.feature_level >= FeatureLevel::SNAPSHOT_5);
@@ -191,7 +194,8 @@ impl Fleet {
             self.admit(target, &wish).map_err(refuses)?;
         }
         let charge = demand.charge(target.facts.vm_overhead);
-        // A planner that names no nodes leaves the choice, which is the same everywhere.
+        // If the planner named no NUMA nodes, choose them here. The choice is identical on all
+        // replicas.
         let width = demand.numa.unwrap_or(0);
         let numa = match demand.numa {
             None => NumaNodes::NONE,
@@ -213,7 +217,8 @@ impl Fleet {
         Ok(id)
     }
 
-    /// Orders what runs there to end, and ends reservations, for one that goes on waiting.
+    /// Preempts VMs and reservations on `host` for the waiting container VM `id`, which keeps
+    /// waiting.
     fn displace(
         &mut self,
         at: ApplyContext,
@@ -257,7 +262,7 @@ impl Fleet {
         let order = own_stop(vm);
         let mut state = vm.state.clone();
         match &mut state {
-            // One that is being stopped already leaves anyway.
+            // A VM that is already stopping frees its capacity without preemption.
             VmState::Starting { host: on, stop, .. } | VmState::Running { host: on, stop, .. }
                 if may && *on == host && stop.is_none() =>
             {

@@ -30,7 +30,8 @@ impl Fleet {
             && self.is_newer_than_restore(&vm.meta)
     }
 
-    /// Whether it is waiting, and the planner may still choose another datastore for its delta disk.
+    /// Whether the VM is waiting, and the planner may still choose another datastore for its delta
+    /// disk.
     pub fn has_unused_delta(&self, vm: &ContainerVm) -> bool {
         self.feature_level >= FeatureLevel::UNUSED_DELTAS
             && matches!(vm.state, VmState::Waiting { .. })
@@ -38,7 +39,7 @@ impl Fleet {
             && self.has_empty_delta(vm)
     }
 
-    /// Whether its delta disk is new, or replaces a lost one, and nothing has written to it.
+    /// Whether the VM's delta disk is new or replaces a lost one, and has never been written to.
     fn has_empty_delta(&self, vm: &ContainerVm) -> bool {
         let is_new = vm.epoch == Epoch(0) && self.is_newer_than_restore(&vm.meta);
         // A restored cell may have forgotten a run on the replacement.
@@ -63,8 +64,9 @@ impl Fleet {
         }
     }
 
-    /// A copy in which the container VM's delta disk is not allocated. Datastores on which an earlier
-    /// delta disk of it awaits deletion are closed.
+    /// Returns a copy of the fleet in which the container VM's delta disk is not allocated.
+    /// Datastores on which an earlier delta disk of the VM awaits deletion are put into
+    /// maintenance.
     pub(crate) fn without_delta(&self, vm: &ContainerVm) -> Fleet {
         let mut fleet = self.without_disk_quota(vm.endpoint());
         fleet.change_container(self.at_present(), vm.id, |vm| vm.datastore = None);
@@ -76,7 +78,8 @@ impl Fleet {
         fleet
     }
 
-    /// Whether a relocation may have followed `index`. A refusal that was planned then is outdated.
+    /// Whether the VM may have been relocated after log index `index`. If so, a refusal planned at
+    /// that index is outdated.
     pub(super) fn may_have_relocated(&self, id: ContainerId, index: u64) -> bool {
         self.feature_level >= FeatureLevel::TENANTS
             && (self.clusters.len() > 1 || self.feature_level >= FeatureLevel::UNUSED_DELTAS)
@@ -93,8 +96,8 @@ impl Fleet {
             && self.is_newer_than_restore(&volume.meta)
     }
 
-    /// A copy in which the endpoint has no quota for disks and containers, for queries about disks that
-    /// are charged already.
+    /// Returns a copy of the fleet in which the endpoint has no disk or container quota, for
+    /// queries about disks that are already charged.
     pub(crate) fn without_disk_quota(&self, id: EndpointId) -> Fleet {
         let mut fleet = self.clone();
         if let Some(endpoint) = fleet.endpoints.get_mut(&id) {
@@ -104,7 +107,8 @@ impl Fleet {
         fleet
     }
 
-    /// A restored cell may have forgotten the first use of an older object.
+    /// Whether the object was created after the last restore. A restore may have lost the record of
+    /// an older object's first use.
     fn is_newer_than_restore(&self, meta: &Meta) -> bool {
         meta.created_at.0 >= self.incarnation.first_epoch().0
     }

@@ -1,15 +1,15 @@
-//! How container VMs leave: their name at once, their record when a node has discarded what lies
-//! on the datastore.
+//! Removal of container VMs. The name is freed at once, and the record is deleted once a node has
+//! discarded the VM's files on the datastore.
 //!
 //! ```text
-//!  rm of one that never started ────────────────────────────────────────────► gone
-//!  rm of one that ran ──────► Removing { host: any connected one that reaches } ── Discarded ──► gone
-//!  rm --force of a running ─► Removing { host: where it runs, charge } ── VmExited, Discarded ──► gone
+//!  rm, never started ───────────────────────────────────────────────────────────────────────► gone
+//!  rm, exited ──────────► Removing { host: any connected host with access } ──── Discarded ─► gone
+//!  rm --force, running ─► Removing { host: current host, charge } ──── VmExited, Discarded ─► gone
 //! ```
 //!
-//! Guarantees: what may still run is only ever given up by its host, or once a fence of that is
-//! proved; what is merely stored goes to another host when its own falls silent, and waits when none
-//! reaches it.
+//! Guarantees: a VM that may still be running is released only by its own host, or once that host
+//! is proved to be fenced. The removal of a stopped VM is reassigned when its host becomes
+//! unresponsive, and waits if no host reaches the datastore.
 
 use crate::fleet::{ApplyContext, Departed, Fleet};
 use berth_model::change::{Answer, Change};
@@ -18,7 +18,7 @@ use berth_model::{
 };
 use std::sync::Arc;
 
-/// What Docker shows for a process that SIGKILL ended.
+/// Docker's exit code for a process killed by SIGKILL.
 const KILLED: i32 = 128 + 9;
 
 impl Fleet {
@@ -36,7 +36,7 @@ impl Fleet {
                 let exit = ended.as_ref().map(|ended| ended.exit.clone());
                 self.remove_stored(at, id, exit);
             }
-            // Its client takes it for running.
+            // Clients see a VM with a pending restart as running.
             VmState::Exited { .. } if vm.restarts.due.is_some() && !force => {
                 return Err(Rejection::StillRunning(id));
             }
@@ -60,8 +60,8 @@ impl Fleet {
         Ok(Change::ContainerChanged { container: id })
     }
 
-    /// A run of a container VM ended that removes itself: the host that ran it discards it. Volumes that were
-    /// made for it go too.
+    /// Removes an auto-remove container VM whose run has ended, along with its anonymous volumes.
+    /// The host that ran the VM discards its files.
     pub(in crate::fleet) fn remove_exited(
         &mut self,
         at: ApplyContext,
@@ -79,7 +79,7 @@ impl Fleet {
         }
     }
 
-    /// A node says that nothing of the container VM is left.
+    /// Applies a node's report that it has deleted all files of the container VM.
     pub(in crate::fleet) fn discarded(
         &mut self,
         at: ApplyContext,
@@ -88,7 +88,7 @@ impl Fleet {
     ) -> bool {
         let Some(vm) = self.container(id) else { return false };
         let VmState::Removing { host: chosen, charge, exit } = &vm.state else { return false };
-        // While it may run on one host, no other host can say that it is gone.
+        // While the VM may still run on a host, only that host can report it as discarded.
         if charge.is_some() && *chosen != Some(host) {
             return false;
         }
@@ -98,7 +98,7 @@ impl Fleet {
         true
     }
 
-    /// Gives removals that wait for a host to one that is connected now.
+    /// Assigns a connected host to each removal that has no host.
     pub(in crate::fleet) fn assign_removals(&mut self, at: ApplyContext) {
         let homeless = self.indexes.homeless.clone();
         for id in homeless {
@@ -106,7 +106,7 @@ impl Fleet {
         }
     }
 
-    /// Nothing can be discarded any more on a datastore that is gone for good.
+    /// Completes the removals on a permanently lost datastore, where no files can be discarded.
     pub(in crate::fleet) fn give_up_removals(&mut self, at: ApplyContext, datastore: DatastoreId) {
         let left = self.containers().filter_map(|vm| {
             let VmState::Removing { charge: None, exit, .. } = &vm.state else { return None };
@@ -116,7 +116,8 @@ impl Fleet {
         left.into_iter().for_each(|(id, exit)| self.depart(at, id, exit));
     }
 
-    /// A host fell silent: what it was to discard, and does not run, another can discard.
+    /// Reassigns an unresponsive host's removals to other hosts, except for VMs that may still be
+    /// running.
     pub(in crate::fleet) fn evict_removals(&mut self, at: ApplyContext, host: HostId) {
         let stored: Vec<ContainerId> = self
             .containers_on(host)
@@ -146,18 +147,21 @@ impl Fleet {
         if stored.is_some() {
             self.set_state(at, id, VmState::Removing { host, charge: None, exit });
         } else {
-            // A node makes the directory at the first start; before it there is nothing to discard.
+            // A node creates the VM's directory at the first start, so there is nothing to discard
+            // yet.
             self.depart(at, id, exit);
         }
     }
 
-    /// The last host if it will do, else the one with the least id.
+    /// Chooses the host that discards the VM's files: its last host if eligible, otherwise the
+    /// eligible host with the lowest id.
     fn discarding_host(&self, vm: &ContainerVm, datastore: DatastoreId) -> Option<HostId> {
         let will_do = |id: &HostId| {
             let reaches = self.host(*id).is_some_and(|host| {
                 is_connected(&host.state) && host.facts.datastores.contains_key(&datastore)
             });
-            // What it says to have discarded could be either.
+            // If the host also has an orphaned disk of this VM, its `Discarded` report would be
+            // ambiguous.
             reaches && !self.has_leftover(*id, vm.id)
         };
         vm.last_host

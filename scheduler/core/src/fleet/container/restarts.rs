@@ -1,7 +1,7 @@
 //! Restart policies: whether and when an exited container VM starts again.
 //!
 //! ```text
-//!  VmExited ── next() ──► Exited { due } ── the fleet's time is there ──► Waiting ──► as any start
+//!  VmExited ── next() ──► Exited { due } ── fleet time reaches `due` ──► Waiting ──► normal start
 //! ```
 //!
 //! Guarantees: the decision is made when the exit is applied, from facts alone, so it survives a
@@ -22,27 +22,29 @@ use berth_model::{
 
 const PAUSE_MIN_MS: u32 = 100;
 const PAUSE_MAX_MS: u32 = 60_000;
-/// The pause of one that the cell stops and starts on its own account, until it runs again. No client is told if that
-/// start fails, so its policy applies; twice this is the first pause.
+/// Restart delay that marks a VM that the cell restarts on its own initiative, until the VM runs
+/// again. No client sees a failure of that start, so the restart policy applies. Doubling this
+/// value gives the first regular delay.
 pub(in crate::fleet) const PAUSE_UNASKED_MS: u32 = PAUSE_MIN_MS / 2;
-/// A run that lasted so long was no failure of the start.
+/// A run that lasts at least this long counts as a successful start.
 const STEADY_MS: u64 = 10_000;
-/// What Docker shows for a container that could not be started.
+/// Docker's exit code for a container that could not be started.
 const NOT_STARTED: i32 = 128;
-/// More than any label allows relocations.
+/// Cap on the recorded failed hosts. Exceeds the highest relocation limit that a label can set.
 const FAILED_HOSTS_MAX: usize = 101;
 
 /// The facts about the end of a run that its restart policy needs.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::fleet) struct RunEnd {
     pub code: i32,
-    /// `None` if its process never ran.
+    /// Duration of the run, or `None` if the process never started.
     pub lasted_ms: Option<u64>,
-    /// A client wanted it to end.
+    /// Whether a client requested the stop.
     pub wanted: bool,
 }
 
-/// What becomes of `before` when a run has ended `now`; it is started again if that has a `due`.
+/// Returns the restart state after a run has ended at `now`. The VM is restarted if the result has
+/// `due` set.
 pub(in crate::fleet) fn next(
     policy: RestartPolicy,
     before: Restarts,
@@ -56,7 +58,7 @@ pub(in crate::fleet) fn next(
         }
         RestartPolicy::Always | RestartPolicy::UnlessStopped => true,
     };
-    // Of a start that a client asked for and that failed, the client is told.
+    // The failure of a start that a client requested is reported to that client, and not retried.
     let told = end.lasted_ms.is_none() && before.count == 0 && before.pause_ms != PAUSE_UNASKED_MS;
     if !again || end.wanted || told {
         return Restarts { due: None, ..before };
@@ -75,15 +77,15 @@ pub(in crate::fleet) fn next(
     }
 }
 
-/// Of one that has ended only to be started again.
+/// Returns the reset restart state for a VM that was stopped only in order to start again.
 pub(in crate::fleet) fn anew(before: Restarts) -> Restarts {
     let pause_ms = if before.pause_ms == PAUSE_UNASKED_MS { PAUSE_UNASKED_MS } else { 0 };
     Restarts { pause_ms, ..Restarts::default() }
 }
 
 impl Fleet {
-    /// The next `ContainerVm::failed_on` of one whose run has ended on `host`. If that was its last try, `restarts`
-    /// is due no more and `exit` says why.
+    /// Returns the new `ContainerVm::failed_on` after a run has ended on `host`. If that was the
+    /// last attempt allowed, clears `restarts.due` and adds the reason to `exit`.
     pub(in crate::fleet) fn count_failure(
         &self,
         vm: &ContainerVm,
@@ -92,7 +94,8 @@ impl Fleet {
         restarts: &mut Restarts,
         exit: &mut Exit,
     ) -> Box<[(HostId, u32)]> {
-        // Starts after the loss of a host have their own count: they fail for as long as its locks are kept.
+        // Starts after a host loss are counted separately, because they fail as long as the lost
+        // host's locks are held.
         let counts = self.feature_level >= FeatureLevel::AVAILABILITY && !self.is_recovering(vm.id);
         let care = restarts.due.filter(|_| counts).map(|_| HaPolicy::of(&vm.spec));
         let Some(care) = care.filter(|care| care.restarts.or(care.relocations).is_some()) else {
@@ -120,7 +123,7 @@ impl Fleet {
         failed_on[failed_on.len().saturating_sub(FAILED_HOSTS_MAX)..].into()
     }
 
-    /// Those whose pause is over wait for a place again.
+    /// Moves the VMs whose restart delay has expired to `Waiting`.
     pub(in crate::fleet) fn restart_due(&mut self) {
         while self.roll_call.is_none()
             && let Some((due, id)) = self.indexes.restarts.get_min().copied()
@@ -146,12 +149,13 @@ impl Fleet {
         }
     }
 
-    /// Counts as a start that failed, so that the policy tries again later.
+    /// Records a refused restart as a failed start, so that the restart policy retries later.
     fn fail_restart(&mut self, at: ApplyContext, id: ContainerId, refused: &Rejection) {
         self.change_container(at, id, |vm| {
             let end = RunEnd { code: NOT_STARTED, lasted_ms: None, wanted: false };
             vm.restarts = next(vm.spec.restart, vm.restarts, end, at.time);
-            // This takes the place of the last run's end, and was no run.
+            // The failed start overwrites the last run's exit, so save the time at which that run
+            // ended.
             if let VmState::Exited { started_at: Some(_), finished_at, .. } = &vm.state {
                 vm.ended_before = Some(*finished_at);
             }
@@ -170,7 +174,8 @@ mod tests {
 
     const NOW: Timestamp = Timestamp(1_000_000);
 
-    /// The pauses after runs that ended with these codes after so many milliseconds.
+    /// Returns the restart delay after each run. A run is given as its exit code and its duration
+    /// in milliseconds.
     fn check(policy: RestartPolicy, ends: &[(i32, u64)]) -> Vec<Option<u64>> {
         let mut restarts = Restarts::default();
         let mut pauses = Vec::new();
@@ -235,7 +240,7 @@ mod tests {
         cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal: 15 }).unwrap();
         cell.exited(1, 1, epoch, 143);
         assert_eq!(cell.fleet.next_expiry(), None);
-        // Another signal is no stop, and one that waits for its turn can be stopped too.
+        // Other signals do not count as a stop. A stop also cancels a pending restart.
         let epoch = cell.run(1, 1);
         cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal: 1 }).unwrap();
         cell.exited(1, 1, epoch, 129);

@@ -29,18 +29,19 @@ impl Fleet {
         vm.spec.shared_volumes().filter_map(|volume| self.file_server(volume))
     }
 
-    /// The containers that mount a file server's volume. None for any other container VM.
+    /// The containers that mount a file server's volume. Empty if `server` is not a file server.
     fn clients_of(&self, server: &ContainerVm) -> impl Iterator<Item = &ContainerVm> {
         let volumes = server.spec.is_file_server().then(|| server.spec.mounted().into_keys());
         volumes.into_iter().flatten().flat_map(|volume| self.volume_users(volume))
     }
 
-    /// Whether it is a system VM that is in use or has a client on a host. Such a VM is not preempted.
+    /// Whether `vm` is a system VM that is in use or has a client placed on a host. Such a VM is
+    /// not preempted.
     pub fn is_needed(&self, vm: &ContainerVm) -> bool {
         vm.is_in_use(self.time) || self.clients_of(vm).any(|it| it.state.charged().is_some())
     }
 
-    /// Whether it is a file server whose own stop has to wait, because a client may still write. A
+    /// Whether a file server's stop must wait for a stopping client, which may still write. A
     /// client on a silent host does not count, because its stop has no deadline.
     pub fn has_stopping_clients(&self, server: &ContainerVm) -> bool {
         let stopping = self.clients_of(server).filter(|client| client.state.is_stopping());
@@ -48,7 +49,8 @@ impl Fleet {
         hosts.any(|host| matches!(host.state, HostState::Connected { .. }))
     }
 
-    /// As [`Self::follow_client`], for a host that fell silent or came back.
+    /// Calls [`Self::follow_client`] for the stopping VMs of a host that became silent or
+    /// reconnected.
     pub(in crate::fleet) fn follow_clients_on(&mut self, at: ApplyContext, host: HostId) {
         let stopping = self.placed_on(host).filter(|vm| vm.state.is_stopping());
         for client in stopping.cloned().collect::<Vec<_>>() {
@@ -56,7 +58,8 @@ impl Fleet {
         }
     }
 
-    /// Has the assignments of a client's file servers computed again if it began or finished stopping.
+    /// Marks the assignments of a client's file servers for recomputation if the client started or
+    /// finished stopping.
     pub(in crate::fleet) fn follow_client(
         &mut self,
         at: ApplyContext,

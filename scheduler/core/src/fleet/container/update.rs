@@ -15,7 +15,7 @@ use berth_model::{
 use std::sync::Arc;
 
 impl Fleet {
-    /// Only of a run that goes on and is not being stopped; it ends with that run.
+    /// Pauses or unpauses a VM that is running and not being stopped. A pause ends with the run.
     pub(in crate::fleet) fn pause_container(
         &mut self,
         at: ApplyContext,
@@ -98,8 +98,8 @@ impl Fleet {
 }
 
 impl Fleet {
-    /// A signal that ends the process is a stop by hand: no restart policy undoes it. One that is halted
-    /// hears it once it goes on.
+    /// Records a signal. The container's stop signal counts as a manual stop, which no restart
+    /// policy undoes. A paused container receives a signal when it resumes.
     pub(in crate::fleet) fn signal_container(
         &mut self,
         at: ApplyContext,
@@ -150,8 +150,9 @@ impl Fleet {
         Ok(Change::ContainerChanged { container: id })
     }
 
-    /// What runs keeps its machine, so that its new limits must fit into that; what does not run may
-    /// have any that a new one could have. `docker_request: None` leaves that as it is.
+    /// Updates a container's settings. A running VM keeps its size, so the new limits must fit into
+    /// it. A stopped VM accepts any limits that are valid for a new VM. `docker_request: None`
+    /// keeps the stored request.
     pub(in crate::fleet) fn update_container(
         &mut self,
         at: ApplyContext,
@@ -169,7 +170,8 @@ impl Fleet {
         if spec == *vm.spec {
             return Ok(Change::Nothing);
         }
-        // Its volumes are disks of no size, which no demand of a client may have.
+        // Omit the disks: volumes appear as disks of size zero, which are invalid in a client's
+        // demand.
         self.check_demand(&Demand { disks: Vec::new(), ..spec.demand.clone() })?;
         let mut state = vm.state.clone();
         match &mut state {
@@ -185,7 +187,7 @@ impl Fleet {
                         return Err(Rejection::HostRefuses { host: host.id, refusal });
                     }
                 }
-                // The machine keeps its memory, whatever the container may have of it.
+                // The VM keeps its memory size, whatever the container's limit is.
                 let needed = Resources { cpu: spec.demand.cpu, memory: charge.memory };
                 let more = needed.cpu.saturating_sub(charge.cpu);
                 let free = self.free_on_host(host).cpu;
@@ -233,7 +235,8 @@ fn updated(spec: &ContainerSpec, update: &ContainerUpdate) -> ContainerSpec {
     spec
 }
 
-/// Whether a machine with so much memory, made for one demand, serves another.
+/// Checks that a running VM of size `vm_memory`, started for the demand `current`, can satisfy
+/// `requested`.
 fn check_machine(machine: Bytes, held: &Demand, asked: &Demand) -> Result<(), Rejection> {
     let refuse = |what: &str, value: String, rule: String| {
         Err(Rejection::Invalid { what: format!("{what} of a running container VM"), value, rule })
@@ -319,12 +322,12 @@ mod tests {
         update(&mut cell, cpu(400)).unwrap();
         let host = cell.fleet.host(host_id(1)).unwrap().clone();
         assert_eq!(cell.fleet.load_of_host(&host).charged.cpu, MilliCpus(400));
-        // Down and up again: the machine is as large as before.
+        // Lower the limit and raise it again: the VM's size does not change.
         update(&mut cell, memory(20)).unwrap();
         update(&mut cell, memory(600)).unwrap();
         assert!(update(&mut cell, memory(2000)).unwrap_err().to_string().contains("stop it first"));
         assert!(update(&mut cell, cpu(1400)).unwrap_err().to_string().contains("stop it first"));
-        // A machine of 1 GiB, less what its kernel needs.
+        // The maximum is the VM's 1 GiB minus the guest kernel's overhead.
         let refused = update(&mut cell, memory(1000)).unwrap_err().to_string();
         assert!(refused.contains("at most 968 MiB, because the VM has 1 GiB"), "{refused}");
         update(&mut cell, memory(968)).unwrap();
@@ -335,7 +338,7 @@ mod tests {
         for n in 2..=3 {
             cell.run(n, 1);
         }
-        // Now others hold what it gave back.
+        // Other VMs take the CPU that the update released.
         cell.create(5, 100, Demand { cpu: MilliCpus(1600), memory: Bytes::mib(16), ..demand() });
         cell.start(5, 1);
         assert!(matches!(update(&mut cell, cpu(500)), Err(Rejection::HostRefuses { .. })));

@@ -1,4 +1,5 @@
-//! Endpoints: creation and configuration. `policy` has their limits, and `removal` their deletion.
+//! Creation and configuration of endpoints. See `policy` for their limits, and `removal` for their
+//! deletion.
 
 mod policy;
 mod removal;
@@ -39,8 +40,9 @@ impl Fleet {
         Ok(Change::EndpointCreated { endpoint: id })
     }
 
-    /// What is held above a lowered quota stays; nothing is added to it. How machines begin holds for
-    /// container VMs that are made from now on; `None` leaves it.
+    /// Lowering a quota below the current usage removes nothing, but blocks new allocations.
+    /// `cold_boot` applies only to container VMs that are created later, and `None` keeps its
+    /// current value.
     pub(super) fn set_up_endpoint(
         &mut self,
         at: ApplyContext,

@@ -11,7 +11,7 @@ use berth_model::{
     Change, CommandBody, EndpointId, FeatureLevel, FleetEventKind, Rejection, Subject, VolumeState,
 };
 
-/// The objects of one kind that one step removes.
+/// Maximum number of objects of one kind that a deletion step removes.
 const STEP: usize = 256;
 
 impl Fleet {
@@ -59,10 +59,11 @@ impl Fleet {
         }
     }
 
-    /// An object that is still in use is rejected, and stays for a later step.
+    /// Removes one batch of the endpoint's objects. An object that is still in use stays for a
+    /// later step.
     fn remove_some(&mut self, at: ApplyContext, remove_volumes: bool) {
         let owner = at.endpoint;
-        // File servers go last, so that they outlive the clients in later batches.
+        // Remove file servers last, so that they outlive clients that fall into later batches.
         let is_ordered = self.feature_level >= FeatureLevel::SYSTEM_VMS;
         let part = |is_last: bool| {
             let all = self.containers_of(owner);

@@ -1,14 +1,14 @@
 //! Container networks: external networks on which container VMs have their own addresses.
 //!
 //! ```text
-//!  CreateContainer ─┬► drawn from the network's range ───────────┬► held, see `leases`
-//!                   └► a MAC alone ─ start ─ a server ─ NicLeased ┘
+//!  CreateContainer ─┬► allocated from the network's range ─────────┬► held, see `leases`
+//!                   └► MAC only ─ start ─ DHCP server ─ NicLeased ─┘
 //! ```
 //!
-//! Guarantees: two such networks on one uplink never assign the same address, unless a restore found
-//! networks that do. A container VM on one runs only on a host that has the uplink. If the network
-//! is the container VM's default route, its published ports are on its own address and not on the
-//! hosts.
+//! Guarantees: two such networks on one uplink never assign the same address, unless a restore
+//! adopted overlapping networks. A container VM on a container network runs only on a host that has
+//! the uplink. If the network is the container VM's default route, its published ports are on its
+//! own address and not on the hosts.
 //!
 //! Does not: contact DHCP servers; switches do.
 
@@ -29,7 +29,7 @@ use std::sync::Arc;
 
 /// Longest name of an uplink in bytes.
 const UPLINK_MAX: usize = 255;
-/// A C library asks no more of them.
+/// Maximum number of name servers. The C library's resolver uses no more than three.
 const SERVERS_MAX: usize = 3;
 
 impl Fleet {
@@ -37,7 +37,8 @@ impl Fleet {
         self.network(id).is_some_and(|network| network.outer.is_some())
     }
 
-    /// What a new container VM with this spec asks of a place, with what its networks take.
+    /// Returns the placement demand of a new container VM with this spec, including the
+    /// requirements of its networks.
     pub fn demand_with_networks(&self, spec: &ContainerSpec) -> Demand {
         let mut demand = spec.demand.clone();
         if let Some(own) = spec.network.attachments() {
@@ -46,7 +47,8 @@ impl Fleet {
         demand
     }
 
-    /// Has a demand ask for a host that these NICs can be on. Says which uplinks it did not name before.
+    /// Extends the demand so that it requires a host that supports these NICs. Returns the uplinks
+    /// that were added to the demand.
     pub(in crate::fleet) fn add_network_demand(
         &self,
         own: &Attachments,
@@ -64,8 +66,8 @@ impl Fleet {
         own.way_out()?.found.clone().filter(|network| network.outer.is_some())
     }
 
-    /// Whether another network gives the same addresses on the same uplink. Those of servers are
-    /// theirs to give.
+    /// Rejects a network whose address range overlaps another network's on the same uplink. DHCP
+    /// networks are exempt, because the DHCP server assigns their addresses.
     pub(in crate::fleet) fn check_range(&self, network: &Network) -> Result<(), Rejection> {
         let Some(uplink) = given_on(network) else { return Ok(()) };
         let mut others = self.networks.values().filter(|other| given_on(other) == Some(uplink));
@@ -78,8 +80,8 @@ impl Fleet {
         }
     }
 
-    /// Whether a client may request this MAC. An external network forwards frames by MAC alone,
-    /// across all endpoints. So the MAC must not belong to a machine there or to another NIC.
+    /// Checks that a client may request this MAC. An external network forwards frames by MAC alone,
+    /// across all endpoints, so the MAC must not belong to an external device or to another NIC.
     pub(in crate::fleet) fn check_external_mac(
         &self,
         network: &Network,
@@ -87,7 +89,8 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let Some(outer) = &network.outer else { return Ok(()) };
         let lease = AddressLease::Mac(mac);
-        // Those of devices have no such bit, and these beginnings are given here.
+        // Hardware MACs lack the locally administered bit, and berth generates MACs with these
+        // prefixes.
         let is_given = matches!(mac, [0x02, 0x42, ..] | [0x06, ..]);
         if mac[0] & 2 == 0 || is_given {
             let rule = format!(
@@ -109,13 +112,13 @@ impl Fleet {
         Ok(())
     }
 
-    /// Whether each port that it publishes can be one of its own address, if its way out is a network of the
-    /// building.
+    /// If the default route is an external network, checks that every published port can be served
+    /// on the container's own address.
     pub(in crate::fleet) fn check_own_ports(&self, own: &Attachments) -> Result<(), Rejection> {
         self.external_route(own).map_or(Ok(()), |network| own_ports(&network, &own.ports).map(drop))
     }
 
-    /// Whether the host of one that is placed reaches the network.
+    /// If the container VM is placed, checks that its host has the network's uplink.
     pub(in crate::fleet) fn check_reach(
         &self,
         vm: &ContainerVm,
@@ -133,8 +136,8 @@ impl Fleet {
         }
     }
 
-    /// A server gave a NIC its address, which it has from now on as if it had been drawn. Says
-    /// whether that is new.
+    /// Records the address that a DHCP server leased to a NIC. The NIC then holds it like an
+    /// allocated address. Returns whether anything changed.
     pub(in crate::fleet) fn nic_leased(
         &mut self,
         at: ApplyContext,
@@ -165,10 +168,11 @@ impl Fleet {
         true
     }
 
-    /// A server gives an address to another once its holder has been down for long. Of one that
-    /// runs this is not believed. Says whether nobody has it now.
+    /// Takes an address away from a stopped container VM, because a DHCP server reassigns an
+    /// address after a long downtime. Never takes it from a VM that is on a host. Returns whether
+    /// the address is free afterwards.
     fn take_from_idle(&mut self, at: ApplyContext, network: NetworkId, address: Ipv4Addr) -> bool {
-        // Clients cannot request an address there, so the only claimant is the holder.
+        // Clients cannot request an address on a DHCP network, so the only claimant is the holder.
         let holder = self.indexes.claimants(network, AddressLease::Address(address)).next();
         let Some(vm) = holder.and_then(|holder| self.container(holder)) else { return true };
         if vm.state.charged().is_some() {
@@ -185,19 +189,20 @@ impl Fleet {
     }
 }
 
-/// Whether a server there gives addresses, and none are drawn.
+/// Whether a DHCP server assigns the network's addresses instead of berth.
 pub(in crate::fleet) fn has_server(network: &Network) -> bool {
     network.outer.as_ref().is_some_and(|outer| outer.dhcp)
 }
 
-/// Of a NIC whose address a server gives. By it the server knows who asks, so it is made of what
-/// stays the same.
+/// Returns the MAC for a NIC on a DHCP network. The server identifies clients by MAC, so it is
+/// derived from the container id, which never changes.
 pub(in crate::fleet) fn mac_of_id(id: ContainerId) -> [u8; 6] {
     let [a, b, c, d, e, ..] = *id.as_bytes();
     [0x06, a, b, c, d, e]
 }
 
-/// The uplink on which addresses of its range are given.
+/// Returns the uplink of an external network whose addresses berth allocates, or `None` for any
+/// other network.
 fn given_on(network: &Network) -> Option<&str> {
     let outer = network.outer.as_ref().filter(|outer| !outer.dhcp)?;
     Some(&outer.uplink)
@@ -223,7 +228,7 @@ pub(in crate::fleet) fn check_external(network: &Network) -> Result<(), Rejectio
     Ok(())
 }
 
-/// Published ports of a container VM at its own address.
+/// Assigns the ports that a container VM publishes on its own address.
 pub(in crate::fleet) fn own_ports(
     network: &Network,
     ports: &[PublishedPort],
@@ -236,8 +241,9 @@ pub(in crate::fleet) fn own_ports(
     Ok(own)
 }
 
-/// Which port of its own address leads to this one of a container VM: the first that is asked for,
-/// or the same. Answers find back if each leads to another, so none has two.
+/// Chooses the port on the container's own address that forwards to a container port: the first
+/// free port of the requested range, or the container port itself if none was requested. The
+/// mapping must be one-to-one, so that replies can be translated back.
 pub(in crate::fleet) fn own_port(
     network: &Network,
     port: &PublishedPort,

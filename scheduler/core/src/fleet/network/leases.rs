@@ -1,14 +1,14 @@
 //! IPAM: which container VM holds, or only requests, each address and MAC on a network.
 //!
 //! ```text
-//!  an allocated address        create ─► held, also while it is down ── rm ─► free
+//!  an allocated address        create ─► held, even while stopped ──── rm ─► free
 //!  a static address, any MAC   create ─► requested ─── start ─► held ── exit ─► requested
 //! ```
 //!
 //! Several container VMs may request the same address, and the first to start gets it, as with
 //! ports. Compose creates a container's replacement before it removes the container, and the old
 //! Compose even starts it first. Everything is derived from specs and states, so nothing here is
-//! stored. On a network that keeps all addresses, every address is held like an allocated one.
+//! stored. On a network that keeps all addresses, every address is held like an allocated address.
 //!
 //! Guarantees: no address is held twice on one network (checked by `invariants`), and a requested
 //! address is never allocated. Allocation picks the lowest free address, so that replicas agree.
@@ -42,7 +42,8 @@ impl AddressLease {
         address.map(AddressLease::Address).into_iter().chain([AddressLease::Mac(nic.mac)])
     }
 
-    /// What it holds of that. `is_up`: its container VM runs or is to run.
+    /// The leases that a NIC holds exclusively. `is_up` is true if its container VM is running or
+    /// about to run.
     fn held_by(nic: &Nic, is_up: bool) -> impl Iterator<Item = AddressLease> {
         AddressLease::all_of(nic).filter(move |lease| match lease {
             AddressLease::Address(_) => is_up || !nic.fixed,
@@ -50,7 +51,8 @@ impl AddressLease {
         })
     }
 
-    /// The address that is not drawn because of it.
+    /// The IPv4 address that this lease excludes from allocation. A generated MAC encodes an
+    /// address.
     fn excluded_address(self) -> Option<u32> {
         match self {
             AddressLease::Address(address) => Some(address.into()),
@@ -89,7 +91,7 @@ impl Indexes {
         }
     }
 
-    /// The container VM that holds the lease, and all that request it.
+    /// The container VMs that hold or request the lease.
     pub fn claimants(
         &self,
         network: NetworkId,
@@ -99,7 +101,7 @@ impl Indexes {
         self.leases.range(ends).map(|(_, _, id)| *id)
     }
 
-    /// The lowest address in the network's range that is neither held nor requested.
+    /// Allocates the lowest address in the network's range that is neither held nor requested.
     pub fn draw_address(&mut self, network: &Network) -> Option<Ipv4Addr> {
         let (first, last) = network.range.addresses().into_inner();
         let from = self.free.get(&network.id).map_or(first, |free| first.max(*free));
@@ -116,7 +118,7 @@ impl Indexes {
 }
 
 impl Fleet {
-    /// All container VMs that have a NIC on it, also those that are down.
+    /// All container VMs with a NIC on the network, including stopped VMs.
     pub fn network_users(&self, id: NetworkId) -> impl Iterator<Item = &ContainerVm> {
         let ends =
             (id, AddressLease::Mac([0; 6]), FIRST)..=(id, AddressLease::Mac([u8::MAX; 6]), LAST);
@@ -124,13 +126,14 @@ impl Fleet {
         leases.filter_map(move |(_, _, user)| self.container(*user))
     }
 
-    /// Whether another holds the address or the MAC of this NIC of `id`, or may with its next start.
+    /// Whether a container VM other than `id` holds or requests this NIC's address or MAC.
     pub(in crate::fleet) fn is_contested(&self, id: ContainerId, nic: &Nic) -> bool {
         AddressLease::all_of(nic)
             .any(|lease| self.indexes.claimants(nic.network, lease).any(|other| other != id))
     }
 
-    /// Whether another holds what this NIC of `id` would. `is_up`: that runs or is to run.
+    /// Rejects a NIC of `id` if another container VM holds a lease that the NIC needs. `is_up` is
+    /// true if `id` is running or about to run.
     pub(in crate::fleet) fn check_nic(
         &self,
         id: ContainerId,
@@ -156,7 +159,8 @@ impl Fleet {
     }
 }
 
-/// What no other may have now, whatever its networks keep.
+/// The leases that a container VM currently holds exclusively, regardless of its networks'
+/// `KeptAddresses` option.
 pub(in crate::fleet) fn held(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, AddressLease)> {
     let is_up = vm.state.holds_volumes();
     nics(vm)
@@ -166,7 +170,7 @@ pub(in crate::fleet) fn held(vm: &ContainerVm) -> impl Iterator<Item = (NetworkI
         .chain(storage_leases(vm).filter(|_| !matches!(vm.state, VmState::Removing { .. })))
 }
 
-/// Of one container VM, at two times: whether it stands in the index with the same.
+/// Whether two versions of a container VM have the same entries in the lease index.
 pub(in crate::fleet) fn has_same_leases(one: &ContainerVm, other: &ContainerVm) -> bool {
     let same_spec = Arc::ptr_eq(&one.spec, &other.spec)
         || one.spec.network == other.spec.network && one.spec.volumes == other.spec.volumes;
@@ -188,7 +192,7 @@ fn storage_leases(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, AddressL
     })
 }
 
-/// None of one of which only files are left.
+/// The container VM's NICs. Empty once the VM is destroyed and only its files remain.
 fn nics(vm: &ContainerVm) -> impl Iterator<Item = &Nic> {
     let attachments = vm.spec.network.attachments().filter(|_| !is_reported_destroyed(&vm.state));
     attachments.into_iter().flat_map(|attachments| &attachments.nics)

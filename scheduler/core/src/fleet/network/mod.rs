@@ -1,8 +1,8 @@
 //! Networks of endpoints: creation, removal, and adoption after a restore.
 //!
 //! Guarantees: the networks of one endpoint do not overlap, so a container VM can join any of them.
-//! Only a restore can adopt overlapping ones. Two endpoints may use the same subnet. Every network
-//! has a unique number.
+//! Only a restore can adopt overlapping networks. Two endpoints may use the same subnet. Every
+//! network has a unique number.
 //!
 //! `nics` attaches container VMs, `leases` tracks their addresses and `ports` their published
 //! ports. `neighbours` and `switches` locate container VMs and switches. `external` has the rules
@@ -38,15 +38,17 @@ use ports::ServingClusters;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// What fits into the head of an IPv4 packet with room for something behind it.
+/// Minimum MTU for IPv4, which leaves room for a payload after the headers.
 const MTU_MIN: u16 = 576;
-/// With less a kernel has no IPv6 on an interface.
+/// Minimum MTU for IPv6. The kernel disables IPv6 on an interface with a smaller MTU.
 const MTU_MIN_IPV6: u16 = 1280;
-/// Of one endpoint: with each that is made, all of them are looked at.
+/// Maximum number of networks per endpoint. Creating a network scans all of the endpoint's
+/// networks.
 const NETWORKS_MAX: usize = 8192;
-/// Each address that is drawn is compared with all that are reserved.
+/// Maximum number of reserved addresses per network. Every address allocation scans them all.
 const RESERVED_MAX: usize = 256;
-/// Text of one: each host that has a container VM there is told.
+/// Maximum bytes of text in a network's definition, which is sent to every host with a container VM
+/// on the network.
 const TEXT_MAX: usize = 16 << 10;
 
 /// The data from which directories are built. The maps share unchanged parts, so keeping and
@@ -59,7 +61,7 @@ pub struct NetworkLocations {
     pub port_scopes: OrdMap<ServingClusters, u32>,
     pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
     pub addresses: OrdMap<HostId, Arc<HostAddresses>>,
-    /// They say who serves published ports.
+    /// The clusters, whose settings determine which hosts serve published ports.
     pub clusters: OrdMap<ClusterId, Arc<Cluster>>,
 }
 
@@ -88,8 +90,8 @@ impl Fleet {
         self.networks.get(&id).map(AsRef::as_ref)
     }
 
-    /// Those of one endpoint, or all for `EndpointId::SYSTEM`, in the order of their ids.
-    /// Storage networks are left out.
+    /// Returns an endpoint's networks, or all networks for `EndpointId::SYSTEM`, ordered by id.
+    /// Omits storage networks.
     pub fn networks_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Network> {
         let is_all = endpoint == EndpointId::SYSTEM;
         let all = self.networks.values().filter(|network| network.id.shared_volume().is_none());
@@ -98,7 +100,7 @@ impl Fleet {
         all.into_iter().flatten().chain(own.into_iter().flatten())
     }
 
-    /// Those of one endpoint, also if it is the system's.
+    /// Returns the networks that an endpoint owns, with no special case for the system endpoint.
     fn own_networks(&self, endpoint: EndpointId) -> impl Iterator<Item = &Network> {
         let [first, last] = [0, u8::MAX].map(|byte| (endpoint, NetworkId::from_bytes([byte; 32])));
         let own = self.indexes.networks.range(first..=last);
@@ -109,11 +111,13 @@ impl Fleet {
         self.network(*self.names.networks.get(&(endpoint, name.to_owned()))?)
     }
 
-    /// Whether Docker's containers can be on networks: the level is reached, and the node and switch of each host
-    /// know what to do. One that is silent counts: it may come back as it was.
+    /// Whether Docker containers can use networks: the feature level is reached, and the node and
+    /// switch of every host support networks. Silent hosts count too, because they may return
+    /// unchanged.
     ///
-    /// Once there is a network it stays so: a host that does not know them, as one whose switch
-    /// began after its node, gets none of their containers, and takes nothing from the others.
+    /// Stays true while any network exists. A host without network support, such as a host whose
+    /// switch started after its node, then receives no networked containers and does not affect
+    /// other hosts.
     pub fn knows_networks(&self) -> bool {
         self.feature_level >= FeatureLevel::NETWORKS
             && (!self.networks.is_empty()
@@ -184,7 +188,7 @@ impl Fleet {
         Ok(Change::NetworkCreated { network: new.id })
     }
 
-    /// Whether the endpoint has another network with some of the same addresses.
+    /// Rejects a network whose subnet overlaps another network of the same endpoint.
     fn check_overlap(&self, network: &Network) -> Result<(), Rejection> {
         for other in self.own_networks(network.meta.endpoint) {
             let both = network.subnet6.zip(other.subnet6);
@@ -201,7 +205,8 @@ impl Fleet {
     }
 
     /// Stopped container VMs keep their NICs on a removed network, and cannot start with them. An
-    /// external network stays while any NIC is on it, because it determines the eligible hosts.
+    /// external network cannot be removed while any NIC is on it, because it determines the
+    /// eligible hosts.
     pub(super) fn remove_network(&mut self, at: ApplyContext, id: NetworkId) -> Answer {
         let network = self
             .network(id)
@@ -217,14 +222,15 @@ impl Fleet {
         Ok(Change::NetworkRemoved { network: id })
     }
 
-    /// Those of an endpoint that is no more.
+    /// Removes all networks of a deleted endpoint.
     pub(super) fn forget_networks(&mut self, at: ApplyContext, endpoint: EndpointId) {
         let ids: Vec<NetworkId> = self.own_networks(endpoint).map(|network| network.id).collect();
         ids.into_iter().for_each(|id| self.drop_network(at, id));
     }
 
-    /// Makes a network again that a restored cell forgot, for a run of `endpoint` that is on it,
-    /// with another number if its own was given since. A host that tells nonsense is not believed.
+    /// Recreates a network that was lost in a restore, for a run of `endpoint` that is attached to
+    /// it. The network gets a new number if its old number has been reused. Ignores an invalid
+    /// network in the host's report.
     pub(super) fn recall_network(
         &mut self,
         at: ApplyContext,
@@ -238,7 +244,7 @@ impl Fleet {
         if owner != endpoint {
             labels.insert(ORPHAN_OF.to_owned(), owner.to_string());
         }
-        // The system's endpoint has a default network of its own, with another id.
+        // The system endpoint has its own default network, with a different id.
         let is_free = check_name(NameKind::Network, &found.name).is_ok()
             && (owner == endpoint || !found.is_default())
             && !self.names.networks.contains_key(&(endpoint, found.name.clone()));
@@ -279,15 +285,17 @@ impl Fleet {
         wanted.filter(is_free).unwrap_or_else(|| self.free_number(index))
     }
 
-    /// The first from `index` on that no network has: so it is seldom used again soon.
+    /// Returns the first unused network number from `index` on. Starting at the log index makes
+    /// early reuse of a number unlikely.
     fn free_number(&self, index: u64) -> u32 {
         let taken = &self.indexes.numbers;
         let first = u32::try_from(index % u64::from(NUMBERS)).unwrap_or(0).max(1);
         (first..NUMBERS).chain(1..first).find(|number| !taken.contains_key(number)).unwrap_or(0)
     }
 
-    /// The first of the pools that overlaps none of the endpoint's networks. As with Docker 172.16.0.0/16 is
-    /// passed over, and 172.17.0.0/16 is the default network's.
+    /// Returns the first subnet of the address pools that overlaps none of the endpoint's networks.
+    /// As in Docker, 172.16.0.0/16 is skipped, and 172.17.0.0/16 is reserved for the default
+    /// network.
     fn free_subnet(&self, endpoint: EndpointId, name: &str) -> Result<Subnet, Rejection> {
         let skipped = if name == DEFAULT_NETWORK { 1 } else { 2 };
         for ((pool, prefix), skipped) in POOLS.into_iter().zip([skipped, 0, 0]) {
@@ -310,7 +318,8 @@ impl Fleet {
     }
 }
 
-/// `fd`, 56 bits of the network's id, and then its addresses: nobody else has it.
+/// Returns a /64 that is unique to the network: the prefix is `fd` followed by 56 bits of the
+/// network id.
 fn private_subnet(id: NetworkId) -> Subnet6 {
     let mut address = [0; 16];
     address[0] = 0xfd;
@@ -323,7 +332,7 @@ fn overlap(one: &Subnet6, other: &Subnet6) -> bool {
     (one.address.to_bits() ^ other.address.to_bits()).leading_zeros() >= prefix.into()
 }
 
-/// The first and the last address.
+/// Returns the first and last address of the subnet.
 fn ends(subnet: &Subnet) -> (u32, u32) {
     let first = u32::from(subnet.address);
     (first, first | !u32::from(subnet.mask()))
@@ -332,7 +341,7 @@ fn ends(subnet: &Subnet) -> (u32, u32) {
 fn check_network(network: &Network) -> Result<(), Rejection> {
     let Network { subnet, range, .. } = network;
     check_subnet("subnet", subnet)?;
-    // No prefix is shorter than the first byte.
+    // Checking the first byte is enough, because no prefix is shorter than 8 bits.
     if matches!(subnet.address.octets(), [0 | 127 | 224..=255, ..]) {
         let rule = "must be outside 0.0.0.0/8, 127.0.0.0/8 and 224.0.0.0/3";
         return Err(invalid("subnet", &subnet.to_string(), rule));

@@ -1,8 +1,8 @@
 //! The locations of container VMs on their networks, for the hosts' directories.
 //!
 //! Guarantees: exactly the running and starting container VMs can be found by address, and their
-//! ports forward to them. One that is being removed stays on its storage networks until its run has
-//! ended, because it flushes its writes there.
+//! ports forward to them. A VM that is being removed stays on its storage networks until its run
+//! has ended, because it flushes its writes there.
 //!
 //! Does not: notify hosts; `directory` does.
 
@@ -12,7 +12,8 @@ use berth_model::{ClusterId, ContainerVm, HostId, Network, Nic, SwitchAddress, V
 use std::sync::Arc;
 
 impl Fleet {
-    /// Notes for the directories where a container VM is, and what leads to it.
+    /// Adds a container VM's location and published ports to the indexes from which directories are
+    /// built.
     pub(in crate::fleet) fn announce(&mut self, vm: &ContainerVm) {
         let place = self.switch_of(host_of(&vm.state));
         if let Some((_, at)) = self.switch_of(vm.state.charged().map(|(host, _)| host)) {
@@ -27,7 +28,8 @@ impl Fleet {
         }
         let Some((_, at)) = place else { return };
         for nic in attachments.nics.iter().filter(|nic| !nic.address.is_unspecified()) {
-            // External networks have none: their members use the external name servers.
+            // Default and external networks have no DNS names. Members of an external network use
+            // its name servers.
             let has_none = |network: &Network| network.is_default() || network.outer.is_some();
             let is_unnamed = self.network(nic.network).is_some_and(has_none);
             let names = if is_unnamed { Vec::new() } else { names(vm, nic) };
@@ -36,7 +38,7 @@ impl Fleet {
         }
     }
 
-    /// The opposite, of a container VM as it was announced.
+    /// Undoes [`Self::announce`]. `vm` must be the version that was announced.
     pub(in crate::fleet) fn withdraw(&mut self, vm: &ContainerVm) {
         if vm.state.charged().is_some() {
             for nic in vm.spec.storage_nics() {
@@ -54,7 +56,8 @@ impl Fleet {
         }
     }
 
-    /// The host is in another cluster, or its switch is reached elsewhere.
+    /// Announces a host's container VMs again, after the host's cluster or switch address has
+    /// changed.
     pub(in crate::fleet) fn announce_host(&mut self, host: HostId) {
         let vms: Vec<ContainerVm> = self.containers_on(host).cloned().collect();
         for vm in &vms {
@@ -63,13 +66,14 @@ impl Fleet {
         }
     }
 
-    /// `None` too if that host has no switch.
+    /// Returns `None` if `host` is `None` or has no switch.
     fn switch_of(&self, host: Option<HostId>) -> Option<(ClusterId, SwitchAddress)> {
         self.indexes.switches.get(&host?).copied()
     }
 }
 
-/// Of one that others may speak to.
+/// Returns the host of a container VM that is reachable on its networks, which means starting or
+/// running.
 pub(in crate::fleet) fn host_of(state: &VmState) -> Option<HostId> {
     match state {
         VmState::Starting { host, .. } | VmState::Running { host, .. } => Some(*host),
@@ -81,7 +85,7 @@ pub(in crate::fleet) fn host_of(state: &VmState) -> Option<HostId> {
     }
 }
 
-/// What others on the network may call it, each once.
+/// Returns the DNS names of a container VM on the NIC's network, without duplicates.
 fn names(vm: &ContainerVm, nic: &Nic) -> Vec<String> {
     let id = vm.id.short();
     let aliases = nic.aliases.iter().map(String::as_str);

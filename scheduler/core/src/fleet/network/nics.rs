@@ -25,16 +25,19 @@ use berth_model::{
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// Of one container VM: a start looks for each, and every host serves it.
+/// Maximum number of published ports per container VM. Each needs a search at every start, and is
+/// served by every host.
 const PORTS_MAX: usize = 256;
-/// Aliases and links of one NIC: each host that has a container VM on its network is told.
+/// Maximum bytes of aliases and links per NIC. They are sent to every host with a container VM on
+/// the network.
 const NAMES_MAX: usize = 4 << 10;
-/// Text of a container VM and its networks: its node tells a restored cell of both in one command,
-/// which may have 1 MiB.
+/// Maximum bytes of text in a container VM and its networks. After a restore, its node reports both
+/// in one command, which is limited to 1 MiB.
 const TEXT_MAX: usize = 896 << 10;
 
 impl Fleet {
-    /// Draws what a new container VM has of networks, and asks for a host whose node and switch know them.
+    /// Allocates the NICs of a new container VM, and makes its demand require a host whose node and
+    /// switch support networks.
     pub(in crate::fleet) fn attach(
         &mut self,
         id: ContainerId,
@@ -43,7 +46,8 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let NetworkMode::Attached(attachments) = &mut spec.network else { return Ok(()) };
         let mut nics = std::mem::take(&mut attachments.nics);
-        // What is on the first NIC needs the least of its host.
+        // External networks go first, because a network on the first NIC requires the least support
+        // from the host.
         nics.sort_by_key(|nic| !self.is_external(nic.network));
         for nic in nics {
             if attachments.nics.iter().any(|other| other.network == nic.network) {
@@ -72,7 +76,8 @@ impl Fleet {
         spec.network.attachments().map_or(Ok(()), |own| self.check_text(spec, own))
     }
 
-    /// Whether a restored cell could be told of it on these networks.
+    /// Checks that the spec with these networks is small enough for a node to report it after a
+    /// restore.
     fn check_text(&self, spec: &ContainerSpec, own: &Attachments) -> Result<(), Rejection> {
         let counted = spec.network.attachments().map_or(0, Attachments::text_bytes);
         let text = spec.text_bytes() - counted + self.with_networks(own).text_bytes();
@@ -122,7 +127,7 @@ impl Fleet {
         Ok(Change::ContainerChanged { container: id })
     }
 
-    /// Also from a network that is gone, and from the last one.
+    /// Also works for a network that has been removed, and for the container's last network.
     pub(in crate::fleet) fn disconnect_container(
         &mut self,
         at: ApplyContext,
@@ -144,8 +149,9 @@ impl Fleet {
         Ok(Change::ContainerChanged { container: id })
     }
 
-    /// What a run has of networks, as its node tells it, for a container VM of `endpoint`. Networks that a
-    /// restored cell forgot are made again; what another has since is drawn anew.
+    /// Rebuilds the attachments of a container VM of `endpoint` from its node's report. Recreates
+    /// networks that were lost in a restore. Allocates new addresses and ports in place of any that
+    /// another VM has taken since.
     pub(in crate::fleet) fn recall_attachments(
         &mut self,
         at: ApplyContext,
@@ -177,7 +183,7 @@ impl Fleet {
         kept
     }
 
-    /// The same for one that the cell remembers.
+    /// Like [`Self::recall_attachments`], for a container VM that the restored cell still has.
     pub(in crate::fleet) fn recall_nics(
         &mut self,
         at: ApplyContext,
@@ -195,8 +201,8 @@ impl Fleet {
         }
     }
 
-    /// Gives a container VM these NICs and ports in place of its own. It goes on to ask for what its client
-    /// named itself.
+    /// Replaces a container VM's NICs and ports. The demand keeps the uplinks that the client
+    /// requested explicitly.
     pub(in crate::fleet) fn rewire(
         &mut self,
         at: ApplyContext,
@@ -215,12 +221,13 @@ impl Fleet {
             self.hash.add(hash::container_made(vm));
         }
         if !left.is_empty() {
-            // More hosts may do.
+            // The VM may need fewer uplinks, so more hosts may be eligible.
             self.note_opportunity(at.index);
         }
     }
 
-    /// The same with the networks themselves. What is on one that is gone is left out.
+    /// Returns the attachments with each NIC's network record filled in. Omits NICs on removed
+    /// networks.
     pub(in crate::fleet) fn with_networks(&self, attachments: &Attachments) -> Attachments {
         let nics = attachments.nics.iter().filter_map(|nic| {
             let found = Some(Arc::clone(self.networks.get(&nic.network)?));
@@ -230,13 +237,14 @@ impl Fleet {
         Attachments { nics: nics.collect(), ports, uplinks }
     }
 
-    /// For people; the id of one that is gone.
+    /// Returns the network's name for messages, or its id if it has been removed.
     pub(in crate::fleet) fn name_of_network(&self, id: NetworkId) -> String {
         self.network(id).map_or_else(|| id.to_string(), |network| network.name.clone())
     }
 
-    /// The NIC with the address and the MAC that it asks for, or with ones that are free. `is_up`: its
-    /// container VM runs or is to run, and so holds at once what it asks for.
+    /// Returns the NIC with its requested address and MAC, or with newly allocated values. `is_up`
+    /// is true if the container VM is running or about to run, and so holds the requested values at
+    /// once.
     fn allocate_nic(
         &mut self,
         id: ContainerId,

@@ -1,16 +1,18 @@
-//! Ports of hosts that lead to container VMs.
+//! Published ports: host ports that forward to container VMs.
 //!
 //! ```text
 //!  start ─► taken, at every host of the cell ── exit, rm ─► free
 //! ```
 //!
-//! Like volumes they are held while a container VM runs or is to run, so that the first to start wins. A
-//! restart by a client keeps them.
+//! Like volumes, ports are held while a container VM is running or about to run, so the first VM to
+//! start wins. A restart by a client keeps them.
 //!
-//! Guarantees: no port of one address leads to two; one of all addresses excludes that of each. None
-//! is one that hosts say to need, nor at an address that none has. Does not: look whether something
-//! else on a host has the port; its switch does, and tries again. Nor speak of ports of a container
-//! VM's own address, see `outer`.
+//! Guarantees: an address and port forward to at most one VM. A port on the wildcard address
+//! conflicts with that port on every specific address. No port is published that hosts report as
+//! their own, or on an address that no host has.
+//!
+//! Does not: check whether another process on a host has bound the port; the host's switch detects
+//! that and retries. Ports on a container VM's own address are handled in `external`.
 
 use super::external::{own_port, own_ports};
 use crate::fleet::admit::invalid;
@@ -25,7 +27,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// Linux's own for connections that name no port.
+/// Linux's default ephemeral port range, used when the client requests no host port.
 const ANY: (u16, u16) = (32_768, 60_999);
 const OTHER_ENDPOINT: &str = "another endpoint";
 
@@ -33,13 +35,13 @@ const OTHER_ENDPOINT: &str = "another endpoint";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedPorts {
     pub container: ContainerId,
-    /// Once it has a host, and unless all its networks are internal.
+    /// The forwarding target. `None` until the VM has a host, or if all its networks are internal.
     pub at: Option<(ClusterId, PortTarget)>,
     pub served_by: ServingClusters,
 }
 
-/// The clusters whose hosts serve a published port: those of its endpoint, and the one in which its
-/// container VM runs.
+/// The clusters whose hosts serve a published port: the endpoint's clusters, and the cluster in
+/// which the container VM runs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServingClusters {
     All,
@@ -59,9 +61,9 @@ impl ServingClusters {
 #[derive(Clone, Copy)]
 enum PortOwner {
     Container(ContainerId),
-    /// They need it themselves.
+    /// The hosts use the port for their own services.
     Hosts,
-    /// It is in a port range of another endpoint.
+    /// The port is in a range that another endpoint has reserved.
     OtherEndpoint,
 }
 
@@ -82,7 +84,7 @@ impl Indexes {
         }
     }
 
-    /// Makes the port available again.
+    /// Lowers the free-port search hint, so that the port can be allocated again.
     pub fn port_freed(&mut self, port: u16) {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let free = self.free_ports.get_mut(&protocol).filter(|_| port >= ANY.0);
@@ -92,7 +94,8 @@ impl Indexes {
         }
     }
 
-    /// Ports of one that changes are free, unless it holds the same afterwards.
+    /// Marks the ports of a changed container VM as freed, unless its new version `after` holds the
+    /// same ports.
     pub fn ports_freed(&mut self, vm: &ContainerVm, after: Option<&ContainerVm>) {
         let Some(own) = vm.spec.network.attachments().filter(|_| vm.state.holds_volumes()) else {
             return;
@@ -130,8 +133,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// With another way out, what one holds is published elsewhere: at hosts, or at its own address
-    /// in the building.
+    /// Reallocates the published ports if a change of the default route moves them between the
+    /// hosts and the VM's own address on an external network.
     pub(in crate::fleet) fn move_ports(
         &mut self,
         id: ContainerId,
@@ -145,7 +148,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Free ones for a container VM that holds none of the hosts' ports.
+    /// Allocates the published ports of a container VM that holds no host ports.
     fn allocate_ports(
         &mut self,
         id: ContainerId,
@@ -169,7 +172,8 @@ impl Fleet {
         Ok(ports)
     }
 
-    /// The one that a run has, another if that is taken, or none.
+    /// Returns the port that a run reported after a restore. Returns another port if that is taken,
+    /// or 0 if no port is free.
     pub(in crate::fleet) fn recall_port(
         &self,
         id: ContainerId,
@@ -232,8 +236,9 @@ impl Fleet {
         Err(invalid("address of a published port", &address.to_string(), rule))
     }
 
-    /// Where the search for a port begins. For one that is drawn for every address, as most are, it
-    /// goes on where the last one ended, or many would take long.
+    /// Returns the port at which the search for a free port starts. For the common case, any port
+    /// on the wildcard address, the search resumes where the last search ended, so that many
+    /// allocations stay fast.
     fn first_free(&mut self, id: ContainerId, port: &PublishedPort) -> u16 {
         if port.among != (0, 0) || !port.address.is_unspecified() {
             return range(port).0;
@@ -248,9 +253,9 @@ impl Fleet {
         free
     }
 
-    /// The least of its range that nobody else has, nor another port of the same container VM, if
-    /// none below `from` is free. With one before it from the same range, the search goes on where
-    /// that ended.
+    /// Returns the lowest port of the requested range that neither another owner nor another port
+    /// of this container VM holds, assuming that no port below `from` is free. If an earlier port
+    /// of the VM came from the same range, the search resumes there.
     fn free_port(
         &self,
         id: ContainerId,
@@ -282,7 +287,8 @@ impl Fleet {
             }
         }
         let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
-        // Apply stores this text, so it changes only with the feature level.
+        // This text is stored in the replicated state, so it may change only with the feature
+        // level.
         let is_foreign = |holder| {
             self.feature_level >= FeatureLevel::TENANTS && self.owner_of(holder) != endpoint
         };
@@ -298,7 +304,7 @@ impl Fleet {
         Err(Rejection::PortTaken { port: format!("{}:{ports}", port.address), holder })
     }
 
-    /// Who else has the port, so that `id` cannot.
+    /// Returns a container VM other than `id` that holds a conflicting port.
     fn port_holder(&self, id: ContainerId, wanted: &HostPort) -> Option<ContainerId> {
         let first = HostPort { address: Ipv4Addr::UNSPECIFIED, ..*wanted };
         let last = HostPort { address: Ipv4Addr::BROADCAST, ..*wanted };
@@ -308,7 +314,8 @@ impl Fleet {
         against.map(|(_, published)| published.container)
     }
 
-    /// `place` is where the container VM is, if it is somewhere.
+    /// Adds the VM's published ports to the index. `place` is the cluster and switch of its host,
+    /// if it has a host.
     pub(in crate::fleet) fn publish(
         &mut self,
         vm: &ContainerVm,
@@ -353,7 +360,8 @@ impl Fleet {
         }
     }
 
-    /// What stands there for another, while it has the same port of its own address, stays.
+    /// Removes the VM's published ports from the index. Keeps another VM's entry for a port number
+    /// that this VM uses only on its own address.
     pub(in crate::fleet) fn unpublish(&mut self, id: ContainerId, attachments: &Attachments) {
         for port in attachments.ports.iter().filter(|port| port.taken > 0).map(host_port) {
             if self.indexes.published.get(&port).is_some_and(|other| other.container == id) {
@@ -363,7 +371,7 @@ impl Fleet {
     }
 }
 
-/// The ports of which one is taken.
+/// Returns the range from which the host port is allocated.
 fn range(port: &PublishedPort) -> (u16, u16) {
     if port.among == (0, 0) { ANY } else { port.among }
 }

@@ -1,8 +1,10 @@
-//! What hosts tell of themselves for the sake of networks: where their switches are, all their
-//! addresses, and ports that they need. It stands in labels of their facts.
+//! Network information that hosts report in the labels of their facts: switch addresses, IP
+//! addresses, and the ports that the hosts use themselves.
 //!
-//! Guarantees: what is found here is what the labels say (checked by `invariants`). A switch is known
-//! by its key, so no host comes with that of another. Does not: tell switches; `directory` does.
+//! Guarantees: the indexes match the labels (checked by `invariants`). A switch is identified by
+//! its key, so a host cannot register with another host's key.
+//!
+//! Does not: notify switches; `directory` does.
 
 use crate::fleet::Fleet;
 use crate::fleet::admit::invalid;
@@ -18,7 +20,7 @@ use std::sync::Arc;
 const FIRST: HostId = HostId::from_bytes([0; 16]);
 
 impl Indexes {
-    /// In place of what was known of the host.
+    /// Indexes the host's switch, addresses and ports, replacing the entries for `before`.
     pub fn put_switch(&mut self, host: &Host, before: Option<&Host>) {
         if let Some(before) = before {
             if before.cluster == host.cluster && Arc::ptr_eq(&before.facts, &host.facts) {
@@ -58,26 +60,28 @@ impl Indexes {
 }
 
 impl Fleet {
-    /// What others have to know of each host beside its switch.
+    /// Each host's IP addresses and VXLAN address, which other hosts need in addition to its switch
+    /// address.
     pub fn host_addresses(&self) -> impl Iterator<Item = (HostId, &HostAddresses)> {
         self.indexes.host_addresses.iter().map(|(host, addresses)| (*host, &**addresses))
     }
 
-    /// Whether some host needs the port itself.
+    /// Whether any host uses the port for its own services.
     pub fn is_own_port(&self, port: u16) -> bool {
         let mut from = self.indexes.own_ports.range((port, FIRST)..);
         from.next().is_some_and(|(own, _)| *own == port)
     }
 
-    /// Whether some host has the address, as far as they tell: nodes of older builds do not.
+    /// Whether any host has the address. Also true if no host reports its addresses, as with older
+    /// nodes.
     pub(in crate::fleet) fn is_at_a_host(&self, address: Ipv4Addr) -> bool {
         let address = IpAddr::V4(address);
         let mut from = self.indexes.addresses.range((address, FIRST)..);
         self.indexes.addresses.is_empty() || from.next().is_some_and(|(own, _)| *own == address)
     }
 
-    /// If two switches had the same key, peers would receive from only one. The first keeps the
-    /// key.
+    /// Rejects a host whose switch has the key of another host's switch, because peers would
+    /// receive from only one of the two. The first host keeps the key.
     pub(in crate::fleet) fn check_switch(
         &self,
         id: HostId,
@@ -115,7 +119,7 @@ fn own_ports(facts: &HostFacts) -> impl Iterator<Item = u16> {
     listed(facts, OWN_PORTS_LABEL)
 }
 
-/// What stands in a label with commas between. Nonsense is left out.
+/// Parses a comma-separated label value, skipping invalid entries.
 fn listed<T: FromStr>(facts: &HostFacts, label: &str) -> impl Iterator<Item = T> {
     let text = facts.labels.get(label).map_or("", String::as_str);
     text.split(',').filter_map(|part| part.trim().parse().ok())

@@ -1,7 +1,7 @@
-//! Rules that do not hold any more: kept at placing, broken since, by a host that moved, a rule
-//! that came later, or a place that was taken with a preference against it.
+//! Finds the rules that current placements violate. A violation arises when a host changes its
+//! position, a rule is added later, or a placement overrides a preferred rule.
 //!
-//! Computed on demand, rule by rule, from all that is placed.
+//! Computed on demand, rule by rule, from all placements.
 
 use super::GroupKey;
 use super::{Bucket, GroupCounts, PlacementBuckets, RuleMatch, ScopeBuckets, evaluate};
@@ -24,20 +24,20 @@ pub enum PlacedSubject {
     Reservation(ReservationId),
 }
 
-/// One place where a rule does not hold.
+/// A violation of a rule in one bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
     pub rule: Arc<Rule>,
-    /// The value of the rule's `each`; empty for a rule without.
+    /// The value of the rule's `each` label, or empty if the rule has no `each`.
     pub value: Arc<str>,
-    /// `None` for those that are in no bucket of the rule's scope, and for rules that count
-    /// nothing.
+    /// `None` for members that are in no bucket of the rule's scope, and for rules that have no
+    /// scope.
     pub bucket: Option<Bucket>,
-    /// Who stands there against the rule, ascending.
+    /// The members that violate the rule in this bucket, in ascending order.
     pub who: Vec<PlacedSubject>,
 }
 
-/// What limits the hosts of a member: its pins, host labels, networks and host rules.
+/// The constraints on a member's hosts: pins, host labels, networks and host rules.
 type Eligibility<'a> = (
     Option<ClusterId>,
     Option<HostId>,
@@ -56,14 +56,14 @@ struct SubjectPosition {
 }
 
 impl Fleet {
-    /// Everything that stands against a rule, required or preferred, by rule, value and bucket.
+    /// Returns all violations of required and preferred rules, ordered by rule, value and bucket.
     pub fn broken_rules(&self) -> Vec<Broken> {
         self.rules().flat_map(|rule| self.broken(rule)).collect()
     }
 
-    /// The required rules of `owner` that are violated, each with the number of its members that violate it.
-    /// [`EndpointId::SYSTEM`] gets those of all endpoints.
-    /// Only rules whose counts show a possible violation are examined member by member.
+    /// Returns the violated required rules of `owner`, each with the number of members that violate
+    /// it. [`EndpointId::SYSTEM`] gets the rules of all endpoints. Only rules whose counts show a
+    /// possible violation are examined member by member.
     pub fn violated_rules(&self, owner: EndpointId) -> Vec<(&Arc<Rule>, usize)> {
         let own =
             self.rules().filter(|rule| [EndpointId::SYSTEM, rule.meta.endpoint].contains(&owner));
@@ -99,7 +99,7 @@ impl Fleet {
         })
     }
 
-    /// The same of one rule.
+    /// Returns the violations of one rule.
     pub fn broken(&self, rule: &Arc<Rule>) -> Vec<Broken> {
         let mut groups: BTreeMap<Arc<str>, Vec<SubjectPosition>> = BTreeMap::new();
         for standing in self.subject_positions(rule) {
@@ -150,7 +150,7 @@ impl Fleet {
         all
     }
 
-    /// `None` for one that takes no place in the rule's scope.
+    /// Returns `None` for a subject that has no allocation in the rule's scope.
     fn subject_position(
         &self,
         who: PlacedSubject,
@@ -178,9 +178,10 @@ impl Fleet {
         on_host || stores.into_iter().any(|id| evaluate::datastore_breaks(&one.spoken, id) > 0)
     }
 
-    /// A bucket is broken for one that could not be placed there, were it not there yet. `Spread`
-    /// and `Together` are not judged one by one: there the fullest buckets, or all but the fullest,
-    /// stand against the rule.
+    /// Collects the members that violate the rule, by bucket. A member violates the rule if it
+    /// could not be placed in its bucket as a new member. `Spread` and `Together` are judged per
+    /// bucket instead: the fullest buckets violate `Spread`, and all but the fullest violate
+    /// `Together`.
     fn against(
         &self,
         scope: &Scope,
@@ -238,8 +239,8 @@ impl Fleet {
         }
     }
 
-    /// For `spread`: the fewest subjects of any bucket that the member may use. `minimums` caches
-    /// the results, because each looks at many hosts.
+    /// For `spread`: returns the lowest subject count among the buckets that the member may use.
+    /// `minimums` caches the results, because each computation visits many hosts.
     fn least_for<'a>(
         &'a self,
         one: &SubjectPosition,
@@ -269,7 +270,8 @@ impl Fleet {
     }
 }
 
-/// Whether most subjects stand in another bucket; of two as full, the first holds most.
+/// Whether `bucket` is not the bucket with the most subjects. On a tie, the first bucket counts as
+/// the fullest.
 fn apart_from_most(group: &GroupCounts, bucket: Bucket) -> bool {
     let fullest = group
         .buckets()

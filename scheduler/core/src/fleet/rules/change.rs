@@ -1,7 +1,7 @@
-//! Rules come and go.
+//! Creation, replacement and removal of rules.
 //!
-//! Guarantees: a rule that comes counts what is placed already, broken or not; names are unique in
-//! the endpoint that owns the rule.
+//! Guarantees: a new rule counts the existing placements, even if they violate it. Rule names are
+//! unique in the endpoint that owns the rule.
 
 use crate::fleet::cell::bootstrap::id_taken;
 use crate::fleet::names::{check_name, taken};
@@ -16,9 +16,9 @@ use berth_model::{
 };
 use std::sync::Arc;
 
-/// Longest name of a label, a level or a host, and longest value, in bytes.
+/// Maximum length in bytes of a label name, label value, fault domain level or host name.
 const TEXT_MAX: usize = 255;
-/// Most values of one term, and most names of one selector of hosts or datastores.
+/// Maximum number of values in a selector term, and of names in a host or datastore selector.
 const VALUES_MAX: usize = 1024;
 
 impl Fleet {

@@ -12,8 +12,9 @@ use berth_model::{ContainerVm, Datastore, Host, PlacementRefusal, Rule, RuleKind
 use berth_wire::planted::{self, Bug};
 
 impl Fleet {
-    /// The first required rule that a placement on `host` would break, datastores apart.
-    /// `counting: false` asks only those that count nothing: what is placed may be gone tomorrow.
+    /// Returns the first required rule that a placement on `host` would violate, ignoring datastore
+    /// rules. With `counting: false`, checks only the rules that do not depend on other placements,
+    /// which may change at any time.
     pub fn rule_against_host(
         &self,
         host: &Host,
@@ -33,7 +34,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// How often a placement on `host` would break the rule. Rules about datastores count zero.
+    /// The number of violations of the rule that a placement on `host` would cause. Zero for
+    /// datastore rules.
     pub(crate) fn breaks_on(
         &self,
         host: &Host,
@@ -51,7 +53,8 @@ impl Fleet {
                 let place = bucket.as_ref().map(std::slice::from_ref);
                 let place = place.map_or(PlacementBuckets::Nowhere, PlacementBuckets::In);
                 let group = self.group_of(rule);
-                // `least` may visit many hosts, and the datastore filter refuses this one in any case.
+                // Skip `least` for a host that cannot reach the disks: it may visit many hosts, and
+                // the datastore filter refuses such a host anyway.
                 let reaches_disks =
                     || request.anchors().all(|id| host.facts.datastores.contains_key(&id));
                 let least =
@@ -85,8 +88,9 @@ impl Fleet {
         after <= before && after <= before.saturating_sub(self.transient_breaks(source, rule))
     }
 
-    /// The breaks on a host that are about to end, because other members migrate out of its bucket or
-    /// are being removed from the host. They do not justify a lasting violation elsewhere.
+    /// The number of violations on a host that are about to end, because other members are
+    /// migrating out of its bucket or are being removed from the host. They do not justify a
+    /// lasting violation elsewhere.
     fn transient_breaks(&self, host: &Host, rule: &RuleMatch) -> u32 {
         let Some(scope) = rule.scope().filter(|_| !rule.attracts()) else { return 0 };
         let Some(bucket) = self.bucket(host, scope) else { return 0 };
@@ -111,9 +115,9 @@ impl Fleet {
         }
     }
 
-    /// The first required rule that a disk on `datastore` would break on its own. Whether several
-    /// disks may lie apart is up to [`Self::disks_together`]. Neither is asked of one that is placed: its disks
-    /// lie where they do, and are counted there.
+    /// Returns the first required rule that a single disk on `datastore` would violate.
+    /// [`Self::disks_together`] decides whether several disks may be on different datastores.
+    /// Neither check applies to a request whose disks are already allocated and counted.
     pub fn rule_against_datastore(
         &self,
         datastore: &Datastore,
@@ -141,8 +145,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// The required rule that wants all disks of a placement on one datastore, whichever: one that
-    /// keeps its subjects together on a datastore, and counts none yet.
+    /// Returns the required rule, if any, that forces all disks of a placement onto one datastore
+    /// of any choice: a `together` rule with datastore scope that has no members yet.
     pub fn disks_together<'a>(&self, wish: &AdmissionRequest<'a>) -> Option<&'a RuleMatch> {
         wish.matched.required.iter().find(|spoken| {
             wish.is_new()
@@ -203,7 +207,8 @@ impl Fleet {
         self.datastores().filter(could).map(fewest).min().unwrap_or(0)
     }
 
-    /// Whether the host is open and is what the request demands, whatever it holds now.
+    /// Whether the host is open and matches the request's constraints, regardless of its current
+    /// load.
     pub fn could_take(&self, host: &Host, wish: &AdmissionRequest<'_>) -> bool {
         self.stand(host.id).is_some_and(|stand| stand.open)
             && wish.is_demanded(host)
@@ -214,7 +219,7 @@ impl Fleet {
             })
     }
 
-    /// The hosts among which a request picks, as narrow as is cheap to tell.
+    /// Returns a superset of the hosts that the request may use, narrowed only by cheap checks.
     pub fn hosts_for<'a>(
         &'a self,
         wish: &AdmissionRequest<'_>,
@@ -230,7 +235,8 @@ impl Fleet {
     }
 }
 
-/// `nowhere` is the level of fault domains that the host lacks, if that is why.
+/// `missing_level` is the fault domain level that the host lacks, if that is the reason for the
+/// refusal.
 fn refusal(rule: &Rule, nowhere: Option<&Scope>) -> PlacementRefusal {
     let kind = rule.spec.kind.name();
     let kind = match nowhere {

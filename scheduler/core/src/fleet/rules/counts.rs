@@ -1,4 +1,4 @@
-//! The fleet's upkeep of counts, and its answers about them.
+//! Maintains and queries the fleet's rule counts.
 
 use super::levels::{HostPosition, ScopeBuckets};
 use super::{Bucket, GroupCounts, GroupKey, MatchedRules, RuleMatch};
@@ -8,7 +8,7 @@ use berth_model::{ClusterId, DatastoreId, EndpointId, Host, HostId, Rule, Scope}
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Into the counts, or out of them.
+/// Whether a member is added to the counts or removed from them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) enum Way {
     In,
@@ -16,7 +16,7 @@ pub(in super::super) enum Way {
 }
 
 impl Fleet {
-    /// The rules that speak of a container VM of `endpoint` with these labels.
+    /// Returns the rules that match a container VM of `endpoint` with these labels.
     pub fn matched(&self, endpoint: EndpointId, labels: &BTreeMap<String, String>) -> MatchedRules {
         let mut matched = self.rules.matched(endpoint, labels);
         if let Some(scope) = self.indexes.endpoint_scopes.get(&endpoint) {
@@ -25,12 +25,13 @@ impl Fleet {
         matched
     }
 
-    /// The counts of one rule and value of its `each`; `None` while nothing is counted.
+    /// The counts for one rule and one value of its `each` label. `None` if the group has no
+    /// members.
     pub fn group(&self, key: &GroupKey) -> Option<&Arc<GroupCounts>> {
         self.groups.get(key)
     }
 
-    /// The counts that a rule looks at for one that it speaks of.
+    /// The counts of the group to which a rule match belongs.
     pub fn group_of(&self, spoken: &RuleMatch) -> Option<&GroupCounts> {
         if self.groups.is_empty() {
             None
@@ -39,7 +40,7 @@ impl Fleet {
         }
     }
 
-    /// Where a host stands in the scopes of rules.
+    /// Returns the host's position in the scopes of rules.
     pub fn stand(&self, host: HostId) -> Option<&Arc<HostPosition>> {
         self.levels.stands.get(&host)
     }
@@ -53,8 +54,8 @@ impl Fleet {
         self.levels.hosts_of(cluster).filter_map(|id| self.host(id))
     }
 
-    /// The bucket that one placed on `host` counts in. `None` for datastores, which are not the
-    /// host's, and where the host has no fault domain of that level.
+    /// Returns the bucket in which a member on `host` is counted. `None` for the datastore scope,
+    /// or if the host has no fault domain at that level.
     pub fn bucket(&self, host: &Host, scope: &Scope) -> Option<Bucket> {
         match scope {
             Scope::Host => Some(Bucket::host(host.id)),
@@ -64,7 +65,7 @@ impl Fleet {
         }
     }
 
-    /// Counts one on a host, or takes it out.
+    /// Adds a member on `host` to the counts of its rules, or removes it.
     pub(in super::super) fn count_on_host(
         &mut self,
         matched: &MatchedRules,
@@ -86,7 +87,8 @@ impl Fleet {
         }
     }
 
-    /// Counts one with disks on these datastores, each named once, or takes it out.
+    /// Adds a member with disks on `datastores` to the counts of its rules, or removes it.
+    /// `datastores` must have no duplicates.
     pub(in super::super) fn count_on_datastores(
         &mut self,
         matched: &MatchedRules,
@@ -125,7 +127,7 @@ impl Fleet {
         }
     }
 
-    /// Counts everything that one rule speaks of from the beginning.
+    /// Recomputes the counts of one rule from scratch.
     pub(in super::super) fn recount(&mut self, rule: &Arc<Rule>) {
         self.forget_counts(rule.id);
         if rule.spec.kind.scope().is_some() {
@@ -151,7 +153,7 @@ impl Fleet {
         }
     }
 
-    /// Counts all that is placed, by all rules; there are no counts before.
+    /// Recomputes the counts of all rules from scratch.
     pub(in super::super) fn recount_all(&mut self) {
         self.groups = imbl::OrdMap::new();
         if self.rules.rules.is_empty() {
@@ -182,7 +184,7 @@ impl Fleet {
         }
     }
 
-    /// Takes over where a host stands now. Counts of what is placed there move with it.
+    /// Updates the host's position, and moves the counts of its members to the new buckets.
     pub(in super::super) fn restand(&mut self, id: HostId) {
         let Some(host) = self.host(id) else { return };
         let stand = HostPosition::of(host, self.is_kept(host));

@@ -1,9 +1,9 @@
-//! Whether a placement keeps a rule, from counts alone.
+//! Evaluates a rule for a placement, from counts alone.
 //!
-//! Guarantees: pure and fleet-free; [`allows`] is [`breaks`] being zero, so what is required and what
-//! is preferred read the same rule the same way. A break counts pairs where the rule is about
-//! pairs (`Together`, `Apart`, `Away`) and the excess where it is about a number (`AtMost`,
-//! `Spread`).
+//! Guarantees: the functions are pure and need no fleet. [`allows`] is true exactly if [`breaks`]
+//! is zero, so required and preferred rules have the same semantics. Violations are counted as
+//! pairs for pairwise rules (`Together`, `Apart`, `Away`), and as the excess over the limit for
+//! numeric rules (`AtMost`, `Spread`).
 
 use super::levels::ScopeBuckets;
 use super::{Bucket, GroupCounts, RuleMatch};
@@ -13,14 +13,15 @@ use berth_model::{Datastore, Host, RuleKind, Strength};
 /// The buckets of one placement in the scope of one rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlacementBuckets<'a> {
-    /// The host has no fault domain of the rule's level. That is a break of each rule that
-    /// restricts it.
+    /// The host has no fault domain at the rule's level. This violates every rule that restricts
+    /// the placement.
     Nowhere,
-    /// One bucket, or for datastores each once; none where there is no disk, and the rule is kept.
+    /// One bucket, or one bucket per datastore for the datastore scope. Empty for a placement
+    /// without disks, which satisfies the rule.
     In(&'a [Bucket]),
 }
 
-/// Whether a placement there keeps the rule; see [`breaks`].
+/// Whether a placement in `place` satisfies the rule; see [`breaks`].
 pub fn allows(
     spoken: &RuleMatch,
     group: Option<&GroupCounts>,
@@ -30,10 +31,10 @@ pub fn allows(
     breaks(spoken, group, place, least) == 0
 }
 
-/// How often a placement there would break the rule, given the counts without it. `least` is the
-/// fewest subjects of any bucket that could take it, see [`least`]; only `Spread` looks at it.
-/// `Hosts` and `Datastores` count nothing and are kept here; ask [`host_breaks`] and
-/// [`datastore_breaks`].
+/// Returns the number of violations that a placement in `place` would cause. `group` must not count
+/// the placement itself. `least` is the lowest subject count of any eligible bucket (see
+/// [`least`]), and only `Spread` uses it. Returns zero for `Hosts` and `Datastores`, which
+/// [`host_breaks`] and [`datastore_breaks`] evaluate.
 pub fn breaks(
     spoken: &RuleMatch,
     group: Option<&GroupCounts>,
@@ -77,7 +78,7 @@ pub fn breaks(
     }
 }
 
-/// What so many breaks of the rule cost in the score.
+/// The score penalty for `breaks` violations of the rule.
 pub fn cost(spoken: &RuleMatch, breaks: u32) -> u32 {
     match spoken.rule.spec.strength {
         Strength::Required => 0,
@@ -85,7 +86,8 @@ pub fn cost(spoken: &RuleMatch, breaks: u32) -> u32 {
     }
 }
 
-/// Whether a placement of this one can break the rule at all: a peer of `Near` breaks nothing.
+/// Whether placing this member can violate the rule at all. A member that is only a peer of `Near`
+/// cannot.
 fn restricts(spoken: &RuleMatch) -> bool {
     match spoken.kind() {
         RuleKind::Away { .. } => true,
@@ -98,8 +100,9 @@ fn restricts(spoken: &RuleMatch) -> bool {
     }
 }
 
-/// Subjects elsewhere. Where they already stand in several buckets, each of those is as good as
-/// any: one more does not make the rule more broken.
+/// Counts violations of `Together`: the subjects in other buckets. If the subjects already occupy
+/// several buckets, any occupied bucket counts as zero, because another member there does not
+/// worsen the violation.
 fn together(group: Option<&GroupCounts>, buckets: &[Bucket]) -> u32 {
     let Some(group) = group.filter(|group| group.occupied() > 0) else {
         return u32::try_from(buckets.len()).unwrap_or(u32::MAX) - 1;
@@ -110,7 +113,7 @@ fn together(group: Option<&GroupCounts>, buckets: &[Bucket]) -> u32 {
     })
 }
 
-/// Subjects in the bucket that do not share this one's value.
+/// Counts the subjects in the bucket that do not share the `unless_same` value `same`.
 fn others(group: Option<&GroupCounts>, bucket: Bucket, same: Option<&str>) -> u32 {
     let Some(tally) = group.and_then(|group| group.tally(bucket)) else { return 0 };
     let sharing = same.and_then(|value| tally.same.get(value)).copied().unwrap_or(0);
@@ -129,11 +132,11 @@ fn worst(buckets: &[Bucket], breaks: impl Fn(Bucket) -> u32) -> u32 {
     buckets.iter().map(|bucket| breaks(*bucket)).max().unwrap_or(0)
 }
 
-/// The fewest subjects of any bucket of `level` that is open, where a request takes any of them.
-/// Zero where none is.
+/// Returns the lowest subject count of any open bucket of `level`, for a request that may use all
+/// of them. Zero if no bucket is open.
 ///
-/// Costs as much as there are buckets without an open host, and where one of those holds a
-/// subject, as there are buckets that hold one.
+/// The cost is linear in the number of closed buckets. If a closed bucket holds a subject, it is
+/// also linear in the number of occupied buckets.
 pub fn least(group: Option<&GroupCounts>, level: &ScopeBuckets) -> u32 {
     let Some(group) = group else { return 0 };
     let occupied_shut = level.shut().filter(|bucket| group.subjects_in(*bucket) > 0).count() as u64;
@@ -148,7 +151,7 @@ pub fn least(group: Option<&GroupCounts>, level: &ScopeBuckets) -> u32 {
     open.map(|(_, tally)| tally.subjects).filter(|subjects| *subjects > 0).min().unwrap_or(0)
 }
 
-/// Breaks of a `Hosts` rule by a placement on `host`: 0 or 1.
+/// Violations of a `Hosts` rule by a placement on `host`: 0 or 1.
 pub fn host_breaks(spoken: &RuleMatch, host: &Host, cluster: &str) -> u32 {
     match spoken.kind() {
         RuleKind::Hosts { within, not } if spoken.subject => {
@@ -165,7 +168,7 @@ pub fn host_breaks(spoken: &RuleMatch, host: &Host, cluster: &str) -> u32 {
     }
 }
 
-/// Breaks of a `Datastores` rule by a disk on `datastore`: 0 or 1.
+/// Violations of a `Datastores` rule by a disk on `datastore`: 0 or 1.
 pub fn datastore_breaks(spoken: &RuleMatch, datastore: &Datastore) -> u32 {
     match spoken.kind() {
         RuleKind::Datastores { within, not } if spoken.subject => {
@@ -182,7 +185,7 @@ pub fn datastore_breaks(spoken: &RuleMatch, datastore: &Datastore) -> u32 {
     }
 }
 
-/// `cluster` is the name of the host's.
+/// `cluster` is the name of the host's cluster.
 pub fn host_matches(selector: &HostSelector, host: &Host, cluster: &str) -> bool {
     (selector.names.is_empty() || selector.names.contains(&host.facts.name))
         && (selector.clusters.is_empty() || selector.clusters.contains(cluster))

@@ -1,25 +1,26 @@
-//! How many of those that a rule counts together stand in each bucket.
+//! The number of a rule group's members in each bucket.
 //!
-//! Guarantees: `enter` and `leave` undo each other; an empty group equals a fresh one.
+//! Guarantees: `enter` and `leave` undo each other, and an emptied group equals a new group.
 
 use super::Bucket;
 use imbl::OrdMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The counts of one rule for one value of its `each`.
+/// The counts of one rule for one value of its `each` label.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupCounts {
-    /// All that the selector matches, in a bucket or in none. One with disks on two datastores
-    /// counts once here and in both buckets.
+    /// Number of members that the selector matches, including members in no bucket. A member with
+    /// disks on two datastores counts once here, and once in each bucket.
     subjects: u32,
-    /// All that the rule is near to or away from.
+    /// Number of peers: the members that a `near` or `away` rule refers to.
     peers: u32,
-    /// How many buckets hold a peer.
+    /// Number of buckets that hold a peer.
     peer_buckets: u32,
-    /// Without those that are empty.
+    /// The counts of each non-empty bucket.
     buckets: OrdMap<Bucket, BucketCounts>,
-    /// How many buckets hold how many subjects, ascending; none stands at zero.
+    /// Histogram: maps a subject count to the number of buckets with that count. Has no zero
+    /// entries.
     steps: BTreeMap<u32, u32>,
 }
 
@@ -28,7 +29,7 @@ pub struct GroupCounts {
 pub struct BucketCounts {
     pub subjects: u32,
     pub peers: u32,
-    /// Subjects by their value of `unless_same`, where the rule has one.
+    /// Number of subjects for each value of the rule's `unless_same` label, if it has such a label.
     pub same: BTreeMap<Arc<str>, u32>,
 }
 
@@ -38,7 +39,7 @@ impl BucketCounts {
     }
 }
 
-/// As what one is counted, and under which value of `unless_same`.
+/// A member's roles in a rule, and its value of the `unless_same` label.
 #[derive(Clone, Copy, Debug)]
 pub struct Counted<'a> {
     pub subject: bool,
@@ -59,7 +60,8 @@ impl GroupCounts {
         self.subjects == 0 && self.peers == 0
     }
 
-    /// Whether any peer stands in a bucket: hosts may lack the rule's level.
+    /// Whether any peer is in a bucket. A peer is in no bucket if its host lacks the rule's fault
+    /// domain level.
     pub fn has_peer_in_bucket(&self) -> bool {
         self.peer_buckets > 0
     }
@@ -76,27 +78,27 @@ impl GroupCounts {
         self.tally(bucket).map_or(0, |tally| tally.peers)
     }
 
-    /// Buckets that hold any, in the order of their bytes.
+    /// The non-empty buckets, in byte order.
     pub fn buckets(&self) -> impl Iterator<Item = (Bucket, &BucketCounts)> {
         self.buckets.iter().map(|(bucket, tally)| (*bucket, tally))
     }
 
-    /// How many buckets hold a subject.
+    /// The number of buckets that hold a subject.
     pub fn occupied(&self) -> u32 {
         self.steps.values().sum()
     }
 
-    /// The fewest subjects of any bucket that holds one.
+    /// The lowest subject count among the buckets that hold a subject.
     pub fn lowest(&self) -> Option<u32> {
         self.steps.first_key_value().map(|(count, _)| *count)
     }
 
-    /// The most subjects of any bucket.
+    /// The highest subject count of any bucket.
     pub fn highest(&self) -> u32 {
         self.steps.last_key_value().map_or(0, |(count, _)| *count)
     }
 
-    /// One more, in these buckets, each named once.
+    /// Adds a member to `buckets`, which must have no duplicates.
     pub fn enter(&mut self, counted: Counted<'_>, buckets: &[Bucket]) {
         self.subjects += u32::from(counted.subject);
         self.peers += u32::from(counted.peer);
@@ -119,7 +121,7 @@ impl GroupCounts {
         }
     }
 
-    /// One that entered with the same arguments goes.
+    /// Removes a member that was added with the same arguments.
     pub fn leave(&mut self, counted: Counted<'_>, buckets: &[Bucket]) {
         self.subjects -= u32::from(counted.subject);
         self.peers -= u32::from(counted.peer);
@@ -148,7 +150,7 @@ impl GroupCounts {
         }
     }
 
-    /// One bucket went from one count of subjects to another.
+    /// Updates the histogram after a bucket's subject count has changed.
     fn step(&mut self, from: u32, to: u32) {
         if from > 0
             && let Some(count) = self.steps.get_mut(&from)

@@ -1,9 +1,9 @@
-//! Where hosts stand: which buckets there are, and which of them could take anything at all.
+//! The positions of hosts: which buckets exist, and which of them accept placements.
 //!
-//! Guarantees: a bucket is there as long as a host stands in it (or reaches it, for a datastore), and
-//! is open while one of these hosts is. A host is open when it is connected, not in maintenance
-//! and not kept for the loss of another. Kept by the fleet whenever a host or a policy changes;
-//! never stored.
+//! Guarantees: a bucket exists as long as a host is in it (or reaches it, for a datastore), and is
+//! open while any such host is open. A host is open if it is connected, not in maintenance and not
+//! a dedicated failover host. The fleet updates this index whenever a host or a policy changes, and
+//! never stores it.
 
 use super::Bucket;
 use berth_model::{ClusterId, DatastoreId, Host, HostId, HostState, Scope};
@@ -15,9 +15,9 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPosition {
     pub cluster: ClusterId,
-    /// Whether anything may be placed there now.
+    /// Whether the host currently accepts placements.
     pub open: bool,
-    /// Its fault domains, outermost level first.
+    /// The host's fault domains, outermost level first.
     pub domains: Vec<(String, Bucket)>,
     pub datastores: Vec<DatastoreId>,
 }
@@ -39,12 +39,12 @@ impl HostPosition {
         }
     }
 
-    /// The fault domain of a level; `None` if it has none.
+    /// The host's fault domain at `level`, or `None` if it has no domain at that level.
     pub fn domain(&self, level: &str) -> Option<Bucket> {
         self.domains.iter().find(|(name, _)| name == level).map(|(_, bucket)| *bucket)
     }
 
-    /// Whether one placed there counts in the same buckets.
+    /// Whether a member is counted in the same cluster and fault domains at both positions.
     pub(super) fn same_buckets(&self, other: &HostPosition) -> bool {
         self.cluster == other.cluster && self.domains == other.domains
     }
@@ -55,7 +55,7 @@ impl HostPosition {
 pub struct ScopeBuckets {
     open: u32,
     shut: OrdSet<Bucket>,
-    /// Empty for hosts: there each bucket is its own and only member.
+    /// The hosts in each bucket. Empty for the host scope, where each bucket is a single host.
     members: OrdMap<Bucket, BucketHosts>,
 }
 
@@ -67,12 +67,12 @@ pub struct BucketHosts {
 }
 
 impl ScopeBuckets {
-    /// How many buckets have an open host.
+    /// The number of buckets with an open host.
     pub fn open(&self) -> u32 {
         self.open
     }
 
-    /// Buckets without one.
+    /// The closed buckets, which have no open host.
     pub fn shut(&self) -> impl Iterator<Item = Bucket> {
         self.shut.iter().copied()
     }
@@ -129,7 +129,7 @@ pub(in super::super) struct Levels {
     clusters: ScopeBuckets,
     datastores: ScopeBuckets,
     domains: OrdMap<String, ScopeBuckets>,
-    /// How many hosts of which clusters reach a datastore.
+    /// For each datastore, the number of hosts per cluster that reach it.
     clusters_at: OrdMap<DatastoreId, Arc<BTreeMap<ClusterId, u32>>>,
 }
 
@@ -174,7 +174,7 @@ impl Levels {
         }
     }
 
-    /// Puts a stand in place of the one that was known, which it gives back.
+    /// Sets a host's position, and returns its previous position.
     pub fn put(&mut self, id: HostId, stand: HostPosition) -> Option<Arc<HostPosition>> {
         let before = self.take(id);
         let open = stand.open;

@@ -43,7 +43,7 @@ pub use rule_index::{MatchedRules, RuleMatch};
 use berth_model::{ClusterId, DatastoreId, HostId, RuleId};
 use std::sync::Arc;
 
-/// What a rule counts in: a host, a cluster or a datastore (the bytes of its id), or a fault
+/// The unit in which a rule counts: a host, cluster or datastore (the bytes of its id), or a fault
 /// domain (the first bytes of the SHA-256 over its level and the path down to it).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Bucket(pub [u8; 16]);
@@ -76,10 +76,10 @@ impl Bucket {
     }
 }
 
-/// Those that one rule counts together.
+/// Identifies a rule group: the container VMs and reservations that one rule counts together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupKey {
     pub rule: RuleId,
-    /// The value of the rule's `each`; empty for a rule without.
+    /// The value of the rule's `each` label, or empty if the rule has no `each`.
     pub value: Arc<str>,
 }

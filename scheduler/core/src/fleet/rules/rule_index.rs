@@ -1,11 +1,12 @@
 //! The placement rules, indexed by the labels that they select.
 //!
-//! Guarantees: [`RuleIndex::matched`] returns exactly the rules that testing each rule would return,
-//! in id order (a property test checks this). Its cost grows with the labels of the request and the
-//! rules that share a label with it, not with the total number of rules.
+//! Guarantees: [`RuleIndex::matched`] returns exactly the rules that testing each rule would
+//! return, in id order (a property test checks this). Its cost grows with the labels of the request
+//! and the rules that share a label with it, not with the total number of rules.
 //!
 //! Each selector is indexed under one of its terms: the values of an `In`, otherwise the name of an
-//! `Exists` (a rule's `each` is one), otherwise in a list that is tested for every request.
+//! `Exists` (a rule's `each` counts as an `Exists`), otherwise in a list that is tested for every
+//! request.
 
 use super::group::Counted;
 use super::{GroupKey, RuleId};
@@ -20,13 +21,13 @@ type Labels = BTreeMap<String, String>;
 /// The rules that match one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MatchedRules {
-    /// In the order of their ids, as those that follow.
+    /// The required rules. Both lists are ordered by rule id.
     pub required: Vec<RuleMatch>,
     pub preferred: Vec<RuleMatch>,
 }
 
 impl MatchedRules {
-    /// No rule speaks of it.
+    /// The result for a request that no rule matches.
     pub const NONE: &'static MatchedRules =
         &MatchedRules { required: Vec::new(), preferred: Vec::new() };
 
@@ -43,13 +44,13 @@ impl MatchedRules {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleMatch {
     pub rule: Arc<Rule>,
-    /// The request's value of the rule's `each`; empty for a rule without.
+    /// The request's value of the rule's `each` label, or empty if the rule has no `each`.
     pub value: Arc<str>,
-    /// The selector matches it.
+    /// Whether the rule's selector matches the request.
     pub subject: bool,
-    /// It is one that others are to be near to or away from.
+    /// Whether the request is a peer, which subjects must be near to or away from.
     pub peer: bool,
-    /// Its value of the rule's `unless_same`.
+    /// The request's value of the rule's `unless_same` label.
     pub same: Option<Arc<str>>,
 }
 
@@ -75,7 +76,8 @@ impl RuleMatch {
         Counted { subject: self.subject, peer: self.peer, same: self.same.as_deref() }
     }
 
-    /// What the rule makes of one with these labels, if it speaks of it at all.
+    /// Matches a rule against a request's labels. Returns `None` if the request is neither a
+    /// subject nor a peer.
     pub fn of(rule: &Arc<Rule>, labels: &Labels) -> Option<RuleMatch> {
         let spec = &rule.spec;
         let value = match &spec.each {
@@ -199,7 +201,7 @@ impl RuleIndex {
         Some(rule)
     }
 
-    /// The rules that speak of a container VM of `endpoint` with these labels.
+    /// Returns the rules that match a container VM of `endpoint` with these labels.
     pub fn matched(&self, endpoint: EndpointId, labels: &Labels) -> MatchedRules {
         let mut matched = MatchedRules::default();
         if self.rules.is_empty() {

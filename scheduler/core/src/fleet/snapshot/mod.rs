@@ -18,7 +18,7 @@ use berth_wire::envelope::{self, Format};
 const SNAPSHOT: Format = Format(0x0102);
 
 impl Fleet {
-    /// Of the bytes that [`Self::encode`] makes.
+    /// The format version that [`Self::encode`] writes.
     pub fn snapshot_version(&self) -> u16 {
         if self.feature_level < FeatureLevel::SNAPSHOT_5 {
             v4::VERSION

@@ -1,5 +1,5 @@
-//! Version 4 of the snapshot, frozen once it is released: objects as `model` has them, kind by kind,
-//! each kind in the order of its ids. Earlier versions were never released.
+//! Version 4 of the snapshot, frozen once it is released. Stores the `model` objects grouped by
+//! kind, each kind in id order. Earlier versions were never released.
 
 use super::super::events::EventLog;
 use super::super::format::FormatError;
@@ -88,7 +88,7 @@ pub(super) struct SnapshotIn {
     revoked: Revocations,
 }
 
-/// A host with what it holds.
+/// A host with its allocation totals.
 #[derive(Serialize)]
 struct HostOut<'a> {
     id: HostId,
@@ -109,7 +109,7 @@ struct HeldOut<'a> {
     numa: &'a [Resources],
 }
 
-/// The sums are read and made again from what is placed.
+/// A decoded host. The totals are ignored, and recomputed from the placements.
 #[derive(Deserialize)]
 struct HostIn {
     id: HostId,
@@ -167,7 +167,8 @@ struct StoredReservation {
     meta: Meta,
 }
 
-/// Each spec once, in the order of first use by a reservation.
+/// Returns the distinct specs in order of first use, and the reservations that refer to them by
+/// index.
 fn shared_specs(fleet: &Fleet) -> (Vec<&PlacementSpec>, Vec<StoredReservation>) {
     let mut wishes = Vec::new();
     let mut positions = BTreeMap::new();
@@ -241,7 +242,7 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
     })
 }
 
-/// Without names and indexes.
+/// Decodes a fleet, without rebuilding its names and indexes.
 pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
     fleet_of(codec::decode(payload, payload.len())?)
 }

@@ -1,5 +1,5 @@
-//! Version 5 of the snapshot, frozen once it is released: version 4, and behind it what container VMs have
-//! besides, then volumes and networks.
+//! Version 5 of the snapshot, frozen once it is released: version 4, followed by additional
+//! container VM fields, volumes and networks.
 
 use super::super::Fleet;
 use super::super::format::FormatError;
@@ -28,15 +28,15 @@ pub(super) struct ContainerExtras {
     failed_on: Box<[(HostId, u32)]>,
 }
 
-/// Each list in the order of its ids.
+/// Volumes, networks and the other state that version 5 adds. Each list is in id order.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Storage {
     volumes: Vec<Arc<Volume>>,
-    /// Under their labels.
+    /// Volume stores, with their endpoint and label.
     stores: Vec<(EndpointId, String, Arc<VolumeStore>)>,
     /// Datastores in maintenance.
     shut: Vec<DatastoreId>,
-    /// Under their names.
+    /// Volume schedules, with their endpoint and name.
     schedules: Vec<(EndpointId, String, Arc<VolumeSchedule>)>,
     networks: Vec<Arc<Network>>,
     availability: StoredAvailability,
@@ -101,7 +101,7 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
     payload
 }
 
-/// Without names and indexes.
+/// Decodes a fleet, without rebuilding its names and indexes.
 pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
     fleet_of(codec::decode(payload, payload.len())?)
 }

@@ -15,12 +15,12 @@ use std::sync::Arc;
 
 pub(super) const VERSION: u16 = 6;
 
-/// Each list is in id order.
+/// The state that version 6 adds. Each list is in id order.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Tenancy {
-    /// With the policy and whether it is being deleted.
+    /// Each endpoint's policy, and whether the endpoint is being deleted.
     endpoints: Vec<(EndpointId, EndpointPolicy, bool)>,
-    /// With the failover clusters and the drain.
+    /// Each cluster's failover clusters and drain state.
     clusters: Vec<(ClusterId, Option<BTreeSet<ClusterId>>, Option<ClusterDrain>)>,
     relocated: Vec<(ContainerId, ClusterId)>,
     events: StoredReserve<Event>,
@@ -43,7 +43,7 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
     payload
 }
 
-/// Without names and indexes.
+/// Decodes a fleet, without rebuilding its names and indexes.
 pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
     let (read, tenancy): (v5::SnapshotIn, Tenancy) = codec::decode(payload, payload.len())?;
     fleet_of(read, tenancy)

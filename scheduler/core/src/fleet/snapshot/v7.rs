@@ -18,7 +18,7 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
     payload
 }
 
-/// Without names and indexes.
+/// Decodes a fleet, without rebuilding its names and indexes.
 pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
     let (read, tenancy, addresses): (v5::SnapshotIn, v6::Tenancy, Addresses) =
         codec::decode(payload, payload.len())?;

@@ -1,4 +1,4 @@
-//! Cells for tests whose hosts are lost.
+//! Test helpers for host failures.
 
 use super::*;
 use berth_model::availability::witness::LeaseStatus;
@@ -7,14 +7,14 @@ use berth_model::availability::{
 };
 
 impl Cell {
-    /// As [`Self::with_volumes`], of nodes that know fences, and with room for many.
+    /// Like [`Self::with_volumes`], with larger hosts whose nodes support fences.
     pub fn guarded(hosts: u8) -> Cell {
         let mut cell = Cell::with_volumes(hosts);
         (1..=hosts).for_each(|n| cell.returns(n));
         cell
     }
 
-    /// A host of [`Self::guarded`] registers.
+    /// Registers or reconnects host `n` of a [`Self::guarded`] cell.
     pub fn returns(&mut self, n: u8) {
         let mut facts = storing(n, &[100, 100 + n]);
         facts.labels.insert(FENCES_LABEL.to_owned(), FENCES_WEAK.to_owned());
@@ -22,20 +22,21 @@ impl Cell {
         self.host(n, facts);
     }
 
-    /// Created on `store` with these labels, and running on `host`.
+    /// Creates a container VM on `store` with these labels, and runs it on `host`.
     pub fn run_labelled(&mut self, n: u8, host: u8, store: u8, labels: &str) -> Epoch {
         let spec = ContainerSpec { labels: super::labels(labels), ..spec(demand()) };
         self.create_spec(n, store, spec);
         self.run(n, host)
     }
 
-    /// The number of its incident.
+    /// Marks the host as silent, and returns the number of its incident.
     pub fn silence(&mut self, host: u8) -> u64 {
         self.apply(CommandBody::HostSilent { host: host_id(host) }).unwrap();
         self.fleet.incident_of(host_id(host)).unwrap().number
     }
 
-    /// It is silent, found so with its lease on datastore 100 ended, and fenced as far as that goes.
+    /// Marks the host as silent, records `finding` with an ended lease on datastore 100, and orders
+    /// a fence without confirming it. Returns the incident number.
     pub fn fence(&mut self, host: u8, finding: Finding) -> u64 {
         let incident = self.silence(host);
         let (witness, datastore) = (host_id(99), store_id(100));
@@ -50,7 +51,7 @@ impl Cell {
         self.apply(CommandBody::ConfirmFence { incident, fence, proof }).unwrap();
     }
 
-    /// It is dead, and that is proved.
+    /// Declares the host dead and confirms its fence. Returns the incident number.
     pub fn lose(&mut self, host: u8) -> u64 {
         let incident = self.fence(host, Finding::Dead);
         self.confirm(incident, Proof::LeaseEnded(store_id(100)));

@@ -1,4 +1,4 @@
-//! Cells whose hosts can have each other's machines.
+//! Test helpers for migrations.
 
 use super::*;
 use berth_model::availability::AvailabilityPolicy;
@@ -10,7 +10,7 @@ pub fn migrating(mut facts: HostFacts) -> HostFacts {
     facts
 }
 
-/// As an operator asks for it: which container VM to which host.
+/// An operator's `Migrate` command. Each move is a container VM number and a target host number.
 pub fn migrate(moves: &[(u8, u8)], manner: Manner) -> CommandBody {
     let moves = moves.iter().map(|(n, to)| Move { container: vm_id(*n), to: host_id(*to), manner });
     CommandBody::Migrate {
@@ -20,7 +20,8 @@ pub fn migrate(moves: &[(u8, u8)], manner: Manner) -> CommandBody {
 }
 
 impl Cell {
-    /// As [`Self::shared`] at the newest level, with switches and volumes.
+    /// Like [`Self::shared`], at the newest feature level, with support for migration, networks and
+    /// volumes.
     pub fn mobile(hosts: u8) -> Cell {
         let mut cell = Cell::new();
         cell.raise_level(FeatureLevel::NEWEST);
@@ -35,7 +36,7 @@ impl Cell {
         migrating(switched(n, storing(n, &[100])))
     }
 
-    /// With a small disk, and known to run.
+    /// Creates a container VM with these labels and a small disk, and runs it on `host`.
     pub fn run_under(&mut self, n: u8, host: u8, labels: &str) -> Epoch {
         let spec = spec(Demand { disk: Bytes::gib(1), ..demand() });
         self.create_spec(n, 100, ContainerSpec { labels: super::labels(labels), ..spec });
@@ -48,12 +49,12 @@ impl Cell {
         self.apply_as_system(CommandBody::SetAvailability { cluster: CLUSTER, policy }).unwrap();
     }
 
-    /// The number of the host on which it is charged.
+    /// The number of the host on which container VM `n` is placed.
     pub fn host_of(&self, n: u8) -> Option<u8> {
         self.state(n).charged().map(|(host, _)| host.as_bytes()[0])
     }
 
-    /// The host tells that its open migration has moved it.
+    /// Reports from `host` that the open migration of container VM `n` has succeeded.
     pub fn moved(&mut self, n: u8, host: u8) -> Change {
         let number = self.fleet.migration_of(vm_id(n)).expect("an open migration").number;
         let cost = MigrationCost { total_ms: 900, downtime_ms: 30, sent: Bytes::mib(40) };

@@ -1,4 +1,4 @@
-//! Networks for tests, and what is on them.
+//! Test helpers for networks, NICs and published ports.
 
 use super::*;
 use berth_model::command::NewNetwork;
@@ -40,7 +40,7 @@ pub fn external_network(n: u8, dhcp: bool) -> NewNetwork {
     NewNetwork { mtu: EXTERNAL_MTU, outer: Some(outer), ..new_network(n) }
 }
 
-/// With any address that is free.
+/// A NIC that requests no specific address.
 pub fn nic(network: u8) -> Nic {
     Nic {
         network: network_id(network),
@@ -57,7 +57,7 @@ pub fn nic(network: u8) -> Nic {
     }
 }
 
-/// Port 80, at one of these of every address.
+/// Publishes container port 80 on a host port from `first` to `last`, on all addresses.
 pub fn port(first: u16, last: u16) -> PublishedPort {
     PublishedPort {
         protocol: Protocol::Tcp,
@@ -78,7 +78,7 @@ pub fn switch(n: u8) -> SwitchAddress {
     SwitchAddress { address: SocketAddr::from(([192, 0, 2, n], 7950)), key: [n; 32] }
 }
 
-/// The host of these facts has a switch, and the address where that is reached.
+/// Adds the labels of a switch and its address to a host's facts.
 pub fn switched(n: u8, mut facts: HostFacts) -> HostFacts {
     facts.labels.insert(NETWORKS_LABEL.to_owned(), KNOWN.to_owned());
     facts.labels.insert(SWITCH_LABEL.to_owned(), switch(n).to_string());
@@ -87,7 +87,7 @@ pub fn switched(n: u8, mut facts: HostFacts) -> HostFacts {
 }
 
 impl Cell {
-    /// As [`Self::shared`], with a switch on each host, and the networks 1 and 2.
+    /// Like [`Self::shared`], with a switch on each host, and networks 1 and 2.
     pub fn with_networks(hosts: u8) -> Cell {
         let mut cell = Cell::new();
         cell.raise_level(FeatureLevel::NETWORKS);
@@ -105,7 +105,7 @@ impl Cell {
         self.apply(CommandBody::CreateNetwork(Box::new(new)))
     }
 
-    /// What a container VM has of networks.
+    /// The NICs and published ports of container VM `n`.
     pub fn attachments(&self, n: u8) -> &Attachments {
         let vm = self.fleet.container(vm_id(n)).expect("container VM");
         vm.spec.network.attachments().expect("one that is on networks")

@@ -1,4 +1,4 @@
-//! Volumes for tests, and what mounts them.
+//! Test helpers for volumes and mounts.
 
 use super::*;
 use berth_model::command::NewVolume;
@@ -9,7 +9,7 @@ pub fn volume_id(n: u8) -> VolumeId {
     VolumeId::from_bytes([n; 16])
 }
 
-/// `data-n`, of 10 GiB on this datastore, in the store of [`Cell::with_volumes`].
+/// A 10 GiB volume named `data-n` on `datastore`, in the volume store of [`Cell::with_volumes`].
 pub fn new_volume(n: u8, datastore: u8) -> NewVolume {
     let place = VolumePlace::Disk { datastore: store_id(datastore), folder: "main".to_owned() };
     NewVolume {
@@ -26,7 +26,7 @@ pub fn new_volume(n: u8, datastore: u8) -> NewVolume {
     }
 }
 
-/// With these volumes, and whether it writes each.
+/// A container spec that mounts these volumes, each given as its number and whether it is writable.
 pub fn mounting(volumes: &[(u8, bool)]) -> ContainerSpec {
     let mount = |(n, writes): &(u8, bool)| VolumeMount {
         link: None,
@@ -42,19 +42,20 @@ pub fn mounting(volumes: &[(u8, bool)]) -> ContainerSpec {
     ContainerSpec { volumes, ..spec(demand()) }
 }
 
-/// Of `ENDPOINT`; `None` takes it away.
+/// Sets a volume store of `ENDPOINT`. `None` removes the store.
 pub fn set_store(label: &str, place: Option<StorePlace>) -> CommandBody {
     let capacity = Bytes::gib(1);
     let store = place.map(|place| Box::new(VolumeStore { place, capacity, quota: None }));
     CommandBody::SetVolumeStore { endpoint: ENDPOINT, label: label.to_owned(), store }
 }
 
-/// In the folder of [`new_volume`], on any datastore that [`storing`] speaks of.
+/// A volume store location that covers every datastore from [`storing`], in the folder that
+/// [`new_volume`] uses.
 pub fn any_datastore() -> StorePlace {
     StorePlace::Class { class: "disk".to_owned(), folder: "main".to_owned() }
 }
 
-/// As [`facts`], of a node that knows volumes.
+/// Like [`facts`], for a node that supports volumes.
 pub fn storing(n: u8, datastores: &[u8]) -> HostFacts {
     let mut facts = facts(n, "main", datastores);
     facts.labels.insert(VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
@@ -63,7 +64,8 @@ pub fn storing(n: u8, datastores: &[u8]) -> HostFacts {
 }
 
 impl Cell {
-    /// As [`Self::shared`], and each host has datastore 100 + n to itself. Volumes go to any of them.
+    /// Like [`Self::shared`], but host `n` also has the local datastore 100 + n. Volumes may use
+    /// any datastore.
     pub fn with_volumes(hosts: u8) -> Cell {
         let mut cell = Cell::new();
         cell.raise_level(FeatureLevel::VOLUMES);

@@ -1,4 +1,4 @@
-//! Backups that are deleted while other volumes of the endpoint are at work.
+//! Deleting a backup while jobs run on other volumes of the endpoint.
 
 use super::super::testing::*;
 use berth_model::command::CommandBody;

@@ -26,7 +26,7 @@ const THIRD_CLUSTER: ClusterId = ClusterId::from_bytes([3; 16]);
 enum Storage {
     /// All hosts reach datastore 100.
     Shared,
-    /// The clusters have the datastores 101, 102 and 103 to themselves.
+    /// Each cluster has its own datastore: 101, 102 or 103.
     PerCluster,
 }
 
@@ -112,7 +112,7 @@ fn an_endpoint_gets_hosts_only_in_its_clusters() {
     assert_eq!(cell.place(5, Decision::Host { host, epoch }), Err(refusal));
     assert_eq!(cell.fleet.rules().count(), 0, "a scope is not listed as a rule");
 
-    // Containers stay where they are when the scope changes.
+    // Running containers are not moved when the endpoint's clusters change.
     allow(&mut cell, &[THIRD_CLUSTER]);
     plan(&mut cell);
     assert_eq!([1, 5].map(|n| cell.host_of(n)), [Some(3), Some(5)]);

@@ -1,4 +1,4 @@
-//! The life of a container VM through commands and facts.
+//! The lifecycle of a container VM, driven by commands and facts.
 
 use super::super::testing::*;
 use berth_model::change::Change;
@@ -295,7 +295,7 @@ fn a_restart_brings_another_run_also_of_one_that_removes_itself() {
     let second = cell.run(1, 1);
     let vm = cell.fleet.container(vm_id(1)).unwrap();
     assert_eq!((vm.state.name(), vm.ended_before), ("running", Some(ended)));
-    // Who stops it meanwhile wants it stopped.
+    // A stop during a restart cancels the restart.
     cell.apply(restart()).unwrap();
     cell.apply(stop(1)).unwrap();
     cell.exited(1, 1, second, 143);
@@ -357,7 +357,7 @@ fn what_is_stored_is_discarded_by_the_last_host_or_another_that_reaches_it() {
     assert_eq!(discards_on(&cell, 1), Some(1));
     cell.apply(remove(2, false)).unwrap();
     assert_eq!(discards_on(&cell, 2), Some(1));
-    // The report counts, whichever host sends it.
+    // A `Discarded` report for a stopped VM is accepted from any host.
     assert_eq!(cell.discarded(1, 2), Change::Observed { changed: 1 });
 }
 

@@ -1,5 +1,5 @@
-//! Datastores that are gone, read-only or slow: what is said of them, what still goes there, and how one that is
-//! gone for good is forgotten.
+//! Datastores that are gone, read-only or slow: their alarms, which placements they still accept,
+//! and how a permanently lost datastore is forgotten.
 
 use super::super::testing::*;
 use berth_model::DatastoreFault::{self, Gone, ReadOnly, Slow};
@@ -11,7 +11,7 @@ use berth_model::{
 };
 use std::collections::BTreeSet;
 
-/// Of a host that finds this wrong with datastores.
+/// Facts of a host that reports these datastore faults.
 fn troubled(n: u8, reached: &[u8], troubles: &[(u8, DatastoreFault)]) -> HostFacts {
     let mut facts = storing(n, reached);
     facts.labels.extend(troubles.iter().map(|(store, found)| problem_label(*store, *found)));
@@ -27,7 +27,7 @@ fn forget(cell: &mut Cell, n: u8) -> Result<Change, Rejection> {
     cell.apply_as_system(CommandBody::ForgetDatastore { datastore: store_id(n) })
 }
 
-/// What keeps it from being forgotten.
+/// Tries to forget datastore `n`, and returns the object that blocks it.
 fn kept_by(cell: &mut Cell, n: u8) -> String {
     match forget(cell, n) {
         Err(Rejection::InUse { what, by }) => {
@@ -81,12 +81,13 @@ fn what_lies_on_a_slow_datastore_starts_and_what_is_new_goes_elsewhere() {
     assert_eq!(cell.create_volume(new_volume(2, 100)), Err(refused));
     cell.create_volume(new_volume(2, 101)).unwrap();
 
-    // Another host finds it fast, and makes what is new there.
+    // A second host reports no fault, so the datastore accepts new disks again.
     cell.host(2, storing(2, &[100]));
     cell.create_volume(new_volume(3, 100)).unwrap();
     cell.create(3, 100, demand());
 
-    // The first release knew of no slow ones, and its logs are read for good.
+    // The first release ignored slow datastores, and its logs must always replay with the same
+    // result.
     let mut cell = Cell::shared(1);
     cell.host(1, troubled(1, &[100], &[(100, Slow)]));
     cell.create(1, 100, demand());
@@ -112,7 +113,7 @@ fn a_datastore_is_forgotten_once_nothing_needs_it() {
     cell.apply(CommandBody::RemoveVolume { id: volume_id(1), keep: false }).unwrap();
     assert_eq!(kept_by(&mut cell, 102), "volume store fast of endpoint default");
     cell.apply_as_system(set_store("fast", None)).unwrap();
-    // Nobody can discard any more what both left there.
+    // No host can discard the files that the container and the volume left on the datastore.
     assert_eq!((cell.state_name(1), cell.fleet.volumes().count()), ("removing", 1));
     forget(&mut cell, 102).unwrap();
     assert_eq!((cell.state_name(1), cell.fleet.volumes().count()), ("gone", 0));
@@ -126,12 +127,12 @@ fn a_datastore_is_forgotten_once_nothing_needs_it() {
     let image = format!("image {}, which is on no other datastore", IMAGE.short());
     assert_eq!(kept_by(&mut cell, 100), image);
 
-    // It was not gone for good.
+    // A forgotten datastore that reappears is registered as empty.
     cell.host(2, storing(2, &[102]));
     assert_eq!(cell.fleet.datastore(store_id(102)).unwrap().charged, Bytes::ZERO);
 }
 
-/// Its name is free for reuse, so the operator needs the id to end its cleanup.
+/// A removed volume's name can be reused, so the operator needs the id to cancel the cleanup.
 #[test]
 fn what_a_removed_volume_left_on_a_lost_datastore_is_let_go_of_by_its_id() {
     let mut cell = Cell::with_volumes(1);

@@ -1,4 +1,5 @@
-//! Drains and shutdowns as the fleet keeps them; what moves for them is tested in `mobility`.
+//! The fleet's state during drains and shutdowns. The resulting migrations are tested in
+//! `mobility`.
 
 use super::super::Fleet;
 use super::super::testing::*;
@@ -50,7 +51,7 @@ fn what_is_frozen_for_a_reboot_starts_there_again_unless_somebody_stopped_it() {
     assert_eq!((cell.state_name(1), stands(&cell)), ("exited", (true, true)));
     cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
     boot(&mut cell);
-    // Its node had no time to tell of that.
+    // The node had no time to report this exit before the reboot.
     cell.exited(3, 1, Epoch(1), 255);
     assert_eq!([1, 2, 3].map(|n| cell.host_of(n)), [Some(1), None, Some(1)]);
     assert_eq!((stands(&cell), cell.fleet.frozen_on(host_id(1)).count()), ((false, false), 0));

@@ -9,7 +9,7 @@ use berth_model::report::Fact;
 use berth_model::{Epoch, NetworkId, Nic, PlacementRefusal, PublishedPort, Rejection, Subnet};
 use std::net::Ipv4Addr;
 
-/// Two hosts, of which the first reaches `lan`, and network 3 there.
+/// A cell with two hosts and external network 3 on uplink `lan`, which only host 1 has.
 fn cell(dhcp: bool) -> Cell {
     let mut cell = Cell::with_networks(2);
     let mut facts = switched(1, facts(1, "main", &[100]));
@@ -52,7 +52,8 @@ fn who_is_on_one_has_it_first_and_runs_where_it_is_reached() {
     cell.apply(disconnect(2, 3)).unwrap();
     cell.place(2, place(2)).unwrap();
 
-    // It says where its users may run, so it stays as long as they do, also while they are down.
+    // An external network determines where its containers may run, so it cannot be removed while
+    // any is attached, even if stopped.
     cell.exited(1, 1, Epoch(1), 0);
     assert!(matches!(cell.apply(remove_network(3)), Err(Rejection::InUse { .. })));
     cell.apply(disconnect(1, 3)).unwrap();
@@ -70,7 +71,7 @@ fn ports_of_an_address_of_its_own_are_none_of_the_hosts() {
     cell.run(2, 1);
     cell.run(3, 1);
     assert_eq!((taken(&cell, 2), published(&cell)), (vec![80, 80], 1));
-    // By its name the other network is the way out.
+    // Network 1 sorts first by name, so it becomes the default route.
     let refused = cell.apply(connect(2, nic(1))).unwrap_err();
     assert!(matches!(refused, Rejection::PortTaken { .. }), "{refused}");
     cell.exited(1, 1, epoch, 0);
@@ -128,7 +129,7 @@ fn nobody_has_the_mac_of_another_in_the_building() {
         assert!(matches!(refused, Err(Rejection::Invalid { .. })), "{mac:?}: {refused:?}");
     }
     cell.create_spec(1, 100, with(3, [0x0a, 0, 0, 0, 0, 2]));
-    // On networks of one's own nobody else is there.
+    // Any unicast MAC is allowed on an endpoint's private network, which has no external devices.
     cell.create_spec(2, 100, with(1, of_a_device));
 }
 
@@ -186,7 +187,7 @@ fn no_address_of_the_building_is_given_twice() {
     let body = CommandBody::CreateNetwork(Box::new(elsewhere));
     cell.apply_command(command(OTHER_ENDPOINT, body)).unwrap();
 
-    // Beside its range others have theirs.
+    // Addresses outside the network's range belong to external machines.
     let range = Some(Subnet { address: Ipv4Addr::new(10, 6, 0, 4), prefix: 30 });
     cell.create_network(NewNetwork { range, ..external_network(6, false) }).unwrap();
     let mut create = |n, last| {

@@ -1,4 +1,4 @@
-//! What apply promises, kind by kind, and against random commands.
+//! Tests of apply's guarantees, by object kind and with random commands.
 
 mod backups;
 mod clusters;

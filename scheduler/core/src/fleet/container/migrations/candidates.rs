@@ -30,19 +30,20 @@ pub(crate) struct MigrationCandidate {
     pub vm: Arc<ContainerVm>,
     pub from: HostId,
     pub cluster: ClusterId,
-    /// What it is charged there.
+    /// Resources charged to the VM on its source host.
     pub charge: Resources,
     pub matched: MatchedRules,
-    /// With the memory that its machine has, whatever limits it was given since.
+    /// The demand, with the VM's actual memory size, which later changes of its limits do not
+    /// affect.
     pub demand: Demand,
     pub(super) delta: DatastoreId,
-    /// See [`Origin`].
+    /// This field and the next are described at [`Origin`].
     stays_together: bool,
     brings_peers: bool,
 }
 
 impl MigrationCandidate {
-    /// Tells each candidate about the others of one move.
+    /// Sets `stays_together` and `brings_peers` for candidates that migrate as one group.
     pub fn link(group: &mut [&mut MigrationCandidate], has_one_target: bool) {
         let is_near = |rule: &&RuleMatch| matches!(rule.kind(), RuleKind::Near { .. });
         let mut peers = Vec::new();
@@ -66,7 +67,7 @@ pub(crate) fn immovable(vm: &ContainerVm, why: MigrationBlocker) -> Rejection {
 }
 
 impl Fleet {
-    /// `None` for one that is on no host.
+    /// Returns `None` if the container VM is not placed on a host.
     pub(crate) fn migration_candidate(&self, id: ContainerId) -> Option<MigrationCandidate> {
         let vm = Arc::clone(self.containers.get(&id)?);
         let (from, charge) = vm.state.charged()?;
@@ -89,7 +90,7 @@ impl Fleet {
         })
     }
 
-    /// Whether it may leave its host in any manner.
+    /// Checks that the VM may leave its host, by either live or cold migration.
     pub(crate) fn may_leave(&self, vm: &ContainerVm) -> Result<(), MigrationBlocker> {
         if self.migration_of(vm.id).is_some() {
             return Err(MigrationBlocker::Moving);
@@ -114,7 +115,8 @@ impl Fleet {
         if vm.spec.demand.host.is_some() { Err(MigrationBlocker::Pinned) } else { Ok(()) }
     }
 
-    /// Whether nothing goes on that a live migration would disturb.
+    /// Checks that the VM is not paused and has no volume job in progress. Both block a live
+    /// migration.
     pub(crate) fn is_undisturbed(&self, vm: &ContainerVm) -> Result<(), MigrationBlocker> {
         if vm.is_paused() {
             return Err(MigrationBlocker::Paused);
@@ -126,7 +128,7 @@ impl Fleet {
         }
     }
 
-    /// Whether `target` can take over a machine that runs on `source`.
+    /// Checks that `target` is compatible with `source` for live migration.
     pub(crate) fn are_alike(&self, source: HostId, target: &Host) -> Result<(), MigrationBlocker> {
         let labels = |name: &str| {
             let own = self.host(source).and_then(|host| host.facts.labels.get(name));
@@ -134,7 +136,7 @@ impl Fleet {
         };
         let vendors_differ = self.feature_level >= FeatureLevel::CPU_LEVELS
             && labels(CPU_VENDOR_LABEL).is_some_and(|(own, other)| own != other);
-        // Older nodes do not tell each other the machine type.
+        // Older nodes do not send the QEMU machine type to the target.
         let tell_types =
             self.feature_level >= FeatureLevel::CPU_LEVELS && labels(DEVICES_LABEL).is_some();
         let fits = |(own, other): (&String, &String)| {
@@ -148,7 +150,7 @@ impl Fleet {
         Err(MigrationBlocker::Unlike { host: target.facts.name.clone() })
     }
 
-    /// Takes one out of what rules count and out of its cluster's load, or puts it back.
+    /// Removes a candidate from the rule counts and its cluster's load, or adds it back.
     pub(super) fn lift(&mut self, traveller: &MigrationCandidate, way: Way) {
         self.count_on_host(&traveller.matched, traveller.from, way);
         if self.host(traveller.from).is_some_and(is_available) {
@@ -156,7 +158,8 @@ impl Fleet {
         }
     }
 
-    /// A copy to ask [`Self::takes`] and [`Self::check_stable_target`] about these.
+    /// Returns a copy of the fleet that does not count the candidates at their source, for use with
+    /// [`Self::admit_candidate`] and [`Self::check_stable_target`].
     pub(crate) fn lifted<'a>(
         &self,
         travellers: impl IntoIterator<Item = &'a MigrationCandidate>,
@@ -166,7 +169,8 @@ impl Fleet {
         fleet
     }
 
-    /// The obstacle to a migration that copies no disks, if the host cannot reach one of them.
+    /// Returns the blocker for a migration without disk copies, if the host cannot reach one of the
+    /// VM's disks.
     pub(crate) fn unreached_disk(&self, host: &Host, vm: &ContainerVm) -> Option<MigrationBlocker> {
         let mut datastores = datastores_of_vm(vm).into_iter();
         let beyond = datastores.find(|id| !host.facts.datastores.contains_key(id))?;
@@ -176,7 +180,8 @@ both clusters; share a datastore between them, or recreate the container there a
         Some(self.disk_stays(host, beyond, why.to_owned()))
     }
 
-    /// Below the feature level, no migration leaves its cluster.
+    /// Whether the host is in another cluster while the feature level forbids cross-cluster
+    /// migration.
     pub(super) fn is_out_of_reach(&self, host: &Host, one: &MigrationCandidate) -> bool {
         host.cluster != one.cluster && self.feature_level < FeatureLevel::TENANTS
     }
@@ -207,7 +212,7 @@ both clusters; share a datastore between them, or recreate the container there a
         Err(MigrationBlocker::OtherCpuModel { to: to.name.clone(), own, theirs })
     }
 
-    /// Whether the filters admit one that is lifted.
+    /// Runs the placement filters for a candidate. The candidate must not be counted at its source.
     pub(crate) fn takes(
         &self,
         host: &Host,
@@ -220,8 +225,9 @@ both clusters; share a datastore between them, or recreate the container there a
         self.admit(host, &AdmissionRequest { load, ..self.admission_request(one) })
     }
 
-    /// Refuses a host from which a required rule would send a lifted candidate on, unless the rule
-    /// is no worse there than at its source.
+    /// Refuses a host on which a required rule would force the candidate to move again, unless the
+    /// rule is violated no more there than at the source. The candidate must not be counted at its
+    /// source.
     pub(crate) fn check_stable_target(
         &self,
         host: &Host,
@@ -240,7 +246,8 @@ both clusters; share a datastore between them, or recreate the container there a
         })
     }
 
-    /// The stored required rules that a lifted candidate violates on the host.
+    /// Returns the stored required rules that the candidate would violate on the host. The
+    /// candidate must not be counted at its source.
     pub(crate) fn violated_on<'a>(
         &self,
         host: &Host,
@@ -270,7 +277,8 @@ both clusters; share a datastore between them, or recreate the container there a
         (self.feature_level >= FeatureLevel::VIOLATED_RULES).then_some(origin)
     }
 
-    /// Of no endpoint: its own has it in its quota already.
+    /// Builds the request as the system endpoint, because the VM already counts against its own
+    /// endpoint's quota.
     pub(super) fn admission_request<'a>(
         &'a self,
         one: &'a MigrationCandidate,

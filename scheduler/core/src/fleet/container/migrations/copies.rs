@@ -1,8 +1,9 @@
-//! Disks that go along with a live migration, because its target does not reach them.
+//! Storage migration: disks that a live migration copies because the target host cannot reach them.
 //!
-//! Guarantees: until it has ended each is charged where it is and where it goes. Whichever of the two is not the disk
-//! afterwards is deleted, and only on the word of a node of that migration: where nobody knows how it ended, both
-//! stay. No delta goes to where an earlier one of its container VM still waits to be deleted.
+//! Guarantees: during the migration, each disk is charged on both datastores. Afterwards the unused
+//! copy is deleted, but only once the source or target node has reported the outcome. If the
+//! outcome is unknown, both copies are kept. A delta disk is never copied to a datastore on which
+//! an earlier delta disk of the same container VM awaits deletion.
 
 use super::candidates::MigrationCandidate;
 use crate::fleet::admit::{AdmissionRequest, Delta, LoadBasis};
@@ -20,25 +21,26 @@ use std::collections::BTreeMap;
 /// The disks of one container VM that must be copied for one target host.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskTransfer {
-    /// With the sizes of those that are copied, and no datastore for them.
+    /// The VM's demand, in which each volume to copy has its full size and no datastore.
     demand: Demand,
     delta: bool,
-    /// Each with its position among the demand's disks.
+    /// The volumes to copy, each with its index in `demand.disks`.
     volumes: Vec<(usize, VolumeId)>,
 }
 
-/// The destinations of those copies, and the space that they need there.
+/// The destinations of a migration's disk copies, and the space that they need there.
 #[derive(Debug, Default)]
 pub(super) struct DiskTargets {
     pub copies: Copies,
-    /// Of the delta, if that is copied.
+    /// Space needed for the delta disk, or zero if it is not copied.
     pub disk: Bytes,
-    /// In the order of the copies' volumes.
+    /// Space needed for each volume, in the order of `copies.volumes`.
     pub disks: Vec<DiskDemand>,
 }
 
 impl Fleet {
-    /// `None` if the host reaches all of its disks, or if one of the two copies none.
+    /// Returns `None` if the host reaches all of the VM's disks, or if the source or the target
+    /// does not support disk mirroring.
     pub(crate) fn disk_transfer(
         &self,
         host: &Host,
@@ -90,7 +92,7 @@ impl Fleet {
         MigrationBlocker::DiskStays { host: host.facts.name.clone(), datastore, why }
     }
 
-    /// As [`Self::takes`], with room for the copies.
+    /// Like [`Self::admit_candidate`], but also requires space for the disk copies.
     pub(crate) fn admits_with_copies(
         &self,
         host: &Host,
@@ -104,7 +106,7 @@ impl Fleet {
         self.admit(host, &AdmissionRequest { load, ..self.request_with_copies(one, luggage) })
     }
 
-    /// For a host that takes it.
+    /// Chooses datastores for the disk copies. The host must already have admitted the candidate.
     pub(super) fn place_copies(
         &self,
         host: &Host,
@@ -122,7 +124,7 @@ impl Fleet {
         })
     }
 
-    /// The copies are its disks from now on, and the old ones go.
+    /// Switches the container VM to the copied disks, and schedules the originals for deletion.
     pub(super) fn take_copies(&mut self, at: ApplyContext, id: ContainerId, copies: &Copies) {
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         if let (Some(new), Some(old), Some((source, _))) =
@@ -146,7 +148,7 @@ impl Fleet {
         }
     }
 
-    /// The run has stayed, and what its target has of its disks goes.
+    /// Schedules the target's disk copies for deletion, after the run has stayed on the source.
     pub(super) fn drop_copies(&mut self, at: ApplyContext, migration: &Migration) {
         let Migration { container, to, copies, .. } = migration;
         if copies.delta.is_some() {
@@ -160,7 +162,7 @@ impl Fleet {
         }
     }
 
-    /// The image is brought, so it is not asked for.
+    /// The request does not require the image on the target, because the migration transfers it.
     fn request_with_copies<'a>(
         &self,
         one: &'a MigrationCandidate,
@@ -175,7 +177,7 @@ impl Fleet {
         }
     }
 
-    /// Why a volume cannot go along, and what to do instead.
+    /// Returns the reason why a volume cannot be copied, with a remedy, or `None` if it can be.
     fn copy_obstacle(&self, volume: &Volume, writes: bool) -> Option<String> {
         let why = if !volume.snapshots.is_empty() {
             "has snapshots, which a migration does not copy; remove them"
@@ -192,13 +194,14 @@ impl Fleet {
         ))
     }
 
-    /// Whether an earlier delta of it is still to be deleted by this host, or where this host reaches.
+    /// Whether an earlier delta disk of the container VM awaits deletion by this host, or on a
+    /// datastore that this host reaches.
     fn awaits_clearing(&self, host: &Host, id: ContainerId) -> bool {
         let mut stores = host.facts.datastores.keys();
         self.has_leftover(host.id, id) || stores.any(|store| self.has_leftover_on(*store, id))
     }
 
-    /// How its image gets to `to`, if the host reaches none that has it.
+    /// Returns an order to copy the VM's image to `to`, if no datastore of the host has the image.
     fn image_for(
         &self,
         host: &Host,
@@ -221,7 +224,8 @@ impl Fleet {
     }
 }
 
-/// Has what lies of it on `datastore` deleted, as after a move of its own that came to this `end`.
+/// Starts a job that deletes the volume's copy on `datastore`, like the cleanup after a volume move
+/// with the result `end`.
 fn clear(at: ApplyContext, volume: &mut Volume, datastore: DatastoreId, end: JobState) {
     let last = volume.job.as_ref().map_or(0, |job| job.since.0);
     let since = Timestamp(at.time.0.max(last.saturating_add(1)));

@@ -1,9 +1,9 @@
 //! Drains: emptying a host for maintenance or before it is powered off.
 //!
 //! ```text
-//!  DrainHost ────► in maintenance, `mobility` moves what runs ── maintenance ends ─► over
-//!  ShutDownHost ─► the same, or what runs is stopped ─── that, or the host is back ──┘
-//!                                                               then frozen VMs start
+//!  DrainHost ────► in maintenance, `mobility` moves the VMs ─── maintenance ends ────────┬─► ended
+//!  ShutDownHost ─► as above, or the VMs are stopped ── maintenance ends or host is back ─┘
+//!                                                      then frozen VMs start
 //! ```
 //!
 //! Guarantees: a frozen container VM is stopped, so it never fails over. A start, stop or removal
@@ -22,7 +22,7 @@ use berth_model::mobility::{Cause, Drain, Migration, Shutdown};
 use berth_model::{ContainerId, FeatureLevel, HostId, Rejection, VmState};
 
 impl Fleet {
-    /// In place of a shutdown, it has what was frozen started elsewhere.
+    /// Starts a drain. If the drain replaces a shutdown, the host's frozen VMs start elsewhere.
     pub(in crate::fleet) fn drain_host(&mut self, at: ApplyContext, host: HostId) -> Answer {
         self.begin_drain(at, host, None)
     }
@@ -76,7 +76,7 @@ impl Fleet {
         self.drain_of(host)?.shutdown.as_ref()
     }
 
-    /// Stops a run, if the shutdown of its host says so.
+    /// Stops the VM if its host is shutting down with a policy other than `Migrate`.
     pub(super) fn meet_shutdown(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(vm) = self.container(id) else { return };
         let (VmState::Starting { host, stop: None, .. }
@@ -96,7 +96,8 @@ impl Fleet {
         }
     }
 
-    /// A node registered, or told other facts.
+    /// Ends the shutdown if the host has rebooted or reconnected. Called when a node registers or
+    /// reports changed facts.
     pub(in crate::fleet) fn end_shutdown(
         &mut self,
         at: ApplyContext,
@@ -109,7 +110,7 @@ impl Fleet {
         }
         let maintenance = shutdown.keeps_maintenance;
         self.end_drain(id);
-        // The host is there.
+        // Cannot fail, because the host exists.
         let _ = self.set_maintenance(at, id, maintenance);
     }
 
@@ -119,7 +120,7 @@ impl Fleet {
         }
     }
 
-    /// The host is removed: nothing returns to it, and what was frozen there starts elsewhere.
+    /// Cleans up after a removed host: no VM moves back to it, and its frozen VMs start elsewhere.
     pub(in crate::fleet) fn forget_drain(&mut self, host: HostId) {
         self.end_drain(host);
         let away = self.homes().filter(|(_, home)| *home == host).map(|(id, _)| id);
@@ -127,19 +128,20 @@ impl Fleet {
         away.into_iter().for_each(|id| self.migrations.put_home(id, None));
     }
 
-    /// Has those of one host, or of all, looked at once the command is done.
+    /// Queues the frozen VMs of one host, or of all hosts, to be checked after the current command.
     pub(in crate::fleet) fn wake_frozen(&mut self, host: Option<HostId>) {
         let frozen = self.migrations.frozen.iter();
         let frozen = frozen.filter(|(_, (on, _))| host.is_none_or(|host| host == *on));
         self.migrations.due.extend(frozen.map(|(id, _)| *id));
     }
 
-    /// A client stops it: it stays down when its host is back.
+    /// Clears the frozen state, so that the VM stays down when its host returns. Used when a client
+    /// stops the VM, for example.
     pub(in crate::fleet) fn unfreeze(&mut self, id: ContainerId) {
         self.migrations.put_frozen(id, None);
     }
 
-    /// Starts one that was frozen, once it has ended and the shutdown is over.
+    /// Starts a frozen VM, once its run has ended and the host's shutdown is over.
     pub(super) fn thaw(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(&(host, _)) = self.migrations.frozen.get(&id) else { return };
         let has_ended = self.container(id).is_some_and(|vm| vm.state.charged().is_none());
@@ -147,14 +149,15 @@ impl Fleet {
             return;
         }
         self.unfreeze(id);
-        // One whose volume or port was taken meanwhile stays down; one that its host refuses waits for another.
+        // The VM stays down if its volume or port was taken meanwhile. If its host refuses it, it
+        // waits for another host.
         if self.start_container(at, id).is_ok() {
             self.change_container(at, id, |vm| vm.restarts.pause_ms = PAUSE_UNASKED_MS);
             let _ = self.start_on(at, id, host, false);
         }
     }
 
-    /// Forgets that one is to return to a host, once that has no meaning any more.
+    /// Drops a VM's frozen state and home host once they are obsolete.
     pub(super) fn follow_returning(&mut self, id: ContainerId) {
         let (frozen, home) = (self.migrations.frozen.get(&id), self.migrations.homes.get(&id));
         if frozen.is_none() && home.is_none() {
@@ -186,7 +189,8 @@ impl Fleet {
         }
     }
 
-    /// One has moved. Of several drains the first counts; whatever else moves it has chosen its place anew.
+    /// Records the host to which a migrated VM should move back. After several drains, that is the
+    /// source of the first. A move for any other cause clears the record.
     pub(super) fn note_home(&mut self, migration: &Migration) {
         let Migration { container, cluster, from, .. } = *migration;
         let runs = self.container(container).is_some_and(|vm| {

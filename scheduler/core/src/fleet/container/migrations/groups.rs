@@ -6,12 +6,14 @@ use berth_model::{ContainerId, Host, HostId, RuleKind, Scope};
 use std::collections::BTreeSet;
 
 impl Fleet {
-    /// It, and all in its cluster that required rules keep on one host with it, or with one of those.
+    /// Returns the VM and all VMs of its cluster that required rules keep on the same host,
+    /// directly or transitively.
     pub fn companions(&self, id: ContainerId) -> BTreeSet<ContainerId> {
         self.kept_with(id, Self::hosts_of_affinity_group)
     }
 
-    /// The same, with those that they keep in one fault domain.
+    /// Like [`Self::companions`], but also includes the VMs that required rules keep in the same
+    /// fault domain.
     pub(crate) fn rack_move_members(&self, id: ContainerId) -> BTreeSet<ContainerId> {
         self.kept_with(id, |fleet, spoken, from| {
             let RuleKind::Together { scope: scope @ Scope::Domain(_) } = spoken.kind() else {
@@ -27,8 +29,9 @@ impl Fleet {
         })
     }
 
-    /// It, and all in its cluster that share a bucket with it under `together` or `near`, directly or
-    /// through others. With a `target`, only buckets count that a move to that host would leave.
+    /// Returns the VM and all VMs of its cluster that share a bucket with it under `together` or
+    /// `near`, directly or transitively. With a `target`, only the buckets that a move to that host
+    /// would leave are considered.
     pub(crate) fn bound_to(&self, id: ContainerId, target: Option<&Host>) -> BTreeSet<ContainerId> {
         self.kept_with(id, |fleet, rule, from| {
             let scope = rule.scope().filter(|_| rule.attracts());
@@ -74,7 +77,7 @@ impl Fleet {
         found
     }
 
-    /// Where those are that the rule keeps on one host with one on `from`.
+    /// Returns the hosts of the VMs that the rule requires on the same host as a VM on `from`.
     fn hosts_of_affinity_group(&self, spoken: &RuleMatch, from: HostId) -> Vec<HostId> {
         let Some(group) = self.group_of(spoken) else { return Vec::new() };
         let cluster_of = |id| self.host(id).map(|host| host.cluster);

@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 impl Fleet {
-    /// What `Migrate` would do.
+    /// Applies the effect of a `Migrate` command.
     pub(crate) fn project_begun(
         &mut self,
         moves: &[Move],
@@ -19,7 +19,7 @@ impl Fleet {
         self.migrate(self.at_present(), moves, why).map(|_| ())
     }
 
-    /// As it will be when all that is under way has arrived, or was given up.
+    /// Returns the fleet as it will be once all open migrations have completed or been cancelled.
     pub(crate) fn settled(&self) -> Fleet {
         let (mut fleet, at) = (self.clone(), self.at_present());
         for open in self.migrations() {
@@ -33,7 +33,8 @@ impl Fleet {
         fleet
     }
 
-    /// As it would be after these moves, if they are admitted; limits apart.
+    /// Returns the fleet as it would be after the moves, if they are admitted. Ignores the
+    /// migration limits.
     pub(crate) fn after_moves(&self, moves: &[Move]) -> Result<Fleet, Rejection> {
         let at = self.at_present();
         let passages = self.admit_moves(at, moves)?;
@@ -45,7 +46,9 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Holds room for one that is lifted, after so many others, if the host takes it.
+    /// Reserves capacity for a candidate if the host admits it. `others` is the number of preceding
+    /// moves, which keeps reservation ids distinct. The candidate must not be counted at its
+    /// source.
     pub(crate) fn project_capacity(
         &mut self,
         one: &MigrationCandidate,
@@ -56,7 +59,8 @@ impl Fleet {
         room.map(|(room, _)| self.hold(room, &one.matched, 0)).is_ok()
     }
 
-    /// The required rules that a container VM violates where it is. The fleet is afterwards as it was.
+    /// Returns the required rules that a container VM violates on its current host. Leaves the
+    /// fleet unchanged.
     pub(crate) fn violated_by(&mut self, id: ContainerId) -> Vec<Arc<Rule>> {
         let candidate = self.migration_candidate(id).filter(|it| !it.matched.required.is_empty());
         let Some(one) = candidate else { return Vec::new() };
@@ -67,7 +71,7 @@ impl Fleet {
         rules
     }
 
-    /// Those with a higher id, or all.
+    /// Returns the container VMs with an id above `id`, or all of them for `None`.
     pub(crate) fn containers_after(
         &self,
         id: Option<ContainerId>,
@@ -76,7 +80,7 @@ impl Fleet {
         self.containers.range::<_, ContainerId>(range).map(|(_, vm)| vm.as_ref())
     }
 
-    /// Differs after each change of hosts, policies or rules.
+    /// Returns a version that changes with every change of hosts, policies or rules.
     pub(crate) fn topology(&self) -> (u64, u64) {
         self.indexes.topology
     }

@@ -1,6 +1,7 @@
-//! How migrations end: by what their nodes tell, by what becomes of their container VMs, by a restore.
+//! Ends migrations, on a node's report, a state change of the container VM, or a restore.
 //!
-//! Guarantees: a fact is harmless twice, late, and from any third host. Whatever ends a migration frees its room.
+//! Guarantees: duplicate facts, late facts and facts from an uninvolved host are harmless. A
+//! migration's reservation is released however the migration ends.
 
 use crate::fleet::admit::invalid;
 use crate::fleet::stored_text::stored_text;
@@ -17,7 +18,8 @@ use berth_model::{
 use std::sync::Arc;
 
 impl Fleet {
-    /// The container VM of a cold one is stopped all the same, and then placed as at any start.
+    /// Cancelling a cold migration does not undo the stop. The container VM is then placed like any
+    /// other start.
     pub(in crate::fleet) fn cancel_migration(
         &mut self,
         at: ApplyContext,
@@ -31,12 +33,12 @@ impl Fleet {
         Ok(if changed { Change::ContainerChanged { container: id } } else { Change::Nothing })
     }
 
-    /// Its run is to end.
+    /// Cancels the VM's migration because its run is being fenced.
     pub(in crate::fleet) fn cancel_migration_of(&mut self, at: ApplyContext, id: ContainerId) {
         self.give_up(at, id, "its run is fenced");
     }
 
-    /// Its run is taken for ended, on whichever host.
+    /// Fails the VM's migration because its run is considered ended, whichever host it was on.
     pub(in crate::fleet) fn abandon_migration_of(&mut self, at: ApplyContext, id: ContainerId) {
         if let Some((migration, _)) = self.take_open(at, id) {
             self.record_outcome(
@@ -47,7 +49,7 @@ impl Fleet {
         }
     }
 
-    /// The host is silent: those from and to it are to be given up.
+    /// Cancels all migrations from and to a host that has become unresponsive.
     pub(in crate::fleet) fn cancel_migrations_at(&mut self, at: ApplyContext, host: HostId) {
         let open = self.migrations().filter(|one| one.from == host || one.to == host);
         let open: Vec<_> = open.map(|one| (one.container, one.from == host)).collect();
@@ -60,7 +62,8 @@ impl Fleet {
         }
     }
 
-    /// Says whether that is news.
+    /// Marks the VM's migration as cancelled. Returns false if there is none, or if it was already
+    /// cancelled.
     pub(super) fn give_up(&mut self, at: ApplyContext, id: ContainerId, why: &str) -> bool {
         let open = self.migration_of(id).filter(|one| one.cancelled.is_none());
         let Some(open) = open else { return false };
@@ -137,7 +140,8 @@ impl Fleet {
         })
     }
 
-    /// The run is where the room was, as it is: whatever it was told meanwhile is for that host now.
+    /// Moves the run to the reserved host without changing its state. Pending orders, such as a
+    /// stop, then apply on that host.
     pub(super) fn put_on(&mut self, at: ApplyContext, id: ContainerId, room: &Reservation) {
         let to = room.place.host;
         self.change_container(at, id, |vm| {
@@ -158,7 +162,8 @@ impl Fleet {
         });
     }
 
-    /// After each change of a container VM, and after its end.
+    /// Updates a container VM's migration state. Called after every change of the VM, and after its
+    /// removal.
     pub(in crate::fleet) fn follow_container(&mut self, at: ApplyContext, id: ContainerId) {
         self.follow_returning(id);
         let Some(&Migration { from, to, epoch, manner, .. }) = self.migration_of(id) else {
@@ -183,7 +188,8 @@ impl Fleet {
         }
     }
 
-    /// After each command: starts what was stopped only to go on somewhere.
+    /// Starts the VMs that were stopped for a cold migration or a host shutdown. Called after every
+    /// command.
     pub(in crate::fleet) fn start_due(&mut self, at: ApplyContext) {
         let at = ApplyContext { endpoint: EndpointId::SYSTEM, ..at };
         while let Some(id) = self.migrations.due.get_min().copied() {
@@ -193,14 +199,15 @@ impl Fleet {
         }
     }
 
-    /// If the target will not do any more, it is placed as at any start.
+    /// Completes a cold migration. If the target refuses the VM, the VM is placed like any other
+    /// start.
     fn arrive_cold(&mut self, at: ApplyContext, id: ContainerId) {
         if !self.container(id).is_some_and(|vm| matches!(vm.state, VmState::Waiting { .. })) {
             return;
         }
         let Some((migration, _)) = self.take_open(at, id) else { return };
         let total_ms = at.time.0.saturating_sub(migration.since.0);
-        // It keeps its old pin if the target refuses it.
+        // Work on a copy, so that the VM keeps its old pin if the target refuses it.
         let mut arrived = self.clone();
         arrived.repin(at, id, migration.cluster);
         let outcome = match arrived.start_on(at, id, migration.to, true) {
@@ -213,7 +220,8 @@ impl Fleet {
         self.record_outcome(at, migration, outcome);
     }
 
-    /// It is known never to have gone on at the target.
+    /// Ends a migration whose VM is known never to have resumed on the target, and discards the
+    /// disk copies.
     fn stay_alone(&mut self, at: ApplyContext, id: ContainerId, why: &str) {
         if let Some(open) = self.migrations.open.get(&id).cloned() {
             self.stay(at, id, why);
@@ -232,7 +240,7 @@ impl Fleet {
         self.record_outcome(at, migration, outcome);
     }
 
-    /// It is open no longer, and its room is free; the caller files it.
+    /// Removes the open migration and releases its reservation. The caller must record the outcome.
     pub(super) fn take_open(
         &mut self,
         at: ApplyContext,
@@ -270,21 +278,23 @@ impl Fleet {
         self.migrations.remember(Arc::new(Migration { ended, ..migration }));
     }
 
-    /// What a backup remembers as open was settled long ago; the roll call tells how.
+    /// Closes the migrations that are open in a restored backup. They ended long ago, and the roll
+    /// call reveals their outcome.
     pub(in crate::fleet) fn forget_migrations(&mut self) {
         let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
         let open: Vec<ContainerId> = self.migrations.open.keys().copied().collect();
         open.into_iter().for_each(|id| self.stay(at, id, "the cell was restored"));
     }
 
-    /// Whether a run that a host found came there by a migration that a restore made the cell forget.
+    /// Whether a run that a host reports arrived there by a migration whose record was lost in a
+    /// restore.
     pub(in crate::fleet) fn has_moved(
         &self,
         vm: &ContainerVm,
         host: HostId,
         found: &FoundVm,
     ) -> bool {
-        // What a source told before it let go may come after what its target told.
+        // A report that the source sent before the handover may arrive after the target's report.
         let has_left = |one: &Migration| {
             (one.container, one.epoch, one.from) == (vm.id, vm.epoch, host)
                 && one.number.incarnation == self.incarnation
@@ -299,7 +309,7 @@ impl Fleet {
             && !self.ended_migrations().any(has_left)
     }
 
-    /// Makes the record of such a migration, before the run is taken over.
+    /// Records a migration that was lost in a restore. Called before the run is adopted.
     pub(in crate::fleet) fn note_moved(&mut self, at: ApplyContext, id: ContainerId, to: HostId) {
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         let Some(from) = vm.last_host else { return };

@@ -15,7 +15,7 @@ fn begin(cell: &mut Cell, to: ClusterId, cold: bool) -> Result<(u8, Manner), Rej
     Ok(first)
 }
 
-/// The nodes complete all open migrations.
+/// Completes all open migrations, as the nodes would.
 fn complete(cell: &mut Cell) {
     let open: Vec<Migration> = cell.fleet.migrations().cloned().collect();
     for Migration { container, from, to, epoch, manner, .. } in open {

@@ -31,8 +31,8 @@ impl Switches {
         switches
     }
 
-    /// Updates every directory, and checks what must always hold. Returns the hosts that serve the
-    /// port, each with the host that it forwards to.
+    /// Updates every directory and checks the invariants. Returns the hosts that serve the port,
+    /// each with the host that it forwards to.
     fn update(&mut self) -> Vec<(u8, u8)> {
         let fleet = &self.cell.fleet;
         let concerned = hosts_concerned(fleet, &mut self.seen);
@@ -78,7 +78,7 @@ fn a_port_is_served_by_the_clusters_of_its_endpoint_and_no_others() {
     assert_eq!([3, 5].map(|n| switches.peers(n)), [vec![1, 2, 3], vec![5]]);
     allow(&mut switches.cell, &[]);
     assert_eq!(switches.update(), [(1, 1), (2, 1), (3, 1), (5, 1)]);
-    // The cluster in which the container runs serves the port in any case.
+    // The cluster in which the container runs always serves the port.
     allow(&mut switches.cell, &[THIRD_CLUSTER]);
     assert_eq!(switches.update(), [(1, 1), (2, 1), (5, 1)]);
     reload(&mut switches.cell);
