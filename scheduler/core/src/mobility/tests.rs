@@ -1,4 +1,4 @@
-//! The planner against a cell whose nodes do at once what they are told.
+//! Tests of the migration planner, on a cell whose nodes carry out every order immediately.
 
 mod balancing;
 
@@ -18,12 +18,12 @@ struct World {
     usage: Usage,
     /// Live migrations to this host fail.
     broken: Option<u8>,
-    /// Most that were under way at a time.
+    /// Peak number of concurrent migrations.
     most_open: usize,
 }
 
 impl World {
-    /// Container VMs from 1 on: on which host, under which labels.
+    /// Runs one container VM per `(host, labels)` pair, numbered from 1.
     fn new(hosts: u8, vms: &[(u8, &str)]) -> World {
         let mut cell = Cell::mobile(hosts);
         for (n, (host, labels)) in (1..).zip(vms) {
@@ -162,7 +162,7 @@ fn after_a_failure_it_backs_off_for_longer_each_time_and_tries_another_host() {
     assert_eq!(world.causes().len(), 3, "at once, after 10 s, after 20 s more");
     assert!(matches!(&world.left(1)[0], Leaving::Failed { why, .. } if why == "the link broke"));
     world.cell.host(3, Cell::mobile_facts(3));
-    // Another leader.
+    // Simulate a leader change.
     world.mover = Mover::default();
     world.pass(5);
     assert_eq!(world.hosts(), [1]);

@@ -1,16 +1,18 @@
-//! What container VMs were measured to use: lately, and on average.
+//! Measured CPU and memory usage of container VMs: the latest sample and a moving average.
 //!
-//! Guarantees: the average is that of all samples for five minutes, and forgets exponentially from then on; it follows
-//! a container VM to its next host. A clone is a copy of a pointer. Does not: outlive a leader.
+//! Guarantees: the average covers all samples for the first five minutes and decays exponentially
+//! after that. It is preserved when a container VM migrates. Cloning copies only a pointer.
+//!
+//! Does not: survive a leader change.
 
 use super::later;
 use crate::fleet::Fleet;
 use berth_model::{Bytes, ContainerId, HostId, MilliCpus, Resources, Timestamp};
 use imbl::OrdMap;
 
-/// About how far back an average reaches.
+/// Time constant of the moving average.
 const HORIZON_MS: u64 = 300_000;
-/// What nobody told of for so long is not known any more.
+/// An estimate is dropped after this long without a sample.
 const FRESH_MS: u64 = 120_000;
 
 #[derive(Clone, Debug, Default)]
@@ -22,14 +24,15 @@ pub struct Usage {
 #[derive(Clone, Copy, Debug)]
 struct VmUsageEstimate {
     latest: Resources,
-    /// Cpu and memory in thousandths of their units, so that small steps are not rounded away.
+    /// CPU and memory in thousandths of their units, so that small steps are not rounded away.
     mean: [i128; 2],
     since: Timestamp,
     at: Timestamp,
 }
 
 impl Usage {
-    /// Takes what a host tells of those that run there; of others it knows nothing.
+    /// Records a host's usage samples. Samples of container VMs that are not placed on that host
+    /// are ignored.
     pub fn note(
         &mut self,
         fleet: &Fleet,
@@ -60,7 +63,7 @@ impl Usage {
         }
     }
 
-    /// Looks at all there are: a few times a minute is enough.
+    /// Drops stale estimates. Scans all entries, so call it only a few times a minute.
     pub fn forget_old(&mut self, now: Timestamp) {
         let old = self.vms.iter().filter(|(_, one)| later(one.at, FRESH_MS) < now);
         let old: Vec<ContainerId> = old.map(|(id, _)| *id).collect();

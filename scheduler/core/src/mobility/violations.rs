@@ -12,9 +12,9 @@ use berth_model::availability::HaPolicy;
 use berth_model::{ContainerId, Timestamp};
 use std::collections::BTreeSet;
 
-/// Container VMs looked at in one call.
+/// Maximum number of container VMs checked per call.
 const STRIDE: usize = 1024;
-/// From the end of one sweep to the next.
+/// Delay between the end of one scan and the start of the next.
 const PAUSE_MS: u64 = 3_000;
 
 /// The state of the incremental scan.
@@ -22,15 +22,15 @@ const PAUSE_MS: u64 = 3_000;
 pub(super) struct ViolationScan {
     broken: BTreeSet<ContainerId>,
     misplaced: BTreeSet<ContainerId>,
-    /// Of a sweep that goes on, the last that was looked at.
+    /// Last container VM checked by the scan in progress.
     cursor: Option<ContainerId>,
-    /// Of the fleet in which the last one began.
+    /// Raft index of the fleet when the latest scan started.
     index: Option<u64>,
     next: Timestamp,
 }
 
 impl ViolationScan {
-    /// The fleet is afterwards as it was.
+    /// Checks the next batch of container VMs. Leaves `fleet` unchanged despite the mutable borrow.
     pub fn sweep(&mut self, fleet: &mut Fleet, now: Timestamp) {
         if fleet.rules().len() == 0 {
             *self = ViolationScan::default();
@@ -56,7 +56,7 @@ impl ViolationScan {
         }
     }
 
-    /// Forgets what is not so of it any more.
+    /// Rechecks a container VM and removes it from the sets that it has stopped belonging to.
     pub fn acquit(&mut self, fleet: &mut Fleet, id: ContainerId) {
         if self.broken.contains(&id) && !is_broken(fleet, id) {
             self.broken.remove(&id);
@@ -82,8 +82,8 @@ fn is_broken(fleet: &mut Fleet, id: ContainerId) -> bool {
     is_ruled && !fleet.violated_by(id).is_empty()
 }
 
-/// Of one that fails back and that its rules would rather have on another host: those rules, and what they say against
-/// its own.
+/// If a container VM has failback enabled and its preferred rules favour another host, returns its
+/// matched rules and the penalty of its current host.
 pub(super) fn misplacement(fleet: &Fleet, id: ContainerId) -> Option<(MatchedRules, u64)> {
     let vm = fleet.container(id)?;
     let host = fleet.host(vm.state.charged()?.0)?;

@@ -1,7 +1,11 @@
-//! Which datastores of a chosen host the disks of a request go to.
+//! Chooses datastores for a request's disks on a given host.
 //!
-//! One after the other, the delta first, each on the best by score on which all that follow still
-//! find room. Guarantees: an answer wherever the filters admit the host. Does not: weigh hosts.
+//! Disks are assigned in order, starting with the delta disk. Each gets the best-scoring datastore
+//! that leaves room for the remaining disks.
+//!
+//! Guarantees: finds an assignment whenever the filters admit the host.
+//!
+//! Does not: compare hosts.
 
 use super::score::PENALTY_MAX;
 use super::{AdmissionRequest, DatastoreScore, Delta, PlacementQuery};
@@ -15,13 +19,13 @@ use std::collections::BTreeMap;
 /// The datastores for the disks, and the penalty from preferred rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChosenDatastores {
-    /// For the delta, made or placed already; `None` for a request without one.
+    /// Datastore of the new or existing delta disk. `None` if the request has no delta disk.
     pub delta: Option<DatastoreId>,
     pub disks: Vec<DatastoreId>,
     pub penalty: u32,
 }
 
-/// `None` if they find no room.
+/// Assigns a datastore to each disk of the request. Returns `None` if the disks do not fit.
 pub fn choose(
     fleet: &Fleet,
     host: &Host,
@@ -62,7 +66,7 @@ pub fn choose(
     Some(ChosenDatastores { delta, disks, penalty: choice.penalty.min(PENALTY_MAX) })
 }
 
-/// One that lies somewhere stays; one that is to be made is made there.
+/// Pins a new delta disk to datastore `id`. An existing delta disk keeps its datastore.
 fn fixed_delta(delta: Delta, id: DatastoreId) -> Delta {
     match delta {
         Delta::Placed(_) => delta,
@@ -74,13 +78,13 @@ struct Choice<'a> {
     fleet: &'a Fleet,
     host: &'a Host,
     wish: AdmissionRequest<'a>,
-    /// By the disks before.
+    /// Space allocated to the request's earlier disks.
     taken: BTreeMap<DatastoreId, Bytes>,
     penalty: u32,
 }
 
 impl Choice<'_> {
-    /// The best datastore that `fits`, counted as taken.
+    /// Picks the best-scoring datastore that `fits` accepts, and allocates `size` on it.
     fn best(&mut self, size: Bytes, fits: impl Fn(DatastoreId) -> bool) -> Option<DatastoreId> {
         let reached = self.host.facts.datastores.keys().filter_map(|id| self.fleet.datastore(*id));
         let mut scores: Vec<DatastoreScore> =
@@ -105,7 +109,7 @@ impl Choice<'_> {
     }
 }
 
-/// What preferred rules say against a new disk on the datastore.
+/// Penalty from preferred rules for creating a disk on the datastore.
 pub fn penalty(fleet: &Fleet, store: &Datastore, wish: &AdmissionRequest<'_>) -> u32 {
     if !wish.is_new() {
         return 0;

@@ -1,7 +1,8 @@
-//! Why there is no place: every host's first refusal, and what would help.
+//! Explains a failed placement: the first refusal of every host, and a change that would help.
 //!
-//! Guarantees: counts of all hosts; they add up to the hosts that were asked. Does not: count what is
-//! on its way; it speaks of the fleet that it is given.
+//! Guarantees: the refusal counts add up to the number of hosts considered.
+//!
+//! Does not: count pending decisions. It describes only the given fleet.
 
 use super::failover_capacity::FailoverCapacity;
 use super::{PlacementQuery, datastore, relax};
@@ -12,8 +13,8 @@ use berth_model::placement::reservation::Victim;
 use berth_model::{Explanation, Host};
 use std::borrow::Cow;
 
-/// How many hosts each filter refused, the reasons of the first `hosts_max` of them, and the
-/// smallest change that would let the request in. To be asked when no host passes.
+/// Returns how many hosts each filter refused, the reasons for the first `hosts_max` hosts, and the
+/// smallest change that would make the request fit. Call it when no host passes the filters.
 pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Explanation {
     let taken_over = ask.instead_of.filter(|id| fleet.reservation(*id).is_some());
     let fleet = match taken_over {
@@ -23,7 +24,7 @@ pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Exp
     let matched = ask.matched(&fleet);
     let mut explanation = Explanation::default();
     let mut judge = HostJudge::new(&fleet, ask, &matched);
-    // Hosts outside the endpoint's clusters are not its concern.
+    // Hosts outside the endpoint's clusters are left out of the explanation.
     for host in fleet.hosts().filter(|host| fleet.allows_cluster(ask.endpoint, host.cluster)) {
         if let Err(refusal) = judge.admit(host) {
             explanation.considered += 1;

@@ -13,18 +13,18 @@ use berth_model::{Bytes, Cluster, ClusterId, MilliCpus, Resources};
 use berth_scheduler_solvers::packing::{Guide, Settings};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Fewer placed than this say nothing about a mix.
+/// Minimum number of placements needed to learn a workload mix.
 const PLACED_MIN: u64 = 64;
 
-/// Where more is there, each so-manieth is looked at: ids are random, so that is a fair sample of
-/// the mix, and the same whenever the fleet is.
+/// Maximum sample size. Larger fleets are sampled at a fixed stride. Ids are random, so the sample
+/// is both unbiased and deterministic.
 const LOOKED_AT_MAX: usize = 1 << 14;
 
-/// See the module; best fit where too little is placed.
+/// The learned packing guide. Falls back to best fit while there are too few placements.
 #[derive(Clone, Debug, Default)]
 pub struct Guides {
     learned: Option<(WorkloadSample, Guide)>,
-    /// What was learned, weighed by how much lay idle when it was last looked at.
+    /// The learned guide, weighted by the idle capacity at the last update.
     adapted: Option<Guide>,
     best_fit: BestFit,
 }
@@ -50,8 +50,8 @@ impl Guides {
         Guides::default().learn_again(fleet)
     }
 
-    /// Learns anew where sizes or mix moved by more than a fiftieth, else keeps what was learned;
-    /// weighs it by what lies idle now.
+    /// Relearns the guide if the host sizes or the workload mix changed by 2 % or more. In either
+    /// case, reweights it by the current idle capacity.
     pub fn learn_again(mut self, fleet: &Fleet) -> Guides {
         let packing = packing_clusters(fleet);
         let Some(seen) = look(fleet, &packing) else { return Guides::default() };
@@ -78,7 +78,7 @@ impl Guides {
         self.learned.is_some()
     }
 
-    /// For any cluster that packs.
+    /// Returns the guide, which is shared by all clusters that pack.
     pub fn of(&self, _: ClusterId) -> &Guide {
         self.adapted.as_ref().unwrap_or(&self.best_fit.0)
     }
@@ -97,7 +97,8 @@ fn packing_clusters(fleet: &Fleet) -> BTreeSet<ClusterId> {
     fleet.clusters().filter(packs).map(|cluster| cluster.id).collect()
 }
 
-/// What the clusters that pack have and run, where that is enough to learn from.
+/// Samples the host sizes and workload of the clusters that pack. Returns `None` if there are too
+/// few placements to learn from.
 fn look(fleet: &Fleet, packing: &BTreeSet<ClusterId>) -> Option<WorkloadSample> {
     if packing.is_empty() {
         return None;
@@ -120,7 +121,7 @@ fn look(fleet: &Fleet, packing: &BTreeSet<ClusterId>) -> Option<WorkloadSample> 
     (seen.mix.values().sum::<u64>() >= PLACED_MIN).then_some(seen)
 }
 
-/// Whether less than a fiftieth of both hosts and shapes is of another kind.
+/// Whether both the host sizes and the workload mix differ by less than 2 %.
 fn near(old: &WorkloadSample, new: &WorkloadSample) -> bool {
     let sizes = |seen: &WorkloadSample| {
         seen.sizes.iter().map(|(key, count)| (*key, u64::from(*count))).collect::<BTreeMap<_, _>>()
@@ -128,7 +129,7 @@ fn near(old: &WorkloadSample, new: &WorkloadSample) -> bool {
     moved(&sizes(old), &sizes(new)) < 20 && moved(&old.mix, &new.mix) < 20
 }
 
-/// How far apart two mixes are, in thousandths of all there is: half the sum of the differences of
+/// Total variation distance of two distributions in thousandths: half the sum of the differences of
 /// their shares.
 fn moved(old: &BTreeMap<(u64, u64), u64>, new: &BTreeMap<(u64, u64), u64>) -> u64 {
     let (all_old, all_new) = (old.values().sum::<u64>().max(1), new.values().sum::<u64>().max(1));

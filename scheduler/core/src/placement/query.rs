@@ -15,31 +15,32 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The demand to place, and its owner.
 #[derive(Clone, Copy, Debug)]
 pub struct PlacementQuery<'a> {
-    /// Whose quota it takes, and whose rules speak of it.
+    /// The endpoint whose quota and rules apply.
     pub endpoint: EndpointId,
     pub demand: &'a Demand,
-    /// What rules select by.
+    /// Labels that rule selectors match against.
     pub labels: &'a BTreeMap<String, String>,
-    /// Datastores that hold the image's base disk; `None` asks regardless of images.
+    /// Datastores that hold the image's base disk. `None` ignores image availability.
     pub image: Option<&'a BTreeSet<DatastoreId>>,
     pub delta: Delta,
     pub load: LoadBasis,
-    /// It takes over what this reservation holds.
+    /// The reservation whose capacity the request takes over.
     pub instead_of: Option<ReservationId>,
-    /// The first eight bytes of its id: where a restart's search for a host would begin.
+    /// First eight bytes of the request's id. Selects the host at which the restart planner's
+    /// search starts.
     pub seed: u64,
-    /// It was lost with a host: what its cluster keeps was kept for it.
+    /// The container VM is failing over, so it may use the cluster's failover capacity.
     pub recovers: bool,
-    /// The cluster in which it was lost, whose failover policy applies.
+    /// The cluster in which the container VM's host failed. That cluster's failover policy applies.
     pub lost_in: Option<ClusterId>,
     /// Limits the search to this cluster. Unlike a pin, it does not change which buckets `spread`
-    /// compares, so apply judges the result in the same way.
+    /// compares, so apply reaches the same verdict.
     pub within: Option<ClusterId>,
     pub anchor: Anchor,
 }
 
 impl<'a> PlacementQuery<'a> {
-    /// For what a reservation is to hold: host and datastores, now.
+    /// Query for a reservation: a host and datastores that have room under the current load.
     pub fn hold(endpoint: EndpointId, wish: &'a PlacementSpec) -> PlacementQuery<'a> {
         let PlacementSpec { demand, labels } = wish;
         let pinned = demand.datastore.filter(|_| demand.disk > Bytes::ZERO);
@@ -47,7 +48,8 @@ impl<'a> PlacementQuery<'a> {
         PlacementQuery { delta, ..PlacementQuery::run(endpoint, demand, labels, None) }
     }
 
-    /// For a create: a datastore, and a host that could ever take it.
+    /// Query for a container create: a datastore, and a host that could run the container VM if it
+    /// were empty.
     pub fn create(
         endpoint: EndpointId,
         demand: &'a Demand,
@@ -72,7 +74,7 @@ impl<'a> PlacementQuery<'a> {
         }
     }
 
-    /// For a start: a host that reaches the delta on `datastore`.
+    /// Query for a container start: a host that reaches the delta disk on `datastore`.
     pub fn start(
         endpoint: EndpointId,
         demand: &'a Demand,
@@ -86,7 +88,7 @@ impl<'a> PlacementQuery<'a> {
         }
     }
 
-    /// For both at once: which datastore and which host, were it created and started now.
+    /// Query for a create and an immediate start: both a datastore and a host.
     pub fn run(
         endpoint: EndpointId,
         demand: &'a Demand,
@@ -99,7 +101,7 @@ impl<'a> PlacementQuery<'a> {
         }
     }
 
-    /// For what a container VM waits for: a datastore, or a host if it has that.
+    /// Query for a container VM's next step: a datastore if it has none yet, otherwise a host.
     pub fn of_container(fleet: &'a Fleet, vm: &'a ContainerVm) -> PlacementQuery<'a> {
         let (endpoint, demand, labels) = (vm.endpoint(), &vm.spec.demand, vm.labels());
         let image = fleet.image_datastores(vm);
@@ -113,23 +115,23 @@ impl<'a> PlacementQuery<'a> {
             .with_id(vm.id.as_bytes())
     }
 
-    /// The only cluster in which a host is sought.
+    /// The cluster to which the search is restricted, if any.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.demand.cluster.or(self.within)
     }
 
-    /// Whether it must leave alone what clusters keep for the loss of hosts.
+    /// Whether the placement must preserve the clusters' failover capacity.
     pub fn is_under_admission(&self) -> bool {
         self.load == LoadBasis::Now && !self.recovers
     }
 
-    /// The same, for what has this id.
+    /// Derives `seed` from the id of the container VM or reservation.
     pub fn with_id(self, id: &[u8]) -> PlacementQuery<'a> {
         PlacementQuery { seed: seed_of(id), ..self }
     }
 
-    /// As what a cluster keeps is judged by, with its datastores on a host whose hypervisor costs
-    /// `overhead`.
+    /// Describes the request as a cluster member for failover capacity checks, given its datastores
+    /// and the host's hypervisor `overhead`.
     pub fn newcomer(
         &self,
         overhead: Bytes,
@@ -152,12 +154,12 @@ impl<'a> PlacementQuery<'a> {
         }
     }
 
-    /// The rules that speak of it.
+    /// Returns the rules that match the request.
     pub fn matched(&self, fleet: &Fleet) -> MatchedRules {
         fleet.with_failover_scope(fleet.matched(self.endpoint, self.labels), self.lost_in)
     }
 
-    /// As the filters take it.
+    /// Converts the query to the input of the placement filters.
     pub fn wish(&self, matched: &'a MatchedRules) -> AdmissionRequest<'a> {
         AdmissionRequest {
             endpoint: self.endpoint,

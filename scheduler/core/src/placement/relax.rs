@@ -1,9 +1,9 @@
-//! The smallest change to a refused request, or to its constraints, that would admit it.
+//! Finds the smallest change to a refused request, or to its constraints, that would admit it.
 //!
 //! Reductions are compared by their share of the request: a tenth less memory is smaller than a
-//! fifth less CPU. [`cost_of`] rates a constraint that is dropped entirely. One of the request's
-//! own counts as a tenth. One that others rely on (a rule, a quota, failover capacity, one more
-//! host) counts more, depending on how much it takes.
+//! fifth less CPU. [`cost_of`] rates dropping a constraint entirely. Dropping one of the request's
+//! own pins counts as a tenth. A change that affects other users (a rule, a quota, failover
+//! capacity, an additional host) counts more, depending on its impact.
 //!
 //! Guarantees: after the change, some host passes every filter.
 //!
@@ -26,14 +26,14 @@ use std::sync::Arc;
 /// A reduced demand, with its cost and its description.
 type ReducedDemand = (u64, Relaxation, Demand);
 
-/// Cuts that are tried against what clusters keep.
+/// Number of cheapest reductions that are checked against the failover capacity.
 const REDUCTIONS_TRIED: usize = 8;
 /// How many evenly spaced request IDs must pass admission control after a change.
 const IDS_TRIED: u64 = 16;
-/// Places in which one more host is tried.
+/// Maximum number of (fault domain, cluster) pairs in which an additional host is tried.
 const DOMAINS_MAX: usize = 32;
 
-/// What something given up whole counts as, in thousandths of the request.
+/// Cost of dropping a constraint entirely, in thousandths of the request.
 fn cost_of(relaxation: &Relaxation) -> u64 {
     match relaxation {
         Relaxation::AnyHost
@@ -53,8 +53,9 @@ fn cost_of(relaxation: &Relaxation) -> u64 {
     }
 }
 
-/// `keeps`: some cluster keeps what the filters cannot tell from sums, so that each change is tried
-/// by a mirror before it is suggested.
+/// Returns the cheapest relaxation that admits the request. Set `checks_failover` if some cluster
+/// uses a restart plan or slots, which the filters cannot check. Each change is then verified on a
+/// placement index.
 pub fn smallest(
     fleet: &Fleet,
     ask: &PlacementQuery<'_>,
@@ -70,7 +71,7 @@ pub fn smallest(
     let mut best: Option<(u64, Relaxation)> = None;
     let mut cuts: Vec<ReducedDemand> =
         fleet.hosts().flat_map(|host| reductions_for(fleet, host, &wish)).collect();
-    // Stable, so that the first of equals is kept and the answer is the same everywhere.
+    // A stable sort keeps the result deterministic when costs are equal.
     cuts.sort_by_key(|(cost, ..)| *cost);
     let tried = cuts.into_iter().take(REDUCTIONS_TRIED);
     let cut = tried
@@ -85,7 +86,8 @@ pub fn smallest(
         offer(&mut best, relaxation, || fits(fleet, &freer) && holds(fleet, &asked));
     }
     if !keeps {
-        // The clusters of an endpoint or a failover policy are no rule that could be removed.
+        // Skip the implicit rules for an endpoint's or a failover policy's clusters. Users cannot
+        // remove them.
         let rules = matched.required.iter().enumerate().filter(|(_, it)| !is_scope(&it.rule));
         for (position, spoken) in rules {
             let mut fewer = matched.clone();
@@ -105,8 +107,8 @@ pub fn smallest(
     best.map(|(_, relaxation)| relaxation)
 }
 
-/// The restart plan depends on the ID of the request, and a client that follows the advice sends a
-/// new ID. So the request is tried with its own, and with a sample of the others.
+/// The restart plan depends on the request's ID, and a client that follows the advice sends a new
+/// ID. So the request must be admitted with its own ID and with a sample of other IDs.
 fn is_admitted_with_any_id(fleet: &Fleet, ask: &PlacementQuery<'_>) -> bool {
     let mut index = PlacementIndex::new(Arc::new(fleet.clone()));
     let step = u64::MAX / (IDS_TRIED - 1);
@@ -120,7 +122,8 @@ fn keep(best: &mut Option<(u64, Relaxation)>, cost: u64, relaxation: Relaxation)
     }
 }
 
-/// Asked only where it would be kept.
+/// Records `relaxation` if it is the cheapest so far and `helps` confirms it. `helps` runs only if
+/// the cost is lower.
 fn offer(
     best: &mut Option<(u64, Relaxation)>,
     relaxation: Relaxation,
@@ -224,8 +227,8 @@ fn fewer_resources(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> V
     cuts
 }
 
-/// The demand cut to what fits into `room`: by its limit in whole MiB, or where it names the
-/// machine's memory, by that.
+/// Reduces the demand's memory to fit into `room`. Lowers the VM's memory size if the demand sets
+/// it, and otherwise the container's limit, in whole MiB.
 fn less_memory(demand: &Demand, room: Bytes) -> Option<Demand> {
     if let Some(machine) = demand.machine_memory {
         let less = Demand {
@@ -239,8 +242,8 @@ fn less_memory(demand: &Demand, room: Bytes) -> Option<Demand> {
     Some(Demand { memory, ..demand.clone() })
 }
 
-/// The most container memory, in whole MiB, whose class fits into `room`. Classes rise with the
-/// limit, so halving finds it.
+/// Returns the largest container limit, in whole MiB, whose memory class fits into `room`. Classes
+/// grow with the limit, so a binary search works.
 fn largest_limit(demand: &Demand, room: Bytes) -> Option<Bytes> {
     let fits =
         |mib: u64| Demand { memory: Bytes::mib(mib), ..demand.clone() }.memory_class() <= room;
@@ -256,7 +259,7 @@ fn largest_limit(demand: &Demand, room: Bytes) -> Option<Bytes> {
     (low > 0).then(|| Bytes::mib(low))
 }
 
-/// The most that one delta disk could take on a datastore of this host.
+/// Size of the largest new delta disk that fits on a datastore of this host.
 fn free_disk(fleet: &Fleet, host: &Host, delta: Delta) -> Bytes {
     let free = |id| fleet.datastore(id).map(|store| fleet.free_for_host(host, store));
     match delta {
@@ -296,7 +299,8 @@ fn given_up(ask: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Relaxation)> {
         fewer.networks.remove(network);
         freer.push((fewer, ask.delta, Relaxation::WithoutNetwork(network.clone())));
     }
-    // These follow from what the container has.
+    // These labels are derived from the container's volumes, networks and devices, so they cannot
+    // be dropped.
     let is_wish = |name: &&String| {
         ![VOLUMES_LABEL, NETWORKS_LABEL, DEVICES_LABEL, SHARED_VOLUMES_LABEL]
             .contains(&name.as_str())
@@ -309,7 +313,8 @@ fn given_up(ask: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Relaxation)> {
     freer
 }
 
-/// The demand without a word on which datastores its disks want, if there is one. Volumes lie where they do.
+/// Returns the demand without its datastore pins and labels, or `None` if it has none. Existing
+/// volumes keep their datastores.
 fn on_any_datastore(demand: &Demand) -> Option<Demand> {
     let mut freer = demand.clone();
     freer.datastore = None;
@@ -321,7 +326,8 @@ fn on_any_datastore(demand: &Demand) -> Option<Demand> {
     (freer != *demand).then_some(freer)
 }
 
-/// The quota that is short, if it is the only one and some host would do otherwise.
+/// Suggests a larger quota if exactly one quota is exceeded and some host would otherwise admit the
+/// request.
 fn larger_quota(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> Option<Relaxation> {
     let unlimited = AdmissionRequest { endpoint: EndpointId::SYSTEM, ..*wish };
     let mut least: Option<(u64, Relaxation)> = None;
@@ -347,7 +353,7 @@ fn quota(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), 
     at.and_then(|at| FILTERS.get(at)).map_or(Ok(()), |filter| filter(fleet, host, wish))
 }
 
-/// Whether another quota than `what` is short too.
+/// Whether a quota other than `what` is also exceeded.
 fn is_short_of_more(
     fleet: &Fleet,
     host: &Host,
@@ -375,17 +381,17 @@ fn is_short_of_more(
 }
 
 pub(super) fn fits_without_admission(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> bool {
-    // A failover host that opens is one more bucket for `spread`.
+    // Opening a failover host adds a bucket for `spread` rules.
     let fleet = &fleet.without_failover_hosts();
     let kept = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);
     let filters: Vec<_> = kept.map(|(_, filter)| filter).collect();
     fleet.hosts().any(|host| filters.iter().all(|filter| filter(fleet, host, wish).is_ok()))
 }
 
-/// A fault domain and a cluster.
 type DomainAndCluster<'a> = (&'a [(String, String)], berth_model::ClusterId);
 
-/// One more host like one that is there, empty, where that one stands.
+/// Suggests adding an empty copy of an existing host, in the same fault domain and cluster, if that
+/// would admit the request.
 fn one_more_host(
     fleet: &Fleet,
     wish: &AdmissionRequest<'_>,
@@ -394,7 +400,7 @@ fn one_more_host(
     let by_domain =
         wish.matched.required.iter().any(|spoken| matches!(spoken.scope(), Some(Scope::Domain(_))));
     let mut tried: BTreeMap<DomainAndCluster<'_>, HostId> = BTreeMap::new();
-    // The largest of each place stands for what could be added there.
+    // The largest host of each fault domain and cluster is the model for the added host.
     for host in fleet.hosts() {
         let place = (host.facts.supply.domain.as_slice(), host.cluster);
         let size = |id: HostId| {
@@ -414,7 +420,7 @@ fn one_more_host(
     })
 }
 
-/// A cut in thousandths of what was asked, at least one.
+/// Cost of a reduction in thousandths of the requested amount, and at least 1.
 fn cost(cut: u64, asked: u64) -> u64 {
     let share = u128::from(cut) * 1000 / u128::from(asked.max(1));
     u64::try_from(share).unwrap_or(u64::MAX).max(1)

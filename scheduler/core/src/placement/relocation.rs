@@ -1,9 +1,9 @@
-//! Chooses another cluster for disks that do not exist yet: those of a container VM that has never
-//! started, and its volumes that were never mounted.
+//! Chooses another cluster for disks that do not exist yet: the disks of a container VM that has
+//! never started, and its volumes that were never mounted.
 //!
-//! Guarantees: disks stay where they are unless no host there can run the container VM, or preferred
-//! rules or the clusters' strategies rank another cluster higher. Images are disregarded, because
-//! the caller copies them.
+//! Guarantees: disks stay where they are unless no host there can run the container VM, or
+//! preferred rules or the clusters' strategies rank another cluster higher. Images are disregarded,
+//! because the caller copies them.
 //!
 //! Does not: relocate anything in a cell with one cluster, unless the planner has refused a start.
 
@@ -22,10 +22,12 @@ use berth_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How good a host is, as far as that is a reason to relocate. The smallest wins.
+/// The parts of a host's score that justify a relocation: rule penalty and strategy. Lower is
+/// better.
 type Rank = (u32, StrategyRank);
 
-/// The relocation to apply before the first start. `was_refused`: the planner has found no host.
+/// Returns the relocation to apply before the first start. `was_refused` means that the planner
+/// found no host.
 pub fn for_start(fleet: &Fleet, vm: &ContainerVm, was_refused: bool) -> Option<Relocation> {
     let is_last_resort = was_refused && fleet.feature_level() >= FeatureLevel::UNUSED_DELTAS;
     let may_relocate = (is_possible(fleet) || is_last_resort) && fleet.is_relocatable(vm);
@@ -49,8 +51,8 @@ pub fn for_start(fleet: &Fleet, vm: &ContainerVm, was_refused: bool) -> Option<R
         .then_some(relocation)
 }
 
-/// The relocation of unused volumes that lets one host reach all volumes of a new container.
-/// `demand` is that of `spec` with its existing volumes.
+/// Returns the relocation of unused volumes that lets one host reach all volumes of a new
+/// container. `demand` is the demand of `spec`, including its existing volumes.
 pub fn for_create(
     fleet: &Fleet,
     endpoint: EndpointId,
@@ -70,8 +72,8 @@ pub fn for_create(
     (!volumes.is_empty()).then_some(Relocation { container: None, volumes })
 }
 
-/// Each cluster of the container VM's endpoint, and why no host there could run it now. Its pin, its
-/// disks and its quota are disregarded.
+/// For each cluster of the container VM's endpoint, explains why no host there can run it, or gives
+/// `None` if a host can. Ignores the container VM's cluster pin, disks and quota.
 pub fn room_by_cluster(fleet: &Fleet, vm: &ContainerVm) -> Vec<(ClusterId, Option<Explanation>)> {
     let demand =
         Demand { cluster: None, datastore: None, disks: Vec::new(), ..vm.spec.demand.clone() };
@@ -117,7 +119,7 @@ fn is_possible(fleet: &Fleet) -> bool {
     fleet.clusters().len() > 1 && fleet.feature_level() >= FeatureLevel::TENANTS
 }
 
-/// In the order of the demand's disks.
+/// Returns the mounted volumes that are stored on a datastore, in the order of the demand's disks.
 fn disk_volumes<'a>(fleet: &'a Fleet, spec: &ContainerSpec) -> Vec<&'a Volume> {
     let volumes = spec.mounted().into_keys().filter_map(|id| fleet.volume(id));
     volumes.filter(|volume| volume.datastore().is_some()).collect()
@@ -169,7 +171,8 @@ fn search(
     Some((rank, place, moves))
 }
 
-/// The store in which the volume would be allocated again for `cluster`. `None` if it stays.
+/// Returns the volume store in which to reallocate the volume for `cluster`, or `None` if the
+/// volume stays.
 fn store_in(fleet: &Fleet, volume: &Volume, cluster: &Cluster) -> Option<String> {
     let is_reached = fleet.clusters_at(volume.datastore()?).any(|id| id == cluster.id);
     if is_reached || !is_movable(fleet, volume) {

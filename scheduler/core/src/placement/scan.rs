@@ -18,8 +18,8 @@ use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Datastore, DatastoreId, Host, HostId, Reservation, Resources};
 use std::cmp::Reverse;
 
-/// The best host, and the best datastores on it. One that takes over a reservation gets the reserved
-/// host, or the best other host if that no longer admits it.
+/// Chooses the best host and its best datastores. A request that takes over a reservation gets the
+/// reserved host, or the best other host if the reserved host refuses it.
 pub fn decide(fleet: &Fleet, guides: &Guides, ask: &PlacementQuery<'_>) -> Option<Placement> {
     if let Some(id) = ask.instead_of.filter(|id| fleet.reservation(*id).is_some()) {
         let freed = fleet.without(&[Victim::Reservation(id)]);
@@ -30,7 +30,7 @@ pub fn decide(fleet: &Fleet, guides: &Guides, ask: &PlacementQuery<'_>) -> Optio
     decide_among(fleet, guides, ask, |_| true)
 }
 
-/// The best of the hosts that are `wanted`, whatever a reservation holds.
+/// Chooses the best host that `wanted` accepts. Ignores the query's reservation.
 pub fn decide_among(
     fleet: &Fleet,
     guides: &Guides,
@@ -69,7 +69,8 @@ pub fn decide_among(
     Some(Placement { host: host.id, numa, delta: chosen.delta, disks: chosen.disks })
 }
 
-/// The reserved placement, if its host admits the request. `freed` is without the reservation.
+/// Returns the reserved placement if its host admits the request. `freed` is the fleet without the
+/// reservation.
 fn decide_on_reservation(
     freed: &Fleet,
     ask: &PlacementQuery<'_>,
@@ -94,8 +95,8 @@ fn decide_on_reservation(
     Some(Placement { numa, delta, ..held.place.clone() })
 }
 
-/// The best datastore for the delta of one that is to be created. With a reservation, the reserved
-/// datastore comes first, and then those that the reserved host reaches.
+/// Chooses the best datastore for a new container VM's delta disk. With a reservation, prefers the
+/// reserved datastore, and then the datastores that the reserved host reaches.
 pub fn decide_datastore(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<DatastoreId> {
     let held = ask.instead_of.and_then(|id| fleet.reservation(id));
     let freed = held.map(|held| fleet.without(&[Victim::Reservation(held.id)]));
@@ -128,7 +129,7 @@ fn host_score(
     Score { rule_penalty, ..score }
 }
 
-/// By the strategy of its cluster alone.
+/// Scores a host by its cluster's strategy only, without rule penalties.
 pub(crate) fn fill_score(fleet: &Fleet, guides: &Guides, host: &Host, charge: Resources) -> Score {
     let strategy = fleet.cluster(host.cluster).map(|cluster| cluster.policy.strategy);
     let HostLoad { charged, placed, .. } = fleet.load_of_host(host);
@@ -137,8 +138,8 @@ pub(crate) fn fill_score(fleet: &Fleet, guides: &Guides, host: &Host, charge: Re
     Score::of(rank, guides.of(host.cluster), &fill, charge)
 }
 
-/// What preferred rules say against the host, its datastores apart. A create asks only those that
-/// count nothing.
+/// Penalty of a host from preferred rules, excluding its datastores. For a create, only the rules
+/// that do not depend on counts apply.
 pub(crate) fn penalty(
     fleet: &Fleet,
     host: &Host,
@@ -178,7 +179,7 @@ fn datastore_score(
     })
 }
 
-/// Whether cpu and memory are free now.
+/// Whether the host currently has enough free CPU and memory.
 fn has_room(fleet: &Fleet, host: &Host, ask: &PlacementQuery<'_>) -> bool {
     let (free, charge) = (fleet.free_on_host(host), ask.demand.charge(host.facts.vm_overhead));
     charge.cpu <= free.cpu && charge.memory <= free.memory

@@ -1,28 +1,29 @@
-//! How good a place is. Smallest wins; the order of the fields is the policy.
+//! Placement scores. The lowest score wins, and the order of the fields defines the policy.
 //!
-//! All quantities are whole numbers of a fixed width, so that a score is one machine word
-//! ([`Score::key`]) that compares as the struct does. Ties go by the order of hosts: fault domain,
-//! cluster, id ([`host_order`]).
+//! All fields are fixed-width integers, so a score packs into one machine word ([`Score::key`])
+//! that compares like the struct. Ties are broken by host order: fault domain, cluster, id
+//! ([`host_order`]).
 //!
 //! | strategy | `first` | `load` |
 //! |---|---|---|
-//! | pack | what the workload's mix loses by it: [`Guide::cost`] | room left of the fuller dimension |
+//! | pack | capacity that the workload mix loses: [`Guide::cost`] | free share of the fuller dimension |
 //! | spread | container VMs and reservations on the host | dominant share afterwards |
-//! | balance | skew: 128ths between the shares of cpu and memory | dominant share afterwards |
+//! | balance | skew: difference of the CPU and memory shares, in 128ths | dominant share afterwards |
 //!
-//! - *Dominant share*: `max((charged + demand) / limit)` over cpu and memory, the measure that makes
-//!   several dimensions one (Ghodsi et al., "Dominant Resource Fairness", NSDI 2011). Least first it
-//!   levels hosts out (LeastAllocated of Kubernetes), most first it is best fit, the greedy of
-//!   vector bin packing (Panigrahy et al., "Heuristics for Vector Bin Packing", 2011).
-//! - *Pack* follows the prices of what the mix can still use of a host, see `packing::Guide`; among
-//!   equals the fullest host wins.
-//! - *Skew* as in Kubernetes' BalancedAllocation, but in steps of 1/128: differences that no
-//!   container VM would feel do not outweigh a far emptier host.
+//! - *Dominant share*: `max((charged + demand) / limit)` over CPU and memory. It reduces several
+//!   dimensions to one (Ghodsi et al., "Dominant Resource Fairness", NSDI 2011). Choosing the
+//!   lowest share evens out the hosts (Kubernetes' LeastAllocated). Choosing the highest is best
+//!   fit, the greedy heuristic of vector bin packing (Panigrahy et al., "Heuristics for Vector Bin
+//!   Packing", 2011).
+//! - *Pack* prices a host's remaining capacity by how much of it the workload mix can still use;
+//!   see `packing::Guide`. At equal cost, the fullest host wins.
+//! - *Skew* is like Kubernetes' BalancedAllocation, but in steps of 1/128, so that a negligible
+//!   difference does not outweigh a much emptier host.
 //!
-//! A request that may go to clusters of several strategies goes to one that packs while it has
-//! room, then to one that spreads, then to one that balances: who packs has few hosts busy and means
-//! to fill them, who balances wants only what fits well. Scores of different strategies are never
-//! compared otherwise.
+//! If a request may go to clusters with different strategies, packing clusters are filled first,
+//! then spreading clusters, then balancing clusters. The reason is that a packing cluster aims to
+//! fill its few busy hosts, while a balancing cluster suits only requests that fit well. Scores of
+//! different strategies are never compared otherwise.
 
 use crate::fleet::Fleet;
 use berth_model::cluster::Strategy;
@@ -30,20 +31,21 @@ use berth_model::{ClusterId, Datastore, DatastoreId, FeatureLevel, Host, HostId,
 use berth_scheduler_solvers::packing::Guide;
 use std::cmp::Reverse;
 
-/// The largest penalty that counts: sixteen broken rules of the highest weight.
+/// Cap on the rule penalty: about 16 violated rules of the highest weight.
 pub const PENALTY_MAX: u32 = (1 << 14) - 2;
 const PENALTY_SHIFT: u32 = 50;
 const FIRST_MAX: u32 = (1 << 31) - 1;
-/// The whole in shares of hosts.
+/// Fixed-point value of 100 % for host shares.
 const ONE: u64 = (1 << 17) - 1;
-/// The whole in shares of datastores.
+/// Fixed-point value of 100 % for datastore shares.
 const STORE_ONE: u64 = (1 << 24) - 1;
 const STORE_HOSTS_MAX: u32 = (1 << 24) - 1;
 
-/// How good a host is for one request.
+/// The score of a host for one request. Lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Score {
-    /// Weights of the preferred rules that it would break, at most [`PENALTY_MAX`].
+    /// Total weight of the preferred rules that the placement would violate, at most
+    /// [`PENALTY_MAX`].
     pub rule_penalty: u32,
     pub strategy: StrategyRank,
     pub first: u32,
@@ -97,7 +99,8 @@ impl Score {
         Score { rule_penalty: 0, strategy: rank, first: first.min(FIRST_MAX), load }
     }
 
-    /// The same order in one word; below `u64::MAX`, which means refused.
+    /// Packs the score into a word with the same ordering. Always below `u64::MAX`, which means
+    /// refused.
     #[inline]
     pub fn key(self) -> u64 {
         let Score { rule_penalty, strategy, first, load } = self;
@@ -108,7 +111,7 @@ impl Score {
     }
 }
 
-/// The key of the same place with more broken.
+/// Adds `penalty` to the rule penalty of a packed key, saturating at [`PENALTY_MAX`].
 #[inline]
 pub fn worse(key: u64, penalty: u32) -> u64 {
     if penalty == 0 {
@@ -119,41 +122,44 @@ pub fn worse(key: u64, penalty: u32) -> u64 {
     after << PENALTY_SHIFT | key & ((1 << PENALTY_SHIFT) - 1)
 }
 
-/// Which of two hosts comes first: by where they stand, then cluster, then id.
+/// Sort key that breaks ties between hosts: fault domain, then cluster, then id.
 pub type HostOrder<'a> = (&'a [(String, String)], ClusterId, HostId);
 
 pub fn host_order(host: &Host) -> HostOrder<'_> {
     (&host.facts.supply.domain, host.cluster, host.id)
 }
 
-/// How good a datastore is for one new disk.
+/// The score of a datastore for one new disk. Lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DatastoreScore {
-    /// Weights of the preferred rules that it would break, at most [`PENALTY_MAX`].
+    /// Total weight of the preferred rules that the disk would violate, at most [`PENALTY_MAX`].
     pub rule_penalty: u32,
-    /// No host that reaches it has room at the moment.
+    /// No host that reaches the datastore currently has room for the container VM.
     pub crowded: bool,
-    /// The more hosts, the more places to start it again. See [`Self::is_shared`].
+    /// Number of hosts that can use the datastore. More hosts give more restart targets. See
+    /// [`Self::is_shared`].
     pub hosts: Reverse<u32>,
-    /// What would be charged, of what may be.
+    /// Allocated share of the datastore, including the new disk.
     pub load: u32,
-    /// Ends ties.
+    /// Breaks ties.
     pub datastore: DatastoreId,
 }
 
 impl DatastoreScore {
-    /// The load of a datastore with `charged` of `limit`, in 2^24ths.
+    /// Returns `charged / limit` in units of 2^-24.
     pub fn load(charged: u64, limit: u64) -> u32 {
         share(charged, limit, STORE_ONE)
     }
 
-    /// A delta there outlives its host. For a create that counts as one host more, so that it is not put on a
-    /// local datastore only because the others are away at the moment.
+    /// Whether a delta disk on this datastore survives the loss of its host. A create counts this
+    /// as one extra host, so that a local datastore does not win merely because other hosts are
+    /// temporarily unavailable.
     pub fn is_shared(fleet: &Fleet, datastore: &Datastore) -> bool {
         datastore.hosts.len() > 1 && fleet.feature_level() >= FeatureLevel::AVAILABILITY
     }
 
-    /// The same order in one word, ties left open; below `u64::MAX`, which means refused.
+    /// Packs the score, without the tie-breaker, into a word with the same ordering. Always below
+    /// `u64::MAX`, which means refused.
     pub fn key(&self) -> u64 {
         let hosts = STORE_HOSTS_MAX - self.hosts.0.min(STORE_HOSTS_MAX);
         u64::from(self.rule_penalty.min(PENALTY_MAX)) << PENALTY_SHIFT
@@ -163,7 +169,7 @@ impl DatastoreScore {
     }
 }
 
-/// `part` of `whole` in parts of `one`; all of it where there is nothing or more than that.
+/// Returns `part / total` scaled to `one`. Saturates at `one`, also if `total` is zero.
 #[inline]
 fn share(part: u64, whole: u64, one: u64) -> u32 {
     if part >= whole {

@@ -20,14 +20,15 @@ use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Demand, Filter, Host, NumaNodes, Reservation, VmState};
 use std::cell::Cell;
 
-/// Steps of the search on one host.
+/// Maximum number of search steps per host.
 const STEPS_MAX: u32 = 20_000;
-/// Most victims of one request.
+/// Maximum number of victims per request.
 const VICTIMS_MAX: usize = 16;
-/// Sets of victims that are tried for good, in their order.
+/// Maximum number of victim sets that are verified against the filters, cheapest first.
 const TRIES_MAX: usize = 64;
 
-/// Sets of victims that admission control is asked about. Each rebuilds a cluster's restart plan.
+/// Maximum number of victim sets checked by admission control. Each check rebuilds a cluster's
+/// restart plan.
 const ADMISSION_CHECKS_MAX: u32 = 16;
 
 /// A possible victim, and its allocation in each dimension that is short.
@@ -50,7 +51,8 @@ struct PreemptionCost {
 }
 
 pub fn displace(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
-    // Refusals are common where little is left; only those who may displace pay for the search.
+    // Refusals are frequent in a nearly full cell, so skip the search unless some cluster allows
+    // preemption.
     if fleet.clusters().all(|cluster| !cluster.policy.preemption) {
         return None;
     }
@@ -74,7 +76,8 @@ pub fn displace(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<(Placement, V
     let attempt = |host, victims: Vec<Victim>| {
         Some((place_without(fleet, host, ask, &matched, &victims, &checks_left)?, victims))
     };
-    // A rule, a quota or a NUMA node can make a more costly victim the only one that helps.
+    // Because of a rule, a quota or a NUMA node, only a more costly victim may help, so try each
+    // candidate alone.
     let any_single = || {
         found.iter().find_map(|(_, host, _)| {
             let singles = candidates(fleet, (host, held.on(host)), ask).into_iter();
@@ -88,8 +91,9 @@ fn preempts(fleet: &Fleet, host: &Host) -> bool {
     fleet.cluster(host.cluster).is_some_and(|cluster| cluster.policy.preemption)
 }
 
-/// Sets of victims on one host that would give back enough, the best first. Where NUMA nodes are
-/// short, each one alone: which node it leaves is seen only when it is gone.
+/// Returns the victim sets on one host that would free enough capacity, best first. If only NUMA
+/// nodes are short, each candidate is its own set, because the freed node is known only after
+/// removing it.
 fn sets(
     fleet: &Fleet,
     (host, held): (&Host, &[&Reservation]),
@@ -115,8 +119,8 @@ fn sets(
         .collect()
 }
 
-/// What is missing, dimension by dimension: cpu, memory, reserved memory, countable things in the
-/// order of their names.
+/// Returns the host's shortfall per dimension: CPU, memory, reserved memory, then countable
+/// resources ordered by name.
 fn shortage(fleet: &Fleet, host: &Host, demand: &Demand) -> Vec<u64> {
     let (limit, charge) = (fleet.limit_of_host(host), demand.charge(host.facts.vm_overhead));
     let short = |held: u64, needed: u64, limit: u64| match needed {
@@ -137,7 +141,8 @@ fn shortage(fleet: &Fleet, host: &Host, demand: &Demand) -> Vec<u64> {
     all
 }
 
-/// Those of a lower priority that are not leaving anyway, the least important and smallest first.
+/// Returns the host's lower-priority container VMs and reservations that are not already stopping,
+/// sorted by priority and then size.
 fn candidates(
     fleet: &Fleet,
     (host, held): (&Host, &[&Reservation]),
@@ -184,7 +189,8 @@ fn preemption_cost(chosen: &[&VictimCandidate]) -> PreemptionCost {
     }
 }
 
-/// The least harmful set that holds what is short; `None` if more than `most` would have to go.
+/// Returns the cheapest set of candidates that covers the shortfall, or `None` if that takes more
+/// than `victims_max`.
 fn cover<'a>(
     candidates: &'a [VictimCandidate],
     short: &[u64],
@@ -207,7 +213,8 @@ fn cover<'a>(
     None
 }
 
-/// No fewer than this can hold what is short: dimension by dimension, the largest first.
+/// Lower bound on the number of victims that cover the shortfall, from taking the largest first in
+/// each dimension.
 fn fewest(candidates: &[VictimCandidate], short: &[u64]) -> Option<usize> {
     let mut fewest = 1;
     for (dimension, short) in short.iter().enumerate() {
@@ -238,7 +245,7 @@ struct VictimSearch<'a> {
 }
 
 impl VictimSearch<'_> {
-    /// Tries every set of `count` more from `from` on.
+    /// Tries every way to add `count` more candidates, starting at index `from`.
     fn choose(&mut self, from: usize, count: usize, short: &[u64]) {
         self.steps += 1;
         if self.steps > STEPS_MAX {
@@ -255,7 +262,7 @@ impl VictimSearch<'_> {
         }
         for position in from..(self.candidates.len() + 1).saturating_sub(count) {
             let one = &self.candidates[position];
-            // They come in the order of importance: what follows is no better.
+            // Candidates are sorted by priority, so the remaining candidates cannot be better.
             let worse = self.best.as_ref().is_some_and(|(best, _)| one.priority > best.priority);
             if worse {
                 return;
@@ -292,7 +299,7 @@ fn largest_first<'a>(
     (chosen.len() <= most && left.iter().all(|left| *left == 0)).then_some(chosen)
 }
 
-/// The place on the host once the victims are gone.
+/// Returns the placement on `host` after removing `victims`, if the host then admits the request.
 fn place_without(
     fleet: &Fleet,
     host: &Host,

@@ -14,7 +14,7 @@ use berth_model::command::{Decision, PlaceItem};
 use berth_model::{ContainerId, ContainerVm, FeatureLevel, HostId, RuleKind, Scope, VmState};
 use std::collections::BTreeMap;
 
-/// Of those that wait, so many are looked at for one plan.
+/// Maximum number of unplaced container VMs that are scanned for groups per plan.
 const LOOKS_MAX: usize = 4096;
 const AFFINITY_GROUP_MAX: usize = 64;
 
@@ -33,7 +33,8 @@ impl AffinityGroups {
         AffinityGroups(groups)
     }
 
-    /// It first, then those that are to be with it or with one of those; each only once in a plan.
+    /// Returns `vm`, followed by the waiting container VMs that must share its host, directly or
+    /// transitively. Each group is returned only once per plan.
     pub fn take(&mut self, fleet: &Fleet, vm: &ContainerVm) -> Vec<ContainerId> {
         let (mut found, mut asked) = (vec![vm.id], 0);
         while let Some(one) = found.get(asked).and_then(|id| fleet.container(*id)) {
@@ -49,7 +50,8 @@ impl AffinityGroups {
     }
 }
 
-/// Whether others will have to follow it, and none of them is placed.
+/// Whether the container VM would be the first placed member of its affinity groups, so that the
+/// others must follow it.
 pub(super) fn is_first(fleet: &Fleet, matched: &MatchedRules) -> bool {
     let is_free = |key: GroupKey| fleet.group(&key).is_none_or(|group| group.occupied() == 0);
     together(matched).next().is_some()
@@ -57,7 +59,7 @@ pub(super) fn is_first(fleet: &Fleet, matched: &MatchedRules) -> bool {
         && fleet.feature_level() >= FeatureLevel::AVAILABILITY
 }
 
-/// Whether apply would take all of them there.
+/// Whether apply would accept all `members` on `host`.
 pub(super) fn takes_all(fleet: &Fleet, host: HostId, company: &[ContainerId]) -> bool {
     let mut after = fleet.clone();
     company.iter().filter_map(|id| fleet.container(*id)).all(|vm| {

@@ -1,12 +1,11 @@
-//! The planner for waiting container VMs: chooses the next one to decide, and tracks the outcomes.
+//! The planner for waiting container VMs: chooses which to decide next, and tracks the outcomes.
 //!
 //! Guarantees: each plan is exact, because its decisions are made on the fleet as it will be after
 //! earlier decisions and open plans are applied. The order is by priority, then round robin between
-//! endpoints, then by age. Container VMs that must share a host are decided together. A client gets
-//! a host only after its file servers. A refused
-//! container VM is retried only after a relevant change, one per class at a time. A refusal is
-//! proposed only if it differs from the recorded one. All state here can be lost: a new planner
-//! decides the same.
+//! endpoints, then by age. Container VMs that must share a host are decided together. A container
+//! VM that uses file servers gets a host only after they do. Refused container VMs are retried only
+//! after a relevant change, one per class at a time. A refusal is proposed only if it differs from
+//! the recorded refusal. All state here can be lost: a new planner reaches the same decisions.
 
 use super::draft::awaited_server;
 
@@ -26,13 +25,15 @@ use berth_model::{ContainerId, ContainerVm, Explanation, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Most decisions of one plan: one command must stay small, and others want the log too.
+/// Maximum number of decisions per plan. Keeps the Raft command small, so that it does not delay
+/// other commands.
 pub const ITEMS_MAX: usize = 256;
 
-/// A container VM in the queue: since when it has waited, and whether it represents its class.
+/// A queued container VM: when it started waiting, and the class that it is being retried for, if
+/// any.
 #[derive(Clone, Debug)]
 pub(super) struct QueuedVm {
-    /// Of the caller's clock.
+    /// Timestamp on the caller's clock.
     pub since: u64,
     pub class: Option<Arc<VmClass>>,
 }
@@ -40,30 +41,32 @@ pub(super) struct QueuedVm {
 /// The outcome of a proposed plan.
 #[derive(Debug)]
 pub enum PlanOutcome<'a> {
-    /// It was applied, and the fleet shows it.
+    /// The plan was applied, and the fleet includes it. Holds one result per item.
     Applied(&'a [Result<ContainerId, Rejection>]),
-    /// It was not, or nobody knows.
+    /// The plan was not applied, or its outcome is unknown.
     Lost,
 }
 
-/// See the module.
+/// Plans the placement of waiting container VMs. See the module documentation.
 #[derive(Debug, Default)]
 pub struct Planner {
     pub(super) share: Share,
     pub(super) mirror: Option<PlacementIndex>,
-    /// Tickets were given back that the mirror still counts.
+    /// Tickets were settled, but the index counts them until its next sync.
     stale: bool,
     queue: FairQueue<VmAgeOrder, QueuedVm>,
     pub(super) parked: Parked<Arc<VmClass>, VmAgeOrder, QueuedVm>,
-    /// Where each refused one is parked.
+    /// The class under which each refused container VM is parked.
     pub(super) parked_in: BTreeMap<ContainerId, Arc<VmClass>>,
     pub(super) hopes: RequeueTriggers,
     pub(super) open: BTreeMap<u64, OpenPlan>,
     last_number: u64,
-    /// In an open plan: nothing else is decided about them.
+    /// Container VMs in an open plan, with the plan's number. They get no further decisions until
+    /// it is settled.
     pub(super) busy: BTreeMap<ContainerId, u64>,
     pub(super) displacing: Preemptions,
-    /// Clients whose file server has no host yet, and since when they have waited.
+    /// Container VMs whose file server has no host yet, with the time at which they started
+    /// waiting.
     dependents: BTreeMap<ContainerId, u64>,
     /// How many decisions about each container VM apply has rejected in a row.
     pub(super) rejections: BTreeMap<ContainerId, u32>,
@@ -72,14 +75,14 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// A planner for its share of what waits.
+    /// Creates a planner for one shard of the waiting container VMs.
     pub fn new(share: Share) -> Self {
         Self { share, ..Self::default() }
     }
 
-    /// Follows `fleet`, and decides for what waits in it, at most `ITEMS_MAX` decisions. `now` is
-    /// any clock that does not go back; it comes back as `Plan::since`. The outcome is to be told
-    /// to [`Planner::settle`], unless there are no items.
+    /// Syncs with `fleet` and makes up to `ITEMS_MAX` decisions for its waiting container VMs.
+    /// `now` is from any monotonic clock, and is returned in `Plan::since`. If the plan has items,
+    /// the caller must report its outcome to [`Planner::settle`].
     pub fn plan(&mut self, fleet: &Arc<Fleet>, now: u64) -> Plan {
         self.follow(fleet, now);
         let mut draft = DraftPlan::new(self.last_number + 1, fleet);
@@ -97,14 +100,15 @@ impl Planner {
                         break;
                     }
                 }
-                // Gone, or decided meanwhile: the next of its class has its turn.
+                // The container VM was removed or decided in the meantime. Retry the next member of
+                // its class.
                 Some(_) | None => self.ask_next(waiting.class.as_ref()),
             }
         }
         self.finish(draft)
     }
 
-    /// How many wait for a decision, refused ones apart.
+    /// Number of container VMs that await a decision, excluding refused ones.
     pub fn queued(&self) -> usize {
         self.queue.len()
     }
@@ -113,7 +117,8 @@ impl Planner {
         self.open.len()
     }
 
-    /// Tells what became of a plan. Says how many of its decisions others had overtaken.
+    /// Records the outcome of a plan. Returns the number of its decisions that apply rejected as
+    /// conflicts.
     pub fn settle(
         &mut self,
         number: u64,
@@ -151,7 +156,7 @@ impl Planner {
                 Some(Ok(_)) | None => {}
             }
             if let Some(ticket) = ticket {
-                // Only a displacement that was applied has its ticket still.
+                // Only a preemption in an applied plan still has its ticket here.
                 if taken {
                     self.displacing.confirm(item, ticket);
                     continue;
@@ -162,12 +167,13 @@ impl Planner {
                 self.hopes.note_dropped();
                 self.unpark(item.container);
             }
-            // Whatever it is now: it may wait for its next step already.
+            // The container VM may already be waiting for its next step.
             if let Some(vm) = fleet.container(item.container) {
                 self.consider(vm, since);
             }
         }
-        // Preempted reservations are gone at once, and no further change may come.
+        // Preempted reservations are removed immediately, so no later fleet change may trigger this
+        // check.
         self.end_preemptions(fleet, now);
         conflicts
     }
@@ -182,7 +188,7 @@ impl Planner {
         }
     }
 
-    /// Brings the mirror and the queue up to `fleet`.
+    /// Updates the placement index and the queue to `fleet`.
     pub fn follow(&mut self, fleet: &Arc<Fleet>, now: u64) {
         let Some(mirror) = &mut self.mirror else {
             self.mirror = Some(PlacementIndex::new(Arc::clone(fleet)));
@@ -197,7 +203,8 @@ impl Planner {
             return;
         }
         let before = Arc::clone(mirror.fleet());
-        // What the fleet shows must not count twice until its answer comes.
+        // Settle tickets that the fleet already reflects, or they would count twice until the
+        // plan's outcome arrives.
         for item in self.open.values_mut().flat_map(|open| &mut open.items) {
             if let Some(ticket) = item.ticket.take_if(|_| shows(fleet, &item.item)) {
                 mirror.settle(ticket);
@@ -238,14 +245,14 @@ impl Planner {
         }
     }
 
-    /// Its placement index, on `fleet`.
+    /// Returns the planner's placement index, synced with `fleet`.
     pub(crate) fn into_index(self, fleet: &Arc<Fleet>) -> PlacementIndex {
         let Some(mut index) = self.mirror else { return PlacementIndex::new(Arc::clone(fleet)) };
         index.sync(fleet);
         index
     }
 
-    /// Forgets what was given back.
+    /// Releases the settled tickets from the index.
     pub(super) fn refresh(&mut self) {
         if std::mem::take(&mut self.stale)
             && let Some(mirror) = &mut self.mirror
@@ -255,7 +262,7 @@ impl Planner {
         }
     }
 
-    /// A container VM as it is now: into the queue if it waits and nothing is decided about it.
+    /// Queues a container VM if it is waiting and has no pending decision.
     fn consider(&mut self, vm: &ContainerVm, since: u64) {
         let id = vm.id;
         if !self.share.holds(id) || self.busy.contains_key(&id) || self.displacing.waits(id) {
@@ -269,7 +276,8 @@ impl Planner {
         }
         if is_unplaced(vm) {
             let before = self.push(vm, QueuedVm { since, class: None });
-            // It stood in the queue on behalf of its class: from now on the next does.
+            // The replaced queue entry represented a class, so the next member of the class takes
+            // over that role.
             self.ask_next(before.and_then(|before| before.class).as_ref());
         }
     }
@@ -287,7 +295,7 @@ impl Planner {
         }
     }
 
-    /// It is gone; what waits for the same has its place in the line.
+    /// Drops the state of a removed container VM.
     fn forget(&mut self, id: ContainerId, before: &Fleet) {
         self.rejections.remove(&id);
         let Some(class) = self.parked_in.remove(&id) else { return };
@@ -309,7 +317,8 @@ impl Planner {
         }
     }
 
-    /// Sets a client aside. If its file server was refused, it gets the same explanation.
+    /// Defers a container VM until its file server has a host. If the file server was refused, the
+    /// container VM gets the same explanation.
     fn await_server(
         &mut self,
         vm: &ContainerVm,
@@ -352,7 +361,7 @@ impl Planner {
     }
 }
 
-/// The server's refusal, unless the client has it already.
+/// The file server's refusal, unless it is already recorded for `vm`.
 fn inherited_refusal<'a>(vm: &ContainerVm, server: &'a ContainerVm) -> Option<&'a Explanation> {
     recorded_refusal(server).filter(|refusal| recorded_refusal(vm) != Some(refusal))
 }

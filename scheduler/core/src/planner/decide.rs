@@ -20,13 +20,15 @@ use berth_model::command::{Decision, PlaceItem};
 use berth_model::{ContainerVm, Explanation, Placement, Rejection};
 use std::sync::Arc;
 
-/// Classes explained in one plan: each explanation looks at every host.
+/// Maximum number of classes explained per plan, because each explanation scans every host.
 const EXPLANATIONS_MAX: usize = 8;
-/// One rejection is usually a conflict with another planner.
+/// Rejections in a row after which decisions are still proposed unverified. A single rejection is
+/// usually a conflict with another planner.
 const REJECTIONS_TOLERATED: u32 = 1;
 
 impl Planner {
-    /// Decides about one. False if this plan is full in another way than by items.
+    /// Decides for one container VM. Returns false if the plan has reached `EXPLANATIONS_MAX` and
+    /// must end.
     pub(super) fn decide(
         &mut self,
         vm: &ContainerVm,
@@ -38,7 +40,8 @@ impl Planner {
         let ask = PlacementQuery::of_container(&fleet, vm);
         let is_distrusted =
             self.rejections.get(&vm.id).is_some_and(|it| *it > REJECTIONS_TOLERATED);
-        // Rules count a preemptor on its host already, but apply does not until it starts.
+        // The index's rule counts include a preemptor on its host at once, but apply counts it only
+        // when it starts.
         let may_miscount = !ask.matched(&fleet).required.is_empty() && self.is_preempting(draft);
         let is_verified = is_distrusted || may_miscount;
         let decided = match vm.datastore.and_then(|_| self.choose_host(vm, &ask, draft)) {
@@ -77,7 +80,7 @@ impl Planner {
     ) -> Option<Placement> {
         let reserved =
             ask.instead_of.and_then(|id| draft.fleet.reservation(id)).map(|it| it.place.host);
-        // The index counts a preemptor beside its victims, so a reserved host may look full.
+        // The index counts both a preemptor and its victims, so a reserved host may appear full.
         if reserved.is_some() && self.is_preempting(draft) {
             let place = scan::decide(draft.ahead(&self.open), &Guides::default(), ask);
             if let Some(place) = place.filter(|place| Some(place.host) == reserved) {
@@ -112,7 +115,8 @@ impl Planner {
         Some((start_at(&draft.fleet, vm, place), self.mirror.as_mut()?.take(ask, place)))
     }
 
-    /// The first datastore of a pending container VM, or another one for an unused delta disk.
+    /// Chooses the first datastore of a pending container VM, or a new datastore for an unused
+    /// delta disk.
     fn choose_datastore(
         &mut self,
         vm: &ContainerVm,
@@ -123,7 +127,7 @@ impl Planner {
         let datastore = match vm.datastore {
             None => mirror.decide_datastore(ask),
             Some(own) if !fleet.has_unused_delta(vm) || fleet.is_reached_by_all(own) => None,
-            // Its class was just refused.
+            // This class was already refused in this plan.
             Some(_) if draft.explained.contains_key(&class_of(fleet, vm)) => None,
             Some(_) => mirror.decide_other_datastore(ask, vm),
         }?;
@@ -143,7 +147,7 @@ impl Planner {
         Some((Decision::Displace { host: place.host, victims }, mirror.take(ask, &place)))
     }
 
-    /// A start on the best host of those on which apply accepts it.
+    /// Starts the container VM on the best host for which apply would accept the decision.
     fn start_where_accepted(
         &mut self,
         vm: &ContainerVm,
@@ -157,8 +161,8 @@ impl Planner {
         self.start(vm, ask, &place, draft)
     }
 
-    /// For one that others have to follow, and that would go to `best` if it were alone. They are decided with it,
-    /// before anything else takes their room.
+    /// Places the first member of an affinity group, and then the other members before anything
+    /// else takes their capacity. `best` is the placement that `vm` would get on its own.
     fn decide_affinity_group(
         &mut self,
         vm: &ContainerVm,
@@ -208,7 +212,8 @@ impl Planner {
         }
     }
 
-    /// `rejection` is apply's reason, if only apply refuses it.
+    /// Explains the refusal and parks the container VM. `rejection` is apply's reason, if the index
+    /// found a host but apply would reject it.
     fn refuse(
         &mut self,
         vm: &ContainerVm,

@@ -1,4 +1,4 @@
-//! A plan in the making, and what is known of container VMs that wait.
+//! Plans under construction, and helper functions for waiting container VMs.
 
 use super::affinity_groups::AffinityGroups;
 use crate::fleet::Fleet;
@@ -21,7 +21,7 @@ pub(super) type VmAgeOrder = (u64, ContainerId);
 pub(super) struct VmClass {
     endpoint: EndpointId,
     image: ImageId,
-    /// `None` while a datastore is sought.
+    /// `None` if no datastore has been chosen yet.
     datastore: Option<DatastoreId>,
     demand: Demand,
     labels: BTreeMap<String, String>,
@@ -44,7 +44,7 @@ pub(super) struct OpenItem {
     pub since: u64,
 }
 
-/// For one that is to start there.
+/// Builds the decision that starts `vm` at `place`.
 pub(super) fn start_at(fleet: &Fleet, vm: &ContainerVm, place: &Placement) -> Decision {
     let (host, numa, epoch) = (place.host, place.numa, fleet.incarnation().epoch_after(vm.epoch));
     if numa.is_empty() {
@@ -84,18 +84,19 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
     }
 }
 
-/// Whether the fleet shows this decision: it, or something after it, was applied.
+/// Whether the fleet already reflects this decision or a later change of the container VM.
 pub(super) fn shows(fleet: &Fleet, item: &PlaceItem) -> bool {
     let Some(vm) = fleet.container(item.container) else { return true };
     match &item.decision {
         Decision::Datastore(datastore) => vm.datastore == Some(*datastore),
         Decision::Host { epoch, .. } | Decision::Bound { epoch, .. } => vm.epoch >= *epoch,
-        // The victims' room is held until they are gone.
+        // A preemption keeps its ticket until the victims have stopped.
         Decision::Displace { .. } | Decision::Nowhere(_) => false,
     }
 }
 
-/// Whether a container VM gave its room back between two states, perhaps room that it had in neither.
+/// Whether a container VM released its capacity between two states. Includes a run that both
+/// started and ended in between.
 pub(super) fn has_left(older: &ContainerVm, newer: Option<&ContainerVm>) -> bool {
     newer.is_none_or(|newer| {
         let ran = older.state.charged().is_some() || newer.epoch != older.epoch;
@@ -103,7 +104,7 @@ pub(super) fn has_left(older: &ContainerVm, newer: Option<&ContainerVm>) -> bool
     })
 }
 
-/// Whether a container VM has come to a host on which it can be preempted.
+/// Whether a container VM was newly placed on a host whose cluster allows preemption.
 pub(super) fn has_arrived(older: &Fleet, newer: &Fleet, vm: &ContainerVm) -> bool {
     let host_of = |vm: &ContainerVm| vm.state.charged().map(|(host, _)| host);
     let cluster = host_of(vm).and_then(|id| newer.cluster(newer.host(id)?.cluster));
@@ -120,10 +121,10 @@ pub(super) struct DraftPlan {
     pub more: bool,
     /// See [`super::Plan::disagreements`].
     pub disagreements: Vec<(ContainerId, Rejection)>,
-    /// Its last item frees something that the placement index cannot foresee, so no decision may
-    /// follow before the plan is settled.
+    /// The last item frees capacity in a way that the placement index cannot predict, so no
+    /// decision may follow until the plan is settled.
     pub is_barrier: bool,
-    /// Built when the first failover from a cluster is decided.
+    /// Restart targets per cluster. Built when the first failover from that cluster is decided.
     restart_targets: BTreeMap<ClusterId, BTreeMap<ContainerId, HostId>>,
     pub explained: BTreeMap<Arc<VmClass>, Explanation>,
     /// Built when the first member of an affinity group is decided.
@@ -161,10 +162,10 @@ impl DraftPlan {
         all.any(|open| matches!(open.item.decision, Decision::Displace { .. }))
     }
 
-    /// Keeps the fleet ahead up with what was decided.
+    /// Applies a new decision to `ahead`, if that has been built.
     pub fn note(&mut self, item: &PlaceItem) {
         if let Some(ahead) = &mut self.ahead {
-            // What is rejected leaves its room free, as it will when it is applied.
+            // A rejected item allocates nothing here, just as in the real apply.
             let _ = ahead.place_at(ahead.index(), item.clone());
         }
     }
@@ -174,7 +175,8 @@ impl DraftPlan {
         explain(ahead, &PlacementQuery::of_container(ahead, vm), Explanation::HOSTS_MAX)
     }
 
-    /// The host that the restart plan of its cluster has for a container VM that is failing over.
+    /// The target host that the cluster's restart plan assigns to a container VM that is failing
+    /// over.
     pub fn restart_target(
         &mut self,
         open: &BTreeMap<u64, OpenPlan>,
@@ -192,7 +194,7 @@ impl DraftPlan {
         self.restart_targets.get(&cluster.id)?.get(&vm.id).copied()
     }
 
-    /// What apply would say to the decision, after all earlier ones.
+    /// Checks whether apply would accept the decision after all earlier decisions.
     pub fn verify(
         &mut self,
         open: &BTreeMap<u64, OpenPlan>,

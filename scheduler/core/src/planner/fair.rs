@@ -1,9 +1,11 @@
-//! What waits for a decision, in the order in which it gets one: by priority, then in turn between
-//! endpoints, then by age.
+//! A fair queue of requests that await a decision. The order is by priority, then round robin
+//! between endpoints, then by age.
 //!
-//! Guarantees: among those of the highest priority each endpoint that has one waiting is served once
-//! before any is served twice; an endpoint with 10,000 waiting holds up one with a single request
-//! by one decision. Does not: know what it holds.
+//! Guarantees: within the highest priority, every endpoint with a waiting entry is served once
+//! before any endpoint is served twice. An endpoint with 10,000 entries delays another endpoint's
+//! single request by one decision.
+//!
+//! Does not: interpret its entries.
 //!
 //! Source: round robin over flows, Nagle, "On packet switches with infinite storage", RFC 970.
 
@@ -12,8 +14,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// `K` orders the entries of one endpoint, the least first, and names them: pushing a key again
-/// replaces its entry.
+/// A priority queue that is fair between endpoints. `K` orders an endpoint's entries, smallest
+/// first, and identifies them: pushing a key again replaces its entry.
 #[derive(Clone, Debug)]
 pub(super) struct FairQueue<K, V> {
     levels: BTreeMap<Reverse<i16>, PriorityLevel<K, V>>,
@@ -23,9 +25,9 @@ pub(super) struct FairQueue<K, V> {
 /// Entries of one priority.
 #[derive(Clone, Debug)]
 struct PriorityLevel<K, V> {
-    /// None is empty.
+    /// One queue per endpoint. Empty queues are removed.
     lanes: BTreeMap<EndpointId, BTreeMap<K, V>>,
-    /// Whose turn was last.
+    /// The endpoint that was served last.
     served: Option<EndpointId>,
 }
 
@@ -44,7 +46,7 @@ impl<K: Ord, V> FairQueue<K, V> {
         self.len == 0
     }
 
-    /// Answers the entry that this one replaces.
+    /// Inserts an entry. Returns the replaced value if the key was already queued.
     pub fn push(&mut self, priority: i16, endpoint: EndpointId, key: K, value: V) -> Option<V> {
         let level = self
             .levels

@@ -33,22 +33,22 @@ use berth_model::{ContainerId, Explanation, Rejection};
 /// Decisions made on one fleet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Names it when its outcome is told.
+    /// Identifies the plan in [`Planner::settle`].
     pub number: u64,
     pub planned_at: u64,
     pub items: Vec<PlaceItem>,
-    /// For each item, when its container VM was first seen to wait for this step.
+    /// For each item, when the planner first saw its container VM waiting for this step.
     pub since: Vec<u64>,
-    /// How many were asked for and refused, recorded anew or not.
+    /// Explanations of the refusals in this round, including refusals that were already recorded.
     pub refusals: Vec<Explanation>,
-    /// There was more to decide than one plan holds.
+    /// More container VMs are waiting than fit in this plan.
     pub more: bool,
     /// Decisions that apply would have rejected on the same fleet, and that were therefore not
     /// proposed. Each is a bug in the planner or in apply.
     pub disagreements: Vec<(ContainerId, Rejection)>,
 }
 
-/// One planner's part of what waits.
+/// The shard of the waiting container VMs that one planner handles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
     number: u64,
@@ -58,13 +58,13 @@ pub struct Share {
 impl Share {
     pub const WHOLE: Share = Share { number: 0, of: 1 };
 
-    /// The `number`th, from 0, of `of` parts.
+    /// Shard `number` (counted from 0) of `of` shards.
     pub fn new(number: usize, of: usize) -> Share {
         let of = (of as u64).max(1);
         Share { number: number as u64 % of, of }
     }
 
-    /// Ids are random, so shares are even.
+    /// Whether the container VM belongs to this shard. Ids are random, so shards are evenly sized.
     fn holds(self, id: ContainerId) -> bool {
         let [a, b, c, d, ..] = *id.as_bytes();
         u64::from(u32::from_be_bytes([a, b, c, d])) % self.of == self.number

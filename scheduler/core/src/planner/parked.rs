@@ -1,14 +1,17 @@
-//! Refused requests, by classes that get the same answer.
+//! Refused requests, grouped into classes that get the same result.
 //!
-//! Guarantees: when something changed that could help, one of each class is asked again, the first;
-//! only if that one has found a place is the next one asked. So a thousand that wait for the same
-//! thing cost one decision a change, not a thousand. Does not: decide what a class is.
+//! Guarantees: after a change that could help, only the first request of each class is retried. The
+//! next is retried only if the first was placed. A thousand identical requests therefore cost one
+//! decision per change.
+//!
+//! Does not: define the classes.
 
 use super::requeue::{ChangeKinds, RequeueTriggers};
 use berth_model::EndpointId;
 use std::collections::BTreeMap;
 
-/// `K` orders those of one class and names them; `V` is whatever goes with it.
+/// Refused requests by class `C`. `K` orders and identifies the requests of a class, and `V` is
+/// their payload.
 #[derive(Clone, Debug)]
 pub(super) struct Parked<C, K, V> {
     classes: BTreeMap<C, ParkedClass<K, V>>,
@@ -18,7 +21,7 @@ pub(super) struct Parked<C, K, V> {
 #[derive(Clone, Debug)]
 struct ParkedClass<K, V> {
     endpoint: EndpointId,
-    /// What could help, and when the last one that was asked was refused.
+    /// Kinds of change that trigger a retry, if they happen after `since`.
     kinds: ChangeKinds,
     since: u64,
     members: BTreeMap<K, V>,
@@ -57,7 +60,7 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
         class.members.insert(key, value);
     }
 
-    /// Takes one out, wherever it stands in its class.
+    /// Removes a request from its class.
     pub fn remove(&mut self, class: &C, key: &K) -> Option<V> {
         let found = self.classes.get_mut(class)?;
         let value = found.members.remove(key);
@@ -67,7 +70,8 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
         value
     }
 
-    /// The first of each class that may fit now.
+    /// Removes and returns the first request of each class for which a relevant change has
+    /// happened.
     pub fn hopeful(&mut self, hopes: &RequeueTriggers) -> Vec<(K, V)> {
         let mut found = Vec::new();
         self.classes.retain(|_, class| {
@@ -80,7 +84,8 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
         found
     }
 
-    /// The next of a class, now that one of it has found a place or is gone.
+    /// Removes and returns the next request of a class. Call it after a member was placed or
+    /// removed.
     pub fn next(&mut self, class: &C) -> Option<(K, V)> {
         let found = self.classes.get_mut(class)?;
         let next = found.members.pop_first();

@@ -1,8 +1,8 @@
 //! Container VMs that wait for their preemption victims to stop.
 //!
-//! Guarantees: a container VM preempts only once. Until its victims are gone, the placement index
-//! counts their capacity as its own, and it is not planned again. No new preemption starts while
-//! victims of an earlier leader are stopping, because the owner of that capacity is unknown.
+//! Guarantees: a container VM preempts only once. Until its victims have stopped, the placement
+//! index allocates their capacity to it, and it is not planned again. No new preemption starts
+//! while victims of an earlier leader are stopping, because the owner of that capacity is unknown.
 
 use crate::fleet::Fleet;
 use crate::placement::Ticket;
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(super) struct Preemptions {
     by_container: BTreeMap<ContainerId, PendingPreemption>,
-    /// Displaced by an earlier leader, and still there.
+    /// Victims that an earlier leader preempted and that are still on their host.
     leaving: BTreeSet<ContainerId>,
 }
 
@@ -27,13 +27,14 @@ struct PendingPreemption {
 }
 
 impl Preemptions {
-    /// Takes note of those that an earlier leader displaced.
+    /// Records the victims that an earlier leader preempted.
     pub fn find(&mut self, fleet: &Fleet) {
         let leaving = fleet.containers().filter(|vm| vm.displaced && is_on(fleet, vm.id, None));
         self.leaving = leaving.map(|vm| vm.id).collect();
     }
 
-    /// Whether victims may be chosen on this host: nobody's victims are on their way out there.
+    /// Whether a new preemption may start on this host. Requires that none is in progress there,
+    /// and that no victim of an earlier leader remains.
     pub fn may_begin(&self, host: HostId) -> bool {
         self.leaving.is_empty() && !self.by_container.values().any(|pending| pending.host == host)
     }
@@ -46,14 +47,15 @@ impl Preemptions {
         self.by_container.contains_key(&container)
     }
 
-    /// The victims are told to go.
+    /// Records a preemption whose decision was applied.
     pub fn confirm(&mut self, item: PlaceItem, ticket: Ticket) {
         if let Decision::Displace { host, victims } = item.decision {
             self.by_container.insert(item.container, PendingPreemption { host, victims, ticket });
         }
     }
 
-    /// Those whose victims are gone, or that do not wait any more.
+    /// Removes and returns the finished preemptions: the victims have stopped, or the preemptor has
+    /// stopped waiting.
     pub fn follow(&mut self, fleet: &Fleet) -> Vec<(ContainerId, Ticket)> {
         self.leaving.retain(|id| is_on(fleet, *id, None));
         let over: Vec<ContainerId> = self
@@ -68,7 +70,7 @@ impl Preemptions {
 }
 
 impl PendingPreemption {
-    /// The victims are gone, or nobody waits for their room any more.
+    /// Whether all victims have left the host, or the preemptor has stopped waiting.
     fn is_over(&self, fleet: &Fleet, container: ContainerId) -> bool {
         let waits = fleet.container(container).is_some_and(super::draft::is_unplaced);
         let there = |victim: &Victim| match victim {
@@ -79,8 +81,8 @@ impl PendingPreemption {
     }
 }
 
-/// A victim on a host that is unresponsive or in maintenance frees nothing usable, so nobody waits
-/// for it.
+/// Whether the container VM occupies `host`, or any host if `None`. Hosts that are unresponsive or
+/// in maintenance do not count, because a victim there frees no usable capacity.
 fn is_on(fleet: &Fleet, id: ContainerId, host: Option<HostId>) -> bool {
     let charged = fleet.container(id).and_then(|vm| vm.state.charged());
     let charged = charged.filter(|(on, _)| fleet.stand(*on).is_some_and(|stand| stand.open));

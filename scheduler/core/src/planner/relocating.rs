@@ -1,14 +1,18 @@
-//! Where a container VM goes that its restart policy starts again, if its labels count restarts.
+//! Chooses the host for a restart by restart policy, if the container VM's labels limit its
+//! restarts.
 //!
-//! Guarantees: it stays where it failed until its restarts there are used up, then goes to a host that it has not
-//! just failed on. Where there is none it stays, and where it does not fit any more it goes anywhere: none waits
-//! for this. Does not: count; `fleet::restarts` does.
+//! Guarantees: the container VM stays on the host where it failed until its restarts there are used
+//! up. It then moves to a host on which it has not recently failed, or stays if there is none. If
+//! it fits on none of these hosts, it may go to any host, so these preferences never delay a
+//! restart.
+//!
+//! Does not: count restarts; `fleet::restarts` does.
 
 use crate::placement::{PlacementIndex, PlacementQuery};
 use berth_model::availability::HaPolicy;
 use berth_model::{ContainerVm, Placement};
 
-/// `None` leaves it to placement.
+/// Returns the preferred placement after failures, or `None` to fall back to normal placement.
 pub(super) fn after_failures(
     mirror: &mut PlacementIndex,
     ask: &PlacementQuery<'_>,

@@ -18,15 +18,15 @@ use std::collections::BTreeMap;
 pub(super) struct ChangeKinds(u8);
 
 impl ChangeKinds {
-    /// A host has more room, or came back.
+    /// A host gained free capacity or became available again.
     const HOSTS: ChangeKinds = ChangeKinds(1);
-    /// A datastore has more room, or more hosts reach it.
+    /// A datastore gained free space, or more hosts reach it.
     const DATASTORES: ChangeKinds = ChangeKinds(1 << 1);
-    /// A rule counts others in some bucket.
+    /// The counts of a rule changed in some bucket.
     const GROUPS: ChangeKinds = ChangeKinds(1 << 2);
-    /// The endpoint holds less, or may hold more.
+    /// An endpoint's usage fell or its quota rose.
     const QUOTA: ChangeKinds = ChangeKinds(1 << 3);
-    /// Hosts, labels, domains, policies, rules, images or the feature level.
+    /// Hosts, labels, fault domains, policies, rules, images or the feature level changed.
     const TOPOLOGY: ChangeKinds = ChangeKinds(1 << 4);
     pub const ALL: ChangeKinds = ChangeKinds(0b1_1111);
 
@@ -46,7 +46,7 @@ impl ChangeKinds {
         self.0 & other.0 != 0
     }
 
-    /// What could end a refusal by one filter.
+    /// The kinds of change that could resolve a refusal by `filter`.
     const fn triggers_for(filter: Filter) -> ChangeKinds {
         let kinds = match filter {
             Filter::Availability | Filter::Capacity => ChangeKinds::HOSTS,
@@ -59,7 +59,8 @@ impl ChangeKinds {
         kinds.and(ChangeKinds::TOPOLOGY)
     }
 
-    /// What could end this refusal. One that names no filter may be ended by anything.
+    /// The kinds of change that could resolve this refusal. All kinds if the explanation names no
+    /// filter.
     pub fn that_help(explanation: &Explanation) -> ChangeKinds {
         if explanation.refused.is_empty() {
             return ChangeKinds::ALL;
@@ -69,23 +70,23 @@ impl ChangeKinds {
     }
 }
 
-/// The last occurrence of each kind of change, counted in observed fleets.
+/// The last occurrence of each kind of change, on a logical clock that counts observed changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RequeueTriggers {
     looks: u64,
     last: [u64; ChangeKinds::EACH.len()],
     quotas: BTreeMap<EndpointId, u64>,
-    /// Of all container VMs that have been refused.
+    /// Highest priority of any container VM that has been refused.
     highest_priority: Option<i16>,
 }
 
 impl RequeueTriggers {
-    /// How many looks there were: the `at` of a refusal.
+    /// The current logical time, to be stored as `at` of a refusal.
     pub fn now(&self) -> u64 {
         self.looks
     }
 
-    /// Takes note of what lies between two states.
+    /// Records the changes between two fleets.
     pub fn note(&mut self, older: &Fleet, newer: &Fleet) {
         self.looks += 1;
         let diff = newer.diff(older);
@@ -97,7 +98,7 @@ impl RequeueTriggers {
             (Some(before), Some(after)) => has_more_room(before, after),
             (None, _) | (_, None) => true,
         };
-        // What came in one step with what left may hide it in the sums.
+        // An allocation and a release in the same step can cancel out in the totals.
         let has_freed = newer.opportunity() > older.index();
         let roomier = has_freed
             || diff.hosts.iter().copied().any(better)
@@ -127,7 +128,7 @@ impl RequeueTriggers {
         }
     }
 
-    /// Something of `endpoint` is gone, which its sums may hide.
+    /// Records that `endpoint` released resources, even if its usage totals do not show it.
     pub fn note_less_of(&mut self, endpoint: EndpointId) {
         self.quotas.insert(endpoint, self.looks);
     }
@@ -136,20 +137,21 @@ impl RequeueTriggers {
         self.highest_priority = self.highest_priority.max(Some(priority));
     }
 
-    /// A container VM has arrived that a refused one of higher priority could preempt.
+    /// Records a newly placed container VM. Triggers a retry if a refused request has a higher
+    /// priority and could preempt it.
     pub fn note_victim(&mut self, priority: i16) {
         if Some(priority) < self.highest_priority {
             self.mark(ChangeKinds::HOSTS);
         }
     }
 
-    /// Something that was decided here came to nothing: what it took is free again.
+    /// Records that a local decision was dropped, which frees its allocations.
     pub fn note_dropped(&mut self) {
         self.looks += 1;
         self.mark(ChangeKinds::ALL);
     }
 
-    /// Whether a request of `endpoint` that was refused at `since` could fit now.
+    /// Whether a request of `endpoint` that was refused at `since` is worth retrying.
     pub fn any(&self, endpoint: EndpointId, kinds: ChangeKinds, since: u64) -> bool {
         let seen = |kind: &ChangeKinds, last: u64| kinds.has(*kind) && last > since;
         ChangeKinds::EACH.iter().zip(self.last).any(|(kind, last)| seen(kind, last))
@@ -166,7 +168,7 @@ impl RequeueTriggers {
     }
 }
 
-/// More of anything is free, or it takes container VMs again.
+/// Whether a host changed in a way that could free capacity or let it accept placements again.
 fn has_more_room(before: &Host, after: &Host) -> bool {
     after.held != before.held
         || after.facts != before.facts
@@ -186,7 +188,8 @@ mod tests {
     use super::*;
     use crate::fleet::testing::*;
 
-    /// The requeue triggers of one fleet change, for refusals that precede it.
+    /// Returns the triggers after recording one fleet change. Refusals at time 0 precede that
+    /// change.
     fn noted(before: &Fleet, after: &Fleet) -> RequeueTriggers {
         let mut hopes = RequeueTriggers::default();
         hopes.note(before, after);

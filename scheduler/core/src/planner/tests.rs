@@ -85,7 +85,7 @@ fn allow_preemption(cell: &mut Cell) {
     cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
 }
 
-/// A planner that follows a cell.
+/// A cell and a planner that follows it.
 struct Story {
     cell: Cell,
     planner: Planner,
@@ -121,7 +121,7 @@ impl Story {
         self.planner.settle(plan.number, &PlanOutcome::Applied(answers), &fleet, 0)
     }
 
-    /// Plans, applies and settles; every decision is to be taken.
+    /// Plans, applies and settles. Asserts that apply accepts every decision.
     fn step(&mut self) -> String {
         let plan = self.plan();
         if plan.items.is_empty() {
@@ -227,7 +227,7 @@ fn a_refused_one_is_asked_for_again_only_when_something_that_could_help_has_chan
     let mut story = Story::of(cell);
     assert!(story.step().starts_with("vm-2: 0 of 1 hosts fit"));
     assert_eq!(story.plan().refusals, []);
-    // Nothing that helps: another one is created.
+    // Creating another container VM frees nothing, so there is no retry.
     story.cell.create(3, 100, demand());
     assert_eq!(story.plan().refusals, []);
     story.cell.exited(1, 1, epoch, 0);
@@ -272,7 +272,7 @@ fn of_many_that_wait_for_the_same_one_is_asked_and_the_next_when_it_fits() {
     story.cell.exited(1, 1, epoch, 0);
     let plan = story.plan();
     assert_eq!(plan.items[0].container, vm_id(2));
-    // The next one of the class was asked and refused, and nobody else.
+    // Only the next member of the class was retried, and it was refused.
     assert_eq!(plan.refusals.len(), 1);
 }
 
@@ -293,8 +293,8 @@ fn room_that_comes_with_the_answer_of_a_refusal_is_for_all_who_fit() {
     assert_eq!(story.step(), "vm-2: host 1 epoch 1\nvm-3: host 1 epoch 1\n");
 }
 
-/// One of two waits for another that is under way; what leaves in the same step makes room for it, though the
-/// sums stay as they were.
+/// Two container VMs wait for a single slot. The first takes and frees it between two fleets that
+/// the planner sees, so the totals do not change. Checks that the second is still placed.
 fn check_swap(restrict: impl FnOnce(&mut Cell)) {
     let mut cell = Cell::shared(1);
     restrict(&mut cell);
@@ -391,14 +391,14 @@ fn a_plan_is_bounded_and_says_that_there_is_more() {
     let mut story = Story::of(cell);
     let first = story.plan();
     assert_eq!((first.items.len(), first.more), (ITEMS_MAX, true));
-    // The second is made while the first is under way.
+    // The second plan is made while the first is in flight.
     let second = story.plan();
     assert_eq!((second.items.len(), second.more), (10, false));
     for plan in [&first, &second] {
         let answers = story.apply(plan);
         assert!(answers.iter().all(Result::is_ok));
     }
-    // Their outcomes come later, in whichever order.
+    // The outcomes may arrive in any order.
     for plan in [&second, &first] {
         let answers: Vec<_> = plan.items.iter().map(|item| Ok(item.container)).collect();
         assert_eq!(story.settle(plan, &answers), 0);
@@ -429,7 +429,7 @@ fn what_others_took_meanwhile_is_planned_again() {
     wait(&mut cell, 1, cpus(4));
     let mut story = Story::of(cell);
     let plan = story.plan();
-    // Another planner was quicker.
+    // Another planner takes the capacity first.
     story.cell.run(7, 1);
     let answers = story.apply(&plan);
     assert!(answers[0].is_err());
@@ -462,7 +462,7 @@ fn a_more_important_one_displaces_waits_and_takes_the_room() {
     let mut story = Story::of(cell);
     assert_eq!(story.step(), "vm-2: on host 1 vm-1 give way\n");
     assert!(story.cell.fleet.container(vm_id(1)).unwrap().displaced);
-    // Until they have, nothing more is decided about it.
+    // The preemptor gets no further decision until its victim has stopped.
     assert_eq!(story.step(), "");
     story.cell.exited(1, 1, epoch, 143);
     let text = story.step();

@@ -1,4 +1,4 @@
-//! How many more of one shape fit.
+//! The capacity query: counts how many more placements of one shape fit.
 
 use super::{ByCluster, moves};
 use crate::fleet::Fleet;
@@ -7,34 +7,34 @@ use berth_model::{ClusterId, Demand, EndpointId, Host, HostId, HostState, Placem
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-/// Decisions that the question after a loss may cost: about two seconds.
+/// Budget of placement decisions for simulating host losses: about two seconds.
 const DECISIONS_MAX: u64 = 2_000_000;
-/// Losses that are tried in any case.
+/// Minimum number of host losses to simulate, even if that exceeds the budget.
 const LOSSES_MIN: u64 = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// Index of the fleet that this is true of.
+    /// Log index of the fleet on which the result was computed.
     pub revision_index: u64,
-    /// How many more fit, `most` at most.
+    /// Number of additional placements that fit, capped at the query's `most`.
     pub now: u64,
-    /// The same in each cluster alone.
+    /// Number of additional placements that fit in each cluster on its own.
     pub clusters: ByCluster,
-    /// `None` where no host is connected.
+    /// `None` if no host is connected.
     pub after_loss: Option<AfterLoss>,
 }
 
-/// The worst loss of a single host, once what ran there was started elsewhere.
+/// The remaining capacity after the worst loss of a single host and the resulting failovers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AfterLoss {
     pub host: HostId,
-    /// How many more fit then.
+    /// Number of additional placements that fit after the loss.
     pub fit: u64,
-    /// How many of those that ran there would have no place.
+    /// Number of the lost host's container VMs that would not be restarted elsewhere.
     pub homeless: u64,
-    /// How many losses were tried; the largest hosts for this shape come first.
+    /// Number of host losses that were simulated, starting with the largest hosts for this shape.
     pub tried: u64,
-    /// Whether that were all.
+    /// Whether the loss of every connected host was simulated.
     pub exact: bool,
 }
 
@@ -75,7 +75,7 @@ fn worst_loss(
     most: u64,
 ) -> Option<AfterLoss> {
     let mut hosts: Vec<&Host> = fleet.hosts().filter(|host| is_connected(host)).collect();
-    // The worst loss is the host that fits the most of this shape, free or allocated.
+    // The worst loss is likely the host with the largest total capacity for this shape.
     hosts.sort_by_key(|host| (Reverse(holds(fleet, host, &wish.demand)), host.id));
     let cost = now.min(most).max(1);
     let tries = (DECISIONS_MAX / cost).max(LOSSES_MIN).min(hosts.len() as u64);
@@ -97,7 +97,7 @@ fn worst_loss(
     worst
 }
 
-/// How many of this shape the host's cpu and memory hold, were it empty.
+/// Number of placements of this shape that would fit on the empty host, by CPU and memory.
 fn holds(fleet: &Fleet, host: &Host, demand: &Demand) -> u64 {
     let (limit, charge) = (fleet.limit_of_host(host), demand.charge(host.facts.vm_overhead));
     let cpu = limit.cpu.0.checked_div(charge.cpu.0).unwrap_or(u64::MAX);

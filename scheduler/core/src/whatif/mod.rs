@@ -1,8 +1,8 @@
 //! What-if queries: the remaining capacity for a shape, the loss of hosts, a drain, and the dry run
 //! of a container VM. They change nothing.
 //!
-//! Guarantees: every result comes from the production code on a copy of the fleet. The planner and
-//! the mover decide, and apply accepts. The swarm simulation compares the results with what happens.
+//! Guarantees: every result comes from the production planner, mover and apply, run on a copy of
+//! the fleet. The swarm simulation compares the predictions with the actual outcomes.
 //!
 //! Does not: propose commands, or predict concurrent changes.
 
@@ -24,11 +24,12 @@ use std::sync::Arc;
 /// A what-if query.
 #[derive(Clone, Debug)]
 pub enum WhatIfQuery {
-    /// How many more of this shape fit, `most` at most, now and after the loss of any one host.
+    /// Counts how many more placements of spec `wish` fit, up to `most`, both currently and after
+    /// the loss of any single host.
     Capacity { endpoint: EndpointId, wish: Arc<PlacementSpec>, most: u64 },
-    /// These hosts are gone: what ran there is started elsewhere, if there is a place.
+    /// Simulates the loss of these hosts and the failover of their container VMs.
     LoseHosts { hosts: Vec<HostId> },
-    /// This host is to be emptied: what runs there moves, if there is a place.
+    /// Simulates a drain of this host.
     Drain { host: HostId },
 }
 
@@ -36,11 +37,12 @@ pub enum WhatIfQuery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WhatIfResult {
     Capacity(Capacity),
-    /// To `LoseHosts` and `Drain`.
+    /// The result of `LoseHosts` and `Drain`.
     Moves(Moves),
 }
 
-/// Answers on this fleet. Capacity after a loss is asked host by host, so it may take seconds.
+/// Evaluates a query on `fleet`. A capacity query simulates the loss of each host in turn, so it
+/// may take seconds.
 pub fn answer(fleet: &Arc<Fleet>, question: &WhatIfQuery) -> WhatIfResult {
     match question {
         WhatIfQuery::Capacity { endpoint, wish, most } => {
@@ -51,5 +53,5 @@ pub fn answer(fleet: &Arc<Fleet>, question: &WhatIfQuery) -> WhatIfResult {
     }
 }
 
-/// Room in one cluster alone.
+/// Number of additional placements that fit in each cluster on its own.
 pub type ByCluster = Vec<(ClusterId, u64)>;

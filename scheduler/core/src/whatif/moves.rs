@@ -1,4 +1,5 @@
-//! Where everything on some hosts would go after their loss or their drain.
+//! Predicts where the container VMs and reservations of some hosts would go after a host loss or a
+//! drain.
 
 use super::rehearsal::{Rehearsal, placement_of};
 use crate::fleet::Fleet;
@@ -17,11 +18,12 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Moves {
-    /// Index of the fleet that this is true of.
+    /// Log index of the fleet on which the result was computed.
     pub revision_index: u64,
     /// Container VMs by priority and age, and then reservations.
     pub moves: Vec<Move>,
-    /// The clusters that would be braked, or are disarmed. Their restarts wait for an operator.
+    /// Clusters in which the HA brake would trip, or that are disarmed. Their restarts wait for an
+    /// operator.
     pub suspended: BTreeSet<ClusterId>,
 }
 
@@ -29,9 +31,10 @@ pub struct Moves {
 pub struct Move {
     pub subject: MoveSubject,
     pub from: HostId,
-    /// Where to, or why nowhere. The explanation is empty if `blocker` is the reason.
+    /// The new placement, or why there is none. The explanation is empty if `blocker` is the
+    /// reason.
     pub to: Result<Placement, Box<Explanation>>,
-    /// Why it stays, if that is not for lack of a host.
+    /// Why the subject cannot move, if the reason is not the lack of a suitable host.
     pub blocker: Option<String>,
 }
 
@@ -39,17 +42,18 @@ pub struct Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveSubject {
     ContainerVm(ContainerId),
-    /// Reservations are not moved. The placement is that of the container VM that it stands for.
+    /// Reservations are not moved. The result shows where the container VM that it is reserved for
+    /// would be placed.
     Reservation(ReservationId),
 }
 
-/// Why a container VM does not arrive on another host.
+/// The reason why a container VM would not get another host.
 enum Obstacle {
     NoHost(Explanation),
     Blocker(String),
 }
 
-/// The hosts are dead, and confirmed to be off.
+/// Simulates the loss of hosts, assuming that they are confirmed to be powered off.
 pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
     let (after, suspended) = after_loss(fleet, hosts);
     let obstacle = |vm: &ContainerVm, from| {
@@ -93,8 +97,8 @@ pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
     Moves { revision_index: fleet.index(), moves, suspended: BTreeSet::new() }
 }
 
-/// The cell after the failovers from these hosts, and the clusters in which an operator would have
-/// to allow them.
+/// Returns the simulated cell after the failovers from these hosts, and the clusters in which an
+/// operator would have to approve the failovers.
 pub(super) fn after_loss(fleet: &Arc<Fleet>, hosts: &[HostId]) -> (Rehearsal, BTreeSet<ClusterId>) {
     let mut after = Rehearsal::of(Arc::clone(fleet));
     let hosts: BTreeSet<HostId> = hosts.iter().copied().collect();
@@ -110,7 +114,7 @@ pub(super) fn after_loss(fleet: &Arc<Fleet>, hosts: &[HostId]) -> (Rehearsal, BT
     (after, clusters)
 }
 
-/// The new placement of a container VM that was on `from`.
+/// The new placement of a container VM, if it has moved away from `from`.
 pub(super) fn arrival(after: &Fleet, id: ContainerId, from: HostId) -> Option<Placement> {
     placement_of(after.container(id)?).filter(|place| place.host != from)
 }
@@ -147,8 +151,8 @@ fn container_moves(
     placed.into_iter().map(outcome).collect()
 }
 
-/// Where the reservations on these hosts would fit. After a loss they may use the failover capacity,
-/// because admission control has kept it for the container VMs that they stand for.
+/// Finds new placements for the reservations on these hosts. After a loss they may use the failover
+/// capacity, because admission control has reserved it for their future container VMs.
 fn reservation_moves(mut after: Rehearsal, hosts: &[HostId], is_loss: bool) -> Vec<Move> {
     let before = Arc::clone(&after.fleet);
     let all = before.reservations().filter(|held| !held.is_for_migration());

@@ -1,7 +1,7 @@
-//! Plays a change through on a copy of the fleet, with the production planner and mover, and with
-//! nodes that do at once what they are told.
+//! Simulates a change on a copy of the fleet, with the production planner and mover, and with nodes
+//! that carry out every order immediately.
 //!
-//! Does not: start migrations other than those of drains, or model failed starts.
+//! Does not: start migrations other than for drains, or model failed starts.
 
 use crate::fleet::{FileServerStep, Fleet};
 use crate::mobility::Mover;
@@ -19,9 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const STEP_MS: u64 = 1000;
-/// Longer than any back-off of the mover, and than its wait for a system VM that is in use.
+/// Time skipped when a drain stalls. Exceeds the mover's longest back-off, and its wait for a
+/// system VM that is in use.
 const PAUSE_MS: u64 = 3_600_000;
-/// A safeguard. Real failovers and drains take a few steps for each wave of restarts or moves.
+/// Guards against endless loops. Real failovers and drains take a few steps per wave of restarts or
+/// moves.
 const STEPS_MAX: u32 = 10_000;
 
 pub(super) struct Rehearsal {
@@ -29,7 +31,8 @@ pub(super) struct Rehearsal {
     /// The victims that each container VM has preempted.
     pub victims: BTreeMap<ContainerId, Vec<Victim>>,
     planner: Planner,
-    /// The cell's time. It advances only for restarts that are due later, so that reservations last.
+    /// The simulated cell's time. It advances only to reach delayed restarts, so that reservations
+    /// do not expire.
     time: Timestamp,
     /// The container VMs whose nodes may have something to report.
     changed: BTreeSet<ContainerId>,
@@ -52,12 +55,12 @@ impl Rehearsal {
         answer
     }
 
-    /// Applies an operator's command. One that is rejected changes nothing, as in the real cell.
+    /// Applies an operator's command. A rejected command changes nothing, as in the real cell.
     pub fn command(&mut self, body: CommandBody) {
         let _ = self.apply(EndpointId::SYSTEM, body);
     }
 
-    /// Lets the planner decide once. Returns whether it had anything to do.
+    /// Runs the planner once. Returns whether it had any work.
     pub fn plan(&mut self) -> bool {
         if self.fleet.unplaced_count() == 0 || self.fleet.roll_call().is_some() {
             return false;
@@ -82,7 +85,7 @@ impl Rehearsal {
         true
     }
 
-    /// Runs nodes and planner until `is_done`, or until nothing happens any more.
+    /// Runs the nodes and the planner until `is_done` returns true or there is no more progress.
     pub fn run_until(&mut self, is_done: impl Fn(&Fleet) -> bool) {
         for _ in 0..STEPS_MAX {
             if is_done(&self.fleet) {
@@ -96,7 +99,8 @@ impl Rehearsal {
         }
     }
 
-    /// Runs nodes, planner and drains until `host` is empty, or until nothing happens any more.
+    /// Runs the nodes, the planner and the mover until `host` is empty or there is no more
+    /// progress.
     pub fn drain(&mut self, host: HostId) {
         self.command(CommandBody::DrainHost { host });
         self.changed.extend(self.fleet.placed_on(host).map(|vm| vm.id));
@@ -129,8 +133,8 @@ impl Rehearsal {
         true
     }
 
-    /// Fences the container VMs of dead hosts that have become able to fail over, for example because a
-    /// rule's peer has. Returns whether there were any.
+    /// Fences the container VMs on dead hosts that have become eligible for failover, for example
+    /// because a rule's peer failed over. Returns whether any were fenced.
     fn fence(&mut self) -> bool {
         let before = Arc::clone(&self.fleet);
         let due =
@@ -154,7 +158,7 @@ impl Rehearsal {
         self.fleet.containers_changed(&before).next().is_some()
     }
 
-    /// Returns whether any node had something to report.
+    /// Simulates the nodes' reports. Returns whether any node reported something.
     fn report(&mut self) -> bool {
         let mut reports: BTreeMap<HostId, Vec<Fact>> = BTreeMap::new();
         let changed = std::mem::take(&mut self.changed);

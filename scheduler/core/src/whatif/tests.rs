@@ -1,4 +1,4 @@
-//! What would be, on small cells.
+//! Tests of what-if queries on small cells.
 
 use super::{Capacity, Move, MoveSubject, WhatIfQuery, WhatIfResult, answer};
 use crate::fleet::testing::*;
@@ -35,7 +35,7 @@ fn targets(moves: &[Move]) -> Vec<Option<HostId>> {
     moves.iter().map(|one| one.to.as_ref().ok().map(|place| place.host)).collect()
 }
 
-/// As [`Cell::shared`], with hosts that can be fenced and can migrate.
+/// Like [`Cell::shared`], but the hosts support fencing and migration.
 fn cell_with_failover(hosts: u8) -> Cell {
     let mut cell = Cell::shared(hosts);
     cell.raise_level(FeatureLevel::NEWEST);
@@ -90,7 +90,7 @@ fn after_a_loss_the_more_important_find_a_place_first_and_the_rest_says_why_not(
     let why = found[1].to.as_ref().unwrap_err();
     assert_eq!(why.refused.get(&Filter::Capacity), Some(&1));
     assert_eq!(why.refused.get(&Filter::Availability), Some(&1));
-    // Nothing happened.
+    // The query did not change the fleet.
     assert_eq!(cell.fleet.load_of_host(cell.fleet.host(host_id(1)).unwrap()).placed, 2);
     let both = WhatIfQuery::LoseHosts { hosts: vec![host_id(1), host_id(2)] };
     assert_eq!(targets(&moves(&cell, &both)), [None, None, None]);

@@ -13,11 +13,12 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trial {
     pub place: Result<Placement, Box<Explanation>>,
-    /// What it would preempt.
+    /// The container VMs and reservations that the start would preempt.
     pub victims: Vec<Victim>,
 }
 
-/// Fails if the creation or the start would be rejected for another reason than a quota.
+/// Simulates creating and starting a container VM. Fails if either step would be rejected for a
+/// reason other than a quota.
 pub fn trial(fleet: &Fleet, owner: EndpointId, new: NewContainer) -> Result<Trial, Rejection> {
     let (id, spec) = (new.id, new.spec.clone());
     let mut after = Rehearsal::of(Arc::new(fleet.with_image_everywhere(owner, spec.image)));
@@ -55,7 +56,8 @@ fn create_and_start(
     Ok(())
 }
 
-/// Returns early if it has to wait for the victims of a preemption.
+/// Runs the planner until the container VM is placed or refused. Returns early if it must wait for
+/// preemption victims to stop.
 fn await_decision(after: &mut Rehearsal, id: ContainerId) {
     let is_undecided = |fleet: &Fleet| {
         let state = fleet.container(id).map(|vm| &vm.state);

@@ -1,4 +1,4 @@
-//! Balancing, packing and advice.
+//! Tests of balancing, packing and balancing advice.
 
 use super::*;
 use berth_model::availability::BalancingGoal;
@@ -12,7 +12,7 @@ impl World {
         self
     }
 
-    /// Hosts tell every ten seconds what each uses of its cpu, in thousandths, at that second.
+    /// Advances time and reports usage every ten seconds. `cpu(vm, second)` gives the millicores.
     fn trace(&mut self, seconds: u64, cpu: impl Fn(u8, u64) -> u64) {
         for second in (0..seconds).step_by(10) {
             for (n, host) in (1..).zip(self.hosts()) {
@@ -103,7 +103,7 @@ fn a_lasting_load_is_balanced_by_use_and_nothing_by_use_without_measurements() {
 #[test]
 fn a_load_that_swings_between_hosts_moves_nothing_to_and_fro() {
     for half_period in [20, 50, 130, 600, 1500] {
-        // The hosts take turns at having busy VMs, so that no move helps for long.
+        // The load alternates between the hosts, so no move helps for long.
         let mut world = World::new(2, &EVEN).automatic(BalancingGoal::Use);
         for turn in 0..7200 / half_period {
             let (hosts, busy) = (world.hosts(), 1 + (turn % 2) as u8);

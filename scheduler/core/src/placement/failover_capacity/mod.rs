@@ -34,7 +34,7 @@ pub struct FailoverCapacity {
 }
 
 impl FailoverCapacity {
-    /// Whether the policy keeps something that only this module can judge.
+    /// Whether the admission policy needs a restart plan or slots, which this module tracks.
     pub fn is_asked(admission: &Admission) -> bool {
         match admission {
             Admission::HostFailures { .. }
@@ -44,7 +44,7 @@ impl FailoverCapacity {
         }
     }
 
-    /// Everything that the fleet's policies keep.
+    /// Builds a tracker for every cluster whose policy needs it.
     pub fn of(fleet: &Fleet) -> FailoverCapacity {
         Self::of_clusters(fleet, fleet.clusters())
     }
@@ -63,7 +63,7 @@ impl FailoverCapacity {
         self.watches.is_empty()
     }
 
-    /// Takes over the reservations that came, went or changed since `older`.
+    /// Applies the reservations that were added, removed or changed since `older`.
     pub fn follow_reservations(&mut self, fleet: &Fleet, older: &Fleet) {
         let cluster = |fleet: &Fleet, id| {
             let host = fleet.reservation(id).and_then(|held| fleet.host(held.place.host));
@@ -79,14 +79,14 @@ impl FailoverCapacity {
         }
     }
 
-    /// Takes over a host and its container VMs as they are in this fleet.
+    /// Reloads a host and its container VMs from `fleet`.
     pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
         if let Some(watch) = self.watches.get_mut(&host.cluster) {
             watch.follow(fleet, host);
         }
     }
 
-    /// Whether everything that is kept would still be there with the newcomer on the host.
+    /// Checks that the cluster keeps its failover capacity if `newcomer` is placed on `host`.
     pub fn admit(
         &mut self,
         fleet: &Fleet,
@@ -99,14 +99,14 @@ impl FailoverCapacity {
         }
     }
 
-    /// Counts a decision that the fleet does not show yet.
+    /// Counts a pending decision that is not in the fleet yet.
     pub fn take(&mut self, fleet: &Fleet, host: &Host, ticket: u32, newcomer: &MemberSpec<'_>) {
         if let Some(watch) = self.watches.get_mut(&host.cluster) {
             watch.take(fleet, host, MemberKey::Ticket(ticket), newcomer);
         }
     }
 
-    /// Counts it no longer.
+    /// Stops counting a pending decision.
     pub fn give_back(&mut self, ticket: u32) {
         for watch in self.watches.values_mut() {
             watch.leave(MemberKey::Ticket(ticket));
@@ -114,8 +114,8 @@ impl FailoverCapacity {
     }
 }
 
-/// The restart plan for the loss of hosts: where each container VM and reservation there would go, in
-/// the order of the plan. What cannot be moved is not in it.
+/// Plans restarts for the loss of the given hosts. Returns `(member, source, target)` for each
+/// container VM and reservation on them, in plan order. Members that cannot move are omitted.
 pub fn restart_plan(
     fleet: &Fleet,
     lost: &BTreeSet<HostId>,
@@ -131,11 +131,11 @@ pub fn restart_plan(
     planned
 }
 
-/// The hosts that a cluster's restart plan gives to the container VMs that wait for their failover.
-/// Admission control has checked that plan, so the planner follows it. Empty for a cluster whose
-/// policy has no plan.
+/// Target hosts from a cluster's restart plan, for the container VMs that await failover. Admission
+/// control has checked this plan, so the planner follows it. Empty if the cluster's policy has no
+/// plan.
 ///
-/// The plan is a first fit, so the rest of it stays the same while its restarts are made.
+/// The plan is a first fit, so its remainder stays the same as the restarts are carried out.
 pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId, HostId> {
     if !matches!(
         cluster.policy.admission,
@@ -160,7 +160,7 @@ pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId
     targets.collect()
 }
 
-/// The dense numbers of one member and its host.
+/// The restart planner's dense numbers for a member and its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct MemberSlots {
     handle: Handle,

@@ -1,4 +1,5 @@
-//! Who takes room in a cluster, as far as restarts look at it.
+//! Cluster members as the restart planner sees them: container VMs, reservations and pending
+//! decisions.
 
 use crate::fleet::Fleet;
 use berth_model::placement::reservation::Victim;
@@ -11,9 +12,9 @@ use std::collections::BTreeMap;
 /// Identifies a member of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberKey {
-    /// The fleet shows it.
+    /// A container VM or reservation in the fleet.
     Placed(Victim),
-    /// A decision that is on its way.
+    /// A pending decision that is not in the fleet yet.
     Ticket(u32),
 }
 
@@ -23,13 +24,15 @@ pub struct MemberSpec<'a> {
     pub endpoint: EndpointId,
     pub demand: &'a Demand,
     pub labels: &'a BTreeMap<String, String>,
-    /// The first eight bytes of its id: where its search for a host begins.
+    /// First eight bytes of the member's id. Selects the host at which the search for a restart
+    /// target starts.
     pub seed: u64,
     pub charge: Resources,
-    /// Where its delta lies, if it has one.
+    /// Datastore of the delta disk, if any.
     pub delta: Option<DatastoreId>,
     pub disks: Vec<DatastoreId>,
-    /// It only takes room: pinned to its host, or on its way out. See also `is_bound`.
+    /// The member uses capacity but is never restarted, because it is pinned to its host, preempted
+    /// or being removed. See also `is_bound`.
     pub bound: bool,
 }
 
@@ -66,7 +69,8 @@ impl<'a> MemberSpec<'a> {
         }
     }
 
-    /// Whether no other host could start it again, also because of a volume that none other reaches.
+    /// Whether no other host can restart the member, either because of `bound` or because it has a
+    /// host-local volume.
     pub(super) fn is_bound(&self, fleet: &Fleet) -> bool {
         let volumes = self.demand.disks.iter().filter(|disk| disk.size == Bytes::ZERO);
         let is_local = |id| fleet.datastore(id).is_none_or(|datastore| datastore.hosts.len() < 2);
@@ -77,8 +81,8 @@ impl<'a> MemberSpec<'a> {
         CpuMemory { cpu: self.charge.cpu.0, memory: self.charge.memory.0 }
     }
 
-    /// The datastores that a host must reach to start it again. A delta that no other host reaches
-    /// is lost with its host, and a fresh one takes its place.
+    /// Datastores that a host must reach to restart the member. Excludes the datastore of a
+    /// host-local delta disk, which is lost with its host and recreated empty.
     pub(super) fn stores(&self, fleet: &Fleet) -> Vec<DatastoreId> {
         let shared = |id: &DatastoreId| {
             fleet.datastore(*id).is_some_and(|datastore| datastore.hosts.len() > 1)

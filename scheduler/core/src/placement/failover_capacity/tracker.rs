@@ -1,4 +1,5 @@
-//! Tracks one cluster in the dense numbers of the restart planner. `numbering` assigns the numbers.
+//! Tracks one cluster's hosts and members for the restart planner, which identifies them by dense
+//! numbers. `numbering` assigns the numbers.
 
 mod numbering;
 
@@ -35,7 +36,7 @@ pub(super) struct ClusterTracker {
     slots: BTreeMap<HostId, Slot>,
     members: BTreeMap<MemberKey, TrackedMember>,
     on_host: BTreeMap<HostId, BTreeSet<MemberKey>>,
-    /// What only takes room on a host.
+    /// Capacity used on each host by members that cannot be restarted elsewhere.
     bound: BTreeMap<HostId, CpuMemory>,
     classes: BTreeMap<RestartClass, u32>,
     scopes: BTreeMap<Scope, u32>,
@@ -56,7 +57,7 @@ impl ClusterTracker {
         Self::with(fleet, cluster, &cluster.policy.admission)
     }
 
-    /// For the plan alone, whatever the policy keeps.
+    /// Builds a tracker that can produce a restart plan under any admission policy.
     pub fn planning(fleet: &Fleet, cluster: &Cluster) -> ClusterTracker {
         let admission = match &cluster.policy.admission {
             kept @ Admission::FailoverHosts { .. } => kept.clone(),
@@ -114,7 +115,7 @@ impl ClusterTracker {
         watch
     }
 
-    /// Takes over a reservation as it is now, wherever it was; `None` is gone.
+    /// Updates a reservation, which may have changed hosts. `None` means that it was removed.
     pub fn follow_reservation(
         &mut self,
         fleet: &Fleet,
@@ -141,7 +142,8 @@ impl ClusterTracker {
         }
     }
 
-    /// Takes over the host and its container VMs as they are in this fleet, tickets apart.
+    /// Reloads a host and its container VMs from `fleet`. Tickets and reservations are left
+    /// unchanged.
     pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
         let mut here: BTreeMap<MemberKey, MemberSpec<'_>> = BTreeMap::new();
         for vm in fleet.placed_on(host.id) {
@@ -169,7 +171,7 @@ impl ClusterTracker {
         self.set_host(fleet, host);
     }
 
-    /// Whether the member is counted as it is now.
+    /// Whether the tracked state of a member matches its current host and spec.
     fn is_current(
         &self,
         fleet: &Fleet,
@@ -224,7 +226,8 @@ impl ClusterTracker {
         outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
     }
 
-    /// What cannot be moved needs no place after a loss, and takes room that others counted on.
+    /// Admission check for a member that cannot move. It needs no restart target, but reduces the
+    /// capacity available for other restarts.
     fn admit_bound(
         &mut self,
         fleet: &Fleet,
@@ -280,7 +283,8 @@ impl ClusterTracker {
         self.on_host.entry(host.id).or_default().insert(key);
     }
 
-    /// A host that something bound has left is followed afterwards, which gives back its room.
+    /// Removes a member. For a bound member, the capacity is released only when its host is next
+    /// reloaded.
     pub fn leave(&mut self, key: MemberKey) {
         let Some(member) = self.members.remove(&key) else { return };
         let host = match member {
@@ -307,7 +311,7 @@ impl ClusterTracker {
         }
     }
 
-    /// Who goes where after the loss of these hosts.
+    /// Plans restarts for the loss of the given hosts, as `(member, source, target)`.
     pub fn restart_plan(&mut self, lost: &[HostId]) -> Vec<(MemberKey, HostId, Option<HostId>)> {
         let slots: Vec<Slot> = lost.iter().filter_map(|id| self.slots.get(id).copied()).collect();
         let plan = match &mut self.kept {
@@ -330,7 +334,7 @@ impl ClusterTracker {
             .collect()
     }
 
-    /// A member as people know it.
+    /// Describes a member for an error message.
     fn shown(&self, fleet: &Fleet, handle: Handle) -> String {
         let found = self.members.iter().find_map(|(key, member)| match member {
             TrackedMember::Standing(standing, _) if standing.handle == handle => Some(*key),
@@ -347,7 +351,7 @@ impl ClusterTracker {
         }
     }
 
-    /// The shortfall in names that people know.
+    /// Converts a shortfall to a refusal that names the hosts and the member.
     fn refusal(&self, fleet: &Fleet, shortfall: &Shortfall) -> PlacementRefusal {
         let id = |slot: &Slot| self.hosts.get(*slot as usize).copied();
         let name = |slot: &Slot| {
@@ -383,7 +387,8 @@ impl ClusterTracker {
     }
 }
 
-/// A host as restarts see it. What is bound there takes its room for good.
+/// The restart planner's view of a host. Capacity used by bound members is subtracted from its
+/// limit.
 fn failover_host(fleet: &Fleet, host: &Host, bound: CpuMemory) -> Seen {
     let limit = fleet.limit_of_host(host);
     let connected = match host.state {

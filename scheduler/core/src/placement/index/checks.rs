@@ -1,8 +1,11 @@
-//! What a search asks of a host beside its key: rules that count, quotas, what a cluster keeps.
+//! Checks that a search applies to a host in addition to its key: counting rules, quotas and
+//! failover capacity.
 //!
-//! Guarantees: refuses exactly what the filters refuse for these reasons, and adds what broken
-//! preferred rules cost. A fault domain or cluster is asked once a block where the block lies in
-//! one. Does not: know the request's shape.
+//! Guarantees: refuses exactly the hosts that the filters refuse for these reasons, and adds the
+//! penalty of violated preferred rules. If a block of leaves is within one fault domain or cluster,
+//! it is checked as a whole.
+//!
+//! Does not: know the request's shape.
 
 use super::dense::Dense;
 use super::layout::{Axis, MIXED, NONE};
@@ -12,16 +15,16 @@ use crate::fleet::rules::{Bucket, PlacementBuckets, RuleMatch, breaks, cost};
 use berth_model::{Bytes, RuleKind, Scope, Strength};
 use std::ops::Range;
 
-/// Most buckets that a search is narrowed to one by one.
+/// Maximum number of buckets to which a search can be narrowed.
 const NARROW_MAX: usize = 32;
 
 /// One counting rule, prepared for one request.
 pub struct RuleCheck<'a> {
     pub spoken: &'a RuleMatch,
     pub view: &'a CountsView,
-    /// `None`: each host is its own bucket.
+    /// Buckets of the rule's scope. `None` if each host is its own bucket.
     axis: Option<&'a Axis>,
-    /// No host has a domain of its level.
+    /// No host has a fault domain at the rule's level.
     nowhere: bool,
     required: bool,
     least: u32,
@@ -29,10 +32,10 @@ pub struct RuleCheck<'a> {
 
 /// Checks that need more than the leaf: several disks, datastore rules and restart plans.
 pub trait FinalCheck {
-    /// What it adds; `None` if the host is refused.
+    /// Returns the additional penalty for the host, or `None` if the host is refused.
     fn ask(&mut self, leaf: usize) -> Option<u32>;
 
-    /// Whether it never has anything to say.
+    /// Whether the check always passes with no penalty.
     fn is_idle(&self) -> bool {
         false
     }
@@ -55,14 +58,14 @@ impl FinalCheck for NoFinalCheck {
 pub struct HostChecks<'a, L> {
     pub dense: &'a Dense,
     pub rules: Vec<RuleCheck<'a>>,
-    /// By cluster: the most that a hypervisor may cost there, so that quota and what is kept stand;
-    /// `None` refuses all. Empty where nothing depends on it.
+    /// Per cluster, the largest hypervisor memory overhead that the quota and the failover capacity
+    /// allow. `None` refuses the whole cluster. Empty if no limit applies.
     pub clusters: Vec<Option<Bytes>>,
     pub last: L,
 }
 
 impl<'a> RuleCheck<'a> {
-    /// `least` is what `Spread` looks at.
+    /// `least` is the lowest subject count of any eligible bucket. Only `Spread` rules use it.
     pub fn of(
         spoken: &'a RuleMatch,
         view: &'a CountsView,
@@ -78,7 +81,7 @@ impl<'a> RuleCheck<'a> {
         RuleCheck { spoken, view, axis, nowhere, required, least }
     }
 
-    /// What breaks the rule in the bucket of this number.
+    /// Number of rule violations that a placement in bucket `number` would cause.
     fn breaks_in(&self, axis: &Axis, number: u32) -> u32 {
         if number == NONE {
             return breaks(
@@ -152,7 +155,7 @@ impl<'a> RuleCheck<'a> {
         }
     }
 
-    /// What it adds to a key, or `None`: refused.
+    /// Converts a violation count to a penalty. Returns `None` if a required rule is violated.
     fn judged(&self, breaks: u32) -> Option<u32> {
         match (breaks, self.required) {
             (0, _) => Some(0),
@@ -161,7 +164,8 @@ impl<'a> RuleCheck<'a> {
         }
     }
 
-    /// The only ranges of leaves that can keep a required rule, where these are few.
+    /// The only leaf ranges that can satisfy a required affinity rule. `None` if the rule does not
+    /// narrow the search to a few ranges.
     fn narrows(&self, dense: &Dense) -> Option<Vec<Range<usize>>> {
         if !self.required || !self.spoken.subject || self.nowhere {
             return None;
@@ -203,12 +207,13 @@ impl<'a> RuleCheck<'a> {
 }
 
 impl<L: FinalCheck> HostChecks<'_, L> {
-    /// Whether there is anything to ask at all.
+    /// Whether there is nothing to check.
     pub fn none(&self) -> bool {
         self.rules.is_empty() && self.clusters.is_empty() && self.last.is_idle()
     }
 
-    /// The only ranges of leaves worth a search; `None` for all.
+    /// The shortest list of leaf ranges to which a rule restricts the search. `None` means all
+    /// leaves.
     pub fn narrowest(&self) -> Option<Vec<Range<usize>>> {
         self.rules.iter().filter_map(|rule| rule.narrows(self.dense)).min_by_key(Vec::len)
     }

@@ -1,8 +1,10 @@
-//! One shape's keys over all hosts, kept as hosts and datastores change, and a bounded table of
-//! such.
+//! Shape classes, each holding the keys of one request shape for all hosts, and a bounded cache of
+//! these classes.
 //!
-//! Guarantees: after [`ShapeClass::refresh`] the key of each leaf is what [`RequestShape::key`] says now; the work
-//! is as much as changed since the last time. Does not: follow changes that nobody asks about.
+//! Guarantees: after [`ShapeClass::refresh`], each leaf has the current value of
+//! [`RequestShape::key`]. The work is proportional to the changes since the previous refresh.
+//!
+//! Does not: update a class until it is queried.
 
 use super::dense::Dense;
 use super::journal::Journal;
@@ -14,10 +16,10 @@ use crate::fleet::rules::MatchedRules;
 use crate::placement::PlacementQuery;
 use std::collections::BTreeMap;
 
-/// Leaves that are refreshed together.
+/// Number of leaves that are prefetched and refreshed together.
 const RUN: usize = 32;
 
-/// Shapes that are remembered at once.
+/// Maximum number of cached shape classes.
 const CLASSES_MAX: usize = 256;
 
 /// The keys of one shape for all hosts.
@@ -26,16 +28,17 @@ pub struct ShapeClass {
     pub shape: RequestShape,
     hash: u64,
     used: u64,
-    /// Positions in the journals up to which this is right; `None` before the first refresh.
+    /// Positions in the host and datastore journals up to which the keys are current. `None` forces
+    /// a full rebuild.
     at: Option<(usize, usize)>,
-    /// By leaf: it is one of the hosts that the shape asks for.
+    /// Per leaf, whether the host meets the shape's labels, networks and required host rules.
     pub demanded: Vec<bool>,
     host_penalties: Vec<u32>,
-    /// By datastore.
+    /// Per datastore, the flags from [`RequestShape::mask`].
     pub masks: Vec<u8>,
     store_penalties: Vec<u32>,
     pub tree: MinTree,
-    /// For those that ask for a datastore first.
+    /// Datastore keys, maintained only for shapes that choose a datastore before a host.
     pub store_keys: Option<StoreKeys>,
 }
 
@@ -61,7 +64,7 @@ impl ShapeClass {
         if self.at == now {
             return;
         }
-        // Beyond a quarter of the leaves, all of them at once is cheaper.
+        // If more than a quarter of the leaves changed, a full rebuild is cheaper.
         let at = self.at.filter(|(host, _)| hosts.end() - host <= dense.rows.len() / 4 + 64);
         let changed = at.and_then(|(host, store)| Some((hosts.since(host)?, stores.since(store)?)));
         let Some((changed_hosts, changed_stores)) = changed else {
@@ -72,7 +75,7 @@ impl ShapeClass {
         for store in changed_stores {
             self.refresh_store(fleet, dense, store);
         }
-        // The memory that a run of leaves needs is asked for at once, not leaf by leaf.
+        // Prefetch a batch of leaves, so that their cache misses overlap.
         let mut run = [0; RUN];
         let mut changed_hosts = changed_hosts.peekable();
         while changed_hosts.peek().is_some() {
@@ -115,7 +118,7 @@ impl ShapeClass {
         }
     }
 
-    /// Begins to keep keys of datastores, if it does not yet; to be called after a refresh.
+    /// Starts maintaining datastore keys if it has not already. Call it after a refresh.
     pub fn keep_stores(&mut self, dense: &Dense) {
         if self.store_keys.is_none() {
             self.store_keys = Some(StoreKeys::of(self, dense));
@@ -181,7 +184,7 @@ pub struct ShapeClasses {
 }
 
 impl ShapeClasses {
-    /// The class of a request, made if there is none yet.
+    /// Returns the number of a request's class, and creates the class if needed.
     pub fn of(&mut self, ask: &PlacementQuery<'_>, matched: &MatchedRules, seeks: bool) -> usize {
         self.clock += 1;
         let latest = self.all.get(self.latest);
@@ -200,7 +203,7 @@ impl ShapeClasses {
         &mut self.all[number]
     }
 
-    /// Every key has to be made anew.
+    /// Forces every class to recompute its keys on its next refresh.
     pub fn rebuild_all(&mut self) {
         for class in &mut self.all {
             class.at = None;

@@ -1,4 +1,4 @@
-//! The decisions.
+//! Placement decisions on the index.
 
 use super::checks::{FinalCheck, HostChecks, NoFinalCheck, RuleCheck};
 use super::dense::Dense;
@@ -16,11 +16,11 @@ use berth_model::{Bytes, ContainerVm, DatastoreId, Demand, HostId, RuleKind, Sco
 use berth_wire::planted::{self, Bug};
 use std::cmp::Reverse;
 
-/// Fewer hosts than this are asked one by one: no class is made for what only they could take.
+/// Up to this many candidate hosts are checked individually, without building a shape class.
 const FEW: usize = 32;
 
 impl PlacementIndex {
-    /// Host, NUMA nodes and datastores in one decision.
+    /// Chooses the host, NUMA nodes and datastores in one decision.
     pub fn decide(&mut self, ask: &PlacementQuery<'_>) -> Option<Placement> {
         self.refresh();
         if self.takes_over(ask.instead_of) {
@@ -31,7 +31,8 @@ impl PlacementIndex {
         self.place(ask, &matched, leaf, class)
     }
 
-    /// The same, but a container VM that fails over stays in its cluster if that has room.
+    /// Like `decide`, but a container VM that fails over stays in its cluster if the cluster has
+    /// room.
     pub fn decide_at_home(&mut self, ask: &PlacementQuery<'_>) -> Option<Placement> {
         let may_leave = ask.demand.cluster.is_none() && self.fleet.clusters().len() > 1;
         let Some(home) = ask.lost_in.filter(|_| may_leave) else { return self.decide(ask) };
@@ -43,8 +44,8 @@ impl PlacementIndex {
         at_home.or_else(|| self.decide(ask).filter(|_| !planted::is(Bug::FailoverStaysHome)))
     }
 
-    /// Another datastore for the unused delta disk of a container VM that no host admits with its
-    /// present one. It scans all hosts.
+    /// Chooses another datastore for the unused delta disk of a container VM that no host admits
+    /// with its current datastore. Scans all hosts.
     pub fn decide_other_datastore(
         &mut self,
         ask: &PlacementQuery<'_>,
@@ -59,7 +60,8 @@ impl PlacementIndex {
         place.delta.filter(|datastore| vm.datastore != Some(*datastore))
     }
 
-    /// The same among some hosts, by a plain scan: for what is seldom asked.
+    /// Like `decide`, but only among the hosts that `wanted` accepts. Uses the full scan, so it
+    /// suits rare requests only.
     pub fn decide_among(
         &mut self,
         ask: &PlacementQuery<'_>,
@@ -69,7 +71,7 @@ impl PlacementIndex {
         scan::decide_among(&self.foreseen(), &self.guides, ask, wanted)
     }
 
-    /// The datastore for the delta of one that is to be created.
+    /// Chooses the datastore for the delta disk of a new container VM.
     pub fn decide_datastore(&mut self, ask: &PlacementQuery<'_>) -> Option<DatastoreId> {
         self.refresh();
         let ask = &PlacementQuery { load: LoadBasis::Ever, ..*ask };
@@ -91,7 +93,7 @@ impl PlacementIndex {
         Some(self.dense.stores[store].id)
     }
 
-    /// The best host, and the class that it was found by.
+    /// Returns the leaf of the best host, and the shape class if the search used one.
     fn best(
         &mut self,
         ask: &PlacementQuery<'_>,
@@ -194,7 +196,7 @@ impl PlacementIndex {
         best
     }
 
-    /// The leaves that come into question, where pins leave few.
+    /// Returns the candidate leaves if a pin to a host or datastore leaves only a few.
     fn few(&self, ask: &PlacementQuery<'_>) -> Option<Vec<usize>> {
         if let Some(host) = ask.demand.host {
             return Some(self.dense.layout.leaf(host).into_iter().collect());
@@ -208,8 +210,9 @@ impl PlacementIndex {
         (leaves.len() <= FEW).then(|| leaves.iter().map(|leaf| *leaf as usize).collect())
     }
 
-    /// The leaves of the endpoint's clusters, if asking them one by one is cheaper than a class. With
-    /// many different scopes, each class would be evicted before its next use.
+    /// Returns the leaves of the endpoint's clusters if checking them individually is cheaper than
+    /// using a shape class. With many different scopes, each class would be evicted before its next
+    /// use.
     fn scope_leaves(&self, ask: &PlacementQuery<'_>, matched: &MatchedRules) -> Option<Vec<usize>> {
         if matched.required.is_empty() {
             return None;
@@ -229,7 +232,7 @@ impl PlacementIndex {
         }
     }
 
-    /// The rules that count, ready to be asked of hosts.
+    /// Prepares the counting rules for checks against hosts.
     fn rules<'a>(
         &'a self,
         ask: &PlacementQuery<'_>,
@@ -252,8 +255,8 @@ impl PlacementIndex {
             .collect()
     }
 
-    /// For a `Spread`: the fewest subjects of any bucket that could take the request, as
-    /// `Fleet::least` says with every ticket applied.
+    /// For a `Spread` rule, the lowest subject count of any bucket that could take the request.
+    /// Equals `Fleet::least` with every ticket applied.
     fn least(
         &self,
         ask: &PlacementQuery<'_>,
@@ -307,7 +310,7 @@ impl PlacementIndex {
         fewest.unwrap_or(0)
     }
 
-    /// The whole answer, once the host is chosen.
+    /// Completes the placement on the chosen host with NUMA nodes and datastores.
     fn place(
         &mut self,
         ask: &PlacementQuery<'_>,
@@ -354,7 +357,7 @@ impl PlacementIndex {
         numa::choose(self.dense.cold[leaf].as_ref()?, charge, width)
     }
 
-    /// The best of the host's datastores for the one disk that is to be made.
+    /// Chooses the host's best datastore for the request's only new disk.
     fn store_on(
         &self,
         shape: &RequestShape,
@@ -385,7 +388,7 @@ impl PlacementIndex {
     }
 }
 
-/// The least of the counts; looks no further than a zero.
+/// Returns the minimum of the counts. Stops early at zero.
 fn least_of(counts: impl Iterator<Item = u32>) -> Option<u32> {
     let mut least: Option<u32> = None;
     for count in counts {
@@ -425,7 +428,7 @@ impl FinalCheck for FinalChecks<'_> {
     }
 }
 
-/// Where its disks would lie, on this host: the delta, and the others.
+/// Returns the datastores that the delta disk and the other disks would get on this host.
 fn disk_locations(
     foreseen: &Fleet,
     dense: &Dense,

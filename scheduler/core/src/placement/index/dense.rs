@@ -23,20 +23,22 @@ use std::sync::Arc;
 pub struct HotRow {
     pub limit: Resources,
     pub charged: Resources,
-    /// Memory that a hypervisor process costs there.
+    /// Memory overhead of one hypervisor process on this host.
     pub overhead: Bytes,
-    /// Memory reservations.
+    /// Sum of the memory reservations on this host.
     pub reserved: Bytes,
     pub placed: u32,
-    /// Its number.
+    /// Number of the host's cluster.
     pub cluster: u32,
-    /// The datastore that it reaches, if it is just one and not slow; else `NONE`.
+    /// Number of the host's datastore if it reaches exactly one, and that datastore is not slow.
+    /// Otherwise `NONE`.
     pub only_store: u32,
-    /// Whether anything may be placed there now.
+    /// Whether the host currently accepts placements.
     pub open: bool,
-    /// Whether its node can weigh container VMs against each other.
+    /// Whether the host supports resource shares (relative weights of container VMs).
     pub shares: bool,
-    /// Whether countable things or NUMA nodes of it are held, or tickets take some.
+    /// Whether countable resources or NUMA nodes of the host are allocated, in the fleet or by
+    /// tickets.
     pub things: bool,
 }
 
@@ -44,16 +46,16 @@ pub struct HotRow {
 #[derive(Clone, Debug)]
 pub struct ColdRow {
     pub facts: Arc<HostFacts>,
-    /// Numbers of the datastores that it reaches.
+    /// Numbers of the datastores that the host reaches.
     pub stores: Box<[u32]>,
-    /// Those of them on which it makes no new disks.
+    /// The subset of `stores` that is too slow for the host to create new disks on.
     pub slow: Box<[u32]>,
     pub held: HostAllocations,
-    /// Memory that may be reserved.
+    /// Limit on the sum of memory reservations.
     pub reservable: Bytes,
-    /// What may be charged on each NUMA node.
+    /// Allocation limit of each NUMA node.
     pub numa: Box<[Resources]>,
-    /// Tickets that take countable things or NUMA nodes of it.
+    /// Tickets that allocate countable resources or NUMA nodes on this host.
     pub tickets: Vec<u32>,
 }
 
@@ -70,13 +72,13 @@ struct PendingLoad {
 pub struct DatastoreRow {
     pub id: DatastoreId,
     pub limit: Bytes,
-    /// With what tickets took.
+    /// Allocated space, including tickets.
     pub charged: Bytes,
-    /// When its name, labels or size last changed.
+    /// When the datastore's name, labels or size last changed.
     modified: u64,
-    /// What tickets took.
+    /// Space allocated by tickets.
     taken: Bytes,
-    /// Leaves of the hosts that reach it.
+    /// Leaves of the hosts that reach the datastore.
     pub leaves: Box<[u32]>,
     pub shared: bool,
 }
@@ -86,7 +88,7 @@ impl DatastoreRow {
         self.limit.saturating_sub(self.charged)
     }
 
-    /// All that may decide whether it takes a disk.
+    /// The fields that determine whether the datastore accepts a disk. Used to detect changes.
     pub fn books(&self) -> (Bytes, Bytes, u64) {
         (self.limit, self.charged, self.modified)
     }
@@ -100,23 +102,23 @@ pub struct PolicyRow {
     pub rank: StrategyRank,
     pub guide: Guide,
     pub admission: Admission,
-    /// What tickets took on its hosts.
+    /// Resources that tickets have allocated on the cluster's hosts.
     pub taken: Resources,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Dense {
     pub layout: LeafLayout,
-    /// By leaf.
+    /// Indexed by leaf.
     pub rows: Vec<HotRow>,
-    /// By leaf.
+    /// Indexed by leaf.
     taking: Vec<PendingLoad>,
-    /// By leaf; `None` where no host is.
+    /// Indexed by leaf. `None` for padding leaves.
     pub cold: Vec<Option<ColdRow>>,
     pub stores: Vec<DatastoreRow>,
-    /// By cluster number.
+    /// Indexed by cluster number.
     pub policies: Vec<PolicyRow>,
-    /// What the policies were read from.
+    /// The clusters from which `policies` was built.
     clusters: Vec<Cluster>,
 }
 
@@ -143,7 +145,7 @@ impl Dense {
         dense
     }
 
-    /// Takes over what packing has learned.
+    /// Copies the learned packing guides into the policy rows.
     pub fn read_guides(&mut self, guides: &Guides) {
         for policy in &mut self.policies {
             policy.guide = guides.of(policy.id).clone();
@@ -157,21 +159,21 @@ impl Dense {
         self.clusters = fleet.clusters().cloned().collect();
     }
 
-    /// Whether the fleet has the clusters and policies that were read.
+    /// Whether the fleet's clusters and policies are unchanged since they were loaded.
     pub fn has_policies_of(&self, fleet: &Fleet) -> bool {
         self.clusters.iter().eq(fleet.clusters())
     }
 
-    /// Takes over a host that is where it was, its size and facts too. What tickets took is added
-    /// by `read_host`.
+    /// Reloads all fields of a host whose leaf is unchanged. The caller must add the tickets'
+    /// allocations with `read_load` and `read_devices`.
     pub fn read_whole_host(&mut self, fleet: &Fleet, host: &Host, leaf: usize) {
         let tickets = self.cold[leaf].take().map_or_else(Vec::new, |cold| cold.tickets);
         self.cold[leaf] = Some(ColdRow { tickets, ..self.cold_of(fleet, host) });
         self.rows[leaf] = self.row_of(fleet, host, leaf);
     }
 
-    /// Opens and shuts hosts that are kept for the loss of others, as the fleet does when one is
-    /// lost or comes back; says which changed.
+    /// Reloads the `open` flag of the hosts in clusters with dedicated failover hosts. The flag
+    /// changes when a host fails or returns. Returns the changed leaves.
     pub fn open_again(&mut self, fleet: &Fleet) -> Vec<usize> {
         let mut changed = Vec::new();
         for (leaf, id) in self.layout.taken() {
@@ -242,7 +244,7 @@ impl Dense {
         }
     }
 
-    /// Takes over what the fleet says is charged on a host now, and adds what tickets took.
+    /// Sets a host's load to the fleet's value plus the tickets' allocations.
     pub fn read_load(&mut self, load: HostLoad, leaf: usize) {
         let (row, taking) = (&mut self.rows[leaf], &self.taking[leaf]);
         row.charged = load.charged + taking.charge;
@@ -250,7 +252,8 @@ impl Dense {
         row.placed = load.placed + taking.count;
     }
 
-    /// The same of countable things and NUMA nodes.
+    /// Sets a host's allocated countable resources and NUMA nodes to the fleet's values plus the
+    /// tickets' allocations.
     pub fn read_things(&mut self, held: &HostAllocations, leaf: usize, tickets: &Tickets) {
         let Some(cold) = &mut self.cold[leaf] else { return };
         if cold.held != *held {
@@ -266,7 +269,7 @@ impl Dense {
             cold.held != HostAllocations::default() || !cold.tickets.is_empty();
     }
 
-    /// The same of a datastore.
+    /// Reloads a datastore's row from the fleet, and adds the tickets' allocations.
     pub fn read_store(&mut self, fleet: &Fleet, datastore: &Datastore, number: usize) {
         let store = &mut self.stores[number];
         store.limit = fleet.limit_of_datastore(datastore);
@@ -274,7 +277,7 @@ impl Dense {
         store.modified = datastore.meta.modified;
     }
 
-    /// Counts a new ticket everywhere.
+    /// Adds a new ticket's allocations to the host, cluster and datastore rows.
     pub fn enter(&mut self, number: u32, taken: &TicketAllocation) {
         if let Some(row) = self.rows.get_mut(taken.leaf) {
             row.charged = row.charged + taken.charge;
@@ -302,7 +305,7 @@ impl Dense {
         }
     }
 
-    /// Forgets a ticket; the rows that it took of have to be read again.
+    /// Removes a ticket's allocations. The caller must then reload the affected rows.
     pub fn leave(&mut self, taken: &TicketAllocation) {
         if let Some(taking) = self.taking.get_mut(taken.leaf) {
             taking.charge = taking.charge - taken.charge;
@@ -331,7 +334,7 @@ impl Dense {
     }
 }
 
-/// As `Fleet::limit_of_host` counts, for a part of a host.
+/// Allocation limit of one NUMA node, computed like `Fleet::limit_of_host`.
 fn limit_of_node(policy: Option<&ClusterPolicy>, capacity: Resources) -> Resources {
     let Some(policy) = policy else { return capacity };
     let left = |reserve: Permille| Permille(1000_u32.saturating_sub(reserve.0));

@@ -1,7 +1,10 @@
-//! What depends on sums that are not a host's: quotas, and shares that clusters keep.
+//! Limits on totals across hosts: endpoint quotas and percentage-based failover capacity.
 //!
-//! Both refuse for all hosts of a cluster alike, but for what the hypervisor costs on each. Guarantees:
-//! as the filters say, with every ticket counted. Does not: know restart plans, see `keeping`.
+//! Both treat all hosts of a cluster alike, except for each host's hypervisor overhead.
+//!
+//! Guarantees: agrees with the filters, with every ticket counted.
+//!
+//! Does not: check restart plans; see `failover_capacity`.
 
 use super::PlacementIndex;
 use super::dense::PolicyRow;
@@ -10,8 +13,8 @@ use berth_model::cluster::Admission;
 use berth_model::{Bytes, Permille, Resources, Usage};
 
 impl PlacementIndex {
-    /// By cluster, the most that a hypervisor may cost so that quota and what is kept stand. `None`
-    /// where the quota refuses all.
+    /// Returns, per cluster, the largest hypervisor memory overhead that the quota and the failover
+    /// capacity allow. Returns `None` if the quota refuses the request everywhere.
     pub(super) fn gates(&self, ask: &PlacementQuery<'_>) -> Option<Vec<Option<Bytes>>> {
         let quota = self.quota_left(ask)?;
         let pinned = ask.cluster();
@@ -42,8 +45,8 @@ impl PlacementIndex {
         Some(self.dense.policies.iter().map(gate).collect())
     }
 
-    /// The most that a hypervisor may cost so that the endpoint's quota holds; `None` where it does
-    /// not in any case.
+    /// Returns the largest hypervisor memory overhead that the endpoint's quota allows, or `None`
+    /// if the request exceeds the quota even without overhead.
     fn quota_left(&self, ask: &PlacementQuery<'_>) -> Option<Bytes> {
         const NO_LIMIT: Option<Bytes> = Some(Bytes(u64::MAX));
         if ask.load == LoadBasis::Ever {
@@ -79,7 +82,7 @@ impl PlacementIndex {
         if needed <= limit {
             return Some(limit - needed);
         }
-        // What costs nothing needs no quota.
+        // A request for no memory passes even if the quota is already exceeded.
         (machine == Bytes::ZERO).then_some(Bytes::ZERO)
     }
 }

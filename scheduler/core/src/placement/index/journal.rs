@@ -1,19 +1,20 @@
-//! Which numbers changed, in order, so that each reader can catch up from where it was.
+//! An ordered log of the numbers of changed rows. Each reader catches up from its own position.
 //!
-//! Guarantees: bounded; a reader that lags too far behind is told to start anew. Does not: say what
-//! changed.
+//! Guarantees: the size is bounded. A reader that lags too far behind gets `None` and must rebuild.
+//!
+//! Does not: record the content of a change.
 
 #[derive(Clone, Debug, Default)]
 pub struct Journal {
     entries: Vec<u32>,
     /// Position of the first entry.
     base: usize,
-    /// By number: the position of its latest entry.
+    /// Per row number, the position of its latest entry.
     latest: Vec<usize>,
 }
 
 impl Journal {
-    /// For numbers below `size`.
+    /// Creates a journal for row numbers below `size`.
     pub fn new(size: usize) -> Journal {
         Journal { entries: Vec::new(), base: 0, latest: vec![0; size] }
     }
@@ -33,7 +34,8 @@ impl Journal {
         self.entries.push(number as u32);
     }
 
-    /// Each number that changed since `position`, once; `None` for one that lags too far behind.
+    /// Yields each row number that changed since `position`, once. Returns `None` if `position` was
+    /// already trimmed.
     pub fn since(&self, position: usize) -> Option<impl Iterator<Item = usize> + '_> {
         let from = position.checked_sub(self.base)?;
         let entries = self.entries.get(from..)?.iter().enumerate();

@@ -1,11 +1,12 @@
-//! Where each host stands among the leaves: by fault domain, then cluster, then id.
+//! Assigns hosts to leaves, ordered by fault domain, then cluster, then id.
 //!
-//! A fault domain, and most often a cluster, is a range of leaves then, so that a search in it looks
-//! at few blocks of the tree. Domains of a block's size or more begin with a block of their own;
-//! the leaves left over between them hold no host.
+//! A fault domain, and usually a cluster, is therefore a contiguous range of leaves, so a search
+//! within it visits few blocks of the tree. Domains with at least a block of hosts start on a block
+//! boundary. The padding leaves between them hold no host.
 //!
-//! Guarantees: leaves with hosts are in the order of `score::host_order`. Does not: change; a fleet
-//! whose hosts, domains or clusters changed gets a new layout.
+//! Guarantees: leaves with hosts are in the order of `score::host_order`.
+//!
+//! Does not: change. A fleet whose hosts, domains or clusters changed gets a new layout.
 
 use super::tree::BLOCK;
 use crate::fleet::Fleet;
@@ -15,21 +16,21 @@ use berth_model::{ClusterId, DatastoreId, Host, HostId, Scope};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// No host, or no bucket.
+/// Sentinel for a missing host or bucket.
 pub const NONE: u32 = u32::MAX;
-/// Of a block whose leaves are in several buckets.
+/// Marks a block whose leaves are in several buckets.
 pub const MIXED: u32 = u32::MAX - 1;
 
 /// Maps hosts to leaves.
 #[derive(Clone, Debug, Default)]
 pub struct LeafLayout {
-    /// By leaf.
+    /// Indexed by leaf.
     pub hosts: Vec<Option<HostId>>,
-    /// By leaf: where the fleet keeps what is charged on the host.
+    /// Per leaf, the host's row in the fleet's host load table.
     pub rows: Vec<u32>,
     leaf_of_row: Vec<u32>,
     leaves: Vec<(HostId, u32)>,
-    /// In the order of their ids.
+    /// All datastores, sorted by id.
     pub stores: Vec<DatastoreId>,
     pub clusters: Axis,
     /// Fault domains by the name of their level.
@@ -40,10 +41,11 @@ pub struct LeafLayout {
 #[derive(Clone, Debug, Default)]
 pub struct Axis {
     pub of_leaf: Vec<u32>,
-    /// `MIXED` where the leaves of the block differ; leaves without a host do not count.
+    /// Bucket number of each block, or `MIXED` if its leaves differ. Padding leaves are ignored.
     pub of_block: Vec<u32>,
     pub buckets: Vec<Bucket>,
-    /// From the first leaf to the last; others may lie between.
+    /// Per bucket, the range from its first leaf to its last. The range may include leaves of other
+    /// buckets.
     pub hulls: Vec<Range<usize>>,
     numbers: BTreeMap<Bucket, u32>,
 }
@@ -133,8 +135,8 @@ impl LeafLayout {
         leaf.filter(|leaf| *leaf != NONE).map(|leaf| leaf as usize)
     }
 
-    /// The leaves of hosts in the order of their ids; each search goes on where the one before
-    /// ended.
+    /// Looks up the leaves of `hosts`, which must be sorted by id. Each search resumes where the
+    /// previous search ended.
     pub fn leaves_of<'a>(
         &'a self,
         hosts: &'a [HostId],
@@ -142,7 +144,7 @@ impl LeafLayout {
         let mut from = 0;
         hosts.iter().map(move |host| {
             let rest = &self.leaves[from..];
-            // Doubling steps first: the next is seldom far.
+            // Galloping search: the next host is usually close.
             let mut step = 1;
             while rest.get(step).is_some_and(|(id, _)| id < host) {
                 step *= 2;
@@ -165,7 +167,7 @@ impl LeafLayout {
         self.stores.binary_search(&datastore).ok()
     }
 
-    /// Leaves with a host, in their order.
+    /// Iterates over the leaves that hold a host, in leaf order.
     pub fn taken(&self) -> impl Iterator<Item = (usize, HostId)> {
         self.hosts.iter().enumerate().filter_map(|(leaf, id)| Some((leaf, (*id)?)))
     }
@@ -175,8 +177,8 @@ impl LeafLayout {
         number.map_or(0..0, |number| self.clusters.hulls[number].clone())
     }
 
-    /// `None` for scopes whose buckets are the leaves themselves or no leaves at all, and for a
-    /// level that no host has.
+    /// Returns the buckets of a cluster or fault domain scope. `None` for host and datastore
+    /// scopes, and for a level that no host has.
     pub fn axis(&self, scope: &Scope) -> Option<&Axis> {
         match scope {
             Scope::Cluster => Some(&self.clusters),

@@ -57,12 +57,13 @@ use views::CountsViews;
 #[derive(Debug)]
 pub struct PlacementIndex {
     fleet: Arc<Fleet>,
-    /// Hosts came, went or moved, or policies changed: all is made anew before the next decision.
+    /// Hosts were added, removed or moved, or policies changed. The index is rebuilt before the
+    /// next decision.
     stale: bool,
-    /// The fleet's.
+    /// The fleet's rules when they were last loaded.
     rules: Vec<Arc<Rule>>,
     guides: Guides,
-    /// Placed since the guides were learned, and placed by then.
+    /// Number of placements since the guides were last learned.
     arrivals: u64,
     learned_at: u64,
     dense: Dense,
@@ -71,15 +72,15 @@ pub struct PlacementIndex {
     classes: ShapeClasses,
     views: CountsViews,
     tickets: Tickets,
-    /// What clusters keep for the loss of hosts.
     keeping: FailoverCapacity,
-    /// The rules that speak of the last request, and whose it was: the next is most often alike.
+    /// Cache of the last request's endpoint, labels and matched rules. Consecutive requests are
+    /// usually alike.
     matched: (EndpointId, BTreeMap<String, String>, Arc<MatchedRules>),
-    /// The host of the last decision and its leaf: it is most often taken next.
+    /// Host and leaf of the last decision, cached for the `take` that usually follows.
     latest: (HostId, usize),
-    /// With every ticket applied; made when first needed.
+    /// The fleet with every ticket applied. Built lazily.
     foreseen: Option<Arc<Fleet>>,
-    /// A ticket has added load to a host since `foreseen` was made.
+    /// A ticket has added load to a host since `projected` was built.
     has_unforeseen_load: bool,
 }
 
@@ -107,12 +108,12 @@ impl PlacementIndex {
         }
     }
 
-    /// The fleet that it follows.
+    /// The fleet that was last loaded into the index.
     pub fn fleet(&self) -> &Arc<Fleet> {
         &self.fleet
     }
 
-    /// The rules that speak of a request.
+    /// Returns the rules that match a request.
     pub fn matched(&mut self, ask: &PlacementQuery<'_>) -> Arc<MatchedRules> {
         if ask.lost_in.is_some() {
             return Arc::new(ask.matched(&self.fleet));
@@ -126,13 +127,13 @@ impl PlacementIndex {
         matched
     }
 
-    /// Forgets which rules spoke of the last request: they may be others now.
+    /// Resets the cache of matched rules, because the rules may have changed.
     fn match_again(&mut self) {
         let matched = self.fleet.matched(EndpointId::SYSTEM, &BTreeMap::new());
         self.matched = (EndpointId::SYSTEM, BTreeMap::new(), Arc::new(matched));
     }
 
-    /// What packing has learned; the plain scan takes it too.
+    /// The learned packing guides, which the full scan also uses.
     pub fn guides(&self) -> &Guides {
         &self.guides
     }

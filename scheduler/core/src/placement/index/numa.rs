@@ -1,11 +1,12 @@
-//! NUMA nodes of a host, with what tickets took. As `fleet::admit` chooses them.
+//! Chooses NUMA nodes on a host in the same way as `fleet::admit`, with tickets counted.
 
 use super::dense::ColdRow;
 use crate::fleet::admit::numa_share;
 use crate::placement::LoadBasis;
 use berth_model::{Bytes, MilliCpus, NumaNodes, Resources};
 
-/// Nodes with room for a share of the charge: memory left, cpu left, position.
+/// Yields `(memory left, CPU left, position)` for each NUMA node that has room for its share of
+/// `charge`.
 pub fn fitting(
     cold: &ColdRow,
     charge: Resources,
@@ -25,7 +26,7 @@ pub fn fitting(
     })
 }
 
-/// The tightest nodes; `None` where too few fit.
+/// Chooses the `width` best-fitting NUMA nodes. Returns `None` if too few nodes have room.
 pub fn choose(cold: &ColdRow, charge: Resources, width: u8) -> Option<NumaNodes> {
     let mut fitting: Vec<_> = fitting(cold, charge, u32::from(width), LoadBasis::Now).collect();
     fitting.sort_unstable();

@@ -1,9 +1,12 @@
-//! Everything of a request that decides whether and how well a host suits it, apart from what the
-//! counts of rules, quotas and pins to few hosts say.
+//! A request's shape: the properties that determine whether and how well a host suits it. Counting
+//! rules, quotas and pins to a few hosts are not part of the shape.
 //!
-//! Requests of one shape share a class and its tree. Guarantees: [`RequestShape::key`] says of a host what
-//! the filters and the score say of it, these exceptions apart. Does not: borrow from the request,
-//! so that a class outlives it.
+//! Requests of one shape share a class and its tree.
+//!
+//! Guarantees: apart from those exclusions, [`RequestShape::key`] agrees with the filters and the
+//! score.
+//!
+//! Does not: borrow from the request, so a class can outlive it.
 
 use super::dense::{ColdRow, Dense};
 use super::layout::NONE;
@@ -18,18 +21,18 @@ use berth_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A datastore could take the one disk that is to be made.
+/// The datastore can take the request's only new disk.
 pub const TAKES: u8 = 1;
-/// It holds the image.
+/// The datastore holds the image.
 pub const HOLDS: u8 = 2;
-/// The delta lies there.
+/// The datastore holds the existing delta disk.
 pub const IS: u8 = 4;
 
 /// The properties of a request that determine its key on each host.
 #[derive(Clone, Debug)]
 pub struct RequestShape {
     pub cpu: MilliCpus,
-    /// The container VM's, without what its hypervisor costs.
+    /// Memory of the container VM, without the hypervisor overhead.
     pub memory: Bytes,
     reservation: Bytes,
     pub numa: Option<u8>,
@@ -43,17 +46,19 @@ pub struct RequestShape {
     disks: Vec<DiskDemand>,
     image: Option<BTreeSet<DatastoreId>>,
     pub load: LoadBasis,
-    /// Rules about hosts and datastores alone, required and preferred.
+    /// Matched host and datastore rules, both required and preferred. These do not depend on
+    /// counts.
     fixed: Vec<RuleMatch>,
-    /// Which of `TAKES`, `HOLDS` and `IS` the datastores of a host must have among them.
+    /// The flags (`TAKES_DISK`, `HOLDS_IMAGE`, `HOLDS_DELTA`) that a host's datastores must provide
+    /// between them.
     needs: u8,
     preference: bool,
-    /// Its datastores have to be sorted out host by host.
+    /// Datastores must be assigned separately for each candidate host.
     pub sorts: bool,
     seeks: bool,
 }
 
-/// The one disk that is to be made.
+/// The only new disk of a request.
 pub struct OneDisk<'a> {
     pub size: Bytes,
     labels: &'a BTreeMap<String, String>,
@@ -61,7 +66,8 @@ pub struct OneDisk<'a> {
 }
 
 impl RequestShape {
-    /// `seeks` is a datastore for a delta of any size, as a create does.
+    /// `needs_datastore` requests a datastore even for a delta disk of size zero, as a container
+    /// create does.
     pub fn of(ask: &PlacementQuery<'_>, matched: &MatchedRules, seeks: bool) -> RequestShape {
         let demand = ask.demand;
         let mut shape = RequestShape {
@@ -114,7 +120,7 @@ impl RequestShape {
             && self.fixed.iter().map(identity).eq(fixed(matched).map(identity))
     }
 
-    /// Equal for requests of one shape; seldom for others.
+    /// Hashes a request's shape. Different shapes rarely collide.
     pub fn hash_of(ask: &PlacementQuery<'_>, matched: &MatchedRules) -> u64 {
         let Demand { cpu, memory, machine_memory, disk, memory_reservation, .. } = ask.demand;
         let machine = machine_memory.map_or(0, |memory| memory.0.rotate_left(32) | 1);
@@ -125,14 +131,14 @@ impl RequestShape {
         };
         let load = u64::from(ask.load == LoadBasis::Ever);
         let words = [cpu.0, memory.0, machine, disk.0, memory_reservation.0, delta, load];
-        // Of the FNV family: cheap, and the same everywhere.
+        // An FNV-style hash: cheap, and identical on every platform.
         let rules = fixed(matched).map(|rule| word(identity(rule).as_bytes()));
         words.into_iter().chain(rules).fold(0xcbf2_9ce4_8422_2325, |hash, word| {
             (hash ^ word).wrapping_mul(0x0100_0000_01b3).rotate_left(23)
         })
     }
 
-    /// The disk that is to be made, where it is the only one.
+    /// Returns the new disk if the request creates exactly one.
     pub fn one_disk(&self) -> Option<OneDisk<'_>> {
         let delta = match self.delta {
             Delta::Anywhere if self.disk == Bytes::ZERO && !self.seeks => None,
@@ -151,8 +157,8 @@ impl RequestShape {
         }
     }
 
-    /// Whether datastores have to be sorted out host by host: there are several disks to be made,
-    /// or rules that count on datastores.
+    /// Whether datastores must be assigned separately for each host, because the request creates
+    /// several disks or matches a rule with datastore scope.
     pub fn sorts(ask: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
         let delta = match ask.delta {
             Delta::Anywhere => ask.demand.disk > Bytes::ZERO,
@@ -169,7 +175,7 @@ impl RequestShape {
         Resources { cpu: self.cpu, memory: self.memory + overhead }
     }
 
-    /// What of the needed a datastore gives.
+    /// Computes a datastore's `TAKES_DISK`, `HOLDS_IMAGE` and `HOLDS_DELTA` flags for this shape.
     pub fn mask(&self, fleet: &Fleet, dense: &Dense, store: usize) -> u8 {
         let store = &dense.stores[store];
         let takes = self.one_disk().is_some_and(|disk| {
@@ -182,14 +188,15 @@ impl RequestShape {
         (u8::from(takes) * TAKES) | (u8::from(holds) * HOLDS) | (u8::from(is) * IS)
     }
 
-    /// What of that a datastore gives a host, which makes no new disk where it is slow.
+    /// Adjusts a datastore's mask for one host, which creates no new disks on datastores that are
+    /// slow for it.
     pub fn on_host(&self, host: &ColdRow, store: u32, mask: u8) -> u8 {
         let makes = !host.slow.contains(&store)
             || self.one_disk().is_none_or(|disk| disk.size == Bytes::ZERO);
         if makes { mask } else { mask & !TAKES }
     }
 
-    /// Its disks lie where they do, whatever rules say of datastores.
+    /// Whether the delta disk already exists. Datastore rules are then ignored.
     fn is_placed(&self) -> bool {
         matches!(self.delta, Delta::Placed(_))
     }
@@ -208,7 +215,7 @@ impl RequestShape {
         labelled && (self.is_placed() || self.fixed.iter().all(kept))
     }
 
-    /// What preferred rules say against a datastore.
+    /// Penalty of a datastore from preferred rules.
     pub fn store_penalty(&self, fleet: &Fleet, dense: &Dense, store: usize) -> u32 {
         if !self.preference || self.is_placed() {
             return 0;
@@ -218,13 +225,12 @@ impl RequestShape {
         costs.fold(0, u32::saturating_add)
     }
 
-    /// Whether any preferred rule about hosts or datastores speaks of it.
+    /// Whether the request matches any preferred host or datastore rule.
     pub fn has_preference(&self) -> bool {
         self.preference
     }
 
-    /// Whether the host is one of those that it asks for: labels, networks, required rules about
-    /// hosts.
+    /// Whether the host meets the request's labels, networks and required host rules.
     pub fn demands(&self, fleet: &Fleet, dense: &Dense, leaf: usize) -> bool {
         let Some(cold) = &dense.cold[leaf] else { return false };
         let facts = &cold.facts;
@@ -239,7 +245,7 @@ impl RequestShape {
                 .all(|spoken| is_preferred(spoken) || host_broken(spoken, fleet, dense, leaf) == 0)
     }
 
-    /// What preferred rules say against the host.
+    /// Penalty of a host from preferred rules.
     pub fn host_penalty(&self, fleet: &Fleet, dense: &Dense, leaf: usize) -> u32 {
         if !self.preference {
             return 0;
@@ -248,8 +254,8 @@ impl RequestShape {
         self.fixed.iter().map(broken).fold(0, u32::saturating_add)
     }
 
-    /// The key of a host that has what is demanded; `mask` and `penalty` of its datastores by
-    /// their number.
+    /// Computes the key of a host that passed `demands`. `mask` and `store_penalty` take a
+    /// datastore number.
     #[inline]
     pub fn key(
         &self,
@@ -329,7 +335,7 @@ impl RequestShape {
     }
 }
 
-/// Rules that count nothing.
+/// Returns the matched rules that do not depend on counts: host rules and datastore rules.
 fn fixed(matched: &MatchedRules) -> impl Iterator<Item = &RuleMatch> {
     matched.iter().filter(|spoken| spoken.subject && spoken.scope().is_none())
 }

@@ -1,8 +1,10 @@
-//! For creates: which datastore, by how many hosts could take the container VM from there.
+//! Ranks datastores for a new container VM by the number of hosts that could run it from each.
 //!
-//! Guarantees: counts and keys are right after each refresh; asking is looking at the root of a tree.
-//! Does not: handle requests with several disks or rules that count on datastores; those are asked
-//! the plain way.
+//! Guarantees: counts and keys are current after each refresh. A query only reads the root of a
+//! tree.
+//!
+//! Does not: handle requests with several disks, or rules with datastore scope. Those use the full
+//! scan.
 
 use super::class::ShapeClass;
 use super::dense::Dense;
@@ -11,15 +13,16 @@ use super::tree::{MinTree, REFUSED};
 use crate::placement::score::DatastoreScore;
 use std::cmp::Reverse;
 
-/// A host could take it ever; it has cpu and memory free now.
+/// Host flags. `EVER`: the container VM would fit on the empty host. `NOW`: the host also has
+/// enough free CPU and memory.
 const EVER: u8 = 1;
 const NOW: u8 = 2;
 
 #[derive(Clone, Debug)]
 pub struct StoreKeys {
-    /// By leaf: `EVER` and `NOW`.
+    /// Per leaf, the flags `EVER` and `NOW`.
     hosts: Vec<u8>,
-    /// By datastore: hosts that reach it and could take the container VM ever, and now.
+    /// Per datastore, the numbers of hosts that reach it and have `EVER` and `NOW` set.
     counts: Vec<(u32, u32)>,
     tree: MinTree,
 }
@@ -47,7 +50,7 @@ impl StoreKeys {
         self.tree.least().map(|(_, store)| store)
     }
 
-    /// Takes all changes into account.
+    /// Applies the pending key changes to the tree.
     pub fn close(&mut self) {
         self.tree.close();
     }
@@ -99,8 +102,8 @@ impl StoreKeys {
     }
 }
 
-/// The keys of a class that asks for a datastore are refused for what a host lacks; that some other
-/// of its datastores takes the disk is not enough, so each is asked on its own.
+/// Computes a host's `EVER` and `NOW` flags. The host's key shows only that some datastore of the
+/// host accepts the disk, so `StoreKeys::key` checks each datastore separately.
 fn state_of(class: &ShapeClass, dense: &Dense, leaf: usize) -> u8 {
     if class.tree.key(leaf) == REFUSED {
         return 0;

@@ -1,4 +1,4 @@
-//! Following the fleet.
+//! Keeps the placement index in sync with the fleet.
 
 use super::PlacementIndex;
 use super::class::ShapeClasses;
@@ -12,17 +12,18 @@ use berth_model::{DatastoreId, Host, HostAllocations, HostFacts};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Packing learns again when this many were placed since, or a fraction of what was placed then.
+/// Minimum number of new placements before the packing guide is relearned. The threshold grows with
+/// the fleet.
 const LEARN_AFTER: u64 = 256;
 
 impl PlacementIndex {
-    /// Takes over a fleet. Settled tickets are given back: what became of them shows in it.
+    /// Loads a new fleet. Releases the settled tickets, because the fleet reflects their outcome.
     pub fn sync(&mut self, fleet: &Arc<Fleet>) {
         let settled = self.tickets.take_settled();
         if Arc::ptr_eq(&self.fleet, fleet) && settled.is_empty() {
             return;
         }
-        // From a level on, what may be charged is told otherwise.
+        // Allocation limits are computed differently at different feature levels.
         self.stale |= fleet.feature_level() != self.fleet.feature_level();
         let diff = fleet.diff(&self.fleet);
         if !self.keeping.is_empty() && !self.stale {
@@ -51,7 +52,7 @@ impl PlacementIndex {
         touched.leaves.extend(diff.loads.iter().filter_map(|load| layout.leaf_of_row(load.row)));
         touched.groups.extend(diff.groups);
         for (leaf, host) in leaves {
-            // Read with the load, which most often changed too.
+            // The allocations are reloaded together with the load, which has usually changed too.
             self.dense.rows[leaf].things |= host.held != HostAllocations::default();
             touched.leaves.push(leaf);
         }
@@ -59,8 +60,9 @@ impl PlacementIndex {
         self.learn_if_due();
     }
 
-    /// The leaves that changed; `None` where hosts or datastores came or went, stand elsewhere or
-    /// are other hosts to a request than before, or where policies changed.
+    /// Returns the changed leaves, or `None` if the index needs a full rebuild: hosts or datastores
+    /// were added or removed, a host moved or its placement-relevant facts changed, or policies
+    /// changed.
     fn leaves_of<'a>(&self, diff: &Diff, fleet: &'a Fleet) -> Option<Vec<(usize, &'a Host)>> {
         if diff.topology && !self.dense.has_policies_of(fleet) {
             return None;
@@ -84,7 +86,8 @@ impl PlacementIndex {
         Some(leaves)
     }
 
-    /// Hosts are where they were, but may be larger, shut or open, and rules may be others.
+    /// Applies changes that keep the layout: host sizes, whether hosts accept placements, and
+    /// rules.
     fn follow_topology(&mut self, leaves: &[(usize, &Host)]) {
         if !self.rules.iter().eq(self.fleet.rules()) {
             self.rules = self.fleet.rules().cloned().collect();
@@ -93,7 +96,7 @@ impl PlacementIndex {
             self.match_again();
             self.regroup();
         } else {
-            // An endpoint may have other clusters.
+            // An endpoint's set of clusters may have changed.
             self.match_again();
         }
         for (leaf, host) in leaves {
@@ -127,7 +130,8 @@ impl PlacementIndex {
         touched.groups.extend(taken.groups.into_iter().map(|(key, ..)| key));
     }
 
-    /// Rows of hosts and datastores and counts of rules, from fleet and tickets.
+    /// Reloads the touched host rows, datastore rows and rule counts from the fleet and the
+    /// tickets.
     pub(super) fn read_again(&mut self, touched: Touched) {
         let Touched { mut leaves, mut stores, groups } = touched;
         leaves.sort_unstable();
@@ -155,7 +159,7 @@ impl PlacementIndex {
         let before = self.dense.rows[leaf];
         self.dense.read_load(self.fleet.load_of_row(self.dense.layout.rows[leaf]), leaf);
         let mut changed = before != self.dense.rows[leaf];
-        // The host itself is far from here in memory, and seldom needed.
+        // Reading the `Host` is likely a cache miss, so do it only when needed.
         if (before.things || !self.keeping.is_empty())
             && let Some(host) = self.dense.layout.hosts[leaf].and_then(|id| self.fleet.host(id))
         {
@@ -176,7 +180,7 @@ impl PlacementIndex {
         }
     }
 
-    /// Makes everything anew if hosts, policies or rules changed.
+    /// Rebuilds the whole index if it is stale.
     pub(super) fn refresh(&mut self) {
         if !self.stale {
             return;
@@ -223,7 +227,7 @@ impl PlacementIndex {
         }
     }
 
-    /// The fleet with every ticket applied, to be asked what the rows do not tell.
+    /// Returns the fleet with every ticket applied, for queries that the rows cannot answer.
     pub(crate) fn foreseen(&mut self) -> Arc<Fleet> {
         if std::mem::take(&mut self.has_unforeseen_load) {
             self.foreseen = None;
@@ -231,7 +235,8 @@ impl PlacementIndex {
         self.foreseen_disks_and_groups()
     }
 
-    /// The same, but the loads of hosts and the usage of endpoints may be outdated. It is rebuilt less often.
+    /// Like `projected`, but host loads and endpoint usage may be outdated, so it is rebuilt less
+    /// often.
     pub(super) fn foreseen_disks_and_groups(&mut self) -> Arc<Fleet> {
         if self.tickets.is_empty() {
             return Arc::clone(&self.fleet);
@@ -266,8 +271,8 @@ impl PlacementIndex {
     }
 }
 
-/// Whether a host with the one facts is the same to every request, and to those that run there, as
-/// with the other, its size and what it has to give apart.
+/// Whether two sets of host facts are equivalent for placement, ignoring the host's capacity and
+/// countable resources.
 fn alike(one: &HostFacts, other: &HostFacts) -> bool {
     one.name == other.name
         && one.vm_overhead == other.vm_overhead
@@ -277,12 +282,13 @@ fn alike(one: &HostFacts, other: &HostFacts) -> bool {
         && names(one).eq(names(other))
 }
 
-/// Of the datastores that it reaches; its labels say by them which are slow.
+/// Ids and names of the datastores that a host reaches. Host labels use these names to mark slow
+/// datastores.
 fn names(facts: &HostFacts) -> impl Iterator<Item = (&DatastoreId, &String)> {
     facts.datastores.iter().map(|(id, facts)| (id, &facts.name))
 }
 
-/// What has to be read again.
+/// Rows and rule groups that must be reloaded.
 #[derive(Debug, Default)]
 pub struct Touched {
     pub leaves: Vec<usize>,

@@ -1,4 +1,4 @@
-//! Decisions that are on their way.
+//! Records pending decisions in the index as tickets, and chooses preemption victims.
 
 use super::PlacementIndex;
 use super::sync::Touched;
@@ -11,7 +11,7 @@ use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Bytes, DatastoreId, HostId, NumaNodes, ReservationId, Resources, Scope, Usage};
 
 impl PlacementIndex {
-    /// Counts a decision until its ticket is settled and the next fleet is taken over.
+    /// Counts a decision until its ticket is settled and the next fleet is loaded.
     pub fn take(&mut self, ask: &PlacementQuery<'_>, place: &Placement) -> Ticket {
         self.refresh();
         let matched = self.matched(ask);
@@ -19,7 +19,7 @@ impl PlacementIndex {
         self.enter(taken)
     }
 
-    /// The same for the datastore of one that is to be created: only its disks count.
+    /// Like `take`, but for the datastore of a new container VM. Only the disks are counted.
     pub fn take_datastore(&mut self, ask: &PlacementQuery<'_>, datastore: DatastoreId) -> Ticket {
         self.refresh();
         let matched = self.matched(ask);
@@ -34,13 +34,13 @@ impl PlacementIndex {
         self.enter(taken)
     }
 
-    /// The decision is committed or dropped; the next sync tells the truth.
+    /// Marks a decision as committed or dropped. The next `sync` releases the ticket.
     pub fn settle(&mut self, ticket: Ticket) {
         self.tickets.settle(ticket.0);
     }
 
-    /// Who would have to give way for a place: the fewest, of these the least important, of these
-    /// the smallest. Only where the cluster's policy lets one displace another.
+    /// Chooses a placement and the victims to preempt for it. Prefers the fewest victims, then the
+    /// lowest priority, then the smallest. Considers only clusters whose policy allows preemption.
     pub fn displace(&mut self, ask: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
         self.refresh();
         let fleet = self.foreseen();
@@ -50,8 +50,8 @@ impl PlacementIndex {
         }
     }
 
-    /// A placement and its victims, once the victims of pending decisions are `gone`. It scans all
-    /// hosts.
+    /// Chooses a placement and its victims as if the victims of pending decisions were already
+    /// `removed`. Scans all hosts.
     pub fn decide_without(
         &mut self,
         ask: &PlacementQuery<'_>,
@@ -63,7 +63,8 @@ impl PlacementIndex {
         place.map(|place| (place, Vec::new())).or_else(|| victims::displace(&fleet, ask))
     }
 
-    /// How many more of this shape fit, `most` at most: taken one by one and given back.
+    /// Counts how many more such requests fit, up to `max`, by placing them one at a time and then
+    /// undoing the placements.
     pub fn room_for(&mut self, ask: &PlacementQuery<'_>, most: u64) -> u64 {
         let mut tickets = Vec::new();
         while (tickets.len() as u64) < most {
@@ -78,7 +79,7 @@ impl PlacementIndex {
         room
     }
 
-    /// As if it had never been taken.
+    /// Releases a ticket immediately, without waiting for the next sync.
     fn drop_at_once(&mut self, ticket: Ticket) {
         let mut touched = Touched::default();
         self.give_back(ticket.0, &mut touched);
@@ -111,7 +112,7 @@ impl PlacementIndex {
         Ticket(number)
     }
 
-    /// Lets what a cluster keeps for restarts know of a ticket.
+    /// Adds a ticket to the failover capacity tracking.
     pub(super) fn keep(&mut self, number: u32) {
         if self.keeping.is_empty() {
             return;
@@ -165,7 +166,8 @@ impl PlacementIndex {
         taken.numa = place.numa;
         taken.numa_share = numa_share(taken.charge, place.numa.count());
         taken.count = 1;
-        // Whether or not any cluster keeps room now: one may before the ticket is settled.
+        // Recorded even if no cluster reserves failover capacity, because a policy may change
+        // before the ticket is settled.
         taken.kept = Some(Box::new(FailoverTicket {
             demand: demand.clone(),
             seed: ask.seed,
@@ -177,7 +179,7 @@ impl PlacementIndex {
         }));
         taken.usage =
             Usage { cpu: taken.charge.cpu, memory: taken.charge.memory, ..Usage::default() };
-        // What lies somewhere counts there already.
+        // Existing disks are already charged to their datastores.
         let new = !matches!(ask.delta, Delta::Placed(_));
         let disks = place.disks.iter().copied().zip(demand.disks.iter().map(|disk| disk.size));
         let delta = place.delta.map(|delta| (delta, demand.disk));
@@ -203,7 +205,7 @@ impl PlacementIndex {
         taken.groups = self.groups_of(taken, matched);
     }
 
-    /// Counts every ticket anew by the rules as they are now.
+    /// Recomputes every ticket's rule groups under the current rules.
     pub(super) fn regroup(&mut self) {
         let numbers: Vec<u32> = self.tickets.iter().map(|(number, _)| number).collect();
         for number in numbers {
@@ -214,7 +216,8 @@ impl PlacementIndex {
         }
     }
 
-    /// The counts that it is in: on hosts if it takes of one, on datastores if it has disks.
+    /// Returns the rule counts that include a ticket: host-based scopes if it occupies a host, and
+    /// datastore scopes if it has disks.
     fn groups_of(&self, taken: &TicketAllocation, matched: &MatchedRules) -> Vec<TicketCounts> {
         if matched.is_empty() {
             return Vec::new();
@@ -237,7 +240,8 @@ impl PlacementIndex {
         counted.collect()
     }
 
-    /// Empty where the host has no domain of the level.
+    /// The ticket's buckets in a host-based scope. Empty if its host has no fault domain at that
+    /// level.
     fn buckets_on(&self, scope: &Scope, taken: &TicketAllocation) -> Vec<Bucket> {
         match scope {
             Scope::Datastore => Vec::new(),

@@ -1,7 +1,9 @@
-//! Decisions that are on their way: they count here although the fleet does not show them yet.
+//! Tickets: pending decisions that the index counts although they are not in the fleet yet.
 //!
-//! Guarantees: what a ticket took is given back when it is settled and the next fleet is taken over,
-//! neither earlier nor later. Does not: know whether the decision was committed; the fleet tells.
+//! Guarantees: a ticket's allocations are released exactly when it is settled and the next fleet is
+//! loaded.
+//!
+//! Does not: know whether the decision was committed. Only the fleet records that.
 
 use super::dense::HotRow;
 use super::layout::{LeafLayout, NONE};
@@ -11,7 +13,7 @@ use crate::placement::failover_capacity::MemberSpec;
 use berth_model::{Bytes, DatastoreId, Demand, EndpointId, HostId, NumaNodes, Resources, Usage};
 use std::collections::BTreeMap;
 
-/// A decision that the mirror counts until it is settled.
+/// A decision that the placement index counts until it is settled.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub(super) u32);
 
@@ -19,25 +21,25 @@ pub struct Ticket(pub(super) u32);
 #[derive(Clone, Debug)]
 pub struct TicketAllocation {
     pub host: HostId,
-    /// Beyond all leaves where the host is gone.
+    /// The host's leaf, or `usize::MAX` if the host is not in the layout.
     pub leaf: usize,
-    /// Its number.
+    /// Number of the host's cluster.
     pub cluster: u32,
     pub charge: Resources,
     pub reserved: Bytes,
     pub resources: BTreeMap<String, u64>,
     pub numa: NumaNodes,
-    /// On each of the nodes.
+    /// Resources allocated on each of the NUMA nodes.
     pub numa_share: Resources,
-    /// How many more stand on the host: one, or none where only disks are taken.
+    /// Placements added to the host: 1, or 0 if the ticket allocates only disks.
     pub count: u32,
-    /// Datastores, their numbers, and what is taken there.
+    /// Datastore id, datastore number and size of each disk.
     pub disks: Vec<(DatastoreId, u32, Bytes)>,
     pub endpoint: EndpointId,
     pub usage: Usage,
     pub labels: BTreeMap<String, String>,
     pub groups: Vec<TicketCounts>,
-    /// For restart plans; `None` where only disks are taken.
+    /// Input for restart plans. `None` if the ticket allocates only disks.
     pub kept: Option<Box<FailoverTicket>>,
 }
 
@@ -51,7 +53,7 @@ pub struct FailoverTicket {
 }
 
 impl TicketAllocation {
-    /// As what a cluster keeps is judged by.
+    /// Describes the ticket as a cluster member, for failover capacity checks.
     pub fn newcomer(&self) -> Option<MemberSpec<'_>> {
         let kept = self.kept.as_deref()?;
         Some(MemberSpec {
@@ -66,7 +68,7 @@ impl TicketAllocation {
         })
     }
 
-    /// Whether it takes countable things or NUMA nodes.
+    /// Whether the ticket allocates countable resources or NUMA nodes.
     pub fn has_things(&self) -> bool {
         !self.resources.is_empty() || !self.numa.is_empty()
     }
@@ -75,12 +77,12 @@ impl TicketAllocation {
 /// The rule counts that include a ticket, with its role and buckets.
 pub type TicketCounts = (GroupKey, RuleMatch, Vec<Bucket>);
 
-/// Tickets by number; numbers are used again.
+/// A slab of tickets, indexed by number. Numbers are reused.
 #[derive(Debug, Default)]
 pub struct Tickets {
     slots: Vec<Option<TicketAllocation>>,
     vacant: Vec<u32>,
-    /// Given back with the next fleet.
+    /// Settled tickets, which are released when the next fleet is loaded.
     settled: Vec<u32>,
     pub usage: BTreeMap<EndpointId, Usage>,
     pub by_group: BTreeMap<GroupKey, Vec<u32>>,
@@ -108,7 +110,7 @@ impl Tickets {
         self.slots.get(number as usize)?.as_ref()
     }
 
-    /// All that count, in the order of their numbers.
+    /// Iterates over all unreleased tickets, ordered by number.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &TicketAllocation)> {
         (0..).zip(&self.slots).filter_map(|(number, slot)| Some((number, slot.as_ref()?)))
     }
@@ -136,7 +138,7 @@ impl Tickets {
         Some(taken)
     }
 
-    /// The rules changed: it is in these counts now.
+    /// Replaces a ticket's rule groups after the rules changed.
     pub fn regroup(&mut self, number: u32, groups: Vec<TicketCounts>) {
         let Some(Some(taken)) = self.slots.get_mut(number as usize) else { return };
         let before = std::mem::replace(&mut taken.groups, groups);
@@ -158,7 +160,8 @@ impl Tickets {
         }
     }
 
-    /// Numbers of hosts and datastores as a new layout has them, and charges as they are now.
+    /// Renumbers the tickets' hosts and datastores for a new layout, and recomputes their charges
+    /// with the hosts' current overhead.
     pub fn move_to(&mut self, layout: &LeafLayout, rows: &[HotRow]) {
         for taken in self.slots.iter_mut().flatten() {
             taken.leaf = layout.leaf(taken.host).unwrap_or(usize::MAX);

@@ -1,22 +1,24 @@
-//! The least of many keys, found again after few of them changed.
+//! Finds the minimum of many keys quickly after a few of them changed.
 //!
-//! Leaves hold a key each; above sixteen leaves stands a block with their least, above sixteen
-//! blocks a super block with theirs. Three flat arrays of whole numbers: setting a leaf touches at
-//! most three cache lines beside its own, and the least of 10,000 leaves is found by looking at
-//! about seventy numbers. A tournament tree with a fan-out that fits the cache line instead of two
-//! (Knuth, TAOCP vol. 3, 5.4.1, has the binary one).
+//! Each leaf holds a key. A block holds the minimum of 16 leaves, and a super block the minimum of
+//! 16 blocks. The levels are three flat integer arrays, so setting a leaf touches at most three
+//! other cache lines, and finding the minimum of 10,000 leaves reads about 70 values. This is a
+//! tournament tree whose fan-out suits the cache line (Knuth, TAOCP vol. 3, 5.4.1, describes the
+//! binary version).
 //!
-//! Guarantees: [`MinTree::least`] is the leftmost leaf of the least key; [`MinTree::search`] the same among
-//! leaves that a test admits, exact with any test, by branch and bound. Does not: know what a key
-//! means, but that `REFUSED` is no answer.
+//! Guarantees: [`MinTree::least`] returns the leftmost leaf with the smallest key.
+//! [`MinTree::search`] does the same among the leaves that a filter admits. It uses branch and
+//! bound, and is exact for any filter.
+//!
+//! Does not: interpret keys, except that `REFUSED` is never returned.
 
 use crate::placement::score::worse;
 use std::ops::Range;
 
-/// The key of a leaf that is no answer.
+/// Key of a leaf that must not be selected.
 pub const REFUSED: u64 = u64::MAX;
 
-/// Leaves in a block and blocks in a super block.
+/// Fan-out of the tree: leaves per block, and blocks per super block.
 pub const BLOCK: usize = 16;
 const SUPER: usize = BLOCK * BLOCK;
 
@@ -26,22 +28,21 @@ pub struct MinTree {
     keys: Vec<u64>,
     blocks: Vec<u64>,
     supers: Vec<u64>,
-    /// Super blocks whose least is to be found again, and which those are.
+    /// Super blocks whose minimum must be recomputed. `is_dirty` holds the same set as flags.
     dirty: Vec<u32>,
     is_dirty: Vec<bool>,
 }
 
 /// An additional check that a search applies to blocks and leaves.
 pub trait SearchFilter {
-    /// The least penalty of any leaf of the block; `None` if all are refused.
+    /// Returns a lower bound on the penalty of the block's leaves, or `None` if all are refused.
     fn block(&mut self, block: usize) -> Option<u32>;
 
-    /// The penalty of this leaf; `None` if it is refused.
+    /// Returns the leaf's penalty, or `None` if the leaf is refused.
     fn leaf(&mut self, leaf: usize) -> Option<u32>;
 }
 
 impl MinTree {
-    /// A tree of these keys.
     pub fn new(mut keys: Vec<u64>) -> MinTree {
         keys.resize(keys.len().next_multiple_of(SUPER), REFUSED);
         let blocks: Vec<u64> = keys.chunks_exact(BLOCK).map(least_of).collect();
@@ -54,7 +55,7 @@ impl MinTree {
         self.keys[leaf]
     }
 
-    /// Changes one key; [`MinTree::close`] is due before the next question.
+    /// Changes one key. Call [`MinTree::close`] before the next query.
     #[inline]
     pub fn set(&mut self, leaf: usize, key: u64) {
         let before = std::mem::replace(&mut self.keys[leaf], key);
@@ -78,7 +79,7 @@ impl MinTree {
         }
     }
 
-    /// Takes all changes into account.
+    /// Recomputes the minimum of each dirty super block.
     pub fn close(&mut self) {
         while let Some(above) = self.dirty.pop() {
             let above = above as usize;
@@ -87,7 +88,7 @@ impl MinTree {
         }
     }
 
-    /// The leftmost leaf of the least key.
+    /// Returns the smallest key and the leftmost leaf that has it.
     pub fn least(&self) -> Option<(u64, usize)> {
         let (above, key) = position_of_least(&self.supers);
         if key == REFUSED {
@@ -98,15 +99,16 @@ impl MinTree {
         Some((key, leaf))
     }
 
-    /// The leftmost leaf of the least key, made worse by the penalties of `test`, among leaves in
-    /// `range` that it admits.
+    /// Returns the smallest key, including the penalties from `filter`, and the leftmost leaf that
+    /// has it. Considers only the leaves in `range` that `filter` admits.
     pub fn search(
         &self,
         range: Range<usize>,
         test: &mut impl SearchFilter,
     ) -> Option<(u64, usize)> {
         let mut best = (REFUSED, usize::MAX);
-        // The least of all is most often admitted, or near to one that is: a good bound early.
+        // Start at the global minimum. That leaf or a neighbour is usually admitted, which gives a
+        // good bound early.
         if let Some((_, leaf)) = self.least()
             && range.contains(&leaf)
         {
@@ -131,7 +133,7 @@ impl MinTree {
         for block in first..first + BLOCK {
             let least = self.blocks[block];
             let leaf = block * BLOCK;
-            // Equal keys count only further left.
+            // An equal key wins only if its leaf is further left.
             if least == REFUSED
                 || (least, leaf) >= *best
                 || leaf + BLOCK <= range.start
@@ -172,7 +174,7 @@ fn row(keys: &[u64], above: usize) -> &[u64] {
     &keys[above * BLOCK..(above + 1) * BLOCK]
 }
 
-/// In four lanes, so that no comparison waits for the one before it.
+/// Computes the minimum in four independent lanes, so that the comparisons can run in parallel.
 fn least_of(keys: &[u64]) -> u64 {
     let mut lanes = [REFUSED; 4];
     let mut fours = keys.chunks_exact(4);
@@ -199,7 +201,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Leaves below it are refused, others get something added.
+    /// A filter that refuses the leaves below `from` and those with penalty 3, and penalizes the
+    /// others.
     struct Odd {
         from: usize,
         added: Vec<u32>,

@@ -1,8 +1,10 @@
-//! The counts of rules as the mirror sees them: the fleet's and what tickets added, numbered as the
-//! layout numbers buckets.
+//! Cached rule counts of the placement index: the fleet's counts plus the tickets', indexed by the
+//! layout's bucket numbers.
 //!
-//! Guarantees: a view equals the fleet's group with every ticket of the group entered. Does not: keep
-//! views that nobody asks for; beyond a bound all are forgotten and made again on demand.
+//! Guarantees: a view equals the fleet's group with all of the group's tickets added.
+//!
+//! Does not: keep unused views. When the cache is full, it is cleared and views are rebuilt on
+//! demand.
 
 use super::layout::LeafLayout;
 use super::tickets::{TicketAllocation, Tickets};
@@ -11,7 +13,7 @@ use crate::fleet::rules::{Bucket, GroupCounts, GroupKey, RuleMatch};
 use berth_model::Scope;
 use std::collections::BTreeMap;
 
-/// Views that are kept at once.
+/// Maximum number of cached views.
 const VIEWS_MAX: usize = 4096;
 
 /// The counts of one rule group, including tickets.
@@ -19,7 +21,7 @@ const VIEWS_MAX: usize = 4096;
 pub struct CountsView {
     pub group: GroupCounts,
     scope: Scope,
-    /// By the bucket's number, for fault domains and clusters.
+    /// Subject counts by bucket number. Filled only for fault domain and cluster scopes.
     pub subjects: Vec<u32>,
     pub peers: Vec<u32>,
 }
@@ -39,7 +41,7 @@ impl CountsViews {
         self.by_key.clear();
     }
 
-    /// Makes the view of a rule that counts, if it is not there.
+    /// Builds the view of a counting rule unless it is cached.
     pub fn ensure(
         &mut self,
         spoken: &RuleMatch,
@@ -59,7 +61,7 @@ impl CountsViews {
         self.by_key.insert(key, view);
     }
 
-    /// Enters what a new ticket counts in.
+    /// Adds a new ticket to the cached views of its rule groups.
     pub fn add(&mut self, taken: &TicketAllocation, layout: &LeafLayout) {
         for (key, spoken, buckets) in &taken.groups {
             if let Some(view) = self.by_key.get_mut(key) {
@@ -71,8 +73,7 @@ impl CountsViews {
         }
     }
 
-    /// The counts changed in the fleet, or a ticket left: the view is made anew when it is asked
-    /// for.
+    /// Invalidates a view after the fleet's counts changed or a ticket was released.
     pub fn forget(&mut self, key: &GroupKey) {
         self.by_key.remove(key);
     }
@@ -109,7 +110,7 @@ impl CountsView {
     }
 }
 
-/// The fleet's counts with every ticket entered.
+/// Returns the fleet's counts for a rule group, with all tickets added.
 pub fn group_of(key: &GroupKey, fleet: &Fleet, tickets: &Tickets) -> GroupCounts {
     let mut group = fleet.group(key).map_or_else(GroupCounts::default, |group| (**group).clone());
     for number in tickets.by_group.get(key).into_iter().flatten() {

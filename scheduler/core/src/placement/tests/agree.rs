@@ -26,7 +26,7 @@ use std::sync::Arc;
 const THIRD: ClusterId = ClusterId::from_bytes([3; 16]);
 const CLUSTERS: [&str; 3] = ["main", "side", "third"];
 
-/// What is done between two questions.
+/// One operation of a random test sequence.
 #[derive(Clone, Debug)]
 enum Step {
     Host(u8, Box<HostFacts>),
@@ -39,25 +39,26 @@ enum Step {
     /// The clusters that `ENDPOINT` may use.
     Scope(BTreeSet<ClusterId>),
     Failover(ClusterId, Option<BTreeSet<ClusterId>>),
-    /// Decided, and on its way.
+    /// Makes a decision and leaves it pending.
     Take(PlacementSpec),
     TakeDatastore(PlacementSpec),
-    /// All that is on its way is committed.
+    /// Commits all pending decisions.
     Commit,
-    /// All that is on its way is dropped.
+    /// Drops all pending decisions.
     Drop,
     Release(u8),
     Ask(PlacementSpec),
 }
 
-/// The fleet, the mirror of it, and the fleet as it will be when all that is on its way has come.
+/// The committed fleet, its placement index, and the fleet with all pending decisions applied
+/// (`ahead`).
 struct World {
     fleet: Fleet,
     ahead: Fleet,
     index: u64,
     mirror: PlacementIndex,
     tickets: Vec<Ticket>,
-    /// Those that are on their way, for when they are committed.
+    /// Commands of the pending decisions, applied on commit.
     coming: Vec<CommandBody>,
     reservations: u8,
 }
@@ -69,7 +70,8 @@ fn apply(fleet: &mut Fleet, index: u64, body: CommandBody) -> Result<Change, Str
 }
 
 impl World {
-    /// Of a cell as one begins now, or as the first release has it.
+    /// Starts from a newly created cell if `is_current`, and otherwise from a cell as the first
+    /// release created it.
     fn new(now: bool) -> World {
         let mut fleet = Fleet::default();
         apply(&mut fleet, 1, if now { found_cell() } else { bootstrap() }).unwrap();
@@ -87,7 +89,7 @@ impl World {
         }
     }
 
-    /// To the fleet, at once; what is on its way comes after it.
+    /// Applies a command to the fleet immediately, ahead of the pending decisions.
     fn change(&mut self, body: CommandBody) {
         self.index += 1;
         if apply(&mut self.fleet, self.index, body).is_err() {
@@ -97,7 +99,7 @@ impl World {
         self.look_ahead();
     }
 
-    /// Forgets what can not come any more, as one whose command was refused would.
+    /// Recomputes `ahead`. Drops all pending decisions if any of them would be rejected.
     fn look_ahead(&mut self) {
         self.ahead = self.fleet.clone();
         let mut all = true;
@@ -148,7 +150,7 @@ impl World {
         Ok(())
     }
 
-    /// Only the mirror knows of it; it is given back at once.
+    /// Takes a datastore ticket in the index only, and releases it immediately.
     fn take_datastore(&mut self, wish: &PlacementSpec) -> Result<(), TestCaseError> {
         let image = BTreeSet::from([store_id(100), store_id(101)]);
         let ask = PlacementQuery::create(ENDPOINT, &wish.demand, &wish.labels, Some(&image));
@@ -159,7 +161,8 @@ impl World {
         Ok(())
     }
 
-    /// Mirror and scan give one answer, which the filters admit.
+    /// Asserts that the index and the scan agree, and find a placement exactly if the filters admit
+    /// some host.
     fn check(&mut self, ask: &PlacementQuery<'_>) -> Result<Option<Placement>, TestCaseError> {
         let found = self.mirror.decide(ask);
         let expected = scan::decide(&self.ahead, self.mirror.guides(), ask);
@@ -306,7 +309,7 @@ proptest! {
     }
 }
 
-/// As many as fit are placed by both, one after the other, and the mirror's count says so before.
+/// Compares `room_for` with the number of requests that the full scan can place in sequence.
 #[test]
 fn room_for_more_is_what_then_fits() {
     let mut cell = Cell::shared(5);

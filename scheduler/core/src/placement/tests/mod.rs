@@ -1,4 +1,4 @@
-//! What is chosen and why not, and that a suggested change of a refused request really helps.
+//! Tests of placement decisions, explanations of refusals, and suggested relaxations.
 
 mod agree;
 mod preemption;
@@ -22,7 +22,7 @@ fn image() -> BTreeSet<DatastoreId> {
     BTreeSet::from([store_id(100)])
 }
 
-/// What scan and mirror say alike, or why not.
+/// Decides with both the full scan and the index, and asserts that they agree. Explains a refusal.
 fn decide(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Result<Placement, Explanation> {
     let guides = Guides::learn(fleet);
     let found = scan::decide(fleet, &guides, ask);
@@ -31,7 +31,7 @@ fn decide(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Result<Placement, Explanat
     found.ok_or_else(|| explain(fleet, ask, Explanation::HOSTS_MAX))
 }
 
-/// The host for a start from the shared datastore.
+/// Chooses the host for a container VM whose delta disk is on the shared datastore.
 fn start(cell: &Cell, demand: &Demand) -> Result<HostId, Explanation> {
     let (labels, image) = (BTreeMap::new(), image());
     let ask = PlacementQuery::start(ENDPOINT, demand, &labels, Some(&image), store_id(100));
@@ -47,14 +47,14 @@ fn create(cell: &Cell, demand: &Demand) -> Result<DatastoreId, Explanation> {
     found.ok_or_else(|| explain(&cell.fleet, &ask, Explanation::HOSTS_MAX))
 }
 
-/// Both at once.
+/// Chooses a datastore and a host in one decision.
 fn run(cell: &Cell, demand: &Demand) -> Result<(DatastoreId, HostId), Explanation> {
     let (labels, image) = (BTreeMap::new(), image());
     let ask = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
     decide(&cell.fleet, &ask).map(|place| (place.delta.unwrap(), place.host))
 }
 
-/// Hosts 1 and 2 in a cluster of their own with this strategy, all on the shared datastore.
+/// A cell with hosts 1 and 2 on the shared datastore, in a separate cluster that uses `strategy`.
 fn with_strategy(strategy: Strategy) -> Cell {
     let mut cell = Cell::shared(0);
     let policy = ClusterPolicy { strategy, ..ClusterPolicy::default() };
@@ -68,7 +68,7 @@ fn with_strategy(strategy: Strategy) -> Cell {
 }
 
 fn sized(cpus: u64, gib: u64) -> Demand {
-    // The class of `gib` GiB takes the guest's own off the limit.
+    // Subtract the guest's overhead, so that the memory class is exactly `gib` GiB.
     let limit = Bytes::gib(gib).0 - Bytes::mib(40).0 - (Bytes::gib(gib).0 >> 6);
     Demand { cpu: MilliCpus::whole(cpus), memory: Bytes(limit), ..demand() }
 }
@@ -149,7 +149,7 @@ fn overcommit_counts_for_each_cluster() {
     assert_eq!(start(&cell, &sized(8, 1)), Ok(host_id(2)));
     let large = Demand { disk: Bytes::gib(300), ..demand() };
     assert_eq!(create(&cell, &large), Ok(store_id(100)));
-    // With a host of a more careful cluster on it, the careful one counts.
+    // A datastore shared between clusters uses the lowest overcommit ratio.
     cell.host(1, facts(1, "main", &[100]));
     assert!(create(&cell, &large).is_err());
 }
@@ -204,7 +204,7 @@ fn the_smallest_cut_is_suggested_in_the_unit_that_is_short() {
     let disk = Demand { disk: Bytes::gib(101), ..demand() };
     let refused = create(&cell, &disk).unwrap_err();
     assert_eq!(refused.relaxation, Some(Relaxation::LessDisk(Bytes::gib(1))));
-    // Two things short at once: no single change helps.
+    // CPU and memory are both short, so no single change helps.
     assert_eq!(relaxation(&sized(5, 8)), None);
     let Some(Relaxation::LessMemory(cut)) = relaxation(&sized(1, 5)) else { panic!("memory") };
     let less = |cut: Bytes| Demand { memory: sized(1, 5).memory.saturating_sub(cut), ..demand() };

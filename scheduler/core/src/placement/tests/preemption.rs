@@ -1,4 +1,4 @@
-//! Who gives way, and that it is the fewest, then the least important, then the smallest.
+//! Tests of victim selection: fewest victims first, then lowest priority, then smallest size.
 
 use super::super::{PlacementIndex, PlacementQuery};
 use super::sized;
@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Hosts of 4 cpus and 4 GiB, in a cluster where one may displace another.
+/// A cell whose hosts have 4 CPUs and 4 GiB each, with preemption enabled.
 fn cell(hosts: u8) -> Cell {
     let mut cell = Cell::shared(hosts);
     let policy = ClusterPolicy {
@@ -23,7 +23,7 @@ fn cell(hosts: u8) -> Cell {
     cell
 }
 
-/// Runs on the host, with this priority.
+/// Starts container VM `n` on `host` with the given priority.
 fn run(cell: &mut Cell, n: u8, host: u8, priority: i16, cpus: u64) {
     cell.create(n, 100, Demand { priority, ..sized(cpus, 1) });
     cell.start(n, host);
@@ -121,7 +121,7 @@ fn for_a_reservation_only_reservations_give_way() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Held against trying every set of what runs on each host.
+    /// Compares with a brute-force search over all subsets of each host's container VMs.
     #[test]
     fn no_smaller_set_would_do(
         running in prop::collection::vec((1..3_u8, 0..3_i16, 1..4_u64, 1..3_u64), 1..7),

@@ -1,4 +1,4 @@
-//! That a suggested change really lets the request in, whatever refused it.
+//! Tests that a suggested relaxation admits the refused request, for every kind of refusal.
 
 use super::super::{Guides, PlacementQuery, explain, scan};
 use super::{image, sized};
@@ -159,7 +159,7 @@ fn disks_beside_the_delta_are_cut_and_freed_too() {
     assert_eq!(relaxation(&cell, &picky), Some(Relaxation::AnyDatastore));
 }
 
-/// The fleet, demand and left-out rules as the relaxation makes them, and whether it is in then.
+/// Applies the relaxation to the demand or the fleet, and returns whether the request then fits.
 fn helps(cell: &Cell, demand: &Demand, relaxation: &Relaxation) -> bool {
     let (labels, image) = (Labels::new(), image());
     let mut fleet = cell.fleet.clone();

@@ -1,4 +1,4 @@
-//! Decisions become `Reserve` commands, and their answers find the way back.
+//! Batches decisions into `Reserve` commands, and routes the commands' results back to the jobs.
 
 use super::job::{JobUnit, OrderedSpec, PlacementAttempt, PlacementJob, may_differ};
 use super::request::{PlaceFailure, PlaceItemRequest, PlaceMode, PlacedItem};
@@ -18,10 +18,10 @@ use std::sync::Arc;
 /// A `Reserve` command that is ready to be proposed.
 #[derive(Debug)]
 pub struct ReserveProposal {
-    /// Names it when its outcome is told.
+    /// Identifies the command in [`PlacementWorker::settle`].
     pub number: u64,
     pub bytes: Vec<u8>,
-    /// How long a try may take, in milliseconds: the longest deadline in it.
+    /// Timeout for the proposal in milliseconds: the time until the latest deadline of its jobs.
     pub left: u64,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct ReserveBatch {
     reserve: Box<Reserve>,
     held: Vec<BatchItem>,
     gang: bool,
-    /// The mirror's fleet has it: what it took is counted there.
+    /// The index's fleet already reflects this command, so its tickets are settled.
     shown: bool,
 }
 
@@ -47,7 +47,7 @@ struct BatchItem {
     key: SlabKey,
     item: u32,
     tries: u8,
-    /// `None` once the fleet shows it.
+    /// `None` once the fleet reflects the item.
     ticket: Option<Ticket>,
 }
 
@@ -56,7 +56,8 @@ struct BatchItem {
 pub(super) struct BatchBuilder {
     wishes: Vec<Arc<PlacementSpec>>,
     positions: BTreeMap<OrderedSpec, u32>,
-    /// The spec of the previous item. Most items have the same one.
+    /// The previous item's spec and its position, cached because consecutive items usually share a
+    /// spec.
     last: Option<(Arc<PlacementSpec>, u32)>,
     items: Vec<ReserveItem>,
     held: Vec<BatchItem>,
@@ -66,7 +67,7 @@ pub(super) struct BatchBuilder {
     deadline: u64,
 }
 
-/// A decision that is to be held.
+/// A placement decision that is ready to be reserved.
 pub(super) struct Decided {
     pub attempt: PlacementAttempt,
     pub item: u32,
@@ -75,7 +76,7 @@ pub(super) struct Decided {
     pub ticket: Ticket,
 }
 
-/// Bytes of an item without disks and victims, and of one id, at most.
+/// Upper bounds on the encoded size of an item without disks and victims, and of one id.
 const ITEM_BYTES: usize = 112;
 const ID_BYTES: usize = 36;
 
@@ -88,8 +89,8 @@ impl BatchBuilder {
         self.bytes
     }
 
-    /// The victims that a job has in this batch. Those of another job can cause a conflict, which
-    /// is retried.
+    /// The victims that a job has chosen in this batch. Other jobs' victims are not tracked, which
+    /// can cause a conflict and a retry.
     pub fn victims_of(&self, job: SlabKey) -> &[Victim] {
         self.victims.as_ref().filter(|(key, _)| *key == job).map_or(&[], |(_, victims)| victims)
     }
@@ -139,21 +140,23 @@ impl BatchBuilder {
 /// The outcome of a `Reserve` command.
 #[derive(Debug)]
 pub enum ReserveOutcome {
-    /// It was applied, at this index.
+    /// The command was applied at this log index.
     Answered { index: u64, answer: Answer },
-    /// It certainly was not and will not be applied.
+    /// The command definitely was not applied and never will be.
     Refused(PlaceFailure),
-    /// Nobody knows.
+    /// The command may or may not be applied.
     Unknown,
 }
 
-/// The most attempts for one item. Each retry means that another planner took the capacity.
+/// Maximum number of attempts per item. Each retry means that another planner took the capacity.
 const TRIES_MAX: u8 = 32;
-/// Pause after a command that found no leader or no room, in milliseconds.
+/// Backoff in milliseconds after a proposal failed because there was no leader or the queue was
+/// full.
 const PAUSE_MS: u64 = 50;
 
 impl<R> PlacementWorker<R> {
-    /// Makes a command of what was decided and remembers it until its outcome is told.
+    /// Encodes the decisions as a `Reserve` command, and tracks the batch until its outcome is
+    /// reported.
     pub(super) fn dispatch(&mut self, builder: BatchBuilder, gang: Option<GangId>, now: Now) {
         let Some(first) = builder.held.first().map(|taken| taken.key) else { return };
         let same = builder.held.iter().all(|taken| taken.key == first);
@@ -176,11 +179,11 @@ impl<R> PlacementWorker<R> {
         };
         let command = Command {
             principal,
-            // The listener has checked whose places may be asked for.
+            // The API listener has already authorized the endpoint of each item.
             endpoint: EndpointId::SYSTEM,
             request: RequestId::from_bytes(*wanted.request_id.as_bytes()),
             traceparent,
-            // Each item's id is its key.
+            // Each item's id serves as its idempotency key.
             key: None,
             deadline: Some(Timestamp(now.leader.0.saturating_add(left))),
             condition: None,
@@ -196,7 +199,7 @@ impl<R> PlacementWorker<R> {
         self.proposals.push(ReserveProposal { number, bytes, left });
     }
 
-    /// Tells what became of a command. `fleet` shows it, if it was applied.
+    /// Records the outcome of a command. If the command was applied, `fleet` must include it.
     pub fn settle(&mut self, number: u64, outcome: ReserveOutcome, fleet: &Arc<Fleet>, now: Now) {
         let Some(batch) = self.batches.remove(&number) else { return };
         let ReserveBatch { reserve, mut held, gang, .. } = batch;
@@ -224,7 +227,7 @@ impl<R> PlacementWorker<R> {
                     job.trouble = PlaceFailure::Unknown;
                 });
             }
-            // Nobody waits for an operator to make room.
+            // These failures need an operator or are permanent, so fail without retrying.
             ReserveOutcome::Refused(
                 trouble @ (PlaceFailure::LowSpace | PlaceFailure::TooLarge | PlaceFailure::Stopped),
             ) => {
@@ -276,8 +279,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// The request cannot stand, whatever room there is. That is no plain no where something is held for it
-    /// all the same; what is held under ids of another request is that one's.
+    /// Fails a job after a rejection that no retry can fix. Reports `Unknown` if the job may hold
+    /// reservations anyway, unless its ids belong to another request.
     fn reject(&mut self, key: SlabKey, rejection: Rejection) {
         let is_others = matches!(rejection, Rejection::OtherReservation(_));
         let trouble = if !is_others && self.holds(key) {
@@ -288,7 +291,7 @@ impl<R> PlacementWorker<R> {
         self.fail(key, trouble);
     }
 
-    /// Whether something is held for a job, or may yet be, whichever of its commands brought it.
+    /// Whether any command of the job has created a reservation or may still do so.
     fn holds(&self, key: SlabKey) -> bool {
         let (Some(job), Some(mirror)) = (self.jobs.get(key), &self.mirror) else { return false };
         let is_held = |item: &PlaceItemRequest| {
@@ -298,7 +301,8 @@ impl<R> PlacementWorker<R> {
         job.doubt || job.sent > 0 || job.wanted.items.iter().any(is_held)
     }
 
-    /// Where the reservation really is: the first of two requests with its id has decided that.
+    /// Returns the reservation's actual placement. If two requests used the same id, the earlier
+    /// request determined it.
     pub(super) fn as_held(
         &self,
         id: ReservationId,
@@ -314,7 +318,7 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Takes back what was decided and never sent.
+    /// Releases the decisions of a batch that was never proposed.
     pub(super) fn withdraw(&mut self, mut builder: BatchBuilder) {
         for ticket in builder.held.iter_mut().filter_map(|taken| taken.ticket.take()) {
             self.drop_ticket(ticket);
@@ -322,8 +326,8 @@ impl<R> PlacementWorker<R> {
         self.give_back(builder.held);
     }
 
-    /// Commands that `fleet` shows count there from now on. Their answers come a moment later; what
-    /// they took must not count twice until then, or a request would be refused that has room.
+    /// Settles the tickets of commands that `fleet` already reflects. Their results arrive slightly
+    /// later, and double counting until then could refuse a request that fits.
     pub(super) fn let_shown_go(&mut self, fleet: &Fleet) {
         let Some(mirror) = &mut self.mirror else { return };
         for batch in self.batches.values_mut().filter(|batch| !batch.shown) {
@@ -331,7 +335,7 @@ impl<R> PlacementWorker<R> {
             let shows = |item: Option<&ReserveItem>| {
                 item.is_some_and(|item| fleet.reservation(item.id).is_some())
             };
-            // Of a command with rejected items some may be missing.
+            // Rejected items have no reservation, so check both the first and the last item.
             batch.shown = shows(items.next()) || shows(items.next_back());
             if batch.shown {
                 for ticket in batch.held.iter_mut().filter_map(|taken| taken.ticket.take()) {
@@ -363,7 +367,7 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// The whole command was rejected: for its time, or for what it says.
+    /// Handles the rejection of a whole command, because of its deadline or its content.
     fn rejected(&mut self, held: Vec<BatchItem>, rejection: &Rejection) {
         if may_differ(rejection) {
             self.again(held, |job| job.trouble = PlaceFailure::Full);
@@ -374,7 +378,7 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Back into the queue with everything, after `note` of its jobs.
+    /// Requeues all items of a batch, after calling `note` on each of their jobs.
     fn again(&mut self, held: Vec<BatchItem>, note: impl Fn(&mut PlacementJob<R>)) {
         let attempts: Vec<_> =
             held.iter().map(|taken| (taken.key, taken.item, taken.tries)).collect();
@@ -395,7 +399,7 @@ impl<R> PlacementWorker<R> {
         self.hopes.note_dropped();
     }
 
-    /// The jobs, each once.
+    /// Marks the items as not in flight. Returns the keys of their jobs, without duplicates.
     fn give_back(&mut self, held: Vec<BatchItem>) -> Vec<SlabKey> {
         let mut keys = Vec::new();
         for taken in held {
@@ -414,7 +418,7 @@ impl<R> PlacementWorker<R> {
     }
 }
 
-/// What really stands against a gang: items that had a place only say that another had none.
+/// Unwraps `GangBroken` to the rejection of the item that caused the gang to fail.
 fn broken_by(rejection: Rejection) -> Rejection {
     if let Rejection::GangBroken(why) = rejection { *why } else { rejection }
 }

@@ -11,15 +11,16 @@ use super::worker::PlacementWorker;
 
 #[derive(Debug, Default)]
 pub(super) struct Confirming {
-    /// The fleet is as new as jobs up to this arrival may expect.
+    /// The fleet is confirmed current for all jobs up to this arrival number.
     confirmed: u64,
-    /// The caller finds out for jobs up to this arrival.
+    /// A confirmation is in progress for the jobs up to this arrival number.
     asked: Option<u64>,
     waiting: Vec<PlacementAttempt>,
 }
 
 impl<R> PlacementWorker<R> {
-    /// Whether what the mirror says counts for this job. If not yet, the attempt comes again once it does.
+    /// Whether the index is current enough to respond to this job. If not, the attempt is requeued
+    /// after the next confirmation.
     pub(super) fn is_confirmed(&mut self, attempt: PlacementAttempt) -> bool {
         let Some(job) = self.jobs.get_mut(attempt.key) else { return false };
         if !self.limits.confirms || job.arrival <= self.confirming.confirmed {
@@ -30,8 +31,9 @@ impl<R> PlacementWorker<R> {
         false
     }
 
-    /// Whether the caller is to find out how far the cell is, and to follow a fleet that is as far
-    /// before it calls [`Self::confirm`]. It is asked one at a time.
+    /// Whether the caller should confirm freshness: get the cell's read index, follow a fleet that
+    /// has reached it, and then call [`Self::confirm`]. Only one confirmation is in progress at a
+    /// time.
     pub fn wants_confirmation(&mut self) -> bool {
         let wants = self.confirming.asked.is_none() && !self.confirming.waiting.is_empty();
         if wants {
@@ -40,7 +42,8 @@ impl<R> PlacementWorker<R> {
         wants
     }
 
-    /// The fleets from now on are as new as the cell was when it was asked for that, or why nobody knows.
+    /// Completes a confirmation. `Ok` means that the fleet includes everything committed before the
+    /// confirmation was requested.
     pub fn confirm(&mut self, outcome: &Result<(), PlaceFailure>) {
         let Some(asked) = self.confirming.asked.take() else { return };
         if outcome.is_ok() {

@@ -1,5 +1,4 @@
-//! One decision, or all of one job together, on the mirror; and what follows where there is no
-//! place.
+//! Decides single items and whole jobs on the placement index, and handles items that do not fit.
 
 use super::commands::{BatchBuilder, Decided};
 use super::explaining::{AssumedPlacement, ExplainRequest, ExplainTarget};
@@ -13,7 +12,7 @@ use crate::planner::requeue::ChangeKinds;
 use berth_model::{EndpointId, Placement, PlacementSpec, Victim};
 use std::sync::Arc;
 
-/// How often one is decided again because others were under way when it was refused.
+/// Maximum number of retries for an item that was refused while other decisions were pending.
 const REFUSALS_MAX: u8 = 2;
 
 /// A placement that was found and is counted in the placement index.
@@ -34,8 +33,8 @@ pub(super) fn class_of<R>(job: &PlacementJob<R>, item: &PlaceItemRequest) -> Att
     AttemptClass::Shape(item.endpoint, OrderedSpec(Arc::clone(job.wish(item.wish))))
 }
 
-/// Looks for a place and counts it; `item` is only noted. `gone` are the victims of earlier items of
-/// the same command.
+/// Finds a placement and takes a ticket for it. `item` is only copied to the result.
+/// `earlier_victims` are the victims of earlier items in the same command.
 fn find(
     mirror: &mut PlacementIndex,
     wanted: &PlaceItemRequest,
@@ -47,7 +46,8 @@ fn find(
     let (place, victims) = match gone {
         [] => mirror.decide(&ask).map(|it| (it, Vec::new())).or_else(|| mirror.displace(&ask))?,
         _ => {
-            // The index still counts the victims. That only makes it too strict, unless rules count them.
+            // The index still counts the earlier victims. That is merely conservative, unless
+            // required rules count them.
             let has_no_rule = mirror.matched(&ask).required.is_empty();
             let free = has_no_rule.then(|| mirror.decide(&ask)).flatten();
             free.map(|it| (it, Vec::new())).or_else(|| mirror.decide_without(&ask, gone))?
@@ -87,7 +87,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// A request that is repeated finds what the first one got, once it is sure that it still stands.
+    /// Whether the item's reservation already exists, as after a repeated request. If so, responds
+    /// with it once the fleet is confirmed current.
     fn already_held(
         &mut self,
         attempt: PlacementAttempt,
@@ -154,8 +155,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Looks for places for all open items of a job, one after the other; a gang stops at the
-    /// first without one.
+    /// Finds placements for all items of a job, in order. For a gang, stops at the first item that
+    /// does not fit.
     fn find_all(&mut self, key: SlabKey) -> (Vec<FoundPlacement>, Vec<UnplacedItem>) {
         self.refresh();
         let (mut found, mut nowhere, mut gone) = (Vec::new(), Vec::new(), Vec::new());
@@ -180,7 +181,8 @@ impl<R> PlacementWorker<R> {
         (found, nowhere)
     }
 
-    /// Whether a reservation stands for every item: an earlier command of the gang was applied.
+    /// Whether every item already has a reservation, because an earlier command of the gang was
+    /// applied.
     fn all_held(&mut self, attempt: PlacementAttempt) -> bool {
         let (Some(job), Some(mirror)) = (self.jobs.get(attempt.key), &self.mirror) else {
             return false;
@@ -198,7 +200,7 @@ impl<R> PlacementWorker<R> {
         held
     }
 
-    /// Answers a dry run; what was counted for it is given back.
+    /// Responds to a dry run and releases its tickets.
     fn answer_dry_run(
         &mut self,
         key: SlabKey,
@@ -206,7 +208,7 @@ impl<R> PlacementWorker<R> {
         nowhere: &[UnplacedItem],
     ) {
         let revision = self.mirror.as_ref().map_or(0, |mirror| mirror.fleet().index());
-        // One explanation a shape: the first of it says why for the rest.
+        // Items of the same shape share the explanation of the first such item.
         let mut explained: Vec<(AttemptClass, u64)> = Vec::new();
         for UnplacedItem { item, found_before } in nowhere {
             self.counts.refused += 1;
@@ -246,7 +248,7 @@ impl<R> PlacementWorker<R> {
         self.drop_found(found);
     }
 
-    /// Asks for an explanation of one item, as if `found` were held.
+    /// Requests an explanation for one item, assuming that the placements in `found` are reserved.
     fn request_explanation(
         &mut self,
         key: SlabKey,
@@ -283,7 +285,7 @@ impl<R> PlacementWorker<R> {
         attempt.refusals >= REFUSALS_MAX || (self.batches.is_empty() && !builder_open)
     }
 
-    /// Nowhere, for now or for good.
+    /// Handles an attempt that found no placement: defers, parks or refuses it.
     fn no_place(&mut self, attempt: PlacementAttempt, builder_open: bool, now: Now) {
         if !self.is_final(attempt, builder_open) {
             self.doubtful.push((self.next_batch + u64::from(builder_open), attempt));
@@ -309,7 +311,7 @@ impl<R> PlacementWorker<R> {
         self.parked.park(class, refused, (job.arrival, position), attempt);
     }
 
-    /// Nowhere, for good: says why.
+    /// Refuses an attempt for good, and requests an explanation.
     pub(super) fn refuse(&mut self, attempt: PlacementAttempt) {
         match attempt.unit {
             JobUnit::Item(item) => {
@@ -324,7 +326,7 @@ impl<R> PlacementWorker<R> {
             JobUnit::Whole => {
                 let (found, nowhere) = self.find_all(attempt.key);
                 if nowhere.is_empty() {
-                    // Room at the last moment: it is decided once more, and held.
+                    // Capacity appeared at the last moment, so requeue the job to reserve it.
                     self.drop_found(found);
                     self.queue(attempt);
                 } else {

@@ -1,5 +1,6 @@
-//! The queue of pending explanations. Each scans every host, so they are computed outside the
-//! placement worker, one at a time. Requests of one shape that are refused meanwhile share one.
+//! The queue of pending explanations. Each explanation scans every host, so they are computed
+//! outside the placement worker, one at a time. Requests of the same shape that are refused in the
+//! meantime share an explanation.
 
 use super::job::{AttemptClass, OrderedSpec};
 use super::slab::SlabKey;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) struct ExplainRequest {
     pub fleet: Arc<Fleet>,
-    /// Decided before it in the same request.
+    /// Placements of the earlier items in the same request.
     pub before: Vec<AssumedPlacement>,
     /// Admission control can refuse one ID and admit another.
     pub id: ReservationId,
@@ -40,7 +41,7 @@ pub(super) struct AssumedPlacement {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ExplainTarget {
     Item(SlabKey, u32),
-    /// A whole gang, by the item that stops it.
+    /// A whole gang, with the position of the item that does not fit.
     Whole(SlabKey, u32),
 }
 
@@ -56,15 +57,16 @@ impl ExplainTarget {
 #[derive(Debug, Default)]
 pub(super) struct ExplainQueue {
     last: u64,
-    /// Not begun yet.
+    /// Requests that have not been started.
     queue: VecDeque<(u64, ExplainRequest)>,
-    /// Those in the queue that others of the shape may join.
+    /// Queued explanations that other requests of the same shape may share.
     open: BTreeMap<(AttemptClass, usize), u64>,
     targets: BTreeMap<u64, Vec<ExplainTarget>>,
 }
 
 impl ExplainQueue {
-    /// Answers the number under which others may join.
+    /// Queues an explanation, or joins an equivalent queued one. Returns its number, for use with
+    /// `join`.
     pub fn ask(&mut self, question: ExplainRequest, target: ExplainTarget) -> u64 {
         let class = AttemptClass::Shape(question.endpoint, OrderedSpec(Arc::clone(&question.wish)));
         let known = (class, question.hosts);
@@ -88,14 +90,14 @@ impl ExplainQueue {
     }
 }
 
-/// An explanation to be made, on whichever thread.
+/// An explanation to compute. It can run on any thread.
 #[derive(Debug)]
 pub struct ExplainTask {
     number: u64,
     question: ExplainRequest,
 }
 
-/// An explanation that was made.
+/// A computed explanation.
 #[derive(Debug)]
 pub struct Explained {
     number: u64,
@@ -104,7 +106,7 @@ pub struct Explained {
 }
 
 impl ExplainTask {
-    /// Looks at every host.
+    /// Computes the explanation. Scans every host.
     pub fn run(self) -> Explained {
         let ExplainRequest { fleet, before, id, endpoint, wish, hosts } = self.question;
         let index = fleet.index();
@@ -118,7 +120,7 @@ impl ExplainTask {
     }
 }
 
-/// The fleet as it would be with these held.
+/// Returns a copy of the fleet with the assumed placements reserved.
 fn with_held(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
     let mut fleet = fleet.clone();
     let reservation = |victim: &Victim| match victim {
@@ -143,7 +145,7 @@ fn with_held(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
         RequestId::from_bytes([0; 16]),
         CommandBody::Reserve(Box::new(reserve)),
     );
-    // What is rejected leaves its room free; the explanation is then of that state.
+    // A rejected item allocates nothing, and the explanation then describes that state.
     let _ = fleet.apply(fleet.index(), fleet.time(), command);
     fleet
 }
@@ -167,7 +169,7 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Answers those who wait for an explanation.
+    /// Delivers an explanation to all jobs that are waiting for it.
     pub fn explained(&mut self, explained: &Explained) {
         let Explained { number, index, explanation } = explained;
         for target in self.explaining.targets.remove(number).unwrap_or_default() {

@@ -1,4 +1,4 @@
-//! One request while it is under way: what of it is answered, and what is known of the rest.
+//! The state of a placement request in progress, and its attempts.
 
 use super::request::{PlaceAnswer, PlaceBatch, PlaceFailure, PlaceMode, PlacedItem};
 use super::slab::SlabKey;
@@ -11,21 +11,21 @@ use std::sync::Arc;
 pub(super) struct PlacementJob<R> {
     pub wanted: PlaceBatch,
     pub reply: R,
-    /// Milliseconds of the caller's clock.
+    /// Deadline in milliseconds on the caller's clock.
     pub deadline: u64,
-    /// Until then what is refused stays in the queue; zero for not at all.
+    /// Refused items wait for capacity until this time. Zero disables waiting.
     pub wait_until: u64,
-    /// Order of arrival.
+    /// Sequence number of the job's arrival.
     pub arrival: u64,
     answers: Vec<Option<Result<PlacedItem, Box<Explanation>>>>,
     left: usize,
     revision: u64,
     blocker: Option<u32>,
-    /// A commit of it had no known outcome.
+    /// A command with items of this job had an unknown outcome.
     pub doubt: bool,
-    /// Items in commands that were sent and not answered.
+    /// Number of items in commands that are in flight.
     pub sent: u32,
-    /// The last reason why it is not done yet.
+    /// The failure to report if the deadline passes.
     pub trouble: PlaceFailure,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct PlacementJob<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JobUnit {
     Item(u32),
-    /// All of it: a gang, or a dry run.
+    /// All items at once, for a gang or a dry run.
     Whole,
 }
 
@@ -42,11 +42,11 @@ pub(super) enum JobUnit {
 pub(super) struct PlacementAttempt {
     pub key: SlabKey,
     pub unit: JobUnit,
-    /// How often apply said no.
+    /// Number of times that apply rejected this unit.
     pub tries: u8,
-    /// How often it was refused while decisions were under way that might come to nothing.
+    /// Number of refusals while other decisions were pending and could still fail.
     pub refusals: u8,
-    /// Asked again on behalf of its class.
+    /// The attempt is a retry on behalf of its parked class.
     pub first_of_class: bool,
 }
 
@@ -63,7 +63,7 @@ impl PlacementAttempt {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AttemptClass {
     Shape(EndpointId, OrderedSpec),
-    /// A gang is like no other.
+    /// A gang, which always forms its own class.
     Whole(SlabKey),
 }
 
@@ -114,7 +114,7 @@ impl<R> PlacementJob<R> {
         }
     }
 
-    /// Whether it is decided in one step.
+    /// Whether all items of the job are decided in one step.
     pub fn is_whole(&self) -> bool {
         self.wanted.gang.is_some() || self.wanted.mode == PlaceMode::Decide
     }
@@ -130,7 +130,7 @@ impl<R> PlacementJob<R> {
         &self.wanted.wishes[position as usize]
     }
 
-    /// Until when it waits for room.
+    /// Whether the job is still willing to wait for capacity at time `now`.
     pub fn waits(&self, now: u64) -> bool {
         now < self.wait_until
     }
@@ -139,7 +139,7 @@ impl<R> PlacementJob<R> {
         self.answers.get(item as usize).is_some_and(Option::is_none)
     }
 
-    /// Answers one item; whether that was the last.
+    /// Records the result of one item. Returns true if all items have a result.
     pub fn answer(&mut self, item: u32, answer: Result<PlacedItem, Box<Explanation>>) -> bool {
         if let Some(open @ None) = self.answers.get_mut(item as usize) {
             *open = Some(answer);
@@ -148,7 +148,7 @@ impl<R> PlacementJob<R> {
         self.left == 0
     }
 
-    /// Every item that is open, with the explanation of the one that stops them all.
+    /// Refuses every open item with the explanation of the blocking item.
     pub fn refuse_all(&mut self, blocker: u32, explanation: &Explanation) {
         self.blocker = Some(blocker);
         for open in self.answers.iter_mut().filter(|answer| answer.is_none()) {
@@ -161,8 +161,8 @@ impl<R> PlacementJob<R> {
         self.revision = self.revision.max(revision);
     }
 
-    /// The whole answer, once nothing is open. What was refused may yet be held by a command of unknown
-    /// fate, should room appear before that comes through.
+    /// Builds the response once all items have a result. Returns `Unknown` if an item was refused
+    /// after a command with an unknown outcome, because that command could still reserve it.
     pub fn finish(self) -> (R, Result<PlaceAnswer, PlaceFailure>) {
         if self.doubt && self.answers.iter().flatten().any(Result::is_err) {
             return (self.reply, Err(PlaceFailure::Unknown));
@@ -175,7 +175,7 @@ impl<R> PlacementJob<R> {
         (self.reply, Ok(answer))
     }
 
-    /// What to say when its time is up.
+    /// Builds the failure response for a job that is abandoned, for example at its deadline.
     pub fn given_up(self) -> (R, Result<PlaceAnswer, PlaceFailure>) {
         let held = |answer: &Option<Result<PlacedItem, _>>| matches!(answer, Some(Ok(_)));
         let holds = self.wanted.mode != PlaceMode::Decide && self.answers.iter().any(held);
@@ -184,7 +184,7 @@ impl<R> PlacementJob<R> {
     }
 }
 
-/// Whether a rejected decision may come out differently when it is made again.
+/// Whether a rejected decision could succeed on a retry.
 pub(super) fn may_differ(rejection: &Rejection) -> bool {
     match rejection {
         Rejection::HostRefuses { .. }

@@ -3,33 +3,33 @@
 /// The limits of a placement worker.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkerLimits {
-    /// Speaks for commands of several clients.
+    /// This replica's id. It is the principal of commands that combine several clients' requests.
     pub replica: u64,
     /// Identifies this worker among all planners of the cell.
     pub planner: u64,
-    /// Decisions of one turn.
+    /// Maximum number of decisions per turn.
     pub turn_items: usize,
-    /// Items of one command.
+    /// Maximum number of items per command.
     pub batch_items: usize,
-    /// Bytes at which a command is full; a gang may need more, up to `command_bytes`.
+    /// Size in bytes at which a command is full. A gang may exceed it, up to `command_bytes`.
     pub batch_bytes: usize,
     pub command_bytes: usize,
-    /// Commands under way.
+    /// Maximum number of commands in flight.
     pub batches: usize,
-    /// Of these, so many go whatever they hold.
+    /// Number of commands that may be in flight regardless of how few items they hold.
     pub small_batches: usize,
-    /// Longest time for which a place may be held, in milliseconds.
+    /// Maximum lifetime of a reservation, in milliseconds.
     pub max_hold_ms: Option<u64>,
-    /// Whether the fleets may be older than the cell, so that a refusal has to be confirmed.
+    /// Whether the local fleet may be stale, so that refusals need a freshness confirmation.
     pub confirms: bool,
 }
 
 impl WorkerLimits {
-    /// For a log whose commands hold `command_bytes` at most.
+    /// Default limits for a log whose commands are at most `command_bytes` long.
     pub fn new(replica: u64, command_bytes: usize, max_hold_ms: Option<u64>) -> Self {
-        // What an entry of the log holds beside other commands.
+        // Size of a command that still fits in a log entry together with other commands.
         const ENTRY_BYTES: usize = 224 << 10;
-        // Envelope and command around the items.
+        // Leave room for the envelope and the command's own fields.
         let command_bytes = command_bytes.saturating_sub(1 << 10);
         Self {
             replica,

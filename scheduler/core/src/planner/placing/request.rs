@@ -14,32 +14,32 @@ pub struct PlaceBatch {
     pub request_id: RequestId,
     /// W3C trace context, if the client sent one.
     pub traceparent: Option<String>,
-    /// Each shape once.
+    /// The distinct placement specs. Items refer to them by position.
     pub wishes: Vec<Arc<PlacementSpec>>,
     pub items: Vec<PlaceItemRequest>,
-    /// Set: all have a place, or none is held.
+    /// If set, either all items are placed or none is.
     pub gang: Option<GangId>,
     pub mode: PlaceMode,
-    /// Of how many hosts an explanation gives each one's own reason.
+    /// Maximum number of hosts whose individual refusal reason an explanation lists.
     pub explain_hosts: usize,
 }
 
 /// One item of a placement request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlaceItemRequest {
-    /// Position in `wishes`.
+    /// Position of the item's spec in `wishes`.
     pub wish: u32,
     pub endpoint: EndpointId,
-    /// The reservation's id, if one is held. A request that is repeated repeats it.
+    /// Id of the reservation, if one is created. A retried request must use the same id.
     pub id: ReservationId,
 }
 
-/// What becomes of a decision.
+/// Whether a request is a dry run or reserves its placements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlaceMode {
-    /// It is told and forgotten.
+    /// A dry run: returns the placement without reserving it.
     Decide,
-    /// The place is held, from its commit on; `None` holds until it is released.
+    /// Reserves the placement for `hold_ms` from the commit, or until it is released if `None`.
     Hold { hold_ms: Option<u64> },
 }
 
@@ -47,32 +47,33 @@ pub enum PlaceMode {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacedItem {
     pub place: Placement,
-    /// What holds it.
+    /// The reservation that holds the placement. `None` for a dry run.
     pub reservation: Option<ReservationId>,
-    /// What has to give way, or had to.
+    /// The victims that the placement preempts, or would preempt in a dry run.
     pub victims: Vec<Victim>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlaceAnswer {
-    /// Of the fleet that this is true of: the decision's, or the last commit's.
+    /// Log index at which the response is valid: the index of the decision's fleet or of the last
+    /// commit.
     pub revision_index: u64,
-    /// In the order of the request.
+    /// One result per item, in request order.
     pub items: Vec<Result<PlacedItem, Box<Explanation>>>,
-    /// Of a gang without a place: the first that has none, beside those before it. Every item then
-    /// carries this one's explanation.
+    /// For a gang that does not fit, the first item that has no room after the earlier items. All
+    /// items then carry that item's explanation.
     pub blocker: Option<u32>,
 }
 
 /// The reason why a placement request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlaceFailure {
-    /// The request cannot stand, whatever room there is.
+    /// The request was rejected for a reason that more capacity would not fix.
     Rejected(Rejection),
-    /// It was not decided in time.
+    /// The request was not decided before its deadline.
     Full,
     NoLeader,
-    /// Some of it may be held; asking again with the same ids tells.
+    /// Some items may be reserved. Repeat the request with the same ids to find out.
     Unknown,
     TooLarge,
     Stopped,

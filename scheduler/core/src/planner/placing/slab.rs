@@ -1,4 +1,4 @@
-//! Jobs by number: found in one step, and a number is never used for two of them.
+//! A generational slab for jobs: constant-time lookup, and keys are never reused.
 
 /// Identifies one entry permanently. A later entry in the same slot has another generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

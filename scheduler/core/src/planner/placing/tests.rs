@@ -22,7 +22,7 @@ type TestWorker = PlacementWorker<&'static str>;
 struct World {
     cell: Cell,
     desks: Vec<TestWorker>,
-    /// Worker and command, in the order of proposal.
+    /// Commands in flight, with the index of their worker, in the order of proposal.
     log: Vec<(usize, ReserveProposal)>,
     answers: Vec<FinishedJob<&'static str>>,
     ms: u64,
@@ -30,7 +30,7 @@ struct World {
 }
 
 impl World {
-    /// `hosts` hosts of 4 cpus and 4 GiB, and this many desks.
+    /// Creates `hosts` hosts with 4 CPUs and 4 GiB each, and `workers` placement workers.
     fn new(hosts: u8, desks: u64) -> World {
         let limits =
             |replica| WorkerLimits { confirms: true, ..WorkerLimits::new(replica, 1 << 20, None) };
@@ -77,7 +77,7 @@ impl World {
         self.desks[desk].submit(wanted, name, deadline, until);
     }
 
-    /// One turn of one worker on the newest fleet, including explanations.
+    /// Runs one turn of a worker on the latest fleet, including its confirmations and explanations.
     fn turn(&mut self, desk: usize) {
         let (fleet, now) = (Arc::new(self.cell.fleet.clone()), self.now());
         let one = &mut self.desks[desk];
@@ -93,7 +93,7 @@ impl World {
         self.answers.extend(one.take_done());
     }
 
-    /// The command at this position of what is under way is applied and answered.
+    /// Applies the in-flight command at `position` and reports the outcome to its worker.
     fn deliver(&mut self, position: usize) {
         let (desk, proposal) = self.log.remove(position);
         let command = format::decode_command(&proposal.bytes).unwrap();
@@ -103,7 +103,7 @@ impl World {
         self.desks[desk].settle(proposal.number, outcome, &fleet, now);
     }
 
-    /// Turns and deliveries until nothing moves.
+    /// Alternates turns and deliveries until no command is in flight.
     fn run(&mut self) {
         for _ in 0..1000 {
             for desk in 0..self.desks.len() {
@@ -155,12 +155,12 @@ impl World {
     }
 }
 
-/// One cpu and no disk: four to a host.
+/// A demand for one CPU and no disk. Four fit on a host.
 fn small() -> Demand {
     Demand { disk: Bytes::ZERO, ..demand() }
 }
 
-/// A whole host.
+/// A demand that fills a host.
 fn whole() -> Demand {
     Demand { cpu: MilliCpus::whole(4), ..small() }
 }
@@ -210,7 +210,7 @@ fn decisions_that_are_under_way_count() {
     let wanted = world.wanted(1, small());
     world.submit(0, "late", wanted);
     world.turn(0);
-    // It may have come to nothing, what took the room: it is asked again when that is known.
+    // The in-flight commands could still fail, so the request is retried once they are settled.
     assert!(!world.is_answered("late"));
     world.run();
     assert_eq!(world.held(), 4);
@@ -272,7 +272,8 @@ fn a_gang_that_lost_its_room_to_another_desk_holds_nothing() {
     world.run();
     assert_eq!(world.hosts_of("other").len(), 4);
     let answer = world.answer("team").unwrap();
-    // The explanation is of the fifth, with four of the gang in the room that is left.
+    // The explanation is for the fifth item, assuming that the first four take the remaining
+    // capacity.
     assert_eq!(answer.blocker, Some(4));
     let explanation = answer.items[0].as_ref().unwrap_err();
     assert_eq!(explanation.refused.get(&Filter::Capacity), Some(&2));
@@ -291,7 +292,7 @@ fn a_dry_run_tells_and_leaves_nothing() {
     assert_eq!(answer.revision_index, world.cell.index);
     assert_eq!(answer.items.iter().filter(|item| item.is_ok()).count(), 4);
     assert!(answer.items[0].as_ref().unwrap().reservation.is_none());
-    // The fifth finds the four in its way, though nobody holds them.
+    // The first four items count against the fifth, although they are not reserved.
     let explanation = answer.items[4].as_ref().unwrap_err();
     assert_eq!(explanation.refused.get(&Filter::Capacity), Some(&1));
     assert_eq!(explanation.considered, 1);
@@ -419,7 +420,8 @@ fn two_desks_at_once_keep_together_what_each_would_keep_alone() {
     let mut policy = world.cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
     policy.admission = Admission::HostFailures { count: 1 };
     world.cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
-    // Three of four cpus: one fits beside nothing, and after a loss there is room for one of them.
+    // Each request takes three of a host's four CPUs, so only one request leaves room for a
+    // failover.
     let demand = Demand { cpu: MilliCpus::whole(3), ..small() };
     for (desk, name) in [(0, "one"), (1, "other")] {
         let wanted = world.wanted(1, demand.clone());

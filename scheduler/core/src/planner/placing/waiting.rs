@@ -6,7 +6,8 @@ use super::slab::SlabKey;
 use super::worker::{Now, PlacementWorker};
 
 impl<R> PlacementWorker<R> {
-    /// Waits that are over become refusals, and jobs whose time is up are given up.
+    /// Refuses the parked attempts of jobs whose wait has ended, and fails the jobs whose deadline
+    /// has passed.
     pub(super) fn end_waits(&mut self, now: Now) {
         while let Some((end, key)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now.ms)
         {
@@ -23,7 +24,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// What was refused while others were under way is decided again once these are settled.
+    /// Requeues attempts that were refused while commands were in flight, once those commands are
+    /// settled.
     pub(super) fn requeue_tentative(&mut self) {
         let oldest = self.batches.keys().next().copied().unwrap_or(u64::MAX);
         let ready: Vec<PlacementAttempt> = self
@@ -45,7 +47,7 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Takes what is parked of one job out.
+    /// Removes and returns all parked attempts of a job.
     pub(super) fn unpark(&mut self, key: SlabKey) -> Vec<PlacementAttempt> {
         let Some(job) = self.jobs.get(key) else { return Vec::new() };
         let arrival = job.arrival;

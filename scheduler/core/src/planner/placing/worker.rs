@@ -16,27 +16,27 @@ use berth_model::{EndpointId, Explanation, Rejection, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What time it is.
+/// The current time on the local and the leader's clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// Milliseconds of a clock that never goes back.
+    /// Milliseconds on a monotonic clock.
     pub ms: u64,
-    /// The leader's time as far as it is known, for deadlines that apply looks at.
+    /// Estimate of the leader's time, for the command deadlines that apply checks.
     pub leader: Timestamp,
 }
 
 /// The worker's activity since the counts were last read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerCounts {
-    /// Decisions made, those made again too.
+    /// Decisions made, including retries.
     pub decided: u64,
-    /// Places held: applied.
+    /// Reservations that were applied.
     pub held: u64,
-    /// Places told in a dry run.
+    /// Placements returned by dry runs.
     pub told: u64,
-    /// Refused for good.
+    /// Final refusals.
     pub refused: u64,
-    /// Decisions that apply rejected because something else was quicker.
+    /// Decisions that apply rejected because of a concurrent change.
     pub conflicts: u64,
 }
 
@@ -48,16 +48,17 @@ pub type FinishedJob<R> = (R, Result<PlaceAnswer, PlaceFailure>);
 pub struct PlacementWorker<R> {
     pub(super) limits: WorkerLimits,
     pub(super) mirror: Option<PlacementIndex>,
-    /// Tickets were given back that the mirror still counts.
+    /// Tickets were settled, but the index counts them until its next sync.
     pub(super) stale: bool,
     pub(super) jobs: Slab<PlacementJob<R>>,
     pub(super) arrivals: u64,
     queue: FairQueue<AttemptOrder, PlacementAttempt>,
-    /// Refused while commands before this number were under way.
+    /// Attempts that were refused while commands were in flight. Each is retried once all batches
+    /// below its number are settled.
     pub(super) doubtful: Vec<(u64, PlacementAttempt)>,
     pub(super) parked: Parked<AttemptClass, AttemptOrder, PlacementAttempt>,
     pub(super) hopes: RequeueTriggers,
-    /// When a job's wait or time ends.
+    /// Each job's next timer: the end of its wait or its deadline.
     pub(super) deadlines: BTreeSet<(u64, SlabKey)>,
     pub(super) batches: BTreeMap<u64, ReserveBatch>,
     pub(super) next_batch: u64,
@@ -93,8 +94,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Takes a job. It is answered by `deadline`; until `wait_until`, what is refused stays in the
-    /// queue. Both in milliseconds of `Now::ms`.
+    /// Accepts a job, which gets a response by `deadline`. Items that do not fit wait for capacity
+    /// until `wait_until`. Both times are on the clock of `Now::ms`.
     pub fn submit(&mut self, wanted: PlaceBatch, reply: R, deadline: u64, wait_until: u64) {
         if let Some(trouble) = self.validation_error(&wanted) {
             self.done.push((reply, Err(trouble)));
@@ -141,8 +142,8 @@ impl<R> PlacementWorker<R> {
         invalid("reservation hold time", value, format!("must be at most {most} ms in this cell"))
     }
 
-    /// Follows `fleet` and decides what can be decided: see [`Self::take_proposals`],
-    /// [`Self::take_done`] and [`Self::next_explanation`] for what came of it.
+    /// Syncs with `fleet` and decides the queued items. Collect the results with
+    /// [`Self::take_proposals`], [`Self::take_done`] and [`Self::next_explanation`].
     pub fn turn(&mut self, fleet: &Arc<Fleet>, now: Now) {
         self.follow(fleet);
         self.end_waits(now);
@@ -153,7 +154,7 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Commands to propose.
+    /// Returns the commands that the caller must propose.
     pub fn take_proposals(&mut self) -> Vec<ReserveProposal> {
         std::mem::take(&mut self.proposals)
     }
@@ -166,12 +167,12 @@ impl<R> PlacementWorker<R> {
         std::mem::take(&mut self.counts)
     }
 
-    /// Jobs without an answer.
+    /// Number of jobs that have no response yet.
     pub fn jobs(&self) -> usize {
         self.jobs.len()
     }
 
-    /// Items that wait for a decision now.
+    /// Number of attempts that are queued for a decision.
     pub fn queued(&self) -> usize {
         self.queue.len()
     }
@@ -180,19 +181,19 @@ impl<R> PlacementWorker<R> {
         self.batches.len()
     }
 
-    /// Whether a change of the fleet is worth a turn.
+    /// Whether any attempt is parked, so that a fleet change should trigger a turn.
     pub fn hopes_for_change(&self) -> bool {
         !self.parked.is_empty()
     }
 
-    /// When there is something to do even if nothing happens, in milliseconds.
+    /// The time in milliseconds at which the next turn is due, even without any event.
     pub fn next_turn(&self, now: Now) -> Option<u64> {
         let end = self.deadlines.first().map(|(end, _)| *end);
         let decide = self.may_decide().then(|| self.paused_until.max(now.ms));
         end.into_iter().chain(decide).min()
     }
 
-    /// Answers everything, for this scheduler ends.
+    /// Fails all jobs because the scheduler is shutting down.
     pub fn stop(&mut self) {
         for key in self.jobs.keys().collect::<Vec<_>>() {
             if let Some(job) = self.jobs.get_mut(key) {
@@ -202,14 +203,14 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Forgets the mirror, which is as large as the fleet, if nobody needs it at the moment.
+    /// Drops the placement index if the worker is idle. The index is as large as the fleet.
     pub fn rest(&mut self) {
         if self.jobs.len() == 0 && self.batches.is_empty() {
             self.mirror = None;
         }
     }
 
-    /// Forgets the jobs of those who do not wait any more.
+    /// Drops the jobs whose clients have stopped waiting.
     pub fn retain(&mut self, alive: impl Fn(&R) -> bool) {
         for key in self.jobs.keys().collect::<Vec<_>>() {
             if self.jobs.get(key).is_some_and(|job| !alive(&job.reply)) {
@@ -219,7 +220,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Brings the mirror up to `fleet`; one who has jobs makes one.
+    /// Updates the placement index to `fleet`. Builds the index if there are jobs and it does not
+    /// exist.
     pub fn follow(&mut self, fleet: &Arc<Fleet>) {
         if self.jobs.len() == 0 && self.mirror.is_none() {
             return;
@@ -231,7 +233,7 @@ impl<R> PlacementWorker<R> {
         self.let_shown_go(fleet);
         match &mut self.mirror {
             Some(mirror) => {
-                // Nobody who is parked, nothing to hope for.
+                // Track changes only if some refused attempt could be retried.
                 if !self.parked.is_empty() || !self.doubtful.is_empty() {
                     self.hopes.note(mirror.fleet(), fleet);
                 }
@@ -242,7 +244,7 @@ impl<R> PlacementWorker<R> {
         self.stale = false;
     }
 
-    /// Forgets what was given back.
+    /// Releases the settled tickets from the index.
     pub(super) fn refresh(&mut self) {
         if !std::mem::take(&mut self.stale) {
             return;
@@ -253,9 +255,10 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// Few commands that hold much cost far less than many that hold little: each is replicated,
-    /// synced and applied by itself. So beyond the first few under way, the next one waits until it
-    /// holds as much as they do together. Nobody waits longer than for what is under way.
+    /// Whether to decide now or let the queue grow. A few large commands cost far less than many
+    /// small commands, because each is replicated, synced and applied separately. So once
+    /// `small_batches` commands are in flight, the next waits until it would hold as many items as
+    /// they do together. The delay is bounded by the latency of the commands in flight.
     fn may_decide(&self) -> bool {
         let under_way = self.batches.len();
         let items = || self.batches.values().map(ReserveBatch::len).sum();
@@ -292,7 +295,7 @@ impl<R> PlacementWorker<R> {
         self.dispatch(builder, None, now);
     }
 
-    /// Puts an attempt into the queue, where its job's age and its priority say.
+    /// Queues an attempt by its priority, endpoint and job's age.
     pub(super) fn queue(&mut self, attempt: PlacementAttempt) {
         let Some(job) = self.jobs.get(attempt.key) else { return };
         let (priority, endpoint, position) = match attempt.unit {
@@ -322,7 +325,7 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    /// The job has all its answers.
+    /// Completes a job whose items all have a result.
     pub(super) fn finish(&mut self, key: SlabKey) {
         if let Some(job) = self.remove(key) {
             self.done.push(job.finish());

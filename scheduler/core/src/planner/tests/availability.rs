@@ -1,4 +1,4 @@
-//! What placement does for container VMs that are to outlive their hosts, or keep failing.
+//! Tests of placement for failover, affinity groups and repeatedly failing container VMs.
 
 use super::*;
 use berth_model::{Admission, ContainerSpec, RestartPolicy, VmState};
@@ -51,7 +51,8 @@ fn those_that_must_share_a_host_go_to_one_that_takes_them_all() {
     assert_eq!(story.step(), "");
 }
 
-/// The hosts of runs that last so many milliseconds each, the first on host 2, and the error of the last.
+/// Fails a container VM repeatedly, starting on host 2. `durations_ms` gives the length of each
+/// run. Returns the host of each run, and the final error if the VM stays down.
 fn check_hosts(hosts: u8, text: &str, lasting: &[u64]) -> (Vec<u8>, String) {
     let mut story = Story::of(Cell::guarded(hosts));
     let (restart, labels) = (RestartPolicy::Always, labels(text));

@@ -1,11 +1,11 @@
-//! The planner where features meet. The swarm simulation found each of these cases.
+//! Tests of feature interactions in the planner. The swarm simulation found each of these cases.
 
 use super::*;
 use berth_model::{Admission, FeatureLevel, PlacementSpec};
 use berth_wire::planted::{self, Bug};
 
-/// Container VMs 1 and 2 are spread over clusters and hosts 1 and 2, and host 1 is lost. Host 3 is empty,
-/// and in the other cluster.
+/// Container VMs 1 and 2 run on hosts 1 and 2 under a spread rule, and host 1 is lost. Host 3 is
+/// empty and in the other cluster.
 fn spread_failover() -> Story {
     let mut cell = Cell::guarded(2);
     cell.raise_level(FeatureLevel::NEWEST);

@@ -1,4 +1,4 @@
-//! Plans of random fleets: apply takes them whole, however many are under way.
+//! Property test: on random fleets, apply accepts every decision, with several plans in flight.
 
 use super::*;
 use proptest::prelude::*;
@@ -27,7 +27,8 @@ fn rule(number: u8) -> CommandBody {
     }))
 }
 
-/// What one container VM asks for: cpus, priority, endpoint, value of the label `app`.
+/// One random container VM: CPUs, priority, whether it belongs to the other endpoint, and the value
+/// of the label `app`.
 type One = (u64, i16, bool, Option<u8>);
 
 proptest! {
@@ -80,14 +81,14 @@ proptest! {
                 }
             }
         }
-        // What waits still has no place: a fresh planner finds none either.
+        // The container VMs that still wait do not fit: a fresh planner also refuses them.
         let nowhere = |item: &PlaceItem| matches!(item.decision, Decision::Nowhere(_));
         let left = plan(&story.cell);
         prop_assert!(left.iter().all(nowhere), "{}", shown(&left));
     }
 }
 
-/// The oldest plan is applied and settled, and what was created is started.
+/// Applies and settles the oldest plan, and starts the container VMs that got a datastore.
 fn take(story: &mut Story, under_way: &mut Vec<Plan>, endpoints: &[EndpointId]) {
     let plan = under_way.remove(0);
     if plan.items.is_empty() {

@@ -1,9 +1,10 @@
-//! Container VMs go where their volumes are, and datastores that are shut take nothing.
+//! Tests that container VMs are placed where their volumes are, and that datastores in maintenance
+//! get no new disks.
 
 use super::*;
 use berth_model::Admission;
 
-/// Three hosts; datastore 100 is shared, 100 + n only host n reaches.
+/// Three hosts. Datastore 100 is shared, and datastore 100 + n is local to host n.
 fn story(volumes: &[(u8, u8)]) -> Story {
     let mut cell = Cell::with_volumes(3);
     for (n, datastore) in volumes {
@@ -35,7 +36,7 @@ fn volumes_that_no_host_reaches_together_are_explained() {
     assert!(refused.starts_with(expected), "{refused}");
 }
 
-/// Nowhere else could it be started after a loss, and so no room is asked for there.
+/// No other host could restart the container VM, so it needs no failover capacity.
 #[test]
 fn a_local_volume_is_no_reason_to_refuse_in_a_cluster_that_keeps_room_for_restarts() {
     let mut story = story(&[(1, 102)]);

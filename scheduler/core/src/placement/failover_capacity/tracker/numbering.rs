@@ -1,5 +1,5 @@
-//! Numbers for what the restart planner tells apart: classes of container VMs by the hosts that may
-//! start them again, groups by the rules that count them, and where those count.
+//! Assigns the restart planner's dense numbers to classes (container VMs with the same eligible
+//! hosts), rule groups and rule scopes.
 
 use super::super::subject::MemberSpec;
 use super::{AdmissionModel, ClusterTracker};
@@ -15,12 +15,12 @@ pub(super) struct RestartClass {
     stores: Vec<DatastoreId>,
     host_labels: BTreeMap<String, String>,
     networks: BTreeSet<String>,
-    /// Required rules on hosts that speak of it.
+    /// Required host rules that select the container VM.
     rules: Vec<RuleId>,
 }
 
 impl ClusterTracker {
-    /// The newcomer in dense numbers; classes and groups that are new are set.
+    /// Converts a member to the planner's `Vm`, and registers any new class or group.
     pub(super) fn vm(&mut self, fleet: &Fleet, newcomer: &MemberSpec<'_>) -> Vm {
         let demand = newcomer.room();
         let priority = newcomer.demand.priority;
@@ -120,7 +120,7 @@ impl ClusterTracker {
     }
 }
 
-/// Whether the host may start again what is of this class.
+/// Whether the host may restart container VMs of this class.
 fn allows(fleet: &Fleet, id: HostId, class: &RestartClass) -> bool {
     let Some(host) = fleet.host(id) else { return false };
     let facts = &host.facts;

@@ -1,8 +1,9 @@
-//! Replicas that lag behind or are cut off, and what of their fleets may be told.
+//! Tests of freshness confirmation on replicas that lag or are partitioned.
 
 use super::*;
 
-/// A host that is full in the old fleet, and free since.
+/// Returns a world whose host is free, a stale fleet in which that host is still full, and the
+/// request that filled it.
 fn freed() -> (World, Arc<Fleet>, PlaceBatch) {
     let mut world = World::new(1, 1);
     let first = world.wanted(1, whole());

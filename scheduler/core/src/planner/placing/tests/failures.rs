@@ -1,4 +1,4 @@
-//! Commands of unknown fate, no leader, no time, no disk space.
+//! Tests of failed commands: unknown outcome, no leader, missed deadline and low disk space.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn a_command_of_unknown_fate_is_decided_again_and_held_once() {
     let (fleet, now) = (Arc::new(world.cell.fleet.clone()), world.now());
     world.desks[0].settle(lost.number, ReserveOutcome::Unknown, &fleet, now);
     world.turn(0);
-    // The first comes through after all, behind the second.
+    // The first command is applied after all, following the retry.
     world.log.push((0, lost));
     world.run();
     assert_eq!(world.hosts_of("one").len(), 1);
@@ -55,7 +55,7 @@ fn a_job_whose_time_is_up_says_whether_it_may_be_held() {
     world.desks[0].submit(unsent, "unsent", world.ms, 0);
     world.turn(0);
     assert_eq!(world.answer("unsent"), Err(PlaceFailure::Full));
-    // The late answer finds nobody, and what it held counts.
+    // The job is gone when the late result arrives, but its reservation exists.
     world.run();
     assert_eq!(world.held(), 1);
 }
@@ -86,7 +86,7 @@ fn a_request_that_cannot_stand_is_no_plain_no_where_part_of_it_is_held() {
     world.run();
     assert_eq!(world.answer("torn"), Err(PlaceFailure::Unknown));
     assert_eq!(world.held(), 2);
-    // A gang is held whole or not at all.
+    // A gang is atomic, so its rejection is definite.
     let gang = Some(GangId::from_bytes([1; 16]));
     let mut team = PlaceBatch { gang, ..world.wanted(2, small()) };
     team.items[1].endpoint = torn.items[0].endpoint;

@@ -1,4 +1,4 @@
-//! Random requests at three desks, whose commands come in any order or not at all.
+//! Random requests to three placement workers, whose commands are delivered in any order or lost.
 
 use super::*;
 use proptest::prelude::*;

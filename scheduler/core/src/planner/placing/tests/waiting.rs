@@ -1,4 +1,4 @@
-//! Requests that wait for room, and who goes first.
+//! Tests of requests that wait for capacity, and of the order in which requests are served.
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn one_that_waits_is_held_when_room_appears() {
     assert!(!world.is_answered("second"));
     assert!(world.desks[0].hopes_for_change());
     let decided = world.counts().decided;
-    // Nothing that could help.
+    // These changes cannot help, so they must not trigger a retry.
     world.cell.apply(new_image(&["other:latest"], 100)).unwrap();
     world.cell.apply(CommandBody::SetMaintenance { host: host_id(1), maintenance: false }).unwrap();
     world.run();
@@ -71,7 +71,7 @@ fn of_a_class_that_waits_as_many_are_held_as_there_is_room_for() {
     world.release(first.items[0].id);
     world.run();
     assert_eq!(world.held(), 4);
-    // One that is refused speaks for its class.
+    // After one member is refused, the rest of its class is not retried.
     assert!(world.counts().decided <= 4 + 3);
 }
 
