@@ -1,7 +1,7 @@
-//! Files as snapshots need them: written whole, renamed, listed, removed. On the system's disk, or on a
-//! simulated one.
+//! File operations for snapshots, on the real disk or a simulated disk: read, write, rename, list
+//! and remove.
 //!
-//! Guarantees: what was written or renamed is synced when the call returns.
+//! Guarantees: writes and renames are synced before the call returns.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -49,7 +49,7 @@ impl SnapshotFiles {
         }
     }
 
-    /// Within one directory.
+    /// Renames a file. Both paths must be in the same directory.
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         match self {
             SnapshotFiles::Disk => {

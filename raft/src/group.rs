@@ -18,31 +18,31 @@ use crate::message::Granted;
 use crate::options::ReplicaId;
 use crate::status::StopReason;
 
-/// A leader that does not answer within this time is asked again, or the next one is.
+/// Timeout of one attempt, after which the request is sent again to the current leader.
 const TRY: Duration = Duration::from_secs(1);
-/// Pause after an answer that will soon be another.
+/// Delay before retrying after a transient error.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The members of a group, and how they fare.
+/// The members of a Raft group and their replication progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     pub leader: Option<ReplicaId>,
     pub commit: u64,
     pub members: Members,
-    /// What the leader sees of each; empty when no leader could be asked.
+    /// The leader's view of each replica. Empty if no leader responded.
     pub seen: BTreeMap<ReplicaId, PeerProgress>,
 }
 
 /// The leader's view of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerProgress {
-    /// There is a link to it.
+    /// Whether the leader is connected to the replica.
     pub runs: bool,
-    /// Index up to which it has the leader's log.
+    /// Highest index at which the replica's log matches the leader's.
     pub matched: u64,
 }
 
-/// Why a group is not as wanted.
+/// An error from reading or changing the group's membership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
     #[error(transparent)]
@@ -59,7 +59,7 @@ pub enum GroupError {
 }
 
 impl GroupError {
-    /// Whether the same question may soon have another answer.
+    /// Returns whether the error is transient, so that a retry may succeed.
     pub fn passes(&self) -> bool {
         matches!(self, GroupError::NoLeader | GroupError::Refused(MembershipRefusal::Underway))
     }
@@ -76,12 +76,12 @@ impl Granted {
 }
 
 impl ReplicaHandle {
-    /// The members as this replica has applied them; changes wake the receiver.
+    /// Returns a watch receiver for the membership that this replica has applied.
     pub fn members(&self) -> watch::Receiver<Members> {
         self.members.clone()
     }
 
-    /// The group as its leader sees it, or what is known here if none answers in time.
+    /// Returns the leader's view of the group, or the local view if no leader responds in time.
     pub async fn group(&self, patience: Duration) -> Group {
         match self.ask(None, Instant::now() + patience).await {
             Ok(group) => group,
@@ -89,7 +89,7 @@ impl ReplicaHandle {
         }
     }
 
-    /// Begins a change; answers the group once the leader has taken it on.
+    /// Starts a membership change. Returns the group once the leader has accepted the change.
     pub async fn begin(
         &self,
         change: MembershipChange,
@@ -98,7 +98,7 @@ impl ReplicaHandle {
         self.ask(Some(change), Instant::now() + patience).await
     }
 
-    /// Begins a change and waits until it is complete.
+    /// Starts a membership change and waits until it is complete.
     pub async fn change(
         &self,
         change: MembershipChange,
@@ -106,7 +106,8 @@ impl ReplicaHandle {
     ) -> Result<(), GroupError> {
         let deadline = Instant::now() + patience;
         loop {
-            // A change may be lost with the leader that began it: the next one is asked as well.
+            // Repeat the request on each iteration, because the change may be lost if its leader
+            // fails.
             self.ask(Some(change), deadline).await?;
             let left = deadline.saturating_duration_since(Instant::now());
             if self.completed(change, left.min(TRY)).await {
@@ -139,7 +140,7 @@ impl ReplicaHandle {
         timeout(patience, complete).await.unwrap_or(false)
     }
 
-    /// Asks about the group, or to change it, until a leader answers something that lasts.
+    /// Sends a membership request, and retries transient errors until `deadline`.
     async fn ask(
         &self,
         change: Option<MembershipChange>,
@@ -152,7 +153,7 @@ impl ReplicaHandle {
             let left = deadline.saturating_duration_since(Instant::now());
             let outcome = match timeout(left.min(TRY), answer).await {
                 Ok(Ok(granted)) => granted.outcome(),
-                // The loop ended with the question in its hands.
+                // The loop exited without responding.
                 Ok(Err(_)) => Err(GroupError::Stopped),
                 Err(_) => Err(GroupError::NoLeader),
             };

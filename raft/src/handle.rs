@@ -1,7 +1,7 @@
-//! What the rest of the process holds of a replica.
+//! The handle through which the rest of the process uses a replica.
 //!
-//! Guarantees: nothing here blocks a thread; every call ends by its deadline. A command that is not
-//! known to have failed is `Unknown`, never reported as refused.
+//! Guarantees: no call blocks a thread, and every call ends by its deadline. A command that is not
+//! known to have failed is reported as `Unknown`, never as refused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,49 +21,52 @@ use crate::members::Members;
 use crate::options::ReplicaId;
 use crate::status::{Role, Status, StopReason};
 
-/// The loop answers at a deadline; if it does not within this time after it, nobody knows.
+/// Extra time to wait for the loop's response after a request's deadline. After that, a command's
+/// outcome is unknown.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// A command was applied.
+/// The result of an applied command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// Index of the entry that held it.
+    /// Index of the log entry that contained the command.
     pub index: u64,
-    /// What this group's state machine answered.
+    /// The state machine's response.
     pub answer: Vec<u8>,
 }
 
-/// Why a command has no answer.
+/// An error from proposing a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("too many commands are in flight; try again later")]
     Full,
     #[error("no leader accepted the command in time; it was not applied")]
     NoLeader,
-    /// Ask again with the same idempotency key.
+    /// The outcome is unknown. Retry with the same idempotency key.
     #[error("command may or may not have been applied")]
     Unknown,
     #[error("command exceeds the size limit of the log")]
     TooLarge,
     #[error("replica is stopping; the command was not applied")]
     Stopped,
-    /// Only a [`Urgency::Wish`] is refused so.
+    /// Disk space is low. Returned only for commands with [`Urgency::Wish`].
     #[error("disk space for the log is low; the command was not applied")]
     LowSpace,
 }
 
-/// How much a command matters when there is little room.
+/// The priority of a command when disk or queue space is low.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Urgency {
-    /// Can wait until there is disk space: refused while this replica or the leader is short of it.
+    /// A command that can wait. It is refused while this replica or the leader is low on disk
+    /// space.
     Wish,
-    /// The cell needs it, or it frees space.
+    /// A command that the cell needs or that frees space. It is accepted even if disk space is low.
     Need,
-    /// Before all others and with room kept free: for fencing and node reports.
+    /// A command that goes ahead of all others and has reserved queue space. Used for fencing and
+    /// node reports.
     Urgent,
 }
 
-/// Why a read has no index.
+/// An error from requesting a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("too many reads are pending; try again later")]
@@ -74,15 +77,15 @@ pub enum ReadError {
     Stopped,
 }
 
-/// A replica's inbox: never blocks; from outside bounded by a count, for the loop has one channel
-/// only.
+/// The loop's input queue, which never blocks. Internal and external inputs share one channel, so a
+/// counter limits the external inputs.
 #[derive(Clone)]
 pub(crate) struct Inbox {
     queue: Sender<CoreInput>,
     depth: Arc<AtomicUsize>,
 }
 
-/// Inputs from outside that may wait for the loop.
+/// Queue depth at which external inputs are refused.
 const INBOX: usize = 16_384;
 
 impl Inbox {
@@ -90,13 +93,15 @@ impl Inbox {
         Self { queue, depth: Arc::new(AtomicUsize::new(0)) }
     }
 
-    /// For what must not be lost and is bounded by its nature.
+    /// Queues an input regardless of the limit. Use it for inputs that must not be lost and whose
+    /// number is inherently bounded.
     pub(crate) fn push(&self, input: CoreInput) -> Result<(), InboxRefusal> {
         self.depth.fetch_add(1, Ordering::Relaxed);
         self.queue.send(input).map_err(|_| InboxRefusal::Gone)
     }
 
-    /// For what others send as they like.
+    /// Queues an input unless the inbox is full. Use it for inputs whose rate clients or peers
+    /// control.
     pub(crate) fn offer(&self, input: CoreInput) -> Result<(), InboxRefusal> {
         if self.depth.load(Ordering::Relaxed) >= INBOX {
             return Err(InboxRefusal::Full);
@@ -104,7 +109,7 @@ impl Inbox {
         self.push(input)
     }
 
-    /// The loop took one.
+    /// Records that the loop dequeued one input.
     pub(crate) fn taken(&self) {
         self.depth.fetch_sub(1, Ordering::Relaxed);
     }
@@ -126,7 +131,8 @@ pub(crate) enum ProposalReply {
     Remote { peer: ReplicaId, request: u64 },
 }
 
-/// A running replica. Cheap to clone; the replica goes on when all handles are dropped.
+/// A handle to a running replica. Cheap to clone. The replica keeps running after all handles are
+/// dropped.
 #[derive(Clone)]
 pub struct ReplicaHandle {
     pub(crate) inbox: Inbox,
@@ -138,7 +144,8 @@ pub struct ReplicaHandle {
 }
 
 impl ReplicaHandle {
-    /// Proposes a command through this replica, whichever one leads, and waits until it is applied.
+    /// Proposes a command and waits until it is applied. A follower forwards the command to the
+    /// leader.
     pub async fn propose(
         &self,
         command: Vec<u8>,
@@ -148,15 +155,15 @@ impl ReplicaHandle {
     }
 
     /// Reports whether the log's disk is nearly full. While it is, this replica refuses client
-    /// requests. All replicas refuse them if this one is the leader, or if the rest of the group
-    /// could not continue without it.
+    /// requests. All replicas refuse them if this replica is the leader, or if the rest of the
+    /// group could not continue without it.
     pub fn set_low_space(&self, low: bool) {
         // A stopped replica accepts no requests anyway.
         let _ = self.inbox.push(CoreInput::LowSpace(low));
     }
 
-    /// Waits until this replica has applied everything that any replica had acknowledged when this
-    /// was called; answers that index.
+    /// Waits until this replica has applied every command that any replica had acknowledged before
+    /// the call. Returns the read index.
     pub async fn read_index(&self, deadline: Duration) -> Result<u64, ReadError> {
         let (reply, answer) = oneshot::channel();
         let read = PendingRead { deadline: clock::now() + deadline, reply };
@@ -176,13 +183,13 @@ impl ReplicaHandle {
         outcome
     }
 
-    /// What this replica knows; changes wake the receiver.
+    /// Returns a watch receiver for this replica's status.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.clone()
     }
 
-    /// Hands the leadership over and waits until this replica sees the new leader, or for about an
-    /// election's time. Does nothing on a replica that does not lead.
+    /// Transfers leadership and waits until this replica sees the new leader, for at most about one
+    /// election timeout. Does nothing unless this replica is the leader.
     pub async fn transfer_leader(&self, to: ReplicaId) {
         let mut status = self.status.clone();
         if status.borrow_and_update().role != Role::Leader {
@@ -193,18 +200,19 @@ impl ReplicaHandle {
         }
         let changed =
             status.wait_for(|status| status.role != Role::Leader && status.leader.is_some());
-        // Whether it worked is in the status; an error means that the replica stopped.
+        // The caller can read the outcome from the status. An error means that the replica stopped.
         let _ = tokio::time::timeout(Duration::from_secs(2), changed).await;
     }
 
-    /// Hands leadership over if it leads, writes what is left and ends.
+    /// Stops the replica gracefully: transfers leadership if it is the leader, and flushes pending
+    /// writes.
     pub async fn shutdown(self) {
         if self.inbox.push(CoreInput::Stop).is_ok() {
             self.stopped().await;
         }
     }
 
-    /// Waits until the replica has ended and says why. The process should end too.
+    /// Waits until the replica has stopped and returns the reason. The process should then exit.
     pub async fn stopped(&self) -> StopReason {
         let mut stopped = self.stopped.clone();
         match stopped.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
@@ -213,7 +221,7 @@ impl ReplicaHandle {
         }
     }
 
-    /// Ends without handing over or writing what is left, as a crash would.
+    /// Simulates a crash: stops without transferring leadership or flushing pending writes.
     #[doc(hidden)]
     pub async fn crash(self) {
         if self.inbox.push(CoreInput::Crash).is_ok() {
@@ -221,7 +229,7 @@ impl ReplicaHandle {
         }
     }
 
-    /// As [`Self::propose`], which takes it for a need.
+    /// Like [`Self::propose`], but with an explicit urgency instead of [`Urgency::Need`].
     pub async fn propose_as(
         &self,
         urgency: Urgency,

@@ -1,57 +1,62 @@
-//! Settings of one replica, checked once.
+//! The settings of a replica and their validation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Names a replica in its group; never 0, never reused for another disk.
+/// Identifies a replica in its group. Never 0, and never reused for another disk.
 pub type ReplicaId = u64;
 
-/// Settings of one replica. [`Options::new`] has the values that a cell runs with.
+/// The settings of a replica. [`Options::new`] sets the production defaults.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub id: ReplicaId,
-    /// Every voter of a new group and where it listens for the others, this replica too; the same
-    /// on each. None on a replica that is to join a group: it waits until one of that group calls.
-    /// Once there is a log, it says who is in the group; then only the addresses count still, so
-    /// that machines may get new ones.
+    /// The initial voters of a new group, including this replica, with their Raft listen addresses.
+    /// Must be identical on all of them. Empty on a replica that is to join an existing group: it
+    /// waits for a member to connect.
+    ///
+    /// Once a log exists, the log determines the membership. This map then only overrides
+    /// addresses, so that hosts can change their addresses.
     pub peers: BTreeMap<ReplicaId, SocketAddr>,
     pub listen: SocketAddr,
-    /// Holds the log and the snapshots of this replica alone.
+    /// Dedicated directory for this replica's log and snapshots.
     pub directory: PathBuf,
     pub tick: Duration,
-    /// A follower that hears nothing for one to two times this many ticks stands for election.
+    /// The election timeout, in ticks. A follower campaigns after one to two timeouts without a
+    /// message from the leader.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
-    /// Commands that may wait for their outcome at one replica; more are refused as `Full`.
+    /// Maximum number of pending commands on one replica. Further commands are refused with `Full`.
     pub in_flight_limit: usize,
-    /// Bound of one command in bytes.
+    /// Maximum size of a command, in bytes.
     pub command_limit: usize,
-    /// Entries between two snapshots.
+    /// Number of applied entries between snapshots.
     pub snapshot_every: u64,
-    /// Entries that stay in the log behind a snapshot, for followers that are a little late; as far as
-    /// they are in memory.
+    /// Number of entries before a snapshot that the log retains for slightly lagging followers,
+    /// provided that the entries are still in memory.
     pub snapshot_trailing: u64,
-    /// As many may stay for running followers that are later than that.
+    /// Maximum number of entries before a snapshot that the log retains for connected followers
+    /// that lag further.
     pub snapshot_trailing_max: u64,
-    /// Bytes of the newest entries that stay in memory for followers; older ones are read from the disk.
+    /// Size in bytes of the cache of the newest entries. Older entries for followers are read from
+    /// disk.
     pub log_memory_bytes: usize,
-    /// Bytes a second of a snapshot on its way to another replica, so that it leaves room for the
-    /// rest. At least 64 KiB.
+    /// Rate limit for sending a snapshot, which leaves bandwidth for other traffic. At least 64 KiB
+    /// per second.
     pub snapshot_bytes_per_second: u64,
-    /// Replicas compare their state's hash whenever the index is a multiple of this.
+    /// Replicas compare state hashes at every index that is a multiple of this value.
     pub hash_every: u64,
     /// Size of one log file in bytes.
     pub log_file_bytes: u64,
-    /// Old log files are cleared once the log is larger than this, in bytes.
+    /// Old log files are purged once the log exceeds this many bytes.
     pub log_purge_bytes: u64,
-    /// Log files that are written with zeros ahead of time, in bytes; 0 for none. An append into
-    /// such a file needs no file system metadata, which makes its fsync several times faster.
+    /// Bytes of log files to prefill with zeros, or 0 for none. An append to a prefilled file
+    /// changes no file system metadata, which makes its fsync several times faster.
     pub log_prefill_bytes: u64,
 }
 
-/// Why settings make no sense.
+/// An error from validating [`Options`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
     #[error("replica id 0 is reserved; number replicas from 1")]

@@ -1,8 +1,10 @@
-//! Where messages to other replicas go: a bounded queue per peer, emptied by that peer's link.
+//! Outgoing messages to other replicas: one bounded queue per peer, drained by that peer's link.
 //!
-//! Guarantees: sending never waits. A message to a peer without a link, or with a full queue, is
-//! dropped, which Raft allows. A peer that leaves the group takes its queue with it, and a queue that
-//! is gone ends its link. Does not: keep messages for a peer that comes back; they would be old.
+//! Guarantees: sending never blocks. A message is dropped if the peer is disconnected or its queue
+//! is full, which Raft tolerates. When a peer leaves the group, its queue is dropped, which closes
+//! its link.
+//!
+//! Does not: keep messages until a peer reconnects, because they would be stale.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +21,7 @@ use crate::options::ReplicaId;
 
 const QUEUE: usize = 4096;
 
-/// Queues to all peers. Cheap to clone.
+/// The message queues to all peers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Outbox {
     peers: Arc<RwLock<BTreeMap<ReplicaId, Peer>>>,
@@ -33,7 +35,7 @@ struct Peer {
     connected: Arc<AtomicBool>,
 }
 
-/// The link's end of a queue.
+/// The receiving end of a peer's queue, owned by that peer's link.
 pub(crate) struct PeerQueue {
     pub(crate) peer: ReplicaId,
     pub(crate) address: SocketAddr,
@@ -42,13 +44,14 @@ pub(crate) struct PeerQueue {
 }
 
 impl Outbox {
-    /// Without any peer; the ends of queues come out of the receiver as peers are linked.
+    /// Creates an outbox without peers. The returned receiver yields a [`PeerQueue`] for each peer
+    /// that is linked later.
     pub(crate) fn new(metrics: RaftMetrics) -> (Self, UnboundedReceiver<PeerQueue>) {
         let (links, ends) = unbounded_channel();
         (Self { peers: Arc::default(), links, metrics }, ends)
     }
 
-    /// Links to these peers, and to no others.
+    /// Links to exactly these peers, and unlinks all others.
     pub(crate) fn keep<'a>(&self, peers: impl Iterator<Item = (&'a ReplicaId, &'a SocketAddr)>) {
         let wanted: BTreeMap<ReplicaId, SocketAddr> = peers.map(|(id, at)| (*id, *at)).collect();
         self.write().retain(|id, _| wanted.contains_key(id));
@@ -57,7 +60,7 @@ impl Outbox {
         }
     }
 
-    /// Links to one more peer, or to another address of it.
+    /// Adds a link to a peer, or replaces it if the peer's address has changed.
     pub(crate) fn link(&self, peer: ReplicaId, address: SocketAddr) {
         let mut peers = self.write();
         if peers.get(&peer).is_some_and(|present| present.address == address) {
@@ -67,11 +70,12 @@ impl Outbox {
         let connected = Arc::new(AtomicBool::new(false));
         let end = PeerQueue { peer, address, queue: end, connected: connected.clone() };
         peers.insert(peer, Peer { address, queue, connected });
-        // Nobody takes it when the network part has ended; then nothing is sent either.
+        // This fails only if the network thread has exited, and then no messages are sent anyway.
         let _ = self.links.send(end);
     }
 
-    /// Whether the message is on its way. `false` means that it certainly is not.
+    /// Queues a message. Returns `false` if the message was dropped and will definitely not be
+    /// sent.
     pub(crate) fn send(&self, to: ReplicaId, message: PeerMessage) -> bool {
         let sent = self.read().get(&to).is_some_and(|peer| {
             peer.connected.load(Ordering::Acquire) && peer.queue.try_send(message).is_ok()

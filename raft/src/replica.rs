@@ -1,11 +1,12 @@
-//! Starting a replica: from its files to its running threads.
+//! Starts a replica: opens its files and spawns its threads.
 //!
 //! ```text
-//!   log state ─► snapshot it names ─► machine.restore ─► raft applies the entries behind it again
+//!   log state ─► referenced snapshot ─► machine.restore ─► raft-rs replays the later entries
 //! ```
 //!
-//! Guarantees: a directory of another cell, replica or group is refused, and so is a damaged one;
-//! nothing is guessed. What is told to raft as applied is exactly what the restored snapshot holds.
+//! Guarantees: a directory that is damaged, or belongs to another cell, replica or group, is
+//! rejected without guessing. The applied index given to raft-rs is exactly that of the restored
+//! snapshot.
 
 use std::fs::File;
 use std::io;
@@ -49,7 +50,7 @@ use crate::status::{self, Status};
 /// Starts replicas.
 pub struct Replica;
 
-/// Why a replica did not start.
+/// An error from starting a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("invalid raft settings")]
@@ -90,7 +91,8 @@ pub enum StartError {
 }
 
 impl Replica {
-    /// Starts a replica on the files in its directory. A failed write to its log ends the process.
+    /// Starts a replica from the files in its directory. A failed write to its log ends the
+    /// process.
     pub async fn start(
         options: Options,
         tls: Tls,
@@ -104,7 +106,7 @@ impl Replica {
         Self::start_with(options, tls, machine, metrics, None, fatal).await
     }
 
-    /// As [`Self::start`], with another log and another way to end.
+    /// Like [`Self::start`], but with a custom log store and fatal error handler.
     pub(crate) async fn start_with(
         options: Options,
         tls: Tls,
@@ -125,7 +127,7 @@ impl Replica {
             let files = ReplicaFiles { cell, log, snapshots };
             launch(OpenedReplica::open(options, files, machine, metrics)?, tls, fatal)
         };
-        // Reading the log and a snapshot takes a while; the caller's runtime goes on meanwhile.
+        // Reading the log and the snapshot is slow, so do not block the caller's runtime.
         match tokio::task::spawn_blocking(start).await {
             Ok(started) => started,
             Err(error) => Err(StartError::Thread(io::Error::other(error))),
@@ -149,8 +151,8 @@ pub(crate) fn open_log(options: &Options) -> Result<EngineLog, StartError> {
         source,
     })?;
     let log = EngineLog::open(&path, options)?;
-    // raft-engine syncs its directory when it changes files, not for the first one. A vote must not
-    // be lost because the name of its file was.
+    // raft-engine syncs its directory when it rotates files, but not for the first file. Sync the
+    // directories, or a power cut could lose that file and the vote in it.
     let own = options.directory.as_path();
     let parent = own.parent().filter(|parent| !parent.as_os_str().is_empty());
     for path in [Some(path.as_path()), Some(own), parent].into_iter().flatten() {
@@ -179,7 +181,7 @@ pub(crate) struct OpenedReplica<M> {
     progress: LoopProgress,
 }
 
-/// The loop's ends of its channels.
+/// The receiving ends of the loop's channels.
 pub(crate) struct CoreChannels {
     pub(crate) inbox: Receiver<CoreInput>,
     pub(crate) queues: UnboundedReceiver<PeerQueue>,
@@ -192,7 +194,7 @@ pub(crate) struct CoreChannels {
 pub(crate) struct CoreWorkers {
     pub(crate) aside: BackgroundRunner,
     pub(crate) fatal: Fatal,
-    /// Makes requests of this start differ from those of all others.
+    /// A per-start value that makes request IDs unique across restarts.
     pub(crate) nonce: u64,
     pub(crate) now: Moment,
 }
@@ -212,7 +214,7 @@ impl<M: StateMachine> OpenedReplica<M> {
         };
         let storage =
             RaftStorage::open(files.log.clone(), &durable, last, options.log_memory_bytes)?;
-        // Entries that are not applied yet have their stamps, too.
+        // Entries that are not yet applied also count towards the newest timestamp.
         let newest = Batch::decode(&storage.newest_at_open).map_or(0, |batch| batch.time_ms);
         let again = u64::from(planted::is(Bug::AppliedTwice) && applied > durable.truncated.index);
         let node =
@@ -221,7 +223,7 @@ impl<M: StateMachine> OpenedReplica<M> {
         Ok(Self { options, machine, metrics, files, node, durable, progress })
     }
 
-    /// The loop, ready to turn. `write` starts who writes the log.
+    /// Builds the loop, ready to run. `start_writer` starts the log writer.
     pub(crate) fn core<W>(
         self,
         hands: CoreWorkers,
@@ -241,7 +243,7 @@ impl<M: StateMachine> OpenedReplica<M> {
         let persisted = {
             let own = own.clone();
             Box::new(move |number| {
-                // The loop may have ended.
+                // The loop may have exited.
                 let _ = own.push(CoreInput::Persisted(number));
             })
         };
@@ -292,9 +294,10 @@ impl<M: StateMachine> OpenedReplica<M> {
     }
 }
 
-/// Loads the log's state, or the initial state that a group's first members share. That state
-/// follows a first entry that no replica has. A replica that joins later must therefore start with
-/// a snapshot, which contains the membership. A joining replica starts empty.
+/// Loads the log's state, or creates the initial state for a new log.
+///
+/// The founders of a group start after a first entry that no replica stores. A replica that joins
+/// later starts empty and must therefore receive a snapshot, which contains the membership.
 fn load(options: &Options, files: &ReplicaFiles) -> Result<(Durable, u64), StartError> {
     let (id, cell) = (options.id, files.cell.clone());
     let Some((durable, last)) = files.log.load()? else {
@@ -325,7 +328,7 @@ fn load(options: &Options, files: &ReplicaFiles) -> Result<(Durable, u64), Start
     Ok((durable, last))
 }
 
-/// Restores the machine; answers the applied index and the newest stamp.
+/// Restores the state machine from a snapshot. Returns the applied index and the newest timestamp.
 fn restore(
     machine: &mut impl StateMachine,
     snapshots: &Snapshots,
@@ -340,7 +343,7 @@ fn restore(
     Ok((index, header.time_ms))
 }
 
-/// How raft-rs runs in a replica that has applied the log up to `applied`.
+/// Returns the raft-rs configuration for a replica that has applied the log up to `applied`.
 pub(crate) fn config(options: &Options, applied: u64) -> Config {
     Config {
         id: options.id,
@@ -349,14 +352,16 @@ pub(crate) fn config(options: &Options, applied: u64) -> Config {
         applied,
         check_quorum: true,
         pre_vote: true,
-        // A peer that is behind gets up to 32 MiB ahead of its answers.
+        // Together, these allow up to 32 MiB of unacknowledged entries per follower.
         max_size_per_msg: 512 << 10,
         max_inflight_msgs: 64,
-        // We pack commands ourselves; this would merge messages beyond any bound.
+        // The loop batches commands itself. raft-rs's batching would merge messages without a size
+        // limit.
         batch_append: false,
         max_uncommitted_size: 64 << 20,
         max_committed_size_per_ready: 16 << 20,
-        // A lease counts ticks of the leader's own loop, which a paused process does not make.
+        // Lease-based reads are unsafe: the lease counts ticks of the leader's loop, which stop
+        // while the process is paused.
         read_only_option: ReadOnlyOption::Safe,
         ..Config::default()
     }

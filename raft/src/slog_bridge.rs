@@ -1,9 +1,9 @@
-//! raft-rs logs through slog; this passes its lines on to tracing.
+//! Forwards the slog output of raft-rs to tracing.
 
 use std::fmt::Write;
 
-/// A logger for raft-rs. Its own `info` lines are our `debug`: an election is told once, by the
-/// loop.
+/// Returns a logger for raft-rs. Its `info` lines are demoted to `debug`, because the loop already
+/// logs each election.
 pub(crate) fn logger() -> slog::Logger {
     slog::Logger::root(slog::Fuse(Bridge), slog::o!())
 }
@@ -36,7 +36,8 @@ impl slog::Drain for Bridge {
         Ok(())
     }
 
-    /// Asked before a line is formatted; raft-rs formats whole messages into its debug lines.
+    /// Checked before formatting a line, because raft-rs formats whole messages into its debug
+    /// lines.
     fn is_enabled(&self, level: slog::Level) -> bool {
         match level {
             slog::Level::Critical | slog::Level::Error => true,

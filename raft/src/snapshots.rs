@@ -1,12 +1,12 @@
-//! Snapshots as files beside the log.
+//! Snapshot files, stored next to the log.
 //!
 //! ```text
 //! header length u32 | header in its envelope | state machine's bytes
 //! ```
 //!
-//! Guarantees: a file under its final name is whole and synced, for it is written aside and renamed;
-//! its bytes are checked against the header's checksum whenever they are read. Which file counts is
-//! said by the log's state, never by what lies in the directory.
+//! Guarantees: a file with its final name is complete and synced, because it is written under a
+//! temporary name and then renamed. Every read verifies the data against the header's checksum. The
+//! log's state determines the current snapshot, never the directory's content.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -24,19 +24,19 @@ const FORMAT: Format = Format(0x5203);
 const VERSION: u16 = 2;
 const HEADER_LIMIT: usize = 64 << 10;
 
-/// The header before a snapshot's bytes. Version 2, frozen.
+/// The header of a snapshot file. The encoding is frozen at version 2.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotHeader {
     pub(crate) position: Position,
-    /// The group after `position`.
+    /// The membership as of `position`.
     pub(crate) members: Members,
-    /// The newest stamp that was applied: later ones must not go back behind it.
+    /// The newest applied timestamp. Later timestamps must not be lower.
     pub(crate) time_ms: u64,
     pub(crate) length: u64,
     pub(crate) crc32: u32,
 }
 
-/// Why a snapshot file is of no use.
+/// An error from reading or writing a snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error("cannot {verb} {path}")]
@@ -74,7 +74,7 @@ impl Snapshots {
         Self { directory: PathBuf::new(), files: SnapshotFiles::Simulated(files) }
     }
 
-    /// Reads a whole snapshot and checks it.
+    /// Reads and verifies a snapshot.
     pub(crate) fn read(&self, path: &Path) -> Result<(SnapshotHeader, Vec<u8>), SnapshotError> {
         match &self.files {
             SnapshotFiles::Disk => read(path),
@@ -85,12 +85,12 @@ impl Snapshots {
         }
     }
 
-    /// The file as it is, to be sent to a peer.
+    /// Reads a snapshot file without parsing it, for sending to a peer.
     pub(crate) fn whole(&self, path: &Path) -> Result<Vec<u8>, SnapshotError> {
         self.files.read(path).map_err(failed("read", path))
     }
 
-    /// Keeps a peer's snapshot until raft takes it.
+    /// Stores a peer's snapshot until raft-rs accepts it. Returns the file's path.
     pub(crate) fn take_in(
         &self,
         from: u64,
@@ -110,19 +110,19 @@ impl Snapshots {
         self.directory.join(format!("{:020}-{:010}.snapshot", position.index, position.term))
     }
 
-    /// Where a snapshot from a peer is written to until raft takes it. Named after all that tells one
-    /// transfer from another.
+    /// Returns the path at which a peer's snapshot is stored until raft-rs accepts it. The name
+    /// identifies the transfer, so that it can be resumed.
     pub(crate) fn incoming_path(&self, from: u64, position: Position, length: u64) -> PathBuf {
         let Position { index, term } = position;
         self.directory.join(format!("from-{from}-{index}-{term}-{length}.incoming"))
     }
 
-    /// Removes what came of all snapshots of peers but the one at `keep`.
+    /// Removes all incoming snapshot files except `keep`.
     pub(crate) fn remove_incoming(&self, keep: &Path) {
         let Ok(entries) = fs::read_dir(&self.directory) else { return };
         for path in entries.flatten().map(|entry| entry.path()) {
             let is_incoming = path.extension().is_some_and(|extension| extension == "incoming");
-            // What cannot be removed now is at the next start.
+            // If the removal fails, the next startup removes the file.
             if is_incoming
                 && path != keep
                 && let Err(error) = fs::remove_file(&path)
@@ -132,7 +132,7 @@ impl Snapshots {
         }
     }
 
-    /// Writes a snapshot; answers the file's size in bytes.
+    /// Writes a snapshot and returns the file's size in bytes.
     pub(crate) fn write(
         &self,
         position: Position,
@@ -149,8 +149,8 @@ impl Snapshots {
         let aside = path.with_extension("partial");
         let parts = [&(header.len() as u32).to_le_bytes(), &header[..], bytes];
         if let Err(error) = self.files.write(&aside, &parts) {
-            // On a full disk, what was written of it would be in the way of everything else. What
-            // cannot be removed now is at the next start.
+            // Remove the partial file, because the disk may be full. If that fails, the next
+            // startup removes it.
             let _ = self.files.remove(&aside);
             return Err(failed("write", &aside)(error));
         }
@@ -158,19 +158,19 @@ impl Snapshots {
         Ok(4 + header.len() as u64 + length)
     }
 
-    /// Gives a synced file its final name.
+    /// Renames a synced snapshot file to its final name.
     pub(crate) fn place(&self, aside: &Path, position: Position) -> Result<(), SnapshotError> {
         let path = self.path(position);
         self.files.rename(aside, &path).map_err(failed("rename", aside))
     }
 
-    /// Removes snapshots older than the one that `state` names.
+    /// Removes the snapshots that are older than `state.snapshot`.
     pub(crate) fn remove_older(&self, state: &Durable) {
         let Some(keep) = state.snapshot.map(|position| self.path(position)) else { return };
         let Ok(paths) = self.files.list(&self.directory) else { return };
         for path in paths {
             let is_snapshot = path.extension().is_some_and(|extension| extension == "snapshot");
-            // Names sort as indexes do. What cannot be removed now is at the next start.
+            // File names sort by index. If the removal fails, the next startup removes the file.
             if is_snapshot
                 && path < keep
                 && let Err(error) = self.files.remove(&path)
@@ -180,7 +180,8 @@ impl Snapshots {
         }
     }
 
-    /// Removes every file but the snapshot at `keep`; only for the start, before any is under way.
+    /// Removes every file except the snapshot at `keep`. Call it only at startup, before any
+    /// snapshot is being written or received.
     pub(crate) fn clear(&self, keep: Option<Position>) -> Result<(), SnapshotError> {
         let keep = keep.map(|position| self.path(position));
         let list = self.files.list(&self.directory);
@@ -195,7 +196,7 @@ impl Snapshots {
     }
 }
 
-/// Reads a whole snapshot and checks it.
+/// Reads and verifies a snapshot file on the real disk.
 pub(crate) fn read(path: &Path) -> Result<(SnapshotHeader, Vec<u8>), SnapshotError> {
     let file = File::open(path).map_err(failed("open", path))?;
     let size = file.metadata().map_err(failed("read", path))?.len();
@@ -225,7 +226,7 @@ fn read_from(
         | EnvelopeError::Damaged(_) => damaged(),
     })?;
     let header: SnapshotHeader = codec::decode(payload, HEADER_LIMIT)?;
-    // The header's length is believed only as far as the file goes.
+    // Check the length in the header against the file's size before trusting it.
     if header.length.checked_add(length as u64) != Some(left) {
         return Err(damaged());
     }

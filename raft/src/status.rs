@@ -1,14 +1,14 @@
-//! What a replica is and knows, for everybody outside its thread.
+//! A replica's status, as published to other threads.
 
 use crate::options::ReplicaId;
 
-/// What a replica is in its group.
+/// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Leader,
     Follower,
     Candidate,
-    /// Receives the log but has no vote.
+    /// A replica that receives the log but cannot vote.
     Learner,
 }
 
@@ -23,7 +23,7 @@ impl Role {
     }
 }
 
-/// A replica's view of its group. Another replica may know more.
+/// A replica's local view of its group, which may be stale.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub id: ReplicaId,
@@ -32,24 +32,25 @@ pub struct Status {
     pub leader: Option<ReplicaId>,
     pub commit: u64,
     pub applied: u64,
-    /// This replica leads and has applied everything that was committed under earlier leaders.
-    /// Before that its state may be old, so nothing may be decided on it.
+    /// Whether this replica is the leader and has applied all entries committed by earlier leaders.
+    /// Until then its state may be stale and must not be used for decisions.
     pub settled: bool,
 }
 
-/// Why a replica ended.
+/// The reason why a replica stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// It was asked to.
+    /// The stop was requested.
     Asked,
-    /// Its state after `index` is another than that of most, or of two than the leader's. Its disk must
-    /// not be used again: remove the directory only after the other replicas have been checked.
+    /// The replica's state after `index` differs from the majority's, or from the leader's if there
+    /// is no majority. Its disk must not be used again. Remove the directory only after the other
+    /// replicas have been checked.
     Diverged { index: u64 },
-    /// The leader knows that this replica stored entries which are not on its disk any more.
+    /// The replica acknowledged entries to the leader that are missing from its disk.
     LostLog { last: u64, acknowledged: u64 },
-    /// The log holds something that this build cannot read; run a newer one.
+    /// The log contains an entry that this build cannot read. Run a newer build.
     UnreadableEntry { index: u64, detail: String },
-    /// The group goes on without it.
+    /// The replica was removed from its group.
     Removed,
     /// A snapshot could not be restored.
     UnusableSnapshot { index: u64, detail: String },

@@ -1,4 +1,5 @@
-//! Runs one simulation with its trace, to debug a seed. A named bug is injected.
+//! Runs one simulation and prints its trace, to debug a seed. An optional third argument names a
+//! bug to inject.
 //!
 //! `cargo run -p berth-simulate --example seed -- 52 10000 PromiseBeforeSync > trace`
 

@@ -1,8 +1,7 @@
-//! Runs many simulations on all cores and reports their speed. A named bug is injected. Stops at
-//! the first failure.
+//! Runs many simulations on all cores and reports their speed. Stops at the first failure.
 //!
-//! `cargo run --release -p berth-simulate --example seeds -- 1 1000 10000 PromiseBeforeSync`:
-//! first seed, number of runs, steps per run.
+//! `cargo run --release -p berth-simulate --example seeds -- 1 1000 10000 PromiseBeforeSync`: first
+//! seed, number of runs, steps per run, and optionally a bug to inject.
 
 use berth_simulate::simulation::{SimulationVerdict, run_many};
 use berth_wire::planted::{Bug, plant};

@@ -1,5 +1,6 @@
-//! Runs only the swarm simulation on many seeds, on all cores. It prints each failure, how often each
-//! check ran, and the rarest meetings of two features. A single seed prints its trace.
+//! Runs only the swarm simulation on many seeds, on all cores. It prints each failure, how often
+//! each check ran, and the pairs of features that occurred together least often. With a single
+//! seed, it prints the trace.
 //!
 //! `cargo run -p berth-simulate --example swarm -- 1 20000`: first seed, number of seeds.
 

@@ -1,6 +1,8 @@
-//! Cells of benchmarks that hold no containers: hosts and policies, ready to be set up.
+//! Initial cells for benchmarks: hosts and cluster policies, without containers.
 //!
-//! Guarantees: the same for the same arguments; ids of hosts are in the order of their numbers.
+//! Guarantees: the same arguments give the same cell. Host IDs sort in the order of the hosts'
+//! numbers.
+//!
 //! Does not: choose sizes; `synthetic` and the traces do.
 
 use berth_model::cluster::host::Accelerator;
@@ -12,11 +14,11 @@ use berth_model::{
 };
 use std::collections::BTreeMap;
 
-/// The one tenant of every benchmark.
+/// ID of the default tenant of every benchmark.
 pub const ENDPOINT: EndpointId = EndpointId::from_bytes([1; 16]);
-/// Where hosts are that name no other.
+/// Name of the default cluster.
 pub const CLUSTER: &str = "cluster-0";
-/// What the tenant is called.
+/// Name of the default tenant.
 pub const ENDPOINT_NAME: &str = "bench";
 
 #[derive(Clone, Debug)]
@@ -26,7 +28,8 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// One cluster of these hosts, whose names are made unique by their number.
+    /// Creates a cell with one cluster of these hosts. Each host's number is appended to its name
+    /// to make it unique.
     pub fn of(facts: impl IntoIterator<Item = HostFacts>, policy: ClusterPolicy) -> Cell {
         let numbered = (0..).zip(facts).map(|(number, mut facts)| {
             facts.name = format!("{}-{number}", facts.name);
@@ -35,7 +38,7 @@ impl Cell {
         Cell { clusters: vec![(CLUSTER.to_owned(), policy)], hosts: numbered.collect() }
     }
 
-    /// The commands that set it up, in order.
+    /// Returns the commands that create the cell, in order.
     pub fn commands(self) -> impl Iterator<Item = CommandBody> {
         let clusters = (1_u32..).zip(self.clusters);
         let clusters = clusters.map(|(number, (name, policy))| {
@@ -52,7 +55,7 @@ impl Cell {
         std::iter::once(CommandBody::Bootstrap(bootstrap)).chain(self.hosts.into_iter().map(seen))
     }
 
-    /// The same for a cell that begins at this feature level.
+    /// Like [`Cell::commands`], but creates the cell at the feature level `level`.
     pub fn commands_at(self, level: FeatureLevel) -> impl Iterator<Item = CommandBody> {
         self.commands().map(move |body| {
             let CommandBody::Bootstrap(bootstrap) = body else { return body };
@@ -61,12 +64,12 @@ impl Cell {
     }
 }
 
-/// A policy under which a host holds what it has and no more.
+/// Returns a cluster policy without CPU or memory overcommit.
 pub fn policy(strategy: Strategy) -> ClusterPolicy {
     ClusterPolicy { strategy, cpu_overcommit: Permille(1000), ..ClusterPolicy::default() }
 }
 
-/// A host with nothing but cpu and memory.
+/// Returns the facts of a host that has only CPU and memory.
 pub fn facts(name: String, capacity: Resources, vm_overhead: Bytes) -> HostFacts {
     HostFacts {
         name,
@@ -85,7 +88,7 @@ pub fn facts(name: String, capacity: Resources, vm_overhead: Bytes) -> HostFacts
     }
 }
 
-/// In the order of the numbers.
+/// Returns the ID of host `number`. IDs sort in the order of their numbers.
 pub fn host_id(number: u32) -> HostId {
     let mut bytes = [0; 16];
     bytes[..4].copy_from_slice(&number.saturating_add(1).to_be_bytes());

@@ -1,7 +1,9 @@
-//! What must hold for a benchmark's figures to count, recounted from the parts.
+//! Validity checks for benchmark results, recomputed from the individual objects.
 //!
-//! Guarantees: sums that the fleet keeps are not believed: every held place, container VM and volume is
-//! counted again. Does not: know rules; `rules::referee` does.
+//! Guarantees: the fleet's running totals are not trusted. Every reservation, container VM and
+//! volume is counted again.
+//!
+//! Does not: check placement rules; `rules::referee` does.
 
 use berth_model::{Bytes, ContainerVm, Host, HostId, NumaNodes, Resources};
 use berth_scheduler::Fleet;
@@ -54,7 +56,7 @@ impl HostAllocated {
     }
 }
 
-/// Names the hosts and datastores that hold more than they may.
+/// Returns the IDs of the hosts and datastores whose allocations exceed their limits.
 pub fn over_capacity(fleet: &Fleet) -> Vec<String> {
     let mut hosts: BTreeMap<HostId, HostAllocated> = BTreeMap::new();
     let mut disks: BTreeMap<berth_model::DatastoreId, Bytes> = BTreeMap::new();
@@ -100,17 +102,18 @@ fn count_container(
     }
 }
 
-/// Whether a plain scan finds a place for one that waits for it.
+/// Returns whether a brute-force scan finds a placement for a pending container VM.
 pub fn has_place(fleet: &Fleet, vm: &ContainerVm) -> bool {
     let ask = PlacementQuery::of_container(fleet, vm);
     match vm.datastore {
         None => scan::decide_datastore(fleet, &ask).is_some(),
-        // Which host is the best does not matter here.
+        // Any suitable host will do, so the default guides suffice.
         Some(_) => scan::decide(fleet, &Guides::default(), &ask).is_some(),
     }
 }
 
-/// The answer of a check that found `wrong`.
+/// Builds a check's result: `Ok(detail)` if there are no violations, otherwise an error that lists
+/// the first few.
 pub fn none_of(wrong: &[String], detail: impl Into<String>) -> Result<String, String> {
     const SHOWN: usize = 8;
     if wrong.is_empty() {
@@ -120,7 +123,7 @@ pub fn none_of(wrong: &[String], detail: impl Into<String>) -> Result<String, St
     Err(if wrong.len() > SHOWN { format!("{shown}; {} in total", wrong.len()) } else { shown })
 }
 
-/// Share of the hosts' cpu or memory that is charged, whichever is fuller, in percent.
+/// Returns the allocated share of all hosts' CPU or memory, whichever is higher, in percent.
 pub fn fill_percent(fleet: &Fleet) -> f64 {
     let (mut cpu, mut memory) = ([0.0; 2], [0.0; 2]);
     for host in fleet.hosts() {

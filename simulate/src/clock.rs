@@ -1,4 +1,4 @@
-//! The one place of this crate where time is read: benchmarks measure real time.
+//! The only module of this crate that reads real clocks, which the benchmarks need.
 
 use berth_model::Timestamp;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -8,24 +8,25 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// What a simulated host's clock says.
+/// Returns the wall-clock time, which simulated hosts use as their clock.
 #[expect(clippy::disallowed_methods, reason = "a simulated node reports when it saw something")]
 pub fn wall() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// CPU time that this whole process has used, all threads.
+/// Returns the CPU time that all threads of this process have used.
 pub fn process_cpu() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// CPU time that another process has used, all threads; `None` where it is gone.
+/// Returns the CPU time that all threads of process `pid` have used, or `None` if the process does
+/// not exist.
 pub fn cpu_of(pid: u32) -> Option<Duration> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name of the program stands in brackets and may hold anything.
+    // The command name is in parentheses and may contain any character.
     let (_, fields) = text.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
     let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);

@@ -1,7 +1,7 @@
-//! What benchmarks make at Docker endpoints, by the program `docker`.
+//! Creates and removes the benchmarks' objects at Docker endpoints, through the `docker` CLI.
 //!
-//! Guarantees: every container, volume and network whose name a [`Docker`] gave is removed by [`with_cleanup`], also if
-//! SIGINT or SIGTERM ends the benchmark.
+//! Guarantees: [`with_cleanup`] removes every container, volume and network that was named by a
+//! [`Docker`], even if SIGINT or SIGTERM ends the benchmark.
 
 use crate::report::BenchReport;
 use std::process::Stdio;
@@ -20,11 +20,11 @@ pub enum DockerError {
     Interrupted,
 }
 
-/// A Docker endpoint, and what is made there.
+/// A Docker endpoint at which a benchmark creates objects.
 pub struct Docker {
-    /// Without it the one that `docker` takes by itself.
+    /// The value for `DOCKER_HOST`, or `None` for the CLI's default endpoint.
     host: Option<String>,
-    /// Of the names of all that is made.
+    /// Name prefix of all objects that this benchmark creates.
     prefix: String,
 }
 
@@ -48,14 +48,16 @@ impl Docker {
     async fn clean(&self) -> Result<(), DockerError> {
         let containers = ["ps", "-a", "--format", "{{.Names}}"];
         let containers = self.remove(&containers, &["rm", "-f"]).await;
-        // Also if a container was gone already, as after an interrupt.
+        // Continue even if removing the containers failed, for example because a container was
+        // already removed after an interrupt.
         let volumes = self.remove(&["volume", "ls", "-q"], &["volume", "rm"]).await;
         let networks = ["network", "ls", "--format", "{{.Name}}"];
         let networks = self.remove(&networks, &["network", "rm"]).await;
         containers.and(volumes).and(networks)
     }
 
-    /// Whatever `list` names and is ours.
+    /// Runs the `remove` command on every object from the `list` command that has this benchmark's
+    /// prefix.
     async fn remove(&self, list: &[&str], remove: &[&str]) -> Result<(), DockerError> {
         let listed = self.ask(list).await?;
         let ours = listed.lines().filter(|name| name.starts_with(&self.prefix));
@@ -67,7 +69,8 @@ impl Docker {
     }
 }
 
-/// Does `work` until a signal comes, and removes what it made at `endpoints`.
+/// Runs `work` until it finishes or a signal arrives, then removes the benchmark's objects at
+/// `endpoints`.
 pub async fn with_cleanup<'a, E: From<DockerError>>(
     endpoints: impl Iterator<Item = &'a Docker>,
     work: impl Future<Output = Result<BenchReport, E>>,
@@ -91,7 +94,7 @@ pub async fn with_cleanup<'a, E: From<DockerError>>(
     outcome
 }
 
-/// Runs to its end, and gives the standard output.
+/// Runs a command to completion and returns its standard output.
 pub async fn stdout_of(command: &mut Command) -> Result<String, DockerError> {
     let line = command.as_std();
     let words = std::iter::once(line.get_program()).chain(line.get_args().take(2));

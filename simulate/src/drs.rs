@@ -1,10 +1,13 @@
 //! `berth bench drs`: one balancing plan for a skewed cluster.
 //!
-//! Container VMs are crowded on the first hosts and use a random part of what they are charged;
-//! groups of ten of which no two may share a host are apart before and must stay so.
+//! Container VMs are concentrated on the first hosts, and each uses a random share of its
+//! allocation. They form anti-affinity groups of ten, which are satisfied initially and must stay
+//! satisfied.
 //!
-//! Guarantees: the plan is carried out move by move by plain code here, which must find each move
-//! legal and the imbalance that was promised. Does not: migrate.
+//! Guarantees: independent code replays the plan move by move. It verifies that each move is legal
+//! and that the resulting imbalance matches the plan's prediction.
+//!
+//! Does not: migrate VMs.
 
 use crate::checks::none_of;
 use crate::clock;
@@ -19,9 +22,10 @@ const BENCH: &str = "drs";
 const CASE: &str = "skewed";
 const FILL: Permille = Permille(600);
 const GROUP: u32 = 10;
-/// Of what it is charged, a container VM uses from this many thousandths up to all.
+/// Minimum share of its allocation that a container VM uses, in thousandths.
 const USE_MIN: u64 = 200;
-/// How far a recount may be from what the plan promises, in millionths: roots are rounded.
+/// Tolerance between the recomputed and the predicted imbalance, in millionths. It allows for
+/// rounded square roots.
 const ROUNDING: f64 = 2.0;
 
 #[derive(Clone, Copy, Debug)]
@@ -103,7 +107,7 @@ impl DrsFixture {
                 cpu: MilliCpus(charge.cpu.0 * used / 1000),
                 memory: Bytes(charge.memory.0 * used / 1000),
             };
-            // The square of a uniform number crowds the beginning.
+            // Squaring a uniform sample skews the choice towards the first hosts.
             let drawn: f64 = source.random();
             let first = ((drawn * drawn * f64::from(hosts)) as usize).min(many - 1);
             let vm = ground.vms.len();
@@ -128,12 +132,12 @@ impl DrsFixture {
         })
     }
 
-    /// Whether nobody of the group is on the host.
+    /// Returns whether `host` has no other member of the anti-affinity group of `vm`.
     fn apart(&self, vm: usize, host: usize) -> bool {
         mates(vm).all(|mate| mate == vm || self.vms.get(mate).is_none_or(|row| row.host != host))
     }
 
-    /// What is not as it should be.
+    /// Replays the plan's moves and returns the violations found.
     fn carry_out(&mut self, plan: &Plan) -> Vec<String> {
         let mut wrong = Vec::new();
         for (turn, made) in plan.moves.iter().enumerate() {
@@ -163,7 +167,8 @@ impl DrsFixture {
         wrong
     }
 
-    /// Standard deviations of the hosts' shares of cpu and memory, added, in millionths.
+    /// Returns the sum of the standard deviations of the hosts' CPU and memory utilization, in
+    /// millionths.
     fn imbalance(&self) -> f64 {
         let mut loads = vec![Resources::default(); self.hosts.len()];
         for vm in &self.vms {
@@ -181,7 +186,7 @@ impl DrsFixture {
     }
 }
 
-/// Those of one group, itself too.
+/// Returns the members of the anti-affinity group of `vm`, including `vm`.
 fn mates(vm: usize) -> impl Iterator<Item = usize> {
     let first = vm - vm % GROUP as usize;
     first..first + GROUP as usize

@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 use crate::clock::Moment;
 use crate::options::ReplicaId;
 
-/// Clocks that differ by less are as good as one.
+/// Clocks that differ by at most this many milliseconds are considered to agree.
 const NEAR_MS: u64 = 60_000;
 
-/// What was heard longer ago counts no more: a clock may have been set since.
+/// Older samples are ignored, because the peer's clock may have been set since.
 const SAMPLE_TTL: Duration = Duration::from_secs(10);
 
 /// A wall-clock time, and the moment at which it was sampled.
@@ -39,28 +39,28 @@ impl ClockSample {
 #[derive(Debug)]
 pub(crate) struct Clocks {
     peers: BTreeMap<ReplicaId, ClockSample>,
-    /// The newest stamp in the log; none in a log that is empty.
+    /// The newest timestamp in the log, or `None` if the log is empty.
     stamp: Option<ClockSample>,
 }
 
 impl Clocks {
-    /// With the newest stamp on disk, in milliseconds; 0 for none.
+    /// `stamped_ms` is the newest timestamp on disk, in milliseconds, or 0 if there is none.
     pub(crate) fn new(stamped_ms: u64, at: Instant) -> Self {
         let stamp = (stamped_ms > 0).then_some(ClockSample { wall_ms: stamped_ms, at });
         Self { peers: BTreeMap::new(), stamp }
     }
 
-    /// What time a peer has.
+    /// Records the wall-clock time that a peer reported.
     pub(crate) fn heard(&mut self, peer: ReplicaId, wall_ms: u64, at: Instant) {
         self.peers.insert(peer, ClockSample { wall_ms, at });
     }
 
-    /// A stamp that went into the log, here or elsewhere.
+    /// Records the timestamp of a log entry that any leader appended.
     pub(crate) fn stamped(&mut self, wall_ms: u64, at: Instant) {
         self.stamp = Some(ClockSample { wall_ms, at });
     }
 
-    /// The time by which to stamp, in milliseconds since 1970.
+    /// Returns the timestamp for a new log entry, in milliseconds since the Unix epoch.
     pub(crate) fn time(&self, own: ReplicaId, now: Moment, voters: &BTreeSet<ReplicaId>) -> u64 {
         self.majority_time(own, now, voters).unwrap_or_else(|| match self.stamp {
             Some(stamp) => choose_time(now.wall_ms, stamp.by(now.at).min(now.wall_ms)),
@@ -68,7 +68,8 @@ impl Clocks {
         })
     }
 
-    /// The time by the clocks of most voters; nothing while too few were heard.
+    /// Returns the time according to a majority of voters, or `None` if too few have a recent
+    /// sample.
     pub(crate) fn majority_time(
         &self,
         own: ReplicaId,
@@ -84,12 +85,13 @@ impl Clocks {
             return None;
         }
         known.sort_unstable();
-        // Of two that differ the earlier: what ends too late can still be ended.
+        // With an even number of samples, use the earlier median: a late expiry is recoverable, an
+        // early one is not.
         Some(choose_time(now.wall_ms, known[(known.len() - 1) / 2]))
     }
 }
 
-/// Our own clock's time, unless it is far from that of the others.
+/// Returns the local time, unless it differs from `theirs` by more than `NEAR_MS`.
 fn choose_time(own: u64, theirs: u64) -> u64 {
     if theirs.abs_diff(own) <= NEAR_MS { own } else { theirs }
 }
@@ -101,7 +103,8 @@ mod tests {
     const HOUR_MS: u64 = 3_600_000;
     const NOON: u64 = 1_800_000_000_000;
 
-    /// What replica 1 takes for the time, 5 s after the others told theirs; in seconds from noon.
+    /// Returns the time that replica 1 chooses 5 s after its peers reported their clocks, in
+    /// seconds since `NOON`.
     fn time(own: u64, others: &[u64], stamp: u64, voters: u64) -> i64 {
         let at = crate::clock::now();
         let mut clocks = Clocks::new(stamp, at);
@@ -118,7 +121,7 @@ mod tests {
         assert_eq!(time(NOON + 59_000, &[NOON, NOON], NOON, 3), 59);
         assert_eq!(time(NOON + HOUR_MS, &[NOON, NOON], NOON, 3), 5);
         assert_eq!(time(NOON - HOUR_MS, &[NOON, NOON], NOON, 3), 5);
-        // One of the others is wrong, and ours is not.
+        // A peer's clock is wrong and the local clock is correct.
         assert_eq!(time(NOON, &[NOON + HOUR_MS, NOON], NOON, 3), 0);
         assert_eq!(time(NOON, &[NOON + HOUR_MS], NOON, 3), 0);
         assert_eq!(time(NOON + HOUR_MS, &[NOON], NOON, 3), 5);
@@ -139,7 +142,7 @@ mod tests {
         assert_eq!(time(NOON, &[], 0, 3), 0);
         // The clock of a non-member is ignored.
         assert_eq!(time(NOON + HOUR_MS, &[NOON], NOON, 1), 3600);
-        // Nor does one that was heard long ago.
+        // An expired sample is ignored.
         let at = crate::clock::now();
         let mut clocks = Clocks::new(NOON, at);
         clocks.heard(2, NOON + HOUR_MS, at);

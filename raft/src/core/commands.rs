@@ -11,10 +11,10 @@ use crate::log::Position;
 use crate::machine::StateMachine;
 use crate::message::{ForwardOutcome, PeerMessage};
 
-/// Writes under way beyond which commands are held back to share the next entry: the disk is busy
-/// anyway, and fewer, larger entries cost less on every replica.
+/// With this many log writes in flight, commands are held back and batched into the next entry. The
+/// disk is busy anyway, and fewer, larger entries cost less on every replica.
 const WRITES_AHEAD: usize = 2;
-/// Commands that are enough for an entry however busy the disk is.
+/// This many waiting commands are proposed as an entry even if the disk is busy.
 const ENOUGH_COMMANDS: usize = 512;
 
 impl<M: StateMachine> Core<M> {
@@ -31,7 +31,8 @@ impl<M: StateMachine> Core<M> {
         self.deliver(refused);
     }
 
-    /// Moves commands and reads on: into the log, to the leader, or nowhere yet.
+    /// Proposes waiting commands, or forwards them to the leader if possible. Also requests a read
+    /// index for waiting reads.
     pub(super) fn pump(&mut self) {
         if self.leads() {
             while self.proposals.waiting() > 0
@@ -54,7 +55,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Whether commands can go into the log here now.
+    /// Returns whether this replica is the leader and is not transferring leadership.
     pub(super) fn leads(&self) -> bool {
         self.node.raft.state == StateRole::Leader && self.node.raft.lead_transferee.is_none()
     }
@@ -67,7 +68,8 @@ impl<M: StateMachine> Core<M> {
         self.clocks.stamped(progress.stamped_ms, self.now.at);
         let commands = pack.commands.iter().cloned().map(Blob).collect();
         let batch = Batch { time_ms: progress.stamped_ms, commands };
-        // Refused while too much is uncommitted; the commands wait, and new ones are soon `Full`.
+        // raft-rs refuses proposals while too much data is uncommitted. The commands stay queued,
+        // and new commands soon fail with `Full`.
         if let Err(error) = self.node.propose(Vec::new(), batch.encode()) {
             tracing::debug!(%error, "raft dropped a proposal");
             self.proposals.unpack(pack);
@@ -127,7 +129,8 @@ impl<M: StateMachine> Core<M> {
                             ForwardOutcome::NotLeader
                         }
                     };
-                    // A lost answer is Unknown at the other end, by its deadline.
+                    // If the response is lost, the peer reports `Unknown` at the proposal's
+                    // deadline.
                     self.outbox.send(peer, PeerMessage::Proposed { request, outcome });
                 }
             }

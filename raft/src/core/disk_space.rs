@@ -1,15 +1,15 @@
 //! Tracks which replicas are low on disk space.
 //!
 //! A replica stops when its disk is full. Commands that can wait are therefore refused on a replica
-//! that is low on space. They are refused on all replicas while so many are low that the rest would
-//! have no quorum.
+//! that is low on space. They are refused on all replicas if the voters with enough space would not
+//! form a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::options::ReplicaId;
 
-/// What was heard longer ago counts no more.
+/// Low-space reports older than this are ignored.
 const REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// The replicas that have reported low disk space.
@@ -17,7 +17,7 @@ const REPORT_TTL: Duration = Duration::from_secs(10);
 pub(crate) struct DiskSpaceReports {
     /// Whether this replica's own disk is nearly full.
     pub(crate) own: bool,
-    /// Peers who said so of theirs, and when.
+    /// Peers that reported low disk space, with the time of each report.
     peers: BTreeMap<ReplicaId, Instant>,
 }
 
@@ -30,7 +30,7 @@ impl DiskSpaceReports {
         }
     }
 
-    /// Whether what can wait is refused now.
+    /// Returns whether non-urgent commands must be refused for lack of disk space.
     pub(crate) fn is_short(&self, voters: &BTreeSet<ReplicaId>, now: Instant) -> bool {
         let is_low = |id: &&ReplicaId| {
             let said = self.peers.get(id);

@@ -14,14 +14,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::options::ReplicaId;
 
-/// How many indexes a replica remembers; the leader may be this many comparisons ahead or behind.
+/// Number of hashes retained. The leader may be this many comparisons ahead or behind.
 const KEPT: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Hashes {
     ours: VecDeque<(u64, u64)>,
     leaders: VecDeque<(u64, u64)>,
-    /// A leader's own, at the newest index, until it has told the others.
+    /// The leader's newest `(index, hash)`, until it has been sent to the followers.
     pub(crate) untold: Option<(u64, u64)>,
     /// The newest index that any replica reported, and each replica's hash at that index.
     newest: u64,
@@ -31,14 +31,14 @@ pub(crate) struct Hashes {
 /// The result of comparing state hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HashComparison {
-    /// The other side has not got there yet, or we never were there.
+    /// The result is not known, because a hash for the same index is missing.
     Open,
     Same,
     Different,
 }
 
 impl Hashes {
-    /// Our state after `index` has this hash.
+    /// Records this replica's state hash after `index`, and compares it with the leader's.
     pub(crate) fn record_own(&mut self, index: u64, hash: u64) -> HashComparison {
         let verdict = compare(&mut self.leaders, index, hash);
         if verdict == HashComparison::Open {
@@ -47,7 +47,7 @@ impl Hashes {
         verdict
     }
 
-    /// The leader's state after `index` has this hash.
+    /// Records the leader's state hash after `index`, and compares it with this replica's.
     pub(crate) fn record_leader(&mut self, index: u64, hash: u64) -> HashComparison {
         let verdict = compare(&mut self.ours, index, hash);
         if verdict == HashComparison::Open {
@@ -56,7 +56,7 @@ impl Hashes {
         verdict
     }
 
-    /// The state of `replica` after `index` has this hash.
+    /// Records the state hash of `replica` after `index`. Only the newest index is retained.
     pub(crate) fn record_peer(&mut self, replica: ReplicaId, index: u64, hash: u64) {
         if index > self.newest {
             self.newest = index;
@@ -67,13 +67,13 @@ impl Hashes {
         }
     }
 
-    /// Whether nobody has said another hash than `ours`.
+    /// Returns whether every reported hash equals `ours`.
     pub(crate) fn is_undisputed(&self, ours: u64) -> bool {
         self.said.values().all(|hash| *hash == ours)
     }
 
-    /// How the hash of `leader` stands to what most have. If nobody's is that of most once all have
-    /// spoken who can, the leader's counts.
+    /// Compares the hash of `leader` with the majority's hash. If all reachable voters have
+    /// reported and no hash has a majority, the leader's hash wins.
     pub(crate) fn compare_with_majority(
         &self,
         leader: ReplicaId,

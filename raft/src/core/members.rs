@@ -27,14 +27,15 @@ use crate::message::{Granted, PeerMessage};
 use crate::options::ReplicaId;
 use crate::status::StopReason;
 
-/// A learner this many entries behind is as good as there: it gets a vote.
+/// A learner that lags by at most this many entries is promoted to voter.
 const CAUGHT_UP_ENTRIES: u64 = 64;
-/// A voter this many entries behind cannot be counted on soon: it had better not be needed.
+/// When a member is removed, a voter that lags by more than this many entries does not count
+/// towards the remaining quorum.
 const KEEPS_UP_ENTRIES: u64 = 4096;
-/// A follower answers several times in each second. One that has not for this long has a disk that hangs,
-/// or hangs itself, though there may be a link to it.
+/// A follower responds several times per second. If it is silent for this long, its process or disk
+/// hangs, even if its connection is still up.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-/// Questions that may be on their way to the leader.
+/// Maximum number of membership requests in flight to the leader.
 const REQUESTS_MAX: usize = 256;
 /// Election timeouts without a leader after which a replica asks its peers for the membership.
 const LEADERLESS_TIMEOUTS: usize = 4;
@@ -45,22 +46,22 @@ pub(crate) struct GroupRequest {
     pub(crate) reply: ReplyTo<Granted>,
 }
 
-/// Who is in the group, and who wants that changed.
+/// The group's membership and the pending requests to read or change it.
 pub(crate) struct Membership {
-    /// As the log has it, up to what is applied.
+    /// The membership as of the last applied entry.
     now: Members,
     /// A newer membership that another member reported. A replica that was away may not know the
     /// leader, and must accept its connection to catch up. Only the log determines the voters.
     told: Members,
-    /// Where the newest change stands that most replicas will remember.
+    /// Index of the newest membership change whose commit is durable on a majority of replicas.
     closed: u64,
-    /// The entry that is to say so of the present one is under way from here.
+    /// Whether this replica has proposed the entry that confirms the current membership change.
     closing: bool,
-    /// The newest that an applied entry follows, with the addresses that this replica dials.
+    /// Publishes the newest confirmed membership, with the addresses that this replica dials.
     seen: watch::Sender<Members>,
-    /// When each follower answered last.
+    /// Time of each follower's last response.
     answered: BTreeMap<ReplicaId, Instant>,
-    /// What the leader was asked, by request.
+    /// Reply channels of the requests forwarded to the leader, by request ID.
     asked: BTreeMap<u64, ReplyTo<Granted>>,
     next_request: u64,
     /// Ticks since this replica last had a leader or asked for the membership.
@@ -68,7 +69,7 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// Requests are numbered from `first_request`, which must differ from start to start.
+    /// Requests are numbered from `first_request`, which must differ after each restart.
     pub(crate) fn new(now: Members, seen: watch::Sender<Members>, first_request: u64) -> Self {
         Self {
             closed: now.at,
@@ -87,12 +88,13 @@ impl Membership {
         &self.now
     }
 
-    /// A follower answered what this replica sent it as its leader.
+    /// Records that a follower responded to a message from this replica as leader.
     pub(crate) fn heard(&mut self, follower: ReplicaId, at: Instant) {
         self.answered.insert(follower, at);
     }
 
-    /// Whether most replicas will remember the newest change.
+    /// Returns whether the commit of the newest membership change is durable on a majority of
+    /// replicas.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed >= self.now.at
     }
@@ -109,7 +111,8 @@ impl Membership {
         });
     }
 
-    /// With all whom this replica talks to, and the addresses that it dials.
+    /// Returns the membership, extended with all known peers and the addresses that this replica
+    /// dials.
     fn known(&self, peers: &BTreeMap<ReplicaId, SocketAddr>) -> Members {
         let mut known = self.now.clone();
         if self.told.at > known.at {
@@ -122,7 +125,7 @@ impl Membership {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Applies an entry that changes the group.
+    /// Applies a membership change entry.
     pub(super) fn change_members(&mut self, entry: &Entry) -> Result<(), LoopExit> {
         let unreadable =
             |detail: String| StopReason::UnreadableEntry { index: entry.index, detail };
@@ -133,7 +136,8 @@ impl<M: StateMachine> Core<M> {
         self.node.mut_store().applied_members = next.clone();
         self.node.apply_conf_change(&change).map_err(|error| unreadable(error.to_string()))?;
         if !next.learners.is_empty() {
-            // It takes no snapshot that it does not stand in, so one is due now.
+            // A learner rejects a snapshot whose membership does not include it, so force a new
+            // snapshot.
             self.progress.since_snapshot.entries = self.options.snapshot_every;
         }
         tracing::info!(
@@ -145,8 +149,8 @@ impl<M: StateMachine> Core<M> {
             && !self.members.now.voters.contains(&self.options.id)
         {
             // Another leader started this change, and this replica was elected before the commit.
-            // Peers that have not seen the commit may still need its vote, so it stays until it is
-            // told to leave.
+            // Peers that have not seen the commit may still need its vote, so it stays until it
+            // receives a removal notice.
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -154,13 +158,13 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// What a snapshot holds.
+    /// Installs the membership from a snapshot.
     pub(super) fn restore_members(&mut self, members: Members) {
         self.members.closed = members.at;
         self.enter(members);
     }
 
-    /// Links to who is new, unlinks who is gone.
+    /// Installs a membership: connects to new members and disconnects from removed members.
     fn enter(&mut self, members: Members) {
         self.members.closing = false;
         self.members.now = members;
@@ -173,9 +177,9 @@ impl<M: StateMachine> Core<M> {
         self.outbox.keep(known.addresses.iter().filter(|(id, _)| **id != own));
     }
 
-    /// A peer looks for a leader.
+    /// Sends the current membership to a peer that is looking for a leader.
     pub(super) fn send_members(&self, to: ReplicaId) {
-        // It asks again if this is lost.
+        // The peer retries if this message is lost.
         self.outbox.send(to, PeerMessage::Members(Box::new(self.members.now.clone())));
     }
 
@@ -199,7 +203,7 @@ impl<M: StateMachine> Core<M> {
         members.leaderless_ticks = 0;
         for peer in self.outbox.peers() {
             if !(raft.promotable() && raft.prs().conf().voters().contains(peer)) {
-                // A lost question is repeated after the same time.
+                // A lost request is repeated after the same interval.
                 let request = members.next_request;
                 self.outbox.send(peer, PeerMessage::Group { request, change: None });
                 members.next_request += 1;
@@ -210,7 +214,7 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn receive_members(&mut self, members: Members) {
         let Membership { now, told, .. } = &self.members;
         let is_news = members.at > now.at.max(told.at) && members.contains(self.options.id);
-        // Who waits to join is told by a snapshot.
+        // A replica that is waiting to join gets its membership from a snapshot instead.
         if is_news && !now.is_empty() {
             self.members.told = members;
             self.link_members();
@@ -218,25 +222,27 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Lets an entry follow the last change of the group.
+    /// As leader, proposes the entry that confirms the last membership change, if it is still
+    /// missing.
     fn close_change(&mut self) {
         if !self.leads() {
             self.members.closing = false;
         } else if !self.members.is_closed() && !self.members.closing {
-            // Raft takes none while it hands over; the next tick tries again.
+            // raft-rs refuses proposals during a leadership transfer. The next tick retries.
             let at = self.members.now.at.to_le_bytes().to_vec();
             self.members.closing = self.node.propose(at, Vec::new()).is_ok();
         }
     }
 
-    /// An entry without commands was applied: of a leader that begins, or one that follows a change.
+    /// Handles an applied entry without commands: a new leader's no-op entry, or the confirmation
+    /// of a membership change.
     pub(super) fn closed_change(&mut self, entry: &Entry) {
         if let Ok(at) = entry.context[..].try_into() {
             self.members.closed = self.members.closed.max(u64::from_le_bytes(at));
         }
     }
 
-    /// Shows the group to everybody else, once enough replicas will remember it.
+    /// Publishes the membership to watchers once its change is confirmed.
     pub(super) fn show_members(&mut self) {
         let Membership { now, seen, .. } = &self.members;
         if seen.borrow().at != now.at && self.members.is_closed() {
@@ -244,7 +250,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// A replica that knows this one has connected. A replica that waits to join responds to it.
+    /// Handles a connection from a peer. If this replica is waiting to join, it connects back.
     pub(super) fn met(&self, peer: ReplicaId, address: std::net::SocketAddr) {
         if self.members.now.is_empty() {
             self.outbox.link(peer, address);
@@ -261,7 +267,7 @@ impl<M: StateMachine> Core<M> {
         if is_news { Err(StopReason::Removed.into()) } else { Ok(()) }
     }
 
-    /// Takes the next step of a change that is under way, if this replica leads.
+    /// As leader, takes the next step of a membership change in progress.
     pub(super) fn advance_members(&mut self) {
         self.close_change();
         if !self.leads() || self.node.raft.has_pending_conf() {
@@ -276,7 +282,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn has_caught_up(&self, id: ReplicaId) -> bool {
-        // It leads already where it is to replace the only other voter.
+        // The new member may already be the leader, if it replaces the only other voter.
         id == self.options.id || self.is_within(id, CAUGHT_UP_ENTRIES)
     }
 
@@ -295,8 +301,8 @@ impl<M: StateMachine> Core<M> {
             && raft.prs().get(id).is_some_and(keeps_up)
     }
 
-    /// Whether a voter other than `id` can be reached and has yet to say how far it is, as all have when
-    /// a leader begins.
+    /// Returns whether a connected voter other than `id` has not yet reported its log position.
+    /// That is the case for all voters right after an election.
     fn awaits_word_but_of(&self, id: ReplicaId) -> bool {
         let silent = |seen: &raft::Progress| seen.matched == 0 && seen.pending_snapshot == 0;
         let mut others = self.members.now.voters.iter().filter(|voter| **voter != id);
@@ -305,8 +311,8 @@ impl<M: StateMachine> Core<M> {
         })
     }
 
-    /// The configuration travels as the entry's context, in our own form: what raft-rs puts into its
-    /// data is protobuf, and no other replica looks at that.
+    /// Proposes a membership change. The membership is stored in the entry's context, in berth's
+    /// own encoding. Replicas ignore the protobuf that raft-rs stores in the entry's data.
     fn propose_members(&mut self, next: &Members) {
         let change = self.members.now.change_to(next);
         if let Err(error) = self.node.propose_conf_change(next.encode(), change) {
@@ -314,7 +320,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Gives the leadership to the one of `voters` that is furthest, if any can be reached.
+    /// Transfers leadership to the most up-to-date connected replica in `voters`, if there is any.
     pub(super) fn hand_over(&mut self, voters: &BTreeSet<ReplicaId>) {
         let best = voters
             .iter()
@@ -327,7 +333,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Answers a question of this process, or passes it on to the leader.
+    /// Answers a local membership request, or forwards it to the leader.
     pub(super) fn take_group_request(&mut self, asked: GroupRequest) {
         let leader = self.node.raft.leader_id;
         let GroupRequest { change, reply } = asked;
@@ -358,7 +364,7 @@ impl<M: StateMachine> Core<M> {
             self.send_members(from);
         }
         let granted = if self.leads() { self.grant(change) } else { Granted::NoLeader };
-        // The requester retries if this is lost.
+        // The requester retries if the response is lost.
         self.outbox.send(from, PeerMessage::Granted { request, granted });
     }
 
@@ -379,7 +385,8 @@ impl<M: StateMachine> Core<M> {
             return Granted::Refused(MembershipRefusal::Underway);
         }
         let runs = |id| match change {
-            // From the next entry on, the others alone confirm what is written.
+            // From the next entry on, the remaining voters must form the quorum, so they must be up
+            // to date.
             MembershipChange::Remove { .. } => self.is_within(id, KEEPS_UP_ENTRIES),
             MembershipChange::Add { .. }
             | MembershipChange::Replace { .. }
@@ -402,7 +409,7 @@ impl<M: StateMachine> Core<M> {
         Granted::Group(Box::new(self.group()))
     }
 
-    /// The group as its leader sees it.
+    /// Returns the leader's view of the group.
     fn group(&self) -> Group {
         let raft = &self.node.raft;
         let seen = |(id, progress): (&ReplicaId, &raft::Progress)| {

@@ -63,7 +63,7 @@ use members::{GroupRequest, Membership};
 use proposals::{PendingProposal, Proposals};
 use reads::{PendingRead, Reads};
 
-/// Inputs of one turn.
+/// Maximum number of inputs handled in one turn.
 const TURN_INPUTS: usize = 8192;
 
 /// An input of the loop.
@@ -76,14 +76,14 @@ pub(crate) enum CoreInput {
     },
     LinkUp,
     LinkDown(ReplicaId),
-    /// The ready with this number, and all before it, are on disk.
+    /// The raft-rs `Ready` with this number, and all earlier ones, are on disk.
     Persisted(u64),
     SnapshotMade {
         position: Position,
         members: Box<Members>,
         outcome: Result<u64, SnapshotError>,
     },
-    /// Old entries for a follower that is behind.
+    /// Old entries were read from disk for a lagging follower.
     Fetched(Box<Fetched>),
     SnapshotReceived(Box<ReceivedSnapshot>),
     SnapshotSent {
@@ -91,10 +91,10 @@ pub(crate) enum CoreInput {
         delivered: bool,
     },
     Transfer(ReplicaId),
-    /// Whether the disk that the log is on is nearly full.
+    /// Reports whether the log's disk is nearly full.
     LowSpace(bool),
     Group(GroupRequest),
-    /// A peer called while this replica waits to join a group.
+    /// A peer connected while this replica is waiting to join a group.
     Met {
         peer: ReplicaId,
         address: SocketAddr,
@@ -103,7 +103,7 @@ pub(crate) enum CoreInput {
     Crash,
 }
 
-/// A checked snapshot of a peer; it takes effect only if raft takes it.
+/// A verified snapshot from a peer. It is installed only if raft-rs accepts it.
 pub(crate) struct ReceivedSnapshot {
     pub(crate) from: ReplicaId,
     pub(crate) message: RaftMessage,
@@ -113,7 +113,7 @@ pub(crate) struct ReceivedSnapshot {
     pub(crate) accepted: ReplyTo<bool>,
 }
 
-/// A received snapshot, between its message and the ready that installs it.
+/// A received snapshot, held until raft-rs returns the `Ready` that installs it.
 struct PendingSnapshot {
     position: Position,
     path: PathBuf,
@@ -130,7 +130,7 @@ pub(crate) struct Core<M> {
     pub(crate) send_snapshot: UnboundedSender<SendSnapshot>,
     pub(crate) writer: LogWriter,
     pub(crate) snapshots: Snapshots,
-    /// What the disk holds or will hold once the writer has done its work.
+    /// The on-disk state, including writes that are still queued for the log writer.
     pub(crate) durable: Durable,
     pub(crate) proposals: Proposals<ProposalReply>,
     pub(crate) reads: Reads<ReplyTo<Result<u64, ReadError>>>,
@@ -144,11 +144,11 @@ pub(crate) struct Core<M> {
     pub(crate) patience: ElectionTimeout,
     pub(crate) clocks: Clocks,
     pub(crate) room: DiskSpaceReports,
-    /// When this turn began.
+    /// Start time of the current turn.
     pub(crate) now: Moment,
 }
 
-/// The amount applied since the last snapshot.
+/// Counts the entries, bytes and commands applied since the last snapshot.
 #[derive(Clone, Copy, Default)]
 struct SinceSnapshot {
     entries: u64,
@@ -159,37 +159,38 @@ struct SinceSnapshot {
 /// The loop's counters and flags.
 pub(crate) struct LoopProgress {
     pub(crate) applied: u64,
-    /// Newest stamp that was applied, in milliseconds.
+    /// Timestamp of the newest applied entry, in milliseconds.
     pub(crate) applied_ms: u64,
-    /// Newest stamp that this replica gave as leader or found in its log, in milliseconds.
+    /// Newest timestamp that this replica assigned as leader or found in its log, in milliseconds.
     pub(crate) stamped_ms: u64,
-    /// Numbers of readies that the writer has and has not reported.
+    /// Numbers of the `Ready` batches that the log writer has not yet reported as persisted.
     unwritten: std::collections::VecDeque<u64>,
-    /// The ready that brings the present term to disk, until it has.
+    /// Number of the `Ready` that writes the current term to disk, while that write is pending.
     term_write: Option<u64>,
     since_snapshot: SinceSnapshot,
-    /// Size of the newest snapshot that was made or taken since the start.
+    /// Size of the newest snapshot created or installed since startup.
     snapshot_bytes: u64,
     snapshot_task: Option<BackgroundTask>,
     fetch_task: Option<BackgroundTask>,
     incoming: Option<PendingSnapshot>,
-    /// Whether passing commands on is worth trying; a peer that says it does not lead ends it until
-    /// the next tick.
+    /// Whether to forward commands to the leader. Cleared until the next tick when a peer replies
+    /// that it is not the leader.
     may_forward: bool,
     leader: ReplicaId,
     standstill: own_disk::DiskStall,
     stopping: Option<Instant>,
     next_tick: Option<Instant>,
-    /// When the others are told next of this machine.
+    /// Time at which to send this host's status to the peers again.
     next_machine: Option<Instant>,
-    /// Whether this machine's clock is far from those of the others.
+    /// Whether this host's clock differs widely from the peers' clocks.
     wrong_clock: bool,
-    /// Whether others showed that this replica, which began with an empty disk, may have had another.
+    /// Whether peer messages suggest that this replica, which started with an empty disk, has lost
+    /// an earlier disk.
     had_a_disk: bool,
 }
 
 impl LoopProgress {
-    /// `newest_ms` is the stamp of the last entry, applied or not.
+    /// `newest_ms` is the timestamp of the last log entry, applied or not.
     pub(crate) fn new(applied: u64, applied_ms: u64, newest_ms: u64) -> Self {
         Self {
             applied,
@@ -227,7 +228,8 @@ impl From<StopReason> for LoopExit {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Runs until the replica ends; then everything of it is gone but its files.
+    /// Runs the loop until the replica stops, then releases all its resources. Only its files
+    /// remain.
     pub(crate) fn run(
         mut self,
         inbox: Receiver<CoreInput>,
@@ -252,7 +254,7 @@ impl<M: StateMachine> Core<M> {
                 } else {
                     tracing::error!(%reason, "raft replica stopped; the process must exit");
                 }
-                // Nobody may be waiting.
+                // There may be no receiver.
                 let _ = stopped.send(Some(reason));
             }
             Err(_) => {
@@ -285,12 +287,12 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// When there is something to do even if nothing comes in.
+    /// Returns the time of the next tick, at which the loop must run even without input.
     pub(crate) fn next_tick(&self) -> Instant {
         self.progress.next_tick.unwrap_or(self.now.at)
     }
 
-    /// One pass: takes what came in, up to a bound, and does all that follows from it.
+    /// Runs one loop iteration: handles up to `TURN_INPUTS` inputs and all the resulting work.
     pub(crate) fn turn(
         &mut self,
         now: Moment,
@@ -361,7 +363,7 @@ impl<M: StateMachine> Core<M> {
         self.node.mut_store().evict(number);
     }
 
-    /// Makes the ticks that are due and says when the next is.
+    /// Runs the ticks that are due and schedules the next tick.
     fn ticks(&mut self) {
         let (now, due, tick) = (self.now.at, self.next_tick(), self.options.tick);
         let late = now.saturating_duration_since(due);
@@ -390,8 +392,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn tick(&mut self) {
-        // Whenever raft-rs begins to count anew it has drawn a timeout; it looks at it from the next
-        // tick on.
+        // raft-rs picks a random timeout whenever it resets its election timer, and first reads it
+        // on the next tick. Replace it with the seeded value before then.
         if self.node.raft.election_elapsed == 0 {
             let timeout = self.patience.next_timeout(self.options.election_ticks);
             self.node.raft.set_randomized_election_timeout(timeout);
@@ -400,7 +402,7 @@ impl<M: StateMachine> Core<M> {
         self.refresh_members();
     }
 
-    /// Tells everybody what changed in this turn.
+    /// Publishes this turn's changes to the state machine, the metrics and the status watchers.
     fn publish(&mut self) {
         self.machine.turned();
         let raft = &self.node.raft;

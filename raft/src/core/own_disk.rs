@@ -8,7 +8,8 @@ use raft::StateRole;
 use super::Core;
 use crate::machine::StateMachine;
 
-/// Election timeouts that a leader's disk may stand still for while the others go on.
+/// Election timeouts for which the leader's disk may stall while the other replicas keep
+/// committing.
 const STALL_LIMIT: usize = 2;
 
 /// Measures how long the newest entry on disk has stayed the same while newer entries were
@@ -20,7 +21,7 @@ pub(super) struct DiskStall {
 }
 
 impl DiskStall {
-    /// One tick later; whether it has lasted for `most` ticks since that was said last.
+    /// Advances by one tick. Returns `true` once for every `limit` ticks of an uninterrupted stall.
     fn tick(&mut self, persisted: u64, committed: u64, most: usize) -> bool {
         if persisted != self.persisted || persisted >= committed {
             *self = DiskStall { persisted, ticks: 0 };
@@ -36,7 +37,7 @@ impl DiskStall {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// To be called each tick.
+    /// Transfers leadership if the local disk has stalled. Call it on each tick.
     pub(super) fn check_own_disk(&mut self) {
         let log = &self.node.raft.raft_log;
         let (persisted, committed) = (log.persisted, log.committed);
@@ -63,9 +64,9 @@ mod tests {
     #[test]
     fn only_a_disk_that_stands_still_behind_the_others_is_given_up() {
         let mut standstill = DiskStall::default();
-        // Slow, but it writes.
+        // The disk is slow but makes progress.
         assert!((1..50).all(|entry| !standstill.tick(entry / 3, entry + 9, 4)));
-        // Nothing to do.
+        // The disk is idle: all committed entries are persisted.
         assert!((0..50).all(|_| !standstill.tick(16, 16, 4)));
         let said: Vec<bool> = (0..9).map(|_| standstill.tick(16, 17, 4)).collect();
         assert_eq!(said.iter().filter(|said| **said).count(), 2);

@@ -16,10 +16,10 @@ use crate::message::{ForwardOutcome, PeerMessage, RaftMessage};
 use crate::options::ReplicaId;
 use crate::status::StopReason;
 
-/// How often replicas tell each other what time they have, and whether they have room.
+/// Interval at which replicas exchange their wall-clock time and disk space status.
 const MACHINE_EVERY: Duration = Duration::from_secs(1);
 
-/// A peer's deadline is believed up to this.
+/// Upper bound on the deadline of a proposal forwarded by a peer.
 const LONGEST_DEADLINE: Duration = Duration::from_secs(600);
 
 impl<M: StateMachine> Core<M> {
@@ -74,7 +74,8 @@ impl<M: StateMachine> Core<M> {
                 if kind == MessageType::MsgRequestPreVote {
                     self.send_members(from);
                 }
-                // Sent before the vote, so that the next leader knows the time.
+                // Send the host status before the vote, so that the next leader already has a clock
+                // sample.
                 let asks_for_vote =
                     matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
                 if asks_for_vote {
@@ -100,9 +101,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Whether this replica may have given its vote, or acknowledged entries that others lack, before it
-    /// lost its disk: then it neither votes nor stands for election. Where nothing was ever committed there
-    /// is nothing to lose.
+    /// Returns whether this replica may have voted, or acknowledged entries that others lack,
+    /// before losing its disk. If so, it must neither vote nor campaign. This never applies to a
+    /// group that has not committed any entry.
     fn may_have_lost_state(&mut self, message: &Message) -> bool {
         if !self.durable.unproven || planted::is(Bug::PromiseForgotten) {
             return false;
@@ -122,12 +123,12 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn send_host_status(&self, to: ReplicaId) {
-        // The next comes in a second.
+        // A lost message is harmless: the status is sent again every second.
         let message = PeerMessage::Machine { wall_ms: self.now.wall_ms, low_space: self.room.own };
         self.outbox.send(to, message);
     }
 
-    /// The cell's time, in milliseconds since 1970.
+    /// Returns the cell's time, in milliseconds since the Unix epoch.
     pub(super) fn time(&self) -> u64 {
         if planted::is(Bug::ClockBelieved) {
             return self.now.wall_ms;
@@ -135,8 +136,8 @@ impl<M: StateMachine> Core<M> {
         self.clocks.time(self.options.id, self.now, &self.members.now().voters)
     }
 
-    /// Tells the others what time it is here and whether there is room, and the operator if the clock is
-    /// wrong.
+    /// Periodically sends the local time and disk space status to all peers. Logs an error if the
+    /// local clock is wrong.
     pub(super) fn exchange_host_status(&mut self) {
         if self.progress.next_machine.is_some_and(|next| self.now.at < next) {
             return;
@@ -168,10 +169,11 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Shows a checked message to raft.
+    /// Passes a validated message to raft-rs.
     pub(super) fn step(&mut self, message: Message) -> Result<(), LoopExit> {
         let last = self.node.raft.raft_log.last_index();
-        // A leader names only what we acknowledged to it. raft-rs would panic here.
+        // A heartbeat's commit index never exceeds the index that this replica acknowledged, so the
+        // log has lost entries. raft-rs would panic here.
         if message.get_msg_type() == MessageType::MsgHeartbeat
             && message.term >= self.node.raft.term
             && message.commit > last
@@ -200,17 +202,19 @@ impl<M: StateMachine> Core<M> {
             ForwardOutcome::Unknown => Err(ProposeError::Unknown),
             ForwardOutcome::LowSpace => Err(ProposeError::LowSpace),
         };
-        // Nobody waits any more when the deadline has passed.
+        // The proposal is not found if its deadline has already passed.
         let answered = self.proposals.answered_by(from, request);
         self.deliver(answered.map(|proposal| (proposal.reply, answer)));
     }
 
-    /// Our state's hash after `index`: remembered, told to who leads, and compared.
+    /// Hashes the state after `index`, reports the hash to the leader, and records it for
+    /// comparison.
     pub(super) fn hash_state(&mut self, index: u64) -> Result<(), LoopExit> {
         let hash = self.machine.state_hash();
         if self.node.raft.state == StateRole::Leader {
-            // Who has not spoken of the last one by now is far behind, or of an older release. Where states
-            // differ, those behind may be what decides: then they are waited for.
+            // A replica that has not reported the previous hash by now is far behind or runs an
+            // older release, so send that hash without waiting. If the reported hashes differ, do
+            // not send it: lagging replicas may decide the majority.
             let last = self.hashes.untold.take();
             if let Some(last) = last.filter(|(_, ours)| self.hashes.is_undisputed(*ours)) {
                 self.send_hash(last);
@@ -219,15 +223,15 @@ impl<M: StateMachine> Core<M> {
             self.receive_hash(self.options.id, index, hash)?;
         } else {
             self.hashes.untold = None;
-            // Only a comparison is lost with it.
+            // Losing this message only skips one comparison.
             self.outbox.send(self.node.raft.leader_id, PeerMessage::OwnHash { index, hash });
         }
         let verdict = self.hashes.record_own(index, hash);
         self.act_on_comparison(index, verdict)
     }
 
-    /// A replica says what its state after `index` hashes to. A leader that has heard enough tells its
-    /// own, or ends.
+    /// Records a replica's state hash after `index`. Once enough voters have reported, the leader
+    /// broadcasts its hash, or stops if the majority disagrees.
     fn receive_hash(&mut self, from: ReplicaId, index: u64, hash: u64) -> Result<(), LoopExit> {
         self.hashes.record_peer(from, index, hash);
         let Some(ours) = self.hashes.untold else { return Ok(()) };
@@ -246,7 +250,7 @@ impl<M: StateMachine> Core<M> {
 
     fn send_hash(&self, (index, hash): (u64, u64)) {
         for peer in self.outbox.peers() {
-            // Only a comparison is lost with it.
+            // Losing this message only skips one comparison.
             self.outbox.send(peer, PeerMessage::StateHash { index, hash });
         }
     }

@@ -23,7 +23,7 @@ use crate::handle::{Applied, ProposeError, Urgency};
 use crate::log::Position;
 use crate::options::ReplicaId;
 
-/// Bounds of what one entry holds.
+/// Limits on the size of one log entry, in bytes and in commands.
 const ENTRY_BYTES: usize = 256 << 10;
 const ENTRY_COMMANDS: usize = 512;
 
@@ -46,7 +46,8 @@ struct ProposalWaiter<R> {
 
 struct Proposed<R> {
     at: Position,
-    /// `None` once the deadline has passed; the place keeps the order of the answers.
+    /// One slot per command, in the order of the responses. A slot becomes `None` when its deadline
+    /// passes.
     waiters: Vec<Option<ProposalWaiter<R>>>,
 }
 
@@ -66,7 +67,7 @@ pub(crate) struct Proposals<R> {
     next_request: u64,
 }
 
-/// Commands that go into one entry together.
+/// A batch of commands for one log entry.
 pub(crate) struct Pack<R> {
     pub(crate) commands: Vec<Bytes>,
     waiters: Vec<Option<ProposalWaiter<R>>>,
@@ -74,8 +75,8 @@ pub(crate) struct Pack<R> {
 }
 
 impl<R> Proposals<R> {
-    /// `limit` bounds commands without an outcome; urgent ones have a quarter more room. Requests
-    /// to other replicas are numbered from `first_request`, which must differ from start to start.
+    /// `limit` caps the number of pending commands. Urgent commands may exceed it by a quarter.
+    /// Forwarded requests are numbered from `first_request`, which must differ after each restart.
     pub(crate) fn new(limit: usize, first_request: u64) -> Self {
         Self {
             limit,
@@ -96,7 +97,7 @@ impl<R> Proposals<R> {
         self.urgent.len() + self.waiting.len()
     }
 
-    /// Takes a command, or answers that there is no room.
+    /// Queues a command. Returns a `Full` response if the limit is reached.
     pub(crate) fn take(&mut self, proposal: PendingProposal<R>) -> Option<(R, ProposalAnswer)> {
         let limit = if proposal.urgency == Urgency::Urgent {
             self.limit + self.limit / 4
@@ -118,12 +119,12 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// The next command to pass on.
+    /// Pops the next queued command, urgent commands first.
     pub(crate) fn next(&mut self) -> Option<PendingProposal<R>> {
         self.urgent.pop_front().or_else(|| self.waiting.pop_front())
     }
 
-    /// Puts a command back that could not be passed on, in front.
+    /// Returns an unsent command to the front of its queue.
     pub(crate) fn put_back(&mut self, proposal: PendingProposal<R>) {
         if proposal.urgency == Urgency::Urgent {
             self.urgent.push_front(proposal);
@@ -132,7 +133,7 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// What the leader packs into its next entry.
+    /// Pops a batch of queued commands for the leader's next entry.
     pub(crate) fn pack(&mut self) -> Option<Pack<R>> {
         let mut pack = Pack { commands: Vec::new(), waiters: Vec::new(), originals: Vec::new() };
         let mut bytes = 0;
@@ -152,8 +153,8 @@ impl<R> Proposals<R> {
         (!pack.commands.is_empty()).then_some(pack)
     }
 
-    /// The pack is in the leader's log at `at`. What was proposed there or behind it in an earlier reign
-    /// was overwritten.
+    /// Records that `pack` was appended to the leader's log at `at`. Returns `Unknown` for the
+    /// overwritten proposals, which an earlier term placed at or after that index.
     #[must_use]
     pub(crate) fn proposed(&mut self, at: Position, pack: Pack<R>) -> Vec<(R, ProposalAnswer)> {
         let mut overwritten = Vec::new();
@@ -169,7 +170,7 @@ impl<R> Proposals<R> {
         overwritten
     }
 
-    /// The pack was not proposed: its commands wait again, in their order.
+    /// Requeues the commands of a batch that could not be proposed, in their original order.
     pub(crate) fn unpack(&mut self, pack: Pack<R>) {
         let parts = pack.commands.into_iter().zip(pack.waiters).zip(pack.originals);
         for ((command, waiter), urgency) in parts.rev() {
@@ -179,8 +180,8 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// The entry at `at` was applied with these answers, one per command; none for an entry without
-    /// commands. Whatever else was proposed for this index or before it has lost its place.
+    /// Resolves the proposals of the entry applied at `at`. `answers` has one element per command.
+    /// Any other proposal at or before this index was overwritten and gets `Unknown`.
     pub(crate) fn applied(
         &mut self,
         at: Position,
@@ -205,7 +206,8 @@ impl<R> Proposals<R> {
         out
     }
 
-    /// Everything up to `index` is decided and was not seen here: a snapshot skipped it.
+    /// Returns `Unknown` for all proposals up to `index`, whose outcome this replica did not see,
+    /// for example because a snapshot skipped them.
     pub(crate) fn lost_up_to(&mut self, index: u64) -> Vec<(R, ProposalAnswer)> {
         let mut out = Vec::new();
         while self.proposed.front().is_some_and(|first| first.at.index <= index) {
@@ -217,7 +219,7 @@ impl<R> Proposals<R> {
         out
     }
 
-    /// Notes that `proposal` goes to `to`; answers the request's number.
+    /// Records that `proposal` is being forwarded to `to`. Returns the request ID.
     pub(crate) fn forward(&mut self, to: ReplicaId, proposal: PendingProposal<R>) -> u64 {
         let request = self.next_request;
         self.next_request += 1;
@@ -225,21 +227,24 @@ impl<R> Proposals<R> {
         request
     }
 
-    /// The request certainly did not leave: the command waits again, in front.
+    /// Returns a forwarded command to the front of its queue. Use it only if the request was
+    /// definitely not sent.
     pub(crate) fn not_sent(&mut self, request: u64) {
         if let Some(forwarded) = self.forwarded.remove(&request) {
             self.put_back(forwarded.proposal);
         }
     }
 
-    /// The other replica says that it did not propose the command: it waits again.
+    /// Requeues a forwarded command after the peer replied that it is not the leader and did not
+    /// propose it.
     pub(crate) fn not_leader(&mut self, from: ReplicaId, request: u64) {
         if let Some(proposal) = self.answered_by(from, request) {
             self.queue(proposal);
         }
     }
 
-    /// The command whose request `from` answers; `None` for what was never asked of it.
+    /// Removes and returns the forwarded proposal with this request ID. Returns `None` unless the
+    /// request is pending at `from`.
     pub(crate) fn answered_by(
         &mut self,
         from: ReplicaId,
@@ -251,7 +256,7 @@ impl<R> Proposals<R> {
         self.forwarded.remove(&request).map(|forwarded| forwarded.proposal)
     }
 
-    /// The link to `peer` broke: nobody knows what became of what was passed on to it.
+    /// Returns `Unknown` for all commands forwarded to `peer`, after its connection was lost.
     pub(crate) fn link_lost(&mut self, peer: ReplicaId) -> Vec<(R, ProposalAnswer)> {
         let lost: Vec<u64> = self
             .forwarded
@@ -269,7 +274,7 @@ impl<R> Proposals<R> {
             .collect()
     }
 
-    /// Answers whose deadline has passed.
+    /// Removes the commands whose deadline has passed and returns their responses.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<(R, ProposalAnswer)> {
         let mut out = Vec::new();
         for queue in [&mut self.urgent, &mut self.waiting] {
@@ -305,8 +310,8 @@ impl<R> Proposals<R> {
         out
     }
 
-    /// Answers everything, for this replica ends. What may be in a log is unknown, the rest was
-    /// stopped.
+    /// Fails all pending commands at shutdown: with `Unknown` if they may be in a log, otherwise
+    /// with `Stopped`.
     pub(crate) fn stop(&mut self) -> Vec<(R, ProposalAnswer)> {
         let mut out = self.lost_up_to(u64::MAX);
         let forwarded = std::mem::take(&mut self.forwarded);

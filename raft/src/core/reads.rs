@@ -1,4 +1,4 @@
-//! Linearizable reads: all that arrive before a turn of the loop share one read index.
+//! Linearizable reads. All reads that arrive before a turn of the loop share one read index.
 //!
 //! ```text
 //!   arrived ──one request per turn──► asked ──leader confirmed──► confirmed ──applied here──► done
@@ -6,18 +6,18 @@
 //!      └────────────────────────────────┘
 //! ```
 //!
-//! raft-rs drops a request silently while a leader has nothing committed in its own term, and
-//! messages get lost, so an unanswered request is asked again: after [`RETRY_TICKS_MIN`] ticks, and later
-//! where answers take longer than that. Does no IO.
+//! Messages can be lost, and raft-rs silently drops a request until the leader has committed an
+//! entry in its own term. An unanswered request is therefore retried after [`RETRY_TICKS_MIN`]
+//! ticks, or after a longer timeout if responses are slow. This module does no IO.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crate::handle::ReadError;
 
-/// Requests that may be under way at once; more reads wait and share the next.
+/// Maximum number of read index requests in flight. Further reads wait and share the next request.
 const REQUESTS_MAX: usize = 16;
-/// Ticks after which a request counts as lost: at least, and however slow answers are.
+/// Lower and upper bound of the adaptive timeout of a read index request, in ticks.
 const RETRY_TICKS_MIN: u32 = 4;
 const RETRY_TICKS_MAX: u32 = 64;
 
@@ -39,10 +39,10 @@ pub(crate) type ReadAnswer = Result<u64, ReadError>;
 pub(crate) struct Reads<R> {
     limit: usize,
     count: usize,
-    /// Makes contexts of this replica and this start differ from all others.
+    /// Prefix that makes request contexts unique across replicas and restarts.
     prefix: [u8; 16],
     next: u64,
-    /// Ticks that a request is given.
+    /// Current timeout of a read index request, in ticks.
     patience: u32,
     arrived: Vec<PendingRead<R>>,
     asked: BTreeMap<u64, ReadIndexRequest<R>>,
@@ -66,7 +66,7 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Takes a read, or answers that there is no room.
+    /// Queues a read. Returns a `Full` response if the limit is reached.
     pub(crate) fn take(&mut self, read: PendingRead<R>) -> Option<(R, ReadAnswer)> {
         if self.count >= self.limit {
             return Some((read.reply, Err(ReadError::Full)));
@@ -76,7 +76,8 @@ impl<R> Reads<R> {
         None
     }
 
-    /// The context of a request to make now, if there is anything to ask.
+    /// Starts a read index request for the queued reads and returns its context. Returns `None` if
+    /// no read is queued or too many requests are in flight.
     pub(crate) fn ask(&mut self) -> Option<Vec<u8>> {
         if self.arrived.is_empty() || self.asked.len() >= REQUESTS_MAX {
             return None;
@@ -90,7 +91,8 @@ impl<R> Reads<R> {
         Some(context)
     }
 
-    /// The leader confirmed the request with `context`. Answers reads that are served already.
+    /// Records the leader's response to the request with `context`. Returns the reads whose index
+    /// is already applied.
     pub(crate) fn confirmed(
         &mut self,
         context: &[u8],
@@ -98,14 +100,14 @@ impl<R> Reads<R> {
         applied: u64,
     ) -> Vec<(R, ReadAnswer)> {
         let Some(number) = self.number(context) else { return Vec::new() };
-        // An answer to a request that was given up: its reads were asked for again.
+        // Ignore a response to a request that timed out: its reads were requeued.
         let Some(asked) = self.asked.remove(&number) else { return Vec::new() };
         self.patience = (2 * asked.age_ticks).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
         self.confirmed.entry(index).or_default().extend(asked.reads);
         self.applied(applied)
     }
 
-    /// Everything up to `applied` is applied here.
+    /// Returns the confirmed reads whose index is at most `applied`.
     pub(crate) fn applied(&mut self, applied: u64) -> Vec<(R, ReadAnswer)> {
         let mut out = Vec::new();
         while let Some(first) = self.confirmed.first_entry() {
@@ -119,7 +121,7 @@ impl<R> Reads<R> {
         out
     }
 
-    /// Gives up on requests that were not answered and on reads whose deadline has passed.
+    /// Requeues the reads of timed-out requests, and fails reads whose deadline has passed.
     pub(crate) fn tick(&mut self, now: Instant) -> Vec<(R, ReadAnswer)> {
         let mut out = Vec::new();
         let mut late = Vec::new();
@@ -146,7 +148,7 @@ impl<R> Reads<R> {
         out
     }
 
-    /// Answers everything, for this replica ends.
+    /// Fails all pending reads with `Stopped` at shutdown.
     pub(crate) fn stop(&mut self) -> Vec<(R, ReadAnswer)> {
         let mut reads = std::mem::take(&mut self.arrived);
         reads.extend(std::mem::take(&mut self.asked).into_values().flat_map(|asked| asked.reads));
@@ -220,7 +222,7 @@ mod tests {
         assert_eq!(reads.confirmed(&second, 6, 9), [(1, Ok(6))]);
     }
 
-    /// A follower whose disk is slow answers the leader late, every time.
+    /// Models a follower with a slow disk, which always responds late to the leader.
     #[test]
     fn answers_that_always_take_long_are_waited_for() {
         let mut reads = reads();
@@ -234,7 +236,7 @@ mod tests {
             due.is_some_and(|(_, context)| !reads.confirmed(context, 5, 9).is_empty())
         });
         assert!(answered.is_some(), "no request was given the time");
-        // From then on the first one will do.
+        // The timeout has grown, so the first attempt now succeeds.
         reads.take(read(2));
         let context = reads.ask().unwrap();
         (0..late).for_each(|_| assert_eq!(reads.tick(clock::now()), []));

@@ -1,4 +1,4 @@
-//! Processes the readies of raft-rs in the loop: sends, persists and applies.
+//! Processes each raft-rs `Ready` in the loop: sends messages, persists entries and applies them.
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ReadState, Ready};
@@ -23,13 +23,13 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// Has entries read that raft wants to send and that are not in memory any more.
+    /// Starts a background read of entries that raft-rs needs to send but that are not in memory.
     pub(super) fn fetch(&mut self) {
         let store = self.node.mut_store();
         let Some(fetch) = store.fetches.take() else { return };
         let (log, own) = (store.log().clone(), self.own.clone());
         let work = move || {
-            // The loop may have ended.
+            // The loop may have exited.
             let _ = own.push(CoreInput::Fetched(Box::new(fetch.read(&*log))));
         };
         match self.aside.begin("raft-fetch", Box::new(work)) {
@@ -45,11 +45,12 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Carries out one ready. A leader's messages go at once, while its own disk still works; all
-    /// others wait until what they promise is on disk.
+    /// Processes one `Ready`. A leader's messages are sent immediately, in parallel with its own
+    /// disk write. All other messages wait until the state that they acknowledge is on disk.
     ///
-    /// So do those of a leader whose term is not on disk yet, as that of an only voter is at first: it
-    /// could forget it, lead in the same term again, and send other entries under the same numbers.
+    /// A leader's messages also wait while its term is not yet on disk, as happens when a sole
+    /// voter is elected. Otherwise it could forget the term in a crash, lead in the same term
+    /// again, and send different entries with the same indexes.
     fn ready(&mut self) -> Result<(), LoopExit> {
         let mut ready = self.node.ready();
         if ready.hs().is_some_and(|state| state.term != self.durable.term) {
@@ -79,10 +80,11 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// An entry of the present term follows all that its leader had when it was elected, and that is
-    /// all that was ever acknowledged.
+    /// Clears `unproven` once the log has an entry of the current term. Such an entry follows the
+    /// leader's whole log at election time, which includes every entry ever committed.
     fn prove(&mut self, ready: &Ready) {
-        // 0 if nothing came; who waits to join is in term 0.
+        // The term is 0 if there is no snapshot. A replica waiting to join is also in term 0, hence
+        // the check below.
         let snapshot = ready.snapshot().get_metadata().term;
         let newest = ready.entries().last().map_or(snapshot, |entry| entry.term);
         if newest > 0 && newest == self.durable.term {
@@ -110,8 +112,9 @@ impl<M: StateMachine> Core<M> {
                 self.node.on_persist_ready(number);
             }
         } else {
-            // Nothing to write and nothing being written: the promise holds already. A new commit
-            // index alone goes with the next write, for it can be learned again.
+            // No write is needed or pending, so the acknowledged state is already durable. A change
+            // of only the commit index is saved with the next write, because the leader sends it
+            // again.
             for (to, message) in messages {
                 self.outbox.send(to, message);
             }
@@ -119,7 +122,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Turns raft's messages into what travels. Snapshots go another way, on a link of their own.
+    /// Converts raft-rs messages to peer messages. Snapshots are queued separately, for a dedicated
+    /// connection.
     pub(super) fn to_peer_messages(&self, messages: Vec<Message>) -> Vec<(ReplicaId, PeerMessage)> {
         let mut mail = Vec::with_capacity(messages.len());
         for message in messages {
@@ -138,12 +142,13 @@ impl<M: StateMachine> Core<M> {
         mail
     }
 
-    /// The outcome comes back as an input in any case, for raft sends that peer nothing until then.
+    /// Queues a snapshot for sending. The outcome always returns as an input, because raft-rs sends
+    /// nothing to that peer until then.
     fn queue_snapshot(&self, to: ReplicaId, message: RaftMessage) {
         let path = message.snapshot_position().map(|position| self.snapshots.path(position));
         let Some(path) = path else { return };
         let offer = SendSnapshot::new(to, message, path, self.own.clone());
-        // When the network part is gone, dropping the offer reports the failure.
+        // If the network task has exited, dropping the offer reports the failure.
         let _ = self.send_snapshot.send(offer);
     }
 
@@ -168,7 +173,8 @@ impl<M: StateMachine> Core<M> {
         let applied = self.progress.applied;
         self.node.advance_apply_to(applied);
         self.show_members();
-        // Readers first: who hears that its command was applied may look at once.
+        // Publish the new state before responding, because a caller may read as soon as it learns
+        // that its command was applied.
         self.machine.applied(applied);
         self.deliver(answers);
         for (reply, answer) in self.reads.applied(applied) {
@@ -194,7 +200,8 @@ impl<M: StateMachine> Core<M> {
             return Ok(Vec::new());
         }
         let batch = Batch::decode(&entry.data).map_err(|error| unreadable(error.to_string()))?;
-        // A new leader's clock may be behind an entry that it had not applied yet when it stamped.
+        // Keep time monotonic: a new leader may have assigned this timestamp before applying an
+        // earlier entry with a later timestamp.
         let time_ms = batch.time_ms.max(self.progress.applied_ms);
         self.progress.applied_ms = time_ms;
         self.clocks.stamped(time_ms, self.now.at);

@@ -1,4 +1,4 @@
-//! The loop's part that makes, takes and hands out snapshots.
+//! Creates, installs and sends snapshots in the Raft loop.
 
 use berth_wire::planted::{self, Bug};
 use raft::{Ready, SnapshotStatus, StateRole};
@@ -11,17 +11,18 @@ use crate::options::ReplicaId;
 use crate::snapshots::SnapshotError;
 use crate::status::StopReason;
 
-/// A snapshot is made early when so many bytes or commands were applied since the last one: a replica
-/// that starts reads the snapshot, and applies again what came after it.
+/// A snapshot is taken early once this many bytes or commands were applied since the last snapshot.
+/// This bounds the log replay at startup.
 const BYTES: u64 = 16 << 20;
 const COMMANDS: u64 = 1 << 16;
-/// A large snapshot is made more seldom, so that making it stays a part of the work: after a byte for
-/// so many of its own, and a command for so many.
+/// Large snapshots are taken less often, to limit their share of the total work. The thresholds
+/// grow by one applied byte, or one applied command, per this many snapshot bytes.
 const OWN_BYTES_A_BYTE: u64 = 3;
 const OWN_BYTES_A_COMMAND: u64 = 512;
 
 impl<M: StateMachine> Core<M> {
-    /// Begins a snapshot when one is due: copied here, encoded and written on a thread of its own.
+    /// Starts a snapshot if one is due. The state is copied in the loop, then encoded and written
+    /// on a background thread.
     pub(super) fn maybe_snapshot(&mut self) {
         let progress = &self.progress;
         let (since, own) = (progress.since_snapshot, progress.snapshot_bytes);
@@ -40,7 +41,7 @@ impl<M: StateMachine> Core<M> {
         let write = move || {
             let outcome = snapshots.write(position, &members, time_ms, &encode());
             let members = Box::new(members);
-            // The loop may have ended; then nobody needs it.
+            // If the loop has exited, the result is not needed.
             let _ = own.push(CoreInput::SnapshotMade { position, members, outcome });
         };
         match self.aside.begin("raft-snapshot", Box::new(write)) {
@@ -52,7 +53,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// A snapshot is on disk: the log gets shorter.
+    /// Handles a finished snapshot task. On success, compacts the log.
     pub(super) fn snapshot_made(
         &mut self,
         position: Position,
@@ -60,7 +61,7 @@ impl<M: StateMachine> Core<M> {
         outcome: Result<u64, SnapshotError>,
     ) {
         if let Some(task) = self.progress.snapshot_task.take() {
-            // It has sent its last word.
+            // The task has already sent its result, so this returns promptly.
             task.join();
         }
         let bytes = match outcome {
@@ -74,7 +75,7 @@ impl<M: StateMachine> Core<M> {
                 return;
             }
         };
-        // A peer's snapshot may have overtaken ours.
+        // A newer snapshot from a peer may have been installed in the meantime.
         if self.durable.snapshot.is_some_and(|newest| newest.index >= position.index) {
             return;
         }
@@ -96,13 +97,15 @@ impl<M: StateMachine> Core<M> {
         self.writer.compact(self.durable.clone());
     }
 
-    /// The index up to which the log may go, now that a snapshot of `index` is there: what running
-    /// followers still need stays, within a bound. For others no more stays than is in memory: the old
-    /// part of a log that is large for long raft-engine copies, and writes nothing new meanwhile.
+    /// Returns the index up to which the log may be compacted after a snapshot at `index`.
+    ///
+    /// Entries that connected followers still need are retained, up to a limit. For other
+    /// followers, at most the in-memory tail is retained: raft-engine rewrites the old part of a
+    /// log that stays large, and blocks new writes meanwhile.
     fn compact_to(&self, index: u64) -> u64 {
         let followers =
             self.node.raft.prs().iter().filter(|(id, _)| self.outbox.is_connected(**id));
-        // One that is being sent a snapshot goes on behind that.
+        // A follower that is receiving a snapshot needs only the entries after that snapshot.
         let needed = followers.map(|(_, progress)| progress.matched.max(progress.pending_snapshot));
         let leads = self.node.raft.state == StateRole::Leader;
         let needed = needed.min().filter(|_| leads).unwrap_or(index);
@@ -111,15 +114,15 @@ impl<M: StateMachine> Core<M> {
         needed.min(unneeded).max(index.saturating_sub(self.options.snapshot_trailing_max))
     }
 
-    /// Shows a peer's snapshot to raft, which installs it or has no use for it.
+    /// Passes a peer's snapshot to raft-rs, which either installs or ignores it.
     pub(super) fn snapshot_received(&mut self, received: ReceivedSnapshot) -> Result<(), LoopExit> {
         let ReceivedSnapshot { from, message, path, header, bytes, accepted } = received;
         let position = header.position;
-        // What was ready before must not be mixed up with what this brings.
+        // Process earlier `Ready` batches first, to keep them separate from the snapshot's.
         self.readies()?;
         let known = match message.into_raft(from, self.options.id) {
             Ok(mut message) => {
-                // One truth about the group: the header, which was checked with the bytes.
+                // Take the membership from the header, which was verified together with the data.
                 let conf_state = header.members.conf_state();
                 message.mut_snapshot().mut_metadata().set_conf_state(conf_state);
                 self.progress.incoming = Some(PendingSnapshot { position, path, header, bytes });
@@ -140,13 +143,13 @@ impl<M: StateMachine> Core<M> {
                 "cannot remove an unused snapshot"
             );
         }
-        // The peer may be gone.
+        // The peer may have disconnected.
         let _ = accepted.send(known);
         Ok(())
     }
 
-    /// Replaces state and log by the snapshot that raft took. Waits for the disk: raft must not
-    /// step on before a snapshot is there.
+    /// Replaces the state and the log with the snapshot that raft-rs accepted. Blocks on the disk,
+    /// because raft-rs must not continue before the snapshot is durable.
     pub(super) fn install(&mut self, mut ready: Ready) -> Result<(), LoopExit> {
         let number = ready.number();
         let metadata = ready.snapshot().get_metadata();
@@ -165,7 +168,8 @@ impl<M: StateMachine> Core<M> {
         let entries = ready.take_entries();
         let messages = self.to_peer_messages(ready.take_persisted_messages());
         if !self.writer.reset(self.durable.clone(), entries.clone()) {
-            // The process ends; until it has, nothing may be said that is not on disk.
+            // The write failed and the process is exiting. Do not acknowledge state that is not on
+            // disk.
             return Err(LoopExit::Crash);
         }
         self.node.mut_store().reset(&self.durable);
@@ -196,7 +200,8 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// Raft sends a peer nothing while a snapshot is on its way, so it must hear of every end.
+    /// Reports the outcome of a snapshot transfer. Every outcome must be reported, because raft-rs
+    /// sends nothing to the peer until then.
     pub(super) fn snapshot_sent(&mut self, to: ReplicaId, delivered: bool) {
         if delivered {
             self.metrics.snapshots_sent.inc();

@@ -13,7 +13,7 @@ use crate::machine::StateMachine;
 use crate::status::StopReason;
 
 impl<M: StateMachine> Core<M> {
-    /// Hands the leadership over, if there is any, to the peer that is furthest.
+    /// Starts a graceful stop. A leader transfers leadership to the most up-to-date peer.
     pub(super) fn begin_stop(&mut self) {
         if self.progress.stopping.is_some() {
             return;
@@ -60,7 +60,8 @@ impl<M: StateMachine> Core<M> {
         reason
     }
 
-    /// What still came: nobody is left without an answer, and a snapshot that was made is used.
+    /// Handles an input left in the inbox at shutdown: fails proposals and reads, and records a
+    /// finished snapshot.
     fn take_last(&mut self, input: CoreInput) {
         match input {
             CoreInput::Propose(proposal) => {

@@ -1,8 +1,8 @@
-//! Keeps logs from reading each other's entries through raft-engine's block cache.
+//! Prevents logs from reading each other's entries through raft-engine's block cache.
 //!
-//! That cache is per thread, and its key is a file number and an offset, without the engine. So a thread reads for
-//! one opened log only; reads for any other get a thread of their own. A scheduler opens its log once and never needs
-//! that. Simulators, tests and tools that open several do.
+//! The cache is per thread. It is keyed by file number and offset, but not by engine. Each thread
+//! therefore reads from only one open log, and reads from any other log run on a temporary thread.
+//! Only simulators, tests and tools need this, because a scheduler opens its log once.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ thread_local! {
     static OWNER: Cell<Option<CacheUser>> = const { Cell::new(None) };
 }
 
-/// One opened log.
+/// Identifies one open log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct CacheUser(u64);
 
@@ -22,7 +22,8 @@ impl CacheUser {
         CacheUser(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Runs a call of the engine that reads entries.
+    /// Runs an engine call that reads entries, on a temporary thread if this thread's cache belongs
+    /// to another log.
     pub fn read<T: Send>(self, call: impl FnOnce() -> T + Send) -> T {
         if OWNER.get().is_none_or(|owner| owner == self) {
             OWNER.set(Some(self));

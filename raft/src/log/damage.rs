@@ -8,7 +8,8 @@ use raft_engine::env::FileSystem;
 
 use super::LogError;
 
-/// Some file of the log cannot be read, and it is not the end of the newest.
+/// Builds the error for log corruption other than a torn tail of the newest file. The error names
+/// the damaged file if it can be found.
 pub(super) fn unreadable<F: FileSystem>(
     directory: &Path,
     files: &Arc<F>,
@@ -24,15 +25,15 @@ pub(super) fn unreadable<F: FileSystem>(
     LogError::Damaged(format!("{} cannot be read: {detail}", broken.display()))
 }
 
-/// Entries were in the log and are not found. All writes are there, so they were rewritten into a file
-/// of their own, whose end raft-engine cut off.
+/// Builds the error for entries that are missing from the log. No append was lost, so the entries
+/// must have been in a rewrite file whose tail raft-engine truncated.
 pub(super) fn missing(directory: &Path, first: u64, last: u64) -> LogError {
     let rewritten = files_of(directory, "rewrite").pop();
     let path = rewritten.as_deref().unwrap_or(directory).display();
     LogError::Damaged(format!("entries {first} to {last} are missing in {path}"))
 }
 
-/// The oldest first.
+/// Lists the files with `extension`, oldest first.
 fn files_of(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten();
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));

@@ -1,12 +1,14 @@
-//! The log on raft-engine: one group in one directory.
+//! The Raft log on raft-engine, with one group per directory.
 //!
-//! Guarantees: what a call wrote is synced when it returns, and so is what is found at start. What a
-//! crash in the middle of a write left is dropped then; nothing in it was acknowledged. What was synced
-//! and cannot be read any more is never dropped: the log does not open, and says which file is damaged.
-//! After a failed write or sync every later one fails, for nobody knows what the disk holds.
-//! Does not: tell damage from a torn write if it hits the very last batch before a power cut, within
-//! the seconds that the system takes to write [`SYNCED`] back by itself. Syncing that file too would
-//! double the time of every write.
+//! Guarantees: each write is synced when the call returns, and data found at startup is synced too.
+//! A write torn by a crash was never acknowledged, and is discarded at startup. Synced data that
+//! has become unreadable is never discarded: opening fails with an error that names the damaged
+//! file. After a failed write or sync, all later writes fail, because the disk's content is
+//! unknown.
+//!
+//! Does not: distinguish corruption from a torn write in the very last batch before a power cut, if
+//! the kernel had not yet written back [`SYNCED_FILE`]. Syncing that file too would double the
+//! latency of every write.
 
 use std::io::{self, Read, Seek, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,11 +32,12 @@ use crate::options::Options;
 const GROUP: u64 = 1;
 const STATE_KEY: &[u8] = b"state";
 const WRITTEN_KEY: &[u8] = b"written";
-/// The file in the log's directory that knows how many batches were synced. It is written after each
-/// of them and not synced itself: a process that ends leaves it true, a power cut a little old.
+/// Name of the file in the log directory that records how many batches were synced. It is written
+/// after each batch but not synced, so it is exact after a process crash and may be slightly stale
+/// after a power cut.
 const SYNCED: &str = "synced";
 
-/// A log in a directory of its own.
+/// A Raft log that raft-engine stores in a dedicated directory.
 pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     engine: Engine<Guarded<F>>,
     files: Arc<Guarded<F>>,
@@ -59,15 +62,15 @@ impl MessageExt for EntryCodec {
 }
 
 impl EngineLog {
-    /// Opens the log in `directory`, or makes one. Fails while another process has it open.
+    /// Opens or creates the log in `directory`. Fails while another process has it open.
     pub fn open(directory: &Path, options: &Options) -> Result<Self, LogError> {
         Self::open_on(Arc::new(DefaultFileSystem), directory, options)
     }
 }
 
 impl<F: FileSystem + 'static> EngineLog<F> {
-    /// As [`EngineLog::open`], on other files than those of the system. raft-engine looks for their
-    /// names in `directory` all the same.
+    /// Like [`EngineLog::open`], but on a custom file system. raft-engine still lists file names in
+    /// the real `directory`.
     pub fn open_on(files: Arc<F>, directory: &Path, options: &Options) -> Result<Self, LogError> {
         let (secret, synced, mut file) = remembered(&*files, &directory.join(SYNCED))?;
         let guarded = Guarded::new(files, directory.to_owned(), secret, synced.batches);
@@ -76,12 +79,12 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         guarded.begin();
         let record = engine.get(GROUP, WRITTEN_KEY);
         let (secret, written) = match record.as_deref().map(WriteMarker::decode) {
-            // Its own, should the file beside it have been lost.
+            // Prefer the log's own secret and marker, in case the `synced` file was lost.
             Some(Some(own)) => own,
             Some(None) => {
                 return Err(LogError::Damaged("its write marker is incomplete".to_owned()));
             }
-            // New, or of a release that kept no record.
+            // The log is new, or was written by a release without write markers.
             None => (secret, WriteMarker::default()),
         };
         if written.batches < synced.batches {
@@ -104,7 +107,8 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         Ok(log)
     }
 
-    /// Writes the batch with the state, behind which `last` is the last entry.
+    /// Writes and syncs `batch` together with `state` and a write marker. `last` is the last
+    /// entry's index after the write.
     fn write(&self, mut batch: LogBatch, state: &Durable, last: u64) -> Result<(), LogError> {
         let mut synced = self.synced();
         let state = state.encode();
@@ -121,8 +125,7 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         })
     }
 
-    /// Does what changes the disk, unless that failed before. A failure is the last thing that this
-    /// log does.
+    /// Runs a disk write, unless an earlier write failed. Any failure closes the log for good.
     fn finish<T, E: Into<Error>>(
         &self,
         verb: &'static str,
@@ -147,7 +150,7 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         self.engine.last_index(GROUP)
     }
 
-    /// The last entry's index, as far as this log knows.
+    /// Returns the last entry's index, according to the current write marker.
     fn last(&self) -> u64 {
         self.synced().written.last
     }
@@ -157,8 +160,8 @@ fn config(directory: &Path, options: &Options) -> Config {
     let prefill = options.log_prefill_bytes >= options.log_file_bytes;
     Config {
         dir: directory.to_string_lossy().into_owned(),
-        // With the strictest mode no log would open after a power cut: files are used again, and
-        // what they held before stands behind the last batch. `Guarded` is strict instead.
+        // In the strictest mode the log could not be opened after a power cut, because recycled
+        // files have stale data after the last batch. `Guarded` performs the strict check instead.
         recovery_mode: RecoveryMode::TolerateTailCorruption,
         target_file_size: ReadableSize(options.log_file_bytes),
         purge_threshold: ReadableSize(options.log_purge_bytes),
@@ -170,7 +173,7 @@ fn config(directory: &Path, options: &Options) -> Config {
     }
 }
 
-/// raft-engine panics when entries are missing between others.
+/// Opens the engine. Catches the panic that raft-engine raises for a gap in the entries.
 fn open_engine<F: FileSystem>(
     config: Config,
     files: &Arc<Guarded<F>>,
@@ -190,7 +193,8 @@ fn open_engine<F: FileSystem>(
     }
 }
 
-/// What the file beside the log says; a new one knows nothing yet.
+/// Opens or creates the `synced` file. Returns its secret, its marker (zero for a new file) and a
+/// writer.
 fn remembered<F: FileSystem>(
     files: &F,
     path: &Path,
@@ -247,7 +251,7 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
             let directory = Path::new(self.engine.path());
             return Err(damage::missing(directory, state.truncated.index + 1, first - 1));
         }
-        // A reset leaves an entry of term 0 as the mark of where stale entries were cut off.
+        // `reset` leaves a sentinel entry of term 0 at the point where it truncated stale entries.
         let newest = self.entries(last, last + 1, u64::MAX)?;
         if newest.first().is_some_and(|entry| entry.term == 0) {
             last -= 1;
@@ -274,14 +278,16 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
         self.finish("purged", || self.cache.read(|| engine.purge_expired_files()))
     }
 
-    /// An entry of term 0, which raft never makes, cuts off what is stale behind the snapshot:
-    /// raft-engine's compaction may only go forward. It is there even if nothing seems to be stale. Of
-    /// entries that were rewritten and then replaced, raft-engine finds the old ones again at start if
-    /// all that replaced them is compacted and nothing follows.
+    /// Appends a sentinel entry of term 0, which Raft never creates, to truncate stale entries
+    /// after the snapshot. raft-engine's compaction only removes a prefix.
+    ///
+    /// The sentinel is written even if no entry seems stale. Otherwise raft-engine resurrects
+    /// rewritten and later replaced entries at startup, if their replacements are compacted and no
+    /// entry follows.
     fn reset(&self, state: &Durable) -> Result<(), LogError> {
         let next = state.truncated.index + 1;
         let mut batch = LogBatch::default();
-        // First, for the mark must not leave a hole behind older entries.
+        // Compact first, so that there is no gap between older entries and the sentinel.
         batch.add_command(GROUP, Command::Compact { index: next });
         let mark = Entry { index: next, ..Entry::default() };
         batch.add_entries::<EntryCodec>(GROUP, &[mark]).map_err(failed("written"))?;
@@ -294,8 +300,8 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
         let engine = &self.engine;
         let fetch =
             || engine.fetch_entries_to::<EntryCodec>(GROUP, low, high, Some(max), &mut entries);
-        // No checksum covers the byte that says whether a batch is compressed. If it is wrong, raft-engine
-        // fails to decompress or to decode, or it panics.
+        // No checksum covers a batch's compression flag. If the flag is corrupt, raft-engine fails
+        // to decompress or decode the batch, or panics.
         let detail = match catch_unwind(AssertUnwindSafe(|| self.cache.read(fetch))) {
             Ok(Ok(_)) => return Ok(entries),
             Ok(Err(Error::Corruption(detail))) => detail,

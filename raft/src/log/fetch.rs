@@ -1,8 +1,10 @@
-//! Old entries for followers that are behind: read from the disk beside the loop, which raft-rs asks for
-//! again once they are there.
+//! Reads old entries for lagging followers from disk in the background. raft-rs requests the
+//! entries again once the read has finished.
 //!
-//! Guarantees: the loop never waits for a read; one read is under way at a time, and the newest stays in
-//! memory until the next. Does not: remember whom else raft wanted to send something; it asks again with
+//! Guarantees: the loop never waits for a read. At most one read is in flight, and its result stays
+//! in memory until the next read finishes.
+//!
+//! Does not: remember other followers that raft-rs wanted to send entries to. raft-rs retries with
 //! the next heartbeat.
 
 use std::cell::{Cell, RefCell};
@@ -12,10 +14,10 @@ use raft::{GetEntriesContext, StorageError};
 
 use super::LogError;
 
-/// Bytes that one read brings, about; a few messages.
+/// Approximate size of one background read, in bytes. Enough for a few messages.
 const FETCH_BYTES: u64 = 4 << 20;
 
-/// What is to be read, and for whom.
+/// A request to read a range of entries for a follower.
 #[derive(Debug)]
 pub(crate) struct Fetch {
     pub(crate) low: u64,
@@ -23,7 +25,7 @@ pub(crate) struct Fetch {
     context: GetEntriesContext,
 }
 
-/// What came of it.
+/// The result of a background read of entries.
 #[derive(Debug)]
 pub(crate) struct Fetched {
     pub(crate) context: GetEntriesContext,
@@ -32,28 +34,29 @@ pub(crate) struct Fetched {
 }
 
 impl Fetch {
-    /// Reads; this may take as long as the disk likes.
+    /// Reads the entries. May block on the disk indefinitely.
     pub(crate) fn read(self, log: &dyn super::LogStore) -> Fetched {
         let Self { low, high, context } = self;
         Fetched { context, low, entries: log.entries(low, high, FETCH_BYTES) }
     }
 }
 
-/// The loop's side.
+/// The loop's state for background reads of entries.
 #[derive(Default)]
 pub(crate) struct Fetches {
     wanted: RefCell<Option<Fetch>>,
-    /// From its being wanted until it is there.
+    /// Whether a read has been requested and has not yet finished.
     under_way: Cell<bool>,
-    /// What is being read may hold entries that others have replaced since.
+    /// Whether the read in flight may return entries that have since been overwritten.
     spoilt: bool,
     entries: Vec<Entry>,
-    /// Where a read failed; said once.
+    /// Start index and error of a failed read. The error is reported once.
     failed: RefCell<Option<(u64, LogError)>>,
 }
 
 impl Fetches {
-    /// Entries from `low` on, before `high`, as far as they are there; else they are read.
+    /// Returns the cached entries of `[low, high)`, possibly only a prefix. If `low` is not cached,
+    /// requests a background read and returns `LogTemporarilyUnavailable`.
     pub(crate) fn entries(
         &self,
         low: u64,
@@ -77,12 +80,12 @@ impl Fetches {
         Err(StorageError::LogTemporarilyUnavailable)
     }
 
-    /// What is to be read now.
+    /// Takes the read request that is waiting to be started.
     pub(crate) fn take(&mut self) -> Option<Fetch> {
         self.wanted.get_mut().take()
     }
 
-    /// Takes what was read; whom it is for raft must be told then.
+    /// Stores the result of a read. The caller must pass the returned context to raft-rs.
     pub(crate) fn put(&mut self, fetched: Fetched) -> GetEntriesContext {
         self.under_way.set(false);
         match fetched.entries {
@@ -93,13 +96,14 @@ impl Fetches {
         fetched.context
     }
 
-    /// Nothing came of it, and nothing will.
+    /// Cancels a read that could not be started.
     pub(crate) fn give_up(&mut self) {
         self.under_way.set(false);
         self.spoilt = false;
     }
 
-    /// Others may have taken the place of what is in memory, or is on its way.
+    /// Invalidates the cached entries and any read in flight, because the entries may have been
+    /// overwritten.
     pub(crate) fn forget(&mut self) {
         self.entries = Vec::new();
         self.spoilt = self.under_way.get();

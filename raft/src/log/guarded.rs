@@ -30,15 +30,15 @@ pub(super) struct Guarded<F: FileSystem> {
 struct GuardState {
     directory: PathBuf,
     secret: MarkerSecret,
-    /// So many batches were synced when the log was opened, or more.
+    /// Lower bound on the number of batches that were synced when the log was opened.
     synced: u64,
-    /// All that there was is read: what is opened now is used anew.
+    /// Whether recovery has finished. A file opened after that is being recycled.
     is_read: AtomicBool,
     ended: AtomicBool,
     seen: Mutex<GuardObservations>,
 }
 
-/// The observations of file operations so far.
+/// Errors and accesses recorded during file operations.
 #[derive(Default)]
 struct GuardObservations {
     failure: Option<io::Error>,
@@ -59,32 +59,32 @@ impl<F: FileSystem> Guarded<F> {
         Self { files, watch: Arc::new(watch) }
     }
 
-    /// The log is open.
+    /// Marks the end of recovery.
     pub(super) fn begin(&self) {
         self.watch.is_read.store(true, Ordering::Release);
     }
 
-    /// Whether a sync failed or the log was explicitly ended.
+    /// Returns whether a sync failed or the log was explicitly closed for writes.
     pub(super) fn ended(&self) -> bool {
         self.watch.ended.load(Ordering::Acquire)
     }
 
-    /// Nothing is written from now on.
+    /// Discards all further writes.
     pub(super) fn end(&self) {
         self.watch.ended.store(true, Ordering::Release);
     }
 
-    /// Why the first sync failed that did.
+    /// Takes the error of the first failed sync.
     pub(super) fn take_failure(&self) -> Option<io::Error> {
         self.watch.seen().failure.take()
     }
 
-    /// What would have been cut off.
+    /// Takes the description of the damage found during recovery, such as a refused truncation.
     pub(super) fn take_damage(&self) -> Option<String> {
         self.watch.seen().damage.take()
     }
 
-    /// The file that was read last.
+    /// Returns the path of the most recently read file.
     pub(super) fn last_read(&self) -> Option<Arc<Path>> {
         self.watch.seen().last_read.clone()
     }
@@ -104,7 +104,7 @@ impl GuardState {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does it, unless it is over.
+    /// Runs `write`, or returns `skipped` if the log is closed for writes.
     fn write<T>(&self, nothing: T, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         if self.ended.load(Ordering::Acquire) { Ok(nothing) } else { write() }
     }
@@ -127,7 +127,8 @@ impl<F: FileSystem> FileSystem for Guarded<F> {
         let path = path.as_ref();
         let file = self.guard(path, self.files.open(path, permission)?);
         file.check_head()?;
-        // So raft-engine opens the newest of each kind. It has locked the directory before.
+        // During recovery, raft-engine opens only the newest file of each kind for writing. It has
+        // already locked the directory.
         if permission == Permission::ReadWrite && !self.watch.is_read.load(Ordering::Acquire) {
             file.write_again()?;
         }
@@ -161,7 +162,7 @@ pub(super) struct GuardedFile<F: FileSystem> {
 }
 
 impl<F: FileSystem> Handle for GuardedFile<F> {
-    /// Only recovery cuts files by their handles; what is written cuts them by its writer.
+    /// Only recovery truncates through the file handle. Normal writes truncate through the writer.
     fn truncate(&self, offset: usize) -> io::Result<()> {
         if let Some(damage) = self.damage_behind(offset)? {
             return Err(self.refuse(damage));
@@ -183,13 +184,13 @@ impl<F: FileSystem> Handle for GuardedFile<F> {
     }
 }
 
-/// A log file begins with a text of so many bytes, a version, and since version 2 how its batches are
-/// aligned; each number has eight bytes, the highest first.
+/// Length in bytes of the magic string that starts a log file. The version follows and, since
+/// version 2, the batch alignment. Both are 8-byte big-endian integers.
 const MAGIC: usize = 53;
 
 impl<F: FileSystem> GuardedFile<F> {
-    /// Ours are not aligned. raft-engine believes what the file says, which no checksum covers, and
-    /// sets aside as much memory.
+    /// Rejects a file header with a nonzero alignment, which berth never writes. No checksum covers
+    /// that field, and raft-engine would allocate that much memory.
     fn check_head(&self) -> io::Result<()> {
         let mut head = Vec::with_capacity(MAGIC + 16);
         let reader = self.files.new_reader(self.file.clone())?;
@@ -202,10 +203,11 @@ impl<F: FileSystem> GuardedFile<F> {
         Err(self.refuse(damage))
     }
 
-    /// Brings to the disk what may be in the system's memory alone. A process leaves that behind if it
-    /// ends between a write and its sync, or by a sync that failed: then the system takes the bytes for
-    /// written, and says yes to every later sync. They would be read, promised to others, and gone with
-    /// the power.
+    /// Rewrites and syncs a file whose data may exist only in the page cache.
+    ///
+    /// That happens if a process dies between a write and its sync, or if a sync fails: the kernel
+    /// then marks the pages clean and later syncs succeed. The data would be read and acknowledged
+    /// to peers, and then lost in a power cut.
     fn write_again(&self) -> io::Result<()> {
         let bytes = self.read(&self.file)?;
         let newest = WriteMarker::newest(&bytes, self.watch.secret);
@@ -217,13 +219,14 @@ impl<F: FileSystem> GuardedFile<F> {
         self.file.sync()
     }
 
-    /// Before the log is open, raft-engine writes nothing into such a file but the head of one that is
-    /// new or whose head was torn. Unlike those that follow, it does not sync that one.
+    /// Returns whether a write to this file must be its header. During recovery, raft-engine writes
+    /// only the header of an append file that is new or has a torn header. Unlike later headers, it
+    /// does not sync this one.
     fn gets_head(&self) -> bool {
         self.is_appended() && !self.watch.is_read.load(Ordering::Acquire)
     }
 
-    /// Whether it holds batches as they came, not what was rewritten of older ones.
+    /// Returns whether this is an append file (`.raftlog`) rather than a rewrite file.
     fn is_appended(&self) -> bool {
         self.path.extension().is_some_and(|extension| extension == "raftlog")
     }
@@ -233,8 +236,9 @@ impl<F: FileSystem> GuardedFile<F> {
         io::Error::new(io::ErrorKind::InvalidData, "damaged")
     }
 
-    /// What shows that the bytes from `offset` on were synced. In files of rewritten entries nothing
-    /// does: they are synced in larger steps. What is lost there, the log misses when it is read.
+    /// Describes the damage if there is evidence that the bytes from `offset` on were synced.
+    /// Rewrite files offer no such evidence, because they are synced in larger steps. Their losses
+    /// are detected later, as missing entries.
     fn damage_behind(&self, offset: usize) -> io::Result<Option<String>> {
         if !self.is_appended() {
             return Ok(None);
@@ -247,8 +251,8 @@ impl<F: FileSystem> GuardedFile<F> {
             readable = self.written_elsewhere()?;
         }
         let begun = WriteMarker::newest(cut, secret);
-        // The head of a file is synced before its first batch is begun, and all of a file before the
-        // next is.
+        // A file's header is synced before its first batch starts, and the whole file is synced
+        // before the next file is created.
         let whole = offset == 0 || self.next().is_some_and(|next| next.exists());
         let shown = if whole { begun } else { begun.saturating_sub(1) };
         let synced = self.watch.synced.max(shown);
@@ -262,14 +266,14 @@ impl<F: FileSystem> GuardedFile<F> {
         }))
     }
 
-    /// The file that follows this one, if there is one.
+    /// Returns the path of the next append file, which may not exist.
     fn next(&self) -> Option<PathBuf> {
         let number: u64 = self.path.file_stem()?.to_str()?.parse().ok()?;
         Some(self.path.with_file_name(format!("{:016}.raftlog", number + 1)))
     }
 
-    /// What the other files tell, if this one has no whole batch. Older ones, which wait to be used
-    /// again, change nothing: the newest counts.
+    /// Returns the newest batch number in the other log files, for use when this file has no
+    /// complete batch. Old files that await recycling do not affect the maximum.
     fn written_elsewhere(&self) -> io::Result<u64> {
         let mut newest = 0;
         for entry in fs::read_dir(&self.watch.directory)? {

@@ -1,8 +1,7 @@
-//! The log in memory, for tests and simulation. Forgets everything with its last handle.
+//! An in-memory log for tests and simulation. Its content is dropped with the last handle.
 //!
-//! Guarantees: what a call wrote is there whole or not at all, as with the log on disk, whose batches
-//! carry a checksum. A write that was told to fail fails once; afterwards nobody knows whether it is
-//! there.
+//! Guarantees: each write is atomic, as in the on-disk log, whose batches carry a checksum. An
+//! injected failure affects one write, and the caller cannot know whether that write took effect.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +10,7 @@ use raft::eraftpb::Entry;
 
 use super::{Durable, LogError, LogStore};
 
-/// A log whose clones share one content, so that a "restart" finds it again.
+/// An in-memory log. Clones share the content, so that it survives a simulated restart.
 #[derive(Clone, Default)]
 pub struct MemoryLog {
     content: Arc<Mutex<MemoryLogContent>>,
@@ -26,26 +25,26 @@ struct MemoryLogContent {
     has_failed: bool,
 }
 
-/// What a write that fails leaves behind.
+/// How much of a failed write takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failing {
     Nothing,
-    /// It is on disk all the same: only the sync's answer was an error.
+    /// The write is stored, and only the sync reports an error.
     Everything,
 }
 
 impl MemoryLog {
-    /// The next write fails.
+    /// Makes the next write fail.
     pub fn fail_once(&self, leaving: Failing) {
         self.content().failing = Some(leaving);
     }
 
-    /// No write is to fail any more.
+    /// Cancels a pending injected failure.
     pub fn mend(&self) {
         self.content().failing = None;
     }
 
-    /// Whether the last write did.
+    /// Returns whether the last write failed.
     pub fn has_failed(&self) -> bool {
         self.content().has_failed
     }

@@ -30,38 +30,42 @@ use crate::options::ReplicaId;
 
 const FORMAT: Format = Format(0x5201);
 const VERSION: u16 = 2;
-/// The same of an `unproven` replica, which an older release must not take for another.
+/// Record version of an `unproven` replica. The layout is unchanged, but an older release must
+/// reject the record rather than treat the replica as proven.
 const UNPROVEN: u16 = 3;
 const LIMIT: usize = 1 << 20;
 
-/// Where the log of those who found a group begins: behind an entry that nobody has.
+/// The position after which the log of a founding replica starts. No replica stores an entry at
+/// this position.
 pub(crate) const FOUNDING: Position = Position { index: 1, term: 1 };
 
-/// A place in the log.
+/// A position in the Raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
     pub index: u64,
     pub term: u64,
 }
 
-/// All that a replica keeps beside its entries; version 2, frozen. Written whole, as it is small.
+/// A replica's persistent state other than its log entries. The layout is frozen at version 2. The
+/// record is small, so it is always written whole.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Durable {
-    /// Whose log this is, so that directories cannot be mixed up.
+    /// The cell and replica that own this log, to detect mixed-up data directories.
     pub cell: String,
     pub replica: ReplicaId,
-    /// The group where a restart begins: after the snapshot, or at the log's beginning. Entries
-    /// behind that which change it are applied again. Empty while this replica waits to join.
+    /// The membership as of the snapshot, or of the start of the log. A restart begins with it and
+    /// replays later membership changes. Empty while this replica waits to join.
     pub members: Members,
     pub term: u64,
     pub vote: ReplicaId,
     pub commit: u64,
-    /// Entries up to here are gone from the log; a snapshot has them.
+    /// The last entry removed by compaction. A snapshot covers all entries up to this position.
     pub truncated: Position,
-    /// The snapshot that a restart begins with.
+    /// The snapshot to restore at startup.
     pub snapshot: Option<Position>,
-    /// The log began empty, and does not have all yet that a leader had when that was elected. The replica
-    /// may have been in the group before, and have lost with its disk what it had promised.
+    /// Whether the log started empty and has not yet caught up with any leader's log as of its
+    /// election. The replica may be a former member that lost its votes and acknowledged entries
+    /// with its disk.
     #[serde(skip)]
     pub unproven: bool,
 }
@@ -88,28 +92,28 @@ pub enum LogError {
     Damaged(String),
 }
 
-/// The durable part of a log. Every writing call is on disk when it returns. One thread writes,
-/// another may read at the same time.
+/// Persistent storage for the Raft log. Every write is durable when the call returns. One thread
+/// writes, and another may read concurrently.
 pub trait LogStore: Send + Sync + 'static {
-    /// What the log held when it was opened: the state and the last entry's index. `None` when new.
+    /// Returns the state and the last entry's index as of opening the log, or `None` for a new log.
     fn load(&self) -> Result<Option<(Durable, u64)>, LogError>;
 
-    /// Writes entries, which follow each other and replace whatever was at their index and behind,
-    /// and the state, in one step.
+    /// Atomically writes the state and consecutive entries. The entries replace all existing
+    /// entries from their first index on.
     fn append(&self, entries: &[Entry], state: &Durable) -> Result<(), LogError>;
 
-    /// Writes the state and forgets entries up to `state.truncated`.
+    /// Writes the state and discards entries up to `state.truncated`.
     fn compact(&self, state: &Durable) -> Result<(), LogError>;
 
-    /// Writes the state and forgets all entries: a snapshot replaced them. The log goes on behind
-    /// `state.truncated`.
+    /// Writes the state and discards all entries, after a snapshot replaced them. The log continues
+    /// after `state.truncated`.
     fn reset(&self, state: &Durable) -> Result<(), LogError>;
 
-    /// Entries of `[low, high)` until they exceed `max_bytes`, one at least. The range must be
-    /// there.
+    /// Returns the entries in `[low, high)`, limited by `max_bytes` but at least one. The whole
+    /// range must be in the log.
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError>;
 
-    /// How large the log is, in bytes.
+    /// Returns the size of the log in bytes.
     fn used_bytes(&self) -> u64;
 }
 

@@ -1,9 +1,10 @@
-//! The log as raft-rs reads it: on the loop's thread, with the newest entries in memory.
+//! The log as raft-rs reads it on the loop's thread, with the newest entries cached in memory.
 //!
-//! Guarantees: an entry is readable from the moment that raft handed it out, before it is on disk;
-//! async writes need that. An entry leaves memory only when the write that brought it is on disk.
-//! What followers need of those that have left is read beside the loop, by [`Fetches`].
-//! Does not: write. The loop hands entries to the writer.
+//! Guarantees: an entry is readable as soon as raft-rs has handed it out, even before it is on
+//! disk, as asynchronous writes require. An entry is evicted from memory only after it is on disk.
+//! [`Fetches`] reads evicted entries for followers in the background.
+//!
+//! Does not: write. The loop passes entries to the writer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,26 +22,28 @@ pub(crate) struct RaftStorage {
     initial: RaftState,
     truncated: Position,
     last: u64,
-    /// Terms of the log as runs: each holds from its index on.
+    /// Run-length encoding of the entries' terms: each term applies from its index until the next
+    /// element.
     terms: VecDeque<Position>,
-    /// The newest entries without a gap up to `last`, each with the number of the write that brings
+    /// The newest entries, contiguous up to `last`, each with the number of the write that persists
     /// it.
     tail: VecDeque<(Entry, u64)>,
     tail_bytes: usize,
-    /// Entries that are on disk leave memory once more than this many bytes are held.
+    /// Persisted entries are evicted once `tail` exceeds this many bytes.
     tail_bytes_max: usize,
     snapshot: Option<Snapshot>,
-    /// The group as the snapshot has it.
+    /// The membership stored in the snapshot.
     members: Members,
-    /// The newest change of the group that was applied since the log was opened.
+    /// The newest membership applied since the log was opened.
     pub(crate) applied_members: Members,
     pub(crate) fetches: Fetches,
-    /// What the newest entry held that had anything, when the log was opened.
+    /// Data of the newest non-empty normal entry at the time the log was opened.
     pub(crate) newest_at_open: Bytes,
 }
 
 impl RaftStorage {
-    /// Reads the terms of all entries once, so that asking for one later needs no disk.
+    /// Opens the storage. Reads the terms of all entries once, so that later term lookups need no
+    /// disk access.
     pub(crate) fn open(
         log: Arc<dyn LogStore>,
         state: &Durable,
@@ -60,7 +63,7 @@ impl RaftStorage {
                 state.truncated.index + 1
             )));
         }
-        // raft-rs would panic.
+        // raft-rs would panic on a snapshot beyond the commit index.
         if let Some(snapshot) = state.snapshot.filter(|snapshot| snapshot.index > state.commit) {
             return Err(LogError::Damaged(format!(
                 "the snapshot holds entries up to {}, but only those up to {} are committed",
@@ -105,7 +108,7 @@ impl RaftStorage {
         Ok(storage)
     }
 
-    /// Takes entries that raft handed out in ready number `write`.
+    /// Caches the entries of the `Ready` with number `write`.
     pub(crate) fn append(&mut self, entries: &[Entry], write: u64) {
         let Some(first) = entries.first() else { return };
         self.cut(first.index);
@@ -119,7 +122,7 @@ impl RaftStorage {
         }
     }
 
-    /// Forgets entries from `index` on: others replace them.
+    /// Removes the entries from `index` on, which are about to be overwritten.
     fn cut(&mut self, index: u64) {
         if index <= self.last {
             self.fetches.forget();
@@ -135,7 +138,8 @@ impl RaftStorage {
         self.last = self.last.min(index.saturating_sub(1));
     }
 
-    /// Writes up to number `write` are on disk: memory may be freed.
+    /// Evicts old entries to stay within the memory limit. Only entries of writes up to number
+    /// `write`, which are on disk, are eligible.
     pub(crate) fn evict(&mut self, write: u64) {
         while self.tail_bytes > self.tail_bytes_max
             && self.tail.front().is_some_and(|(_, brought)| *brought <= write)
@@ -146,7 +150,8 @@ impl RaftStorage {
         }
     }
 
-    /// Entries up to `state.truncated` go; the log on disk follows.
+    /// Drops the entries up to `state.truncated` from memory. The writer compacts the on-disk log
+    /// separately.
     pub(crate) fn compact(&mut self, state: &Durable) {
         self.truncated = state.truncated;
         while self.tail.front().is_some_and(|(entry, _)| entry.index <= self.truncated.index) {
@@ -160,7 +165,7 @@ impl RaftStorage {
         self.set_snapshot(state);
     }
 
-    /// A snapshot replaced the log.
+    /// Drops all entries after a snapshot replaced the log.
     pub(crate) fn reset(&mut self, state: &Durable) {
         self.fetches.forget();
         self.tail.clear();
@@ -179,12 +184,12 @@ impl RaftStorage {
         self.truncated
     }
 
-    /// From here on all entries are in memory.
+    /// Returns the first index of the in-memory tail.
     pub(crate) fn tail_first(&self) -> u64 {
         self.last + 1 - self.tail.len() as u64
     }
 
-    /// The term of an entry that is in the log, or was the last one before it.
+    /// Returns the term of an entry in the log, or of the last compacted entry.
     pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.truncated.index {
             return Some(self.truncated.term);
@@ -196,8 +201,8 @@ impl RaftStorage {
         self.terms.get(behind.checked_sub(1)?).map(|run| run.term)
     }
 
-    /// What raft sends to a follower that is too far behind. The bytes travel beside it, from a
-    /// file.
+    /// Sets the snapshot metadata that raft-rs sends to a follower that is too far behind. The
+    /// snapshot data is sent separately, from a file.
     fn set_snapshot(&mut self, state: &Durable) {
         self.members = state.members.clone();
         self.snapshot = state.snapshot.map(|position| {
@@ -277,8 +282,12 @@ impl Storage for RaftStorage {
         Ok(self.last)
     }
 
-    /// Only one that `to` stands in: a replica takes no other. A learner gets none from before the newest change.
-    /// Its number may have been given up in between, and it would end when a peer that lags tells it so.
+    /// Returns the snapshot only if its membership includes `to`, because a replica rejects any
+    /// other.
+    ///
+    /// A learner never gets a snapshot older than the newest membership change. The learner's ID
+    /// may have been removed and added again since, and a removal notice from a lagging peer would
+    /// then stop it.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let newest = &self.applied_members;
         let is_stale = newest.learners.contains(&to) && self.members.at < newest.at;

@@ -1,4 +1,4 @@
-//! Both log stores, by the same claims.
+//! Tests shared by the in-memory and raft-engine log stores, and tests of the raft-rs storage.
 
 use super::storage::RaftStorage;
 use super::*;
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What stays in memory, in bytes.
+/// Size of the in-memory entry cache, in bytes.
 const MEMORY: usize = 32 << 20;
 
 pub(super) fn options() -> Options {
@@ -21,7 +21,8 @@ pub(super) fn options() -> Options {
     options
 }
 
-/// Runs a claim on a memory log and on an engine log; the claim reopens as it likes.
+/// Runs a test on a memory log and on an engine log. The test gets a function that opens or reopens
+/// the log.
 fn check(claim: impl Fn(&dyn Fn() -> Arc<dyn LogStore>)) {
     let memory = MemoryLog::default();
     claim(&|| Arc::new(memory.clone()));
@@ -69,7 +70,7 @@ fn the_bytes_of_the_state_record_never_change() {
     let bytes = state(7, (3, 2)).encode();
     assert_eq!(bytes[..4], [1, 0x52, 2, 0]);
     assert_eq!(bytes[8..16], [6, b'c', b'e', b'l', b'l', b'-', b'1', 1]);
-    // The members, whose own test has their form.
+    // The encoding of the membership has its own test.
     let members = bytes.len() - 8;
     assert_eq!(bytes[16..members], codec::encode(&state(7, (3, 2)).members));
     assert_eq!(bytes[members..], [5, 2, 7, 3, 2, 1, 3, 2]);
@@ -174,7 +175,7 @@ fn old_files_are_cleared_and_the_rest_survives() {
     for round in 1..=40u64 {
         let mut batch = entries(next..=next + 9, 1);
         for entry in &mut batch {
-            // Not to be compressed away.
+            // Use incompressible data.
             let noise = |n: u64| crc32fast::hash(&(entry.index * 10_000 + n).to_le_bytes());
             entry.data = (0..4000).flat_map(|n| noise(n).to_le_bytes()).collect();
         }
@@ -227,7 +228,8 @@ fn raft_sees_the_front_go_and_still_knows_its_term() {
     assert_eq!((storage.last_index().unwrap(), storage.term(9).unwrap()), (9, 3));
 }
 
-/// Entries as raft asks for them to send them to a follower; `None` if it has to wait.
+/// Requests entries as raft-rs does for a follower, and returns their terms. Returns `None` if a
+/// background read is needed.
 fn to_send(storage: &RaftStorage, low: u64, high: u64) -> Option<Vec<u64>> {
     match storage.entries(low, high, None, GetEntriesContext::empty(true)) {
         Ok(entries) => Some(entries.iter().map(|entry| entry.term).collect()),
@@ -236,7 +238,7 @@ fn to_send(storage: &RaftStorage, low: u64, high: u64) -> Option<Vec<u64>> {
     }
 }
 
-/// A hanging disk would block the thread that sends heartbeats.
+/// With a read in the loop, a hung disk would block the thread that sends heartbeats.
 #[test]
 fn old_entries_for_a_follower_are_read_beside_the_loop() {
     let log: Arc<dyn LogStore> = Arc::new(MemoryLog::default());
@@ -250,7 +252,7 @@ fn old_entries_for_a_follower_are_read_beside_the_loop() {
     assert_eq!(to_send(&storage, 2, 5), Some(vec![1; 3]));
     assert_eq!(to_send(&storage, 4, 5), Some(vec![1]));
 
-    // While they are read, a new leader puts others in their place.
+    // A new leader overwrites the entries while the read is in flight.
     assert_eq!(to_send(&storage, 5, 7), None);
     let fetch = storage.fetches.take().unwrap();
     let stale = fetch.read(&*log);

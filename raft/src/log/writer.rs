@@ -1,9 +1,9 @@
-//! Writes the log and syncs it beside the loop, which never waits for a disk: on a thread of its
-//! own, or step by step when a replica is turned by hand.
+//! Writes and syncs the log outside the Raft loop, so that the loop never waits for the disk. The
+//! writer runs on its own thread, or step by step in a simulation.
 //!
-//! Guarantees: work is done in order; what waits is written together with one sync; messages that
-//! depend on a write leave only after it is on disk. A write that fails ends the process: after a
-//! failed sync nobody knows what the disk holds, and trying again would only hide that.
+//! Guarantees: jobs run in order, and queued appends share one sync. Messages that depend on a
+//! write are sent only after it is on disk. A failed write ends the process: the disk's content is
+//! unknown after a failed sync, and a retry would only hide that.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,20 +21,21 @@ use crate::options::ReplicaId;
 use crate::outbox::Outbox;
 use crate::snapshots::Snapshots;
 
-/// Writes that are taken together hold up to this many bytes.
+/// Queued appends are merged into one write until it reaches this many bytes.
 const GROUP_BYTES: usize = 8 << 20;
 
-/// Ends the process with a message; tests put something milder in its place.
+/// Callback that ends the process with a message. Tests substitute a callback that does not exit.
 pub(crate) type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Tells the loop that ready `number` and all before it are on disk.
+/// Callback that notifies the loop that the `Ready` with this number, and all earlier ones, are on
+/// disk.
 pub(crate) type Persisted = Box<dyn Fn(u64) + Send>;
 
-/// One ready of raft.
+/// The entries, state and messages of one raft-rs `Ready`.
 pub(crate) struct Append {
     pub(crate) number: u64,
     pub(crate) entries: Vec<Entry>,
-    /// `None` when nothing has to be synced; then only the messages wait for their turn.
+    /// `None` if no sync is needed. The job then only keeps its messages behind earlier writes.
     pub(crate) state: Option<Durable>,
     pub(crate) messages: Vec<(ReplicaId, PeerMessage)>,
 }
@@ -70,7 +71,7 @@ pub(crate) struct WriterContext {
 }
 
 impl LogWriter {
-    /// On a thread of its own.
+    /// Starts the writer on its own thread.
     pub(crate) fn start(desk: WriterContext, fatal: Fatal) -> std::io::Result<Self> {
         let (work, abandoned, mut scribe) = WriteWorker::new(desk);
         let thread = std::thread::Builder::new().name("raft-log".into()).spawn(move || {
@@ -91,7 +92,7 @@ impl LogWriter {
         Ok(Self { work, abandoned, hand: WriterMode::Thread(Some(thread)) })
     }
 
-    /// A writer without a thread. The owner of the [`WriteWorker`] performs the writes.
+    /// Creates a writer without a thread. The owner of the [`WriteWorker`] performs the writes.
     pub(crate) fn by_hand(desk: WriterContext) -> (Self, Arc<Mutex<WriteWorker>>) {
         let (work, abandoned, scribe) = WriteWorker::new(desk);
         let scribe = Arc::new(Mutex::new(scribe));
@@ -106,8 +107,8 @@ impl LogWriter {
         self.send(WriteJob::Compact(state));
     }
 
-    /// Replaces the log by a snapshot; waits, for raft must not step on before that is on disk.
-    /// False if the writer failed, and with it the process.
+    /// Replaces the log after a snapshot was installed. Blocks, because raft-rs must not continue
+    /// before the change is on disk. Returns `false` if the writer failed, which ends the process.
     pub(crate) fn reset(&self, state: Durable, entries: Vec<Entry>) -> bool {
         let (done, wait) = sync_channel(1);
         self.send(WriteJob::Reset(state, entries, done));
@@ -119,12 +120,12 @@ impl LogWriter {
         wait.recv().is_ok()
     }
 
-    /// What was handed in is not written any more.
+    /// Discards all queued jobs without writing them.
     pub(crate) fn abandon(&self) {
         self.abandoned.store(true, Ordering::Release);
     }
 
-    /// Finishes what was handed in and ends the thread.
+    /// Finishes the queued jobs and joins the thread.
     pub(crate) fn stop(&mut self) {
         self.send(WriteJob::Stop);
         match &mut self.hand {
@@ -134,7 +135,8 @@ impl LogWriter {
         }
     }
 
-    /// A failed send means that the writer ended by a failure, which ends the process.
+    /// Queues a job. Send errors are ignored: they mean that the writer has failed, which ends the
+    /// process.
     fn send(&self, work: WriteJob) {
         let _ = self.work.send(work);
     }
@@ -145,7 +147,7 @@ pub(crate) struct WriteWorker {
     desk: WriterContext,
     abandoned: Arc<AtomicBool>,
     inbox: Receiver<WriteJob>,
-    /// Taken from the inbox, but it did not fit to what was written then.
+    /// A job that was dequeued but could not be merged into the previous write.
     held: Option<WriteJob>,
 }
 
@@ -172,7 +174,8 @@ impl WriteWorker {
         }
     }
 
-    /// Writes what waits first, with all that is written together with it. False if nothing waits.
+    /// Performs the next job, merging queued appends. Returns `false` if no job is queued or the
+    /// writer has stopped.
     pub(crate) fn step(&mut self) -> Result<bool, LogError> {
         let Some(work) = self.held.take().or_else(|| self.inbox.try_recv().ok()) else {
             return Ok(false);
@@ -180,7 +183,7 @@ impl WriteWorker {
         self.write(work)
     }
 
-    /// Whether something waits to be written.
+    /// Returns whether a job is queued.
     pub(crate) fn is_due(&mut self) -> bool {
         if self.held.is_none() {
             self.held = self.inbox.try_recv().ok();
@@ -188,7 +191,7 @@ impl WriteWorker {
         self.held.is_some()
     }
 
-    /// False if this was the end.
+    /// Performs a job. Returns `false` if the writer must stop.
     fn write(&mut self, work: WriteJob) -> Result<bool, LogError> {
         if self.abandoned.load(Ordering::Acquire) {
             return Ok(false);
@@ -198,7 +201,8 @@ impl WriteWorker {
             WriteJob::Append(first) => self.held = self.append(first)?,
             WriteJob::Compact(state) => {
                 log.compact(&state)?;
-                // Only now does nothing on disk name the older snapshot any more.
+                // Older snapshots can be removed only after the on-disk state stops referring to
+                // them.
                 snapshots.remove_older(&state);
                 metrics.log_bytes.set(log.used_bytes() as i64);
             }
@@ -208,7 +212,7 @@ impl WriteWorker {
                     log.append(&entries, &state)?;
                 }
                 snapshots.remove_older(&state);
-                // The loop waits for this; if it is gone, nobody needs to know.
+                // The loop may have exited.
                 let _ = done.send(());
             }
             WriteJob::Stop => return Ok(false),
@@ -216,7 +220,8 @@ impl WriteWorker {
         Ok(true)
     }
 
-    /// Writes `first` and what follows it in the inbox as one; answers the work that did not fit.
+    /// Writes `first` and the queued appends after it with one sync. Returns the first job that
+    /// could not be merged.
     fn append(&self, first: Append) -> Result<Option<WriteJob>, LogError> {
         let Append { mut number, mut entries, mut state, mut messages } = first;
         let mut bytes = bytes_of(&entries);
@@ -234,7 +239,7 @@ impl WriteWorker {
                     held = Some(other);
                     break;
                 }
-                // Empty, or the loop is gone, which the next recv tells.
+                // The queue is empty, or the loop has exited, which the next `recv` detects.
                 Err(_) => break,
             }
         }
@@ -246,8 +251,8 @@ impl WriteWorker {
             metrics.write_entries.observe(entries.len() as f64);
             metrics.log_bytes.set(log.used_bytes() as i64);
         }
-        // The loop must hear of it before any answer of a peer: raft-rs asserts that a candidate's
-        // log is on disk when its votes come in.
+        // Notify the loop before a peer can respond: raft-rs asserts that a candidate's log is on
+        // disk when its votes arrive.
         persisted(number);
         for (to, message) in messages {
             outbox.send(to, message);
@@ -256,8 +261,7 @@ impl WriteWorker {
     }
 }
 
-/// Whether `next` can be written behind `entries` as one run. It cannot when it replaces some of
-/// them.
+/// Returns whether `next` continues `entries` without overwriting any of them.
 fn follows(entries: &[Entry], next: &[Entry]) -> bool {
     match (entries.last(), next.first()) {
         (Some(last), Some(first)) => first.index == last.index + 1,

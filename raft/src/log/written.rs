@@ -1,24 +1,26 @@
-//! How far the log was written: a record in each of its batches, and once more beside the log.
+//! Write markers, which record how far the log was written. Each batch contains a marker, and the
+//! `synced` file holds a copy of the newest.
 //!
-//! A batch that a power cut tore in two and one that was damaged later look alike. What tells them
-//! apart is whether anything came after it: a batch is only begun when the one before it is synced.
+//! A batch torn by a power cut looks the same as a batch that was corrupted later. A batch starts
+//! only after the previous batch is synced, so a later marker proves corruption.
 //!
 //! ```text
-//!   batches   … 7 ✓   8 ✗   9 ✓        9 was begun, so 8 was synced: it is damaged
-//!             … 7 ✓   8 ✗              8 is torn, unless the file beside the log knows of 8
+//!   batches   … 7 ✓   8 ✗   9 ✓        9 was started, so 8 was synced: 8 is corrupt
+//!             … 7 ✓   8 ✗              8 is torn, unless the `synced` file records 8
 //! ```
 //!
-//! Guarantees: a record is recognised among any other bytes, also those of a client, for it begins with
-//! a number that only this log's directory knows.
+//! Guarantees: a marker can be found among arbitrary bytes, including client data, because it
+//! starts with a secret number that is stored only in this log's directory.
 
 /// A marker that records how far the log was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct WriteMarker {
-    /// Batches so far.
+    /// Number of batches written so far.
     pub(super) batches: u64,
-    /// Index of the last entry after this one.
+    /// Index of the last log entry after this batch.
     pub(super) last: u64,
-    /// Checksum of the state in the same batch. An older release writes states without records.
+    /// CRC-32 of the state record in the same batch. Older releases write state records without
+    /// markers.
     pub(super) state: u32,
 }
 
@@ -40,7 +42,7 @@ impl WriteMarker {
         bytes
     }
 
-    /// `None` if the bytes are no whole record.
+    /// Returns `None` unless `bytes` starts with a complete marker with a valid checksum.
     pub(super) fn decode(bytes: &[u8]) -> Option<(MarkerSecret, Self)> {
         let (body, checksum) = bytes.get(..LENGTH)?.split_at(LENGTH - 4);
         if crc32fast::hash(body).to_le_bytes() != checksum {
@@ -51,7 +53,7 @@ impl WriteMarker {
         Some((MarkerSecret(number(0)?), Self { batches: number(8)?, last: number(16)?, state }))
     }
 
-    /// The highest number of batches that any record in `bytes` tells of; 0 if there is none.
+    /// Returns the highest batch count of any marker in `bytes`, or 0 if there is no marker.
     pub(super) fn newest(bytes: &[u8], secret: MarkerSecret) -> u64 {
         let [first, rest @ ..] = secret.0.to_le_bytes();
         let mut newest = 0;

@@ -9,9 +9,10 @@ use crate::options::ReplicaId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallerStatus {
     Member,
-    /// We wait to join a group, and it is in one.
+    /// The local replica is waiting to join a group, and the caller is a member of a group.
     Host,
-    /// It is to be told, for it may not have heard; `at` is the entry that we know of.
+    /// The caller was removed and may not know it, so it must be notified. `at` is the index of the
+    /// local membership.
     Removed {
         at: u64,
     },

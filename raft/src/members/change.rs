@@ -13,7 +13,8 @@ use crate::options::ReplicaId;
 /// A membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipChange {
-    /// A replica that was started with an empty disk learns the log, then gets a vote.
+    /// Adds a replica that was started with an empty disk. It catches up as a learner and then
+    /// becomes a voter.
     Add {
         id: ReplicaId,
         address: SocketAddr,
@@ -21,13 +22,13 @@ pub enum MembershipChange {
     Remove {
         id: ReplicaId,
     },
-    /// As `Add`; the old one leaves in the step in which the new one gets its vote.
+    /// Like `Add`, but also removes `old` when `new` becomes a voter.
     Replace {
         old: ReplicaId,
         new: ReplicaId,
         address: SocketAddr,
     },
-    /// Another leads.
+    /// Transfers leadership.
     Transfer {
         to: ReplicaId,
     },
@@ -36,15 +37,15 @@ pub enum MembershipChange {
 /// The decision on a requested change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeDecision {
-    /// It is so, or on its way.
+    /// The change is already complete or in progress.
     Nothing,
     Change(Members),
-    /// The leader itself is meant: another must lead first.
+    /// The change removes the leader, which must transfer leadership first.
     HandOver,
     Transfer(ReplicaId),
 }
 
-/// The reason why a membership change is refused. The texts say what to do instead.
+/// The reason why a membership change is refused. Each message suggests a remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MembershipRefusal {
     #[error("replica {0} is not in this group; list the replicas to see its members")]
@@ -82,7 +83,8 @@ pub enum MembershipRefusal {
 }
 
 impl MembershipChange {
-    /// Whether a replica that was removed knows by that alone that it is complete.
+    /// Returns whether this change removes `replica`. If so, that replica's removal proves the
+    /// change complete.
     pub(crate) fn dismisses(self, replica: ReplicaId) -> bool {
         match self {
             MembershipChange::Remove { id } | MembershipChange::Replace { old: id, .. } => {
@@ -92,7 +94,7 @@ impl MembershipChange {
         }
     }
 
-    /// Whether a group with these members and this leader is as wanted.
+    /// Returns whether the change is complete, given the group's members and leader.
     pub fn is_complete(self, members: &Members, leader: Option<ReplicaId>) -> bool {
         let votes = |id| members.outgoing.is_empty() && members.voters.contains(&id);
         match self {
@@ -105,7 +107,8 @@ impl MembershipChange {
 }
 
 impl Members {
-    /// Judges a change on the leader `own`; `runs` says on whom the group can count after it.
+    /// Decides on a change at the leader `own`. `is_available` returns whether the group can rely
+    /// on a replica after the change.
     pub(crate) fn decide_change(
         &self,
         change: MembershipChange,
@@ -160,7 +163,7 @@ impl Members {
         if self.removed.get(&id) == Some(&FormerRole::Voter) {
             return Err(MembershipRefusal::Reused { used: id, free: self.free_id() });
         }
-        // A new machine may listen where the one that it replaces did.
+        // A replacement may reuse the address of the replica that it replaces.
         let mut others =
             self.addresses.iter().filter(|(other, _)| Some(**other) != joining.replaces);
         if let Some((holder, _)) = others.find(|(_, taken)| **taken == address) {
@@ -189,7 +192,8 @@ impl Members {
         if !self.outgoing.is_empty() {
             return Err(MembershipRefusal::Underway);
         }
-        // A learner may go at any time: that is how a replica that never comes is given up.
+        // A learner may be removed at any time. This cancels the join of a replica that never
+        // starts.
         if self.voters.contains(&id) {
             self.check_idle()?;
             let left = self.voters.iter().filter(|voter| **voter != id);
@@ -217,7 +221,7 @@ impl Members {
         }
     }
 
-    /// Above every id that was ever used.
+    /// Returns an ID above every ID ever used.
     fn free_id(&self) -> ReplicaId {
         self.known().max().map_or(1, |highest| highest.saturating_add(1))
     }

@@ -39,40 +39,42 @@ const FORMAT: Format = Format(0x5204);
 const VERSION: u16 = 1;
 const LIMIT: usize = 1 << 20;
 
-/// The configuration of a group; version 1, frozen.
+/// The membership of a Raft group. The encoding is frozen at version 1.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// Index of the entry that made it so; 0 for those that a group begins with.
+    /// Index of the entry that established this membership, or 0 for the initial membership.
     pub at: u64,
-    /// Everybody in the group, and where it listens for the others.
+    /// The Raft listen address of every member.
     pub addresses: BTreeMap<ReplicaId, SocketAddr>,
     pub voters: BTreeSet<ReplicaId>,
-    /// The voters before a joint step; until it is left, a quorum of both is needed.
+    /// The old voters of a joint configuration. While it lasts, decisions need a quorum of both the
+    /// old and the new voters.
     pub outgoing: BTreeSet<ReplicaId>,
-    /// They get the log but have no vote yet.
+    /// Members that receive the log but cannot vote yet.
     pub learners: BTreeSet<ReplicaId>,
     pub joining: Option<Joining>,
     pub removed: BTreeMap<ReplicaId, FormerRole>,
 }
 
-/// A learner that becomes a voter by itself, as soon as it has caught up.
+/// A learner that is promoted to voter automatically once it has caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joining {
     pub replica: ReplicaId,
-    /// Leaves in the same step.
+    /// The voter to remove when the learner is promoted.
     pub replaces: Option<ReplicaId>,
 }
 
 /// The role that a removed replica had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FormerRole {
-    /// It has promised votes and entries under its id, which must therefore not come back.
+    /// A former voter. It has voted and acknowledged entries under its ID, so the ID must never be
+    /// reused.
     Voter,
-    /// Nothing was ever built on its word.
+    /// A former learner. No quorum ever depended on it, so its ID may be reused.
     Learner,
 }
 
-/// Why a configuration in the log cannot be read.
+/// An error from decoding a membership in the log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MembersError {
     #[error(transparent)]
@@ -82,13 +84,14 @@ pub(crate) enum MembersError {
 }
 
 impl Members {
-    /// Those that a group begins with: voters all.
+    /// Returns the initial membership of a new group, in which all `peers` are voters.
     pub(crate) fn initial(peers: &BTreeMap<ReplicaId, SocketAddr>) -> Self {
         let voters = peers.keys().copied().collect();
         Self { addresses: peers.clone(), voters, ..Self::default() }
     }
 
-    /// The one voter of a group that goes on from an older state, without those of `past`.
+    /// Returns the membership after a forced recovery: `first` is the only voter, and the other
+    /// replicas in `past` count as removed.
     pub(crate) fn initial_after_recovery(
         first: (ReplicaId, SocketAddr),
         past: &BTreeSet<ReplicaId>,
@@ -98,12 +101,12 @@ impl Members {
         Self { removed, ..Self::initial(&[first].into()) }
     }
 
-    /// All current and former members of the group.
+    /// Returns all current and former members of the group.
     pub(crate) fn known(&self) -> impl Iterator<Item = ReplicaId> {
         self.addresses.keys().chain(self.removed.keys()).copied()
     }
 
-    /// Nothing is known yet: this replica was started to join and waits to be called.
+    /// Returns whether the membership is still unknown, as on a replica that is waiting to join.
     pub fn is_empty(&self) -> bool {
         self.addresses.is_empty()
     }
@@ -112,7 +115,7 @@ impl Members {
         self.addresses.contains_key(&id)
     }
 
-    /// With other addresses for those members that `addresses` names.
+    /// Overrides the addresses of the members listed in `addresses`.
     pub(crate) fn with_addresses(mut self, addresses: &BTreeMap<ReplicaId, SocketAddr>) -> Self {
         for (id, address) in &mut self.addresses {
             *address = addresses.get(id).copied().unwrap_or(*address);
@@ -139,7 +142,7 @@ impl Members {
         }
     }
 
-    /// What raft-rs has to do to get from here to `next`.
+    /// Returns the raft-rs configuration change from this membership to `next`.
     pub(crate) fn change_to(&self, next: &Members) -> ConfChangeV2 {
         let mut changes = Vec::new();
         let mut push = |id: &ReplicaId, kind| {
@@ -159,7 +162,8 @@ impl Members {
             }
         }
         let mut change = ConfChangeV2::default();
-        // Left by an entry of its own: raft-rs's way to leave by itself may be lost with a leader.
+        // Leave the joint configuration with an explicit entry: raft-rs's automatic transition can
+        // be lost if the leader fails.
         if changes.len() > 1 {
             change.set_transition(ConfChangeTransition::Explicit);
         }
@@ -167,7 +171,7 @@ impl Members {
         change
     }
 
-    /// The next step of what is under way, if it can be taken.
+    /// Returns the next step of the change in progress, or `None` if no step is possible yet.
     pub(crate) fn next(&self, has_caught_up: impl Fn(ReplicaId) -> bool) -> Option<Members> {
         if !self.outgoing.is_empty() {
             return Some(self.left());
@@ -203,7 +207,8 @@ impl Members {
         let mut next = self.clone();
         next.learners.remove(&joining.replica);
         next.voters.insert(joining.replica);
-        // The only voter leads until there is another who can: it goes in a step of its own.
+        // A sole voter must keep leading until a second voter exists, so it is removed in a
+        // separate step.
         if replaced.is_none() || self.voters.len() > 1 {
             next.joining = None;
         }
@@ -214,7 +219,7 @@ impl Members {
         next
     }
 
-    /// Out of a joint step: who is in the old voters alone is gone.
+    /// Leaves the joint configuration, removing the replicas that are only in the old voter set.
     fn left(&self) -> Members {
         let mut next = self.clone();
         for id in std::mem::take(&mut next.outgoing) {

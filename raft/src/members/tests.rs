@@ -1,4 +1,4 @@
-//! Changes and steps, on members alone.
+//! Unit tests of membership changes and their steps.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn founded(size: u64) -> Members {
     Members::initial(&(1..=size).map(|id| (id, at(7000 + id as u16))).collect())
 }
 
-/// What the leader 1 says to a change when the replicas of `down` do not run.
+/// Returns the decision of leader 1 on `change` while the replicas in `down` are not running.
 fn judge(
     members: &Members,
     change: MembershipChange,
@@ -133,7 +133,7 @@ fn a_second_change_waits_for_the_first_but_a_learner_can_be_given_up() {
     assert_eq!(judge(&learning, MembershipChange::Remove { id: 3 }, &[]), joining);
     let given_up = changed(&learning, MembershipChange::Remove { id: 4 });
     assert_eq!((given_up.joining, given_up.contains(4)), (None, false));
-    // Nothing was built on its word, so it may come again.
+    // No quorum ever depended on the learner, so its ID may be reused.
     changed(&given_up, ADD);
     let joint = changed(&founded(3), REPLACE).next(|_| true).unwrap();
     assert_eq!(judge(&joint, second, &[]), Err(MembershipRefusal::Underway));

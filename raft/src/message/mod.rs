@@ -14,7 +14,7 @@ use crate::options::ReplicaId;
 
 pub(crate) use raft_message::RaftMessage;
 
-/// Protocol versions of the links between replicas; the second has [`PeerMessage::Machine`] and
+/// Supported versions of the protocol between replicas. Version 2 adds [`PeerMessage::Machine`] and
 /// [`PeerMessage::OwnHash`].
 pub(crate) const PROTOCOL_MIN: u16 = 1;
 pub(crate) const PROTOCOL_MAX: u16 = 2;
@@ -24,21 +24,23 @@ pub(crate) const PROTOCOL_MAX: u16 = 2;
 pub(crate) struct OpenLink {
     pub(crate) from: ReplicaId,
     pub(crate) purpose: LinkPurpose,
-    /// Where the caller listens, for a replica that waits to join and knows nobody yet.
+    /// The caller's listen address, needed by a replica that is waiting to join and knows no peers
+    /// yet.
     pub(crate) address: Option<SocketAddr>,
 }
 
 /// The purpose for which a link is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LinkPurpose {
-    /// Frames of `Vec<PeerMessage>` one way, pulses the other.
+    /// The caller sends frames of `Vec<PeerMessage>`, and the receiver sends keepalives.
     Messages,
-    /// One [`SnapshotOffer`]; the offset to begin at comes back; then frames of a chunk's CRC-32 and
-    /// the chunk; then a `bool` comes back.
+    /// Transfers one snapshot. The caller sends a [`SnapshotOffer`], and the receiver replies with
+    /// the start offset. The caller then sends the chunks, each prefixed with its CRC-32, and the
+    /// receiver replies with a `bool`.
     Snapshot,
 }
 
-/// Announces a snapshot; its bytes follow.
+/// Announces a snapshot transfer. The snapshot data follows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotOffer {
     pub(crate) message: RaftMessage,
@@ -46,10 +48,10 @@ pub(crate) struct SnapshotOffer {
     pub(crate) length: u64,
 }
 
-/// One message from replica to replica. New kinds go last.
+/// A message between replicas. Add new variants at the end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum PeerMessage {
-    /// Shows that the link lives.
+    /// A keepalive.
     Pulse,
     Raft(RaftMessage),
     /// Asks the leader to propose a command.
@@ -68,8 +70,8 @@ pub(crate) enum PeerMessage {
         index: u64,
         hash: u64,
     },
-    /// Asks the leader about the group, or to change it. Without a change, a replica that does not lead
-    /// also answers with `Members`.
+    /// Asks the leader for the group's status, or for a membership change. Without a change, a
+    /// non-leader also responds with `Members`.
     Group {
         request: u64,
         change: Option<MembershipChange>,
@@ -82,10 +84,10 @@ pub(crate) enum PeerMessage {
     Removed {
         at: u64,
     },
-    /// The membership, for a replica that is looking for a leader and may not know the current one.
+    /// The membership, for a replica that is looking for a leader and may have a stale membership.
     Members(Box<Members>),
-    /// What time it is at the sender, in milliseconds since 1970, and whether the disk that its log is on
-    /// is nearly full.
+    /// The sender's host status: its time in milliseconds since the Unix epoch, and whether its
+    /// log's disk is nearly full.
     Machine {
         wall_ms: u64,
         low_space: bool,
@@ -97,24 +99,25 @@ pub(crate) enum PeerMessage {
     },
 }
 
-/// What the leader says to that.
+/// The response to a membership request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Granted {
-    /// The group now; a change has begun, or was there already.
+    /// The current group. A requested change has started or was already complete.
     Group(Box<Group>),
     Refused(MembershipRefusal),
-    /// The receiver does not lead, or is handing over.
+    /// The responder is not the leader, or is transferring leadership.
     NoLeader,
 }
 
 impl PeerMessage {
-    /// The protocol version that it came with. A peer that speaks only older ones must not get it.
+    /// Returns the protocol version that introduced this message. It must not be sent to a peer
+    /// with an older version.
     pub(crate) fn protocol(&self) -> u16 {
         let is_new = matches!(self, PeerMessage::Machine { .. } | PeerMessage::OwnHash { .. });
         if is_new { 2 } else { PROTOCOL_MIN }
     }
 
-    /// About how many bytes it takes, to bound what travels together.
+    /// Estimates the encoded size in bytes, to limit the size of a frame.
     pub(crate) fn weight(&self) -> usize {
         match self {
             PeerMessage::Pulse
@@ -145,7 +148,8 @@ pub(crate) enum ForwardOutcome {
         index: u64,
         answer: Blob,
     },
-    /// It was not proposed: the receiver does not lead, or is handing over.
+    /// The command was not proposed: the responder is not the leader, or is transferring
+    /// leadership.
     NotLeader,
     Full,
     TooLarge,
@@ -163,7 +167,7 @@ mod tests {
             if let Ok(messages) = berth_wire::codec::decode::<Vec<PeerMessage>>(&bytes, 1 << 20) {
                 for message in messages {
                     if let PeerMessage::Raft(message) = message {
-                        // Only that it answers.
+                        // Only check that this does not panic.
                         let _ = message.into_raft(1, 2);
                     }
                 }

@@ -11,7 +11,7 @@ use crate::batch::Blob;
 use crate::log::Position;
 use crate::options::ReplicaId;
 
-/// Mirror of eraftpb's Message, version 1.
+/// Wire equivalent of raft-rs's `eraftpb::Message`, version 1.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RaftMessage {
     kind: RaftMessageKind,
@@ -92,7 +92,7 @@ pub(crate) enum InvalidRaftMessage {
 }
 
 impl RaftMessage {
-    /// `None` for kinds that never travel.
+    /// Converts a raft-rs message. Returns `None` for message kinds that are never sent to peers.
     pub(crate) fn from_raft(mut message: Message) -> Option<Self> {
         let kind = kind_of(message.get_msg_type())?;
         let entries = message.take_entries().into_iter().map(WireEntry::from_raft).collect();
@@ -125,7 +125,8 @@ impl RaftMessage {
         })
     }
 
-    /// Checks a message that came over the link of `link` to replica `own`.
+    /// Validates and converts a message that replica `own` received on the connection from replica
+    /// `link`.
     pub(crate) fn into_raft(
         self,
         link: ReplicaId,
@@ -161,12 +162,12 @@ impl RaftMessage {
         Ok(message)
     }
 
-    /// About how many bytes it takes.
+    /// Estimates the encoded size in bytes.
     pub(crate) fn weight(&self) -> usize {
         64 + self.entries.iter().map(|entry| 32 + entry.data.0.len()).sum::<usize>()
     }
 
-    /// One word for a trace.
+    /// Returns a short name of the message kind, for traces.
     pub(crate) fn name(&self) -> &'static str {
         match self.kind {
             RaftMessageKind::Append => "append",
@@ -197,7 +198,7 @@ impl RaftMessage {
         if self.to != own {
             return Err(InvalidRaftMessage::WrongReceiver(self.to));
         }
-        // Without a term raft-rs takes a message for one of its own.
+        // raft-rs treats a message with term 0 as a local message.
         if self.term == 0 && self.kind != RaftMessageKind::ReadIndex {
             return Err(InvalidRaftMessage::NoTerm);
         }
@@ -258,7 +259,8 @@ impl WireEntry {
     }
 }
 
-/// Empty slices share one static; others keep what they point to.
+/// Converts a blob to `Bytes`. An empty blob becomes a static value, so that it does not keep its
+/// source buffer alive.
 fn owned(blob: Blob) -> Bytes {
     if blob.0.is_empty() { Bytes::new() } else { blob.0 }
 }

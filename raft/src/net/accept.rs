@@ -17,9 +17,9 @@ use crate::members::CallerStatus;
 use crate::message::{LinkPurpose, OpenLink, PeerMessage};
 use crate::options::ReplicaId;
 
-/// Connections that may be in their handshake at once.
+/// Maximum number of concurrent handshakes.
 const HANDSHAKES: usize = 64;
-/// How long the listener rests when the process has no file handle left.
+/// Delay after a failed `accept`, for example when the process is out of file descriptors.
 const REST: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(context: NetContext, listener: TcpListener) {
@@ -28,7 +28,7 @@ pub(super) async fn run(context: NetContext, listener: TcpListener) {
     loop {
         match listener.accept().await {
             Ok((tcp, address)) => {
-                // A peer dials again.
+                // A legitimate peer retries if its connection is dropped here.
                 let Some(stranger) = strangers.enter(address.ip()) else {
                     tracing::debug!(%address, "too many handshakes in progress; connection closed");
                     continue;
@@ -70,20 +70,24 @@ pub(super) async fn run(context: NetContext, listener: TcpListener) {
     }
 }
 
-/// Replicas of our cell and not of our group that have called: after a forced recovery, or given up
-/// before they had joined, they go on calling for as long as they run. The log is told of each once.
+/// Replicas that were rejected because they belong to this cell but not to this group. Each is
+/// logged as a warning only once.
+///
+/// Such replicas remain after a forced recovery or a cancelled join, and keep reconnecting for as
+/// long as they run.
 #[derive(Default)]
 struct Outsiders(Mutex<BTreeSet<ReplicaId>>);
 
 impl Outsiders {
-    /// Whether this is a refusal of one that was refused before.
+    /// Records a rejection, and returns whether the same replica was rejected before.
     fn is_repeated(&self, error: &PeerError) -> bool {
         let (PeerError::Stranger(id) | PeerError::Removed(id)) = error else { return false };
         !self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(*id)
     }
 }
 
-/// Handshake, Hello, and who wants what.
+/// Performs the TLS handshake and the Hello exchange, then checks the caller's membership. Returns
+/// the link, the caller's ID and the link's purpose.
 async fn open(
     context: &NetContext,
     tcp: TcpStream,
@@ -119,7 +123,7 @@ async fn open(
     Ok((link, from, purpose))
 }
 
-/// Passes a peer's messages on until its link ends.
+/// Forwards a peer's messages to the loop until the link closes.
 async fn receive_messages(
     context: &NetContext,
     link: Link,

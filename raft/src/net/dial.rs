@@ -1,4 +1,5 @@
-//! Our link to one peer: carries its queue, dials again when it breaks, ends with the queue.
+//! The outgoing link to one peer. It sends the peer's queued messages and reconnects after a
+//! failure, until the queue is closed.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,14 +15,14 @@ use crate::outbox::PeerQueue;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_LAST: Duration = Duration::from_secs(1);
-/// Messages travel together up to about this many bytes.
+/// Queued messages are batched into one frame, up to about this many bytes.
 const FRAME_BYTES: usize = 1 << 20;
 
 pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
     let (peer, address) = (queue.peer, queue.address);
     let mut backoff = BACKOFF_FIRST;
     let mut told = false;
-    // Closed once the peer is no longer in the group.
+    // The queue is closed when the peer leaves the group.
     while !queue.queue.is_closed() {
         let opened = match context.connect(peer, address, LinkPurpose::Messages).await {
             Ok((link, protocol)) => {
@@ -33,11 +34,11 @@ pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
             Ok((ends, protocol)) => {
                 tracing::info!(id = context.id, peer, "connected to a replica");
                 (backoff, told) = (BACKOFF_FIRST, false);
-                // What still lies there was meant for the link before.
+                // Discard messages that were queued for the previous connection.
                 while queue.queue.try_recv().is_ok() {}
                 queue.connected.store(true, Ordering::Release);
                 context.metrics.peers_connected.inc();
-                // The loop may have ended; then this task soon does.
+                // If the loop has exited, this task ends soon too.
                 let _ = context.inbox.push(CoreInput::LinkUp);
                 let error = carry(&context, &mut queue, ends, protocol).await;
                 queue.connected.store(false, Ordering::Release);
@@ -66,7 +67,8 @@ pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
     }
 }
 
-/// A peer that accepts the link sends a pulse immediately. Until then it may still refuse.
+/// Waits for the peer's first keepalive, which it sends as soon as it accepts the link. Until then,
+/// the peer may still reject the link.
 async fn welcomed(
     context: &NetContext,
     peer: ReplicaId,
@@ -79,7 +81,8 @@ async fn welcomed(
     Ok((sender, receiver))
 }
 
-/// Peers say nothing but that they live, or that we are removed.
+/// Handles a message received on the outgoing link. Peers send only keepalives and removal notices
+/// there.
 fn receive_pulses(
     context: &NetContext,
     from: ReplicaId,
@@ -87,14 +90,14 @@ fn receive_pulses(
 ) -> Result<(), PeerError> {
     let message = said.ok_or(PeerError::Closed)?;
     if matches!(message, PeerMessage::Removed { .. }) {
-        // The loop may have ended.
+        // The loop may have exited.
         let _ = context.inbox.push(CoreInput::Peer { from, message });
         return Err(PeerError::WeAreRemoved);
     }
     Ok(())
 }
 
-/// Carries messages until the link ends; answers why it did.
+/// Sends queued messages until the link closes, and returns the reason.
 async fn carry(
     context: &NetContext,
     queue: &mut PeerQueue,
@@ -128,7 +131,8 @@ async fn carry(
         messages.retain(|message| message.protocol() <= protocol);
         match timeout(IDLE_TIMEOUT, sender.send(&messages)).await {
             Ok(Ok(())) => {}
-            // Not the link's fault, and never raft's: entries are bounded far below the limit.
+            // The messages are at fault, not the link. Raft entries cannot cause this, because
+            // their size limit is far below the frame limit.
             Ok(Err(LinkError::TooLong { length, limit })) => {
                 tracing::error!(length, limit, "messages to a replica exceed the frame size limit");
                 return LinkError::TooLong { length, limit }.into();

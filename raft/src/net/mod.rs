@@ -39,12 +39,12 @@ use crate::snapshots::Snapshots;
 
 pub(crate) use snapshot::SendSnapshot;
 
-/// Bound of one frame between replicas in bytes: an entry is far smaller, a few may travel
-/// together.
+/// Maximum size of a frame between replicas, in bytes. An entry is far smaller, but several may
+/// share a frame.
 const FRAME_LIMIT: usize = 32 << 20;
-/// Each side of a link says something at least this often.
+/// Keepalive interval: each side of a link sends a message at least this often.
 const PULSE: Duration = Duration::from_secs(1);
-/// A link that was silent for this long is dead.
+/// A link that receives no message for this long is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The dependencies that all links share.
@@ -56,16 +56,16 @@ pub(crate) struct NetContext {
     pub(crate) inbox: Inbox,
     pub(crate) snapshots: Snapshots,
     pub(crate) metrics: RaftMetrics,
-    /// Bytes a second of a snapshot that is sent.
+    /// Rate limit for sending a snapshot, in bytes per second.
     pub(crate) snapshot_rate: u64,
-    /// Notified when a replica connects. It is running again, so a dialler in backoff retries at
-    /// once.
+    /// Notified when a peer connects. That peer is running again, so a dialler in backoff retries
+    /// at once.
     pub(crate) called: Arc<Notify>,
-    /// Only one snapshot is received at a time.
+    /// Set while a snapshot is being received. Only one transfer may run at a time.
     pub(crate) receiving: Arc<AtomicBool>,
 }
 
-/// Why a link to a peer is not usable.
+/// An error on a link to a peer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {
     #[error(transparent)]
@@ -96,7 +96,7 @@ pub(crate) enum PeerError {
     Ending,
 }
 
-/// The running network part.
+/// A handle to the network thread.
 pub(crate) struct Net {
     stop: oneshot::Sender<()>,
     thread: JoinHandle<()>,
@@ -129,17 +129,17 @@ impl Net {
                         tokio::spawn(dial::run(context.clone(), queue));
                     }
                 });
-                // An error is a stop too: the loop is gone.
+                // An error means that the loop has exited, which also stops this thread.
                 let _ = stopped.await;
             });
-            // Ends every task and closes every socket, without waiting for a file.
+            // Cancel all tasks and close all sockets, without waiting for blocking file IO.
             runtime.shutdown_background();
         })?;
         Ok(Self { stop, thread })
     }
 
     pub(crate) fn stop(self) {
-        // An error means that the thread ended already.
+        // An error means that the thread has already exited.
         let _ = self.stop.send(());
         let _ = self.thread.join();
     }
@@ -155,7 +155,7 @@ fn hello() -> Hello {
 }
 
 impl NetContext {
-    /// Dials a peer for one purpose; answers the protocol version, too.
+    /// Connects to a peer for `purpose`. Returns the link and the negotiated protocol version.
     async fn connect(
         &self,
         peer: ReplicaId,

@@ -1,8 +1,9 @@
-//! Snapshots between replicas, each on a link of its own so that heartbeats do not wait behind it.
+//! Snapshot transfers between replicas. Each transfer has its own link, so that it does not delay
+//! heartbeats.
 //!
-//! Guarantees: the loop hears of the end of every transfer, however it ends, and within a bounded
-//! time. Every chunk carries its checksum. A transfer that broke goes on where it was when the same
-//! snapshot is sent again; nothing takes effect before the whole of it was checked.
+//! Guarantees: the loop is notified of the outcome of every transfer within a bounded time. Every
+//! chunk has a checksum. An interrupted transfer resumes when the same snapshot is sent again. A
+//! snapshot takes effect only after all of it has been verified.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -23,14 +24,14 @@ use crate::options::ReplicaId;
 use crate::snapshots;
 
 const CHUNK: usize = 256 << 10;
-/// Bytes of the checksum before each chunk.
+/// Length in bytes of the checksum before each chunk.
 const CHECKSUM: usize = 4;
-/// One chunk, and the offer, must get through in this time.
+/// Timeout for transferring the offer or one chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The receiver checks and restores in this time.
+/// Timeout for the receiver to verify and restore the snapshot.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A snapshot for a peer. Reports that it was not delivered when it is dropped before it was.
+/// A snapshot to send to a peer. On drop, it reports to the loop whether it was delivered.
 pub(crate) struct SendSnapshot {
     pub(crate) to: ReplicaId,
     pub(crate) message: RaftMessage,
@@ -44,7 +45,7 @@ impl SendSnapshot {
         Self { to, message, path, inbox, delivered: false }
     }
 
-    /// Reports the good end.
+    /// Reports successful delivery to the loop.
     pub(crate) fn delivered(mut self) {
         self.delivered = true;
     }
@@ -52,7 +53,7 @@ impl SendSnapshot {
 
 impl Drop for SendSnapshot {
     fn drop(&mut self) {
-        // The loop may have ended.
+        // The loop may have exited.
         let _ = self.inbox.push(CoreInput::SnapshotSent { to: self.to, delivered: self.delivered });
     }
 }
@@ -73,7 +74,7 @@ pub(super) async fn send_all(context: NetContext, mut queue: UnboundedReceiver<S
 }
 
 async fn send(context: &NetContext, snapshot: &SendSnapshot) -> Result<(), PeerError> {
-    // Open before anything else: the file may be replaced, what is open stays readable.
+    // Open the file first, so that it stays readable if a newer snapshot replaces it.
     let mut file = File::open(&snapshot.path).await.map_err(PeerError::File)?;
     let length = file.metadata().await.map_err(PeerError::File)?.len();
     let address = context.members.borrow().addresses.get(&snapshot.to).copied();
@@ -97,7 +98,7 @@ async fn send(context: &NetContext, snapshot: &SendSnapshot) -> Result<(), PeerE
         sleep_until(due).await;
         in_time(sender.send_bytes(&chunk[..CHECKSUM + count])).await?;
         left = left.saturating_sub(count as u64);
-        // Behind the plan, it does not hurry to make up for it.
+        // Rate limit. After a delay, do not send a burst to catch up.
         due = due.max(Instant::now()) + duration_of(count, context.snapshot_rate);
     }
     let answer = timeout(RESTORE_TIMEOUT, receiver.receive::<bool>()).await;
@@ -108,12 +109,12 @@ async fn send(context: &NetContext, snapshot: &SendSnapshot) -> Result<(), PeerE
     }
 }
 
-/// How long so many bytes take at a rate, in bytes a second.
+/// Returns the time to transfer `bytes` at `rate` bytes per second.
 fn duration_of(bytes: usize, rate: u64) -> Duration {
     Duration::from_micros(bytes as u64 * 1_000_000 / rate)
 }
 
-/// Takes a peer's snapshot, unless another is being taken.
+/// Receives a peer's snapshot, unless another transfer is in progress.
 pub(super) async fn receive(
     context: &NetContext,
     mut link: Link,
@@ -136,7 +137,8 @@ async fn receive_one(
 ) -> Result<bool, PeerError> {
     let offer = in_time(link.receive::<SnapshotOffer>()).await?.ok_or(PeerError::Closed)?;
     let position = offer.message.snapshot_position().ok_or(PeerError::WrongSnapshot)?;
-    // What lies there under this name is the beginning of the same bytes.
+    // An existing file at this path is a prefix of the same snapshot, so the transfer can resume
+    // from it.
     let path = context.snapshots.incoming_path(from, position, offer.length);
     context.snapshots.remove_incoming(&path);
     receive_into(link, &path, offer.length).await?;
@@ -148,7 +150,7 @@ async fn receive_one(
     let (header, bytes) = match read {
         Ok(read) if read.0.position == position => read,
         outcome => {
-            // Nothing of it can be believed: the next transfer begins at the beginning.
+            // The data is invalid. Delete it, so that the next transfer starts from the beginning.
             context.snapshots.remove_incoming(Path::new(""));
             return Err(outcome.map_or_else(PeerError::from, |_| PeerError::WrongSnapshot));
         }
@@ -163,7 +165,7 @@ async fn receive_one(
     answer.await.map_err(|_| PeerError::Ending)
 }
 
-/// Receives what is missing of a file. If this disk does not take it, nothing of it stays.
+/// Receives the missing part of a snapshot file. Deletes the file after a local disk error.
 async fn receive_into(link: &mut Link, path: &Path, length: u64) -> Result<(), PeerError> {
     let mut options = OpenOptions::new();
     let file = options.create(true).append(true).open(path).await;
@@ -171,11 +173,12 @@ async fn receive_into(link: &mut Link, path: &Path, length: u64) -> Result<(), P
     let offset = file.metadata().await.map_err(PeerError::File)?.len().min(length);
     in_time(link.send(&offset)).await?;
     let received = receive_chunks(link, &mut file, length - offset).await;
-    // Also what came before a break: the next transfer goes on behind it.
+    // Sync even if the transfer was interrupted, because the next transfer resumes after this data.
     let received = file.sync_all().await.map_err(PeerError::File).and(received);
     if matches!(received, Err(PeerError::File(_))) {
-        // It would be in the way of the log on a disk that is full, and after a failed sync the disk may
-        // lack what can be read. What cannot be removed now is at the next start.
+        // On a full disk the file takes space that the log needs, and after a failed sync its
+        // readable data may not be on disk. If the removal fails, the next startup removes the
+        // file.
         let _ = tokio::fs::remove_file(path).await;
     }
     received
@@ -209,8 +212,8 @@ mod tests {
         [&crc32fast::hash(chunk).to_le_bytes(), chunk].concat()
     }
 
-    /// Sends frames over a link that ends behind them; answers the offset that was asked for and
-    /// what the receiver made of it.
+    /// Sends `frames` over a link and closes it. Returns the offset that the receiver requested and
+    /// the receiver's result.
     async fn transfer(
         tls: &Tls,
         path: &Path,

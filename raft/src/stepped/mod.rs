@@ -52,7 +52,7 @@ pub use packet::SteppedPacket;
 #[doc(hidden)]
 pub use crate::compat::in_stepped::*;
 
-/// A snapshot that is not answered for this long was not delivered.
+/// A snapshot transfer that is not acknowledged within this time counts as failed.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The durable state that outlives a replica. Clones share it.
@@ -69,7 +69,7 @@ impl Default for SteppedDisk {
 }
 
 impl SteppedDisk {
-    /// `log` may lie on the same disk as `snapshots`.
+    /// Creates the durable state. `log` may be stored on the same disk as `snapshots`.
     pub fn new(log: impl LogStore, snapshots: SimulatedDisk) -> Self {
         Self { log: Arc::new(log), snapshots }
     }
@@ -79,7 +79,8 @@ impl SteppedDisk {
 #[derive(Debug)]
 pub enum SteppedExit {
     Stopped(StopReason),
-    /// The process would have ended, so that nothing is acknowledged that is not on disk.
+    /// A log write failed. A real process would have exited, to avoid acknowledging data that is
+    /// not on disk.
     LogFailed(Option<LogError>),
 }
 
@@ -90,7 +91,8 @@ pub type PendingAnswer<T> = oneshot::Receiver<T>;
 pub struct PendingChange(PendingAnswer<Granted>);
 
 impl PendingChange {
-    /// What the leader said, if anything yet. Taken on is not complete: see [`MembershipChange::is_complete`].
+    /// Returns the leader's response, if it has arrived. An accepted change may still be in
+    /// progress: see [`MembershipChange::is_complete`].
     pub fn outcome(&mut self) -> Option<Result<Group, GroupError>> {
         match self.0.try_recv() {
             Ok(granted) => Some(granted.outcome()),
@@ -100,33 +102,34 @@ impl PendingChange {
     }
 }
 
-/// See the module.
+/// A replica that a simulator drives step by step. See the module documentation.
 pub struct Stepped<M> {
     core: Core<M>,
     inbox: Receiver<CoreInput>,
-    /// Ends of links that the loop made since the last look.
+    /// Peer queues that the loop has created and that are not yet in `links`.
     made: UnboundedReceiver<PeerQueue>,
     links: Vec<PeerQueue>,
     members: watch::Receiver<Members>,
-    /// Peers whose calls were taken: nobody else is heard.
+    /// Peers whose connections were accepted. Messages from other peers are dropped.
     callers: BTreeSet<ReplicaId>,
-    /// To be told that they were removed, by the entry with this index.
+    /// Pending removal notices: the removed peer and the index of the membership entry.
     dismissed: Vec<(ReplicaId, u64)>,
     scribe: Arc<Mutex<WriteWorker>>,
     aside: Receiver<background::BackgroundWork>,
-    /// Taken from there, and not done yet.
+    /// The background job that has been dequeued but not yet run.
     begun: Option<background::BackgroundWork>,
     status: watch::Receiver<Status>,
     to_send: UnboundedReceiver<SendSnapshot>,
-    /// Snapshots on their way to peers, and until when an answer counts.
+    /// Snapshot transfers in flight to peers, each with the deadline for its acknowledgement.
     sending: BTreeMap<u64, (SendSnapshot, Instant)>,
     sent: u64,
-    /// Snapshots of peers that the loop has yet to judge.
+    /// Snapshots from peers that the loop has not yet accepted or rejected.
     judging: Vec<(ReplicaId, u64, PendingAnswer<bool>)>,
 }
 
 impl<M: StateMachine> Stepped<M> {
-    /// Starts on what `disk` holds. `seed` must differ from start to start, as a real clock does.
+    /// Starts a replica from `disk`. `seed` replaces the clock-based nonce, so it must differ after
+    /// each restart.
     pub fn start(
         options: Options,
         cell: &str,
@@ -181,12 +184,12 @@ impl<M: StateMachine> Stepped<M> {
         }
     }
 
-    /// When it wants a turn even if nothing comes in.
+    /// Returns the time at which the replica needs a turn even without input.
     pub fn next_turn(&self) -> Instant {
         self.core.next_tick()
     }
 
-    /// One turn of the loop, with all that came in.
+    /// Runs one turn of the loop with the queued inputs.
     pub fn turn(&mut self, now: Moment) -> Result<(), SteppedExit> {
         self.sending.retain(|_, (_, until)| *until > now.at);
         match self.core.turn(now, self.inbox.try_iter()) {
@@ -196,18 +199,19 @@ impl<M: StateMachine> Stepped<M> {
         }
     }
 
-    /// Whether something waits to be written.
+    /// Returns whether a log write is queued.
     pub fn has_writes(&self) -> bool {
         self.write_worker().is_due()
     }
 
-    /// Writes and syncs what waits first; the loop hears of it in its next turn.
+    /// Performs and syncs the next queued write. The loop sees its completion in the next turn.
     pub fn write(&mut self) -> Result<(), SteppedExit> {
         let written = self.write_worker().step();
         written.map(drop).map_err(|error| SteppedExit::LogFailed(Some(error)))
     }
 
-    /// Whether the loop wants something done beside it that it has not asked for before.
+    /// Dequeues the next background job, unless a job is already dequeued. Returns whether a new
+    /// job was dequeued.
     pub fn begins_aside(&mut self) -> bool {
         if self.begun.is_some() {
             return false;
@@ -216,22 +220,22 @@ impl<M: StateMachine> Stepped<M> {
         self.begun.is_some()
     }
 
-    /// Does it: a snapshot is encoded and written.
+    /// Runs the dequeued background job, such as encoding and writing a snapshot.
     pub fn work_aside(&mut self) {
         if let Some(work) = self.begun.take() {
             work();
         }
     }
 
-    /// Peers that it wants a link to and has none.
+    /// Returns the peers that this replica wants to connect to but is not connected to.
     pub fn wanted_links(&mut self) -> Vec<ReplicaId> {
         self.look_for_links();
         let connected = |link: &&PeerQueue| link.connected.load(Ordering::Acquire);
         self.links.iter().filter(|link| !connected(link)).map(|link| link.peer).collect()
     }
 
-    /// `peer` wants a link to here, and says where it listens if it is in a group. False if it is
-    /// turned away.
+    /// Handles a connection from `peer`. `address` is the peer's listen address, if it is in a
+    /// group. Returns `false` if the connection is rejected.
     pub fn called(&mut self, peer: ReplicaId, address: Option<SocketAddr>) -> bool {
         let standing = self.members.borrow().caller_status(peer);
         match (standing, address) {
@@ -247,7 +251,7 @@ impl<M: StateMachine> Stepped<M> {
         true
     }
 
-    /// The link to `peer` is there, or broke. Letters for a peer without a link are lost.
+    /// Marks the link to `peer` as up or down. Packets for a peer whose link is down are dropped.
     pub fn link(&mut self, peer: ReplicaId, up: bool) {
         self.look_for_links();
         let Some(link) = self.links.iter_mut().find(|link| link.peer == peer) else { return };
@@ -255,7 +259,7 @@ impl<M: StateMachine> Stepped<M> {
         self.push(if up { CoreInput::LinkUp } else { CoreInput::LinkDown(peer) });
     }
 
-    /// Everything that it has to say, in the order of peers, then of time.
+    /// Takes all outgoing packets, ordered by peer and then by time.
     pub fn letters(&mut self) -> Vec<(ReplicaId, SteppedPacket)> {
         self.look_for_links();
         let mut letters = Vec::new();
@@ -264,7 +268,8 @@ impl<M: StateMachine> Stepped<M> {
                 letters.push((link.peer, SteppedPacket(PacketContent::Message(message))));
             }
         }
-        // A peer that left the group took its queue with it; what lay there was the last.
+        // The queue of a peer that left the group is closed, and its last messages were drained
+        // above.
         self.links.retain(|link| !link.queue.is_closed());
         self.dismiss_removed();
         for (peer, at) in self.dismissed.drain(..) {
@@ -272,7 +277,7 @@ impl<M: StateMachine> Stepped<M> {
                 .push((peer, SteppedPacket(PacketContent::Message(PeerMessage::Removed { at }))));
         }
         while let Ok(snapshot) = self.to_send.try_recv() {
-            // Dropped, it reports that it was not delivered.
+            // If the file is unreadable, dropping `snapshot` reports a failed delivery.
             let Ok(bytes) = self.core.snapshots.whole(&snapshot.path) else { continue };
             self.sent += 1;
             let (number, to, message) = (self.sent, snapshot.to, snapshot.message.clone());
@@ -293,10 +298,10 @@ impl<M: StateMachine> Stepped<M> {
         letters
     }
 
-    /// A letter of `from` came.
+    /// Delivers a packet from the peer `from`.
     pub fn deliver(&mut self, from: ReplicaId, letter: SteppedPacket) {
         match letter.0 {
-            // The answer on our own link to that peer, which ends with it.
+            // A removal notice arrives on the outgoing link to that peer, and closes that link.
             PacketContent::Message(message @ PeerMessage::Removed { .. }) => {
                 self.push(CoreInput::Peer { from, message });
                 self.link(from, false);
@@ -316,7 +321,7 @@ impl<M: StateMachine> Stepped<M> {
         }
     }
 
-    /// Proposes a command through this replica, whichever one leads.
+    /// Proposes a command. A follower forwards the command to the leader.
     pub fn propose(
         &mut self,
         command: Vec<u8>,
@@ -330,12 +335,13 @@ impl<M: StateMachine> Stepped<M> {
         answer
     }
 
-    /// Tells it whether its disk is nearly full; see [`crate::ReplicaHandle::set_low_space`].
+    /// Reports whether the log's disk is nearly full. See [`crate::ReplicaHandle::set_low_space`].
     pub fn set_low_space(&self, low: bool) {
         self.push(CoreInput::LowSpace(low));
     }
 
-    /// Asks for an index at which this replica knows all that was acknowledged before.
+    /// Requests a read index. The response arrives once this replica has applied all commands
+    /// acknowledged before the call.
     pub fn read_index(&mut self, patience: Duration) -> PendingAnswer<Result<u64, ReadError>> {
         let (reply, answer) = oneshot::channel();
         let deadline = self.core.now.at + patience;
@@ -343,15 +349,16 @@ impl<M: StateMachine> Stepped<M> {
         answer
     }
 
-    /// Asks for a change of the group, whichever replica leads. One that is begun goes on by itself;
-    /// one whose answer is lost may have been begun.
+    /// Requests a membership change. A follower forwards the request to the leader. A started
+    /// change continues without the caller, and may have started even if the response is lost.
     pub fn change(&mut self, change: MembershipChange) -> PendingChange {
         let (reply, answer) = oneshot::channel();
         self.push(CoreInput::Group(GroupRequest { change: Some(change), reply }));
         PendingChange(answer)
     }
 
-    /// The group as this replica has applied it; empty while it waits to join.
+    /// Returns the membership that this replica has applied. It is empty while the replica waits to
+    /// join.
     pub fn members(&self) -> impl Deref<Target = Members> {
         self.members.borrow()
     }
@@ -360,7 +367,8 @@ impl<M: StateMachine> Stepped<M> {
         self.status.borrow().clone()
     }
 
-    /// A new link to a peer takes the place of the old one.
+    /// Collects the peer queues that the loop has created. A new queue replaces the peer's old
+    /// queue.
     fn look_for_links(&mut self) {
         while let Ok(made) = self.made.try_recv() {
             self.links.retain(|link| link.peer != made.peer);
@@ -369,9 +377,10 @@ impl<M: StateMachine> Stepped<M> {
         }
     }
 
-    /// Notifies linked peers that have left the group, and stops receiving from them.
+    /// Queues removal notices for connected peers that have left the group, and stops receiving
+    /// from them.
     fn dismiss_removed(&mut self) {
-        // The sender lives in the core beside it.
+        // This cannot fail, because `self.core` owns the sender.
         if !self.members.has_changed().unwrap_or(false) {
             return;
         }
@@ -385,7 +394,7 @@ impl<M: StateMachine> Stepped<M> {
         });
     }
 
-    /// Keeps a peer's snapshot aside and shows it to the loop.
+    /// Stores a peer's snapshot and passes it to the loop.
     fn receive_snapshot(
         &mut self,
         from: ReplicaId,
@@ -403,7 +412,7 @@ impl<M: StateMachine> Stepped<M> {
     }
 
     fn push(&self, input: CoreInput) {
-        // The other end is held beside this one.
+        // This cannot fail, because `self.inbox` is the receiver.
         let _ = self.core.own.push(input);
     }
 

@@ -12,7 +12,7 @@ pub struct SteppedPacket(pub(super) PacketContent);
 #[derive(Clone, Debug)]
 pub(super) enum PacketContent {
     Message(PeerMessage),
-    /// On a link of its own in a real cell.
+    /// A whole snapshot. A real cell transfers it on a dedicated link.
     Snapshot {
         number: u64,
         message: RaftMessage,
@@ -25,8 +25,8 @@ pub(super) enum PacketContent {
 }
 
 impl SteppedPacket {
-    /// Whether it may be lost alone, doubled and overtaken. Others are sent on a link that keeps
-    /// their order and breaks when one is lost.
+    /// Returns whether the simulator may drop, duplicate or reorder this packet. Other packets need
+    /// an ordered link that breaks if a packet is lost.
     pub fn may_stray(&self) -> bool {
         matches!(
             &self.0,
@@ -39,12 +39,12 @@ impl SteppedPacket {
         )
     }
 
-    /// Whether the receiver may begin anew with it.
+    /// Returns whether the packet is a snapshot, which may replace the receiver's state.
     pub fn is_snapshot(&self) -> bool {
         matches!(&self.0, PacketContent::Snapshot { .. })
     }
 
-    /// One word for a trace.
+    /// Returns a short name of the packet kind, for traces.
     pub fn name(&self) -> &'static str {
         match &self.0 {
             PacketContent::Message(PeerMessage::Pulse) => "pulse",

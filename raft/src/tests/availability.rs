@@ -1,4 +1,4 @@
-//! Leaders come and go, reads are linearizable, and what is too much is refused.
+//! Tests of leader changes, linearizable reads and overload handling.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ async fn when_the_leader_crashes_another_leads_and_accepts() {
     group.propose(first, "before").await;
     group.crash(first).await;
     let survivor = *group.replicas.keys().next().unwrap();
-    // What is passed on to one that died is neither done nor refused.
+    // Wait for the new leader: a command forwarded to the dead leader would have an unknown
+    // outcome.
     group.wait(survivor, |status| status.leader.is_some_and(|now| now != first)).await;
     group.propose(survivor, "after").await;
     assert_ne!(group.leader().await, first);
@@ -28,7 +29,7 @@ async fn a_leader_that_shuts_down_hands_over() {
     group.propose(first, "before").await;
     group.replicas.remove(&first).unwrap().shutdown().await;
     let second = group.leader().await;
-    // A transfer, not an election after a timeout: the very next term.
+    // The term advanced by exactly one, so this was a transfer and not an election after a timeout.
     assert_eq!(group.handle(second).status().borrow().term, term + 1);
     group.propose(second, "after").await;
 }

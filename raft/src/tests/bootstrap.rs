@@ -1,4 +1,4 @@
-//! Groups of one that are made of what is left.
+//! Tests of recovery: bootstrapping a single-replica group from surviving state, and disk loss.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::group::{Group, WAIT_TIMEOUT};
 use crate::bootstrap::{GroupBootstrapError, bootstrap_group, last_state, rebootstrap_group};
 use crate::{MembershipChange, MembershipRefusal, ProposeError, StateMachine};
 
-/// Several elections in a test's group.
+/// A timeout that allows several elections in a test group.
 const SHORT: Duration = Duration::from_secs(2);
 
 #[tokio::test]
@@ -66,7 +66,7 @@ async fn a_group_begins_with_a_given_state_in_an_empty_directory_only() {
     );
 }
 
-/// It may have acknowledged what only the stopped one has.
+/// The founder may have acknowledged entries that only the stopped replica still has.
 #[tokio::test]
 async fn a_founder_that_lost_its_disk_gives_no_vote_until_it_knows_all_again() {
     let mut group = Group::started(3, |_| {}).await;
@@ -91,7 +91,8 @@ async fn a_founder_that_lost_its_disk_gives_no_vote_until_it_knows_all_again() {
         assert_eq!(group.read(id).await, ["first", "second", "only two have it"]);
     }
     group.crash(leader).await;
-    // What is passed on to one that died is neither done nor refused.
+    // Wait for the new leader: a command forwarded to the dead leader would have an unknown
+    // outcome.
     group.wait(behind, |status| status.leader.is_some_and(|now| now != leader)).await;
     group.propose(behind, "and it votes again").await;
 }

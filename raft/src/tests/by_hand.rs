@@ -1,5 +1,5 @@
-//! Pitfalls that show only when a disk and its links fail at the right moment: a group that is turned by
-//! hand, in made-up time.
+//! Tests of bugs that need precisely timed disk and link failures. They step a group of replicas
+//! manually, in simulated time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,9 +19,10 @@ use crate::{
 };
 
 const TURN: Duration = Duration::from_millis(10);
-/// More turns than anything here may take: two minutes.
+/// Upper bound on the turns that any wait may take: two simulated minutes.
 const TURNS_MAX: usize = 12_000;
-/// Turns between two writes of a slow disk: longer than a leader waits for word of a follower.
+/// Turns between two writes of a slow disk. This is longer than a leader waits for a follower's
+/// response.
 const SLOW: u64 = 100;
 
 struct ByHand {
@@ -31,17 +32,18 @@ struct ByHand {
     replicas: BTreeMap<ReplicaId, Stepped<Journal>>,
     seen: BTreeMap<ReplicaId, Arc<Seen>>,
     now: Moment,
-    /// Its disk takes nothing.
+    /// The replica whose disk completes no writes.
     stuck: Option<ReplicaId>,
-    /// Its disk writes once in so many turns.
+    /// The replica whose disk writes only once every `SLOW_WRITE_TURNS` turns.
     slow: Option<ReplicaId>,
     turns: u64,
-    /// Has no links.
+    /// The replica that is partitioned from all others.
     away: Option<ReplicaId>,
 }
 
 impl ByHand {
-    /// Three replicas that make a snapshot every 20 entries, and one that leads.
+    /// Starts three replicas that take a snapshot every 20 entries. Returns the group and its
+    /// elected leader.
     fn new(trailing_max: u64) -> (ByHand, ReplicaId) {
         let mut group = ByHand::of([1, 2, 3], trailing_max);
         let leader = |group: &ByHand| group.founders.iter().copied().find(|id| group.leads(*id));
@@ -71,7 +73,7 @@ impl ByHand {
         self.replicas[&id].status().role == Role::Leader
     }
 
-    /// `seed` is another at each start.
+    /// Starts or restarts a replica. `seed` must differ on each start.
     fn start(&mut self, id: ReplicaId, seed: u64) {
         let is_founder = self.founders.contains(&id);
         let peers = self.founders.iter().filter(|_| is_founder);
@@ -98,7 +100,8 @@ impl ByHand {
         panic!("it does not come to pass");
     }
 
-    /// One turn of each, and whatever may be written and delivered after it.
+    /// Runs one turn on each replica, then performs its writes and delivers its packets, subject to
+    /// the injected faults.
     fn turn(&mut self) {
         self.turns += 1;
         self.now.at += TURN;
@@ -148,12 +151,13 @@ impl ByHand {
         }
     }
 
-    /// Each in an entry of its own, until the leader and another have applied all.
+    /// Proposes `count` commands, each in its own entry, and waits until the leader has applied
+    /// them.
     fn propose(&mut self, leader: ReplicaId, count: usize) {
         for _ in 0..count {
             let before = self.applied(leader);
             let command = before.to_string().into_bytes();
-            // What was applied shows whether it was taken.
+            // The response is not needed: the wait below shows that the command was applied.
             let _answer = self.replicas.get_mut(&leader).unwrap().propose(
                 command,
                 WAIT_TIMEOUT,
@@ -163,7 +167,7 @@ impl ByHand {
         }
     }
 
-    /// Asks whichever replica leads until the change is complete.
+    /// Repeats the change request at the current leader until the change is complete.
     fn complete(&mut self, change: MembershipChange) {
         for _ in 0..TURNS_MAX {
             let mut present = self.replicas.keys().copied().filter(|id| self.away != Some(*id));
@@ -203,7 +207,7 @@ fn snapshots_follow_each_other_onto_a_slow_disk() {
     let late = follower(leader);
     group.slow = Some(late);
     for _ in 0..3 {
-        // These it hears of, and has yet to write when its links break.
+        // The slow follower receives these entries, but has not written them when its links break.
         group.propose(leader, 3);
         group.until(|group| group.replicas[&late].has_writes());
         group.take_away(late);
@@ -225,7 +229,7 @@ fn the_log_keeps_what_a_running_follower_has_yet_to_write() {
     let slow = follower(leader);
     group.stuck = Some(slow);
     group.propose(leader, 100);
-    // What it had heard and not written is lost, and it has to be told again.
+    // The restart loses the follower's unwritten entries, so the leader must send them again.
     group.take_away(slow);
     group.start(slow, 9);
     (group.away, group.stuck) = (None, None);
@@ -233,7 +237,7 @@ fn the_log_keeps_what_a_running_follower_has_yet_to_write() {
     assert!(!group.took_a_snapshot(slow));
 }
 
-/// There is a link to it, and where little is written it is hardly behind.
+/// The hung replica is still connected, and under a light load it barely lags.
 #[test]
 fn a_replica_whose_disk_hangs_does_not_count_when_another_is_to_go() {
     let (mut group, leader) = ByHand::new(10_000);
@@ -255,8 +259,8 @@ fn a_replica_whose_disk_hangs_does_not_count_when_another_is_to_go() {
     assert!(remove(&mut group, hangs).is_ok());
 }
 
-/// It needs nobody's vote, so it leads before its term is on disk. Were it heard then and crashed, it
-/// would lead in the same term again, with other entries under the same numbers.
+/// A sole voter needs no votes, so it leads before its term is on disk. If it sent entries and then
+/// crashed, it would lead in the same term again, with different entries at the same indexes.
 #[test]
 fn an_only_voter_is_not_heard_before_its_term_is_on_disk() {
     let mut group = ByHand::of([1], 10_000);
@@ -278,7 +282,8 @@ fn an_only_voter_is_not_heard_before_its_term_is_on_disk() {
     group.until(|group| group.replicas[&1].members().voters.contains(&2));
 }
 
-/// The one that is further behind would elect it, and both would lose what the leader has.
+/// Otherwise a follower that lags even further would elect this replica, and the entries that only
+/// the leader has would be lost.
 #[test]
 fn whoever_lost_its_disk_does_not_lead_before_it_knows_all() {
     let (mut group, leader) = ByHand::new(5);
@@ -291,14 +296,14 @@ fn whoever_lost_its_disk_does_not_lead_before_it_knows_all() {
     group.take_away(lost);
     group.disks.insert(lost, SteppedDisk::default());
     group.start(lost, 9);
-    // It asks the lost one for nothing that it had before.
+    // Restart the leader, so that it forgets which entries the wiped replica had acknowledged.
     group.take_away(leader);
     group.start(leader, 10);
     group.away = None;
     group.until(|group| group.leads(leader));
     group.take_away(behind);
     group.until(|group| group.took_a_snapshot(lost));
-    // What follows the snapshot does not arrive.
+    // Partition the replica before the entries after the snapshot arrive.
     group.take_away(lost);
     group.start(lost, 11);
     group.take_away(leader);
@@ -309,7 +314,7 @@ fn whoever_lost_its_disk_does_not_lead_before_it_knows_all() {
     group.until(|group| group.applied(lost) == 70 && group.applied(behind) == 70);
 }
 
-/// It believes that it is a learner, so it starts no election.
+/// The replica still considers itself a learner, so it starts no election.
 #[test]
 fn a_replica_that_missed_its_promotion_finds_a_leader_that_joined_later() {
     let (mut group, leader) = ByHand::new(10_000);
@@ -335,7 +340,7 @@ fn a_replica_that_missed_its_promotion_finds_a_leader_that_joined_later() {
     assert!(group.leads(5));
 }
 
-/// Its pre-votes go only to replicas that have been replaced.
+/// The stale voter's pre-votes go only to replicas that have been replaced.
 #[test]
 fn a_voter_finds_the_leader_through_a_replica_that_it_knows_as_a_learner() {
     let (mut group, leader) = ByHand::new(10_000);

@@ -1,15 +1,15 @@
-//! A replica that is far behind comes back while the others go on.
+//! Tests that a replica that is far behind catches up while the group is under load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::group::{Group, WAIT_TIMEOUT};
 
-/// Commands that are under way all the time.
+/// Number of commands that are continuously in flight.
 const LOAD: usize = 32;
 
-/// The snapshot takes longer than several of the leader's own, so that what is behind it would be
-/// gone if the log were not kept for who needs it.
+/// The leader takes several new snapshots during the transfer. It would compact the entries after
+/// the transferred snapshot if it did not retain them for the follower.
 #[tokio::test]
 async fn a_follower_far_behind_catches_up_while_the_leader_accepts_a_steady_load() {
     let mut group = Group::started(3, |options| {
@@ -39,7 +39,8 @@ async fn a_follower_far_behind_catches_up_while_the_leader_accepts_a_steady_load
     }
     let before = group.handle(leader).status().borrow().applied;
     group.start(late).await;
-    // Under load all the time: as far as the leader was a while after the snapshot, and then again.
+    // While the load continues, the follower must repeatedly reach the leader's latest applied
+    // index.
     for _ in 0..3 {
         let there = group.handle(leader).status().borrow().applied;
         group.wait(late, |status| status.applied >= there).await;

@@ -1,4 +1,4 @@
-//! What was acknowledged stays, whatever happens to the processes.
+//! Tests that acknowledged commands survive process crashes and restarts.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ async fn a_command_through_any_replica_is_applied_on_all_in_one_order() {
     assert_eq!(times, *group.seen[&2].times.lock().unwrap());
 }
 
-/// Also with commands in the air, which may or may not be there afterwards, but once at most.
+/// Commands in flight during the crash may or may not survive, but are applied at most once.
 #[tokio::test]
 async fn nothing_acknowledged_is_lost_when_all_replicas_crash() {
     let mut group = Group::started(3, |_| {}).await;
@@ -88,7 +88,7 @@ async fn a_follower_far_behind_gets_a_snapshot_and_starts_again_from_it() {
     assert!(made() <= 2, "older snapshots are removed");
 }
 
-/// Under load two thousand entries may be hundreds of megabytes.
+/// Under load, the 2,000 trailing entries could take hundreds of megabytes.
 #[tokio::test]
 async fn for_followers_that_are_away_the_log_keeps_no_more_than_is_in_memory() {
     let mut group = Group::started(1, |options| {
@@ -139,7 +139,8 @@ async fn a_replica_whose_state_differs_stops() {
     group.propose(leader, "the others go on").await;
 }
 
-/// Else the two others would, and take the cell with them; also if one of them is far behind.
+/// Otherwise both followers would stop, and the cell with them. This must also hold if one follower
+/// is far behind.
 #[tokio::test]
 async fn a_leader_whose_state_differs_from_that_of_most_stops() {
     let mut group = Group::started(3, |options| options.hash_every = 64).await;
@@ -151,7 +152,7 @@ async fn a_leader_whose_state_differs_from_that_of_most_stops() {
     }
     group.seen[&late].gate.open();
     let handle = group.handle(leader).clone();
-    // The last may be cut off.
+    // Propose until the leader stops. The last proposal may be interrupted.
     while handle.propose(b"before".to_vec(), WAIT_TIMEOUT).await.is_ok() {}
     assert!(matches!(handle.stopped().await, StopReason::Diverged { index } if index % 64 == 0));
     group.replicas.remove(&leader);
@@ -159,7 +160,7 @@ async fn a_leader_whose_state_differs_from_that_of_most_stops() {
     group.propose(next, "the others go on").await;
 }
 
-/// raft-rs itself would panic here.
+/// Without this check, raft-rs would panic on the leader's heartbeat.
 #[tokio::test]
 async fn a_replica_that_lost_its_directory_stops() {
     let mut group = Group::started(3, |_| {}).await;

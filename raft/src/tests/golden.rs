@@ -1,8 +1,8 @@
-//! Bytes of what replicas say to each other. They may be of different releases: a variant or field
-//! that moves must break a test here before it breaks a group.
+//! Golden tests of the wire format between replicas. Replicas may run different releases, so a
+//! reordered variant or field must break a test here before it breaks a group.
 //!
-//! A new variant goes last and gets its bytes here (`UPDATE_EXPECT=1` writes them). Other bytes for
-//! one that was released need another version of the protocol.
+//! Add a new variant at the end and record its bytes here (`UPDATE_EXPECT=1` writes them). Changing
+//! the bytes of a released variant requires a new protocol version.
 
 use std::error::Error as _;
 use std::fmt::{Debug, Write as _};
@@ -23,7 +23,8 @@ use crate::message::{
     ForwardOutcome, Granted, LinkPurpose, OpenLink, PeerMessage, RaftMessage, SnapshotOffer,
 };
 
-/// Holds the bytes of every variant of an enum, in their order; or of a struct that begins with one.
+/// Checks the encoding of every variant of an enum, in order. `T` may also be a struct whose first
+/// field is an enum.
 #[track_caller]
 fn check<T: Serialize + DeserializeOwned + Debug>(variants: &[T], expected: &Expect) {
     let mut lines = String::new();
@@ -37,7 +38,8 @@ fn check<T: Serialize + DeserializeOwned + Debug>(variants: &[T], expected: &Exp
         writeln!(lines, "{name} {hex}").unwrap();
     }
     expected.assert_eq(&lines);
-    // Who asks for one that is not there is told how many there are.
+    // The error for an unknown variant includes the number of variants, which reveals any variant
+    // missing from this test.
     let refused = codec::decode::<T>(&[250], 1).unwrap_err();
     let said = refused.source().unwrap().to_string();
     let count = format!("0 <= i < {}", variants.len());
@@ -229,7 +231,7 @@ fn messages_of_raft() {
     );
 }
 
-/// Each field has a number of its own, and each kind of entry is there.
+/// Each field has a distinct value, and every entry kind occurs.
 #[test]
 fn fields_of_raft() {
     let kinds = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];

@@ -18,25 +18,25 @@ use crate::{Options, Replica, ReplicaHandle, ReplicaId, StartError, StateMachine
 
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// For a test in which nobody is to be elected because a thread of the leader was held up: that takes two
-/// seconds then, and not a third of one.
+/// Raises the election timeout from about a third of a second to two seconds, so that a delayed
+/// leader thread does not trigger an election.
 pub(super) fn calm(options: &mut Options) {
     options.election_ticks = 100;
 }
 
-/// What a machine lets the test see.
+/// The state that a test shares with a replica's state machine, to observe it and inject faults.
 #[derive(Default)]
 pub(super) struct Seen {
     pub(super) commands: Mutex<Vec<Vec<u8>>>,
     pub(super) times: Mutex<Vec<u64>>,
     pub(super) restored: AtomicBool,
-    /// Makes the state's hash another than it should be.
+    /// Makes the state machine report a wrong hash.
     pub(super) corrupt: AtomicBool,
-    /// The replica's loop stands still at a command while this is shut.
+    /// While this gate is shut, the replica's loop blocks when it applies a command.
     pub(super) gate: Gate,
 }
 
-/// Holds a thread up for as long as a test likes.
+/// Blocks a thread for as long as the test keeps the gate shut.
 #[derive(Default)]
 pub(super) struct Gate {
     is_shut: Mutex<bool>,
@@ -59,7 +59,7 @@ impl Gate {
     }
 }
 
-/// Keeps every command in order; answers how many there are.
+/// A test state machine that records all commands in order and responds with their count.
 pub(super) struct Journal {
     commands: Vec<Vec<u8>>,
     seen: Arc<Seen>,
@@ -112,7 +112,8 @@ pub(super) struct Group {
     pub(super) directory: TempDir,
     pub(super) authority: Authority,
     peers: BTreeMap<ReplicaId, SocketAddr>,
-    /// Where those listen that join later; they begin with an empty disk and no list.
+    /// Listen addresses of the replicas that join later. They start with an empty disk and no peer
+    /// list.
     joiners: BTreeMap<ReplicaId, SocketAddr>,
     pub(super) tune: fn(&mut Options),
     pub(super) replicas: BTreeMap<ReplicaId, ReplicaHandle>,
@@ -120,7 +121,7 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// A group of which nothing runs yet.
+    /// Creates a group without starting any replica.
     pub(super) fn new(size: u64, tune: fn(&mut Options)) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let authority = Authority::create("cell-1", directory.path()).unwrap();
@@ -129,7 +130,7 @@ impl Group {
         Self { directory, authority, peers, joiners, tune, replicas, seen }
     }
 
-    /// Gives a replica that is to join later its address.
+    /// Allocates a listen address for a replica that will join later.
     pub(super) fn invite(&mut self, id: ReplicaId) -> SocketAddr {
         *self.joiners.entry(id).or_insert_with(free_address)
     }
@@ -137,7 +138,7 @@ impl Group {
     pub(super) async fn started(size: u64, tune: fn(&mut Options)) -> Self {
         let mut group = Self::new(size, tune);
         group.start_all().await;
-        // A replica that has received nothing yet could not vote if the leader were lost.
+        // A replica that has not received any entry could not vote if the leader failed.
         for id in 1..=size {
             group.wait(id, |status| status.applied > FOUNDING.index).await;
         }
@@ -197,7 +198,7 @@ impl Group {
         self.replicas.remove(&id).unwrap().crash().await;
     }
 
-    /// The others' disks are gone.
+    /// Removes all other replicas from the peer list, as after the loss of their disks.
     pub(super) fn keep_only(&mut self, id: ReplicaId) {
         self.peers.retain(|peer, _| *peer == id);
     }
@@ -213,7 +214,7 @@ impl Group {
         &self.replicas[&id]
     }
 
-    /// Waits until a running replica leads and has settled.
+    /// Waits until a running replica is the leader and is `settled`.
     pub(super) async fn leader(&self) -> ReplicaId {
         let wait = self.replicas.iter().map(|(id, handle)| {
             let mut status = handle.status();
@@ -239,7 +240,7 @@ impl Group {
         applied.index
     }
 
-    /// All commands that replica `id` has applied, as of now by any replica's knowledge.
+    /// Returns the commands that replica `id` has applied, after a linearizable read barrier.
     pub(super) async fn read(&self, id: ReplicaId) -> Vec<String> {
         self.handle(id).read_index(WAIT_TIMEOUT).await.unwrap();
         self.seen_now(id)
@@ -250,7 +251,7 @@ impl Group {
         commands.iter().map(|command| String::from_utf8(command.clone()).unwrap()).collect()
     }
 
-    /// Waits until a replica's status is as wanted.
+    /// Waits until a replica's status satisfies `wanted`.
     pub(super) async fn wait(&self, id: ReplicaId, wanted: impl FnMut(&Status) -> bool) {
         let mut status = self.handle(id).status();
         let reached = tokio::time::timeout(WAIT_TIMEOUT, status.wait_for(wanted)).await;
@@ -270,7 +271,8 @@ async fn first_of<T>(mut futures: Vec<std::pin::Pin<Box<impl Future<Output = T>>
     .await
 }
 
-/// A loopback address of this process alone: outgoing connections never take its ports.
+/// Returns a loopback address that is unique to this process, so that outgoing connections never
+/// take its ports.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7001);
     let [_, high, middle, low] = std::process::id().to_be_bytes();

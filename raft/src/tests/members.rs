@@ -1,4 +1,4 @@
-//! Replicas come and go while the group works.
+//! Tests of membership changes in a running group.
 
 use super::group::{Group, WAIT_TIMEOUT, calm};
 use crate::{
@@ -18,7 +18,7 @@ impl Group {
         self.change(through, MembershipChange::Add { id, address }).await.unwrap();
     }
 
-    /// Waits until the members that a replica knows are as wanted.
+    /// Waits until a replica's view of the membership satisfies `wanted`.
     async fn wait_members(&self, id: ReplicaId, wanted: impl FnMut(&Members) -> bool) {
         let mut members = self.handle(id).members();
         let reached = tokio::time::timeout(WAIT_TIMEOUT, members.wait_for(wanted)).await;
@@ -49,7 +49,7 @@ async fn a_group_grows_from_one_to_three_and_then_survives_a_loss() {
     assert_eq!(group.read(2).await, ["alone", "two", "without the first"]);
 }
 
-/// The list of the first start still says 1 alone.
+/// The configured peer list still contains only replica 1.
 #[tokio::test]
 async fn after_a_restart_the_log_says_who_is_in_the_group() {
     let tunes: [fn(&mut Options); 2] = [|_| {}, |options| options.snapshot_every = 3];
@@ -118,7 +118,8 @@ async fn a_dead_replica_is_replaced_by_an_empty_one_in_one_call() {
     group.change(other, MembershipChange::Replace { old: dead, new: 4, address }).await.unwrap();
     assert_eq!(group.read(4).await.len(), 50);
     group.crash(leader).await;
-    // What is passed on to one that died is neither done nor refused.
+    // Wait for the new leader: a command forwarded to the dead leader would have an unknown
+    // outcome.
     group.wait(4, |status| status.leader.is_some_and(|now| now != leader)).await;
     group.propose(4, "the new one counts").await;
 }
@@ -151,7 +152,7 @@ async fn the_only_replica_can_be_replaced() {
     assert_eq!(group.read(2).await, ["before", "after"]);
 }
 
-/// The caller is gone with the leader; nobody asks again.
+/// The caller crashes with the leader, so the request is not repeated.
 #[tokio::test]
 async fn a_replacement_goes_on_whichever_step_its_leader_is_lost_at() {
     let moments: [fn(&Members) -> bool; 3] = [
@@ -186,7 +187,8 @@ async fn a_replacement_goes_on_whichever_step_its_leader_is_lost_at() {
     }
 }
 
-/// Found by simulation: a replica remembered a group without the new leader, and refused its link.
+/// Regression test: a replica whose stale membership lacked the new leader rejected that leader's
+/// link.
 #[tokio::test]
 async fn a_replica_that_was_away_hears_a_leader_that_came_meanwhile() {
     let mut group = Group::started(3, |_| {}).await;
@@ -201,8 +203,8 @@ async fn a_replica_that_was_away_hears_a_leader_that_came_meanwhile() {
     assert_eq!(group.read(away).await, ["under the new one"]);
 }
 
-/// Found by simulation: no replica had persisted the commit of the change, and all requested the
-/// vote of the replica that had left.
+/// Regression test: no replica had persisted the commit of the change, so all requested the vote of
+/// the removed replica.
 #[tokio::test]
 async fn a_power_failure_after_a_removal_brings_nobody_back() {
     let mut group = Group::started(2, |_| {}).await;

@@ -1,4 +1,4 @@
-//! Whole groups of replicas over real sockets and real logs, and made-up bytes for the parsers.
+//! Tests of whole replica groups with real sockets and logs, and fuzz tests of the parsers.
 
 mod availability;
 mod bootstrap;

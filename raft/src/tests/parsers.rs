@@ -1,6 +1,6 @@
-//! Made-up bytes against what a replica reads from its peers and from its disk.
+//! Fuzz tests of the data that a replica reads from its peers and its disk.
 //!
-//! Checksums are made anew for each input: what is behind them must hold too.
+//! Checksums are recomputed for each input, so that the parsers behind them are tested too.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -25,7 +25,7 @@ use crate::snapshots::{self, Snapshots};
 const LIMIT: usize = 1 << 20;
 pub(super) const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7004);
 
-/// A group in which one joins and one has been.
+/// Returns a membership with one joining learner and one removed voter.
 pub(super) fn members() -> Members {
     let mut members = Members::initial(&(1..=3).map(|id| (id, ADDRESS)).collect());
     members.learners.insert(4);
@@ -89,7 +89,7 @@ fn messages_of_a_peer() {
     });
 }
 
-/// The first message of who dials.
+/// Fuzzes `OpenLink`, the first message that a connecting replica sends.
 #[test]
 fn what_a_link_is_for() {
     let open = OpenLink { from: 300, purpose: LinkPurpose::Snapshot, address: Some(ADDRESS) };
@@ -106,7 +106,7 @@ fn offers_of_snapshots() {
     });
 }
 
-/// `payload` in the envelope that `sealed` has.
+/// Wraps `payload` in an envelope with the format and version of `sealed`.
 fn seal_as(sealed: &[u8], payload: &[u8]) -> Vec<u8> {
     let number = |at: usize| u16::from_le_bytes([sealed[at], sealed[at + 1]]);
     envelope::seal(Format(number(0)), number(2), payload)
@@ -120,7 +120,7 @@ fn entries_of_the_log() {
     Fuzz::new([seed]).run(|input| Batch::decode(&seal_as(&sealed, input)));
 }
 
-/// They stand in entries, and raft-rs is told of them.
+/// Fuzzes memberships in log entries, and their conversion for raft-rs.
 #[test]
 fn members_in_the_log() {
     let (before, sealed) = (members(), members().encode());

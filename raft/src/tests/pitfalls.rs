@@ -1,21 +1,20 @@
-//! What has gone wrong for others who build on raft-rs, each held against this replica, here or where
-//! it belongs:
+//! Known pitfalls of building on raft-rs, and the tests that cover them:
 //!
 //! | pitfall | test |
 //! |---|---|
-//! | a vote or entry is promised before it is on disk | `durability`, `refusals`; two planted bugs of the simulator |
-//! | what a failed sync did not write can be read still | `crate::log::simulated::tests::what_a_failed_sync_…` |
-//! | applied index and members of another moment after a restart | `durability`, `members::after_a_restart_…` |
-//! | a snapshot that does not name its receiver | `a_snapshot_is_not_offered_…` |
-//! | a joint step that leaves itself, or is never left | `crate::members::tests`, `members::a_replacement_goes_on_…` |
-//! | a follower that waits for word of a lost snapshot | `a_snapshot_that_was_lost_…` |
-//! | entries in memory without a bound | `a_leader_without_followers_…` |
-//! | a second snapshot before the first is on disk | `by_hand::snapshots_follow_…` |
-//! | a log that is shortened by what followers commit, not by what they have | `by_hand::the_log_keeps_…` |
-//! | proposals that raft forwards or drops in silence | `crate::core::proposals` |
-//! | reads that raft drops in silence | `crate::core::reads` |
-//! | a lease counted by a loop that stood still | `a_leader_that_was_paused_…` |
-//! | a disk or a large snapshot that holds the loop up | `a_leader_whose_disk_hangs_…`, `crate::log::tests::old_entries_…`, `catching_up` |
+//! | a vote or entry is acknowledged before it is on disk | `durability`, `refusals`; two planted bugs of the simulator |
+//! | data is still readable after its sync failed | `crate::log::simulated::tests::reopening_after_failed_sync_…` |
+//! | the applied index and the membership disagree after a restart | `durability`, `members::membership_is_restored_…` |
+//! | a snapshot's membership does not include its receiver | `snapshot_is_not_offered_…` |
+//! | a joint configuration is left automatically, or never | `crate::members::tests`, `members::replacement_survives_…` |
+//! | a follower waits forever for a lost snapshot | `interrupted_snapshot_transfer_…` |
+//! | uncommitted entries use unbounded memory | `leader_without_followers_…` |
+//! | a second snapshot arrives before the first is on disk | `by_hand::consecutive_snapshots_…` |
+//! | compaction follows the commit index instead of the followers' logs | `by_hand::compaction_retains_…` |
+//! | raft-rs silently forwards or drops proposals | `crate::core::proposals` |
+//! | raft-rs silently drops reads | `crate::core::reads` |
+//! | a paused leader's lease does not expire | `paused_leader_…` |
+//! | a slow disk or a large snapshot blocks the loop | `leader_with_hung_disk_…`, `crate::log::tests::old_entries_…`, `catching_up` |
 
 use std::sync::Arc;
 
@@ -53,7 +52,7 @@ fn storage(state: &Durable) -> RaftStorage {
     RaftStorage::open(log, state, state.truncated.index, 32 << 20).unwrap()
 }
 
-/// Replica 1 of a group of three, as the leader that 2 voted for.
+/// Returns replica 1 of a group of three, elected leader with the vote of replica 2.
 fn leader() -> RawNode<RaftStorage> {
     let group = Group::new(3, |_| {});
     let config = replica::config(&group.options(1), 1);
@@ -80,7 +79,8 @@ fn write(node: &mut RawNode<RaftStorage>) {
     }
 }
 
-/// raft-rs throws such a snapshot away on arrival and asks for it for ever.
+/// On a replica that is not in the snapshot's membership, raft-rs would discard the snapshot and
+/// request it again forever.
 #[test]
 fn a_snapshot_is_not_offered_to_a_replica_that_it_does_not_know() {
     let storage = storage(&durable(3, Some(Position { index: 9, term: 2 })));
@@ -102,7 +102,8 @@ fn a_learner_that_is_added_again_gets_no_snapshot_from_its_first_time() {
     assert_eq!([3, 4].map(|to| storage.snapshot(0, to).is_ok()), [true, false]);
 }
 
-/// Who joins would otherwise take the log from its first entry, which does not say who founded it.
+/// Otherwise a joining replica would replay the log from its first entry, which does not contain
+/// the initial membership.
 #[test]
 fn a_log_that_was_never_shortened_still_begins_with_a_snapshot_for_who_joins() {
     let storage = storage(&durable(3, None));
@@ -110,7 +111,7 @@ fn a_log_that_was_never_shortened_still_begins_with_a_snapshot_for_who_joins() {
     assert_eq!(refused, Err(Error::Store(StorageError::Compacted)));
 }
 
-/// Its memory would grow until the process is killed.
+/// Without a limit, the leader's memory would grow until the process is killed.
 #[test]
 fn a_leader_without_followers_takes_a_bounded_amount() {
     let mut node = leader();
@@ -122,7 +123,7 @@ fn a_leader_without_followers_takes_a_bounded_amount() {
     assert!(taken >= 63, "refused after {taken} MiB already");
 }
 
-/// A lease counts the ticks of a loop that stood still.
+/// A lease-based read would be stale here, because a paused loop counts no ticks.
 #[tokio::test]
 async fn a_leader_that_was_paused_serves_no_old_state() {
     let group = Group::started(3, |_| {}).await;
@@ -131,21 +132,21 @@ async fn a_leader_that_was_paused_serves_no_old_state() {
     let seen = group.seen[&first].clone();
     seen.gate.shut();
     let handle = group.handle(first).clone();
-    // Its loop stands still over this one.
+    // Applying this command blocks the leader's loop.
     tokio::spawn(async move { handle.propose(b"stuck".to_vec(), WAIT_TIMEOUT).await });
     let second = *group.replicas.keys().find(|id| **id != first).unwrap();
     group.wait(second, |status| status.leader.is_some_and(|leader| leader != first)).await;
     group.propose(second, "meanwhile").await;
     let handle = group.handle(first).clone();
     let reading = tokio::spawn(async move { handle.read_index(WAIT_TIMEOUT).await });
-    // The question lies there when the loop wakes up.
+    // Let the read request reach the inbox before the loop resumes.
     tokio::task::yield_now().await;
     seen.gate.open();
     reading.await.unwrap().unwrap();
     assert!(group.seen_now(first).contains(&"meanwhile".to_owned()));
 }
 
-/// A log that does not write while its gate is shut.
+/// A log whose appends block while its gate is shut.
 #[derive(Default)]
 struct GatedLog {
     log: MemoryLog,
@@ -179,8 +180,8 @@ impl LogStore for GatedLog {
     }
 }
 
-/// Its loop turns, so it is no follower that misses it: it gives the leadership away itself, and the
-/// group goes on while the disk still hangs.
+/// The leader's loop keeps sending heartbeats, so no follower starts an election. The leader must
+/// transfer leadership itself, and the group must make progress while the disk still hangs.
 #[tokio::test]
 async fn a_leader_whose_disk_hangs_stalls_no_tick_and_lets_another_lead() {
     let mut group = Group::new(3, |_| {});
@@ -206,9 +207,9 @@ async fn a_leader_whose_disk_hangs_stalls_no_tick_and_lets_another_lead() {
     log.gate.shut();
     let handle = group.handle(1).clone();
     let waiting = tokio::spawn(async move { handle.propose(b"slow".to_vec(), WAIT_TIMEOUT).await });
-    // The others have it on disk and apply it, though the leader has not.
+    // The followers persist and apply the entry, although the leader has not persisted it.
     group.wait(2, |status| status.applied > applied).await;
-    // A read takes a word of a leader that leads.
+    // A successful read proves that the leader still responds.
     group.read(2).await;
     assert_eq!(group.handle(2).status().borrow().term, term);
     group.wait(2, |status| status.leader.is_some_and(|leader| leader != 1)).await;
@@ -220,7 +221,7 @@ async fn a_leader_whose_disk_hangs_stalls_no_tick_and_lets_another_lead() {
     assert_eq!(group.read(1).await, ["slow", "without it"]);
 }
 
-/// Raft sends a follower nothing until it hears what became of the snapshot.
+/// raft-rs sends nothing to a follower until the outcome of its snapshot transfer is reported.
 #[tokio::test]
 async fn a_snapshot_that_was_lost_on_its_way_is_sent_again() {
     let mut group = Group::started(3, |options| {

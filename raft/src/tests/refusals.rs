@@ -56,7 +56,7 @@ async fn a_node_is_turned_away_at_the_raft_door() {
     let node = group.tls(Peer::Node, "n1");
     let address = group.options(1).listen;
     let hello = Hello { protocol_min: 1, protocol_max: 1, build: "test".into(), features: vec![] };
-    // In TLS 1.3 a client hears of it only after its own handshake.
+    // In TLS 1.3, the client learns of the rejection only after its own handshake has finished.
     let met = async {
         let (mut link, _) = node.connect(address, Peer::Scheduler).await?;
         link.hello(&hello).await
@@ -77,7 +77,7 @@ async fn a_log_that_lost_what_was_synced_is_refused_and_stays_as_it_is() {
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     bytes[end / 2] ^= 1;
     std::fs::write(&path, &bytes).unwrap();
-    // Starting again does not help.
+    // A second start must fail in the same way.
     for _ in 0..2 {
         let refused = group.try_start(1).await.unwrap_err();
         assert!(matches!(refused, StartError::Log(LogError::Damaged(_))), "{refused:?}");
@@ -114,7 +114,7 @@ async fn a_failed_sync_ends_the_process_and_acknowledges_nothing() {
     assert!(told.len() == 1 && told[0].contains("input/output error"), "{told:?}");
 }
 
-/// They would end when their disks are full, and the leader cannot go on alone.
+/// The followers would stop once their disks are full, and the leader cannot continue alone.
 #[tokio::test]
 async fn wishes_are_refused_while_the_disks_of_most_others_are_nearly_full() {
     let group = Group::started(3, |_| {}).await;

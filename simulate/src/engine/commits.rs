@@ -1,4 +1,5 @@
-//! The replicated half: one fleet, and commands applied to it one after the other.
+//! The benchmark's stand-in for the replicated state: one fleet, to which commands are applied in
+//! order.
 
 use super::{EngineError, HeldPlacement};
 use crate::cell::{Cell, ENDPOINT};
@@ -21,7 +22,7 @@ pub struct Commits {
 }
 
 impl Commits {
-    /// The fleet of a cell that was just set up.
+    /// Creates the fleet of a new cell.
     pub fn new(cell: Cell) -> Result<Commits, EngineError> {
         let mut commits = Commits { fleet: Fleet::default(), index: 0 };
         for body in cell.commands() {
@@ -30,7 +31,7 @@ impl Commits {
         Ok(commits)
     }
 
-    /// The same at the newest feature level.
+    /// Like [`Commits::new`], but at the newest feature level.
     pub fn founded(cell: Cell) -> Result<Commits, EngineError> {
         let mut commits = Commits { fleet: Fleet::default(), index: 0 };
         for body in cell.commands_at(FeatureLevel::NEWEST) {
@@ -39,7 +40,7 @@ impl Commits {
         Ok(commits)
     }
 
-    /// Goes on from a fleet that stands.
+    /// Continues from an existing fleet.
     pub fn from_fleet(fleet: Fleet) -> Commits {
         let index = fleet.index();
         Commits { fleet, index }
@@ -49,7 +50,7 @@ impl Commits {
         &self.fleet
     }
 
-    /// Immutable; apply goes on beside it.
+    /// Returns an immutable copy of the fleet, which later commands do not affect.
     pub fn snapshot(&self) -> Arc<Fleet> {
         Arc::new(self.fleet.clone())
     }
@@ -58,7 +59,8 @@ impl Commits {
         self.index += 1;
         let command =
             Command::new(Principal::Scheduler(1), ENDPOINT, RequestId::from_bytes([0; 16]), body);
-        // A millisecond an entry: what is kept for a while only is forgotten in the end.
+        // Advance time by one millisecond per entry, so that records with a retention period
+        // eventually expire.
         self.fleet.apply(self.index, Timestamp(self.index), command)
     }
 
@@ -69,7 +71,7 @@ impl Commits {
         Ok((self.index, self.fleet.apply(self.index, Timestamp(self.index), command)))
     }
 
-    /// Each item's answer, in order.
+    /// Applies a `Reserve` command and returns each item's result, in order.
     pub fn reserve(
         &mut self,
         reserve: Reserve,
@@ -84,7 +86,7 @@ impl Commits {
         Err(EngineError::OddAnswer(Box::new(change)))
     }
 
-    /// Holds one place that was decided elsewhere.
+    /// Reserves one placement that the caller has already decided.
     pub fn hold(
         &mut self,
         wish: &Arc<PlacementSpec>,
@@ -112,7 +114,7 @@ impl Commits {
         Ok(())
     }
 
-    /// Rules are numbered by what stands before them.
+    /// Creates a rule. Its ID is derived from the log index.
     pub fn add_rule(&mut self, name: &str, spec: RuleSpec) -> Result<RuleId, EngineError> {
         let id = RuleId::from_bytes(u128::from(self.index + 1).to_be_bytes());
         let rule = NewRule { id, name: name.to_owned(), spec, labels: BTreeMap::new() };

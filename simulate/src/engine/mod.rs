@@ -34,11 +34,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Nothing here is late, for no clock goes.
+/// A fixed time, so that no deadline ever passes.
 pub const NOW: Now = Now { ms: 1, leader: Timestamp(0) };
 const DEADLINE: u64 = 1 << 40;
 
-/// A fleet that says no to what it cannot refuse.
+/// An unexpected failure of the fleet or the placement worker in a benchmark.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     #[error("the benchmark's cell or rules were rejected")]
@@ -53,33 +53,33 @@ pub enum EngineError {
     Format(#[from] FormatError),
 }
 
-/// The CPU time of each part.
+/// The CPU time of each planning phase, and the counts of outcomes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuSpent {
-    /// Queueing, choosing places, making and encoding the commands.
+    /// Time spent queueing requests, choosing placements, and building and encoding commands.
     pub decide: Duration,
-    /// Decoding and applying them.
+    /// Time spent decoding and applying commands.
     pub apply: Duration,
-    /// Publishing the fleet and updating the placement index.
+    /// Time spent publishing the fleet and updating the placement index.
     pub sync: Duration,
-    /// Saying why there is no place.
+    /// Time spent explaining refusals.
     pub explain: Duration,
-    /// Places that were found and held.
+    /// Number of placements found and reserved.
     pub decisions: u64,
-    /// Items that found no placement.
+    /// Number of items for which no placement was found.
     pub refused: u64,
-    /// Decisions that apply rejected.
+    /// Number of decisions that the fleet rejected on apply.
     pub conflicts: u64,
 }
 
 impl CpuSpent {
-    /// All but the explanations, which are of refusals.
+    /// Returns the total CPU time, excluding the explanations of refusals.
     pub fn cpu(&self) -> Duration {
         self.decide + self.apply + self.sync
     }
 }
 
-/// A placement that is reserved.
+/// A reserved placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeldPlacement {
     pub id: ReservationId,
@@ -89,7 +89,7 @@ pub struct HeldPlacement {
 pub struct Engine {
     commits: Commits,
     desk: PlacementWorker<()>,
-    /// Draws the reservations' ids.
+    /// Generates the reservation IDs.
     source: StdRng,
     pub spent: CpuSpent,
 }
@@ -114,8 +114,8 @@ impl Engine {
         self.commits
     }
 
-    /// Places one request. Each item is decided before the next, and all are applied in a few
-    /// commands. `None` is a refusal.
+    /// Places one batch. Items are decided in order and applied in a few commands. Returns `None`
+    /// for each refused item.
     pub fn place(
         &mut self,
         wishes: &[Arc<PlacementSpec>],
@@ -189,7 +189,7 @@ pub fn limits() -> WorkerLimits {
     WorkerLimits::new(1, COMMAND_MAX, None)
 }
 
-/// One request for places that are held until they are released.
+/// Builds a batch request for placements that stay reserved until they are released.
 pub fn wanted(wishes: &[Arc<PlacementSpec>], source: &mut StdRng) -> PlaceBatch {
     let mut request = [0; 16];
     source.fill_bytes(&mut request);
@@ -220,7 +220,7 @@ pub fn wanted(wishes: &[Arc<PlacementSpec>], source: &mut StdRng) -> PlaceBatch 
     }
 }
 
-/// The placements in request order, with `None` for each refusal.
+/// Returns the placements in request order, with `None` for each refusal.
 pub fn held(answer: PlaceAnswer) -> Vec<Option<HeldPlacement>> {
     let place = |placed: berth_scheduler_core::planner::placing::PlacedItem| {
         Some(HeldPlacement { id: placed.reservation?, place: placed.place })
@@ -228,7 +228,7 @@ pub fn held(answer: PlaceAnswer) -> Vec<Option<HeldPlacement>> {
     answer.items.into_iter().map(|item| item.ok().and_then(place)).collect()
 }
 
-/// The process's CPU, read between the parts.
+/// A stopwatch that attributes the process's CPU time to phases.
 struct Lap {
     last: Duration,
 }

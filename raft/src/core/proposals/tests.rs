@@ -1,4 +1,4 @@
-//! Commands on their way, and what their callers hear.
+//! Tests of pending proposals and the responses that their callers get.
 
 use super::*;
 use crate::clock;

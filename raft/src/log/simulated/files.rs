@@ -1,4 +1,4 @@
-//! The simulated disk as raft-engine uses it.
+//! Implements raft-engine's file system traits on the simulated disk.
 
 use std::fmt;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -9,8 +9,8 @@ use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
 use super::{Bytes, Naming, SimulatedDisk, SimulatedDiskContent, UnsyncedChange};
 
-/// The disk as one process sees it. Once that is gone, nothing that it does has any effect: dropping
-/// what it held is no last breath.
+/// One process's view of the simulated disk. After that process has crashed, its operations have no
+/// effect, including writes from destructors.
 #[derive(Clone)]
 pub struct SimulatedFiles {
     pub(super) disk: SimulatedDisk,
@@ -24,19 +24,19 @@ impl fmt::Debug for SimulatedFiles {
 }
 
 impl SimulatedFiles {
-    /// An open file, to be read.
+    /// Opens a file read-only.
     pub(crate) fn look(&self, path: &Path) -> io::Result<SimulatedFile> {
         self.open(path, Permission::ReadOnly)
     }
 
-    /// What has a name right in `directory`.
+    /// Lists the files directly in `directory`.
     pub(crate) fn list(&self, directory: &Path) -> Vec<PathBuf> {
         let content = self.disk.content();
         let here = content.names.keys().filter(|path| path.parent() == Some(directory));
         here.cloned().collect()
     }
 
-    /// Syncs the directories.
+    /// Makes all directory changes durable.
     pub(crate) fn sync_names(&self) -> io::Result<()> {
         self.name(|content| {
             content.sync_names();
@@ -100,7 +100,7 @@ impl FileSystem for SimulatedFiles {
     }
 }
 
-/// An open file.
+/// An open file on the simulated disk.
 pub struct SimulatedFile {
     disk: SimulatedDisk,
     life: u32,
@@ -113,7 +113,7 @@ impl SimulatedFile {
         Self { disk: self.disk.clone(), life: self.life, file: self.file, offset: 0 }
     }
 
-    /// Changes nothing any more if the process is gone: its last breath is not heard.
+    /// Applies a change to the file. Does nothing if the process that opened the file has crashed.
     fn change(&self, change: UnsyncedChange) -> io::Result<()> {
         let mut content = self.disk.content();
         if content.life != self.life {
@@ -127,7 +127,7 @@ impl SimulatedFile {
         };
         let more = end.saturating_sub(bytes.now.len());
         if more > 0 && room.is_some_and(|room| used + more as u64 > room) {
-            // raft-engine knows a full disk by this word.
+            // raft-engine detects a full disk by the text "nospace".
             return content.fail(io::Error::new(io::ErrorKind::StorageFull, "nospace"));
         }
         let step = content.step();
@@ -157,8 +157,8 @@ impl Handle for SimulatedFile {
         let fails = std::mem::take(&mut content.failing_sync);
         let Some(bytes) = content.files.get_mut(&self.file) else { return Ok(()) };
         if fails {
-            // What programs read is not what the disk holds, and the system forgets that. Lengths stand
-            // in its journal, which has them yet to write.
+            // The unsynced writes stay readable, but the kernel marks them clean and never writes
+            // them. Length changes are in the journal and are still written later.
             bytes.changes.retain(|change| matches!(change, UnsyncedChange::Length(_)));
             return content.fail(io::Error::other("input/output error"));
         }

@@ -6,11 +6,12 @@
 //! ```
 //!
 //! Guarantees: the same seed and the same calls give the same disk. A power cut keeps all synced
-//! data. Of the rest it keeps an arbitrary set of sectors, each as it was at some moment. Directory
-//! changes persist in order, as in a journal, and are durable after the next sync of any file. That
-//! models raft-engine, which syncs its directory right afterwards without going through this trait.
+//! data. It also keeps an arbitrary set of unsynced sectors, each as it was at some moment.
+//! Directory changes persist in order, as in a journal, and are durable after the next sync of any
+//! file. That models raft-engine, which syncs its directory right afterwards without going through
+//! this trait.
 //!
-//! Does not: reorder directory changes, or lose synced data unless it is told to flip bits.
+//! Does not: reorder directory changes, or lose synced data except through injected bit flips.
 //!
 //! raft-engine lists its files in a real directory, so an empty real file exists for each file with
 //! an absolute path. Snapshots have other paths and exist only on this disk.
@@ -25,10 +26,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use files::{SimulatedFile, SimulatedFiles};
 
-/// A power cut leaves these whole, old or new.
+/// Sector size in bytes. A power cut never tears a sector.
 const SECTOR: usize = 512;
 
-/// Clones are the same disk.
+/// A simulated disk. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct SimulatedDisk {
     content: Arc<Mutex<SimulatedDiskContent>>,
@@ -39,16 +40,17 @@ struct SimulatedDiskContent {
     names: BTreeMap<PathBuf, u64>,
     files: BTreeMap<u64, Bytes>,
     made: u64,
-    /// Names as a power cut leaves them if it undoes the first `n` of `renamed`.
+    /// The durable directory entries. A power cut keeps these plus a random prefix of
+    /// `unsynced_names`.
     synced_names: BTreeMap<PathBuf, u64>,
     renamed: Vec<Naming>,
     dice: u64,
-    /// Files that were opened before the last crash belong to a process that is gone.
+    /// Counts simulated crashes. A file opened with an older value belongs to a dead process.
     life: u32,
     room: Option<u64>,
     power_for: Option<u64>,
     failing_sync: bool,
-    /// Something failed since a process ended last.
+    /// Whether an operation has failed since the last simulated crash.
     failed: bool,
 }
 
@@ -59,7 +61,7 @@ struct Bytes {
     changes: Vec<UnsyncedChange>,
 }
 
-/// A change of a file that is not synced yet.
+/// A change to a file that is not yet synced.
 enum UnsyncedChange {
     Length(usize),
     Write { at: usize, bytes: Vec<u8> },
@@ -76,7 +78,7 @@ enum Naming {
 enum PowerCutSurvival {
     Nothing,
     All,
-    /// The first so many pieces.
+    /// Only this many of the first unsynced sectors and length changes survive.
     First(u64),
     Any,
 }
@@ -99,63 +101,67 @@ impl SimulatedDisk {
         Self { content: Arc::new(Mutex::new(content)) }
     }
 
-    /// What a process sees of it that starts now.
+    /// Returns the file system as seen by a process that starts at this point.
     pub fn files(&self) -> SimulatedFiles {
         SimulatedFiles { disk: self.clone(), life: self.content().life }
     }
 
-    /// The process that uses it is gone; the system still has all that was written. What was not synced
-    /// a later power cut may take.
+    /// Simulates a process crash. All written data stays readable, but a later power cut may lose
+    /// unsynced data.
     pub fn kill(&self) {
         self.content().kill();
     }
 
-    /// Power is lost and back. Of what was not synced, chance decides what is left.
+    /// Simulates a power cut and a reboot. A random part of the unsynced data survives.
     pub fn lose_power(&self) {
         self.content().lose_power();
     }
 
-    /// Power is lost in the middle of so many more steps: each write, sync and naming is one. All
-    /// later ones fail, until [`Self::lose_power`] gives it back, or [`Self::kill`] says that it was the
-    /// process that ended there.
+    /// Makes all operations fail after `steps` more steps. Each write, sync and directory change is
+    /// one step.
+    ///
+    /// The failures last until [`Self::lose_power`] treats them as a power cut, or [`Self::kill`]
+    /// as a process crash.
     pub fn lose_power_after(&self, steps: u64) {
         self.content().power_for = Some(steps);
     }
 
-    /// The system writes back what it holds, as it does after a while by itself.
+    /// Simulates the kernel's periodic writeback, which makes all data durable.
     pub fn write_back(&self) {
         let mut content = self.content();
         content.sync_names();
         content.files.values_mut().for_each(Bytes::sync);
     }
 
-    /// The next sync fails, and the disk never gets the bytes that it was to write. Programs read them
-    /// still, and later syncs say that all is well.
+    /// Makes the next sync fail, so that its data never reaches the disk. As with Linux's page
+    /// cache, the data stays readable and later syncs succeed.
     pub fn fail_sync(&self) {
         self.content().failing_sync = true;
     }
 
-    /// No sync is to fail any more.
+    /// Cancels a pending injected sync failure.
     pub fn mend(&self) {
         self.content().failing_sync = false;
     }
 
-    /// Files may hold so many bytes together; a write that needs more fails. `None` is no bound.
+    /// Limits the total size of all files, in bytes. A write beyond the limit fails. `None` means
+    /// unlimited.
     pub fn set_room(&self, room: Option<u64>) {
         self.content().room = room;
     }
 
-    /// How many bytes its files hold together.
+    /// Returns the total size of all files, in bytes.
     pub fn used(&self) -> u64 {
         self.content().used()
     }
 
-    /// Whether it failed to do something since a process ended last.
+    /// Returns whether an operation has failed since the last simulated crash.
     pub fn has_failed(&self) -> bool {
         self.content().failed
     }
 
-    /// Flips one bit that was synced, in a log file. `None` if there is nothing.
+    /// Flips one random synced bit in a log file and returns the file's path, or `None` if no log
+    /// file has data.
     pub fn flip_bit(&self) -> Option<PathBuf> {
         self.content().flip_bit()
     }
@@ -176,7 +182,7 @@ impl SimulatedDiskContent {
     }
 
     fn used(&self) -> u64 {
-        // What has no name any more takes no room.
+        // Unlinked files do not count.
         let named = self.names.values().filter_map(|file| self.files.get(file));
         named.map(|bytes| bytes.now.len() as u64).sum()
     }
@@ -186,7 +192,7 @@ impl SimulatedDiskContent {
         Err(error)
     }
 
-    /// Takes a step, if there is power for it.
+    /// Counts one step towards the scheduled power cut. Fails once the power is off.
     fn step(&mut self) -> io::Result<()> {
         match &mut self.power_for {
             Some(0) => return self.fail(io::Error::other("there is no power")),
@@ -263,7 +269,7 @@ impl SimulatedDiskContent {
         };
         let mut logs = Vec::new();
         for (path, file) in self.names.iter().filter(|(path, _)| is_log(path)) {
-            // Behind its last byte a file holds only zeros that were set aside.
+            // Exclude the preallocated zeros at the end of the file.
             let end = self.files.get(file)?.synced.iter().rposition(|byte| *byte != 0);
             logs.extend(end.map(|end| (path.clone(), *file, end as u64 + 1)));
         }
@@ -278,7 +284,7 @@ impl SimulatedDiskContent {
     }
 }
 
-/// Whether there is an empty file of that name.
+/// Returns whether `path` has an empty placeholder file in the real file system.
 fn is_real(path: &Path) -> bool {
     path.is_absolute()
 }
@@ -326,7 +332,7 @@ impl Bytes {
         }
     }
 
-    /// Lengths and sectors that are not synced.
+    /// Returns an upper bound on the number of unsynced sectors and length changes.
     fn pieces(&self) -> u64 {
         let pieces = |change: &UnsyncedChange| match change {
             UnsyncedChange::Length(_) => 1,
@@ -346,8 +352,8 @@ impl Bytes {
                 PowerCutSurvival::Any => toss(),
             }
         };
-        // The file after each change. The system writes whole sectors of it, so that none has a later
-        // change without the earlier ones.
+        // Tracks the file's content after each change. The kernel writes whole sectors, so a sector
+        // never has a later change without the earlier changes.
         let mut whole = self.synced.clone();
         for change in self.changes.drain(..) {
             change.apply(&mut whole);

@@ -1,4 +1,4 @@
-//! The log on raft-engine, on a disk that loses power, fails and decays.
+//! Tests of the raft-engine log on a simulated disk, with power cuts, IO errors and bit rot.
 
 use super::*;
 use crate::log::tests::{entries, options, state};
@@ -9,12 +9,12 @@ use raft_engine::env::{FileSystem, Handle};
 use std::io::{Read, Write};
 use tempfile::TempDir;
 
-/// What a log holds: its state, and its entries behind what was compacted.
+/// The content of a log: its state and the entries that are not compacted.
 type Held = Option<(Durable, Vec<Entry>)>;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many entries, after going back over so many of the last, each of so many bytes.
+    /// Overwrites the last `back` entries and appends `count + 1` entries of `bytes` bytes each.
     Append {
         back: u64,
         count: u64,
@@ -42,7 +42,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step(), 1..60)
 }
 
-/// A log on a simulated disk, and what it must hold.
+/// A log on a simulated disk, with its expected content.
 struct Bench {
     disk: SimulatedDisk,
     directory: TempDir,
@@ -53,7 +53,7 @@ struct Bench {
 
 impl Bench {
     fn new(seed: u64) -> Self {
-        // raft-engine syncs the directory that holds the names, which costs nothing in memory.
+        // raft-engine syncs the real directory, which is cheap on tmpfs.
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let disk = SimulatedDisk::new(seed);
         let mut bench = Self { disk, directory, log: None, held: None, term: 1 };
@@ -62,7 +62,7 @@ impl Bench {
     }
 
     fn open(&mut self) -> Result<(), LogError> {
-        // One lock, one log.
+        // Close the previous log first, to release the directory lock.
         self.log = None;
         let mut options = options();
         (options.log_file_bytes, options.log_purge_bytes) = (16 << 10, 48 << 10);
@@ -72,7 +72,7 @@ impl Bench {
         Ok(())
     }
 
-    /// What the log says that it holds.
+    /// Reads the log's actual content.
     fn read(&self) -> Result<Held, LogError> {
         let log = self.log.as_ref().unwrap();
         let Some((state, last)) = log.load()? else { return Ok(None) };
@@ -83,7 +83,7 @@ impl Bench {
         Ok(Some((state, entries)))
     }
 
-    /// Takes a step; answers what the log holds if it comes through.
+    /// Performs a step. Returns the content expected if the step succeeds, and the step's result.
     fn take(&mut self, step: &Step) -> (Held, Result<(), LogError>) {
         let log = self.log.as_ref().unwrap();
         let (state, mut held) = self.held.clone().unwrap_or_else(|| (state(0, (0, 0)), Vec::new()));
@@ -95,7 +95,7 @@ impl Bench {
                 let from = (last + 1).saturating_sub(back).max(first);
                 let mut new = entries(from..=from + count, self.term);
                 for entry in &mut new {
-                    // Not to be compressed away.
+                    // Use incompressible data.
                     let noise =
                         |n: usize| crc32fast::hash(&(entry.index << 16 | n as u64).to_le_bytes());
                     entry.data = (0..bytes).map(|n| noise(n) as u8).collect();
@@ -125,7 +125,8 @@ impl Bench {
         (Some((state, held)), done)
     }
 
-    /// Takes steps until one fails; answers what that one would have made of the log.
+    /// Performs steps until a step fails. Returns the content that the failed step would have
+    /// produced.
     fn run(&mut self, steps: &[Step]) -> Option<Held> {
         for step in steps {
             let (then, done) = self.take(step);
@@ -139,8 +140,8 @@ impl Bench {
 }
 
 proptest! {
-    /// Twice, for a log must also go on from what it found. If only the process ends, that may be in the
-    /// system's memory alone, and the next power cut comes all the same.
+    /// Runs several rounds, because the log must also continue from recovered data. After a process
+    /// crash, that data may be only in the page cache when the next power cut occurs.
     #[test]
     fn a_power_cut_at_any_moment_loses_nothing_that_was_synced(
         seed in any::<u64>(),
@@ -162,7 +163,7 @@ proptest! {
         }
     }
 
-    /// Of a batch, or of a file that is full.
+    /// The failed sync may be for a batch or for the rotation of a full file.
     #[test]
     fn a_log_goes_on_from_what_a_failed_sync_left(
         seed in any::<u64>(),
@@ -201,10 +202,10 @@ proptest! {
             bench.disk.kill();
         }
         let file = bench.disk.flip_bit().unwrap();
-        // Twice: a log that was refused stays refused.
+        // Open twice: a log that was rejected once must be rejected again.
         for _ in 0..2 {
             match bench.open().and_then(|()| bench.read()) {
-                // It was in what nobody needs any more.
+                // The flipped bit was in obsolete data.
                 Ok(found) => prop_assert_eq!(&found, &bench.held),
                 Err(LogError::Damaged(text)) => {
                     prop_assert!(text.contains(&*file.to_string_lossy()), "{file:?}: {text}");
@@ -236,10 +237,10 @@ proptest! {
     }
 }
 
-/// raft-engine has no checksum over these 16 bytes.
+/// raft-engine has no checksum over the 16 bytes of a batch header.
 #[test]
 fn every_flipped_bit_in_the_header_of_a_batch_is_noticed() {
-    /// The header of a file comes first.
+    /// Offset of the first batch, after the file header.
     const BATCH: usize = 69;
     let name = "0000000000000001.raftlog";
     // The larger batch is compressed.
@@ -269,7 +270,7 @@ fn a_failed_sync_ends_the_log_and_is_not_tried_again() {
     bench.disk.fail_sync();
     let (_, failed) = bench.take(&append);
     assert!(matches!(failed, Err(LogError::Engine { verb: "written", .. })), "{failed:?}");
-    // The disk would say yes now, though what it was given before is lost.
+    // Another sync would succeed, although the earlier data is lost.
     let (_, again) = bench.take(&append);
     assert!(matches!(again, Err(LogError::Ended)), "{again:?}");
     bench.disk.lose_power();
@@ -294,7 +295,7 @@ fn a_failed_sync_loses_bytes_and_no_length() {
     assert_eq!(bytes, b"whole\0\0");
 }
 
-/// Programs can read it still, and every later sync says that all is well.
+/// After a failed sync, the data is still readable from the page cache and later syncs succeed.
 #[test]
 fn what_a_failed_sync_did_not_bring_to_the_disk_is_there_before_it_is_believed() {
     let mut bench = Bench::new(1);
@@ -304,7 +305,7 @@ fn what_a_failed_sync_did_not_bring_to_the_disk_is_there_before_it_is_believed()
     let (then, failed) = bench.take(&append);
     assert!(failed.is_err());
     bench.disk.kill();
-    // While the disk still fails, the log does not open.
+    // Opening the log fails while syncs still fail.
     bench.disk.fail_sync();
     assert!(matches!(bench.open(), Err(LogError::Engine { verb: "opened", .. })));
     bench.disk.kill();
@@ -315,12 +316,12 @@ fn what_a_failed_sync_did_not_bring_to_the_disk_is_there_before_it_is_believed()
     assert_eq!(bench.read().unwrap(), then);
 }
 
-/// When the power went, the disk had written all of it but the first sector, in which the head of the
-/// file stands too.
+/// At the power cut, the disk had written the whole batch except the first sector, which also
+/// contains the file header.
 #[test]
 fn a_log_whose_very_first_batch_is_torn_opens_and_is_empty() {
     let mut bench = Bench::new(1);
-    // Room is set aside and the batch written, but not synced.
+    // Allow the preallocation and the batch write, but not the sync.
     bench.disk.lose_power_after(2);
     assert!(bench.run(&[Step::Append { back: 0, count: 0, bytes: 2_000 }]).is_some());
     let path = bench.directory.path().join("0000000000000001.raftlog");
@@ -357,7 +358,7 @@ fn a_disk_that_lies_about_its_syncs_is_found_out() {
     let mut bench = Bench::new(2);
     let append = Step::Append { back: 0, count: 2, bytes: 9 };
     assert!(bench.run(&[append.clone(), append.clone(), append]).is_none());
-    // The newest file goes back to what it was; what lies beside it does not.
+    // Erase the end of the newest log file, but leave the `synced` file unchanged.
     let name = "0000000000000001.raftlog";
     let path = bench.directory.path().join(name);
     {
@@ -372,12 +373,12 @@ fn a_disk_that_lies_about_its_syncs_is_found_out() {
     assert!(refused.contains(name) && refused.contains("docs/replicas.md"), "{refused}");
 }
 
-/// raft-engine had rewritten them, and what replaced them is compacted.
+/// The replaced entries are in a raft-engine rewrite file, and their replacements are compacted.
 #[test]
 fn entries_that_were_replaced_do_not_come_back() {
     for end in [Step::Compact { behind: 0 }, Step::Reset { ahead: 1 }] {
         let mut bench = Bench::new(1);
-        // Each fills a file.
+        // Each of these appends fills a log file.
         let full = Step::Append { back: 0, count: 2, bytes: 6_000 };
         let replace = Step::Append { back: 2, count: 0, bytes: 9 };
         let mut steps = vec![full; 4];
