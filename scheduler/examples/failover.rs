@@ -1,10 +1,13 @@
-//! Measures exact admission control: microseconds a check, for one and for two tolerated losses.
+//! Measures exact admission control: microseconds per check, for one and for two tolerated host
+//! failures.
 //!
-//! `failover [HOSTS] [VMS] [CHECKS] [CASE]`: fills hosts to 80 percent with a mix of VMs: spread,
-//! packed, or spread with a tenth of them in anti-affinity groups (`spread`, `packed`, `groups`).
-//! Then each round asks about one placement, keeps it if it holds, and lets a random VM leave.
-//! Times are wall clock on one thread; upkeep after a departure is shown by itself. Does not:
-//! choose hosts well; that is the placement engine's.
+//! `failover [HOSTS] [VMS] [CHECKS] [CASE]` fills the hosts to 80 percent with a mix of VMs. CASE
+//! is `spread`, `packed`, or `groups` (spread, with a tenth of the VMs in anti-affinity groups).
+//! Each round checks one placement. If the placement is admitted, the round keeps it and removes a
+//! random VM. Times are wall-clock times on one thread. The cost of updating the plans after a
+//! removal is reported separately.
+//!
+//! Does not: choose good hosts. The placement engine does that.
 
 #![expect(clippy::print_stdout, reason = "a measuring program speaks to its terminal")]
 
@@ -93,13 +96,13 @@ fn now() -> Instant {
     Instant::now()
 }
 
-/// The memory of this process, from the kernel; nothing where there is no such file.
+/// Returns this process's resident set size, or 0 if `/proc/self/statm` is unavailable.
 fn resident_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     text.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * 4096
 }
 
-/// Hosts, and a mix of VMs that come and go.
+/// A simulated cluster in which VMs of mixed sizes arrive and depart.
 struct Scene {
     cluster: Cluster,
     charged: Vec<CpuMemory>,
@@ -161,7 +164,7 @@ impl Scene {
         (handle, vm, slot)
     }
 
-    /// Packed: the first host that fits. Spread: the emptier of a few random ones.
+    /// Picks a host: first fit when packing, otherwise the least loaded of 8 random hosts.
     fn choose(&mut self, demand: CpuMemory) -> u32 {
         let hosts = self.charged.len() as u64;
         let fits = |slot: &u32| {
@@ -193,14 +196,14 @@ impl Scene {
     }
 }
 
-/// Mostly small, some large, memory from 1 to 4 GiB a core.
+/// Samples a VM size: usually few cores, with 1 to 4 GiB of memory per core.
 fn shape(random: &mut Random) -> CpuMemory {
     let cores = [1, 1, 1, 2, 2, 4, 8][random.below(7) as usize];
     let gib_per_core = [1, 2, 2, 4][random.below(4) as usize];
     CpuMemory::new(cores * 1_000, cores * gib_per_core * GIB)
 }
 
-/// SplitMix64, so that each run measures the same.
+/// SplitMix64 generator, so that every run measures the same workload.
 struct Random(u64);
 
 impl Random {

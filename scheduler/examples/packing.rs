@@ -1,10 +1,12 @@
-//! Tries packing on a trace: `packing FILE.csv [REQUESTS]`, columns vm, arrive_s, batch, flavor,
-//! vcpu, mem_gib, life_lo_s, life_hi_s, censored. Prints hosts used against the linear bound by
-//! first fit, best fit, first fit decreasing and the guide, then after moves; then a replay with
-//! departures on as many hosts as 105 % of the bound of the peak; then mixes that are hard for
-//! heuristics.
+//! Compares bin-packing policies on a trace: `packing FILE.csv [REQUESTS]`. The columns are vm,
+//! arrive_s, batch, flavor, vcpu, mem_gib, life_lo_s, life_hi_s and censored. It prints:
 //!
-//! Does not: speak to a scheduler; `berth bench pack` is the benchmark.
+//! 1. Hosts used against the linear programming bound, for first fit, best fit, first fit
+//!    decreasing and the guide, and again after consolidation moves.
+//! 2. A replay with departures, on 105 % of the hosts that the bound requires at peak load.
+//! 3. Results for synthetic mixes that are hard for heuristics.
+//!
+//! Does not: connect to a scheduler. `berth bench pack` is the benchmark.
 #![expect(clippy::print_stdout, reason = "an example speaks to whoever runs it")]
 
 use berth_model::{Bytes, MilliCpus, Resources};
@@ -54,10 +56,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// (vcpu, GiB, weight).
+/// A workload mix: one (vCPUs, GiB, weight) row per VM size.
 type Mix = &'static [(u64, u64, u64)];
 
-/// Mixes of which heuristics strand one dimension.
+/// Workload mixes on which simple heuristics strand either CPU or memory.
 const HARD: [(&str, Mix); 4] = [
     ("skewed", &[(8, 14, 4), (16, 112, 1), (4, 28, 4), (2, 16, 4)]),
     ("pairs", &[(12, 14, 4), (16, 28, 3), (4, 28, 4), (6, 48, 2)]),
@@ -92,7 +94,7 @@ fn read(text: &str, first: usize) -> Result<Vec<Request>, Box<dyn std::error::Er
     Ok(requests)
 }
 
-/// `count` charges of a mix, always the same.
+/// Samples `count` VM sizes from `mix`, with a fixed seed.
 fn draw(mix: &[(u64, u64, u64)], count: usize) -> Vec<Resources> {
     let total: u64 = mix.iter().map(|row| row.2).sum();
     let mut state = 7_u64;
@@ -131,7 +133,7 @@ fn grow(name: &str, size: Resources, charges: &[Resources]) {
     println!(", first fit decreasing {}", cluster.used());
 }
 
-/// `present` container VMs, of which one at random leaves for each that comes; then moves.
+/// Keeps `present` VMs running by removing a random VM for each arrival, then consolidates.
 fn churn(name: &str, size: Resources, charges: &[Resources], present: usize) {
     let (mut events, mut here, mut state) = (Vec::new(), Vec::new(), 11_u64);
     for vm in 0..charges.len() {
@@ -158,14 +160,15 @@ fn churn(name: &str, size: Resources, charges: &[Resources], present: usize) {
     println!();
 }
 
-/// Arrivals and departures on a fixed number of hosts.
+/// Replays the trace's arrivals and departures on a fixed number of hosts.
 fn replay(size: Resources, requests: &[Request]) {
     let charges: Vec<Resources> = requests.iter().map(|request| request.charge).collect();
     let end = requests.last().map_or(0, |request| request.arrive);
     let mut timed = Vec::new();
     for (vm, request) in requests.iter().enumerate() {
         timed.push((request.arrive, 1, vm));
-        // A request that leaves in the second of its arrival is gone before it can be placed.
+        // A departure is delayed until at least a second after the arrival. Otherwise it would sort
+        // before the placement.
         if request.leave <= end {
             timed.push((request.leave.max(request.arrive + 1), 0, vm));
         }
@@ -193,7 +196,7 @@ fn replay(size: Resources, requests: &[Request]) {
     println!();
 }
 
-/// Who is there when most is charged.
+/// Returns the charges of the VMs that are running at peak load.
 fn peak(size: Resources, charges: &[Resources], events: &[Event]) -> Vec<Resources> {
     let (mut sum, mut most, mut when) = (Resources::default(), 0, 0);
     for (place, event) in events.iter().enumerate() {
@@ -215,7 +218,7 @@ fn peak(size: Resources, charges: &[Resources], events: &[Event]) -> Vec<Resourc
     present.into_iter().map(|vm| charges[vm]).collect()
 }
 
-/// The fuller dimension, in millionths.
+/// Returns the larger of the CPU share and the memory share, in millionths.
 fn load(charge: Resources, size: Resources) -> u64 {
     let share = |part: u64, whole: u64| (u128::from(part) * 1_000_000 / u128::from(whole)) as u64;
     share(charge.cpu.0, size.cpu.0).max(share(charge.memory.0, size.memory.0))
@@ -306,7 +309,7 @@ impl Cluster {
         }
     }
 
-    /// Anew whenever a quarter of the mix has changed.
+    /// Recomputes the guide whenever a quarter of the VMs are new since the last computation.
     fn learn(&mut self) {
         self.until_learning -= 1;
         if self.until_learning > 0 {

@@ -35,7 +35,7 @@ fn main() {
     let (hosts, items) = (number(0, 1000).max(1), number(1, 1000).max(1));
     let (requests, all) = (number(2, 4).max(1), number(3, 400_000));
     let mut world = World::new(hosts, items, requests);
-    // Eight places of 8 cpus and 32 GiB fill a host of 64 and 256.
+    // Eight reservations averaging 8 CPUs and 32 GiB fill a host with 64 CPUs and 256 GiB.
     let full = hosts * 8 * 4 / 5;
     while world.alive.len() < full {
         world.round(0);
@@ -128,7 +128,8 @@ impl World {
         }
     }
 
-    /// Requests, decisions, commits, answers; then as many leave as there are over `keep`.
+    /// Submits, decides, commits and answers one round of requests, then releases the oldest
+    /// reservations in excess of `keep` (none if `keep` is 0). Returns the number of items placed.
     fn round(&mut self, keep: usize) -> usize {
         let wanted: Vec<PlaceBatch> = (0..self.requests).map(|_| self.wanted()).collect();
         let now = Now { ms: 0, leader: Timestamp(1) };
@@ -210,7 +211,7 @@ impl World {
     }
 }
 
-/// Spread over all ids, as random ones are.
+/// Hashes `n` into an id, so that ids are spread over the key space like random ids.
 fn id(n: u64) -> [u8; 16] {
     let mut bytes = [7; 16];
     bytes[..8].copy_from_slice(&n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());

@@ -1,9 +1,11 @@
-//! What one decision costs: a fleet filled to 85 %, then departures and arrivals, decided by the
-//! mirror and applied to the fleet in batches.
+//! Measures the cost of one placement decision. Fills a fleet to 85 %, then runs departures and
+//! arrivals, which the placement index decides and the fleet applies in batches.
 //!
 //! `cargo run --release -p berth-scheduler --example placing -- [HOSTS] [STRATEGY] [RULE]`
-//! STRATEGY: pack, spread or balance; RULE: none, apart-host, apart-rack, together-rack,
-//! near-host, spread-rack, at-most-host, prefer-apart.
+//!
+//! - STRATEGY: pack, spread or balance.
+//! - RULE: none, apart-host, apart-rack, together-rack, near-host, spread-rack, at-most-host or
+//!   prefer-apart.
 
 #![expect(clippy::print_stdout, reason = "prints its measurements")]
 
@@ -73,7 +75,7 @@ struct World {
     refused: u64,
 }
 
-/// Time that this thread had the processor, so that a busy machine does not count.
+/// Returns this thread's CPU time, so that other load on the host does not affect the results.
 fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = text.split(' ').next().and_then(|text| text.parse().ok());
@@ -196,7 +198,8 @@ impl World {
         let mut items = Vec::new();
         let mut tickets = Vec::new();
         let mut wishes: Vec<Arc<PlacementSpec>> = Vec::new();
-        // The last owner of a fleet frees it. That time must not count for the placement index.
+        // The last owner of a fleet frees it. Keep a reference so that the placement index is not
+        // charged for that time.
         let before = Arc::clone(self.mirror.fleet());
         let started = cpu();
         self.mirror.sync(&self.fleet);

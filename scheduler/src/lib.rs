@@ -30,7 +30,7 @@ pub use options::{BootstrapOptions, Options, OptionsError, SpaceOptions};
 #[doc(hidden)]
 pub use crate::compat::in_root::*;
 
-/// What a cell's replicas are, and how they may change.
+/// The Raft replicas of a cell, and the permitted membership changes.
 pub mod replicas {
     pub use berth_raft::{Group, GroupError, Members, MembershipChange, MembershipRefusal};
 

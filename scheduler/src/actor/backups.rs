@@ -1,11 +1,11 @@
-//! Writes scheduled backups of this replica's fleet to a directory and removes old ones.
+//! Writes scheduled backups of this replica's fleet to a directory and removes old backups.
 //!
 //! Guarantees: a backup gets its final name only when it is complete and synced, and partial files
 //! are removed. An error is logged, counted and retried later, and never blocks the replica. The
-//! age of the newest known backup keeps being reported during errors. No backup is written while
-//! the cell cannot confirm that this replica's state is current.
+//! age of the newest known backup is still reported during errors. No backup is written while the
+//! cell cannot confirm that this replica's state is current.
 //!
-//! Does not: decide when; `backup::schedule` does.
+//! Does not: decide when a backup is due. `backup::schedule` does that.
 
 use super::clock;
 use super::reader::FleetReader;
@@ -22,13 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Between two looks, and before what failed is tried again. The cell has as long to say how far it is.
+/// Interval between backup checks and between retries. Also the timeout for confirming that this
+/// replica's state is current.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Clocks of machines differ by so much without anything being wrong, in milliseconds.
+/// Tolerated clock skew between replicas, in milliseconds.
 const AHEAD_MS: u64 = 60_000;
 
-/// Runs until it is aborted.
+/// Writes backups on schedule until the task is aborted.
 pub(super) async fn run(
     options: BackupOptions,
     cell: CellId,
@@ -39,10 +40,11 @@ pub(super) async fn run(
 ) {
     metrics.interval_seconds.set(i64::try_from(options.every.as_secs()).unwrap_or(i64::MAX));
     let options = Arc::new(options);
-    // When the newest was taken, as far as was seen.
+    // Timestamp of the newest backup seen so far.
     let mut last = None;
     loop {
-        // It may know a leader, and have a state of days ago.
+        // Confirm that the state is current: a replica may know the leader and still be days
+        // behind.
         let fleet = reader.newest(CHECK_INTERVAL).await.is_ok().then(|| reader.fleet());
         let (options, counts) = (Arc::clone(&options), metrics.clone());
         let turn = turn_of(id, &members.borrow());
@@ -53,7 +55,8 @@ pub(super) async fn run(
         let seen = loop {
             match tokio::time::timeout(CHECK_INTERVAL, &mut looking).await {
                 Ok(seen) => break seen,
-                // A directory hangs for as long as the server is gone that has it.
+                // Keep the age metric current: a network directory can hang for as long as its
+                // server is down.
                 Err(_) => report_age(&metrics, last, clock::wall()),
             }
         };
@@ -73,13 +76,14 @@ fn report_age(metrics: &BackupMetrics, newest: Option<Timestamp>, now: Timestamp
     metrics.newest_timestamp_seconds.set(i64::try_from(seconds).unwrap_or(i64::MAX));
 }
 
-/// Position among the replicas, and how many there are.
+/// Returns this replica's position among the replicas, and the number of replicas.
 fn turn_of(id: ReplicaId, members: &Members) -> (usize, usize) {
     let position = members.addresses.keys().position(|member| *member == id);
     (position.unwrap_or(0), members.addresses.len().max(1))
 }
 
-/// Answers when the newest was taken; what was known `before` if that cannot be seen.
+/// Writes a backup if one is due, and returns the newest backup's timestamp. Returns `before` if
+/// the directory cannot be read.
 fn check_backups(
     options: &BackupOptions,
     cell: CellId,
@@ -98,7 +102,8 @@ fn check_backups(
     list(directory, cell).map_or(before, |kept| newest(&kept, now))
 }
 
-/// Without a fleet it only sees to the directory.
+/// Writes a backup if one is due, and removes expired backups. Without a `fleet`, it only creates
+/// and lists the directory.
 fn maintain(
     options: &BackupOptions,
     cell: CellId,
@@ -117,7 +122,7 @@ fn maintain(
         clear(directory, cell, now)?;
         let name = schedule::name(cell, now, fleet.index());
         let written = write(directory, &name, pieces);
-        // They go without a new one, too: they may be what fills the disk.
+        // Remove expired backups even if the write failed, because they may be filling the disk.
         for name in schedule::expired(options, &list(directory, cell)?, now) {
             if remove(directory, &name, "old") {
                 metrics.removed.inc();
@@ -131,13 +136,14 @@ fn maintain(
     Ok(())
 }
 
-/// When the newest was taken. One of a machine whose clock was ahead says nothing of that.
+/// Returns the newest backup's timestamp, ignoring backups dated in the future by a replica with a
+/// fast clock.
 fn newest(kept: &[BackupFile], now: Timestamp) -> Option<Timestamp> {
     let taken = kept.iter().map(|kept| kept.taken);
     taken.filter(|taken| taken.0 <= now.0.saturating_add(AHEAD_MS)).max()
 }
 
-/// Removes what replicas that were killed left half written.
+/// Removes the partial backup files that killed replicas left behind.
 fn clear(directory: &Path, cell: CellId, now: Timestamp) -> io::Result<()> {
     let names = names(directory)?;
     for name in schedule::abandoned(cell, names.iter().map(String::as_str), now) {
@@ -146,14 +152,15 @@ fn clear(directory: &Path, cell: CellId, now: Timestamp) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether it was removed here. What cannot be is no reason to go without a backup.
+/// Removes a backup file and returns whether this call removed it. Errors are only logged, so that
+/// they cannot prevent a new backup.
 fn remove(directory: &Path, name: &str, kind: &str) -> bool {
     match fs::remove_file(directory.join(name)) {
         Ok(()) => {
             tracing::info!(name, "{kind} backup removed");
             return true;
         }
-        // Another replica was faster.
+        // Another replica removed the file first.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => tracing::warn!(%error, name, "cannot remove {kind} backup"),
     }
@@ -172,7 +179,7 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Answers its size.
+/// Writes a backup file atomically and returns its size in bytes.
 fn write(directory: &Path, name: &str, pieces: impl Iterator<Item = Vec<u8>>) -> io::Result<u64> {
     let aside = directory.join(schedule::draft(name));
     let write = || {
@@ -188,7 +195,7 @@ fn write(directory: &Path, name: &str, pieces: impl Iterator<Item = Vec<u8>>) ->
     };
     let written = write();
     if written.is_err() {
-        // It may not be there; a full disk wants it gone.
+        // Remove the partial file, if any, to free disk space.
         let _ = fs::remove_file(&aside);
     }
     written
@@ -226,7 +233,7 @@ mod tests {
         }
         assert_eq!(fs::read_dir(&options.directory).unwrap().count(), 2, "nothing else is left");
 
-        // A machine whose clock was two days ahead wrote one.
+        // A backup from a replica whose clock is two days ahead must not delay new backups.
         let ahead = schedule::name(cell, Timestamp(1_700_006_400_000 + 48 * HOUR), 6);
         fs::write(options.directory.join(&ahead), b"ahead").unwrap();
         let written = metrics.written.get();
@@ -234,7 +241,8 @@ mod tests {
         assert_eq!(metrics.written.get(), written + 1);
         fs::remove_file(options.directory.join(&ahead)).unwrap();
 
-        // A replica is killed while it writes; another may be writing at this moment.
+        // Two partial files: an old file from a killed replica, and a file that another replica may
+        // still be writing.
         let half = |hours: u64, index| {
             let taken = Timestamp(1_700_006_400_000 + hours * HOUR);
             let name = schedule::draft(&schedule::name(cell, taken, index));
@@ -264,7 +272,7 @@ mod tests {
         for hours in [0, 1] {
             fs::write(directory.join(schedule::name(cell, at(hours), 5)), b"whole").unwrap();
         }
-        // Something else stands where the next one is to be written.
+        // A directory blocks the path of the next backup's temporary file.
         let draft = schedule::draft(&schedule::name(cell, at(4), fleet.index()));
         fs::create_dir(directory.join(draft)).unwrap();
         let look =
@@ -274,7 +282,7 @@ mod tests {
         report_age(&metrics, seen, at(4));
         assert_eq!(metrics.age_seconds.get(), 3 * 3600);
 
-        // The directory cannot be read any more.
+        // Make the backup directory unreadable by replacing it with a file.
         fs::remove_dir_all(&directory).unwrap();
         fs::write(&directory, b"").unwrap();
         assert_eq!((look(seen), metrics.failed.get()), (seen, 2));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Runs until the cell is set up, by this replica or another.
+/// Runs until this or another replica has bootstrapped the cell.
 pub(super) async fn run(
     cell: CellId,
     id: ReplicaId,
@@ -18,13 +18,13 @@ pub(super) async fn run(
     mut published: PublishedState,
     proposer: Proposer,
 ) {
-    // A new cell starts at this replica's level. `docs/replicas.md` has the requirement for the
-    // others.
+    // A new cell starts at this replica's feature level. See `docs/replicas.md` for the requirement
+    // on the other replicas.
     let level = FeatureLevel::NEWEST;
     let command = CommandBody::FoundCell { bootstrap: bootstrap_command(cell, options), level };
     loop {
-        // In this order: a leader shows its fleet first. An older replica cannot read this command, so a
-        // cell that exists must never get it.
+        // Read the leadership before the fleet, because a leader publishes its fleet first. Older
+        // replicas cannot decode this command, so it must never be proposed in an existing cell.
         let leads = published.reign.borrow_and_update().is_ours();
         if published.fleet.borrow_and_update().cell().is_some() {
             return;
@@ -49,7 +49,8 @@ pub(super) async fn run(
     }
 }
 
-/// Every replica draws its own ids; those of the first to be applied count.
+/// Builds the bootstrap command. Each replica generates its own random ids, and the first command
+/// to be applied wins.
 fn bootstrap_command(cell: CellId, options: BootstrapOptions) -> Bootstrap {
     let mut source = rand::rng();
     Bootstrap {

@@ -1,5 +1,5 @@
-//! The one place in this crate that reads clocks: for latencies, deadlines and nothing that is
-//! replicated.
+//! The only module in this crate that reads clocks. The readings are for latencies and deadlines,
+//! never for replicated state.
 
 use berth_model::Timestamp;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -9,14 +9,16 @@ pub(super) fn now() -> Instant {
     Instant::now()
 }
 
-/// This machine's wall clock, for the deadline in a command; the leader's stamp is what counts.
+/// Returns the local wall-clock time, for command deadlines. The leader's timestamp is
+/// authoritative.
 #[expect(clippy::disallowed_methods, reason = "a client's deadline becomes a point in time here")]
 pub(super) fn wall() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Milliseconds since it was made, for pure code that counts time and reads no clock.
+/// A monotonic millisecond counter that starts at creation. It supplies the time to pure code,
+/// which must not read a clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ticker(Instant);
 
@@ -29,7 +31,7 @@ impl Ticker {
         millis(self.0.elapsed())
     }
 
-    /// The instant at which it shows `ms`.
+    /// Returns the instant at which the counter reads `ms`.
     pub fn at(self, ms: u64) -> Instant {
         self.0 + Duration::from_millis(ms)
     }

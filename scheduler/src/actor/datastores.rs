@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks.
+/// Interval between updates of the datastore metrics.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs until it is aborted.
+/// Updates the datastore metrics until the task is aborted.
 pub(super) async fn run(published: PublishedState, metrics: DatastoreMetrics) {
     let mut shown = BTreeSet::new();
     loop {

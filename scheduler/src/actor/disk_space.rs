@@ -10,10 +10,11 @@ use berth_raft::ReplicaHandle;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Between two looks. What a replica writes in that time is far below any sensible mark.
+/// Interval between free space checks. A replica writes far less in this time than any sensible
+/// low-water mark.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until it is aborted.
+/// Monitors the free disk space until the task is aborted.
 pub(super) async fn run(
     options: SpaceOptions,
     directory: PathBuf,
@@ -27,7 +28,7 @@ pub(super) async fn run(
     loop {
         looks.tick().await;
         let path = directory.clone();
-        // A disk that hangs holds one thread that nobody waits for but this task.
+        // Probe on a blocking thread, so that a hung disk stalls only this task.
         let free = match tokio::task::spawn_blocking(move || probe(&path)).await {
             Ok(Ok(free)) => free,
             Ok(Err(error)) => {
@@ -61,7 +62,8 @@ pub(super) async fn run(
     }
 }
 
-/// An eighth more than the mark ends it.
+/// Returns whether disk space is low. Once low, it stays low until the free space is an eighth
+/// above the low-water mark.
 fn is_low(was: bool, free: u64, low_water: u64) -> bool {
     free < if was { low_water.saturating_add(low_water / 8) } else { low_water }
 }

@@ -1,12 +1,14 @@
-//! Runs the program that an operator has named to switch a host off: `ipmitool`, a Redfish client, a script.
+//! Runs the operator's fence command, which powers off a host: for example `ipmitool`, a Redfish
+//! client or a script.
 //!
-//! Guarantees: only an exit code of 0 within the time limit is a success; one that takes longer is killed.
+//! Guarantees: only exit code 0 within the timeout counts as success. A command that exceeds the
+//! timeout is killed.
 
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// The host's name, for a script that serves many.
+/// Environment variable that holds the host's name, so that one script can fence many hosts.
 const HOST_VARIABLE: &str = "BERTH_FENCE_HOST";
 
 #[derive(Debug, thiserror::Error)]
@@ -19,7 +21,8 @@ pub(super) enum FenceError {
     TooSlow { program: String },
 }
 
-/// Errors name the program alone: its arguments may hold a password.
+/// Runs the fence command. Errors name only the program, because the arguments may contain a
+/// password.
 pub(super) async fn run(words: &[String], host: &str) -> Result<(), FenceError> {
     let program = words.first().cloned().unwrap_or_default();
     let mut command = tokio::process::Command::new(&program);

@@ -33,20 +33,22 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// One request of one client.
+/// A client's request to commit one command.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub principal: Principal,
-    /// `EndpointId::SYSTEM` may touch what any endpoint owns.
+    /// The endpoint on whose behalf the command runs. `EndpointId::SYSTEM` may access every
+    /// endpoint's objects.
     pub endpoint: EndpointId,
-    /// Drawn here if the client sent none.
+    /// The client's idempotency key. If absent, the scheduler generates a key.
     pub key: Option<IdempotencyKey>,
     pub request_id: RequestId,
     /// W3C trace context, if the client sent one.
     pub traceparent: Option<String>,
-    /// From now. What the log does not hold by then is not done later.
+    /// Timeout, measured from submission. A command that is not in the log by then is never
+    /// applied.
     pub deadline: Duration,
-    /// Applied only if the object was last changed at this index.
+    /// Precondition: the command is applied only if the object was last changed at the given index.
     pub condition: Option<Condition>,
     pub body: CommandBody,
 }
@@ -60,7 +62,7 @@ pub struct Accepted {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SubmitError {
-    /// The fleet says no; nothing changed.
+    /// The state machine rejected the command and changed nothing.
     #[error(transparent)]
     Rejected(#[from] Rejection),
     #[error("too many commands are in flight; try again in a second")]
@@ -82,21 +84,21 @@ pub enum SubmitError {
     LowSpace,
 }
 
-/// How new a reading must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// Everything that was acknowledged before the call, anywhere in the cell, is in it.
+    /// The read includes every write that any replica acknowledged before the call.
     Linearizable,
-    /// Whatever this replica has.
+    /// The read returns this replica's local state, which may be out of date.
     Stale,
 }
 
-/// A fleet, and how old it may be.
+/// The result of a read: a fleet and a bound on its staleness.
 #[derive(Clone, Debug)]
 pub struct Reading {
     pub fleet: Arc<Fleet>,
     pub index: u64,
-    /// For how long this state may have been overtaken, at most.
+    /// Upper bound on how long this state may have been out of date.
     pub age: Duration,
 }
 
@@ -112,7 +114,7 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Cheap to clone; every clone is the same scheduler.
+/// A handle to the running scheduler. Cheap to clone; all clones refer to the same scheduler.
 #[derive(Clone)]
 pub struct Scheduler {
     shared: Arc<SchedulerShared>,
@@ -128,7 +130,7 @@ struct SchedulerShared {
     usage: watch::Receiver<Usage>,
     metrics: SchedulerMetrics,
     nodes_address: SocketAddr,
-    /// Taken at shutdown.
+    /// The background tasks, or `None` after shutdown.
     running: Mutex<Option<SchedulerTasks>>,
 }
 
@@ -145,11 +147,12 @@ pub(super) struct SchedulerParts {
     pub running: SchedulerTasks,
 }
 
-/// One try to commit; a commit that an election swallowed is tried again within the deadline.
+/// Timeout of one commit attempt. A proposal that is lost in an election is retried until the
+/// deadline.
 const TRY: Duration = Duration::from_secs(2);
-/// Pause between tries, so that a cell without leader is not asked in a busy loop.
+/// Delay between commit attempts, to avoid a busy loop while the cell has no leader.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a linearizable read may take.
+/// Timeout of a linearizable read.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Scheduler {
@@ -168,8 +171,8 @@ impl Scheduler {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Commits a command and waits until this replica has applied it. A commit of unknown fate is
-    /// asked for again, under the same key, until the deadline.
+    /// Commits a command and waits until this replica has applied it. If the outcome is unknown,
+    /// retries with the same idempotency key until the deadline.
     pub async fn submit(&self, request: Request) -> Result<Accepted, SubmitError> {
         let _watching = self.shared.published.watchers.enter();
         let began = clock::now();
@@ -198,7 +201,7 @@ impl Scheduler {
     ) -> Result<Accepted, SubmitError> {
         let (key, deadline) = match request.key {
             Some(key) => (key, request.deadline),
-            // The fleet forgets such a key soon after.
+            // Cap the deadline, because the fleet forgets a transient key soon after `TRANSIENT`.
             None => (transient_key(), request.deadline.min(fleet::TRANSIENT)),
         };
         let readable = self.shared.published.fleet.borrow().check_level(request.body.level());
@@ -214,7 +217,8 @@ impl Scheduler {
             condition: request.condition,
             body: request.body,
         };
-        // Until when, in leader time, a try may be applied that has had no answer.
+        // Latest deadline, in leader time, of an attempt whose outcome is unknown. The attempt may
+        // be applied until then.
         let mut doubt: Option<Timestamp> = None;
         loop {
             let left = deadline.saturating_sub(began.elapsed());
@@ -227,14 +231,14 @@ impl Scheduler {
                 Ok(applied) => match decode_answer(&applied.answer) {
                     Ok(change) => {
                         let left = deadline.saturating_sub(began.elapsed());
-                        // Wait for the fleet to show the command, or a reader would think it was
-                        // not applied.
+                        // Wait until the published fleet includes the command. Otherwise a
+                        // following read could miss it.
                         let shown = self.shared.reader.reach(applied.index, left).await;
                         shown.map_err(|_| SubmitError::Unknown)?;
                         return Ok(Accepted { revision: self.revision(applied.index), change });
                     }
-                    // By the leader's clock; if ours says otherwise, the clocks differ, and the
-                    // fleet has the leader's time now.
+                    // The deadline passed by the leader's clock but not by the local clock, so the
+                    // clocks differ. Retry: the fleet has the leader's time after this command.
                     Err(Rejection::DeadlinePassed) if !left.is_zero() => {
                         SubmitError::Rejected(Rejection::DeadlinePassed)
                     }
@@ -242,13 +246,13 @@ impl Scheduler {
                         if self.is_past(doubt, applied.index, left).await {
                             return Err(SubmitError::Rejected(rejection));
                         }
-                        // What was refused now may yet be done by an earlier try.
+                        // This attempt was rejected, but an earlier attempt may still be applied.
                         SubmitError::Unknown
                     }
                 },
                 Err(ProposeError::Full) if in_doubt => SubmitError::Unknown,
                 Err(ProposeError::Full) => return Err(SubmitError::Full),
-                // Another replica that leads by then may have room.
+                // Retry: the next leader may have enough disk space.
                 Err(ProposeError::LowSpace) if in_doubt => SubmitError::Unknown,
                 Err(ProposeError::LowSpace) => return Err(SubmitError::LowSpace),
                 Err(ProposeError::TooLarge) => return Err(SubmitError::TooLarge),
@@ -268,14 +272,16 @@ impl Scheduler {
         }
     }
 
-    /// Whether nothing with the deadline `doubt` can be applied behind `index`.
+    /// Returns whether an attempt with the deadline `pending_until` can never be applied after
+    /// `index`.
     async fn is_past(&self, doubt: Option<Timestamp>, index: u64, left: Duration) -> bool {
         let Some(doubt) = doubt else { return true };
         let shown = self.shared.reader.reach(index, left).await;
         shown.is_ok() && self.shared.published.fleet.borrow().time() > doubt
     }
 
-    /// A point `left` from now, on the later of this machine's clock and the leader's last stamp.
+    /// Returns the time `left` from now, based on the later of the local wall clock and the
+    /// leader's last timestamp.
     fn in_leader_time(&self, left: Duration) -> Timestamp {
         let now = self.shared.published.fleet.borrow().time().max(clock::wall());
         Timestamp(now.0.saturating_add(u64::try_from(left.as_millis()).unwrap_or(u64::MAX)))
@@ -286,11 +292,12 @@ impl Scheduler {
         Revision { cell: self.shared.cell, incarnation: fleet.incarnation(), index }
     }
 
-    /// A fleet to read from.
+    /// Reads the fleet with the given consistency.
     pub async fn read(&self, consistency: Consistency) -> Result<Reading, ReadError> {
         match consistency {
             Consistency::Stale => {
-                // Of a state that is no newer than the one that is taken next.
+                // Get the age before the fleet, so that the age is an upper bound for the fleet
+                // that is returned.
                 let age = self.shared.reader.age();
                 let index = *self.shared.published.applied.borrow();
                 let fleet = Arc::clone(&self.shared.published.fleet.borrow());
@@ -306,21 +313,22 @@ impl Scheduler {
         }
     }
 
-    /// The newest fleet applied on this replica.
+    /// Subscribes to the newest fleet applied on this replica.
     pub fn watch(&self) -> Fleets {
         let PublishedState { fleet, watchers, .. } = &self.shared.published;
         Fleets::new(fleet.clone(), watchers.enter())
     }
 
-    /// Decides places, on this replica, and holds them if asked to: one or many, each for itself or
-    /// all together. What is answered as held is applied here. Asked again with the same ids, it
-    /// answers what is held already.
+    /// Decides placements on this replica, and reserves them if requested, either independently or
+    /// as a gang. Every reservation in the response is already applied on this replica. A retry
+    /// with the same ids returns the existing reservations.
     pub async fn place(&self, request: PlaceRequest) -> Result<PlaceAnswer, SubmitError> {
         self.shared.placers.place(request).await
     }
 
-    /// Where this would go, against what is free in `fleet`, or why nowhere, with the reasons of
-    /// `hosts` hosts. Changes nothing. For what [`Scheduler::place`] cannot say, such as an image.
+    /// Dry-runs a placement against the free capacity in `fleet`. On failure, returns an
+    /// explanation with the reasons of up to `hosts` hosts. Supports queries that
+    /// [`Scheduler::place`] cannot express, such as a query with an image.
     pub fn explain(
         &self,
         fleet: &Fleet,
@@ -331,16 +339,17 @@ impl Scheduler {
             .ok_or_else(|| Box::new(placement::explain(fleet, ask, hosts)))
     }
 
-    /// What would be, on the newest fleet of this replica; nothing changes. It is computed beside
-    /// everything else, and may take seconds where there are many hosts.
+    /// Answers a what-if query against this replica's newest fleet, without changing anything. Runs
+    /// on a blocking thread, and may take seconds in a cell with many hosts.
     pub async fn what_if(&self, question: WhatIfQuery) -> Result<whatif::WhatIfResult, ReadError> {
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
         let answering = tokio::task::spawn_blocking(move || whatif::answer(&fleet, &question));
         answering.await.map_err(|_| ReadError::Stopped)
     }
 
-    /// What should move in a cluster, in the same way. Only the leader has measurements: another replica advises by
-    /// reservations, and says so.
+    /// Computes migration advice for a cluster on a blocking thread, without changing anything.
+    /// Only the leader has usage measurements. Other replicas use reserved resources instead, and
+    /// the advice states that.
     pub async fn advice(&self, cluster: ClusterId) -> Result<Option<Advice>, ReadError> {
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
         let (usage, now) = (self.shared.usage.borrow().clone(), clock::wall().max(fleet.time()));
@@ -348,7 +357,8 @@ impl Scheduler {
         tokio::task::spawn_blocking(advising).await.map_err(|_| ReadError::Stopped)
     }
 
-    /// What is left on a host of a fleet that was read, and what holds each; computed beside everything else.
+    /// Lists the workloads that remain on `host` in `fleet`, and why each has not moved. Runs on a
+    /// blocking thread.
     pub async fn drain_status(
         &self,
         fleet: Arc<Fleet>,
@@ -359,7 +369,7 @@ impl Scheduler {
         tokio::task::spawn_blocking(looking).await.map_err(|_| ReadError::Stopped)
     }
 
-    /// Role, term, leader and indexes of this replica.
+    /// Returns the Raft role, term, leader and log indexes of this replica.
     pub fn replica(&self) -> berth_raft::Status {
         self.shared.replica.status().borrow().clone()
     }
@@ -368,29 +378,30 @@ impl Scheduler {
         &self.shared.replica
     }
 
-    /// Whether this replica can serve: the cell is set up, a leader is known, and the state at
-    /// hand is that of a running cell.
+    /// Returns whether this replica can serve requests: a leader is known, and the local state
+    /// contains a bootstrapped cell.
     pub fn is_ready(&self) -> bool {
         self.replica().leader.is_some() && self.shared.published.fleet.borrow().cell().is_some()
     }
 
-    /// The cell that this scheduler's certificate names.
+    /// Returns the cell id from this scheduler's certificate.
     pub fn cell(&self) -> CellId {
         self.shared.cell
     }
 
-    /// Where nodes dial in.
+    /// Returns the address on which this scheduler listens for nodes.
     pub fn nodes_address(&self) -> SocketAddr {
         self.shared.nodes_address
     }
 
-    /// Waits until the replica has ended, by `shutdown` or because it cannot go on, and says why.
-    /// The process should end then.
+    /// Waits until the replica has stopped, through `shutdown` or a fatal error, and returns the
+    /// reason. The process should then exit.
     pub async fn stopped(&self) -> berth_raft::StopReason {
         self.shared.replica.stopped().await
     }
 
-    /// Ends the node sessions, gives leadership away if it is here, and stops the replica.
+    /// Closes the node sessions, transfers leadership if this replica is the leader, and stops the
+    /// replica.
     pub async fn shutdown(&self) {
         let running = self.shared.running.lock().expect("nothing panics under this lock").take();
         if let Some(running) = running {
@@ -413,7 +424,8 @@ impl From<berth_raft::ReadError> for ReadError {
 
 #[cfg(test)]
 impl Scheduler {
-    /// The same replica as if it had applied no more than this.
+    /// Returns a handle to the same replica whose applied index is replaced by `applied`, to
+    /// simulate lag.
     pub(super) fn left_at(&self, applied: tokio::sync::watch::Receiver<u64>) -> Scheduler {
         let SchedulerShared { cell, replica, published, metrics, nodes_address, .. } =
             &*self.shared;
@@ -432,7 +444,7 @@ impl Scheduler {
         Scheduler { shared: Arc::new(shared) }
     }
 
-    /// Ends as if the process had been killed: nothing is handed over or told.
+    /// Simulates a killed process: stops without transferring leadership or notifying nodes.
     pub(super) async fn crash(&self) {
         let running = self.shared.running.lock().expect("nothing panics under this lock").take();
         if let Some(running) = running {
@@ -442,8 +454,8 @@ impl Scheduler {
     }
 }
 
-/// A key for a request without one. A process counts up from a random key, so that a batch of
-/// commands changes few nodes of the fleet's persistent maps.
+/// Generates an idempotency key for a request that has none. Keys count up from a random base, so
+/// that a batch of commands changes few nodes of the fleet's persistent maps.
 fn transient_key() -> IdempotencyKey {
     static FIRST: LazyLock<IdempotencyKey> =
         LazyLock::new(|| IdempotencyKey::fleeting(&mut rand::rng()));

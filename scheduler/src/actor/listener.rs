@@ -17,17 +17,18 @@ use tokio::net::{TcpListener, TcpStream};
 
 const HANDSHAKES: usize = 512;
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after a failed accept: without file descriptors it fails at once, again and again.
+/// Delay after a failed accept. If file descriptors run out, accept fails immediately and would
+/// otherwise spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Everything that is needed to turn a connection into a session.
+/// The dependencies needed to turn a node's connection into a session.
 #[derive(Clone)]
 pub(super) struct ListenerContext {
     pub tls: Tls,
     pub around: NodeSessionContext,
 }
 
-/// The reason why a connection did not register.
+/// The reason why a connection failed to register.
 #[derive(Debug, thiserror::Error)]
 enum RegistrationError {
     #[error("connection failed")]
@@ -44,7 +45,8 @@ enum RegistrationError {
     NotAHost(String),
 }
 
-/// Accepts until the process ends. Sessions live on `arbiters`, in turn.
+/// Accepts node connections until the process exits. Sessions are distributed round-robin over
+/// `arbiters`.
 pub(super) async fn run(
     listener: TcpListener,
     door: ListenerContext,
@@ -65,7 +67,7 @@ pub(super) async fn run(
             door.around.metrics.handshakes_failed.inc();
             continue;
         };
-        // The socket moves to the thread that will drive it.
+        // Deregister the socket from this runtime, so that the session's thread can drive it.
         let Ok(tcp) = tcp.into_std() else { continue };
         let door = door.clone();
         let spawned = arbiter.spawn(async move {
@@ -95,7 +97,7 @@ async fn accept_node(
         identity.id.parse().map_err(|_| RegistrationError::NotAHost(identity.id.clone()))?;
     let first = tokio::time::timeout(REGISTER_TIMEOUT, link.receive::<FromNode>()).await;
     match first.map_err(|_| RegistrationError::TimedOut)?? {
-        // What the node holds does not matter: a session's first assignment is whole.
+        // Ignore the assignment that the node holds: each session starts with a full assignment.
         Some(FromNode::Register { facts, held: _ }) => {
             NodeSession::open(host, link, *facts, door.around.clone());
             Ok(())

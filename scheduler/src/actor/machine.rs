@@ -1,12 +1,12 @@
 //! The fleet as the replica's state machine: decodes and applies commands, and publishes the
 //! result.
 //!
-//! Guarantees: a published fleet never contains a partly applied command. A [`Leadership`] that makes this
-//! replica the leader is published after the fleet that it leads with. A watched fleet is published
-//! immediately. A busy follower without watchers publishes a few times per second, because each
-//! published fleet forces later commands to copy the data that they change. An unreadable command
-//! or snapshot ends the process, because skipping it would make the replica diverge. The last log
-//! lines give the reason.
+//! Guarantees: a published fleet never contains a partly applied command. A new leader publishes
+//! its fleet before it publishes its [`Leadership`]. A watched fleet is published immediately. A
+//! busy follower without watchers publishes a few times per second, because each published fleet
+//! forces later commands to copy the data that they change. An unreadable command or snapshot ends
+//! the process, because skipping it would make the replica diverge. The last log lines give the
+//! reason.
 
 use super::clock;
 use super::watchers::Watchers;
@@ -27,9 +27,10 @@ pub use crate::compat::in_actor_machine::*;
 /// The current leader, as far as this replica knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {
-    /// This replica, with everything applied that earlier leaders committed.
+    /// This replica is the leader and has applied everything that earlier leaders committed.
     Ours { term: u64 },
-    /// Another, or none, or this one but not settled yet.
+    /// Another replica is the leader, there is no leader, or this replica has yet to apply its
+    /// predecessors' entries.
     Other { leader: Option<ReplicaId> },
 }
 
@@ -56,10 +57,11 @@ impl Leadership {
 #[derive(Clone, Debug)]
 pub struct PublishedState {
     pub fleet: watch::Receiver<Arc<Fleet>>,
-    /// Everything up to this index is in the published fleet, or changed nothing.
+    /// The applied index. Every log entry up to this index is included in the published fleet or
+    /// had no effect.
     pub applied: watch::Receiver<u64>,
     pub reign: watch::Receiver<Leadership>,
-    /// Changes seldom.
+    /// The cell's certificate revocations, which rarely change.
     pub revoked: watch::Receiver<Arc<Revocations>>,
     /// The callers that currently wait for a fleet.
     pub watchers: Watchers,
@@ -73,10 +75,11 @@ struct ApplyRate {
 
 impl ApplyRate {
     const WINDOW: Duration = Duration::from_millis(100);
-    /// Ordinary commands have some hundred bytes; placements in batches a hundred times that.
+    /// Command bytes per window above which a follower counts as busy. An ordinary command has a
+    /// few hundred bytes, and a placement batch about a hundred times more.
     const BUSY_BYTES: usize = 16 << 10;
 
-    /// Whether to publish for nobody in particular.
+    /// Returns whether a follower without watchers should publish its fleet.
     fn allows(&mut self) -> bool {
         let now = clock::now();
         if now - self.since >= Self::WINDOW {
@@ -87,14 +90,14 @@ impl ApplyRate {
     }
 }
 
-/// See the module.
+/// The Raft state machine, which applies commands to the fleet and publishes the result.
 pub struct SchedulerMachine {
     state: Fleet,
-    /// Applied, but not published yet.
+    /// Whether the state has applied changes that are not published yet.
     fresh: bool,
-    /// The newest index that was applied.
+    /// Index of the last applied log entry.
     index: u64,
-    /// This replica leads, or believes so.
+    /// Whether this replica believes that it is the leader.
     leads: bool,
     pace: ApplyRate,
     watchers: Watchers,
@@ -135,7 +138,7 @@ impl SchedulerMachine {
         (machine, published)
     }
 
-    /// What was applied so far, published or not.
+    /// Returns the applied state, including changes that are not published yet.
     pub fn fleet(&self) -> &Fleet {
         &self.state
     }
@@ -235,7 +238,7 @@ impl StateMachine for SchedulerMachine {
     }
 }
 
-/// Ends the process as a panic does, but with the reason in the log and no backtrace behind it.
+/// Logs `reason` and unwinds like a panic, but without printing a backtrace after the log line.
 fn give_up(reason: String) -> ! {
     tracing::error!("{reason}");
     std::panic::resume_unwind(Box::new(reason))

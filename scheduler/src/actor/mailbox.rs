@@ -6,20 +6,20 @@ use actix::{Actor, Addr, Handler, Message};
 use berth_metrics::scheduler::SchedulerMetrics;
 use berth_metrics::{IntCounter, IntGauge};
 
-/// The way into the mailboxes of one kind of actor.
+/// Posts messages to one kind of actor, and counts the queued and dropped messages.
 #[derive(Clone, Debug)]
 pub(super) struct Mailbox {
     waiting: IntGauge,
     dropped: IntCounter,
 }
 
-/// A message that counts as waiting until it is taken out or lost with its actor.
+/// A message that counts as queued until it is handled, or dropped with its actor.
 pub(super) struct Posted<M> {
     pub message: M,
     _ticket: MailboxPermit,
 }
 
-/// Counts one message as queued until it is dropped.
+/// A guard that counts one message as queued until the guard is dropped.
 struct MailboxPermit(IntGauge);
 
 impl Drop for MailboxPermit {
@@ -38,7 +38,7 @@ impl Mailbox {
         Self { waiting, dropped }
     }
 
-    /// Whether the message is in the mailbox now.
+    /// Tries to queue `message` for the actor `to`. Returns false if the message was dropped.
     pub fn post<A, M>(&self, to: &Addr<A>, message: M) -> bool
     where
         A: Actor + Handler<Posted<M>>,

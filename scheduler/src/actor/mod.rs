@@ -48,10 +48,11 @@ use tokio::sync::watch;
 #[doc(hidden)]
 pub use crate::compat::in_actor::*;
 
-/// What is watched has another value now.
+/// Notification that a watched value has changed.
 struct Changed;
 
-/// An item at once and one after each change; many changes between two looks are one.
+/// Returns a stream that yields immediately and then after each change. Changes between two polls
+/// are coalesced.
 fn changes<T: Send + Sync + 'static>(
     mut watched: watch::Receiver<T>,
 ) -> impl Stream<Item = Changed> {

@@ -19,11 +19,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 const TICK: Duration = Duration::from_millis(500);
-/// How often measurements that have grown old are dropped.
+/// Number of ticks between removals of outdated usage measurements.
 const FORGETTING_TICKS: u64 = 60;
-/// Measurements of hosts that wait for the next tick; more are dropped, and soon told again.
+/// Maximum number of usage reports queued for the next tick. Further reports are dropped, and the
+/// hosts soon send new reports.
 const INBOX: usize = 16_384;
-/// How long a replica may take to show what it has answered.
+/// Timeout for the published fleet to include a committed command.
 const SHOWN: Duration = Duration::from_secs(5);
 
 /// The resource usage that one host reported.
@@ -35,7 +36,7 @@ pub(super) struct MoverLoop {
     proposer: Proposer,
     metrics: MigrationMetrics,
     inbox: mpsc::Receiver<HostUsageReport>,
-    /// For those who ask for advice.
+    /// Publishes the usage measurements for `Scheduler::advice`.
     shown: watch::Sender<Usage>,
     ticker: Ticker,
 }
@@ -45,15 +46,16 @@ struct MoverTerm {
     reign: Leadership,
     mover: Mover,
     usage: Usage,
-    /// So many migrations had ended when they were last counted.
+    /// Number of ended migrations that the metrics already include.
     counted: u64,
-    /// From the ticker to the cell's time, which is not asked of this machine's clock.
+    /// Offset from the ticker to the cell's time. The local wall clock is not used.
     offset_ms: u64,
     ticks: u64,
 }
 
 impl MoverLoop {
-    /// With the way in for measurements, and the way out.
+    /// Returns the loop, a sender for the hosts' usage reports, and a receiver for the aggregated
+    /// usage.
     pub fn new(
         id: ReplicaId,
         published: PublishedState,
@@ -66,7 +68,7 @@ impl MoverLoop {
         (Self { id, published, proposer, metrics, inbox, shown, ticker }, measured, usage)
     }
 
-    /// Runs until its arbiter is stopped.
+    /// Runs the migration loop until its arbiter is stopped.
     pub async fn run(mut self) {
         let _guard = AbortOnPanic;
         let mut ruling: Option<MoverTerm> = None;
@@ -112,7 +114,8 @@ impl MoverLoop {
         }
     }
 
-    /// Says whether it was taken, once the fleet shows that.
+    /// Proposes the moves and returns whether they were accepted. On success, first waits for the
+    /// published fleet to include them.
     async fn propose(&self, proposal: &MoveProposal) -> bool {
         let MoveProposal { moves, reason } = proposal;
         let (cause, why) = (reason.cause.name(), reason.text.as_str());
@@ -126,7 +129,8 @@ impl MoverLoop {
                     tracing::info!(%container, %to, manner, cause, why, "migration started");
                 }
                 let mut applied = self.published.applied.clone();
-                // If it lags, the next plan proposes the same again, and is refused.
+                // After a timeout, the next plan may propose the same moves again, which the fleet
+                // rejects.
                 let _ = tokio::time::timeout(SHOWN, applied.wait_for(|at| *at >= index)).await;
                 true
             }
@@ -147,7 +151,7 @@ impl MoverLoop {
         match outcome {
             MigrationOutcome::Moved(cost) => {
                 let (total_ms, downtime_ms) = (cost.total_ms, cost.downtime_ms);
-                // Of one that a restored cell found, nothing was measured.
+                // A migration that a restored cell discovered has no measurements.
                 if *manner == Manner::Live && total_ms > 0 {
                     self.metrics.took(total_ms, downtime_ms, cost.sent.0);
                 }

@@ -21,11 +21,11 @@ use std::time::Duration;
 
 /// The pause after a failed plan, so that a persistent error does not cause a busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Commands under way.
+/// Maximum number of `Place` commands in flight.
 const OPEN_PLANS: usize = 4;
-/// How often a planner that has nothing to do is forgotten: its mirror is as large as the fleet.
+/// Interval for resetting an idle planner, whose placement index is as large as the fleet.
 const REST: Duration = Duration::from_secs(5);
-/// How long a replica may take to show what it has answered.
+/// Timeout for the published fleet to include a committed command.
 const SHOWN: Duration = Duration::from_secs(5);
 
 pub(super) struct PlannerActor {
@@ -35,13 +35,13 @@ pub(super) struct PlannerActor {
     proposer: Proposer,
     metrics: SchedulerMetrics,
     planner: Planner,
-    /// Names this planner among all of the cell. One that forgot what it had decided is another.
+    /// Random id of this planner within the cell. It changes when the planner's state is reset.
     name: u64,
-    /// Outcomes of plans of an earlier planner mean nothing to this one.
+    /// Incremented on each reset, so that the outcomes of plans from before the reset are ignored.
     era: u64,
     pausing: bool,
     ticker: Ticker,
-    /// Something was planned since the last rest.
+    /// Whether the planner has done any work since the last idle check.
     worked: bool,
     _guard: AbortOnPanic,
 }
@@ -103,7 +103,8 @@ impl PlannerActor {
             let more = plan.more;
             if plan.items.is_empty() {
                 if more {
-                    // Others have a word in between: an explanation looks at every host.
+                    // Yield to other messages before continuing, because each explanation scans
+                    // every host.
                     context.run_later(Duration::from_millis(1), |actor, context| {
                         actor.wake(context);
                     });
@@ -128,7 +129,8 @@ impl PlannerActor {
             let outcome = proposer.propose(principal, body).await;
             if let Ok(AppliedProposal { index, .. }) = &outcome {
                 let shown = applied.wait_for(|applied| applied >= index);
-                // If it lags, the plan is settled early and the next may meet a conflict.
+                // After a timeout, the plan is settled against an older fleet, and the next plan
+                // may conflict.
                 let _ = tokio::time::timeout(SHOWN, shown).await;
             }
             outcome
@@ -195,7 +197,7 @@ impl PlannerActor {
         }
     }
 
-    /// Whether anything was taken.
+    /// Records metrics for a plan's items, and returns whether any item was accepted.
     fn count_placements(
         &mut self,
         items: &[PlaceItem],
@@ -236,7 +238,7 @@ impl PlannerActor {
         answers.iter().any(Result::is_ok)
     }
 
-    /// Gives an idle mirror up.
+    /// Frees the placement index if the planner has been idle.
     fn rest(&mut self, context: &mut Context<Self>) {
         let idle = !std::mem::take(&mut self.worked) && self.planner.open_plans() == 0;
         if idle && self.published.fleet.borrow().unplaced_count() == 0 {
@@ -261,7 +263,7 @@ impl StreamHandler<Changed> for PlannerActor {
         self.wake(context);
     }
 
-    /// The replica is gone: nothing to plan for.
+    /// Stops the actor, because the replica has stopped.
     fn finished(&mut self, context: &mut Self::Context) {
         context.stop();
     }

@@ -1,6 +1,6 @@
-//! Commands that the scheduler proposes on its own account: planner, dispatcher, bootstrap.
+//! Proposes the scheduler's own commands, from the planner, the dispatcher and bootstrap.
 //!
-//! Guarantees: none goes into the log that a replica of an older release could not read there.
+//! Guarantees: a command is not proposed if a replica of an older release could not decode it.
 
 use super::clock;
 use berth_metrics::scheduler::SchedulerMetrics;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Cheap to clone.
+/// Proposes commands to the Raft log. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Proposer {
     replica: ReplicaHandle,
@@ -24,7 +24,7 @@ pub(super) struct Proposer {
     origin: &'static str,
 }
 
-/// Why a command of ours did nothing, or may have.
+/// The reason why a proposed command had no effect or has an unknown outcome.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProposeFailure {
     #[error(transparent)]
@@ -110,7 +110,8 @@ pub(super) fn decode_answer(bytes: &[u8]) -> Answer {
     codec::decode(bytes, bytes.len()).expect("our own state machine encoded the answer")
 }
 
-/// Such commands need no idempotency key: each says what is so, and is harmless twice.
+/// Builds a command without an idempotency key. The scheduler's own commands state facts, so
+/// applying one twice is harmless.
 fn command(principal: Principal, body: CommandBody) -> Command {
     Command::new(principal, EndpointId::SYSTEM, RequestId::random(&mut rand::rng()), body)
 }

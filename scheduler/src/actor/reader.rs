@@ -1,4 +1,4 @@
-//! Tracks the freshness of this replica's state, and waits for a fresh one.
+//! Tracks the freshness of this replica's state, and waits until the state is current.
 //!
 //! Guarantees: after [`FleetReader::newest`], the published fleet contains everything that the cell
 //! acknowledged before the call. The age is measured on a monotonic clock from the last
@@ -12,7 +12,8 @@ use berth_scheduler_core::fleet::Fleet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How often the cell is asked where nobody else asks, so that the age is known.
+/// Interval of the background read index requests, which keep the state's age known while there are
+/// no other reads.
 const EVERY: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -22,7 +23,7 @@ pub(super) struct FleetReader {
     replica: ReplicaHandle,
     published: PublishedState,
     began: Instant,
-    /// The state holds everything that was acknowledged before.
+    /// The published state includes every write that was acknowledged before this instant.
     confirmed: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -31,8 +32,8 @@ impl FleetReader {
         Self { replica, published, began: clock::now(), confirmed: Arc::default() }
     }
 
-    /// Waits until this replica shows everything that was acknowledged before the call; answers that
-    /// index. One question serves all who ask at the same time.
+    /// Waits until the published fleet includes every write acknowledged before the call, and
+    /// returns the read index. Concurrent callers share one read index request.
     pub async fn newest(&self, patience: Duration) -> Result<u64, ReadError> {
         let asked = clock::now();
         let index = self.replica.read_index(patience).await?;
@@ -42,7 +43,7 @@ impl FleetReader {
         Ok(index)
     }
 
-    /// Waits until this replica shows the state at `index`.
+    /// Waits until this replica has published the state at `index`.
     pub async fn reach(&self, index: u64, patience: Duration) -> Result<(), ReadError> {
         let mut applied = self.published.applied.clone();
         let reached = applied.wait_for(|applied| *applied >= index);
@@ -53,13 +54,13 @@ impl FleetReader {
         }
     }
 
-    /// What this replica shows.
+    /// Returns this replica's published fleet.
     pub fn fleet(&self) -> Arc<Fleet> {
         Arc::clone(&self.published.fleet.borrow())
     }
 
-    /// For how long the published fleet may have been overtaken, at most. Until the cell has confirmed a
-    /// state since the start, only the leader's last stamp can tell.
+    /// Returns an upper bound on how long the published fleet has been out of date. Before the
+    /// first confirmation since startup, the bound is based on the leader's last timestamp.
     pub fn age(&self) -> Duration {
         let confirmed = *self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(confirmed) = confirmed {
@@ -70,10 +71,10 @@ impl FleetReader {
         since.max(self.began.elapsed())
     }
 
-    /// Asks until it is aborted.
+    /// Confirms the state's freshness periodically until the task is aborted.
     pub async fn keep_asking(self) {
         loop {
-            // Without an answer the state grows older.
+            // Ignore failures: the reported age simply grows.
             let _ = self.newest(CONFIRM_TIMEOUT).await;
             tokio::time::sleep(EVERY).await;
         }

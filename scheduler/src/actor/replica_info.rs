@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// After a command that came to nothing.
+/// Delay before retrying a failed command.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Runs until the replica is gone.
+/// Keeps this replica's info up to date in the fleet until the replica stops.
 pub(super) async fn run(
     id: ReplicaId,
     speaker: ReplicaInfo,
@@ -51,7 +51,7 @@ pub(super) async fn run(
     }
 }
 
-/// What is to be said now; `replicas` is the whole group.
+/// Returns the next command to propose, if any. `replicas` lists all members of the Raft group.
 fn next(
     id: ReplicaId,
     speaker: ReplicaInfo,
@@ -74,7 +74,8 @@ fn next(
     Some(CommandBody::RaiseLevel { to, replicas })
 }
 
-/// The command that advertises this replica's API, if the cell accepts it and lacks the address.
+/// Returns the command that advertises this replica's API address, if the cell's feature level
+/// allows it and the address is not recorded yet.
 fn advertise(replica: ReplicaId, address: ListenAddress, fleet: &Fleet) -> Option<CommandBody> {
     let body = CommandBody::AdvertiseApi { replica, address };
     fleet.check_level(body.level()).ok()?;

@@ -1,20 +1,21 @@
-//! The cell's replicas, looked at and changed through any of them.
+//! Lists and changes the cell's Raft membership through any replica.
 
 use super::handle::Scheduler;
 use crate::replicas::{Group, GroupError, MembershipChange};
 use std::time::Duration;
 
-/// A leader is found within this time, or there is none.
+/// Timeout for reaching the leader.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Scheduler {
-    /// The replicas as the leader sees them, or what is known here if there is none.
+    /// Returns the leader's view of the replicas, or the local view if there is no leader.
     pub async fn group(&self) -> Group {
         self.raft().group(GROUP_TIMEOUT).await
     }
 
-    /// Begins a change, which goes on by itself; answers the replicas as they were then. With
-    /// `wait`, answers those of a complete change, if it is complete by then.
+    /// Starts a membership change, which continues in the background, and returns the replicas at
+    /// its start. With `wait`, waits up to that long for the change to finish and returns the
+    /// replicas at that time.
     pub async fn change_group(
         &self,
         change: MembershipChange,

@@ -1,14 +1,15 @@
-//! What a node reports, on its way to one command.
+//! Merges a node's queued reports into one `Observe` command.
 
 use berth_model::report::{Fact, Report};
 use std::collections::VecDeque;
 
-/// Facts of one `Observe`, and about how many bytes they may take: the log takes commands up to a
-/// mebibyte.
+/// Limits on the number and approximate size of the facts in one `Observe` command. The log accepts
+/// commands of up to 1 MiB.
 const FACTS_MAX: usize = 1024;
 const FACTS_BYTES: usize = 2 * Report::BYTES_MAX;
 
-/// As many whole reports as one command takes, at least one.
+/// Takes as many whole reports as fit in one command, but at least one. Returns the last fact's
+/// sequence number and the facts.
 pub(super) fn take_reports(reports: &mut VecDeque<Report>) -> (u64, Vec<Fact>) {
     let (mut last, mut facts, mut bytes) = (0, Vec::new(), 0);
     while let Some(report) = reports.pop_front() {

@@ -1,4 +1,4 @@
-//! Puts a scheduler together: replica, machine, planner, dispatcher, nodes listener.
+//! Assembles a scheduler: Raft replica, state machine, planners, dispatcher and node listener.
 
 use super::clock::millis;
 use super::dispatcher::{Dispatcher, StopDispatcher};
@@ -30,7 +30,7 @@ use std::net::SocketAddr;
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 
-/// Threads that drive node sessions.
+/// Number of threads that run node sessions.
 const SESSION_ARBITERS: usize = 2;
 
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +49,8 @@ pub enum StartError {
     Raft(#[from] berth_raft::StartError),
 }
 
-/// Starts a scheduler. Must be called inside an actix system, and once a process or registry.
+/// Starts a scheduler. Must be called inside an actix system, and at most once per metrics
+/// registry.
 pub async fn start(
     options: Options,
     tls: Tls,
@@ -102,7 +103,8 @@ pub async fn start(
     }
     let max_hold_ms = options.max_hold.map(millis);
     let limits = WorkerLimits::new(id, command_limit.min(COMMAND_MAX), max_hold_ms);
-    // This replica may lag behind the cell.
+    // This replica may lag behind the leader, so workers must confirm that their state is current
+    // before they refuse a request.
     let limits = WorkerLimits { confirms: true, ..limits };
     let (placers, inboxes) = Placers::new(options.planners, options.placement_queue);
     for inbox in inboxes {
@@ -214,12 +216,12 @@ pub(super) struct SchedulerTasks {
 }
 
 impl SchedulerTasks {
-    /// No new sessions, and the present ones are told to go elsewhere.
+    /// Stops accepting node sessions, and redirects the existing sessions to other schedulers.
     pub async fn dissolve(&self) {
         for task in &self.tasks {
             task.abort();
         }
-        // An error means that the dispatcher is gone already.
+        // An error means that the dispatcher has already stopped.
         let _ = self.dispatcher.send(StopDispatcher).await;
     }
 

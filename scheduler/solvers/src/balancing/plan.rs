@@ -1,6 +1,9 @@
-//! The plan: single moves, made better together, in an order in which they fit.
+//! Builds a balancing plan: picks single moves greedily, refines them as a set, and orders them so
+//! that each move fits.
 //!
-//! Promises and sources: see the module. Does not: start while imbalance is within the threshold.
+//! The parent module lists the guarantees and sources.
+//!
+//! Does not: plan anything while the imbalance is within the threshold.
 
 use super::refine::refine;
 use super::rows::{HostRow, Imbalance, VmRow};
@@ -15,14 +18,14 @@ pub struct Move {
     pub vm: usize,
     pub from: usize,
     pub to: usize,
-    /// By how much the spread falls at this turn, in host-millionths; below nothing for one that
-    /// only makes way.
+    /// Reduction of the spread when this move is applied, in host-millionths. Negative for a move
+    /// that only frees capacity for a later move.
     pub gain: i64,
-    /// What it was weighed with, in host-millionths.
+    /// Cost of the migration, against which the gain was compared, in host-millionths.
     pub cost: u64,
 }
 
-/// Moves in the order in which each of them is legal.
+/// A sequence of migrations, each of which is legal after the earlier migrations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     pub moves: Vec<Move>,
@@ -30,11 +33,11 @@ pub struct Plan {
     pub after: Imbalance,
 }
 
-/// How often single moves and their improvement take turns at most.
+/// Maximum number of rounds of greedy search followed by refinement.
 const ROUNDS: u32 = 4;
 
-/// Plans moves for `hosts` and `vms`. `allowed(vm, host, at)` says whether rules let a container VM
-/// move there while each container VM `v` is on host `at[v]`.
+/// Plans migrations that balance `hosts`. `allowed(vm, host, at)` returns whether the rules let
+/// `vm` move to `host` while each container VM `v` is on host `at[v]`.
 pub fn plan(
     hosts: &[HostRow],
     vms: &[VmRow],
@@ -50,7 +53,8 @@ pub fn plan(
     let search = MoveSearch::new(&start, settings);
     let enough = u64::from(settings.target).saturating_mul(start.count());
     let mut plan = unchanged;
-    // What single moves alone reach, kept in an order that is legal because it was made.
+    // If the refined moves cannot be ordered, the plan falls back to the greedy moves, which are
+    // legal in the order in which they were found.
     let mut state = start.clone();
     for round in 0..ROUNDS {
         let made = plan.moves.len();
@@ -73,7 +77,7 @@ pub fn plan(
     plan
 }
 
-/// Ends where single moves find nothing more, so that a second run finds nothing either.
+/// Runs the greedy search a last time, so that planning again from the result finds no move.
 fn settle(
     plan: &mut Plan,
     state: &mut BalanceState<'_>,
@@ -93,8 +97,8 @@ fn settle(
     }
 }
 
-/// Single moves, the best first, until balance is good enough, none is worth it, or `most` were
-/// made.
+/// Applies the best single move repeatedly, until the spread is at most `target_spread`, no move is
+/// worth its cost, or the plan has `max_moves` moves.
 fn descend(
     state: &mut BalanceState<'_>,
     search: &MoveSearch<'_>,

@@ -1,18 +1,20 @@
-//! A better plan with no more moves.
+//! Improves a balancing plan without adding moves.
 //!
-//! Guarantees: every change lowers the spread, or drops a move and keeps the spread within what is
-//! wanted; nobody moves who did not, but in exchange for another; flags and capacity hold in the
-//! end state. Does not: say in which order the moves fit (see `schedule`).
+//! Guarantees: every change lowers the spread, or drops a move and keeps the spread acceptable. A
+//! container VM joins the plan only as a replacement for another. The final state respects the
+//! hosts' flags and capacity.
 //!
-//! The single moves were chosen one after the other, each the best at its time. Seen together some
-//! are not: a target that was idle has filled, a large container VM now makes an earlier small one
-//! superfluous. Local search over four changes of the set of moves: another target, two targets
-//! exchanged, another container VM of the same host instead, no move.
+//! Does not: order the moves (see `schedule`).
+//!
+//! The greedy search chose each move as the best at that point, but later moves can make it a poor
+//! choice: an idle target fills up, or moving a large container VM makes an earlier small move
+//! unnecessary. This local search tries four changes: pick another target, swap two targets, move
+//! another container VM of the same host instead, or drop the move.
 
 use super::search::{DimensionWeights, MoveSearch};
 use super::state::BalanceState;
 
-/// Improves where `state` has put everything. `enough` is the spread that is good enough.
+/// Improves the placement in `state`. A spread of at most `target_spread` is acceptable.
 pub fn refine(
     state: &mut BalanceState<'_>,
     search: &MoveSearch<'_>,
@@ -39,7 +41,7 @@ struct Refiner<'s, 'a, 'b, A> {
 }
 
 impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
-    /// Who is not where it was.
+    /// Returns the container VMs that the plan moves off their original host.
     fn moved(&self) -> Vec<usize> {
         (0..self.state.vms.len())
             .filter(|&vm| self.state.at[vm] != self.state.vms[vm].host)
@@ -52,7 +54,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
             || (self.state.hosts[host].may_receive && (self.allowed)(vm, host, &self.state.at))
     }
 
-    /// Another target for each that moved.
+    /// Looks for a better target for each moved container VM.
     fn retarget(&mut self) {
         for vm in self.moved() {
             let now = self.state.spread();
@@ -74,8 +76,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         }
     }
 
-    /// Two that moved exchange their targets. Nearly all pairs gain nothing, which the estimate
-    /// sees.
+    /// Swaps the targets of pairs of moved container VMs. A cheap estimate rules out nearly all
+    /// pairs first.
     fn exchange(&mut self) {
         let moved = self.moved();
         let mut weights = DimensionWeights::of(self.state);
@@ -96,7 +98,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         }
     }
 
-    /// What the spread would gain, as estimated.
+    /// Estimates the increase in spread from swapping two VMs' targets. Negative is an improvement.
     fn exchanging(&self, weights: &DimensionWeights, one: usize, other: usize) -> i128 {
         let change = |host: usize, left: usize, came: usize| {
             let whole = self.state.wholes[host];
@@ -107,7 +109,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         change(self.state.at[one], one, other) + change(self.state.at[other], other, one)
     }
 
-    /// Another container VM of the same host goes instead.
+    /// Tries to replace each moved container VM with another VM from the same source host.
     fn substitute(&mut self) {
         for vm in self.moved() {
             let (home, target) = (self.state.vms[vm].host, self.state.at[vm]);
@@ -121,7 +123,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         }
     }
 
-    /// Makes both shifts if the spread falls and all is legal afterwards.
+    /// Applies both moves if they lower the spread and the result is legal. Returns whether they
+    /// were applied.
     fn try_shifts(&mut self, shifts: [(usize, usize); 2]) -> bool {
         let before = self.state.spread();
         let back = shifts.map(|(vm, _)| (vm, self.state.at[vm]));
@@ -138,8 +141,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         legal
     }
 
-    /// Drops moves that are not worth their cost any more, and then, while the spread stays within
-    /// `enough`, those that add least.
+    /// Drops moves that are not worth their cost, and the least useful moves for as long as the
+    /// spread stays within `target_spread`.
     fn drop_needless(&mut self, enough: u64) {
         loop {
             let now = self.state.spread();

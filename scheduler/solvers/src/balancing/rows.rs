@@ -1,23 +1,24 @@
-//! Hosts and container VMs as balancing sees them, and how unequal the hosts are.
+//! The input rows of load balancing (hosts and container VMs), and the imbalance metric.
 //!
-//! Guarantees: whole numbers; a host or container VM is its place in its slice. Does not: check that
-//! rows agree with a fleet.
+//! Guarantees: all values are integers. A host or container VM is identified by its slice index.
+//!
+//! Does not: check that the rows match a fleet.
 
 use super::state::BalanceState;
 use berth_model::{Bytes, Resources};
 
-/// One host that is to be balanced with the others.
+/// A host that takes part in load balancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostRow {
-    /// What loads are shares of: the cpu and memory that it has.
+    /// Physical CPU and memory of the host. Loads are measured as shares of this size.
     pub size: Resources,
-    /// What may be charged to it, after overcommit and reserves.
+    /// Allocatable CPU and memory, after overcommit and reserves.
     pub limit: Resources,
-    /// Load on it by anything that is no row of the container VMs.
+    /// Load on the host from anything that has no [`VmRow`].
     pub held_load: Resources,
-    /// Charged to it by anything that is no row of the container VMs.
+    /// Resources allocated on the host to anything that has no [`VmRow`].
     pub held_charge: Resources,
-    /// Its container VMs may be moved away.
+    /// Whether container VMs may be moved off this host.
     pub may_give: bool,
     pub may_receive: bool,
 }
@@ -26,21 +27,20 @@ pub struct HostRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VmRow {
     pub host: usize,
-    /// What it uses: this is balanced.
+    /// Actual resource usage, which balancing evens out.
     pub load: Resources,
-    /// What is kept for it: this has to fit.
+    /// Allocated resources, which must fit within the host's limit.
     pub charge: Resources,
-    /// What a live migration has to copy.
+    /// Amount of memory that a live migration must copy.
     pub memory: Bytes,
     pub movable: bool,
 }
 
-/// How unequal hosts are: standard deviations over the hosts of the share of each that is in use,
-/// in millionths.
+/// Standard deviations of the hosts' CPU utilisation and memory utilisation, in millionths.
 ///
-/// The two are added and not the larger taken: with the larger one alone a move that helps the
-/// other dimension would gain nothing, and one that ruins it would cost nothing until it became the
-/// larger.
+/// Balancing minimises the sum of the two values, not their maximum. With the maximum, a move that
+/// improves the smaller value would gain nothing, and a move that worsens it would cost nothing
+/// until it became the larger value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Imbalance {
     pub cpu: u64,
@@ -53,7 +53,7 @@ impl Imbalance {
     }
 }
 
-/// How unequal `hosts` are with `vms` where they are.
+/// Computes the imbalance of `hosts` for the current placement of `vms`.
 pub fn imbalance(hosts: &[HostRow], vms: &[VmRow]) -> Imbalance {
     BalanceState::new(hosts, vms).imbalance()
 }

@@ -1,15 +1,16 @@
-//! An order in which moves fit, each when its turn comes.
+//! Orders planned moves so that each target has free capacity when its move runs.
 //!
-//! Guarantees: each move that is returned is legal after those before it. None where moves wait for
-//! each other in a ring: then the caller keeps the order in which it found them.
-//! Does not: break rings by a third host; that would be a move more.
+//! Guarantees: each returned move is legal after the earlier moves. The result is `None` if moves
+//! wait for each other in a cycle. The caller then keeps the order in which it found the moves.
+//!
+//! Does not: break a cycle through a third host, which would cost an extra move.
 
 use super::plan::Move;
 use super::search::MoveSearch;
 use super::state::BalanceState;
 
-/// Orders the moves that bring `start` to `goal` (where each container VM is in the end), the most
-/// gainful of those that fit first.
+/// Orders the moves that take `state` to `goal`, the final host of each container VM. Among the
+/// moves that fit, the move with the largest gain is first.
 pub fn schedule(
     mut state: BalanceState<'_>,
     goal: &[usize],

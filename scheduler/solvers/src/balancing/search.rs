@@ -1,22 +1,25 @@
-//! The single move that gains most.
+//! Finds the single move with the largest gain.
 //!
-//! Guarantees: of all legal moves the one whose gain, less its cost, is largest by the estimate, and
-//! that is worth its cost exactly; None only if no such move is. Ties go to the lowest container
-//! VM, then the lowest host. Does not: look two moves ahead.
+//! Guarantees: the result is the legal move with the largest estimated gain net of cost, among the
+//! moves whose exact gain covers their cost. It is `None` only if there is no such move. Ties are
+//! broken by the lowest container VM index, then the lowest host index.
 //!
-//! With deviations x and y from the mean of the host that gives a share a and the one that receives
-//! b, the sum of squares changes by a² − 2ax + b² + 2by, and the standard deviation, to first
-//! order, by that over twice itself. This estimate ranks. It is bounded twice before all hosts are
-//! looked at: by a target as idle in each dimension as the idlest host there, and by the hosts that
-//! no other one undercuts in both dimensions, of which there are few. Branch and bound, best bound
-//! first, then leaves a handful of container VMs of thousands.
+//! Does not: look two moves ahead.
+//!
+//! Let x and y be the source's and the target's deviations from the mean. If the source loses a
+//! share a and the target gains a share b, the sum of squares changes by a² − 2ax + b² + 2by. To
+//! first order, the standard deviation changes by that amount divided by twice the deviation. Moves
+//! are ranked by this estimate. Two upper bounds prune VMs before all hosts are scanned. The first
+//! assumes a target with the lowest load of any host in each dimension. The second uses only the
+//! few Pareto-optimal hosts. Branch and bound, best bound first, then evaluates only a handful of
+//! container VMs out of thousands.
 
 use super::settings::Settings;
 use super::state::{BalanceState, HostShares, Reciprocal, cost};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-/// A move that is worth its cost.
+/// A move whose gain covers its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BestMove {
     pub vm: usize,
@@ -26,12 +29,12 @@ pub struct BestMove {
 /// The inputs that stay constant while one plan is computed.
 pub struct MoveSearch<'a> {
     settings: &'a Settings,
-    /// Hosts that may receive, by size, so that what a load is there is computed once for each.
+    /// Possible target hosts, grouped by size, so that a VM's share is computed once per size.
     kinds: Vec<(Reciprocal, Vec<usize>)>,
     costs: Vec<u64>,
 }
 
-/// Fixed point of the weights.
+/// Number of fractional bits in the fixed-point weights.
 const WEIGHT_BITS: u32 = 32;
 
 /// The current weight of each dimension: the derivative of the spread with respect to the sum of
@@ -47,8 +50,9 @@ impl DimensionWeights {
         DimensionWeights::at_least(state, 1)
     }
 
-    /// Where one dimension is nearly even, its derivative makes any move look ruinous, whatever that
-    /// gains in the other. These take it for a quarter as uneven as the other; `None` if it is.
+    /// Returns weights that treat each dimension as at least a quarter as uneven as the other, or
+    /// `None` if that is already true. The derivative of a nearly even dimension would otherwise
+    /// penalise every move heavily, whatever the gain in the other dimension.
     fn tempered(state: &BalanceState<'_>) -> Option<DimensionWeights> {
         let hosts = state.count().max(1);
         let (cpu, memory) = (state.cpu.spread(hosts), state.memory.spread(hosts));
@@ -67,22 +71,22 @@ impl DimensionWeights {
         }
     }
 
-    /// What the spread gains when `host` takes `came` for `left`, before it follows from a change
-    /// of the mean; times 2^32.
+    /// Estimates the increase in spread, times 2^32, when `host` replaces the load `removed` with
+    /// `added`. Ignores the change of the mean.
     pub fn swapping(&self, host: HostShares, left: HostShares, came: HostShares) -> i128 {
         let cpu = swaps(host.cpu, left.cpu, came.cpu, self.mean.0);
         let memory = swaps(host.memory, left.memory, came.memory, self.mean.1);
         self.cpu * i128::from(cpu) + self.memory * i128::from(memory)
     }
 
-    /// What the spread loses when a host at `x` gives `a`.
+    /// Estimates the decrease in spread when a host with load `x` loses the load `a`.
     fn giving(&self, x: HostShares, a: HostShares) -> i128 {
         let cpu = gives(x.cpu, a.cpu, self.mean.0);
         let memory = gives(x.memory, a.memory, self.mean.1);
         self.cpu * i128::from(cpu) + self.memory * i128::from(memory)
     }
 
-    /// What the spread gains when a host at `y` receives `b`.
+    /// Estimates the increase in spread when a host with load `y` receives the load `b`.
     fn receiving(&self, y: HostShares, b: HostShares) -> i128 {
         let cpu = receives(y.cpu, b.cpu, self.mean.0);
         let memory = receives(y.memory, b.memory, self.mean.1);
@@ -123,7 +127,7 @@ impl<'a> MoveSearch<'a> {
         self.settings
     }
 
-    /// The best move that is worth its cost. `allowed` is asked last and about few.
+    /// Returns the best move that is worth its cost. `allowed` is checked last, for few candidates.
     pub fn best(
         &self,
         state: &BalanceState<'_>,
@@ -148,7 +152,7 @@ impl<'a> MoveSearch<'a> {
             .filter_map(|vm| Some((self.bound(state, &weights, &idlest, vm)?, Reverse(vm))))
             .filter(|(bound, _)| *bound > 0)
             .collect();
-        // A heap, since only the first few are ever looked at.
+        // A heap avoids a full sort: only the first few candidates are evaluated.
         let mut order = BinaryHeap::from(bounds);
         let now = state.spread();
         let mut best: Option<(i128, BestMove)> = None;
@@ -165,8 +169,8 @@ impl<'a> MoveSearch<'a> {
         best.map(|(_, found)| found)
     }
 
-    /// The most that moving `vm` could be worth if it may go to any of `targets`, which are given
-    /// for each kind of host.
+    /// Returns an upper bound on the net gain of moving `vm` to any of `targets`, which has one
+    /// list per host size.
     fn bound<T: AsRef<[HostShares]>>(
         &self,
         state: &BalanceState<'_>,
@@ -192,7 +196,7 @@ impl<'a> MoveSearch<'a> {
         i128::from(self.costs[vm]) << WEIGHT_BITS
     }
 
-    /// Takes the best target of `vm` into `best` if it beats what is there.
+    /// Finds the best target for `vm`, and stores it in `best` if it beats the current best move.
     fn target(
         &self,
         state: &BalanceState<'_>,
@@ -220,13 +224,14 @@ impl<'a> MoveSearch<'a> {
         }
     }
 
-    /// Exactly, where the estimate only ranks.
+    /// Returns whether the exact gain of the move covers its cost. The estimate is only for
+    /// ranking.
     fn is_worth(&self, state: &BalanceState<'_>, vm: usize, to: usize, now: u64) -> bool {
         now.saturating_sub(state.spread_after(vm, to)) >= self.costs[vm]
     }
 }
 
-/// A host as little loaded in each dimension as the least loaded one.
+/// Returns the lowest CPU share and the lowest memory share among `hosts`.
 fn idlest(state: &BalanceState<'_>, hosts: &[usize]) -> HostShares {
     let least = |of: fn(&HostShares) -> u64| {
         hosts.iter().map(|&host| of(&state.shares[host])).min().unwrap_or(0)
@@ -234,8 +239,8 @@ fn idlest(state: &BalanceState<'_>, hosts: &[usize]) -> HostShares {
     HostShares { cpu: least(|shares| shares.cpu), memory: least(|shares| shares.memory) }
 }
 
-/// The hosts that no other one undercuts in both dimensions: one of them is the best target for any
-/// load, as far as balance goes.
+/// Returns the Pareto front of the least loaded hosts. If only balance counts, the best target for
+/// any load is on this front.
 fn skyline(state: &BalanceState<'_>, hosts: &[usize]) -> Vec<HostShares> {
     let mut all: Vec<HostShares> = hosts.iter().map(|&host| state.shares[host]).collect();
     all.sort_unstable_by_key(|shares| (shares.cpu, shares.memory));

@@ -11,18 +11,18 @@
 /// Settings of [`plan`](super::plan).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Nothing is planned up to this imbalance, in millionths, 0 to 2,000,000.
+    /// Imbalance above which balancing starts, in millionths, 0 to 2,000,000.
     pub threshold: u32,
-    /// A plan ends at this imbalance, in millionths, up to `threshold`. The gap between the two is
-    /// what keeps a cluster from being balanced again at every breath.
+    /// Imbalance at which planning stops, in millionths, at most `threshold`. The gap between the
+    /// two values is hysteresis: it keeps small load changes from triggering balancing again.
     pub target: u32,
-    /// What any move has to gain, in host-millionths, 1 to 10,000,000.
+    /// Minimum gain of any move, in host-millionths, 1 to 10,000,000.
     pub cost_per_move: u32,
-    /// What it has to gain besides per GiB that it copies, in host-millionths, 0 to 10,000,000.
+    /// Additional gain required per GiB of copied memory, in host-millionths, 0 to 10,000,000.
     pub cost_per_gib: u32,
-    /// Moves at most, 0 to 1,000,000.
+    /// Maximum number of moves in a plan, 0 to 1,000,000.
     pub moves: u32,
-    /// Passes over a plan in search of a better one with no more moves, 0 to 100.
+    /// Maximum number of refinement passes over a plan, 0 to 100.
     pub passes: u32,
 }
 
@@ -39,7 +39,7 @@ impl Default for Settings {
     }
 }
 
-/// A setting out of its range.
+/// Error for a balancing setting that is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("balancing setting {name} is {value}; it must be between {least} and {most}")]
 pub struct SettingsError {
@@ -50,7 +50,7 @@ pub struct SettingsError {
 }
 
 impl Settings {
-    /// Every value in its range, or the first that is not.
+    /// Returns an error for the first setting that is out of range.
     pub fn validate(&self) -> Result<(), SettingsError> {
         let ranges = [
             ("threshold", self.threshold, 0, 2_000_000),

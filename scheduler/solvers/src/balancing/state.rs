@@ -1,18 +1,21 @@
-//! Where everything is while a plan is made, with the sums that make a move's gain cheap.
+//! The VM placement during planning, with running sums that make a move's gain cheap to compute.
 //!
-//! Guarantees: after any sequence of moves all sums are what they would be if computed anew (loads
-//! are kept exactly, shares follow from them); a move costs constant time. Does not: choose.
+//! Guarantees: after any sequence of moves, the sums equal a computation from scratch, because
+//! loads are stored exactly and shares are derived from them. A move takes constant time.
 //!
-//! With s the shares of n hosts, n times their standard deviation is sqrt(n Σs² − (Σs)²). Both sums
-//! follow a move in constant time, so neither judging nor making one looks at other hosts.
+//! Does not: choose moves.
+//!
+//! For the shares s of n hosts, n times the standard deviation is sqrt(n Σs² − (Σs)²). Both sums
+//! are updated in constant time, so evaluating or applying a move reads only its source and target
+//! hosts.
 
 use super::rows::{HostRow, Imbalance, VmRow};
 use berth_model::{Bytes, Resources};
 
-/// One in the unit of shares.
+/// A share of 100 %. Shares are in millionths.
 pub const ONE: u64 = 1_000_000;
 
-/// Sums over the hosts of one dimension's shares.
+/// Sum and sum of squares of all hosts' shares in one dimension.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
     pub shares: u64,
@@ -63,7 +66,7 @@ pub struct Reciprocal {
     memory: u64,
 }
 
-/// Fixed point of [`Reciprocal`]: a size of one still fits.
+/// Number of fractional bits in a [`Reciprocal`], chosen so that a size of 1 does not overflow.
 const RECIPROCAL_BITS: u32 = 43;
 
 impl Reciprocal {
@@ -81,7 +84,7 @@ impl Reciprocal {
     }
 }
 
-/// `part` of `whole`. Nobody uses a thousand times what there is: the cap keeps sums small.
+/// Returns `part / whole` in millionths, capped at 1,000 times `whole` to keep the sums small.
 fn share(part: u64, whole: u64) -> u64 {
     if part == 0 {
         return 0;
@@ -95,9 +98,9 @@ fn share(part: u64, whole: u64) -> u64 {
 pub struct BalanceState<'a> {
     pub hosts: &'a [HostRow],
     pub vms: &'a [VmRow],
-    /// Where each container VM is.
+    /// Current host of each container VM.
     pub at: Vec<usize>,
-    /// Which container VMs each host has.
+    /// Container VMs currently on each host.
     pub on: Vec<Vec<usize>>,
     pub shares: Vec<HostShares>,
     pub wholes: Vec<Reciprocal>,
@@ -108,7 +111,7 @@ pub struct BalanceState<'a> {
 }
 
 impl<'a> BalanceState<'a> {
-    /// Container VMs on a host that is not listed take part in nothing.
+    /// Builds the initial state. Container VMs whose host is not in `hosts` are ignored.
     pub fn new(hosts: &'a [HostRow], vms: &'a [VmRow]) -> BalanceState<'a> {
         let mut state = BalanceState {
             hosts,
@@ -142,7 +145,7 @@ impl<'a> BalanceState<'a> {
         self.hosts.len() as u64
     }
 
-    /// Imbalance times the number of hosts: what plans bring down.
+    /// Returns the imbalance times the number of hosts. Plans minimise this value.
     pub fn spread(&self) -> u64 {
         self.cpu.spread(self.count()) + self.memory.spread(self.count())
     }
@@ -155,7 +158,7 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// Whether rows allow the move, its load apart: flags and capacity.
+    /// Returns whether flags and capacity allow moving `vm` to `to`. Load is not considered.
     pub fn may_move(&self, vm: usize, to: usize) -> bool {
         let (row, from) = (&self.vms[vm], self.at[vm]);
         row.movable && from != to && self.hosts[to].may_receive && self.fits(vm, to)
@@ -166,20 +169,20 @@ impl<'a> BalanceState<'a> {
         row.movable && self.hosts.get(row.host).is_some_and(|host| host.may_give)
     }
 
-    /// Whether `to` has room for one more.
+    /// Returns whether host `to` has enough free capacity for `vm`.
     pub fn fits(&self, vm: usize, to: usize) -> bool {
         let after = self.charges[to] + self.vms[vm].charge;
         let limit = self.hosts[to].limit;
         after.cpu <= limit.cpu && after.memory <= limit.memory
     }
 
-    /// Whether no more is charged than may be.
+    /// Returns whether the host's allocations are within its limit.
     pub fn is_within(&self, host: usize) -> bool {
         let (charged, limit) = (self.charges[host], self.hosts[host].limit);
         charged.cpu <= limit.cpu && charged.memory <= limit.memory
     }
 
-    /// Puts `vm` onto `to`, whatever is charged there.
+    /// Moves `vm` to host `to` without checking capacity.
     pub fn shift(&mut self, vm: usize, to: usize) {
         let from = self.at[vm];
         if from == to {
@@ -196,7 +199,7 @@ impl<'a> BalanceState<'a> {
         self.set_load(to, came);
     }
 
-    /// The spread as it would be with `vm` on `to`.
+    /// Returns the spread that would result from moving `vm` to host `to`.
     pub fn spread_after(&self, vm: usize, to: usize) -> u64 {
         let (from, load) = (self.at[vm], self.vms[vm].load);
         let left = HostShares::of(without(self.loads[from], load), self.hosts[from].size);
@@ -222,7 +225,7 @@ impl<'a> BalanceState<'a> {
     }
 }
 
-/// What is left of a sum; sums of absurd loads stop at the largest number instead of panicking.
+/// Subtracts with saturation, so that absurdly large loads cannot cause a panic.
 fn without(sum: Resources, part: Resources) -> Resources {
     Resources {
         cpu: sum.cpu.saturating_sub(part.cpu),
@@ -230,7 +233,7 @@ fn without(sum: Resources, part: Resources) -> Resources {
     }
 }
 
-/// What moving `memory` has to gain, in host-millionths.
+/// Returns the gain required to migrate a VM with `memory`, in host-millionths.
 pub fn cost(memory: Bytes, per_move: u32, per_gib: u32) -> u64 {
     let mib = u128::from(memory.as_mib());
     let copying = mib * u128::from(per_gib) / 1024;

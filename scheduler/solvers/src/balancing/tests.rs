@@ -1,4 +1,5 @@
-//! Plans against a model that replays them, and against the plain way of peers.
+//! Checks balancing plans by replaying them in a model, and compares them with a plain greedy
+//! planner.
 
 use super::*;
 use berth_model::{Bytes, MilliCpus, Resources};
@@ -24,7 +25,7 @@ fn vm(host: usize, cpu: u64, memory: u64) -> VmRow {
     VmRow { host, load, charge: load, memory: Bytes(memory), movable: true }
 }
 
-/// Small numbers that anyone can follow: every gain is worth a move.
+/// Settings under which any gain justifies a move, so that tests can use small numbers.
 const EAGER: Settings = Settings {
     threshold: 0,
     target: 0,
@@ -85,7 +86,8 @@ fn settings_out_of_range_are_refused_by_name() {
     assert_eq!(error, Err(text.to_owned()));
 }
 
-/// Numbers without a generator crate: the cluster of the benchmark has to be the same for ever.
+/// A local linear congruential generator, so that the benchmark cluster never changes with a crate
+/// upgrade.
 struct Draw(u64);
 
 impl Draw {
@@ -96,8 +98,8 @@ impl Draw {
     }
 }
 
-/// A third of the hosts holds two thirds of the container VMs, and none uses all that it is
-/// charged.
+/// Builds a cluster in which a third of the hosts run two thirds of the container VMs. Every VM
+/// uses less than its allocation.
 fn skewed(count: usize, container_vms: usize) -> (Vec<HostRow>, Vec<VmRow>) {
     const SHAPES: [(u64, u64); 6] = [(1, 2), (1, 4), (2, 4), (2, 8), (4, 8), (4, 16)];
     let size = amount(64_000, Bytes::gib(256).0);
@@ -124,7 +126,8 @@ fn skewed(count: usize, container_vms: usize) -> (Vec<HostRow>, Vec<VmRow>) {
     (hosts, vms)
 }
 
-/// The plain way: over and over the one move that lowers the imbalance most, until it is `until`.
+/// Baseline greedy planner: repeats the best single move until the imbalance is at most `until`.
+/// Returns the number of moves and the final imbalance.
 fn move_by_move(hosts: &[HostRow], vms: &[VmRow], until: u64) -> (usize, u64) {
     let mut state = super::state::BalanceState::new(hosts, vms);
     let mut moves = 0;
@@ -173,7 +176,8 @@ fn a_hundred_skewed_hosts_are_brought_within_the_target() {
     let plan = plan(&hosts, &vms, &settings, anywhere);
     assert!(plan.before.sum() > 300_000, "{:?}", plan.before);
     assert!(plan.after.sum() <= u64::from(settings.target), "{:?}", plan.after);
-    // Two in three of the busy third's container VMs are in excess; a tenth of all have to move.
+    // The busy hosts run two thirds of the container VMs, but fewer than a tenth of all VMs need to
+    // move.
     assert!(plan.moves.len() < 200, "{} moves", plan.moves.len());
 }
 
@@ -220,7 +224,7 @@ proptest! {
         let settings = Settings {
             cost_per_move: per_move, target, threshold: target + 1_000, moves, ..EAGER
         };
-        // Besides fixed rules, every fifth container VM keeps to itself.
+        // In addition to the fixed rules, every fifth container VM is in one anti-affinity group.
         let allowed = |vm: usize, host: usize, at: &[usize]| {
             let lone = |vm: usize| vm.is_multiple_of(5);
             let apart = |other: usize| lone(vm) && lone(other) && other != vm;

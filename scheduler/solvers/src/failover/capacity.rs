@@ -15,9 +15,9 @@ use std::fmt;
 /// An amount of CPU and memory: the free capacity of a host, or the demand of a VM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CpuMemory {
-    /// Thousandths of a core.
+    /// CPU in thousandths of a core.
     pub cpu: u64,
-    /// Bytes.
+    /// Memory in bytes.
     pub memory: u64,
 }
 
@@ -43,7 +43,7 @@ impl CpuMemory {
         }
     }
 
-    /// What is left of `self` after `other`; none where `other` is more.
+    /// Subtracts `other`, saturating at zero in each dimension.
     #[must_use]
     pub fn less(self, other: Self) -> Self {
         Self {
@@ -91,7 +91,7 @@ impl CapacityTree {
         }
     }
 
-    /// The first leaf of `from..to` that covers `need`.
+    /// Returns the first leaf in `from..to` with enough capacity for `need`.
     pub(super) fn first(&self, from: u32, to: u32, need: CpuMemory) -> Option<u32> {
         if from >= to {
             return None;
@@ -106,7 +106,8 @@ impl CapacityTree {
                 node *= 2;
                 continue;
             }
-            // Nothing below: on to the next subtree on the right, as high up as it starts there.
+            // No leaf in this subtree fits. Continue with the largest subtree that starts directly
+            // to its right.
             while node % 2 == 1 {
                 node /= 2;
             }

@@ -1,8 +1,10 @@
-//! Which plans a change can alter; the head of the module says why these are all.
+//! Marks the restart plans that a change can affect. The parent module explains why the cases are
+//! complete.
 //!
-//! Guarantees: a plan that is not marked is the plan that would be made now. The questions asked
-//! here are exact or err on the side of marking: a plan marked for nothing costs its making.
-//! Does not: make plans.
+//! Guarantees: an unmarked plan equals the plan that would be computed from scratch. Each check is
+//! exact or conservative: an unnecessary mark only costs a recomputation.
+//!
+//! Does not: compute plans.
 
 use super::capacity::CpuMemory;
 use super::cluster::{Cluster, Vm};
@@ -12,7 +14,7 @@ use super::ring::{RingRanges, holds};
 use super::{Failover, NOWHERE, plan_cache};
 
 impl Cluster {
-    /// Where a step looked in vain.
+    /// Returns the ring positions that `step` skipped before it reached its target.
     pub(super) fn passed(&self, step: &RestartStep) -> RingRanges {
         self.ring.passed(step.entry, step.target)
     }
@@ -33,7 +35,8 @@ impl Failover {
         }
     }
 
-    /// Marks a single plan and all its pairs, for changes that pairs do not watch.
+    /// Marks a host's plan and all its pair plans dirty. Used for changes that pair plans do not
+    /// track.
     pub(super) fn mark_with_pairs(&mut self, home: u32) {
         self.mark(home);
         let pairs: Vec<u32> = self.partners[home as usize].values().copied().collect();
@@ -42,7 +45,7 @@ impl Failover {
         }
     }
 
-    /// Whether the plan for these hosts may change when the marked plans are made anew.
+    /// Returns whether the plan for `lost` may change when the dirty plans are recomputed.
     pub(super) fn in_doubt(&self, lost: &plan_cache::LostHosts) -> bool {
         let marked = |plan: &u32| self.book.plan(*plan).dirty;
         match lost.positions() {
@@ -75,7 +78,7 @@ impl Failover {
         }
     }
 
-    /// A member of the group came to `home`.
+    /// Marks the plans affected by adding a member of `group` on host `home`.
     pub(super) fn count_rose(&mut self, group: u32, home: u32) {
         let Some(bucket) = self.cluster.bucket(group, home) else { return };
         let plans: Vec<u32> = self
@@ -89,7 +92,7 @@ impl Failover {
         }
     }
 
-    /// A member of the group left `home`.
+    /// Marks the plans affected by removing a member of `group` from host `home`.
     pub(super) fn count_fell(&mut self, group: u32, home: u32) {
         let Some(bucket) = self.cluster.bucket(group, home) else { return };
         let mut plans = Vec::new();
@@ -109,7 +112,7 @@ impl Failover {
         }
     }
 
-    /// The plans that restart members of a group, with these.
+    /// Returns a (plan, member) pair for each plan that restarts a member of `group`.
     fn plans_with_members(&self, group: u32) -> Vec<(u32, u32)> {
         let mut plans = Vec::new();
         for member in self.cluster.group(group).members() {
@@ -120,7 +123,7 @@ impl Failover {
         plans
     }
 
-    /// Whether a clean plan puts members into a bucket that no longer has room for all of them.
+    /// Returns whether a clean plan would exceed the group's limit in `bucket`.
     fn overfills(&self, plan: u32, group: u32, bucket: u32) -> bool {
         let plan = self.book.plan(plan);
         let (mut put, mut lost) = (0, 0);
@@ -139,9 +142,9 @@ impl Failover {
         put > 0 && group.count(bucket) + put > group.limit + lost
     }
 
-    /// Whether a step of a clean plan that passed over a host could stop there now, as far as room
-    /// and class go; groups may still forbid it. A pair knows only part of its load there, so that
-    /// its step may be marked for nothing.
+    /// Returns whether a step of a clean plan would fit on the host that it skipped at `position`.
+    /// Checks capacity and class, but not groups. A pair plan records only part of its load on that
+    /// host, so false positives are possible.
     fn could_move(&self, place: &StepRef, position: u32) -> bool {
         let Some(step) = self.clean_step(place) else { return false };
         let Some(free) = self.cluster.free(position) else { return false };

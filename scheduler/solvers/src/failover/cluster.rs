@@ -1,9 +1,11 @@
-//! Hosts, VMs, classes and groups, as far as restarts depend on them.
+//! The inputs of restart planning: hosts, VMs, classes and anti-affinity groups.
 //!
-//! Guarantees: room is always limit less what the VMs placed there ask for; the tree, the orders and
-//! the counts agree with it after each change. Every change is undone exactly by its opposite.
-//! Does not: remember plans (see `plan_cache`), nor refuse a placement that does not fit: what was
-//! decided elsewhere is a fact here, and an overfull host simply has no room.
+//! Guarantees: a host's free capacity always equals its limit minus the demands of its VMs. The
+//! capacity tree, restart orders and group counts are consistent after every change. Every change
+//! is undone exactly by its inverse.
+//!
+//! Does not: cache plans (see `plan_cache`), or reject a placement that does not fit. Placements
+//! are decided elsewhere, and an overfull host simply has no free capacity.
 
 use std::cmp::Reverse;
 
@@ -15,41 +17,43 @@ use super::{Handle, Slot};
 /// The class of VMs that may use every host.
 pub const ANY_HOST: u32 = u32::MAX;
 
-/// A host, as restarts see it.
+/// The properties of a host that matter for restart planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// What container VMs may take in all: capacity times overcommit, less reserves.
+    /// Total resources available to container VMs: capacity times overcommit, minus reserves.
     pub limit: CpuMemory,
-    /// Whether it may receive restarts (available, not drained).
+    /// Whether the host accepts restarted VMs, because it is available and not drained.
     pub receives: bool,
-    /// Whether its failure is to be tolerated.
+    /// Whether the cluster must tolerate the failure of this host.
     pub counted: bool,
-    /// Whether restarts try it before ordinary hosts. Fixed for the life of a [`Cluster`].
+    /// Whether restarts try this host before ordinary hosts. Fixed for the life of a [`Cluster`].
     pub standby: bool,
 }
 
-/// A VM, as restarts see it.
+/// The properties of a VM that matter for restart planning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vm {
     pub demand: CpuMemory,
-    /// The larger, the earlier.
+    /// VMs with a higher priority restart first.
     pub priority: i16,
-    /// A hash of its id, uniform over 64 bits: where its search for a host begins.
+    /// Uniform 64-bit hash of the VM's id. It selects the ring position where the host search
+    /// starts.
     pub hash: u64,
-    /// Which hosts may take it: a class that was set, or [`ANY_HOST`].
+    /// The set of hosts that the VM may use: a class from [`Cluster::set_class`], or [`ANY_HOST`].
     pub class: u32,
-    /// Anti-affinity groups that were set; each named once.
+    /// The VM's anti-affinity groups, without duplicates. Each must be defined by
+    /// [`Cluster::set_group`].
     pub groups: Box<[u32]>,
 }
 
-/// A VM that is on a host.
+/// A VM with its placement.
 #[derive(Clone, Debug)]
 pub(super) struct PlacedVm {
     pub(super) vm: Vm,
-    /// The ring position of its host.
+    /// Ring position of the VM's host.
     pub(super) home: u32,
     pub(super) entry: RingEntry,
-    /// Tells it from another that had the handle before, even if all else is the same.
+    /// Serial number that distinguishes this VM from an identical earlier VM with the same handle.
     pub(super) birth: u32,
 }
 
@@ -57,13 +61,13 @@ pub(super) struct PlacedVm {
 struct HostState {
     host: Host,
     charged: CpuMemory,
-    /// Ascending: the order in which they restart.
+    /// The host's VMs, sorted in restart order.
     vms: Vec<RestartRank>,
-    /// How many of them have groups.
+    /// Number of this host's VMs that belong to an anti-affinity group.
     grouped: u32,
 }
 
-/// The state that a restart plan is made from.
+/// The state from which restart plans are computed.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(super) ring: Ring,
@@ -106,8 +110,9 @@ impl RestartRank {
 }
 
 impl Cluster {
-    /// Hosts by slot, without VMs. Hosts that join or leave need a new cluster, because where a
-    /// search begins depends on their number.
+    /// Creates a cluster without VMs from `hosts`, indexed by slot. Adding or removing a host
+    /// requires a new cluster, because the start of each VM's search depends on the number of
+    /// hosts.
     #[must_use]
     pub fn new(hosts: &[Host]) -> Self {
         let standby: Vec<bool> = hosts.iter().map(|host| host.standby).collect();
@@ -135,28 +140,30 @@ impl Cluster {
         cluster
     }
 
-    /// Says which hosts the VMs of a class may use; classes are small numbers.
+    /// Defines which hosts the VMs of `class` may use. Class ids must be small integers.
     pub fn set_class(&mut self, class: u32, allowed: impl Fn(Slot) -> bool) {
         let allowed = Allowed::new(self.ring.len(), |position| allowed(self.ring.slot(position)));
         put(&mut self.classes, class, allowed);
     }
 
-    /// Says how hosts fall into buckets. A host without a bucket takes no member of the groups of
-    /// this scope. Scopes are small numbers, set before the groups that use them and only once.
+    /// Defines a scope by mapping each host to a bucket. A host without a bucket accepts no member
+    /// of a group in this scope. Scope ids must be small integers. Set each scope once, before any
+    /// group uses it.
     ///
     /// # Panics
-    /// When the scope is set already.
+    /// If the scope is already set.
     pub fn set_scope(&mut self, scope: u32, bucket: impl Fn(Slot) -> Option<u32>) {
         assert!(at(&self.scopes, scope).is_none(), "scope {scope} is set already");
         let buckets = (0..self.ring.len()).map(|position| bucket(self.ring.slot(position)));
         put(&mut self.scopes, scope, Scope::new(buckets.collect()));
     }
 
-    /// Allows at most `limit` members of a group in one bucket of `scope`. Groups are small
-    /// numbers, set before their first member; setting one again changes only its limit.
+    /// Allows at most `limit` members of a group in one bucket of `scope`. Group ids must be small
+    /// integers. Set a group before placing its first member. Setting it again changes only the
+    /// limit.
     ///
     /// # Panics
-    /// When the scope is not set, or differs from the one that the group has.
+    /// If the scope is not set, or the group already has a different scope.
     pub fn set_group(&mut self, group: u32, scope: u32, limit: u32) {
         assert!(at(&self.scopes, scope).is_some(), "scope {scope} is not set");
         match self.groups.get_mut(group as usize).and_then(Option::as_mut) {
@@ -185,7 +192,7 @@ impl Cluster {
     /// Records that a VM runs on a host.
     ///
     /// # Panics
-    /// When the handle is in use, or the VM names a class or a group that is not set.
+    /// If the handle is in use, or the VM refers to an undefined class or group.
     pub fn place(&mut self, handle: Handle, vm: Vm, slot: Slot) {
         assert!(self.placed(handle).is_none(), "handle {handle} is in use");
         let known = vm.class == ANY_HOST || at(&self.classes, vm.class).is_some();
@@ -210,7 +217,7 @@ impl Cluster {
         self.refresh(home);
     }
 
-    /// Records that a VM is gone; says what it was and where. Nothing for a handle not in use.
+    /// Removes a VM and returns it with its host. Returns `None` if the handle is not in use.
     pub fn remove(&mut self, handle: Handle) -> Option<(Vm, Slot)> {
         let rank = RestartRank::of(handle, &self.placed(handle)?.vm);
         let home = self.placed(handle)?.home;
@@ -230,7 +237,7 @@ impl Cluster {
         Some((vm, self.ring.slot(home)))
     }
 
-    /// How many hosts there are.
+    /// Returns the number of hosts.
     #[must_use]
     pub fn hosts(&self) -> u32 {
         self.ring.len()
@@ -245,7 +252,7 @@ impl Cluster {
         at(&self.vms, handle)
     }
 
-    /// A VM of which the caller knows that it is placed.
+    /// Returns the VM for `handle`. Panics if the VM is not placed.
     pub(super) fn known(&self, handle: Handle) -> &PlacedVm {
         self.placed(handle).expect("plans and orders name only placed VMs")
     }
@@ -254,7 +261,7 @@ impl Cluster {
         self.hosts[position as usize].host.counted
     }
 
-    /// The room that restarts find on a host; nothing where it receives none.
+    /// Returns a host's free capacity for restarts, or `None` if the host accepts no restarts.
     pub(super) fn free(&self, position: u32) -> Option<CpuMemory> {
         let state = &self.hosts[position as usize];
         state.host.receives.then(|| state.host.limit.less(state.charged))
@@ -276,17 +283,17 @@ impl Cluster {
         self.scope(group).bucket(position)
     }
 
-    /// The VMs of one host, in the order in which they restart.
+    /// Returns the VMs of one host, in restart order.
     pub(super) fn vms_of(&self, position: u32) -> &[RestartRank] {
         &self.hosts[position as usize].vms
     }
 
-    /// Whether any VM of a host has groups.
+    /// Returns whether any VM on the host belongs to an anti-affinity group.
     pub(super) fn grouped(&self, position: u32) -> bool {
         self.hosts[position as usize].grouped > 0
     }
 
-    /// The VMs of several hosts, in the order in which they restart.
+    /// Returns the VMs of all `lost` hosts, merged in restart order.
     pub(super) fn restart_order(&self, lost: &[u32]) -> Vec<RestartRank> {
         let ranks = lost.iter().flat_map(|position| self.vms_of(*position));
         let mut order: Vec<RestartRank> = ranks.copied().collect();
@@ -296,7 +303,7 @@ impl Cluster {
         order
     }
 
-    /// Every handle in use.
+    /// Iterates over all placed VMs with their handles.
     pub(super) fn handles(&self) -> impl Iterator<Item = (Handle, &PlacedVm)> {
         let numbered = self.vms.iter().enumerate();
         numbered.filter_map(|(handle, placed)| Some((handle as Handle, placed.as_ref()?)))

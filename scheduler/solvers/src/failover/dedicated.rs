@@ -1,22 +1,24 @@
-//! Admission control by dedicated hosts: some take nothing but restarts, and what runs on any other
-//! host must find a place when that host fails.
+//! Admission control with dedicated failover hosts, which accept only restarts. The VMs of any
+//! other host must be restartable if that host fails.
 //!
-//! Restarts try the dedicated hosts first and then all others, and the promise is the exact one of
-//! [`Failover`] for one loss. The dedicated hosts themselves do not count: nothing runs there until
-//! a failure has been dealt with, and then only what waits to move back.
+//! Restarts try the dedicated hosts first, then all other hosts. The check is the exact check of
+//! [`Failover`] for one host failure. The failure of a dedicated host need not be tolerated: it
+//! runs VMs only after a failover, until they move back.
 //!
-//! Guarantees: O(log n) for the refusal of a dedicated host; otherwise as [`Failover`]. Does not:
-//! choose the hosts.
+//! Guarantees: rejecting a placement on a dedicated host costs O(log n). Other costs are those of
+//! [`Failover`].
 //!
-//! Source: the "dedicated failover hosts" policy of vSphere HA, which keeps the hosts but does not
-//! check that they suffice.
+//! Does not: choose the dedicated hosts.
+//!
+//! Source: the "dedicated failover hosts" policy of vSphere HA, which reserves the hosts but does
+//! not check that they suffice.
 
 use std::collections::BTreeSet;
 
 use super::shortfall::Shortfall;
 use super::{Failover, Handle, Host, Slot, Tolerance, Vm};
 
-/// Which hosts are kept for restarts, and whether they suffice.
+/// Admission control that reserves hosts for restarts and checks that the capacity suffices.
 #[derive(Clone, Debug)]
 pub struct Dedicated {
     kept: BTreeSet<Slot>,
@@ -24,8 +26,8 @@ pub struct Dedicated {
 }
 
 impl Dedicated {
-    /// Hosts by slot, and which of them are kept; `standby` and, of those kept, `counted` of the
-    /// hosts are overruled.
+    /// Creates the policy for `hosts`, indexed by slot, with the `reserved` hosts dedicated to
+    /// failover. Overrides every host's `standby` flag, and clears `counted` on the reserved hosts.
     #[must_use]
     pub fn new(hosts: &[Host], kept: BTreeSet<Slot>) -> Self {
         let numbered = hosts.iter().zip(0..);
@@ -33,35 +35,36 @@ impl Dedicated {
         Self { failover: Failover::new(&hosts, Tolerance::One), kept }
     }
 
-    /// Whether the host takes placements at all.
+    /// Checks whether the host accepts ordinary placements.
     ///
     /// # Errors
-    /// When it is kept for restarts.
+    /// Fails if the host is reserved for restarts.
     pub fn admits(&self, slot: Slot) -> Result<(), Shortfall> {
         if self.kept.contains(&slot) { Err(Shortfall::Dedicated { slot }) } else { Ok(()) }
     }
 
-    /// Whether the VM may run there: not a kept host, and every other host's loss stays covered.
+    /// Checks whether `vm` may run on host `slot`. The host must not be reserved, and the failure
+    /// of every ordinary host must stay covered.
     ///
     /// # Errors
-    /// The kept host, or the loss that would not be covered.
+    /// Returns the reserved host, or the failure that would not be covered.
     ///
     /// # Panics
-    /// As [`Failover::would_hold`].
+    /// See [`Failover::would_hold`].
     pub fn would_hold(&mut self, handle: Handle, vm: &Vm, slot: Slot) -> Result<(), Shortfall> {
         self.admits(slot)?;
         self.failover.would_hold(handle, vm, slot)
     }
 
-    /// Records what a host has and does now.
+    /// Updates a host's capacity and flags.
     ///
     /// # Panics
-    /// When there is no such slot.
+    /// If the slot does not exist.
     pub fn set_host(&mut self, slot: Slot, host: Host) {
         self.failover.set_host(slot, overruled(host, &self.kept, slot));
     }
 
-    /// The plans behind it, to record VMs, classes and groups.
+    /// Returns the underlying planner, for recording VMs, classes and groups.
     pub fn failover(&mut self) -> &mut Failover {
         &mut self.failover
     }

@@ -1,7 +1,8 @@
-//! What forbids a host to a VM beside room: classes of allowed hosts, and anti-affinity groups.
+//! Placement constraints other than capacity: classes of allowed hosts, and anti-affinity groups.
 //!
-//! Guarantees: counts of a group per bucket are those of its members that run.
-//! Does not: know lost hosts or half-made plans; the planner adds these on top.
+//! Guarantees: a group's count for a bucket equals the number of its members running there.
+//!
+//! Does not: account for lost hosts or partial plans. The planner applies those adjustments.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ impl Allowed {
         self.words[position as usize / 64] >> (position % 64) & 1 == 1
     }
 
-    /// The first allowed position at or after `from`; beyond all hosts if there is none.
+    /// Returns the first allowed position at or after `from`, or `u32::MAX` if there is none.
     pub(super) fn next(&self, from: u32) -> u32 {
         let mut word = from as usize / 64;
         let mut mask = u64::MAX << (from % 64);
@@ -40,10 +41,11 @@ impl Allowed {
     }
 }
 
-/// How hosts fall into buckets: hosts themselves, racks, clusters, datastores.
+/// A partition of the hosts into buckets, such as single hosts, racks, clusters or datastores.
 #[derive(Clone, Debug)]
 pub(super) struct Scope {
-    /// By ring position; a host in no bucket takes no member of a group of this scope.
+    /// Bucket of the host at each ring position. A host without a bucket accepts no member of a
+    /// group in this scope.
     buckets: Vec<Option<u32>>,
     hosts: BTreeMap<u32, Vec<u32>>,
 }
@@ -68,14 +70,14 @@ impl Scope {
     }
 }
 
-/// At most `limit` members in one bucket of `scope`.
+/// A set of VMs, of which at most `limit` may run in one bucket of `scope`.
 #[derive(Clone, Debug)]
 pub(super) struct AntiAffinityGroup {
     pub(super) scope: u32,
     pub(super) limit: u32,
-    /// Ascending.
+    /// Handles of the member VMs, sorted in ascending order.
     members: Vec<u32>,
-    /// Members per bucket, ascending by bucket, none of zero.
+    /// (bucket, member count) pairs, sorted by bucket. Empty buckets are omitted.
     counts: Vec<(u32, u32)>,
 }
 

@@ -1,11 +1,11 @@
 //! The restart planner, and the admission control that keeps its plans feasible.
 //!
-//! [`Cluster::restart_plan`] computes where the VMs of lost hosts go, and high availability carries
-//! the plan out. [`Failover`] checks a placement in advance: with this VM on this host, would the
-//! plan still place everything after the loss of any one host (or any two)? The result is exact,
-//! because it caches the plans themselves and recomputes those that a change can affect.
-//! [`Percentage`], [`SlotPolicy`] and [`Dedicated`] are cheaper, coarser policies. All of them
-//! refuse with a [`Shortfall`].
+//! [`Cluster::restart_plan`] assigns the VMs of lost hosts to new hosts, and high availability
+//! executes the plan. [`Failover`] checks a placement in advance: with this VM on this host, would
+//! the plan still place everything after the loss of any one host (or any two)? The result is
+//! exact, because [`Failover`] caches the actual plans and recomputes every plan that a change can
+//! affect. [`Percentage`], [`SlotPolicy`] and [`Dedicated`] are cheaper, coarser policies. All of
+//! them refuse with a [`Shortfall`].
 //!
 //! The check is cheap because the plan is first fit on a ring (`plan`, `ring`), and first fit is
 //! local: a VM's target depends only on that host and on the hosts skipped before it. A change on
@@ -15,22 +15,22 @@
 //! - `s` has less free capacity: plans that use `s` and whose load there does not fit any more.
 //!   Other plans skip `s` or never reach it, as before.
 //! - `s` has more free capacity, or starts accepting restarts: plans with a step that skipped `s`
-//!   and now fits there, next to the plan's earlier steps.
+//!   and now fits there, in addition to the plan's earlier steps.
 //! - A group has one more member in a bucket: plans that put a member into this bucket, if the
 //!   limit is now exceeded. One member fewer: plans with a member that skipped a host of the bucket
 //!   that had capacity for it.
-//! - A class, a group limit, or whether a host counts has changed: every plan that contains such a
-//!   VM.
+//! - A class, a group limit, or a host's `counted` flag has changed: every plan that contains an
+//!   affected VM.
 //!
 //! The list is complete. Take the first step of a plan that differs. The plan's own loads and
 //! counts are the same up to that step. Either the old target now refuses the VM (for lack of
 //! capacity, a full bucket, the class, or because it accepts no restarts), or a host in the skipped
-//! range now accepts it. Each case is listed above. The tests compare every plan with one computed
-//! from scratch after random operations.
+//! range now accepts it. Each case is listed above. After random operations, the tests compare
+//! every plan with a plan computed from scratch.
 //!
 //! The loss of two hosts (`pairs`) is treated as one loss, with the VMs merged into one order. The
-//! merged plan is exactly the union of the two single plans if neither plan uses the other host,
-//! shared targets have capacity for both loads, and no group makes them conflict. Nothing is
+//! merged plan is exactly the union of the two single-host plans if neither plan uses the other
+//! host, shared targets have capacity for both loads, and no group makes them conflict. Nothing is
 //! computed or stored for such a pair. The remaining pairs have their own cached plans and follow
 //! the same rules.
 //!
@@ -73,16 +73,17 @@ use plan::{RestartStep, Scratch};
 use plan_cache::{LostHosts, PlanCache, StepChange};
 use ring::NOWHERE;
 
-/// A host, by its dense number.
+/// Dense index of a host.
 pub type Slot = u32;
-/// A VM, by its dense number; free again once the VM is removed.
+/// Dense index of a VM. It may be reused after the VM is removed.
 pub type Handle = u32;
 
-/// How many hosts may fail at once.
+/// The number of simultaneous host failures to tolerate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tolerance {
     One,
-    /// Any two hosts. Costs more: about a tenth of all pairs of hosts are planned.
+    /// Any two hosts may fail. This costs more: about a tenth of all host pairs need their own
+    /// plan.
     Two,
 }
 
@@ -101,35 +102,36 @@ enum Undo {
     Discarded { lost: LostHosts, steps: Vec<RestartStep> },
 }
 
-/// Restart plans for every loss that is tolerated, kept up to date.
+/// Up-to-date restart plans for every tolerated host failure.
 #[derive(Clone, Debug)]
 pub struct Failover {
     cluster: Cluster,
     tolerance: Tolerance,
     book: PlanCache,
-    /// Per position, the other hosts of pairs that are planned, and their plans.
+    /// For each ring position, the cached pair plans that include it, keyed by the other host.
     partners: Vec<BTreeMap<u32, u32>>,
     scratch: Scratch,
-    /// What `pairs` made last: the steps of a pair, and hosts that steps were diverted from.
+    /// Reused output buffers of `pairs`: the last pair's steps, and the hosts that steps were
+    /// diverted from.
     merged: Vec<RestartStep>,
     diverted: Vec<u32>,
-    /// Plans marked since the last settling.
+    /// Plans marked dirty since the last call of `replan_dirty`.
     marked: Vec<u32>,
-    /// Positions that have less room since the last settling.
+    /// Ring positions whose free capacity has decreased since the last call of `replan_dirty`.
     squeezed: Vec<u32>,
     trial: Option<TrialPlacement>,
     plans_made: u64,
 }
 
 impl Failover {
-    /// Hosts by slot, without VMs; classes, scopes, groups and then VMs follow. Plans are made at
-    /// the first question, so filling costs no more than planning once.
+    /// Creates a planner for `hosts`, indexed by slot. Add classes, scopes, groups and then VMs.
+    /// Plans are computed at the first query, so adding all VMs costs only one round of planning.
     #[must_use]
     pub fn new(hosts: &[Host], tolerance: Tolerance) -> Self {
         Self::of(Cluster::new(hosts), tolerance)
     }
 
-    /// Takes over a cluster with its VMs.
+    /// Creates a planner for an existing cluster and its VMs.
     #[must_use]
     pub fn of(cluster: Cluster, tolerance: Tolerance) -> Self {
         let hosts = cluster.hosts();
@@ -152,22 +154,22 @@ impl Failover {
         failover
     }
 
-    /// The cluster as it stands, without a placement that was only asked about.
+    /// Returns the cluster, after rolling back any trial placement.
     pub fn cluster(&mut self) -> &Cluster {
         self.withdraw();
         &self.cluster
     }
 
-    /// Whether every tolerated loss would be covered with this VM on this host.
+    /// Checks whether every tolerated host failure would be covered with `vm` on host `slot`.
     ///
-    /// Keeps what it computed: [`Failover::place`] of the same VM on the same host is then free,
-    /// and any other call takes it back.
+    /// The result is kept as a trial placement. A following [`Failover::place`] of the same VM on
+    /// the same host is free, and any other call rolls the trial back.
     ///
     /// # Errors
-    /// The first loss, by ring position, of those that were found not to be covered.
+    /// Returns the first uncovered failure that was found, in ring order.
     ///
     /// # Panics
-    /// As [`Cluster::place`].
+    /// See [`Cluster::place`].
     pub fn would_hold(&mut self, handle: Handle, vm: &Vm, slot: Slot) -> Result<(), Shortfall> {
         self.withdraw();
         self.settle(false);
@@ -181,10 +183,10 @@ impl Failover {
         Err(shortfall)
     }
 
-    /// Records that a VM runs on a host, whether or not it should.
+    /// Records that a VM runs on a host, without an admission check.
     ///
     /// # Panics
-    /// As [`Cluster::place`].
+    /// See [`Cluster::place`].
     pub fn place(&mut self, handle: Handle, vm: Vm, slot: Slot) {
         if let Some(trial) =
             self.trial.take_if(|trial| trial.handle == handle && trial.slot == slot)
@@ -198,7 +200,7 @@ impl Failover {
         self.enter(handle, vm, slot);
     }
 
-    /// Records that a VM is gone; says what it was and where. Nothing for a handle not in use.
+    /// Removes a VM and returns it with its host. Returns `None` if the handle is not in use.
     pub fn remove(&mut self, handle: Handle) -> Option<(Vm, Slot)> {
         self.withdraw();
         let (vm, slot) = self.cluster.remove(handle)?;
@@ -211,10 +213,10 @@ impl Failover {
         Some((vm, slot))
     }
 
-    /// Records what a host has and does now.
+    /// Updates a host's capacity and flags.
     ///
     /// # Panics
-    /// When there is no such slot, or the host became or ceased to be standby.
+    /// If the slot does not exist, or the host's `standby` flag changes.
     pub fn set_host(&mut self, slot: Slot, host: Host) {
         self.withdraw();
         let position = self.cluster.ring.position(slot);
@@ -248,7 +250,7 @@ impl Failover {
     /// See [`Cluster::set_scope`].
     ///
     /// # Panics
-    /// When the scope is set already.
+    /// If the scope is already set.
     pub fn set_scope(&mut self, scope: u32, bucket: impl Fn(Slot) -> Option<u32>) {
         self.withdraw();
         self.cluster.set_scope(scope, bucket);
@@ -257,7 +259,7 @@ impl Failover {
     /// See [`Cluster::set_group`].
     ///
     /// # Panics
-    /// As there.
+    /// In the same cases as [`Cluster::set_group`].
     pub fn set_group(&mut self, group: u32, scope: u32, limit: u32) {
         self.withdraw();
         let known = self.cluster.has_group(group);
@@ -267,10 +269,10 @@ impl Failover {
         }
     }
 
-    /// Whether every tolerated loss is covered as things stand.
+    /// Checks whether every tolerated host failure is currently covered.
     ///
     /// # Errors
-    /// The first loss, by ring position, that is not.
+    /// Returns the first uncovered failure in ring order.
     pub fn holds(&mut self) -> Result<(), Shortfall> {
         self.withdraw();
         self.settle(false);
@@ -280,13 +282,12 @@ impl Failover {
         }
     }
 
-    /// See [`Cluster::restart_plan`]; the state is the one that [`Failover::cluster`] shows.
+    /// Calls [`Cluster::restart_plan`] after rolling back any trial placement.
     pub fn restart_plan(&mut self, lost: &[Slot]) -> Vec<(Handle, Option<Slot>)> {
         self.cluster().restart_plan(lost)
     }
 
-    /// How many plans have been made so far, how many pairs are kept as plans, and how many
-    /// entries the reverse indexes hold.
+    /// Returns the numbers of computed plans, cached pair plans and reverse index entries.
     #[must_use]
     pub fn effort(&self) -> PlanningEffort {
         PlanningEffort {
@@ -307,12 +308,14 @@ impl Failover {
         }
     }
 
-    /// Makes the marked plans anew. With `early`, stops at the first that leaves a VM without a
-    /// place and names it; the rest stay marked, and the trial must be withdrawn.
+    /// Recomputes the dirty plans. With `stop_early`, stops at the first plan that cannot place a
+    /// VM and returns its lost hosts. The remaining plans then stay dirty, and the caller must roll
+    /// back the trial placement.
     fn settle(&mut self, early: bool) -> Option<LostHosts> {
         let mut singles = std::mem::take(&mut self.marked);
         let hosts = self.cluster.hosts();
-        // Pairs that a change marked by itself; those of the singles come with them.
+        // These pair plans were marked directly. `find_pairs` adds the pairs affected by changed
+        // single-host plans.
         let mut pairs: Vec<u32> = singles.extract_if(.., |plan| *plan >= hosts).collect();
         singles.sort_unstable();
         let mut found = None;
@@ -342,7 +345,7 @@ impl Failover {
         found
     }
 
-    /// Says what came out differently, where pairs want to know.
+    /// Recomputes a single-host plan. Returns the changed steps if pair plans need them.
     fn remake_single(&mut self, lost: LostHosts, position: u32) -> Vec<StepChange> {
         let steps = if self.cluster.counted(position) {
             self.plans_made += 1;
@@ -369,7 +372,7 @@ impl Failover {
         }
     }
 
-    /// Takes back a placement that was only asked about.
+    /// Rolls back the trial placement, if there is one.
     fn withdraw(&mut self) {
         let Some(trial) = self.trial.take() else { return };
         self.cluster.remove(trial.handle);
@@ -389,8 +392,8 @@ impl Failover {
         self.squeezed.clear();
     }
 
-    /// Names what the loss leaves without a place. The plan is made again for it, because a pair
-    /// keeps only a part of its own.
+    /// Reports the VMs that cannot be restarted after losing `lost`. Recomputes the plan, because
+    /// the cache stores only part of a pair's plan.
     fn shortfall(&mut self, lost: LostHosts) -> Shortfall {
         let steps = self.cluster.steps(lost.positions(), &mut self.scratch);
         let unplaced: Vec<Handle> =

@@ -1,18 +1,25 @@
-//! The loss of two hosts: which pairs need a plan of their own.
+//! Planning for two simultaneous host failures: decides which host pairs need their own plan.
 //!
-//! A pair is left alone while its merged plan is exactly the union of the single plans. That is so
-//! when (a) neither plan uses the other host, (b) on each target of both there is room for both
-//! loads, and (c) no group with members on both hosts can make them meet: no bucket receives
-//! members of both, and neither host's members, having passed over hosts, could have been stopped
-//! from one by the other's members on its bucket, which the loss takes away. Then, step by step:
-//! a host passed over is passed over still, because it has no more room and no fewer members than
-//! before; and the target takes the VM still.
+//! A pair is *independent*, and needs no plan, while its merged plan is exactly the union of the
+//! two single-host plans. That holds under three conditions:
 //!
-//! Every event that can end this is looked at: a single plan made anew (all pairs of its host), and
-//! less room on a host that several plans use. More room, or fewer members, without a change of a
-//! single plan end it never. Pairs that are kept come off when they are found harmless again.
+//! 1. Neither plan uses the other lost host.
+//! 2. Every shared target has capacity for the loads of both plans.
+//! 3. No anti-affinity group with members on both hosts causes a conflict: no bucket receives
+//!    members from both plans, and no member skipped a host in the other lost host's bucket, where
+//!    the failure lowers the member count.
 //!
-//! Guarantees: pairs without a plan are harmless in this sense. Does not: look at three losses.
+//! By induction over the steps, a skipped host is then still skipped, because it has no more
+//! capacity and no fewer members than before, and each target still accepts its VM.
+//!
+//! Two events can make a pair dependent, and both are checked: a recomputed single-host plan (for
+//! all pairs with that host), and reduced capacity on a host that several plans use. More capacity
+//! or fewer members cannot do so unless a single-host plan changes too. A cached pair plan is
+//! discarded when the pair is found to be independent again.
+//!
+//! Guarantees: every pair without a cached plan is independent.
+//!
+//! Does not: consider three failures.
 
 use std::collections::BTreeSet;
 
@@ -22,11 +29,13 @@ use super::plan_cache::{CachedStep, LostHosts, StepChange, StepRef};
 use super::ring::{NOWHERE, holds};
 use super::{Failover, Undo};
 
-/// With more changes than this in a single plan, its pairs are made anew unasked.
+/// If more steps than this change in a single-host plan, all its pair plans are recomputed without
+/// further checks.
 const CHANGES_MAX: usize = 8;
 
 impl Failover {
-    /// Adds to `pairs` the plans that must be made anew after the singles were.
+    /// Appends to `pairs` the pair plans that need recomputing after the `changed` single-host
+    /// plans.
     pub(super) fn find_pairs(&mut self, changed: &[(u32, Vec<StepChange>)], pairs: &mut Vec<u32>) {
         let mut meeting: BTreeSet<LostHosts> = BTreeSet::new();
         let altered = |host: u32| {
@@ -105,15 +114,17 @@ impl Failover {
         }
     }
 
-    /// Makes the plan for the loss of both hosts, and leaves in `merged` the steps to keep; false
-    /// where the pair needs no plan.
+    /// Computes the plan for losing both hosts, and stores the steps to cache in `merged`. Returns
+    /// false if the pair needs no plan.
     ///
-    /// The single plans are the guide: a step comes out as there, unless its target is lost or
-    /// full, or it passed over a host from which an earlier step was diverted, because that host
-    /// may have more room than in the single plan, or it has groups. Only then is the ring
-    /// searched. Kept are steps that come out differently, by target or by load on it, and those
-    /// that could have; whatever alters the others alters the single plan too, and that makes all
-    /// its pairs anew.
+    /// Each step is copied from its single-host plan where possible. The ring is searched only if
+    /// the step's target is lost or full, the VM is in a group, or the step skipped a host from
+    /// which an earlier step was diverted, since that host may have more capacity than in the
+    /// single-host plan.
+    ///
+    /// Only the steps that differ, or could have differed, in target or target load are cached. Any
+    /// change that affects the other steps also changes the single-host plan, which triggers a
+    /// check of all its pairs.
     fn merge(&mut self, lost: LostHosts) -> bool {
         self.merged.clear();
         let [a, b] = *lost.positions() else { return false };
@@ -177,16 +188,20 @@ impl Failover {
         !same || grouped && self.share_groups_that_meet(a, b)
     }
 
-    /// Whether the plan that is kept for `a` and `b` may come out differently because the single
-    /// plan for `a` did, the one for `b` being what it was.
+    /// Returns whether the cached pair plan for `a` and `b` may be affected by `changes` to the
+    /// plan for `a`, given that the plan for `b` is unchanged.
     ///
-    /// It does not when the change stays among hosts and VMs that the pair leaves to the plan for
-    /// `a`: no changed VM has groups, or a step in the pair; on no old or new target of them does
-    /// the pair have anything beside the plan for `a`, nor is it `b`; no step in the pair passed
-    /// over such a target, which may have more room now; and no host from which the pair diverted
-    /// a step, which has more room in the pair than in the plan for `a`, is such a target or was
-    /// passed over by a changed VM. Then the steps of the pair and those of the plan for `a`, the
-    /// changed ones included, find the same loads as before or as in their single plan.
+    /// The pair plan is unaffected if all of these conditions hold. A *changed target* is the old
+    /// or new target of a changed VM.
+    ///
+    /// - No changed VM is in a group or has a step in the pair plan.
+    /// - No changed target is `b`, or is used by the pair plan or the plan for `b`.
+    /// - No step of the pair plan skipped a changed target, which may have gained capacity.
+    /// - No host from which the pair plan diverted a step is a changed target or was skipped by a
+    ///   changed VM. Such a host has more capacity in the pair plan than in the plan for `a`.
+    ///
+    /// The pair's steps then see the same loads as before, and the steps of `a`, including the
+    /// changed steps, see the same loads as in their single-host plan.
     fn disturbs(&self, a: u32, changes: &[StepChange], b: u32, pair: u32) -> bool {
         let own = &self.book.plan(pair).steps;
         let at_b = &self.book.plan(b).steps;
@@ -220,7 +235,7 @@ impl Failover {
             })
     }
 
-    /// The hosts whose plans may not simply be added to the changed one for `a`.
+    /// Returns the hosts whose plans may conflict with the changed plan for `a`.
     fn rivals(&self, a: u32, changes: &[StepChange]) -> BTreeSet<u32> {
         let mut rivals = BTreeSet::new();
         if !self.cluster.counted(a) {
@@ -254,12 +269,13 @@ impl Failover {
         rivals
     }
 
-    /// Adds the pairs of plans that together put more on a host than it has room for.
+    /// Adds to `conflicting` the pairs of plans whose combined load exceeds the free capacity at
+    /// `position`.
     fn crowd(&self, position: u32, meeting: &mut BTreeSet<LostHosts>) {
         let free = self.cluster.free(position).unwrap_or(CpuMemory::NONE);
         let mut loads: Vec<(u32, CpuMemory)> = self.single_users(position).collect();
         loads.sort_unstable();
-        // The last entry of a plan is its whole load.
+        // A plan's last entry after sorting is its total load on this host.
         loads.reverse();
         loads.dedup_by_key(|(plan, _)| *plan);
         let widest = loads.iter().fold(CpuMemory::NONE, |widest, (_, load)| widest.widest(*load));
@@ -271,8 +287,8 @@ impl Failover {
         }
     }
 
-    /// The plans for single losses that use a host, with what they have put there; the largest
-    /// entry of a plan is its whole load.
+    /// Iterates over the steps of single-host plans that target `position`, as (plan, cumulative
+    /// load). A plan's largest entry is its total load there.
     fn single_users(&self, position: u32) -> impl Iterator<Item = (u32, CpuMemory)> {
         let hosts = self.cluster.hosts();
         let users = self.book.users(position).iter().filter(move |place| place.plan < hosts);
@@ -301,8 +317,8 @@ impl Failover {
         if at_a.is_empty() || at_b.is_empty() {
             return false;
         }
-        // Members lost with one host make room in its bucket, where that has other hosts, for
-        // members of the other that had to pass over these.
+        // Losing a host's group members lowers the count of its bucket. Members from the other lost
+        // host may then fit on hosts of that bucket that they skipped before.
         let freed = |home: u32, steps: &[&RestartStep]| {
             let hosts = scope.bucket(home).map_or(&[][..], |bucket| scope.hosts(bucket));
             hosts

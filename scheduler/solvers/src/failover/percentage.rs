@@ -1,14 +1,16 @@
-//! Admission control by percentage: a share of the cluster's cpu and memory stays free.
+//! Admission control by percentage: a share of the cluster's CPU and memory stays free.
 //!
-//! Guarantees: O(1) a change and a question, exact in whole numbers. Does not: know fragmentation; a
-//! share that is free in crumbs on every host may restart nothing. [`super::Failover`] knows.
+//! Guarantees: updates and queries cost O(1) and use exact integer arithmetic.
+//!
+//! Does not: account for fragmentation. Free capacity that is scattered in small pieces over all
+//! hosts may not fit any VM. [`super::Failover`] accounts for it.
 //!
 //! Source: the "cluster resource percentage" policy of vSphere HA.
 
 use super::capacity::CpuMemory;
 use super::shortfall::{Dimension, Shortfall};
 
-/// Totals of a cluster, and which percentage of them is kept.
+/// Admission control that reserves a percentage of the cluster's total CPU and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Percentage {
     cpu_percent: u8,
@@ -18,7 +20,7 @@ pub struct Percentage {
 }
 
 impl Percentage {
-    /// An empty cluster that keeps these percentages; more than 100 is 100.
+    /// Creates an empty cluster that reserves the given percentages, each capped at 100.
     #[must_use]
     pub fn new(cpu_percent: u8, memory_percent: u8) -> Self {
         Self {
@@ -29,8 +31,8 @@ impl Percentage {
         }
     }
 
-    /// What a host offers changed: from nothing for one that came, to nothing for one that left or
-    /// receives no restarts.
+    /// Records a change of a host's capacity. `before` is zero for a new host. `after` is zero for
+    /// a host that was removed or accepts no restarts.
     pub fn set_host(&mut self, before: CpuMemory, after: CpuMemory) {
         self.total = self.total.less(before).plus(after);
     }
@@ -43,20 +45,20 @@ impl Percentage {
         self.used = self.used.less(demand);
     }
 
-    /// Whether the kept share would still be free with one VM more.
+    /// Checks whether the reserved share would stay free after adding a VM with `demand`.
     ///
     /// # Errors
-    /// The dimension that is short; cpu before memory.
+    /// Returns the dimension that is short. CPU is checked before memory.
     pub fn would_hold(&self, demand: CpuMemory) -> Result<(), Shortfall> {
         let (total, used) = (self.total, self.used);
         short(Dimension::Cpu, self.cpu_percent, total.cpu, used.cpu, demand.cpu)?;
         short(Dimension::Memory, self.memory_percent, total.memory, used.memory, demand.memory)
     }
 
-    /// Whether the kept share is free.
+    /// Checks whether the reserved share is currently free.
     ///
     /// # Errors
-    /// As [`Percentage::would_hold`].
+    /// See [`Percentage::would_hold`].
     pub fn holds(&self) -> Result<(), Shortfall> {
         self.would_hold(CpuMemory::NONE)
     }
@@ -69,7 +71,7 @@ fn short(
     used: u64,
     wanted: u64,
 ) -> Result<(), Shortfall> {
-    // Rounded up: a kept share is never less than what was asked for.
+    // Round up, so that the reserve is never below the configured percentage.
     let kept = (u128::from(total) * u128::from(kept_percent)).div_ceil(100) as u64;
     let offered = total - kept;
     if u128::from(used) + u128::from(wanted) <= u128::from(offered) {

@@ -1,14 +1,15 @@
-//! The restart plan: where the VMs of lost hosts go.
+//! The restart plan, which assigns the VMs of lost hosts to new hosts.
 //!
-//! VMs are taken in a fixed order: priority descending, memory and processor descending, hash,
-//! handle. Each goes to the first host, in ring order from where its hash enters, that is not lost,
-//! receives, is allowed to its class, has room left and breaks no anti-affinity group. Members on
-//! lost hosts no longer count in their groups; members that the plan has placed do. Several lost
-//! hosts are one loss: their VMs are merged into one order.
+//! VMs are placed in a fixed order: by descending priority, memory and CPU, then by hash and
+//! handle. Each VM searches the ring from the position that its hash selects. It takes the first
+//! host that is not lost, accepts restarts, is allowed by the VM's class, has enough capacity and
+//! violates no anti-affinity group. Group counts exclude members on lost hosts and include members
+//! that the plan has placed. The VMs of several lost hosts are merged into one order.
 //!
-//! Guarantees: a function of the [`Cluster`] alone; what it says does not depend on which plans were
-//! made before, nor on the tree that it searches with (`tests::plain` is the same without it).
-//! Does not: move VMs that run in order to make room, nor wait; a VM without a place is reported.
+//! Guarantees: the plan is a pure function of the [`Cluster`]. It depends neither on earlier plans
+//! nor on the search tree (`tests::plain` computes the same plan without the tree).
+//!
+//! Does not: move running VMs to free capacity, or wait. A VM that fits nowhere is reported.
 
 use std::collections::BTreeMap;
 
@@ -21,22 +22,23 @@ use super::{Handle, Slot};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RestartStep {
     pub(super) vm: Handle,
-    /// Of the VM: a step for another under the same handle is another step.
+    /// Serial number of the VM, so that steps for different VMs with the same handle compare
+    /// unequal.
     pub(super) birth: u32,
-    /// The ring position that takes it, or [`NOWHERE`].
+    /// Ring position of the target host, or [`NOWHERE`].
     pub(super) target: u32,
-    /// Where it began to look.
+    /// Ring positions at which the search for a target started.
     pub(super) entry: RingEntry,
-    /// What the plan has put on the target so far, this VM included.
+    /// Cumulative load that the plan has placed on the target, including this VM.
     pub(super) after: CpuMemory,
 }
 
-/// What a plan in the making has taken; kept between plans only for its memory.
+/// Loads and group counts of the plan being computed. Reused between plans to avoid allocation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scratch {
     pub(super) load: Vec<CpuMemory>,
     touched: Vec<u32>,
-    /// By (group, bucket): members placed less members lost.
+    /// Members placed minus members lost, by (group, bucket).
     counts: BTreeMap<(u32, u32), i64>,
 }
 
@@ -49,7 +51,7 @@ impl Scratch {
         self.counts.clear();
     }
 
-    /// Puts a load on a host; says what the host has then.
+    /// Adds `demand` to the plan's load on `target`, and returns the new total.
     pub(super) fn charge(&mut self, demand: CpuMemory, target: u32) -> CpuMemory {
         let load = &mut self.load[target as usize];
         *load = load.plus(demand);
@@ -57,7 +59,8 @@ impl Scratch {
         *load
     }
 
-    /// Counts a VM in, or out, of its groups' buckets at a host.
+    /// Adds `by` to the member count of each of the VM's groups, in the bucket of the host at
+    /// `position`.
     pub(super) fn shift(&mut self, cluster: &Cluster, placed: &PlacedVm, position: u32, by: i64) {
         for group in &placed.vm.groups {
             if let Some(bucket) = cluster.bucket(*group, position) {
@@ -68,8 +71,8 @@ impl Scratch {
 }
 
 impl Cluster {
-    /// The restart plan for the loss of `lost`: for each VM there, in the order of restart, the
-    /// host that takes it, or nothing where no host can.
+    /// Computes the restart plan for losing the `lost` hosts. Returns each of their VMs in restart
+    /// order with its target host, or `None` if no host fits.
     #[must_use]
     pub fn restart_plan(&self, lost: &[Slot]) -> Vec<(Handle, Option<Slot>)> {
         let mut lost: Vec<u32> = lost.iter().map(|slot| self.ring.position(*slot)).collect();
@@ -81,7 +84,8 @@ impl Cluster {
         steps.iter().map(|step| (step.vm, slot(step))).collect()
     }
 
-    /// The same by ring positions, which must be distinct.
+    /// Computes the steps of the restart plan for the `lost` ring positions, which must be
+    /// distinct.
     pub(super) fn steps(&self, lost: &[u32], scratch: &mut Scratch) -> Vec<RestartStep> {
         scratch.clear(self.hosts());
         let order = self.restart_order(lost);
@@ -108,13 +112,13 @@ impl Cluster {
         steps
     }
 
-    /// The first host that takes a VM beside what the plan has placed.
+    /// Returns the first host that can take the VM in addition to the plan's earlier steps.
     pub(super) fn find(&self, placed: &PlacedVm, lost: &[u32], scratch: &Scratch) -> Option<u32> {
         let allowed = self.allowed(placed.vm.class);
         for (mut from, to) in self.ring.tried(placed.entry) {
             while let Some(position) = self.rooms.first(from, to, placed.vm.demand) {
-                // Both the tree and the class know the next host that they do not refuse: leap to
-                // the farther one until they agree.
+                // The tree and the class each give their next acceptable host. Jump to the farther
+                // host until both agree.
                 let next = allowed.map_or(position, |allowed| allowed.next(position));
                 if next > position {
                     from = next;

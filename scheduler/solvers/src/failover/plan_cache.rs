@@ -1,13 +1,13 @@
 //! The cache of restart plans, with indexes that find the plans which a capacity change can affect.
 //!
-//! There are two reverse indexes. `users` lists, per host, the steps that place a VM there.
-//! `passes` lists, per range of the ring, the steps that skipped it. A range is stored at the nodes
-//! of a segment tree, so a step costs O(log n) entries however far it went. The steps that skipped
-//! one host are on the path from its leaf to the root.
+//! There are two reverse indexes. `users` lists, per host, the steps that place a VM there. `skips`
+//! lists, per range of the ring, the steps that skipped it. A range is stored at the nodes of a
+//! segment tree, so a step costs O(log n) entries however many hosts it skipped. The steps that
+//! skipped one host are on the path from its leaf to the root.
 //!
-//! Guarantees: every step of a cached plan is in both indexes. Stale entries of `passes` are
+//! Guarantees: every step of a cached plan is in both indexes. Stale entries of `skips` are
 //! recognised by their stamp and removed when they outnumber the live ones. A stale entry that
-//! looks live after the stamp has wrapped around costs an extra check, not an error.
+//! appears live after the stamp has wrapped around costs an extra check, not an error.
 //!
 //! Does not: interpret a change (see `changes`) or depend on the cluster.
 
@@ -38,9 +38,9 @@ impl LostHosts {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CachedStep {
     pub(super) step: RestartStep,
-    /// Where it stands among the users of its target; [`NOWHERE`] if it has no target.
+    /// Index of this step in its target's `users` list, or [`NOWHERE`] if the step has no target.
     seat: u32,
-    /// Entries of `passes` for this step bear the same.
+    /// Version of this step. An entry of `skips` is live only if it has the same stamp.
     stamp: u32,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct StepChange {
     pub(super) now: Option<RestartStep>,
 }
 
-/// What differs between two plans for the same hosts.
+/// Returns the steps that differ between two plans for the same lost hosts.
 pub(super) fn changes(before: &[RestartStep], now: &[RestartStep]) -> Vec<StepChange> {
     let alike = before.iter().zip(now).take_while(|(x, y)| x == y).count();
     let (before, now) = (&before[alike..], &now[alike..]);
@@ -71,9 +71,10 @@ pub(super) fn changes(before: &[RestartStep], now: &[RestartStep]) -> Vec<StepCh
 #[derive(Clone, Debug)]
 pub(super) struct CachedPlan {
     pub(super) lost: LostHosts,
-    /// Of a pair, only those that its single plans do not say.
+    /// The plan's steps. A pair plan stores only the steps that may differ from its two single-host
+    /// plans.
     pub(super) steps: Vec<CachedStep>,
-    /// Whether something changed that the plan may depend on.
+    /// Whether an input of the plan may have changed since the plan was computed.
     pub(super) dirty: bool,
 }
 
@@ -87,7 +88,7 @@ struct Pass {
 #[derive(Clone, Debug, Default)]
 struct Passes {
     entries: Vec<Pass>,
-    /// How many were living at the last sweep.
+    /// Number of live entries after the last removal of stale entries.
     living: usize,
 }
 
@@ -101,14 +102,15 @@ pub(super) struct StepRef {
 /// All cached plans and their reverse indexes.
 #[derive(Clone, Debug)]
 pub(super) struct PlanCache {
-    /// Plan `p` below the number of hosts is for the loss of position `p`; the others are pairs.
+    /// If `p` is less than the number of hosts, plan `p` covers the loss of ring position `p`. The
+    /// remaining plans cover pairs.
     plans: Vec<CachedPlan>,
     vacant: Vec<u32>,
     users: Vec<Vec<StepRef>>,
     passes: Vec<Passes>,
     width: u32,
     stamp: u32,
-    /// Which plans leave a VM without a place.
+    /// The failures whose plans leave a VM unplaced.
     uncovered: BTreeSet<LostHosts>,
 }
 
@@ -139,7 +141,7 @@ impl PlanCache {
         &self.uncovered
     }
 
-    /// Marks a plan; says whether it was unmarked.
+    /// Marks a plan dirty. Returns true if it was clean before.
     pub(super) fn mark(&mut self, plan: u32) -> bool {
         !std::mem::replace(&mut self.plans[plan as usize].dirty, true)
     }
@@ -148,7 +150,7 @@ impl PlanCache {
         self.plans[plan as usize].dirty = false;
     }
 
-    /// An empty plan for a pair of losses.
+    /// Allocates an empty plan for a pair of lost hosts, and returns its index.
     pub(super) fn add(&mut self, lost: LostHosts) -> u32 {
         if let Some(plan) = self.vacant.pop() {
             let entry = &mut self.plans[plan as usize];
@@ -160,7 +162,7 @@ impl PlanCache {
         self.plans.len() as u32 - 1
     }
 
-    /// Forgets the plan of a pair.
+    /// Removes a pair plan and frees its index.
     pub(super) fn discard(&mut self, plan: u32) {
         for step in 0..self.plans[plan as usize].steps.len() {
             self.unwatch(plan, step);
@@ -172,7 +174,7 @@ impl PlanCache {
         self.vacant.push(plan);
     }
 
-    /// Puts new steps in the place of a plan's old ones, and gives these back if they differ.
+    /// Replaces a plan's steps. Returns the old steps if they differ from the new steps.
     pub(super) fn replace(
         &mut self,
         ring: &Ring,
@@ -202,12 +204,13 @@ impl PlanCache {
         Some(old)
     }
 
-    /// The steps that put a VM on a host.
+    /// Returns the steps that place a VM on the host at `position`.
     pub(super) fn users(&self, position: u32) -> &[StepRef] {
         &self.users[position as usize]
     }
 
-    /// The steps that tried a host in vain. Some of them may be of plans made anew since.
+    /// Iterates over the steps that skipped the host at `position`. May include stale steps of
+    /// recomputed plans.
     pub(super) fn passing(&self, position: u32) -> impl Iterator<Item = StepRef> {
         let leaf = self.width + position;
         let path = (0..=self.width.ilog2()).map(move |level| leaf >> level);
@@ -216,7 +219,7 @@ impl PlanCache {
             .map(|pass| StepRef { plan: pass.plan, step: pass.step })
     }
 
-    /// How many entries the reverse indexes hold, for the measuring example.
+    /// Returns the number of reverse index entries, for the `failover` benchmark example.
     pub(super) fn entries(&self) -> usize {
         let users: usize = self.users.iter().map(Vec::len).sum();
         let passes: usize = self.passes.iter().map(|passes| passes.entries.len()).sum();
@@ -239,7 +242,8 @@ impl PlanCache {
         }
     }
 
-    /// Writes a step over an old one that is not watched, or behind the last.
+    /// Stores and indexes `step` as step `nth`. It either overwrites an unindexed step or is
+    /// appended.
     fn watch(&mut self, ring: &Ring, plan: u32, nth: usize, step: RestartStep) {
         self.stamp = self.stamp.wrapping_add(1);
         let (stamp, place) = (self.stamp, StepRef { plan, step: nth as u32 });

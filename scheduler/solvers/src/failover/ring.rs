@@ -1,17 +1,20 @@
-//! The order in which hosts are tried: a ring that mixes them, entered where a VM's hash says.
+//! The order in which restarts try hosts: a shuffled ring, which each VM enters at a position
+//! derived from its hash.
 //!
-//! The ring is a fixed pseudo-random permutation of the slots. Slots that lie side by side belong
-//! to one rack and, under the strategy `pack`, are full side by side; mixed, the hosts with room
-//! lie evenly among those without, so that a VM passes over few hosts and restarts spread over all
-//! that have room. Standby hosts stand in a ring of their own, which is tried first.
+//! The ring is a fixed pseudo-random permutation of the slots. Adjacent slots belong to one rack,
+//! and the `pack` strategy fills them together. Shuffling spreads the hosts with free capacity
+//! evenly among the full hosts, so a VM skips few hosts and restarts spread over all hosts with
+//! capacity. Standby hosts form a separate ring, which is tried first.
 //!
-//! Guarantees: the order depends on the number of slots and on which are standby, on nothing else.
-//! Does not: change; hosts that join or leave make a new ring.
+//! Guarantees: the order depends only on the number of slots and on which slots are standby.
+//!
+//! Does not: change. Adding or removing a host requires a new ring.
 //!
 //! Source: the mixing function is the finalizer of SplitMix64 (Steele, Lea, Flood, "Fast splittable
 //! pseudorandom number generators", 2014).
 
-/// No position: a VM without a place, or the missing second host of a single loss.
+/// Sentinel ring position: the target of an unplaced VM, or the second host of a single-host
+/// failure.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
 /// The positions at which a VM enters the standby ring and the main ring.
@@ -28,7 +31,7 @@ pub(super) type RingRanges = [(u32, u32); 4];
 pub(super) struct Ring {
     positions: Vec<u32>,
     slots: Vec<u32>,
-    /// Positions below this one are standby.
+    /// Number of standby hosts. They occupy the lowest ring positions.
     standby: u32,
 }
 
@@ -49,7 +52,7 @@ impl Ring {
     }
 
     /// # Panics
-    /// When there is no such slot.
+    /// If the slot does not exist.
     pub(super) fn position(&self, slot: u32) -> u32 {
         assert!((slot as usize) < self.positions.len(), "there is no host slot {slot}");
         self.positions[slot as usize]
@@ -66,7 +69,8 @@ impl Ring {
         }
     }
 
-    /// Every position, from the entry round and back to it, standby first.
+    /// Returns all positions in search order: once around the standby ring, then once around the
+    /// main ring, each starting at `entry`.
     pub(super) fn tried(&self, entry: RingEntry) -> RingRanges {
         let (standby, all) = (self.standby, self.len());
         [
@@ -77,7 +81,8 @@ impl Ring {
         ]
     }
 
-    /// What was tried in vain before `target`; everything where the target is [`NOWHERE`].
+    /// Returns the positions skipped before reaching `target`, or all positions if `target` is
+    /// [`NOWHERE`].
     pub(super) fn passed(&self, entry: RingEntry, target: u32) -> RingRanges {
         let mut stretches = self.tried(entry);
         let found = stretches.iter().position(|(from, to)| (*from..*to).contains(&target));
@@ -95,7 +100,7 @@ pub(super) fn holds(stretches: &RingRanges, position: u32) -> bool {
     stretches.iter().any(|(from, to)| (*from..*to).contains(&position))
 }
 
-/// `hash`, seen as a fraction of its range, as a position of `from..to`; `from` if that is empty.
+/// Maps `hash` proportionally onto `from..to`. Returns `from` if the range is empty.
 fn scaled(hash: u64, from: u32, to: u32) -> u32 {
     let width = u128::from(to - from);
     from + ((u128::from(hash) * width) >> 64) as u32

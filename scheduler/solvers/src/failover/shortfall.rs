@@ -7,47 +7,47 @@ use std::fmt;
 use super::capacity::CpuMemory;
 use super::{Handle, Slot};
 
-/// The capacity that admission control keeps and that would be gone.
+/// The failover capacity that a refused placement would consume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shortfall {
-    /// The restart plan for the loss of these hosts leaves VMs without a place.
+    /// The restart plan for the loss of these hosts cannot place all their VMs.
     Loss {
-        /// One host, or two where two losses are tolerated.
+        /// The lost hosts: one, or two if two failures are tolerated.
         lost: Vec<Slot>,
-        /// How many VMs have no place, and what they need together.
+        /// Number of VMs that cannot be placed. `missing` is their total demand.
         vms: u32,
         missing: CpuMemory,
-        /// The most important of them, and what it needs.
+        /// The first unplaced VM in restart order. `needs` is its demand.
         vm: Handle,
         needs: CpuMemory,
     },
-    /// A share of the cluster is kept free.
+    /// The placement would use the percentage of the cluster that is reserved for failover.
     Percentage {
         dimension: Dimension,
-        /// Percent of `total` that is kept; amounts are mCPU or bytes.
+        /// Reserved percentage of `total`. The amounts are in mCPU or bytes.
         kept_percent: u8,
         total: u64,
         kept: u64,
-        /// Free beyond what is kept, before the request.
+        /// Unreserved free capacity before the request.
         free: u64,
         wanted: u64,
     },
-    /// Slots as many as the largest hosts have are kept free.
+    /// The placement would use the slots that are reserved for the failure of the largest hosts.
     Slots {
-        /// How many of the largest hosts may fail, and how many slots they have.
+        /// Number of largest hosts that may fail. `kept` is their total number of slots.
         hosts: u32,
         kept: u64,
-        /// The size of one slot, with the request.
+        /// Size of one slot, taking the requested VM into account.
         size: CpuMemory,
         total: u64,
-        /// Slots that would be taken, with the request.
+        /// Number of slots that would be in use, including the requested VM.
         used: u64,
     },
-    /// The host is kept for restarts and takes no other placement.
+    /// The host is reserved for restarts and accepts no other placement.
     Dedicated { slot: Slot },
 }
 
-/// What a percentage was short of.
+/// The resource that the percentage policy found insufficient.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dimension {
     Cpu,

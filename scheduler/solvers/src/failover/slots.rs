@@ -1,12 +1,14 @@
-//! Admission control by slots: hosts are cut into slots of one size, and as many stay free as the
-//! largest hosts have.
+//! Admission control by slots. Hosts are divided into slots of one size, and the slot count of the
+//! largest hosts is kept free.
 //!
-//! With a fixed size, a VM takes as many slots as it needs in its larger dimension; with the
-//! largest demand as size, each VM takes one, and one big VM makes few slots.
+//! With a fixed size, a VM takes as many slots as its larger dimension needs. If the size is the
+//! largest demand, each VM takes one slot, and a single big VM reduces the number of slots.
 //!
-//! Guarantees: O(log n) a change and O(hosts kept) a question; where the largest demand itself
-//! changes, hosts are cut again, O(n). Does not: know which host a slot is on; a VM of several
-//! slots may find them scattered. [`super::Failover`] knows.
+//! Guarantees: an update costs O(log n) and a query costs O(tolerated hosts). If the largest demand
+//! changes, the slots are recounted in O(n).
+//!
+//! Does not: track which host a slot is on, so the free slots for a multi-slot VM may be scattered
+//! over several hosts. [`super::Failover`] accounts for fragmentation.
 //!
 //! Source: the slot policy of vSphere HA.
 
@@ -16,12 +18,12 @@ use super::Slot;
 use super::capacity::CpuMemory;
 use super::shortfall::Shortfall;
 
-/// How large a slot is.
+/// How the size of a slot is determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotSize {
-    /// This; a dimension of zero takes no part.
+    /// A fixed slot size. A dimension of zero is ignored.
     Fixed(CpuMemory),
-    /// The largest demand of any VM, each dimension by itself.
+    /// The largest CPU demand and the largest memory demand among all VMs.
     LargestDemand,
 }
 
@@ -29,24 +31,24 @@ pub enum SlotSize {
 #[derive(Clone, Debug)]
 pub struct SlotPolicy {
     size: SlotSize,
-    /// How many of the largest hosts may fail.
+    /// Number of host failures to tolerate. The largest hosts are assumed to fail.
     tolerated: u32,
-    /// What hosts offer that may receive; their slots are counted in `cut`.
+    /// Capacity of each host that accepts restarts. `slot_counts` counts their slots.
     hosts: BTreeMap<Slot, CpuMemory>,
     cut: SlotCounts,
-    /// How many VMs ask for how much, by dimension; these give the largest demand.
+    /// Number of VMs per CPU demand (and per memory demand, below), to track the largest demand.
     cpu: BTreeMap<u64, u32>,
     memory: BTreeMap<u64, u32>,
-    /// Slots taken.
+    /// Number of slots in use.
     used: u64,
 }
 
-/// The number of slots of one size that the hosts have.
+/// The hosts' slot counts for one slot size.
 #[derive(Clone, Debug, Default)]
 struct SlotCounts {
     size: CpuMemory,
     total: u64,
-    /// How many hosts have how many slots.
+    /// Histogram from slots per host to number of hosts.
     hosts: BTreeMap<u64, u32>,
 }
 
@@ -71,7 +73,7 @@ impl SlotCounts {
         leave(&mut self.hosts, slots);
     }
 
-    /// The slots of the largest `count` hosts.
+    /// Returns the total slots of the `count` largest hosts.
     fn largest(&self, count: u32) -> u64 {
         let (mut left, mut sum) = (count, 0u64);
         for (slots, hosts) in self.hosts.iter().rev() {
@@ -104,7 +106,7 @@ impl SlotPolicy {
         }
     }
 
-    /// What a host offers; nothing for one that left or receives no restarts.
+    /// Sets a host's capacity. Pass `None` for a host that was removed or accepts no restarts.
     pub fn set_host(&mut self, slot: Slot, room: Option<CpuMemory>) {
         let before = match room {
             Some(room) => self.hosts.insert(slot, room),
@@ -132,10 +134,10 @@ impl SlotPolicy {
         self.recount_slots();
     }
 
-    /// Whether enough slots would be free with one VM more.
+    /// Checks whether enough slots would stay free after adding a VM with `demand`.
     ///
     /// # Errors
-    /// How many are kept, and for what.
+    /// Returns the numbers of reserved and used slots, and of tolerated host failures.
     pub fn would_hold(&self, demand: CpuMemory) -> Result<(), Shortfall> {
         let used = self.used.saturating_add(self.taken(demand));
         match self.size {
@@ -146,10 +148,10 @@ impl SlotPolicy {
         }
     }
 
-    /// Whether enough slots are free.
+    /// Checks whether enough slots are currently free.
     ///
     /// # Errors
-    /// As [`SlotPolicy::would_hold`].
+    /// See [`SlotPolicy::would_hold`].
     pub fn holds(&self) -> Result<(), Shortfall> {
         self.check_slots(&self.cut, self.used)
     }
@@ -188,12 +190,13 @@ impl SlotPolicy {
     }
 }
 
-/// How many slots cover a demand in one dimension; a size of zero takes no part.
+/// Returns the slots needed for `demand` in one dimension, or 0 if the slot size is zero.
 fn slots_for(demand: u64, size: u64) -> u64 {
     if size == 0 { 0 } else { demand.div_ceil(size) }
 }
 
-/// How many slots a host has; in an empty cluster, whose slots have no size, none are needed.
+/// Returns the number of slots on a host. Returns 0 for a zero slot size, as in an empty cluster,
+/// which needs no slots.
 fn slots_of(room: CpuMemory, size: CpuMemory) -> u64 {
     let cpu = room.cpu.checked_div(size.cpu);
     let memory = room.memory.checked_div(size.memory);

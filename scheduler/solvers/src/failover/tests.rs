@@ -1,4 +1,5 @@
-//! Compares cached plans with plans computed from scratch, and those with a search without a tree.
+//! Compares cached restart plans with plans computed from scratch and with a linear-scan reference
+//! implementation.
 
 mod busy;
 
@@ -6,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// The restart plan by plain scans, straight from its description.
+/// Reference implementation of the restart plan, using linear scans.
 fn plain(cluster: &Cluster, lost: &[Slot]) -> Vec<(Handle, Option<Slot>)> {
     let lost: Vec<u32> = lost.iter().map(|slot| cluster.ring.position(*slot)).collect();
     let mut order: Vec<(Handle, &cluster::PlacedVm)> =
@@ -58,7 +59,7 @@ fn room_in_group(
     bucket.is_some() && run.count() + restarted.count() < cluster.group(group).limit as usize
 }
 
-/// Every loss that is to be tolerated.
+/// Returns every combination of lost hosts that must be tolerated.
 fn losses(cluster: &Cluster, tolerance: Tolerance) -> Vec<Vec<Slot>> {
     let counted: Vec<Slot> =
         (0..cluster.hosts()).filter(|slot| cluster.host(*slot).counted).collect();
@@ -77,7 +78,8 @@ fn covered(cluster: &Cluster, tolerance: Tolerance) -> bool {
         .all(|lost| plain(cluster, lost).iter().all(|(_, target)| target.is_some()))
 }
 
-/// Every kept plan is the one from scratch; pairs without a plan are the union of their singles.
+/// Asserts that every cached plan equals the reference plan. A pair without a cached plan must
+/// equal the union of its single-host plans.
 fn check_plans(failover: &mut Failover) {
     let holds = failover.holds();
     let cluster = failover.cluster.clone();
@@ -122,7 +124,7 @@ enum Operation {
     Remove {
         nth: usize,
     },
-    /// The same handle, host and demand, with other groups and another class.
+    /// Changes a VM's groups and class, keeping its handle, host and demand.
     Relabel {
         nth: usize,
         vm: Vm,
@@ -192,7 +194,8 @@ fn operation(hosts: u32) -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Scopes: the host itself, and racks of three hosts, the last of which belong to none.
+/// Builds a test cluster with two scopes: single hosts, and racks of three hosts. Leftover hosts
+/// belong to no rack.
 fn scene(hosts: u32, standby: u32, tolerance: Tolerance) -> Failover {
     let hosts: Vec<Host> = (0..hosts)
         .map(|slot| Host {
@@ -298,7 +301,7 @@ proptest! {
     }
 }
 
-/// The operations, on slots that there are.
+/// Maps the operations' slots into `0..hosts`.
 fn within(operations: Vec<Operation>, hosts: u32) -> Vec<Operation> {
     let fold = |operation| match operation {
         Operation::Place { vm, slot } => Operation::Place { vm, slot: slot % hosts },

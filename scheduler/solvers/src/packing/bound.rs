@@ -1,18 +1,21 @@
-//! How few hosts of one size could hold a set of container VMs, if halves of patterns were allowed.
+//! A lower bound on the number of equal-sized hosts for a set of container VMs, from the linear
+//! programming relaxation with fractional packing patterns.
 //!
-//! Guarantees: a bound that no packing beats. It is what the prices prove, in whole numbers, so that
-//! neither an unfinished search nor an error of rounding can make it too high.
-//! Does not: say that so few hosts suffice.
+//! Guarantees: no packing uses fewer hosts. The bound is derived from the dual prices in integer
+//! arithmetic, so neither an unfinished search nor a rounding error can make it too high.
 //!
-//! Source: with any prices, all container VMs together are worth more than so many times the best
-//! fill of one host (weak duality; Farley 1990 for prices of a search that has not ended).
+//! Does not: claim that the bound is achievable.
+//!
+//! Source: for any prices, the number of hosts is at least the total value of all container VMs
+//! divided by the value of the best fill of one host (weak duality; Farley 1990 for the prices of
+//! an unfinished search).
 
 use super::knapsack::{KnapsackItem, SearchLimits, fill};
 use super::prices::{PricingEffort, fits, price};
 use super::shapes::count_shapes;
 use berth_model::Resources;
 
-/// As thorough as a benchmark may be: seconds at most.
+/// Search limits for benchmark use: thorough, but a few seconds at most.
 const EFFORT: PricingEffort = PricingEffort {
     patterns: 3_000,
     search: SearchLimits { nodes: 2_000_000, slack_millionths: 0 },
@@ -20,10 +23,11 @@ const EFFORT: PricingEffort = PricingEffort {
     only_present: true,
 };
 
-/// Prices are whole numbers of this fineness.
+/// Fixed-point scale of the integer prices.
 const ONE: u64 = 1 << 44;
 
-/// Hosts of `size` that `charges` need at least. What fits no host counts as one host.
+/// Returns a lower bound on the hosts of `size` needed for `charges`. A VM that fits no host counts
+/// as one host.
 pub fn lower_bound(size: Resources, charges: &[Resources]) -> u64 {
     let shapes = count_shapes(charges.iter().map(|charge| (*charge, 1)));
     let (fitting, oversized): (Vec<_>, Vec<_>) =
@@ -32,7 +36,8 @@ pub fn lower_bound(size: Resources, charges: &[Resources]) -> u64 {
     beyond + by_volume(size, &fitting).max(by_prices(size, &fitting))
 }
 
-/// The fuller dimension, as if everything were liquid.
+/// Returns the bound from total CPU or total memory, whichever is larger, as if VMs could be split
+/// between hosts.
 fn by_volume(size: Resources, shapes: &[(Resources, u64)]) -> u64 {
     let sum = |of: fn(Resources) -> u64| -> u128 {
         shapes.iter().map(|&(charge, count)| u128::from(of(charge)) * u128::from(count)).sum()
@@ -55,8 +60,8 @@ fn by_prices(size: Resources, shapes: &[(Resources, u64)]) -> u64 {
         .collect();
     let ceiling = fill(size.cpu.0, size.memory.0, &items, EFFORT.search).ceiling;
     let worth: u128 = priced.iter().map(|row| u128::from(row.price) * u128::from(row.count)).sum();
-    // A host may be worth `ceiling`; rounding the prices down lost less than one each, which the
-    // ceiling, computed from the rounded prices, does not have either.
+    // No host's contents are worth more than `ceiling`. Rounding the prices down keeps the bound
+    // valid, because `ceiling` is computed from the same rounded prices.
     u64::try_from(worth.div_ceil(u128::from(ceiling.max(1)))).unwrap_or(u64::MAX)
 }
 
@@ -78,7 +83,7 @@ mod tests {
 
     #[test]
     fn three_halves_of_a_host_that_do_not_share_need_three() {
-        // By volume two hosts would do.
+        // A bound from total CPU alone would be two hosts.
         assert_eq!(lower_bound(shape(10, 10), &[shape(6, 1), shape(6, 1), shape(6, 1)]), 3);
     }
 

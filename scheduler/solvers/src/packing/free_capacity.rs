@@ -2,16 +2,17 @@
 //! hosts.
 //!
 //! Guarantees: [`FreeCapacityIndex::best`] evaluates each distinct free vector of the open hosts
-//! once, and ties go to the lowest host. [`FreeCapacityIndex::take`] and
+//! once, and the lowest host index wins ties. [`FreeCapacityIndex::take`] and
 //! [`FreeCapacityIndex::give`] undo each other exactly.
 //!
-//! Does not: know rules; the caller says which hosts are allowed.
+//! Does not: evaluate rules. The caller supplies a predicate for the allowed hosts.
 
 use super::guide::Guide;
 use berth_model::{Bytes, MilliCpus, Resources};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The free capacity of all hosts, with the open ones (those that may receive VMs) indexed by it.
+/// The free capacity of all hosts. Open hosts, which may receive VMs, are also indexed by free
+/// capacity.
 #[derive(Clone, Debug)]
 pub struct FreeCapacityIndex {
     free: Vec<Resources>,
@@ -54,17 +55,18 @@ impl FreeCapacityIndex {
         }
     }
 
-    /// `charge` comes onto `host`, where it fits.
+    /// Allocates `charge` on `host`, which must have enough free capacity.
     pub fn take(&mut self, host: usize, charge: Resources) {
         self.set(host, self.free[host] - charge);
     }
 
-    /// `charge` leaves `host`.
+    /// Releases `charge` on `host`.
     pub fn give(&mut self, host: usize, charge: Resources) {
         self.set(host, self.free[host] + charge);
     }
 
-    /// The open host where `charge` costs least by `guide`, then with least left, then the first.
+    /// Returns the allowed open host on which `guide` rates `charge` cheapest. Ties are broken by
+    /// least free capacity, then lowest host index.
     pub fn best(
         &self,
         guide: &Guide,

@@ -1,21 +1,22 @@
-//! Whole steps for amounts that are not multiples of each other.
+//! Quantises CPU and memory amounts onto a grid, even if they are not multiples of each other.
 //!
-//! Guarantees: shapes are rounded up and free room down, so that what fits in steps fits in truth;
-//! the step is the one, of those that shapes suggest, that loses least, which is nothing where the
-//! amounts have a common measure that is not too fine.
-//! Does not: decide whether anything fits. Steps only feed a table of values.
+//! Guarantees: shapes are rounded up and free capacity down, so anything that fits on the grid also
+//! fits exactly. Candidate step sizes are derived from the shapes, and the candidate with the least
+//! rounding loss is chosen. The loss is zero if the amounts have a large enough common divisor.
+//!
+//! Does not: decide whether a VM fits. The grid only indexes a table of values.
 
-/// The step of one dimension.
+/// The grid step of one dimension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GridStep {
     pub size: u64,
-    /// How many of them the largest host has.
+    /// Capacity of the largest host, in steps.
     pub most: usize,
 }
 
 impl GridStep {
-    /// The step for hosts up to `largest`, of which it must not be more than `most_steps`, and for
-    /// `amounts` (what one takes, how many there are).
+    /// Chooses a step that divides the `largest` host into at most `max_steps` steps and loses the
+    /// least when rounding `amounts`, given as (size, count).
     pub fn choose(largest: u64, most_steps: u64, amounts: &[(u64, u64)]) -> GridStep {
         let most_steps = most_steps.max(1);
         let finest = largest.div_ceil(most_steps).max(1);
@@ -53,10 +54,10 @@ impl GridStep {
     }
 }
 
-/// Into how many parts a shape is cut at most in search of a step.
+/// Largest number by which a shape is divided to derive a candidate step.
 const MOST_PARTS: u64 = 128;
 
-/// The greatest common measure.
+/// Returns the greatest common divisor.
 fn measure(mut a: u64, mut b: u64) -> u64 {
     while b > 0 {
         (a, b) = (b, a % b);
@@ -64,7 +65,7 @@ fn measure(mut a: u64, mut b: u64) -> u64 {
     a
 }
 
-/// What rounding up to `step` adds to all amounts together.
+/// Returns the total error from rounding all `amounts` up to multiples of `step`.
 fn loss(step: u64, amounts: &[(u64, u64)]) -> u128 {
     amounts
         .iter()

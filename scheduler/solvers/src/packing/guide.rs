@@ -1,31 +1,34 @@
-//! Where a container VM does least harm to what the workload's mix could still put there.
+//! The packing guide, which estimates how much usable capacity a placement wastes for the current
+//! workload mix.
 //!
-//! The guide prices the shapes that it has learned (see `prices`) and keeps, for every free vector
-//! of a grid, what the best fill of it is worth at these prices. Putting a shape on a host costs
-//! what the host's free room loses in worth beyond the price of the shape itself: nothing on a host
-//! where the shape is part of a best fill, much where it takes the cpu that memory-hungry shapes
-//! need beside them. A little weight on the room that stays free makes it prefer full hosts to
-//! empty ones, as best fit does. That room is measured in shares of both dimensions, not by price:
-//! what the mix of today leaves unused is worth nothing today, and the mix of tomorrow may need it.
+//! The guide prices the VM shapes that it has learned (see `prices`). For every free (CPU, memory)
+//! vector on a grid, it stores the *worth*: the value of the best fill at these prices. The cost of
+//! a placement is the worth that the host's free capacity loses, minus the shape's own price. The
+//! cost is zero if the shape is part of a best fill, and high if it takes CPU that memory-heavy
+//! shapes would need. A small weight on the remaining free capacity makes the guide prefer full
+//! hosts to empty ones, as best fit does. That capacity is measured in CPU and memory shares, not
+//! by price, because a resource that is worthless to the current mix may be needed by a later mix.
 //!
-//! The mix drifts, so prices and worth are averaged over three forecasts: the present mix, one
-//! with twice its memory-heavy VMs, and one with twice its CPU-heavy VMs. A dimension that is
-//! nearly scarce thus has a price, and hosts keep room for the shapes that would use it.
+//! The mix drifts, so prices and worth are averaged over three forecasts: the present mix, one with
+//! twice its memory-heavy VMs, and one with twice its CPU-heavy VMs. A dimension that is nearly
+//! scarce thus has a price, and hosts keep capacity for the shapes that would use it.
 //!
-//! How much weight depends on how much lies idle. While a fleet grows, hosts that wait for what
-//! they lack are few and soon filled, and avoiding waste is all. Once container VMs leave as often
-//! as they come, holes are many, arrivals cannot fill them all, and each host opened is one that
-//! did not empty: [`Guide::adapt`] raises both weights with the worth that lies idle in hosts in
+//! The weights depend on how much capacity is idle. While a fleet grows, partly filled hosts are
+//! few and fill up quickly, so only waste matters. Once departures match arrivals, there are more
+//! gaps than arrivals can fill, and opening an empty host raises the number of hosts in use.
+//! [`Guide::adapt`] therefore raises both weights in proportion to the idle worth on the hosts in
 //! use.
 //!
-//! Guarantees: [`Guide::learn`] is a function of its arguments, in bounded time; [`Guide::cost`]
-//! takes `&self`, two look-ups and whole numbers. Without anything learned it is best fit.
-//! Does not: check whether the shape fits for any other reason than room, nor remember hosts.
-//! Floats are used while learning only, by the planner, never by apply.
+//! Guarantees: [`Guide::learn`] is a pure function with bounded running time. [`Guide::cost`] takes
+//! `&self` and needs two table look-ups and integer arithmetic. A guide that has learned nothing is
+//! best fit.
+//!
+//! Does not: check any constraint other than capacity, or track hosts. Only learning uses floats,
+//! and it runs in the planner, never in apply.
 //!
 //! Sources: bid prices (Talluri and van Ryzin, "An Analysis of Bid-Price Controls for Network
-//! Revenue Management", 1998); the idea of packing online by the duals of the offline relaxation:
-//! Gupta and Radovanović, "Interior-Point-Based Online Stochastic Bin Packing", 2020.
+//! Revenue Management", 1998); online packing guided by the duals of the offline relaxation (Gupta
+//! and Radovanović, "Interior-Point-Based Online Stochastic Bin Packing", 2020).
 
 use super::Settings;
 use super::grid::GridStep;
@@ -35,13 +38,14 @@ use super::shapes::{count_shapes, dominant_shapes};
 use berth_model::Resources;
 use std::sync::Arc;
 
-/// The most valuable host, in the units of [`Guide::cost`] before weights.
+/// Worth of the most valuable empty host, in the unweighted units of [`Guide::cost`].
 const ONE: u64 = 1 << 20;
 
-/// The cost of a shape where it does not fit; no cost of one that fits is as high.
+/// Cost of a shape that does not fit. Every feasible placement costs less.
 const DOES_NOT_FIT: u32 = u32::MAX;
 
-/// What was learned of a mix of shapes on hosts of some sizes. Clones share it.
+/// A placement cost model learned from a mix of VM shapes and host sizes. Clones share the learned
+/// tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guide {
     learned: Option<Arc<Learned>>,
@@ -51,9 +55,9 @@ pub struct Guide {
 /// The weights of the cost terms other than waste, in 256ths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct GuideWeights {
-    /// Of the room that stays free.
+    /// Weight of the capacity that remains free after the placement.
     stay: u32,
-    /// Of opening an empty host, in its worth.
+    /// Cost of opening an empty host, as a fraction of the host's worth.
     opening: u32,
 }
 
@@ -63,20 +67,20 @@ struct Learned {
     memory: GridStep,
     worth: FillTable,
     prices: Vec<Priced>,
-    /// Sizes of hosts: a free vector of exactly this size is an empty host.
+    /// The host sizes. A free vector that equals a host size is treated as an empty host.
     sizes: Vec<Resources>,
-    /// The most of each dimension that any host has.
+    /// The largest CPU and the largest memory of any host.
     largest: Resources,
 }
 
 impl Guide {
-    /// A guide that knows nothing: best fit.
+    /// Returns a guide without a learned mix, which ranks hosts by best fit.
     pub fn best_fit() -> Guide {
         Guide { learned: None, weights: GuideWeights::default() }
     }
 
-    /// Learns from the hosts (size, how many) and the shapes present (charge, how many), with the
-    /// settings that suit most.
+    /// Learns from the hosts (size, count) and the current VM shapes (charge, count), with the
+    /// default settings.
     pub fn learn(hosts: &[(Resources, u32)], mix: &[(Resources, u64)]) -> Guide {
         Guide::learn_with(hosts, mix, &Settings::default())
     }
@@ -130,8 +134,8 @@ impl Guide {
         }
     }
 
-    /// The same guide with weights for how much of the hosts in use lies idle: give (size, free) of
-    /// each host that holds anything. A linear pass; what was learned is shared.
+    /// Returns a copy whose weights reflect the idle capacity on the hosts in use. `in_use` yields
+    /// (size, free) for each non-empty host. Takes linear time and shares the learned tables.
     pub fn adapt(
         &self,
         in_use: impl IntoIterator<Item = (Resources, Resources)>,
@@ -144,7 +148,8 @@ impl Guide {
             idle += u64::from(learned.worth(free));
             hosts += 1;
         }
-        // A few hosts are always being filled, whatever the size of the fleet.
+        // A few hosts are always partly filled, whatever the fleet's size, so they do not count as
+        // idle.
         let spared = whole * u64::from(settings.open_hosts) / hosts.max(1);
         let idle = idle.saturating_sub(spared);
         let raise = |weight: u32, slope: u32, most: u32| {
@@ -158,7 +163,7 @@ impl Guide {
         Guide { learned: self.learned.clone(), weights }
     }
 
-    /// What is lost by putting `shape` where `free_before` is free; the smaller the better.
+    /// Returns the cost of placing `shape` on a host with `free_before` free. Lower is better.
     pub fn cost(&self, free_before: Resources, shape: Resources) -> u32 {
         if shape.cpu > free_before.cpu || shape.memory > free_before.memory {
             return DOES_NOT_FIT;
@@ -170,21 +175,22 @@ impl Guide {
         }
     }
 
-    /// What one of `shape` is worth, where the most valuable host is worth 2^20. None for a shape
-    /// that was not learned.
+    /// Returns the price of one VM of `shape`, on a scale where the most valuable host is worth
+    /// 2^20. Returns `None` for a shape that was not learned.
     pub fn price(&self, shape: Resources) -> Option<u32> {
         self.learned.as_ref()?.price(shape)
     }
 
-    /// What the best fill of `free` is worth to the mix, in the same unit; 0 when nothing was
-    /// learned.
+    /// Returns the value of the best fill of `free`, in the unit of [`Guide::price`]. Returns 0 if
+    /// nothing was learned.
     pub fn worth(&self, free: Resources) -> u32 {
         self.learned.as_ref().map_or(0, |learned| learned.worth(free))
     }
 }
 
 impl Learned {
-    /// What is free of both dimensions, in shares of what the largest host has: at most 2^20.
+    /// Returns the mean of the free CPU and memory shares, relative to the largest host and scaled
+    /// to at most 2^20.
     fn room(&self, free: Resources) -> u32 {
         let share = |part: u64, whole: u64| {
             u128::from(part.min(whole)) * u128::from(ONE / 2) / u128::from(whole.max(1))
@@ -227,7 +233,7 @@ impl Learned {
     }
 }
 
-/// The worth of free vectors, and the prices behind it.
+/// A table of the worth of free vectors, with the prices from which it was computed.
 type Valuation = (FillTable, Vec<Priced>);
 
 fn mean((table, mut prices): Valuation, (other_table, other_prices): Valuation) -> Valuation {
@@ -237,7 +243,8 @@ fn mean((table, mut prices): Valuation, (other_table, other_prices): Valuation) 
     (table.mean(&other_table), prices)
 }
 
-/// The mix with twice its CPU-heavy VMs, and with twice its memory-heavy VMs.
+/// Returns two variants of `mix`: one with its CPU-heavy VMs doubled, and one with its memory-heavy
+/// VMs doubled.
 fn forecasts(mix: &[(Resources, u64)]) -> [Vec<(Resources, u64)>; 2] {
     let total = |of: fn(Resources) -> u64| -> f64 {
         mix.iter().map(|&(charge, count)| of(charge) as f64 * count as f64).sum()
@@ -252,13 +259,14 @@ fn forecasts(mix: &[(Resources, u64)]) -> [Vec<(Resources, u64)>; 2] {
     })
 }
 
-/// A table assumes unlimited copies of each shape, so it leaves out the rare ones. Otherwise a gap
-/// that only they fit would look as good as any other.
+/// Builds the worth table without the rare shapes. The table assumes unlimited copies of each
+/// shape, so a gap that only rare shapes fit would otherwise be overvalued.
 fn fill_table(cpu: GridStep, memory: GridStep, prices: &[Priced]) -> FillTable {
-    /// A shape is rare below this fraction of the mix's worth.
+    /// A shape is rare if it makes up less than `1 / RARE` of the mix's worth.
     const RARE: u128 = 40;
     let worth = |row: &Priced| u128::from(row.count) * u128::from(row.price);
-    // With many shapes, those of average worth still count.
+    // If there are more than `RARE` shapes, lower the threshold so that shapes of average worth are
+    // included.
     let least = prices.iter().map(worth).sum::<u128>() / RARE.max(prices.len() as u128);
     let items = prices.iter().filter(|row| worth(row) >= least).map(|row| {
         let price = u32::try_from(row.price).unwrap_or(u32::MAX);
@@ -267,18 +275,18 @@ fn fill_table(cpu: GridStep, memory: GridStep, prices: &[Priced]) -> FillTable {
     FillTable::new(cpu.most, memory.most, &items.collect::<Vec<_>>())
 }
 
-/// One, in the unit of the weights.
+/// Fixed-point scale of the weights: this value represents 1.0.
 const WEIGHT_ONE: u32 = 256;
 
-/// Best fit without a host to measure by: a core weighs as much as four GiB, half a MiB is the
-/// finest that counts.
+/// Best-fit cost for a guide without known host sizes. One core counts as about 4 GiB, and the
+/// resolution is half a MiB.
 fn room_left(after: Resources) -> u32 {
     let cpu = after.cpu.0.saturating_mul(8);
     let memory = after.memory.0 >> 19;
     u32::try_from(cpu.saturating_add(memory)).unwrap_or(DOES_NOT_FIT).min(DOES_NOT_FIT - 1)
 }
 
-/// The most of each dimension that any host has.
+/// Returns the largest CPU and the largest memory of any host.
 fn largest(kinds: &[(Resources, u64)]) -> Option<Resources> {
     kinds
         .iter()
@@ -298,14 +306,14 @@ mod tests {
 
     #[test]
     fn what_wants_memory_is_kept_from_what_would_share_its_cpu() {
-        // One hungry container VM and eight lean ones fill a host; two hungry ones strand its cpu.
+        // One memory-heavy VM and eight lean VMs fill a host. Two memory-heavy VMs strand its CPU.
         let host = shape(40, 112);
         let (hungry, lean) = (shape(8, 56), shape(4, 7));
         let guide = Guide::learn(&[(host, 100)], &[(hungry, 100), (lean, 800)]);
         let beside_hungry = host - hungry;
         assert!(guide.cost(beside_hungry, lean) < guide.cost(host, lean));
         assert!(guide.cost(beside_hungry, hungry) > guide.cost(host, hungry));
-        // Best fit would put the second one beside the first.
+        // Best fit would put both memory-heavy VMs on the same host.
         let plain = Guide::best_fit();
         assert!(plain.cost(beside_hungry, hungry) < plain.cost(host, hungry));
     }

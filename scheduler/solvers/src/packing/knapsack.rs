@@ -1,60 +1,63 @@
-//! The best fill of one free vector: an unbounded or bounded knapsack over cpu and memory.
+//! The best fill of one free vector: an unbounded or bounded knapsack over CPU and memory.
 //!
-//! Guarantees: two exact ways. [`fill`] searches one free vector in exact units and gives the counts
-//! too; [`FillTable`] holds the value of every free vector of a grid at once, for lookups in
-//! nanoseconds. Integers only, so that every machine finds the same.
-//! Does not: round; what it is given are already whole units.
+//! Guarantees: there are two exact solvers. [`fill`] solves one free vector in exact units and also
+//! returns the item counts. [`FillTable`] precomputes the value of every free vector of a grid, for
+//! look-ups in nanoseconds. Both use only integers, so results are identical on every platform.
+//!
+//! Does not: round. The inputs are already integers.
 //!
 //! Sources: depth-first branch and bound in order of density with fractional bounds (Kellerer,
 //! Pferschy and Pisinger, "Knapsack Problems", 2004, chapters 2 and 9: a surrogate bound per
-//! weighting of the dimensions); the table is the textbook dynamic programme in two dimensions.
+//! weighting of the dimensions). The table is the textbook dynamic programme in two dimensions.
 
 use std::cmp::Reverse;
 
-/// One kind of item, in whole units.
+/// One type of knapsack item, in integer units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnapsackItem {
     pub cpu: u64,
     pub memory: u64,
     pub value: u64,
-    /// How many there are at most.
+    /// Maximum number of copies of this item.
     pub most: u64,
 }
 
-/// The best fill of one free vector.
+/// The best knapsack solution for one free (CPU, memory) vector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnapsackFill {
     pub value: u64,
-    /// How many of each item, in the order that they were given.
+    /// Number of copies of each item, in input order.
     pub counts: Vec<u64>,
-    /// No fill is worth more than this. It is `value` unless the search was cut short or had slack.
+    /// Upper bound on the value of any solution. Equals `value` unless the search hit its node
+    /// limit or had slack.
     pub ceiling: u64,
 }
 
-/// Weights of (cpu, memory) for the surrogate bounds, where the whole free vector weighs one in
-/// each dimension. Several are cheap to keep, and the best of them cuts off most of the tree.
+/// (CPU, memory) weights for the surrogate bounds. Each dimension is normalised so that the whole
+/// free vector is 1. Several bounds are cheap to compute, and the tightest prunes most of the tree.
 const WEIGHTINGS: [(u64, u64); 5] = [(1, 0), (0, 1), (1, 1), (1, 3), (3, 1)];
 
-/// Fixed point of shares of the whole free vector.
+/// Number of fractional bits in a fixed-point share of the free vector.
 const SHARE_BITS: u32 = 32;
 
-/// Fixed point of the densities: value per weight.
+/// Number of fractional bits in a fixed-point density (value per weight).
 const DENSITY_BITS: u32 = 24;
 
-/// The density of what weighs nothing.
+/// Density of an item with zero weight, for which the weighting gives no bound.
 const NO_BOUND: u128 = u128::MAX;
 
-/// Bounds the search.
+/// Limits on the branch-and-bound search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SearchLimits {
-    /// Nodes of the tree at most.
+    /// Maximum number of search tree nodes to visit.
     pub nodes: u64,
-    /// A branch that could be better by less than so many millionths is not worth a look. Shapes
-    /// that are multiples of each other tie by the thousand, and differ by rounding alone.
+    /// Prune branches that could improve the best value by less than this fraction, in millionths.
+    /// Shapes that are multiples of each other produce thousands of near-ties that differ only by
+    /// rounding.
     pub slack_millionths: u64,
 }
 
-/// The best fill of `cpu` and `memory` within the limits.
+/// Solves the knapsack for the capacity `cpu` and `memory`, within the search `limits`.
 pub fn fill(cpu: u64, memory: u64, items: &[KnapsackItem], limits: SearchLimits) -> KnapsackFill {
     let mut order: Vec<usize> = (0..items.len())
         .filter(|&at| {
@@ -92,7 +95,7 @@ pub fn fill(cpu: u64, memory: u64, items: &[KnapsackItem], limits: SearchLimits)
     KnapsackFill { value: search.best, counts, ceiling }
 }
 
-/// What an item takes of the whole in each dimension, rounded down.
+/// Returns the item's share of the capacity in each dimension, rounded down.
 fn shares(item: &KnapsackItem, whole: (u64, u64)) -> (u64, u64) {
     let share = |part: u64, whole: u64| {
         let share = (u128::from(part) << SHARE_BITS) / u128::from(whole.max(1));
@@ -101,19 +104,19 @@ fn shares(item: &KnapsackItem, whole: (u64, u64)) -> (u64, u64) {
     (share(item.cpu, whole.0), share(item.memory, whole.1))
 }
 
-/// Value per weight, rounded up, so that a bound made of it stays a bound.
+/// Returns the item's value per weight, rounded up so that bounds derived from it remain valid.
 fn density(item: &KnapsackItem, whole: (u64, u64), weighting: (u64, u64)) -> u128 {
     let (cpu, memory) = shares(item, whole);
     let weight =
         u128::from(cpu) * u128::from(weighting.0) + u128::from(memory) * u128::from(weighting.1);
     if weight == 0 {
-        // What weighs nothing in this weighting is not bounded by it.
+        // This weighting cannot bound an item whose weight is zero.
         return NO_BOUND;
     }
     (u128::from(item.value) << DENSITY_BITS).div_ceil(weight)
 }
 
-/// For each depth and weighting, the densest item from there on.
+/// Returns, for each depth and weighting, the highest density among the items from that depth on.
 fn suffix_densities(items: &[KnapsackItem], whole: (u64, u64)) -> Vec<[u128; WEIGHTINGS.len()]> {
     let mut densities = vec![[0; WEIGHTINGS.len()]; items.len() + 1];
     for (depth, item) in items.iter().enumerate().rev() {
@@ -144,7 +147,8 @@ struct KnapsackSearch {
     counts: Vec<u64>,
     best_counts: Vec<u64>,
     best: u64,
-    /// The best and the slack: what cannot be more than this is let go.
+    /// The best value so far plus the slack. Branches whose bound does not exceed this value are
+    /// pruned.
     enough: u64,
     slack_millionths: u64,
     nodes_left: u64,
@@ -152,7 +156,7 @@ struct KnapsackSearch {
 }
 
 impl KnapsackSearch {
-    /// No fill with the items from `depth` on is worth more.
+    /// Returns an upper bound on the value reachable from `node` with the items from `depth` on.
     fn bound(&self, depth: usize, left: SearchNode) -> u64 {
         let mut bound = u128::MAX;
         for (density, weighting) in self.densities[depth].iter().zip(WEIGHTINGS) {
@@ -190,8 +194,8 @@ impl KnapsackSearch {
                 shares: (left.shares.0 - count * shares.0, left.shares.1 - count * shares.1),
                 value: left.value.saturating_add(count.saturating_mul(item.value)),
             };
-            // With fewer of this item the bound may grow again, where another uses the other
-            // dimension better: so look on.
+            // Continue rather than break: with fewer copies of this item, the bound may rise again
+            // if another item uses the other dimension better.
             if self.bound(depth + 1, next) <= self.enough && next.value <= self.best {
                 continue;
             }
@@ -214,8 +218,8 @@ pub struct FillTable {
 }
 
 impl FillTable {
-    /// Free vectors from nothing to `cpu_steps` and `memory_steps`, both included. `items` are
-    /// (cpu, memory, value) in steps.
+    /// Builds the table for all free vectors up to and including `cpu_steps` and `memory_steps`.
+    /// `items` are (CPU, memory, value), with sizes in grid steps.
     pub fn new(cpu_steps: usize, memory_steps: usize, items: &[(usize, usize, u32)]) -> FillTable {
         let width = memory_steps + 1;
         let mut values = vec![0_u32; (cpu_steps + 1) * width];
@@ -255,7 +259,8 @@ impl FillTable {
         self
     }
 
-    /// The value of the best fill of so many steps; what lies beyond the grid counts as its edge.
+    /// Returns the value of the best fill for a capacity in grid steps. Larger capacities are
+    /// clamped to the grid.
     pub fn value(&self, cpu: u64, memory: u64) -> u32 {
         let cpu = usize::try_from(cpu).map_or(self.cpu_steps, |cpu| cpu.min(self.cpu_steps));
         let memory = usize::try_from(memory)

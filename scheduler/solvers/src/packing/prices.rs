@@ -1,13 +1,16 @@
-//! What each shape of a mix is worth, so that hosts filled well are worth as little as possible.
+//! Prices the VM shapes of a mix, so that the value of a well-filled host is as low as possible.
 //!
-//! The linear programme asks how often the whole mix fits into the hosts: maximise t so that
-//! patterns (fills of one host) in the numbers of hosts that there are hold t times the mix. Its
-//! duals price the shapes: a fill worth less than its host wastes the difference. With hosts of one
-//! size this is the cutting-stock relaxation turned round: hosts over t is its optimum.
+//! The linear programme computes how many copies of the whole mix fit on the hosts: it maximises t
+//! such that packing patterns (fills of one host), limited by the number of hosts of each size,
+//! contain t times the mix. The dual values are the prices of the shapes. A fill that is worth less
+//! than its host wastes the difference. With a single host size, this is the inverse of the
+//! cutting-stock relaxation, whose optimum is the number of hosts divided by t.
 //!
-//! Guarantees: bounded work; prices that sum over the mix to more than nothing. Every set of prices
-//! is usable: one from a search cut short only ranks a little worse.
-//! Does not: decide anything. Floats stay inside and leave as whole numbers.
+//! Guarantees: the work is bounded, and the prices have a positive sum over the mix. Any set of
+//! prices is usable: prices from a truncated search only rank hosts slightly worse.
+//!
+//! Does not: make placement decisions. Floats are used only internally, and the results are
+//! integers.
 //!
 //! Sources: Gilmore and Gomory, "A Linear Programming Approach to the Cutting-Stock Problem" I and
 //! II, Operations Research 1961 and 1963 (column generation with a knapsack as its pricing);
@@ -17,7 +20,7 @@ use super::knapsack::{KnapsackFill, KnapsackItem, SearchLimits, fill};
 use super::simplex::Simplex;
 use berth_model::Resources;
 
-/// One shape, how many of it there are, and (once solved) what one of it is worth.
+/// A VM shape with its count and, once solved, its price per VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Priced {
     pub charge: Resources,
@@ -28,22 +31,22 @@ pub struct Priced {
 /// Bounds the work of the pricing search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PricingEffort {
-    /// Patterns made at most.
+    /// Maximum number of packing patterns to generate.
     pub patterns: u32,
-    /// Of the knapsack search per pattern.
+    /// Limits on the knapsack search for each pattern.
     pub search: SearchLimits,
-    /// Stops when the bound is within this many millionths of the value.
+    /// Pricing stops when the bound is within this fraction of the objective value, in millionths.
     pub gap_millionths: u32,
-    /// A pattern holds no more of a shape than there are: right for a bound. A guide looks at what
-    /// may come, where rare shapes must not be dear only because no pattern may hold two.
+    /// Whether a pattern may contain only as many VMs of a shape as the mix has. This is right for
+    /// a lower bound. A guide predicts future arrivals, and the limit would overprice rare shapes.
     pub only_present: bool,
 }
 
-/// The fixed point in which floats become whole prices for the knapsack.
+/// Fixed-point scale that converts float prices to integers for the knapsack.
 const FINE: f64 = (1_u64 << 40) as f64;
 
-/// Prices `shapes` against `hosts` (size, how many). Shapes that fit no host must not be among
-/// them. Prices are scaled so that the most valuable host is worth `one`.
+/// Prices `shapes` for `hosts`, given as (size, count). Every shape must fit on some host. Prices
+/// are scaled so that the most valuable host is worth `one`.
 pub fn price(
     hosts: &[(Resources, u64)],
     shapes: &[(Resources, u64)],
@@ -82,23 +85,24 @@ fn items_of(shapes: &[(Resources, u64)], values: &[f64], only_present: bool) -> 
         .collect()
 }
 
-/// Nodes of the first searches: while prices are still far off, any improving pattern will do.
+/// Node limit of the first knapsack searches. While the prices are far from optimal, any improving
+/// pattern is good enough.
 const FEW_NODES: u64 = 250;
 
-/// By how much the search widens when it finds none.
+/// Factor by which the node limit grows when a search finds no improving pattern.
 const LOOK_HARDER: u64 = 9;
 
-/// The restricted master problem: rows are the shapes, then the kinds of host.
+/// The restricted master problem, with one row per shape followed by one row per host size.
 struct Master {
     simplex: Simplex,
     kinds: Vec<(Resources, f64)>,
     shapes: Vec<(Resources, u64)>,
-    /// Shares of the mix, scaled so that prices come out near one.
+    /// Each shape's share of the mix, scaled so that the prices are close to 1.
     shares: Vec<f64>,
 }
 
 impl Master {
-    /// The basis in which each shape fills a host alone, at level nothing.
+    /// Builds the initial basis, which has one single-shape pattern per shape, each at level zero.
     fn start(hosts: &[(Resources, u64)], shapes: &[(Resources, u64)]) -> Option<Master> {
         let total: u64 = hosts.iter().map(|(_, count)| count).sum();
         if shapes.is_empty() || total == 0 {
@@ -136,7 +140,7 @@ impl Master {
         Some(Master { simplex, kinds, shapes: shapes.to_vec(), shares })
     }
 
-    /// Values of the shapes, at the best bound that was met.
+    /// Runs column generation, and returns the shape values that gave the best bound.
     fn solve(mut self, effort: PricingEffort) -> Vec<f64> {
         let (width, rows) = (self.shapes.len(), self.shapes.len() + self.kinds.len());
         let mut column = vec![0.0; rows];
@@ -150,7 +154,8 @@ impl Master {
         for _ in 0..effort.patterns {
             let duals = self.simplex.duals();
             if let Some(row) = most_negative(&duals, width) {
-                // A shape priced below nothing is one of which too many fit: let some go unfilled.
+                // A negative price means that the patterns have a surplus of this shape. Bring in
+                // the row's slack variable.
                 column.fill(0.0);
                 column[row] = if row < width { -1.0 } else { 1.0 };
                 if !self.simplex.enter(&column, 0.0) {
@@ -182,7 +187,8 @@ impl Master {
                 continue;
             }
             if search.nodes >= effort.search.nodes {
-                // The search found no improving pattern, so these values beat any proven so far.
+                // The full search found no improving pattern, so these values are better than any
+                // earlier bound's values.
                 best.1 = values;
                 break;
             }
@@ -191,7 +197,8 @@ impl Master {
         best.1
     }
 
-    /// Brings in the pattern that promises most over the price of its kind of host.
+    /// Brings the pattern with the highest reduced cost (its value minus its host's dual) into the
+    /// basis.
     fn enter_best(&mut self, fills: &[KnapsackFill], duals: &[f64], column: &mut [f64]) -> bool {
         let width = self.shapes.len();
         let mut best: Option<(f64, usize)> = None;
@@ -211,7 +218,8 @@ impl Master {
     }
 }
 
-/// The row whose slack would earn most, if any: shapes' rows have it negative, hosts' positive.
+/// Returns the row whose slack variable has the best positive reduced cost, if any. A slack's
+/// coefficient is -1 in a shape row and +1 in a host row.
 fn most_negative(duals: &[f64], width: usize) -> Option<usize> {
     let mut worst: Option<(f64, usize)> = None;
     for (row, dual) in duals.iter().enumerate() {
@@ -223,7 +231,7 @@ fn most_negative(duals: &[f64], width: usize) -> Option<usize> {
     worst.map(|(_, row)| row)
 }
 
-/// How many of `charge` alone `size` holds.
+/// Returns how many VMs of size `charge` fit on an empty host of `size`.
 pub fn fits(size: Resources, charge: Resources) -> u64 {
     let by_cpu = size.cpu.0.checked_div(charge.cpu.0).unwrap_or(u64::MAX);
     let by_memory = size.memory.0.checked_div(charge.memory.0).unwrap_or(u64::MAX);

@@ -1,48 +1,50 @@
-//! How hard the packing works, and what it weighs.
+//! The effort limits and cost weights of bin packing.
 //!
-//! Guarantees: [`Settings::default`] suits a cell of up to 10,000 hosts and 32 shapes in
-//! milliseconds; [`Settings::validate`] says which value is out of its range. Does not: read
-//! configuration.
+//! Guarantees: with [`Settings::default`], a cell of up to 10,000 hosts and 32 shapes takes
+//! milliseconds. [`Settings::validate`] reports which value is out of range.
+//!
+//! Does not: read configuration.
 
 /// Settings of [`Guide::learn_with`](super::Guide::learn_with) and
 /// [`plan_moves`](super::plan_moves).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Shapes that are told apart, 1 to 64; rarer ones count for the one they resemble.
+    /// Maximum number of distinct VM shapes, 1 to 64. Rarer shapes are merged into the most similar
+    /// shape.
     pub shapes: u32,
-    /// Sizes of host that are told apart, 1 to 16.
+    /// Maximum number of distinct host sizes, 1 to 16.
     pub host_kinds: u32,
-    /// Patterns made at most while pricing, 1 to 10,000.
+    /// Maximum number of packing patterns generated during pricing, 1 to 10,000.
     pub patterns: u32,
-    /// Nodes of one knapsack search, 100 to 10,000,000.
+    /// Node limit of one knapsack search, 100 to 10,000,000.
     pub nodes: u32,
-    /// Pricing ends when the bound is within so many millionths, 0 to 100,000.
+    /// Relative optimality gap at which pricing stops, in millionths, 0 to 100,000.
     pub gap_millionths: u32,
-    /// Cells of the table of free vectors, four bytes each, 1,024 to 4,194,304.
+    /// Number of cells in the worth table, at four bytes each, 1,024 to 4,194,304.
     pub cells: u32,
-    /// Weight of the room that stays free against waste, in 256ths, 0 to 1,000.
+    /// Weight of a host's remaining free capacity relative to waste, in 256ths, 0 to 1,000.
     pub stay_weight: u32,
-    /// By how much it grows per share of the hosts in use that lies idle, in 256ths, 0 to
-    /// 1,000,000.
+    /// Increase of `stay_weight` per idle fraction of the hosts in use, in 256ths, 0 to 1,000,000.
     pub stay_slope: u32,
-    /// Up to here, 0 to 1,000.
+    /// Cap on the increased `stay_weight`, 0 to 1,000.
     pub stay_most: u32,
-    /// What it costs to open an empty host, in 256ths of its worth, 0 to 1,000.
+    /// Cost of opening an empty host, in 256ths of the host's worth, 0 to 1,000.
     pub opening_weight: u32,
-    /// By how much it grows per share of the hosts in use that lies idle, in 256ths, 0 to
+    /// Increase of `opening_weight` per idle fraction of the hosts in use, in 256ths, 0 to
     /// 1,000,000.
     pub opening_slope: u32,
-    /// Up to here, 0 to 1,000.
+    /// Cap on the increased `opening_weight`, 0 to 1,000.
     pub opening_most: u32,
-    /// Hosts being filled that do not count as idle, 0 to 1,000.
+    /// Number of hosts that are assumed to be filling up and do not count as idle, 0 to 1,000.
     pub open_hosts: u32,
-    /// Moving plan: hosts in a row that could not be emptied before it gives up, 1 to 100,000.
+    /// Consolidation stops after this many consecutive hosts could not be emptied, 1 to 100,000.
     pub tries: u32,
-    /// Moving plan: how deep displacements may nest, 0 to 4.
+    /// Maximum nesting depth of displacements during consolidation, 0 to 4.
     pub chain: u32,
-    /// Moving plan: hosts looked at for making room, per container VM, 0 to 10,000.
+    /// Number of hosts that consolidation scans for displacements, per container VM, 0 to 10,000.
     pub neighbours: u32,
-    /// Moving plan: attempts to make room, per host to be emptied, 0 to 1,000,000.
+    /// Maximum number of displacement attempts per host that consolidation tries to empty, 0 to
+    /// 1,000,000.
     pub looks: u32,
 }
 
@@ -70,7 +72,7 @@ impl Default for Settings {
     }
 }
 
-/// A setting out of its range.
+/// Error for a packing setting that is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("packing setting {name} is {value}; it must be between {least} and {most}")]
 pub struct SettingsError {
@@ -81,7 +83,7 @@ pub struct SettingsError {
 }
 
 impl Settings {
-    /// Every value in its range, or the first that is not.
+    /// Returns an error for the first setting that is out of range.
     pub fn validate(&self) -> Result<(), SettingsError> {
         let ranges = [
             ("shapes", self.shapes, 1, 64),

@@ -1,14 +1,15 @@
-//! The multiset of shapes, in an order that every machine agrees on.
+//! Summarises VM sizes as a multiset of shapes, in a deterministic order.
 //!
-//! Guarantees: [`count_shapes`] merges equal charges; [`dominant_shapes`] keeps the shapes that take
-//! most room and gives the count of each rare one to the kept shape that most resembles it.
-//! Does not: change what anything is charged; it only says what the mix looks like from afar.
+//! Guarantees: [`count_shapes`] merges equal charges. [`dominant_shapes`] keeps the shapes that use
+//! the most capacity, and merges each rare shape into the most similar remaining shape.
+//!
+//! Does not: change any VM's charge. The result only approximates the mix.
 
 use berth_model::Resources;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Equal charges once, with how many there are; ascending by cpu, then memory.
+/// Merges equal charges and sums their counts. The result is sorted by CPU, then memory.
 pub fn count_shapes(charges: impl IntoIterator<Item = (Resources, u64)>) -> Vec<(Resources, u64)> {
     let mut counts: BTreeMap<(u64, u64), (Resources, u64)> = BTreeMap::new();
     for (charge, count) in charges {
@@ -17,7 +18,8 @@ pub fn count_shapes(charges: impl IntoIterator<Item = (Resources, u64)>) -> Vec<
     counts.into_values().filter(|(_, count)| *count > 0).collect()
 }
 
-/// At most `most` shapes: those that take most of `largest`, all counts together.
+/// Reduces `shapes` to the `max_shapes` shapes with the largest total footprint, measured relative
+/// to `largest`.
 pub fn dominant_shapes(
     mut shapes: Vec<(Resources, u64)>,
     largest: Resources,
@@ -33,7 +35,8 @@ pub fn dominant_shapes(
     for (charge, count) in rare {
         let nearest = shapes.iter_mut().min_by_key(|(kept, _)| distance(*kept, charge, largest));
         if let Some((kept, all)) = nearest {
-            // Room, not number, is what the rare shape adds to the mix.
+            // Convert the rare shape's count so that its total footprint is preserved, not its
+            // number of VMs.
             let equal = room(charge, largest) * u128::from(count) / room(*kept, largest).max(1);
             *all = all.saturating_add(u64::try_from(equal).unwrap_or(u64::MAX));
         }
@@ -42,7 +45,7 @@ pub fn dominant_shapes(
     shapes
 }
 
-/// The shares of cpu and memory together, in millionths.
+/// Returns the sum of the CPU share and the memory share of `largest`, in millionths.
 fn room(charge: Resources, largest: Resources) -> u128 {
     share(charge.cpu.0, largest.cpu.0) + share(charge.memory.0, largest.memory.0)
 }

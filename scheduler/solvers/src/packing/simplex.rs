@@ -1,38 +1,39 @@
-//! A small revised simplex for the master problem of column generation.
+//! A small revised simplex solver for the master problem of column generation.
 //!
-//! Guarantees: keeps a feasible basis and its inverse; [`Simplex::enter`] makes one pivot. The same
-//! inputs give the same pivots: ties go to the lowest row, and only additions, products, quotients
-//! and comparisons of `f64` are used, which every machine rounds alike.
-//! Does not: look for columns (the caller prices them), nor prove optimality by itself. Errors of
-//! rounding can make prices a little worse, never a placement illegal: prices only rank.
+//! Guarantees: it maintains a feasible basis and its inverse, and [`Simplex::enter`] performs one
+//! pivot. Equal inputs give equal pivots: the lowest row wins ties, and only `f64` addition,
+//! multiplication, division and comparison are used, which round identically on every platform.
+//!
+//! Does not: search for columns (the caller prices them) or prove optimality. Rounding errors can
+//! make prices slightly worse, but never make a placement illegal, because prices only rank hosts.
 //!
 //! Source: revised simplex with an explicit inverse (Chvátal, "Linear Programming", 1983, chapters
-//! 7 and 13), which for some thirty rows costs a microsecond a pivot.
+//! 7 and 13). With about thirty rows, a pivot takes a microsecond.
 
-/// Smaller numbers count as zero.
+/// Tolerance below which a value is treated as zero.
 const ZERO: f64 = 1e-9;
 
-/// A maximisation with equality rows and a feasible basis.
+/// A linear maximisation problem with equality constraints and a feasible basis.
 #[derive(Clone, Debug)]
 pub struct Simplex {
     rows: usize,
-    /// Row by row.
+    /// Inverse of the basis matrix, in row-major order.
     inverse: Vec<f64>,
-    /// What the basic column of each row is worth.
+    /// Objective coefficient of each row's basic variable.
     worth: Vec<f64>,
-    /// How much of it there is.
+    /// Value of each row's basic variable.
     level: Vec<f64>,
 }
 
 impl Simplex {
-    /// Starts from the basis whose inverse is given row by row, with `worth` nothing.
+    /// Starts from the basis with the given row-major inverse. All objective coefficients are zero.
     pub fn new(inverse: Vec<f64>, level: Vec<f64>) -> Simplex {
         let rows = level.len();
         assert_eq!(inverse.len(), rows * rows, "an inverse is square");
         Simplex { rows, inverse, worth: vec![0.0; rows], level }
     }
 
-    /// The dual price of each row.
+    /// Returns the dual price of each row.
     pub fn duals(&self) -> Vec<f64> {
         let mut duals = vec![0.0; self.rows];
         for (row, worth) in self.worth.iter().enumerate() {
@@ -47,8 +48,8 @@ impl Simplex {
         duals
     }
 
-    /// Brings `column`, worth `worth` each, into the basis. False where nothing limits it, or
-    /// where it is a combination that cannot be told from zero: then nothing changed.
+    /// Pivots `column`, with the given objective coefficient, into the basis. Returns false and
+    /// changes nothing if the column is unbounded or numerically zero.
     pub fn enter(&mut self, column: &[f64], worth: f64) -> bool {
         let rows = self.rows;
         let direction: Vec<f64> = (0..rows)
@@ -73,14 +74,15 @@ impl Simplex {
             for (entry, of) in self.inverse[row * rows..][..rows].iter_mut().zip(&line) {
                 *entry -= factor * of;
             }
-            // Rounding must not make a level negative: the basis would count as infeasible.
+            // Clamp at zero, because a rounding error could otherwise make the basis infeasible.
             self.level[row] = (self.level[row] - factor * amount).max(0.0);
         }
         self.worth[leaves] = worth;
         true
     }
 
-    /// The row whose level falls to nothing first; the largest pivot among equals, for stability.
+    /// Selects the leaving row by the minimum ratio test. Ties are broken by the largest pivot, for
+    /// numerical stability.
     fn leaving(&self, direction: &[f64]) -> Option<usize> {
         let mut best: Option<(f64, f64, usize)> = None;
         for (row, &step) in direction.iter().enumerate() {
@@ -108,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_small_programme_reaches_its_optimum() {
-        // max 3x + 5y; x <= 4, 2y <= 12, 3x + 2y <= 18: 36 at x = 2, y = 6.
+        // Maximise 3x + 5y subject to x <= 4, 2y <= 12 and 3x + 2y <= 18. The optimum is 36, at x =
+        // 2 and y = 6.
         let identity = vec![1.0, 0.0, 0.0, 0.0, 1.0, 0.0, 0.0, 0.0, 1.0];
         let mut simplex = Simplex::new(identity, vec![4.0, 12.0, 18.0]);
         assert!(simplex.enter(&[0.0, 2.0, 2.0], 5.0));

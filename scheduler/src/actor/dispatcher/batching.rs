@@ -1,7 +1,7 @@
-//! Decides when sessions are told of changed assignments.
+//! Decides when sessions are notified of changed assignments.
 //!
 //! An update costs the leader and the node about the same whether it has one change or ten. In a
-//! burst, changes are therefore gathered until the next tick, or until the log is quiet.
+//! burst, changes are therefore batched until the next tick, or until the log is quiet.
 
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ pub struct Batching {
 }
 
 impl Batching {
-    /// Whether `count` updates are sent now.
+    /// Records `count` pending updates and returns whether they may be sent immediately.
     pub fn admits(&mut self, count: usize) -> bool {
         let admitted = self.sent < IMMEDIATE_MAX;
         self.sent = self.sent.saturating_add(count);
         admitted
     }
 
-    /// Lets the gathered updates go.
+    /// Resets the counter, so that the delayed updates can be sent.
     pub fn release(&mut self) {
         self.sent = 0;
     }

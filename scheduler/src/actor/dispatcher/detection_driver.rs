@@ -17,7 +17,7 @@ use berth_scheduler_core::detection::{Detector, DetectorAction, QUIET_MS};
 use berth_scheduler_core::fleet::Fleet;
 use std::collections::BTreeSet;
 
-/// From a witness.
+/// Lease observations that a witness reported.
 pub(in crate::actor) struct Sighted {
     pub witness: HostId,
     pub sightings: Vec<LeaseObservation>,
@@ -28,13 +28,13 @@ pub(super) struct DetectionDriver {
     detector: Detector,
     commands: FenceCommands,
     ticker: Ticker,
-    /// As of the last tick.
+    /// Hosts without a recent heartbeat, as of the last tick.
     quiet: Vec<HostId>,
-    /// Witnesses whose session has yet to hear what they are to watch.
+    /// Witnesses whose sessions have not received their current watch list.
     uninformed: BTreeSet<HostId>,
-    /// `Fleet::availability_changed` at the last look.
+    /// Value of `Fleet::availability_changed` at the last detector run.
     changed: u64,
-    /// Sightings came since.
+    /// Whether lease observations have arrived since the last detector run.
     sighted: bool,
 }
 
@@ -57,7 +57,7 @@ impl DetectionDriver {
         self.uninformed.clear();
     }
 
-    /// A host has a new session, which knows nothing.
+    /// Schedules the watch list to be resent to a host that has opened a new session.
     pub fn greet(&mut self, host: HostId) {
         if !self.detector.watched_by(host).is_empty() {
             self.uninformed.insert(host);
@@ -65,7 +65,8 @@ impl DetectionDriver {
     }
 }
 
-/// An incident step for the log: the command, its incident, and its diagnosis or proof.
+/// Formats an incident step for the log: the command name, the incident, and any diagnosis or
+/// proof.
 fn describe(command: &CommandBody) -> String {
     let name = command.name();
     if let CommandBody::JudgeHost { incident, finding, .. } = command {
@@ -128,7 +129,8 @@ impl Dispatcher {
         }
     }
 
-    /// What is not committed is proposed again by the detector.
+    /// Proposes a detector command. If the command is not committed, the detector proposes it
+    /// again.
     fn record(&self, command: CommandBody) -> impl Future<Output = ()> + use<> {
         let (proposer, principal) = (self.proposer.clone(), Principal::Scheduler(self.id));
         let metrics = self.metrics.availability.clone();
@@ -182,7 +184,8 @@ impl Dispatcher {
 impl Handler<Posted<Sighted>> for Dispatcher {
     type Result = ();
 
-    /// Many that come together are looked at once.
+    /// Records the observations and schedules one detector run for all observations that arrive
+    /// close together.
     fn handle(&mut self, posted: Posted<Sighted>, context: &mut Self::Context) {
         let Sighted { witness, sightings } = &posted.message;
         self.detecting.detector.sighted(*witness, sightings, self.detecting.ticker.ms());

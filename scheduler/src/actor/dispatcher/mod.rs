@@ -39,9 +39,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(super) const TICK: Duration = Duration::from_millis(250);
-/// How long changes of networks are gathered: with each start or end, all hosts there hear of it.
+/// Interval for coalescing network changes. Every container start or stop must be sent to all hosts
+/// on its network.
 const COALESCE_DELAY: Duration = Duration::from_millis(100);
-/// A heartbeat a second from each of 10,000 hosts, and what else they say.
+/// Mailbox capacity: one heartbeat per second from each of 10,000 hosts, plus their other messages.
 const MAILBOX: usize = 16_384;
 
 pub(super) struct Dispatcher {
@@ -51,29 +52,31 @@ pub(super) struct Dispatcher {
     metrics: SchedulerMetrics,
     mailbox: Mailbox,
     reign: Leadership,
-    /// When it last became another.
+    /// Time of the last leadership change.
     reign_began: Instant,
     liveness: Liveness,
     detecting: DetectionDriver,
     sessions: BTreeMap<HostId, SessionEntry>,
-    /// The last session's number; a session that was replaced must not speak for its host.
+    /// Number of the most recent session. Session numbers let the dispatcher ignore messages from a
+    /// replaced session.
     last_number: u64,
-    /// Changes up to this index are in `stale` or dealt with.
+    /// Log index up to which fleet changes have been added to `stale` or already handled.
     seen: u64,
-    /// Hosts whose session has yet to be told that there may be something new for it.
+    /// Hosts whose sessions still need a [`Refresh::All`] message.
     stale: BTreeSet<HostId>,
     batching: Batching,
-    /// The same of networks alone.
+    /// Hosts whose sessions still need a [`Refresh::Directory`] message for network changes.
     uninformed: BTreeSet<HostId>,
-    /// Networks as they were when this was last looked at.
+    /// State of the networks at the last call of `sync_networks`.
     networks: NetworkLocations,
-    /// What nodes were last told of the schedulers.
+    /// The scheduler list that was last announced to the nodes.
     told: Option<Schedulers>,
-    /// The cell's time with the newest command of this reign, and when that was seen.
+    /// Cell time of the newest command in this leadership term, and the local instant at which it
+    /// was observed.
     stamped: Option<(Timestamp, Instant)>,
-    /// A command that only brings time is under way.
+    /// Whether an empty command that advances the cell's time is in flight.
     expiring: bool,
-    /// A roll call was going on when this reign last looked.
+    /// Whether a roll call was in progress at the last check in this leadership term.
     calls_roll: bool,
     _guard: AbortOnPanic,
 }
@@ -84,7 +87,7 @@ struct SessionEntry {
     address: Addr<NodeSession>,
 }
 
-/// A node wants a session for this host.
+/// Requests the admission of a node session for `host`.
 pub(super) struct Admit {
     pub host: HostId,
     pub address: Addr<NodeSession>,
@@ -96,13 +99,13 @@ pub(super) enum SessionAdmission {
     Redirected { leader: Option<ReplicaId> },
 }
 
-/// A message arrived from the node.
+/// Notifies the dispatcher that a session received a message from its node.
 pub(super) struct NodeActivity {
     pub host: HostId,
     pub number: u64,
 }
 
-/// A session has ended.
+/// Notifies the dispatcher that a node session has ended.
 pub(super) struct SessionEnded {
     pub host: HostId,
     pub number: u64,
@@ -158,7 +161,7 @@ impl Dispatcher {
         Arc::clone(&self.published.fleet.borrow())
     }
 
-    /// Takes note of fleet and reign as they are now.
+    /// Processes any changes of the published fleet and leadership.
     fn sync_with_fleet(&mut self) {
         let reign = *self.published.reign.borrow();
         let fleet = self.fleet();
@@ -197,7 +200,7 @@ impl Dispatcher {
         self.refresh_stale();
     }
 
-    /// Logs where a roll call begins and where it ends, once each in a reign.
+    /// Logs the start and the end of a roll call, each once per leadership term.
     fn log_roll_call(&mut self, fleet: &Fleet) {
         let call = fleet.roll_call();
         if std::mem::replace(&mut self.calls_roll, call.is_some()) == call.is_some() {
@@ -213,12 +216,14 @@ impl Dispatcher {
         if call.is_some() {
             tracing::info!(incarnation, ?heard, ?missing, "roll call started");
         } else {
-            // Those that were given up, and who answered and is cut off again.
+            // Here `missing` has the hosts that the roll call gave up on, and hosts that answered
+            // but have disconnected again.
             tracing::info!(incarnation, ?heard, ?missing, "roll call finished");
         }
     }
 
-    /// What finds a full mailbox stays stale and is tried again with the next tick.
+    /// Posts refresh messages to the stale sessions. A session with a full mailbox stays stale and
+    /// is retried at the next tick.
     fn refresh_stale(&mut self) {
         let (sessions, mailbox) = (&self.sessions, &self.mailbox);
         let is_left = |host: &HostId, refresh: Refresh| match sessions.get(host) {
@@ -231,7 +236,7 @@ impl Dispatcher {
         self.uninformed.retain(|host| is_left(host, Refresh::Directory));
     }
 
-    /// Sends the updates that a burst has delayed, once it ends.
+    /// Sends the delayed assignment updates once the burst of changes has ended.
     fn refresh_when_quiet(&mut self, context: &mut Context<Self>) {
         if self.stale.is_empty() || std::mem::replace(&mut self.batching.is_waiting, true) {
             return;
@@ -282,13 +287,13 @@ impl Dispatcher {
         self.batching.release();
         self.sync_with_fleet();
         self.detect_on_tick(context);
-        // Armed anew each time: ticks that were missed are not made up for, since a leader that
-        // stalled must not count its own absence against the hosts.
+        // Re-arm the timer after each tick, so that missed ticks are skipped. A leader that stalled
+        // must not count the stall as missed heartbeats.
         context.run_later(TICK, Self::tick);
     }
 
-    /// Time goes on in the fleet only with the commands that are stamped. Where a reservation's time
-    /// is over and nobody else says anything, an empty command brings the stamp.
+    /// Proposes an empty command when a reservation is due to expire. The fleet's time advances
+    /// only with timestamped commands, so an idle cell would never expire the reservation.
     fn propose_expiry(&mut self, context: &mut Context<Self>) {
         let due = self.fleet().next_expiry().is_some_and(|until| is_due(until, self.stamped));
         if !due || self.expiring {
@@ -328,7 +333,7 @@ impl Dispatcher {
                         actor.liveness.forget(host);
                     }
                 }
-                // The timer names the host again a full time later.
+                // The liveness timer reports the host again after another full timeout.
                 Err(error) => {
                     tracing::warn!(%host, %error, "cannot record that the host is unresponsive")
                 }
@@ -337,8 +342,9 @@ impl Dispatcher {
     }
 }
 
-/// Whether the cell's time is `until`. It is not asked of this machine's clock, which may be wrong; before
-/// the first stamp of a reign nobody knows, and one is to be brought.
+/// Returns whether the cell's time has reached `until`. The time is extrapolated from the last
+/// command's timestamp, because the local wall clock may be wrong. Returns true if this term has no
+/// timestamp yet, so that the caller obtains one.
 fn is_due(until: Timestamp, stamped: Option<(Timestamp, Instant)>) -> bool {
     stamped.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(millis(at.elapsed())))
 }
@@ -369,7 +375,7 @@ impl StreamHandler<Changed> for Dispatcher {
         self.detect_on_change(context);
     }
 
-    /// The replica is gone: there is nothing to dispatch any more.
+    /// Closes all sessions and stops the dispatcher, because the replica has stopped.
     fn finished(&mut self, context: &mut Self::Context) {
         self.close_all_sessions(None);
         context.stop();
@@ -415,7 +421,8 @@ impl Handler<Posted<NodeActivity>> for Dispatcher {
 impl Handler<Posted<SessionEnded>> for Dispatcher {
     type Result = ();
 
-    /// The timer goes on: the node may be back with a new session before it runs out.
+    /// Removes the session but keeps the heartbeat timer running. The node may reconnect before the
+    /// timeout.
     fn handle(&mut self, posted: Posted<SessionEnded>, _: &mut Self::Context) {
         let SessionEnded { host, number } = posted.message;
         if self.sessions.get(&host).is_some_and(|session| session.number == number) {
@@ -442,7 +449,7 @@ mod tests {
     fn what_time_brings_is_due_by_the_cells_stamps() {
         let (ago, stamp) = (clock::now() - Duration::from_millis(20), Timestamp(1_000_000));
         let check = |after_ms| is_due(Timestamp(stamp.0 + after_ms), Some((stamp, ago)));
-        // This machine's clock is decades later.
+        // The local wall clock is decades ahead of these timestamps.
         assert_eq!([0, 20, 3_600_000].map(check), [true, true, false]);
         assert!(is_due(Timestamp(u64::MAX), None));
     }

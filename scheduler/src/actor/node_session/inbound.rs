@@ -10,10 +10,11 @@ use berth_model::command::{CommandBody, Principal};
 use berth_model::session::{FromNode, FromScheduler};
 use std::time::Duration;
 
-/// Reports that wait for the log. A node that has more to say says it again later.
+/// Maximum number of reports queued for the log. Beyond that, the session ends and the node resends
+/// its reports later.
 const REPORTS_MAX: usize = 256;
-/// Every node that lives has found a new leader by then: one without a session dials each scheduler that
-/// it knows about once a second, however many of them swallow what it sends.
+/// Time within which every live node finds a new leader. A node without a session dials each known
+/// scheduler about once per second, even if some schedulers never respond.
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeSession {
@@ -42,7 +43,7 @@ impl NodeSession {
                 self.report(context);
             }
             FromNode::Sightings(sightings) => {
-                // What is lost is told again within a second.
+                // If the mailbox is full, the node resends its observations within a second.
                 self.mailbox
                     .post(&self.around.dispatcher, Sighted { witness: self.host, sightings });
             }
@@ -59,12 +60,13 @@ impl NodeSession {
         }
     }
 
-    /// Takes the reports that wait to the log, as one command.
+    /// Proposes the queued reports as one command.
     fn report(&mut self, context: &mut Context<Self>) {
         if self.reporting || self.reports.is_empty() || self.state != NodeSessionState::Registered {
             return;
         }
-        // Hosts that a restored cell has forgotten register first, so that the roll call awaits them.
+        // Delay reports early in a roll call. Hosts that the restored state does not contain need
+        // time to register, so that the roll call waits for them too.
         let since = clock::now().saturating_duration_since(self.reign_began);
         let early = ROLL_CALL_TIMEOUT.saturating_sub(since);
         if !early.is_zero() && self.around.published.fleet.borrow().roll_call().is_some() {
@@ -95,7 +97,8 @@ impl NodeSession {
         }));
     }
 
-    /// Takes changed facts to the log, one command at a time; of those that come meanwhile the last count.
+    /// Proposes changed host facts, one command at a time. If the facts change repeatedly during a
+    /// proposal, only the latest version is proposed next.
     pub(super) fn record_facts(&mut self, context: &mut Context<Self>) {
         if !self.facts_changed || self.recording || self.state != NodeSessionState::Registered {
             return;
@@ -107,7 +110,8 @@ impl NodeSession {
         let proposal = async move {
             proposer.propose_urgent(principal, CommandBody::HostSeen { host, facts }).await
         };
-        // Facts that cannot be recorded would otherwise be lost until the next change of them.
+        // End the session on failure. Otherwise the facts would stay unrecorded until they change
+        // again.
         context.spawn(proposal.into_actor(self).map(|outcome, actor, context| {
             actor.recording = false;
             match outcome {

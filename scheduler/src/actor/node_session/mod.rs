@@ -46,9 +46,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 const MAILBOX: usize = 64;
-/// Messages on their way to the node's socket.
+/// Capacity of the queue of messages to the node.
 const OUTBOX: usize = 64;
-/// Longest time that one message may take to the socket.
+/// Timeout for writing one message to the node's socket.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The dependencies of a session.
@@ -69,25 +69,26 @@ pub(super) struct NodeSession {
     mailbox: Mailbox,
     outbox: mpsc::Sender<FromScheduler>,
     state: NodeSessionState,
-    /// Given by the dispatcher; 0 before.
+    /// Session number assigned by the dispatcher, or 0 before admission.
     number: u64,
-    /// When this scheduler began to lead.
+    /// Time at which this scheduler became the leader.
     reign_began: Instant,
-    /// As the node has it, if all went well.
+    /// The assignment that was last sent to the node.
     sent: Option<Assignment>,
-    /// The same of networks.
+    /// The network directory that was last sent to the node.
     directory: Option<SentDirectory>,
-    /// As the node was told last.
+    /// The scheduler list that was last sent to the node.
     told: Option<Schedulers>,
-    /// The leases of others that it is to read, and what it was told last of that.
+    /// Other hosts' leases that this node must watch as a witness. `watch` is the last version sent
+    /// to the node.
     watched: Vec<WatchedLease>,
     watch: Option<LeaseWatch>,
     reports: VecDeque<Report>,
     reporting: bool,
-    /// The log has yet to be given `facts`.
+    /// Whether `facts` has changes that have not been proposed to the log yet.
     facts_changed: bool,
     recording: bool,
-    /// Index of the newest report that the node was told is kept.
+    /// Log index of the newest report that was acknowledged to the node.
     kept: u64,
 }
 
@@ -99,11 +100,11 @@ enum NodeSessionState {
     Over,
 }
 
-/// What may have changed.
+/// Notifies a session that data for its node may have changed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Refresh {
     All,
-    /// Only what the host is told of networks.
+    /// Only the host's network directory may have changed.
     Directory,
 }
 
@@ -113,11 +114,11 @@ pub(super) struct SetWatchList(pub Vec<WatchedLease>);
 /// Sent by the dispatcher to end the session.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum EndSession {
-    /// The node dialled again.
+    /// The node has opened a newer session.
     Replaced,
-    /// This replica does not lead any more.
+    /// This replica has lost leadership.
     Redirected { leader: Option<ReplicaId> },
-    /// Nothing was heard past the timer.
+    /// The node's heartbeat timed out.
     Silent,
 }
 
@@ -163,7 +164,8 @@ impl NodeSession {
                 actor.register(context);
             }
             Ok(SessionAdmission::Redirected { leader }) => {
-                // The leader may be one that the node has never heard of.
+                // Send the scheduler list first, because the node may not know the leader's
+                // address.
                 actor.send_schedulers(context);
                 actor.send(FromScheduler::Redirect { leader }, context);
                 actor.end("redirected", context);
@@ -172,7 +174,7 @@ impl NodeSession {
         }));
     }
 
-    /// Makes the fleet say that the host is connected, with these facts.
+    /// Records in the fleet that the host is connected, along with its current facts.
     fn register(&mut self, context: &mut Context<Self>) {
         let proposer = self.around.proposer.clone();
         let principal = Principal::Node(self.host);
@@ -233,7 +235,7 @@ impl NodeSession {
         }
     }
 
-    /// What is in the outbox still goes out; then the link is closed.
+    /// Ends the session. Queued messages are still sent before the link is closed.
     fn end(&mut self, reason: &str, context: &mut Context<Self>) {
         if self.state != NodeSessionState::Over {
             self.state = NodeSessionState::Over;
@@ -309,7 +311,8 @@ impl Handler<Posted<EndSession>> for NodeSession {
     }
 }
 
-/// Messages until the link ends; an error is the last item.
+/// Returns a stream of the node's messages, which ends when the link closes or after the first
+/// error.
 fn incoming(receiver: LinkReceiver) -> impl stream::Stream<Item = Result<FromNode, LinkError>> {
     stream::unfold(Some(receiver), |receiver| async move {
         let mut receiver = receiver?;
@@ -321,7 +324,8 @@ fn incoming(receiver: LinkReceiver) -> impl stream::Stream<Item = Result<FromNod
     })
 }
 
-/// Sends until the session drops its end or the node does not read; then closes.
+/// Writes queued messages to the link, and closes it once the session drops the queue. Gives up if
+/// the node stops reading.
 async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromScheduler>) {
     while let Some(message) = messages.recv().await {
         match tokio::time::timeout(SEND_TIMEOUT, sender.send(&message)).await {

@@ -13,7 +13,7 @@ use berth_wire::codec;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// How soon an assignment or directory is tried again that found the outbox full.
+/// Delay before retrying an assignment or directory update when the outbox is full.
 const AGAIN: Duration = Duration::from_millis(100);
 
 impl NodeSession {
@@ -27,13 +27,13 @@ impl NodeSession {
         }
     }
 
-    /// Sends what changed since the assignment and the schedulers that were sent last.
+    /// Sends the node any changes to the scheduler list, watched leases, networks and assignment.
     pub(super) fn refresh(&mut self, context: &mut Context<Self>) {
         if self.state != NodeSessionState::Registered {
             return;
         }
-        // A replica that leads no more publishes when it can. A state that lacks what the node told of its
-        // runs would end them.
+        // A former leader may publish its fleet late. An assignment from a fleet that lacks the
+        // node's acknowledged reports would stop its runs.
         if self.around.published.fleet.borrow().index() < self.kept {
             context.run_later(AGAIN, Self::refresh);
             return;
@@ -47,16 +47,19 @@ impl NodeSession {
             (assignment_for(&fleet, self.host), silent)
         };
         if silent {
-            // Its silence was recorded just before it was heard again: it registers anew.
+            // The host was recorded as silent just before it resumed sending. End the session so
+            // that the node registers again.
             return self.end("silent", context);
         }
         self.send_schedulers(context);
         self.send_watch(context);
-        // During a roll call nodes only tell: without an assignment they touch nothing.
+        // Send no assignment during a roll call. Without an assignment, nodes only report and
+        // change nothing.
         if self.around.published.fleet.borrow().roll_call().is_some() {
             return;
         }
-        // First, so that a machine finds others, and they find it, as soon as it is there.
+        // Send the networks before the assignment, so that a new VM and its peers can reach each
+        // other as soon as it starts.
         if !self.send_directory(context) {
             return;
         }
@@ -92,7 +95,8 @@ impl NodeSession {
         }
     }
 
-    /// Sends what is new on the host's networks, if its node knows them; says whether it has all now.
+    /// Sends any changes to the host's networks, if the node supports networks. Returns false if
+    /// the update could not be queued.
     fn send_directory(&mut self, context: &mut Context<Self>) -> bool {
         if !self.facts.labels.contains_key(NETWORKS_LABEL) {
             return true;
@@ -107,7 +111,8 @@ impl NodeSession {
         true
     }
 
-    /// Whether there was room in the outbox; else all is tried again later.
+    /// Tries to queue `message` and returns whether it was queued. If the outbox is full, schedules
+    /// a full refresh.
     fn offer(&mut self, message: FromScheduler, context: &mut Context<Self>) -> bool {
         match self.outbox.try_send(message) {
             Ok(()) => return true,

@@ -27,37 +27,39 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
-/// Places for one or many: decided on this replica, held through the log.
+/// A request for one or more placements, which this replica decides and reserves through the Raft
+/// log.
 #[derive(Clone, Debug)]
 pub struct PlaceRequest {
     pub principal: Principal,
     pub request_id: RequestId,
     /// W3C trace context, if the client sent one.
     pub traceparent: Option<String>,
-    /// From now. What was not applied by then is not applied later.
+    /// Timeout, measured from submission. A reservation that is not applied by then is never
+    /// applied.
     pub deadline: Duration,
-    /// Each shape once; many requests may share one.
+    /// The distinct placement specs. Items refer to them by index, and many items may share a spec.
     pub wishes: Vec<Arc<PlacementSpec>>,
     pub items: Vec<PlaceItemRequest>,
-    /// Set: all items have a place, or none is held.
+    /// If set, either all items are placed or nothing is reserved.
     pub gang: Option<GangId>,
     pub mode: PlaceMode,
-    /// How long what has no place stays in the queue; `None` refuses it at once. It counts for
-    /// `PlaceMode::Hold` alone, and ends half a second before the deadline at the latest, so that
-    /// there is time to say why.
+    /// How long an item that does not fit stays queued. `None` refuses it immediately. Applies only
+    /// to `PlaceMode::Hold`. The wait ends at least half a second before the deadline, to leave
+    /// time for an explanation.
     pub wait: Option<Duration>,
-    /// Of how many hosts an explanation gives each one's own reason.
+    /// Number of hosts for which an explanation lists an individual refusal reason.
     pub explain_hosts: usize,
 }
 
-/// Left of the deadline when a wait ends.
+/// Time reserved before the deadline for explaining a refusal after a wait.
 const TO_EXPLAIN: Duration = Duration::from_millis(500);
 
-/// The doors of all desks.
+/// The inboxes of all placement workers.
 #[derive(Debug)]
 pub(super) struct Placers {
     inboxes: Vec<mpsc::Sender<QueuedPlaceRequest>>,
-    /// Whose turn is next.
+    /// Round-robin counter that selects the next worker.
     next: AtomicUsize,
     slots: InFlightLimit,
 }
@@ -71,7 +73,7 @@ pub(super) struct QueuedPlaceRequest {
     reply: PlaceReply,
 }
 
-/// The response channel of a request. The request counts as in flight until this is dropped.
+/// The response channel of a request. The request counts as in flight until this value is dropped.
 #[derive(Debug)]
 pub(super) struct PlaceReply {
     answer: oneshot::Sender<Result<PlaceAnswer, PlaceFailure>>,
@@ -87,7 +89,7 @@ struct InFlightLimit {
     limit: usize,
 }
 
-/// Counts the items of one request as in flight until it is dropped.
+/// A guard that counts the items of one request as in flight until the guard is dropped.
 #[derive(Debug)]
 struct InFlightPermit {
     slots: Arc<AtomicUsize>,
@@ -112,7 +114,8 @@ impl Drop for InFlightPermit {
 }
 
 impl Placers {
-    /// `limit` bounds the items under way. The inboxes are for the desks.
+    /// Creates the inboxes and returns one receiver per worker. `limit` is the maximum number of
+    /// items in flight.
     pub fn new(desks: usize, limit: usize) -> (Self, Vec<mpsc::Receiver<QueuedPlaceRequest>>) {
         let (inboxes, outboxes) = (0..desks).map(|_| mpsc::channel(limit)).unzip();
         let slots = InFlightLimit { taken: Arc::default(), limit };

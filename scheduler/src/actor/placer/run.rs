@@ -20,11 +20,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Explanations that are made at a time, for all of them look at every host.
+/// Maximum number of concurrent explanations. Each explanation scans every host.
 const EXPLANATIONS: usize = 1;
-/// How often requests are looked for whose clients have gone, and an idle mirror is given up.
+/// Interval for dropping the requests of disconnected clients and freeing an idle placement index.
 const REST: Duration = Duration::from_secs(5);
-/// Requests taken from the inbox before the next turn.
+/// Maximum number of requests taken from the inbox before the worker's next turn.
 const ARRIVALS: usize = 4096;
 
 pub(in crate::actor) struct Placer {
@@ -33,7 +33,7 @@ pub(in crate::actor) struct Placer {
     published: PublishedState,
     reader: FleetReader,
     proposer: Proposer,
-    /// How long one try to commit may take, or to hear how far the cell is.
+    /// Timeout of one commit attempt or one read index request.
     timeout: Duration,
     metrics: SchedulerMetrics,
     gauges: PlacerMetrics,
@@ -44,7 +44,7 @@ pub(in crate::actor) struct Placer {
     _guard: AbortOnPanic,
 }
 
-/// The context of a placement worker's loop.
+/// The dependencies of a placement worker's loop.
 pub(in crate::actor) struct Around {
     pub inbox: mpsc::Receiver<QueuedPlaceRequest>,
     pub published: PublishedState,
@@ -58,10 +58,10 @@ pub(in crate::actor) struct Around {
 enum PlacerEvent {
     Arrived(QueuedPlaceRequest),
     Settled(u64, ReserveOutcome),
-    /// This replica is as far as the cell was, or why not.
+    /// This replica has confirmed that its state is current, or has failed to.
     Confirmed(Result<(), PlaceFailure>),
     Explained(Explained),
-    /// The fleet changed, or it is time.
+    /// The fleet changed, or the worker's timer expired.
     Turn,
     Rest,
     Ended,
@@ -87,7 +87,7 @@ impl Placer {
         }
     }
 
-    /// Until the scheduler ends.
+    /// Runs the worker loop until the scheduler stops.
     pub async fn run(mut self) {
         let mut rest = tokio::time::interval(REST);
         rest.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -153,7 +153,8 @@ impl Placer {
         }
     }
 
-    /// Everything else that is there already, so that one turn decides for all of it.
+    /// Handles all other events that are already ready, so that one turn of the worker covers them
+    /// all.
     fn take_what_is_ready(&mut self) {
         while let Some(Some((number, outcome))) = self.commands.next().now_or_never() {
             self.take(PlacerEvent::Settled(number, outcome));
@@ -207,8 +208,8 @@ impl Placer {
             let outcome = match proposer.propose_encoded(bytes, timeout).await {
                 Ok((index, answer)) => match reader.reach(index, left).await {
                     Ok(()) => ReserveOutcome::Answered { index, answer },
-                    // The published fleet does not show the command yet, so a reader would think it
-                    // was not applied.
+                    // The published fleet does not include the command yet, so a following read
+                    // could miss it.
                     Err(_) => ReserveOutcome::Unknown,
                 },
                 Err(ProposeError::Unknown) => ReserveOutcome::Unknown,
@@ -223,7 +224,7 @@ impl Placer {
         self.commands.push(command.boxed());
     }
 
-    /// Asks how far the cell is, and waits until this replica is, too.
+    /// Starts a read index request and a wait for this replica to apply that index.
     fn read(&self) {
         let (reader, timeout) = (self.reader.clone(), self.timeout);
         let watching = self.published.watchers.enter();
@@ -266,7 +267,7 @@ impl Placer {
                     tracing::debug!(%request, ?trouble, seconds, "placement request failed");
                 }
             }
-            // The caller may have gone.
+            // The caller may have stopped waiting.
             let _ = reply.answer.send(answer);
         }
         let WorkerCounts { decided, held, told, refused, conflicts } = self.desk.take_counts();
@@ -285,8 +286,7 @@ impl Placer {
 fn made(explained: Result<Explained, tokio::task::JoinError>) -> PlacerEvent {
     match explained {
         Ok(explained) => PlacerEvent::Explained(explained),
-        // Happens only at runtime shutdown, or on a panic, which the worker's guard would have
-        // seen.
+        // The explanation task panicked, or the runtime is shutting down.
         Err(error) => {
             tracing::error!(%error, "cannot compute a placement explanation");
             PlacerEvent::Turn

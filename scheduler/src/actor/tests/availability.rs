@@ -1,5 +1,5 @@
-//! Leaders and whole cells go away and come back; what was acknowledged stays. Replicas that lag behind or
-//! are cut off do not pass for the cell.
+//! Tests that acknowledged writes survive leader crashes and whole-cell restarts, and that lagging
+//! or isolated replicas do not present stale state as current.
 
 use super::cell::*;
 use super::node::FakeNode;
@@ -19,7 +19,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Nothing ran twice under one epoch, and what runs for the fleet runs on a node.
+/// Asserts that no container started twice in one epoch, and that every container recorded as
+/// running was started on a node.
 fn check_runs(fleet: &crate::Fleet, nodes: &[FakeNode]) {
     let mut seen = BTreeSet::new();
     for node in nodes {
@@ -49,7 +50,7 @@ async fn a_leader_that_dies_loses_no_acknowledged_container_and_starts_none_twic
         };
         let crashing = async {
             let scheduler = cell.schedulers[&leader].clone();
-            // In the middle of the first container's way.
+            // Crash the leader while the round's first container is being created and started.
             wait_for(&scheduler, |fleet| fleet.container(vm_id(round * 2 + 1)).is_some()).await;
             scheduler.crash().await;
         };
@@ -142,7 +143,7 @@ fn endpoint(n: u8) -> CommandBody {
     CommandBody::CreateEndpoint { id, name: format!("e{n}"), defaults: Default::default() }
 }
 
-/// Not since the last write, and by no wall clock.
+/// The age of a stale read depends neither on the time of the last write nor on the wall clock.
 #[actix_rt::test]
 async fn a_state_is_as_old_as_the_last_word_of_the_cell() {
     let cell = TestCell::started(3).await;
@@ -161,7 +162,8 @@ async fn a_state_is_as_old_as_the_last_word_of_the_cell() {
     tokio::time::timeout(WAIT_TIMEOUT, younger).await.expect("the cell says that nothing happened");
 }
 
-/// It was away for days, knows a leader again, and has yet to get the newer state.
+/// Simulates a replica that was offline for days: it knows the leader again, but has not received
+/// the newer state yet.
 #[actix_rt::test]
 async fn a_replica_that_cannot_tell_how_old_its_state_is_writes_no_backup() {
     let mut cell = TestCell::started(1).await;

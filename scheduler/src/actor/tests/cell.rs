@@ -21,14 +21,14 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// No test waits longer for anything; none passes sooner by waiting less.
+/// Timeout for every wait in these tests. A passing test never waits for it to expire.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct TestCell {
     directory: TempDir,
     authority: Authority,
     silent_after: Duration,
-    /// Threads that plan, of each kind.
+    /// Number of planner threads, and also of placement worker threads.
     planners: usize,
     peers: BTreeMap<ReplicaId, SocketAddr>,
     nodes: BTreeMap<ReplicaId, SocketAddr>,
@@ -37,17 +37,18 @@ pub(super) struct TestCell {
 }
 
 impl TestCell {
-    /// All of `size` schedulers run, and the cell is set up. No host is ever called silent.
+    /// Starts and bootstraps a cell of `size` schedulers. The heartbeat timeout is too long to
+    /// expire during a test.
     pub async fn started(size: u64) -> TestCell {
         TestCell::with_timer(size, 4 * WAIT_TIMEOUT).await
     }
 
-    /// As `started`, with hosts called silent after `silent_after`.
+    /// Like `started`, but hosts are marked silent after `silent_after` without a heartbeat.
     pub async fn with_timer(size: u64, silent_after: Duration) -> TestCell {
         TestCell::with(size, silent_after, 1).await
     }
 
-    /// As `started`, with so many threads that plan.
+    /// Like `started`, but with the given number of planner threads.
     pub async fn with_planners(size: u64, planners: usize) -> TestCell {
         TestCell::with(size, 4 * WAIT_TIMEOUT, planners).await
     }
@@ -86,7 +87,8 @@ impl TestCell {
         let mut raft = berth_raft::Options::new(id, self.peers.clone(), self.peers[&id], directory);
         raft.tick = Duration::from_millis(20);
         if self.peers.len() > 1 {
-            // A leader stays one though a thread of it is held up for a second.
+            // Use a long election timeout, so that the leader survives a thread stalling for a
+            // second.
             raft.election_ticks = 75;
         }
         raft.log_file_bytes = 1 << 20;
@@ -106,7 +108,7 @@ impl TestCell {
         self.registries.insert(id, registry);
     }
 
-    /// Nodes reach the replica somewhere else from its next start on.
+    /// Gives the replica a new listen address for nodes, effective at its next start.
     pub fn move_door(&mut self, id: ReplicaId) {
         self.nodes.insert(id, free_address());
     }
@@ -123,7 +125,8 @@ impl TestCell {
         }
     }
 
-    /// All replicas are lost but `id`; it goes on alone once `remake` has seen to its directory.
+    /// Crashes all replicas, calls `recover` on the data directory of replica `id`, and restarts
+    /// that replica as the only member.
     pub async fn go_on_alone(&mut self, id: ReplicaId, remake: impl FnOnce(&Path)) {
         self.crash_all().await;
         remake(&self.directory.path().join(format!("replica-{id}")));
@@ -138,7 +141,7 @@ impl TestCell {
         Tls::load(&files.unwrap()).unwrap()
     }
 
-    /// Where nodes dial, those of replicas that do not run too.
+    /// Returns the node listen addresses of all replicas, including stopped replicas.
     pub fn doors(&self) -> Vec<SocketAddr> {
         self.nodes.values().copied().collect()
     }
@@ -147,7 +150,7 @@ impl TestCell {
         self.schedulers.values().next().unwrap()
     }
 
-    /// The replica that the running ones agree on as leader.
+    /// Waits until all running replicas agree on a leader, and returns its id.
     pub async fn leader(&self) -> ReplicaId {
         eventually("a leader", || {
             let mut leaders = self.schedulers.values().map(|s| s.replica().leader);
@@ -163,7 +166,7 @@ impl TestCell {
         self.schedulers.iter().find(|(id, _)| **id != leader).unwrap().1
     }
 
-    /// The value of one series as `/metrics` would show it.
+    /// Returns the value of one series, as `/metrics` would report it.
     pub fn metric(&self, id: ReplicaId, series: &str) -> f64 {
         let text = berth_metrics::exposition::text(&self.registries[&id]).unwrap();
         let line = text.lines().find(|line| line.starts_with(series));
@@ -216,7 +219,7 @@ pub(super) async fn wait_for_state(
         .await
 }
 
-/// Looks again and again until there is an answer.
+/// Polls `check` until it returns a value. Panics after [`WAIT_TIMEOUT`].
 pub(super) async fn eventually<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
     let looking = async {
         loop {
@@ -229,13 +232,13 @@ pub(super) async fn eventually<T>(what: &str, look: impl Fn() -> Option<T>) -> T
     tokio::time::timeout(WAIT_TIMEOUT, looking).await.unwrap_or_else(|_| panic!("never saw {what}"))
 }
 
-/// Records the image on datastore 100, which some node must have named.
+/// Registers the test image on datastore 100, after waiting for a node to report that datastore.
 pub(super) async fn with_image(scheduler: &Scheduler) {
     wait_for(scheduler, |fleet| fleet.datastore(store_id(100)).is_some()).await;
     submit(scheduler, new_image(&["busybox:latest"], 100)).await;
 }
 
-/// Creates and starts number `n` and waits until it runs.
+/// Creates and starts container number `n`, and waits until it is running.
 pub(super) async fn run(scheduler: &Scheduler, n: u8) {
     run_spec(scheduler, n, spec(demand())).await;
     wait_for_state(scheduler, vm_id(n), "running").await;
@@ -251,7 +254,8 @@ pub(super) async fn linearizable(scheduler: &Scheduler) -> Arc<Fleet> {
     scheduler.read(Consistency::Linearizable).await.unwrap().fleet
 }
 
-/// A loopback address of this process alone: outgoing connections never take its ports.
+/// Returns a loopback address that is unique to this process, so that outgoing connections never
+/// take its ports.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7001);
     let [_, high, middle, low] = std::process::id().to_be_bytes();

@@ -1,4 +1,4 @@
-//! The whole trip of a container VM: intent, placement, assignment, report, and home.
+//! Tests the full lifecycle of a container VM: request, placement, assignment, report and removal.
 
 use super::cell::*;
 use super::node::FakeNode;
@@ -140,7 +140,7 @@ async fn every_acknowledged_write_is_in_a_read_that_begins_after_it_on_any_repli
     with_image(cell.any()).await;
     for (n, writer) in (1..=9).zip(cell.schedulers.values().cycle()) {
         let accepted = submit(writer, new_container(n, spec(demand()))).await;
-        // The writer shows its own write at once, without asking anyone.
+        // The replica that accepted the write returns it immediately, even in a stale read.
         let own = writer.read(Consistency::Stale).await.unwrap();
         assert!(own.index >= accepted.revision.index);
         assert!(own.fleet.container(vm_id(n)).is_some());

@@ -1,4 +1,4 @@
-//! Three schedulers over loopback with real logs and mutual TLS, and nodes that only pretend.
+//! Tests with up to three schedulers over loopback, using real logs, mutual TLS and fake nodes.
 
 mod availability;
 mod cell;

@@ -1,4 +1,5 @@
-//! The leader empties a host by itself, and any replica says what is left.
+//! Tests that the leader drains a host automatically, and that any replica can report the drain's
+//! status.
 
 use super::cell::*;
 use super::node::FakeNode;

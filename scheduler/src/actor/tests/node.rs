@@ -20,27 +20,28 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// What the host holds and what the test may look at.
+/// The state of the fake host, which tests may inspect.
 #[derive(Default)]
 pub(super) struct Machine {
     pub assignment: Assignment,
     pub directory: Directory,
-    /// What ever ran here: a run that is in it twice was started twice.
+    /// Every run that was started on this host. A duplicate entry means that the run was started
+    /// twice.
     pub runs: Vec<(ContainerId, Epoch)>,
-    /// Those that others on their networks knew of when the order to run them came.
+    /// Containers that were already in the network directory when the order to run them arrived.
     pub awaited: Vec<ContainerId>,
     ended: BTreeSet<(ContainerId, Epoch)>,
     unkept: BTreeMap<u64, Fact>,
     last_fact: u64,
-    /// Names the doors through which a `Welcome` came.
+    /// Addresses of the schedulers that sent a `Welcome`.
     pub welcomes: Vec<SocketAddr>,
     pub redirects: u32,
     pub refusals: Vec<String>,
-    /// Updates by whether they were whole.
+    /// One entry per assignment update: true for a full assignment, false for a delta.
     pub updates: Vec<bool>,
-    /// Pretends that the next update does not fit.
+    /// If set, the node rejects the next update and requests the full assignment.
     pub reject_next: bool,
-    /// Every process ends at once with this code.
+    /// If set, every container process exits immediately with this code.
     pub exit_code: Option<i32>,
 }
 
@@ -65,7 +66,7 @@ impl FakeNode {
         node
     }
 
-    /// The node process is gone; what runs on the host goes on.
+    /// Simulates killing the node process. The host's VMs keep running.
     pub fn kill(&mut self) {
         if let Some(running) = self.running.take() {
             running.abort();
@@ -86,10 +87,10 @@ impl FakeNode {
         look(&mut self.machine.lock().unwrap())
     }
 
-    /// Tells all that runs here, as a node does when its cell begins anew.
+    /// Answers a roll call by reporting all running VMs, as a node does after its cell is restored.
     pub fn answer_roll(&self) {
         self.look(|machine| {
-            // Generations are counted anew too.
+            // Clear the assignment, because generations also restart after a restore.
             for (container, order) in std::mem::take(&mut machine.assignment).vms {
                 let VmOrder { epoch, datastore, want: Want::Run(run) } = order else { continue };
                 let (started_at, run) = (Some(Timestamp(1)), *run);
@@ -100,7 +101,7 @@ impl FakeNode {
         });
     }
 
-    /// The process of a container VM ends by itself.
+    /// Simulates the exit of a container's process with `code`.
     pub fn end(&self, container: ContainerId, code: i32) {
         self.look(|machine| {
             let run = *machine.runs.iter().rev().find(|run| run.0 == container).unwrap();
@@ -190,7 +191,7 @@ impl Session {
     async fn run_for_ever(self) {
         for door in self.doors.iter().cycle() {
             if let Ok(link) = dial(&self.tls, *door).await {
-                // However it ended: dial the next one.
+                // Connect to the next scheduler, however the session ended.
                 let _ = self.serve(*door, link).await;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -1,12 +1,13 @@
-//! A full cluster in which VMs come and go.
+//! Tests the plan cache in a nearly full cluster with continuous VM arrivals and departures.
 
 use super::*;
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Fuller and busier than the operations above: most losses are covered, hosts are short of
-    /// room in places, and departures leave gaps that many plans pass over.
+    /// Uses a fuller cluster with more churn than the random-operation tests. Most failures are
+    /// covered, some hosts are short of capacity, and departures free capacity on hosts that many
+    /// plans skip.
     #[test]
     fn while_vms_come_and_go_in_a_full_cluster_its_plans_stay_exact(
         seed in any::<u64>(),
@@ -17,7 +18,8 @@ proptest! {
     }
 }
 
-/// SplitMix64: a run of operations too long to be drawn one by one.
+/// SplitMix64 generator. The sequence of operations is too long for proptest to generate
+/// individually.
 fn next_random(state: &mut u64, bound: u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut word = *state;

@@ -28,14 +28,14 @@ use berth_model::{Bytes, Resources};
 use relocation::{MOVE_COST, Packer};
 use std::cmp::Reverse;
 
-/// One host. Rows are dense: a host is its place in the slice.
+/// A host, identified by its index in the slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostRow {
-    /// What may be charged to it, after overcommit and reserves.
+    /// Allocatable CPU and memory, after overcommit and reserves.
     pub limit: Resources,
-    /// What is charged to it by anything that is no row of the container VMs.
+    /// Resources allocated on the host to anything that has no [`VmRow`].
     pub held: Resources,
-    /// Its container VMs may be moved away.
+    /// Whether container VMs may be moved off this host.
     pub may_give: bool,
     pub may_receive: bool,
 }
@@ -45,16 +45,16 @@ pub struct HostRow {
 pub struct VmRow {
     pub host: usize,
     pub charge: Resources,
-    /// What a live migration has to copy.
+    /// Amount of memory that a live migration must copy.
     pub memory: Bytes,
     pub movable: bool,
 }
 
-/// How much may be moved.
+/// Limits on the migrations in one plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
     pub moves: u32,
-    /// Memory of all that is moved together.
+    /// Maximum total memory of all migrated VMs.
     pub memory: Bytes,
 }
 
@@ -67,15 +67,16 @@ pub struct Move {
     pub memory: Bytes,
 }
 
-/// Moves in the order in which they fit, and the hosts that are empty after them.
+/// A sequence of migrations, each of which fits after the earlier migrations, and the hosts that
+/// the sequence empties.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     pub moves: Vec<Move>,
     pub emptied: Vec<usize>,
 }
 
-/// Plans at most `budget`. `allowed(vm, host, at)` says whether rules let a container VM move there
-/// while each container VM `v` is on host `at[v]`.
+/// Plans migrations that empty hosts, within `budget`. `allowed(vm, host, at)` returns whether the
+/// rules let `vm` move to `host` while each container VM `v` is on host `at[v]`.
 pub fn plan_moves(
     hosts: &[HostRow],
     vms: &[VmRow],
@@ -90,7 +91,7 @@ pub fn plan_moves(
     if exchanging.emptied.len() > plain.emptied.len() { exchanging } else { plain }
 }
 
-/// The VMs to exchange next, the best last.
+/// The VMs to exchange next, with the best candidate last.
 #[derive(Default)]
 struct ExchangeQueue {
     vms: Vec<usize>,
@@ -108,10 +109,11 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
             }
             let whole = self.worth(self.hosts[host].limit);
             if exchanges {
-                // Exchanges need free capacity too, so they stay ahead of what emptying consumes.
+                // Exchanges need free capacity too, so they must recover it before emptying hosts
+                // consumes it.
                 self.exchange(&mut queue, consumed + whole * 3 / 2);
             }
-            // No VM moves twice.
+            // Skip a host that has received VMs, because no VM may move twice.
             if self.arrivals[host] > 0 {
                 continue;
             }
@@ -127,7 +129,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         Plan { moves: self.journal, emptied }
     }
 
-    /// The hosts that could be emptied, the cheapest first.
+    /// Returns the hosts that could be emptied, cheapest first.
     fn candidates(&self) -> Vec<usize> {
         let can_empty = |&host: &usize| {
             let (row, on) = (&self.hosts[host], &self.on[host]);
@@ -145,7 +147,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         candidates
     }
 
-    /// Moves everything off `host`, or nothing.
+    /// Moves all VMs off `host` and returns true, or changes nothing and returns false.
     fn empty(&mut self, host: usize) -> bool {
         let (start, was_open) = (self.journal.len(), self.rooms.is_open(host));
         self.rooms.close(host);
@@ -162,7 +164,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         is_empty
     }
 
-    /// Makes exchanges until free capacity has gained the `wanted` worth, or none is left.
+    /// Performs exchanges until the worth of free capacity has grown by `wanted`, or no useful
+    /// exchange remains.
     fn exchange(&mut self, queue: &mut ExchangeQueue, wanted: i64) {
         while self.gained < wanted {
             let filled_at = Some(self.journal.len());
@@ -185,7 +188,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         }
     }
 
-    /// One VM of each shape and host that strands capacity, the worst last.
+    /// Returns the VMs that strand capacity, one per shape and host, with the worst last.
     fn stranding(&mut self) -> Vec<usize> {
         if !self.spend(self.vms.len()) {
             return Vec::new();
@@ -201,8 +204,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         found.into_iter().rev().map(|(_, vm)| vm).collect()
     }
 
-    /// The worth that a VM's host would gain without it, beyond the VM's price. It is zero for a
-    /// host's only VM, which is left to [`Self::empty`].
+    /// Returns the worth that the VM's host would gain without the VM, minus the VM's price.
+    /// Returns zero for a host's only VM, which [`Self::empty`] handles.
     fn stranded_by(&self, vm: usize) -> i64 {
         let VmRow { host, charge, .. } = self.vms[vm];
         if self.on[host].len() + self.arrivals[host] < 2 {

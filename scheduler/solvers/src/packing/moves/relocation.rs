@@ -1,8 +1,8 @@
 //! Moves one VM off its host, with a journal so that moves can be undone.
 //!
-//! A VM goes to free capacity, or displaces other VMs from its target, whichever costs less. The
-//! cost is the worth that free capacity loses, plus [`MOVE_COST`] for each move. Displaced VMs
-//! move first, so every move fits when it is made.
+//! A VM either takes free capacity or displaces other VMs from its target, whichever costs less.
+//! The cost is the worth that free capacity loses, plus [`MOVE_COST`] for each move. Displaced VMs
+//! move first, so every move fits when it is applied.
 
 use super::super::free_capacity::{FreeCapacityIndex, key};
 use super::super::{Guide, Settings};
@@ -14,22 +14,22 @@ use std::collections::BTreeMap;
 pub const MOVE_COST: i64 = (1 << 20) / 128;
 /// The estimated extra cost of displacing a VM that must displace others in turn.
 const CHAIN_COST: i64 = 8 * MOVE_COST;
-/// The most VMs that one VM displaces.
+/// Maximum number of VMs that one VM may displace.
 const DISPLACED_MAX: usize = 16;
-/// The most targets at which a displacement is tried for one VM.
+/// Maximum number of target hosts on which a displacement is tried for one VM.
 const TARGETS_MAX: usize = 4;
-/// The rows that one plan may read in search of displacements and exchanges. After that, VMs only
-/// move to free capacity.
+/// Maximum number of rows that one plan may read while searching for displacements and exchanges.
+/// After that, VMs only move to free capacity.
 const WORK_MAX: usize = 10_000_000;
 
-/// The hosts and VMs after the moves so far.
+/// The state of the hosts and VMs after the moves planned so far.
 pub struct Packer<'a, A> {
     pub hosts: &'a [HostRow],
     pub vms: &'a [VmRow],
     pub settings: &'a Settings,
     guide: &'a Guide,
     allowed: A,
-    /// A host is closed while VMs are being moved off it.
+    /// Free capacity of the hosts. A host is closed while VMs are being moved off it.
     pub rooms: FreeCapacityIndex,
     /// The host of each VM.
     pub at: Vec<usize>,
@@ -38,9 +38,9 @@ pub struct Packer<'a, A> {
     /// The number of VMs that moved to each host.
     pub arrivals: Vec<usize>,
     pub journal: Vec<Move>,
-    /// The worth that the free capacity of all hosts has gained.
+    /// Total increase so far in the worth of all hosts' free capacity.
     pub gained: i64,
-    /// The displacements that the current emptying or exchange may still try.
+    /// Number of displacements that the current emptying or exchange may still try.
     pub looks: u32,
     budget: Budget,
     work: usize,
@@ -48,14 +48,15 @@ pub struct Packer<'a, A> {
     cursor: usize,
 }
 
-/// A way to make room for a VM.
+/// A set of VMs whose removal from `host` frees enough capacity for another VM.
 struct Displacement {
     cost: i64,
     host: usize,
     vms: Vec<usize>,
 }
 
-/// The two best hosts with free capacity, by charge: a VM may be on one. Rules are ignored.
+/// The two best target hosts for each VM size, ignoring rules. Two are cached because a VM may
+/// already be on the best host.
 type DirectTargets = BTreeMap<(u64, u64), [Option<usize>; 2]>;
 
 impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
@@ -78,7 +79,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         on.iter_mut().for_each(|on| on.sort_by_key(|&vm| key(vms[vm].charge)));
         let rooms = FreeCapacityIndex::new(hosts.iter().zip(used).map(|(row, used)| {
             let is_over = excess(used, row.limit) != Resources::default();
-            // Filling an empty host would defeat the plan.
+            // Empty hosts stay closed, since the goal is to reduce the number of hosts in use.
             (excess(row.limit, used), row.may_receive && !is_over && used != Resources::default())
         }));
         Packer {
@@ -100,8 +101,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         }
     }
 
-    /// Moves `vm` off its host, which must be closed, or changes nothing. Displacements nest up to
-    /// `depth` levels.
+    /// Moves `vm` off its host, which must be closed. Displacements nest up to `depth` levels. On
+    /// failure, returns false and changes nothing.
     pub fn relocate(&mut self, vm: usize, depth: u32) -> bool {
         if self.is_spent() {
             return false;
@@ -134,7 +135,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         moved
     }
 
-    /// The cheapest displacements among the next hosts that are estimated to cost below `limit`.
+    /// Scans the next hosts from `cursor`, and returns the cheapest displacements with an estimated
+    /// cost below `limit`.
     fn displacements(&mut self, vm: usize, depth: u32, limit: i64) -> Vec<Displacement> {
         let (mut found, mut targets) = (Vec::new(), DirectTargets::new());
         for _ in 0..self.hosts.len().min(self.settings.neighbours as usize) {
@@ -155,7 +157,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         allowed.take(TARGETS_MAX).collect()
     }
 
-    /// Greedily picks the VMs that cover most of what `host` lacks for `charge`, per cost.
+    /// Greedily picks VMs to displace so that `charge` fits on `host`, preferring the VMs that free
+    /// the most missing capacity per cost.
     fn displacement(
         &self,
         host: usize,
@@ -167,7 +170,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         let movable: Vec<usize> = self.movable_on(host).collect();
         for alike in movable.chunk_by(|&a, &b| self.vms[a].charge == self.vms[b].charge) {
             let other = self.vms[alike[0]].charge;
-            // Such a VM is at least as hard to place.
+            // Skip a VM that is at least as large in both dimensions: it is at least as hard to
+            // place.
             if excess(charge, other) == Resources::default() {
                 continue;
             }
@@ -200,7 +204,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         (!vms.is_empty()).then_some(Displacement { cost, host, vms })
     }
 
-    /// Makes a move that fits, unless it exceeds the budget.
+    /// Applies a move that is known to fit. Returns false if it would exceed the budget.
     fn make(&mut self, vm: usize, to: usize) -> bool {
         let VmRow { host: from, memory, .. } = self.vms[vm];
         if self.is_spent() || memory > self.budget.memory {
@@ -270,7 +274,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
     }
 }
 
-/// By how much `amount` exceeds `limit` in each dimension.
+/// Returns by how much `amount` exceeds `limit` in each dimension.
 fn excess(amount: Resources, limit: Resources) -> Resources {
     Resources {
         cpu: amount.cpu.saturating_sub(limit.cpu),
@@ -278,7 +282,7 @@ fn excess(amount: Resources, limit: Resources) -> Resources {
     }
 }
 
-/// `part` of `whole` in millionths.
+/// Returns `part / whole` in millionths.
 fn share(part: u64, whole: u64) -> u64 {
     let share = (u128::from(part) * 1_000_000).checked_div(u128::from(whole)).unwrap_or(0);
     u64::try_from(share).unwrap_or(u64::MAX)

@@ -1,4 +1,5 @@
-//! Plans that empty hosts: the cheapest first, each whole or not at all.
+//! Tests of consolidation plans, which empty the cheapest hosts first and never empty a host
+//! partially.
 
 use super::*;
 use berth_model::MilliCpus;
@@ -39,7 +40,8 @@ fn the_host_that_is_cheapest_to_empty_is_emptied() {
 
 #[test]
 fn a_smaller_one_makes_room_and_moves_first() {
-    // Five fits nowhere until two has left the second host for the third.
+    // The VM of size 5 fits nowhere until the VM of size 2 has moved from the second host to the
+    // third.
     let hosts = [host(10, 10); 3];
     let vms = [vm(0, 5, 5), vm(1, 4, 4), vm(1, 2, 2), vm(2, 8, 8)];
     let plan = plan(&hosts, &vms, PLENTY);
@@ -126,7 +128,7 @@ proptest! {
     fn every_move_fits_and_is_allowed_when_it_is_made(
         (hosts, vms, rules) in fleet(), moves in 0_u32..12, memory in 0_u64..60
     ) {
-        // Besides fixed rules, every fifth container VM keeps to itself.
+        // In addition to the fixed rules, every fifth container VM is in one anti-affinity group.
         let allowed = |vm: usize, host: usize, at: &[usize]| {
             let lone = |vm: usize| vm.is_multiple_of(5);
         let apart = |other: usize| lone(vm) && lone(other) && other != vm;
