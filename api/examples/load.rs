@@ -1,9 +1,10 @@
-//! Asks a serving `/v1` for places as fast as it answers, and says how fast that is.
+//! Load generator that measures the placement throughput and latency of a running `/v1` API.
 //!
-//! `cargo run --release -p berth-api --example load -- ADDRESS CONNECTIONS SECONDS BATCH`: each
-//! connection asks for `BATCH` places at once (1: a single request) that are held for a second, and
-//! waits for the answer before it asks again. Prints requests and places a second, and the median
-//! and 99th percentile of the time of a request. Meant for the cell of the example `serve`.
+//! Usage: `cargo run --release -p berth-api --example load -- ADDRESS CONNECTIONS SECONDS BATCH`.
+//! Each connection requests `BATCH` placements at once (1 sends a single, unbatched request),
+//! reserved for one second, and waits for the response before it sends the next request. Prints
+//! requests and placements per second, and the median and 99th percentile latency. Intended for the
+//! cell of the `serve` example.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool: it says so and ends")]
 
@@ -43,7 +44,7 @@ fn main() {
     );
 }
 
-/// The bytes of one request.
+/// Builds the raw HTTP bytes of a placement request.
 fn request(batch: u64) -> Vec<u8> {
     let item = json!({"demand": {"cpu_millis": 1, "memory_bytes": 64 << 20}});
     let mut body = json!({"reserve": true, "hold_seconds": 1});
@@ -77,7 +78,7 @@ async fn ask(address: String, request: Vec<u8>, end: Instant) -> Vec<Duration> {
     times
 }
 
-/// One whole answer.
+/// Reads one complete HTTP response.
 async fn read(stream: &mut TcpStream, answer: &mut Vec<u8>) {
     loop {
         let got = stream.read_buf(answer).await.unwrap();

@@ -1,11 +1,11 @@
-//! Serves `/v1` of a cell in this process on a loopback port: a real scheduler, hosts that play
-//! their part, and an object of each kind under the names that the API's examples use.
+//! Serves `/v1` on a loopback port for an in-process cell. The cell has a real scheduler, simulated
+//! hosts, and one object of each kind under the names that the API's examples use.
 //!
-//! `cargo run -p berth-api --example serve -- 127.0.0.1:7301` prints a line once all is there, and
-//! serves until it is killed; a second argument sizes the hosts, in GiB of memory. For property-based runs against the OpenAPI document:
-//! `schemathesis --config-file api/tests/schemathesis.toml run
-//! http://127.0.0.1:7301/v1/openapi.json`. Waits are capped at a second, so that a run is not held
-//! up by what cannot be.
+//! `cargo run -p berth-api --example serve -- 127.0.0.1:7301` prints a line when setup is complete,
+//! and serves until it is killed. A second argument sets each host's memory in GiB. For
+//! property-based tests against the OpenAPI document, run `schemathesis --config-file
+//! api/tests/schemathesis.toml run http://127.0.0.1:7301/v1/openapi.json`. Waits are capped at one
+//! second, so that unsatisfiable requests do not stall a test run.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool: it says so and ends")]
 
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const HOSTS: usize = 6;
-/// GiB of each host's memory, if the second argument does not say.
+/// Default memory per host in GiB. The second argument overrides it.
 const MEMORY_GIB: u64 = 1024;
 
 fn main() {
@@ -48,7 +48,7 @@ fn main() {
     });
 }
 
-/// Of a host that knows networks and migrations.
+/// Returns the facts of a host that supports networks and live migration.
 fn facts(number: usize, size: Size) -> HostFacts {
     let mut facts = node::facts(number, size);
     facts.labels.extend(node::network_labels(number));
@@ -56,7 +56,7 @@ fn facts(number: usize, size: Size) -> HostFacts {
     facts
 }
 
-/// What the examples of the document name.
+/// Creates the objects that the examples in the OpenAPI document refer to.
 async fn furnish(cell: &Cell, size: Size) {
     cell.load_busybox().await;
     make_volumes(cell).await;
@@ -79,7 +79,7 @@ async fn furnish(cell: &Cell, size: Size) {
         });
         post(cell, "/v1/rules", body).await;
     }
-    // One that was given up, and one that never comes.
+    // Add replica 7 and remove it again, then add replica 2, which never joins.
     for (id, port) in [(7, 7127), (2, 7122)] {
         let body = json!({"id": id, "address": format!("127.0.0.1:{port}")});
         match id {
@@ -114,7 +114,8 @@ async fn make_volumes(cell: &Cell) {
         let answer = http::post(cell.docker, "/v1.50/volumes/create", &body).await;
         assert_eq!(answer.status, 201, "{answer:?}");
     }
-    // So that nobody can take away what other examples need.
+    // Mount `data` in a container so that no request can remove the volume, which other examples
+    // need.
     cell.created("holder", &["true"], json!({"HostConfig": {"Binds": ["data:/data"]}})).await;
 }
 
@@ -129,7 +130,8 @@ async fn schedule(cell: &Cell) {
     }
 }
 
-/// Container networks: `lan`, as the example makes it, and one that is deleted.
+/// Creates two container networks: `lan`, which matches the API example, and `spare-lan`, for the
+/// deletion example.
 async fn let_in(cell: &Cell) {
     let range = json!({"range": "10.7.0.128/25", "dns": ["10.7.0.53"]});
     for (name, subnet, more) in [("lan", 7, range), ("spare-lan", 8, json!({}))] {
@@ -147,8 +149,8 @@ async fn let_in(cell: &Cell) {
     }
 }
 
-/// `spare`, to be drained: too small for anything to be placed there. And `lost`, whose only host was
-/// given up.
+/// Adds two datastores: `spare`, for the drain example, which is too small for any placement, and
+/// `lost`, whose only host has been removed.
 async fn add_datastores(cell: &Cell, size: Size) {
     let mut facts = facts(HOSTS + 2, size);
     let mut spare = facts.datastores[&node::SHARED].clone();
@@ -167,7 +169,7 @@ async fn add_datastores(cell: &Cell, size: Size) {
     assert!(answer.status < 300, "{answer:?}");
 }
 
-/// The token that the example of `POST /v1/join` shows: everybody knows its secret.
+/// Creates the join token from the `POST /v1/join` example. The token's secret is public.
 async fn let_join(cell: &Cell) {
     let example = include_str!("../src/v1/join_example.json");
     let example: Value = serde_json::from_str(example).unwrap();
@@ -193,7 +195,7 @@ async fn let_join(cell: &Cell) {
     cell.scheduler.submit(request).await.unwrap();
 }
 
-/// The reservations of the examples.
+/// Creates the reservations that the API examples refer to.
 async fn hold(cell: &Cell) {
     let demand = Demand { cpu: MilliCpus(100), memory: Bytes::mib(64), ..Demand::default() };
     let items = (1..=3).map(|number| {
@@ -221,7 +223,8 @@ async fn hold(cell: &Cell) {
     assert!(answer.items.iter().all(Result::is_ok), "{answer:?}");
 }
 
-/// `mobile` is to be moved, `moving` is on its way until that is cancelled, and `idle` is to be drained.
+/// Sets up the migration examples: the VM `mobile` can be migrated, the VM `moving` keeps migrating
+/// until cancelled, and the host `idle` can be drained.
 async fn set_moving(cell: &Cell, size: Size) {
     for (name, command) in [("mobile", vec!["sleep"]), ("moving", vec!["sleep", node::RESTLESS])] {
         let body = json!({
@@ -236,7 +239,7 @@ async fn set_moving(cell: &Cell, size: Size) {
     cell.join(HostFacts { name: "idle".to_owned(), ..facts(HOSTS + 5, size) }).await;
 }
 
-/// Two that are known and gone: `lost` is to be forgotten, `dead` to be fenced.
+/// Adds two unresponsive hosts: `lost` for the removal example and `dead` for the fencing example.
 async fn lose_hosts(cell: &Cell, size: Size) {
     let lose = |name: &str, number| {
         join_and_die(cell, HostFacts { name: name.to_owned(), ..facts(number, size) })
@@ -244,7 +247,7 @@ async fn lose_hosts(cell: &Cell, size: Size) {
     tokio::join!(lose("lost", HOSTS + 1), lose("dead", HOSTS + 4));
 }
 
-/// Returns once the cell calls it silent.
+/// Joins a host, kills it, and waits until the cell marks it as silent.
 async fn join_and_die(cell: &Cell, facts: HostFacts) {
     let name = facts.name.clone();
     cell.join(facts).await.kill();

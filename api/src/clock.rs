@@ -1,10 +1,9 @@
-//! The one place of this crate that reads the wall clock.
+//! The only place in this crate that reads the wall clock.
 
 use berth_model::Timestamp;
 use std::time::{Duration, SystemTime};
 
-/// Milliseconds since 1970 UTC, on this machine's clock. For spans shown to people and for the
-/// times of answers; nothing is decided by it.
+/// Returns this host's wall-clock time in milliseconds since 1970 UTC.
 pub fn now() -> Timestamp {
     Timestamp(u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX))
 }

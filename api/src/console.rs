@@ -11,14 +11,15 @@ use actix_web::http::header::{
 };
 use actix_web::{HttpRequest, HttpResponse, guard, web};
 
-/// No inline code, no other origin, no framing, and no assignment of strings to HTML sinks.
+/// Content Security Policy: forbids inline code, other origins, framing, and assigning strings to
+/// HTML sinks.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 const PAGE: &str = include_str!("../../console/static/index.html");
 
-/// Path, media type and content.
+/// The console's static files as (path, media type, content).
 const FILES: [(&str, &str, &str); 3] = [
     ("/ui/app.js", "text/javascript; charset=utf-8", include_str!("../../console/dist/app.js")),
     ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../console/static/app.css")),
@@ -32,7 +33,8 @@ pub fn configure(config: &mut web::ServiceConfig) {
     config.service(web::resource("/ui/{page:.*}").route(read().to(serve)));
 }
 
-/// Every path that is not a file gets the page, which does its own routing.
+/// Serves a static file, or `index.html` for any other path, because the console routes on the
+/// client side.
 async fn serve(request: HttpRequest) -> HttpResponse {
     let connection = request.conn_data::<Connection>().unwrap_or(&Connection::Local);
     let header =

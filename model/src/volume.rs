@@ -29,43 +29,46 @@ use std::net::Ipv4Addr;
 #[doc(hidden)]
 pub use crate::compat::in_volume::*;
 
-/// Label of hosts whose nodes know volumes; its value is [`KNOWN`].
+/// Label of hosts whose nodes support volumes. The value is [`KNOWN`].
 pub const VOLUMES_LABEL: &str = "berth.volumes";
 pub const KNOWN: &str = "1";
-/// Before the name of a backup store: label of hosts whose nodes have it; its value is [`KNOWN`].
+/// Label prefix, followed by a backup store's name, for hosts whose nodes have that store
+/// configured. The value is [`KNOWN`].
 pub const BACKUPS_LABEL: &str = "berth.backups.";
-/// Label of the store for volumes whose client names none.
+/// Label of the volume store that is used when the client specifies none.
 pub const DEFAULT_STORE: &str = "default";
-/// Bounds of a volume's disk. Less holds no file system with a journal.
+/// Minimum size of a volume's disk. A smaller disk cannot hold a journaling file system.
 pub const SIZE_MIN: Bytes = Bytes::mib(16);
 pub const SIZE_MAX: Bytes = Bytes::gib(16 << 10);
-/// Series of what people make without a name. No schedule is called so, for it would take that away.
+/// Series name for manual snapshots and backups that were given no name. No schedule may use this
+/// name, because its retention would delete them.
 pub const MANUAL: &str = "manual";
-/// Most snapshots of one volume.
+/// Maximum number of snapshots per volume.
 pub const SNAPSHOTS_MAX: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
     pub id: VolumeId,
-    /// Unique in the endpoint.
+    /// The volume's name, unique within its endpoint.
     pub name: String,
-    /// Label of the store that it was made in.
+    /// Label of the store in which the volume was created.
     pub store: String,
     pub place: VolumePlace,
-    /// Zero for an NFS directory.
+    /// Disk size. Zero for an NFS directory.
     pub size: Bytes,
-    /// As the client gave them, for inspect.
+    /// Driver options as the client supplied them, stored for `docker volume inspect`.
     pub options: BTreeMap<String, String>,
-    /// Made for one container, and removed with it.
+    /// Whether the volume was created for one container and is removed with that container.
     pub anonymous: bool,
     pub state: VolumeState,
-    /// Of the latest start that writes it, `Epoch(0)` before the first.
+    /// Epoch of the latest run that mounts the volume writable, or `Epoch(0)` before the first such
+    /// run.
     pub epoch: Epoch,
-    /// In its disk, the oldest first, as a node told last.
+    /// Snapshots in the volume's disk, oldest first, as last reported by a node.
     pub snapshots: Vec<VolumeSnapshot>,
-    /// When the last backup was begun, by `store/series`.
+    /// Start time of the last backup, keyed by `store/series`.
     pub backups: BTreeMap<String, Timestamp>,
-    /// What is being done to it, or was done last.
+    /// The current or most recent job.
     pub job: Option<VolumeJob>,
     pub meta: Meta,
 }
@@ -75,7 +78,7 @@ impl Volume {
         self.meta.endpoint
     }
 
-    /// `None` for an NFS directory.
+    /// Returns the datastore that holds the disk, or `None` for an NFS directory.
     pub fn datastore(&self) -> Option<DatastoreId> {
         match &self.place {
             VolumePlace::Disk { datastore, .. } => Some(*datastore),
@@ -83,13 +86,13 @@ impl Volume {
         }
     }
 
-    /// What goes on, also if it is cancelled.
+    /// Returns the operation in progress, even if its cancellation was requested.
     pub fn work(&self) -> Option<&VolumeWork> {
         self.job.as_ref().filter(|job| job.state.goes_on()).map(|job| &job.work)
     }
 
-    /// What its endpoint is charged: the disk, and as much again for each snapshot, also one that is
-    /// being taken. Backups cost nothing here.
+    /// Returns the space charged to the volume's endpoint: the disk size, plus the disk size again
+    /// for each snapshot, including a snapshot in progress. Backups are not charged.
     pub fn charge(&self) -> Bytes {
         let taken = match self.work() {
             Some(VolumeWork::Snapshot { name, keep: _ }) => {
@@ -111,7 +114,8 @@ impl Volume {
         Bytes(self.size.0.saturating_mul(disks))
     }
 
-    /// The same by datastore; a `Move` or `Clear` takes as much on the other one, too. Nothing for NFS.
+    /// Returns the charge per datastore. A `Move` or `Clear` job charges the same amount to the
+    /// second datastore. Empty for NFS.
     pub fn charges(&self) -> impl Iterator<Item = (DatastoreId, Bytes)> + use<> {
         let own = self.datastore();
         let other = own.and_then(|_| self.work()?.datastore());
@@ -129,7 +133,7 @@ pub struct VolumeSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeJob {
     pub work: VolumeWork,
-    /// When it began; names it among the volume's jobs.
+    /// Start time, which also identifies the job among the volume's jobs.
     pub since: Timestamp,
     pub state: JobState,
 }
@@ -141,7 +145,7 @@ pub enum JobState {
     },
     /// Cancellation was requested. The node that runs the job reports whether it came too late.
     Cancelled,
-    /// `note` is for people, and may be empty.
+    /// `note` is a human-readable remark and may be empty.
     Done {
         note: String,
     },
@@ -151,7 +155,7 @@ pub enum JobState {
 }
 
 impl JobState {
-    /// Whether something is still to be done, be it to end it in order.
+    /// Whether the job is unfinished. A cancelled job is unfinished until it has ended cleanly.
     pub const fn goes_on(&self) -> bool {
         match self {
             JobState::Going { .. } | JobState::Cancelled => true,
@@ -162,7 +166,8 @@ impl JobState {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeWork {
-    /// So many of its [`series`] stay, all if `keep` is 0.
+    /// Takes a snapshot and retains `keep` snapshots of its [`series`], or all of them if `keep`
+    /// is 0.
     Snapshot {
         name: String,
         keep: u16,
@@ -170,22 +175,23 @@ pub enum VolumeWork {
     DropSnapshot {
         name: String,
     },
-    /// `keep` as for a snapshot.
+    /// Takes a backup and retains `keep` backups of its series, or all of them if `keep` is 0.
     BackUp {
         store: String,
         name: String,
         keep: u16,
     },
-    /// The disk has again what it had.
+    /// Reverts the disk to a snapshot.
     Revert {
         snapshot: String,
     },
-    /// The disk has what a backup holds. `backup` is `volume/name`, of the volume's endpoint.
+    /// Restores the disk from a backup. `backup` has the form `volume/name` and belongs to the
+    /// volume's endpoint.
     Restore {
         store: String,
         backup: String,
     },
-    /// Reads a backup, and compares it with its digests.
+    /// Reads a backup and verifies its digests.
     Verify {
         store: String,
         backup: String,
@@ -193,12 +199,13 @@ pub enum VolumeWork {
     Move {
         to: DatastoreId,
     },
-    /// What a move left on this datastore is deleted. Follows it, and then it has ended as `end` says.
+    /// Follows a move and deletes the files that the move left on `datastore`. The job then ends in
+    /// state `end`.
     Clear {
         datastore: DatastoreId,
         end: JobState,
     },
-    /// A backup is deleted, of any volume of the endpoint, also of one that is gone.
+    /// Deletes a backup of any volume of the endpoint, including a removed volume.
     DropBackup {
         store: String,
         backup: String,
@@ -206,7 +213,7 @@ pub enum VolumeWork {
 }
 
 impl VolumeWork {
-    /// For people.
+    /// Returns a human-readable name for the operation.
     pub const fn name(&self) -> &'static str {
         match self {
             VolumeWork::Snapshot { .. } => "snapshot",
@@ -221,7 +228,7 @@ impl VolumeWork {
         }
     }
 
-    /// The datastore that it needs beside the volume's own.
+    /// Returns the second datastore that the operation needs, besides the volume's own.
     const fn datastore(&self) -> Option<DatastoreId> {
         match self {
             VolumeWork::Move { to: other } | VolumeWork::Clear { datastore: other, end: _ } => {
@@ -238,27 +245,28 @@ impl VolumeWork {
     }
 }
 
-/// What a node says of a job, and the disk's snapshots, if it looked.
+/// A node's report of a job's state, with the disk's snapshots if the node listed them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobReport {
     pub state: JobState,
     pub snapshots: Option<Vec<VolumeSnapshot>>,
 }
 
-/// What is done again and again to the volumes of an endpoint that it selects.
+/// A schedule of periodic snapshots or backups for the selected volumes of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSchedule {
     pub selector: Selector,
-    /// From 5 minutes to 366 days.
+    /// Interval between jobs, from 5 minutes to 366 days.
     pub every_minutes: u32,
-    /// So many stay, 1 to 1,000; of snapshots less than [`SNAPSHOTS_MAX`].
+    /// Number of snapshots or backups to retain: 1 to 1,000, and fewer than [`SNAPSHOTS_MAX`] for
+    /// snapshots.
     pub keep: u16,
-    /// Backups go there; without it they are snapshots.
+    /// Destination store for backups. If `None`, the schedule takes snapshots instead.
     pub store: Option<String>,
 }
 
-/// Who made a snapshot or backup, as its name tells: `nightly` for `nightly-20261217T084123Z`; `None` for
-/// other names.
+/// Parses the series from a snapshot or backup name: `nightly` for `nightly-20261217T084123Z`.
+/// Returns `None` for names of any other form.
 pub fn series(name: &str) -> Option<&str> {
     let (series, time) = name.rsplit_once('-')?;
     let is_time = time.len() == "20261217T084123Z".len()
@@ -270,23 +278,23 @@ pub fn series(name: &str) -> Option<&str> {
     (is_time && !series.is_empty()).then_some(series)
 }
 
-/// Whether people made this backup, `volume/name`, and not a schedule.
+/// Whether `backup`, of the form `volume/name`, was taken manually rather than by a schedule.
 pub fn is_manual_backup(backup: &str) -> bool {
     backup.split_once('/').is_some_and(|(_, name)| series(name) == Some(MANUAL))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeState {
-    /// Recorded and charged. Its disk is made by the first start.
+    /// The volume is recorded and charged. The first container start creates its disk.
     Planned,
-    /// Its disk is there; one that is missing is an error, never made anew.
+    /// The disk exists. A missing disk is an error and is never recreated.
     Ready,
-    /// Its name is free again; a node deletes the disk.
+    /// The volume's name can be reused, and a node is deleting the disk.
     Removing,
 }
 
 impl VolumeState {
-    /// One word for tables and logs.
+    /// Returns a one-word name for tables and logs.
     pub const fn name(self) -> &'static str {
         match self {
             VolumeState::Planned => "planned",
@@ -298,31 +306,32 @@ impl VolumeState {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumePlace {
-    /// `<datastore>/volumes/<folder>/<id>/`.
+    /// A disk in `<datastore>/volumes/<folder>/<id>/`.
     Disk { datastore: DatastoreId, folder: String },
-    /// This directory of the export.
+    /// A directory within an NFS export.
     Nfs { export: NfsExport, directory: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NfsExport {
-    /// Guests resolve no names for this: it was resolved when the store was set.
+    /// The server's address. Its name was resolved when the store was configured, so guests need no
+    /// DNS lookup.
     pub server: Ipv4Addr,
     pub path: String,
-    /// Owner of the directories that are made.
+    /// Owner of newly created directories.
     pub uid: u32,
     pub gid: u32,
-    /// Of NFS 4: 0, 1 or 2.
+    /// NFS 4 minor version: 0, 1 or 2.
     pub minor: u8,
 }
 
-/// Where an endpoint's new volumes go, under a label.
+/// A labelled location for an endpoint's new volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeStore {
     pub place: StorePlace,
-    /// Of a volume whose client names none.
+    /// Default volume size, used when the client specifies none.
     pub capacity: Bytes,
-    /// Of all its volumes together, snapshots included.
+    /// Limit on the total size of the store's volumes, including snapshots.
     pub quota: Option<Bytes>,
 }
 
@@ -341,7 +350,7 @@ pub enum StorePlace {
 }
 
 impl StorePlace {
-    /// The class of a store whose volumes can be on any datastore.
+    /// Wildcard class that matches every datastore.
     pub const ANY_CLASS: &str = "*";
 
     /// Whether a store of class `own` can use a datastore of `class`.
@@ -365,7 +374,7 @@ impl StorePlace {
         }
     }
 
-    /// The place of a volume of this store on `datastore`. `None` for NFS.
+    /// Returns the location that a volume of this store would have on `datastore`. `None` for NFS.
     pub fn on(&self, datastore: DatastoreId) -> Option<VolumePlace> {
         match self {
             StorePlace::Class { folder, .. } | StorePlace::Datastore { folder, .. } => {
@@ -375,7 +384,7 @@ impl StorePlace {
         }
     }
 
-    /// Whether a volume at `place`, on a datastore of `class`, is one of this store.
+    /// Whether a volume at `place`, on a datastore of `class`, belongs to this store.
     pub fn holds(&self, place: &VolumePlace, class: &str) -> bool {
         match (self, place) {
             (
@@ -398,7 +407,7 @@ impl StorePlace {
 /// One entry of `ContainerSpec::volumes` or `GuestSpec::volumes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mount {
-    /// A directory of the delta, made if missing.
+    /// A directory on the delta disk, created if missing.
     Own(String),
     Volume(VolumeMount),
     Device(Device),
@@ -410,7 +419,7 @@ pub struct VolumeMount {
     pub volume: VolumeId,
     pub path: String,
     pub read_only: bool,
-    /// What the image has at `path` fills an empty volume.
+    /// Whether to populate an empty volume with the image's files at `path`.
     pub copy: bool,
     /// The volume was created anonymous but is mounted by name, so it is not removed with this container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -421,15 +430,15 @@ pub struct VolumeMount {
     /// Set by the fleet if the volume is shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<StorageLink>,
-    /// The volume as the fleet has it: only in what nodes and guests are told.
+    /// The fleet's record of the volume. Set only in messages to nodes and guests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found: Option<Box<Volume>>,
 }
 
 impl Mount {
-    /// Total: any text that is no other kind of mount is a directory.
+    /// Parses a mount. Never fails: text that matches no other kind of mount is a directory path.
     pub fn read(text: &str) -> Mount {
-        // A path is not parsed in vain: it begins with a slash.
+        // Fast path: skip JSON parsing for plain paths, which begin with a slash.
         if !text.starts_with('{') {
             return Mount::Own(text.to_owned());
         }
@@ -450,7 +459,7 @@ impl Mount {
         json.expect("texts and numbers under names")
     }
 
-    /// Where it is in the container.
+    /// Returns the mount point inside the container.
     pub fn path(&self) -> &str {
         match self {
             Mount::Own(path) => path,
@@ -460,12 +469,12 @@ impl Mount {
         }
     }
 
-    /// Whether it needs feature level 8.
+    /// Whether the mount needs feature level 8.
     pub fn is_copy_or_privileged(&self) -> bool {
         matches!(self, Mount::Copy(_)) || *self == Mount::Device(Device::privileged())
     }
 
-    /// Whether it needs feature level 4.
+    /// Whether the mount needs feature level 4.
     pub fn is_device_or_subpath(&self) -> bool {
         match self {
             Mount::Own(_) | Mount::Copy(_) => false,
@@ -475,8 +484,8 @@ impl Mount {
     }
 }
 
-/// The label of the store that holds an endpoint's volumes in one cluster if they name no store.
-/// It takes precedence over [`DEFAULT_STORE`].
+/// Returns the label of an endpoint's default volume store for `cluster`. That store takes
+/// precedence over [`DEFAULT_STORE`].
 pub fn default_store_of(cluster: &str) -> String {
     format!("{DEFAULT_STORE}.{cluster}")
 }
@@ -578,7 +587,7 @@ mod tests {
         }
     }
 
-    /// A volume of 1 GiB, and what is done to it.
+    /// Returns a 1 GiB volume with a job of the given operation and state.
     fn at_work(place: VolumePlace, work: VolumeWork, state: JobState) -> Volume {
         let found = mount(place).found.expect("a volume");
         Volume { job: Some(VolumeJob { work, since: Timestamp(1), state }), ..*found }
@@ -593,7 +602,7 @@ mod tests {
         let take = || VolumeWork::Snapshot { name: name(), keep: 0 };
         let mut volume = at_work(disk(), take(), going());
         assert_eq!(gib(&volume), 2);
-        // It is there, and its job has yet to be told as done.
+        // The snapshot exists, but its job has not yet been reported as done.
         volume.snapshots.push(VolumeSnapshot { name: name(), taken_at: Timestamp(2) });
         assert_eq!(gib(&volume), 2);
         for (work, state, told) in [

@@ -1,17 +1,17 @@
-//! One answer against the document: its media type, its schema, and the names of events.
+//! Validates a response's media type, schema and event names against the Docker API document.
 
 use crate::cell::http;
 use crate::schema;
 use serde_json::{Value, json};
 
-/// What of the answer is not as the document says.
+/// Describes how the response deviates from the API document, or returns `None` if it conforms.
 pub fn fault(document: &Value, operation: &str, answer: &http::Answer) -> Option<String> {
     let (method, path) = operation.split_once(' ').unwrap();
     let described = &document["paths"][path][method.to_ascii_lowercase()]["responses"];
     let response = &described[answer.status.to_string()];
     let schema = &response["schema"];
     let is_json = answer.header("content-type") == Some("application/json");
-    // Texts and archives are strings there.
+    // The API document gives text and archive bodies the type `string`.
     let is_told = schema.is_object() && (is_json || schema["type"] != "string");
     if !is_told || method == "HEAD" {
         return None;
@@ -34,21 +34,22 @@ pub fn fault(document: &Value, operation: &str, answer: &http::Answer) -> Option
     (!faults.is_empty()).then(|| faults.join("; "))
 }
 
-/// The engine tells of these, too.
+/// Events that Docker Engine emits although the API document omits them.
 const LEFT_OUT: [&str; 2] = ["archive-path", "extract-to-dir"];
 
-/// The event if its kind has none of that name: a line of the document says which there are.
+/// Returns an error message if the description of `GET /events` does not list the event's action
+/// for its object type.
 fn unknown_event(document: &Value, event: &Value) -> Option<String> {
     let told = document["paths"]["/events"]["get"]["description"].as_str().unwrap();
     let (kind, action) = (event["Type"].as_str().unwrap(), event["Action"].as_str().unwrap());
     let own = told.lines().find(|line| line.to_ascii_lowercase().starts_with(kind));
-    // A command or a state may follow.
+    // The action name may be followed by a colon and a command or state.
     let name = action.split(':').next().unwrap();
     let known = own.is_some_and(|line| line.contains(&format!("`{name}`")));
     (!known && !LEFT_OUT.contains(&name)).then(|| format!("{kind} has no event {action}"))
 }
 
-/// Panics unless a wrong media type and an unknown event are found.
+/// Panics unless the checks detect a wrong media type and an unknown event.
 pub fn self_test(document: &Value) {
     let check = |operation, content| {
         let head = format!("HTTP/1.1 200 OK\r\ncontent-type: {content}\r\n");

@@ -1,11 +1,12 @@
-//! Holds JSON against schemas of the Docker API document: the part of Swagger 2.0 that it uses.
+//! Validates JSON against the schemas of the Docker API document. Supports only the subset of
+//! Swagger 2.0 that the document uses.
 //!
-//! A list or an object that is not set comes as null from the engine, whatever the document says; a
-//! plain value only where the document has `x-nullable`.
+//! Docker Engine returns null for any unset array or object, regardless of the schema. A scalar may
+//! be null only where the document has `x-nullable`.
 
 use serde_json::Value;
 
-/// Says nothing of a value.
+/// Schema keywords that are not checked as constraints.
 const WORDS: [&str; 8] = [
     "description",
     "example",
@@ -17,7 +18,7 @@ const WORDS: [&str; 8] = [
     "format",
 ];
 
-/// What in `value` is not as `schema` says, each with its place.
+/// Returns every violation of `schema` in `value`, each prefixed with its JSON path.
 pub fn faults(document: &Value, schema: &Value, value: &Value) -> Vec<String> {
     let mut check = Check { document, faults: Vec::new() };
     check.value(schema, value, "");
@@ -56,7 +57,8 @@ impl Check<'_> {
         self.faults.push(format!("{}: {what}", if at.is_empty() { "/" } else { at }));
     }
 
-    /// Members and items have their own faults.
+    /// Whether `value` satisfies one schema keyword. Violations in nested members and items are
+    /// recorded separately.
     fn obeys(
         &mut self,
         word: &str,
@@ -129,7 +131,7 @@ impl Check<'_> {
     }
 }
 
-/// Panics unless planted faults are found.
+/// Panics unless the validator detects deliberately introduced violations.
 pub fn self_test() {
     let document = serde_json::json!({"definitions": {"Port": {
         "type": "object",

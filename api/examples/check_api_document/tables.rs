@@ -1,4 +1,5 @@
-//! The tables of routes, query parameters and body fields against the document.
+//! Compares berth's tables of routes, query parameters and body fields with the Docker API
+//! document.
 
 use crate::calls::WRONG_VALUES;
 use berth_api::docker::routes::ROUTES;
@@ -9,7 +10,7 @@ use std::collections::BTreeSet;
 /// Parameters that Docker Engine reads although the document omits them.
 const UNDOCUMENTED: [(&str, &str); 3] = [
     ("GET /containers/{id}/logs", "details"),
-    // What clients of before API 1.41 call the filter `reference`.
+    // Clients older than API 1.41 use this name for the `reference` filter.
     ("GET /images/json", "filter"),
     ("GET /images/{name}/json", "platform"),
 ];
@@ -23,7 +24,7 @@ pub fn check_routes(document: &Value) {
             }
         }
     }
-    // `/grpc` is not in the document: BuildKit's clients use it all the same.
+    // The API document omits `/grpc`, but BuildKit clients use it.
     in_document.insert("POST /grpc".to_owned());
     in_document.insert("POST /build/cancel".to_owned());
     let own = [
@@ -58,7 +59,8 @@ pub fn check_bodies(document: &Value) {
     }
 }
 
-/// A value is a body, or a query parameter that is more than yes or no.
+/// Checks that every operation with a body or a non-boolean query parameter is tested with an
+/// invalid value.
 pub fn check_wrong_values_are_tried(document: &Value) {
     for (operation, _) in QUERIES {
         let takes_values = parameters(document, operation)
@@ -82,7 +84,7 @@ fn compare(operation: &str, rows: &[Field], documented: &BTreeSet<String>) {
     assert!(invented.is_empty(), "{operation}: not in the document: {invented:?}");
 }
 
-/// Every path below a schema, in the terms of [`Field`].
+/// Collects every field path below `schema`, in the notation of [`Field`].
 fn walk(document: &Value, schema: &Value, path: &str, seen: &[&str], found: &mut BTreeSet<String>) {
     if let Some(reference) = schema["$ref"].as_str() {
         let name = reference.rsplit('/').next().expect("a reference has a last part");
@@ -101,8 +103,8 @@ fn walk(document: &Value, schema: &Value, path: &str, seen: &[&str], found: &mut
     if schema["items"].is_object() {
         walk(document, &schema["items"], &format!("{path}[]"), seen, found);
     }
-    // A list as a map's value (ports) has no names of its own, but PortBinding has; the rows stop
-    // at the map, since its keys are refused with it.
+    // Do not descend into maps of lists, such as port bindings. `PortBinding` has named fields, but
+    // the table's rows stop at the map, since the keys are refused together with the map.
     if schema["additionalProperties"]["$ref"].is_string() {
         walk(document, &schema["additionalProperties"], &format!("{path}{{}}"), seen, found);
     }

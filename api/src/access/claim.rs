@@ -14,12 +14,12 @@ use berth_model::{Credential, Timestamp};
 use berth_wire::tls::{Peer, Role};
 use std::net::IpAddr;
 
-/// What a connection says of its client.
+/// The client authentication that a connection provides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Connection {
-    /// Without TLS, which is served on loopback alone.
+    /// A connection without TLS, which is served only on loopback.
     Local,
-    /// With TLS, and no certificate.
+    /// A TLS connection without a client certificate.
     Anonymous,
     Certified(Peer),
 }
@@ -27,14 +27,14 @@ pub enum Connection {
 #[derive(Clone, Debug)]
 pub enum Claim {
     Local,
-    /// Of an admin's certificate, which the handshake has verified.
+    /// An admin certificate, verified in the TLS handshake.
     Admin(Certificate),
-    /// Of a certificate of the endpoint that it names.
+    /// A tenant certificate, valid for the endpoint that it names.
     Tenant(Certificate),
     Token(Credential),
 }
 
-/// Set by proxies.
+/// Headers that indicate a request relayed by a proxy.
 const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];
 
 impl Claim {
@@ -74,8 +74,8 @@ fn bearer(authorization: &str) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Browsers send `Sec-Fetch-Site` to loopback and HTTPS, except with a websocket. Its value is `none`
-/// if the user entered the address.
+/// Whether the request was sent by a web page. Browsers send `Sec-Fetch-Site` to loopback and HTTPS
+/// servers, except on websocket requests. The value is `none` if the user typed the address.
 fn is_from_page<'a>(header: impl Fn(&str) -> Option<&'a str>) -> bool {
     let is_foreign = |origin: &str| {
         let authority = origin.split_once("://").map(|(_, authority)| authority);
@@ -102,9 +102,10 @@ fn is_from_local_program<'a>(header: impl Fn(&str) -> Option<&'a str>) -> bool {
         && PROXY_HEADERS.iter().all(|name| header(name).is_none())
 }
 
-/// Whether it comes from where it goes to. Of pages, only one that was loaded from this listener
-/// could say so, and the console opens none; one of another server cannot have its origin, for no
-/// name server is asked for that. Nor can a page ask for an upgrade but with a websocket.
+/// Whether the request is a websocket upgrade whose `Origin` matches its `Host`. The only web page
+/// with that origin is the console, which opens no websockets. Another server's page cannot obtain
+/// the origin by DNS rebinding, because the host must be an IP address or localhost. Pages can send
+/// `Upgrade` only by opening a websocket.
 fn is_own_websocket<'a>(origin: &str, header: impl Fn(&str) -> Option<&'a str>) -> bool {
     let Some(host) = header("host") else { return false };
     let is_websocket = |protocol: &str| protocol.eq_ignore_ascii_case("websocket");
@@ -113,7 +114,7 @@ fn is_own_websocket<'a>(origin: &str, header: impl Fn(&str) -> Option<&'a str>) 
         && origin.strip_prefix("http://").is_some_and(|from| from.eq_ignore_ascii_case(host))
 }
 
-/// An address, or a name that no name server outside is asked for.
+/// Whether `host` is an IP address or a name that public DNS does not resolve.
 fn is_name_of_this_machine(host: &str) -> bool {
     let name = name(host);
     is_address_or_localhost(name) || !name.contains('.')
@@ -124,7 +125,7 @@ fn is_address_or_localhost(name: &str) -> bool {
     name.parse::<IpAddr>().is_ok() || lower == "localhost" || lower.ends_with(".localhost")
 }
 
-/// Without port and brackets.
+/// Strips the port and IPv6 brackets from a `Host` header value.
 fn name(host: &str) -> &str {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -222,7 +223,7 @@ mod tests {
                 assert_eq!(check(host, other, "websocket"), "Nobody", "{other} to {host}");
             }
         }
-        // Names that a name server could have made to lead here.
+        // A DNS server could resolve these names to this host (DNS rebinding).
         for host in ["evil.example:7101", "docker:7101"] {
             assert_eq!(check(host, &format!("http://{host}"), "websocket"), "Nobody", "{host}");
         }
@@ -236,7 +237,8 @@ mod parsers {
 
     const HEADERS: [&str; 5] = ["authorization", "host", "origin", "upgrade", "via"];
 
-    /// The values of headers, one a line; an empty one is not sent.
+    /// The fuzz input holds one header value per line. An empty line means that the header is
+    /// absent.
     #[test]
     fn what_a_request_shows() {
         let token = format!("Bearer {}", Credential::random(&mut rand::rng()).reveal());

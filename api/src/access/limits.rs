@@ -12,14 +12,14 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// An idle endpoint may send the requests of this period at once.
+/// Burst allowance: an idle endpoint may send this period's worth of requests at once.
 const BURST: Duration = Duration::from_secs(2);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// Of one endpoint's requests that take time in proportion to the size of the cell.
+/// Per-endpoint rate limit for requests whose cost grows with the size of the cell.
 const COSTLY_PER_SECOND: u32 = 10;
 
-/// The requests that a rate counts.
+/// The class of requests that a rate limit applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Requests {
     All,
@@ -60,7 +60,7 @@ impl TenantLimits {
         Ok(delay)
     }
 
-    /// Applies the rate of costly requests, which every endpoint has.
+    /// Applies the rate limit for costly requests, which holds for every endpoint.
     pub async fn pace_costly(&self, endpoint: EndpointId) -> Result<(), Denied> {
         let delay = self.delay((endpoint, Requests::Costly), COSTLY_PER_SECOND, Instant::now())?;
         if !delay.is_zero() {
@@ -69,7 +69,8 @@ impl TenantLimits {
         Ok(())
     }
 
-    /// Takes `count` of the endpoint's `most` slots of this kind, until the permit is dropped.
+    /// Acquires `count` of the endpoint's `limit` slots of this kind. Dropping the permit releases
+    /// them.
     pub fn take(
         &self,
         endpoint: EndpointId,

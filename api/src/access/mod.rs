@@ -30,7 +30,7 @@ use berth_wire::tls::Role;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Whose certificates an API takes.
+/// Certificate roles that the APIs accept.
 pub const ROLES: [Role; 2] = [Role::Client, Role::Endpoint];
 
 /// Maximum time that a stream may outlive an expired token.
@@ -41,7 +41,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Caller {
     pub principal: Principal,
     pub access: Access,
-    /// Whose objects they reach; `None` for those of the whole cell.
+    /// The endpoint that the caller is limited to, or `None` for access to the whole cell.
     pub endpoint: Option<EndpointId>,
 }
 
@@ -50,9 +50,10 @@ pub struct Caller {
 pub enum RequiredAccess {
     /// No authentication, as for load balancer probes.
     Nothing,
-    /// This role on the whole cell.
+    /// Requires this role with cell-wide scope.
     Cell(Access),
-    /// This role on an endpoint. The operation shows and changes only the caller's objects.
+    /// Requires this role on an endpoint. The operation shows and changes only the caller's
+    /// objects.
     Endpoint(Access),
 }
 
@@ -86,12 +87,13 @@ pub enum Denied {
 }
 
 impl Caller {
-    /// The local user, who holds a client certificate, and a scheduler on its own account.
+    /// Returns a cell-wide admin. Used for the local user, client certificates and the scheduler's
+    /// own requests.
     pub(crate) fn admin(principal: Principal) -> Self {
         Self { principal, access: Access::Admin, endpoint: None }
     }
 
-    /// For operations that need nothing: may do nothing else.
+    /// Returns an unprivileged caller for operations that need no authentication.
     pub fn nobody() -> Self {
         let endpoint = Some(EndpointId::SYSTEM);
         Self { principal: Principal::Local, access: Access::Viewer, endpoint }
@@ -112,8 +114,8 @@ impl Caller {
         }
     }
 
-    /// Whether a stream may go on that they opened: a token may have ended since, or a certificate been
-    /// revoked.
+    /// Whether the caller's credential is still valid. An open stream must end once its token
+    /// expires or is revoked, or its certificate is revoked.
     pub fn is_known_still(&self, fleet: &Fleet) -> bool {
         match &self.principal {
             Principal::Token(id) => {
@@ -126,7 +128,8 @@ impl Caller {
         }
     }
 
-    /// Resolves once a stream that they opened must end; never for the local user.
+    /// Resolves when the caller's credential becomes invalid, so that its open streams must end.
+    /// Never resolves for the local user.
     pub async fn ended(&self, scheduler: &Scheduler) {
         if self.principal == Principal::Local {
             return std::future::pending().await;
@@ -137,15 +140,15 @@ impl Caller {
             if !self.is_known_still(&fleet) {
                 return;
             }
-            // Time alone ends a token too, and then no fleet may come.
+            // A token can expire without any change to the fleet, so also recheck on a timer.
             if let Ok(Err(_)) = tokio::time::timeout(RECHECK_INTERVAL, fleets.changed()).await {
-                // The scheduler ends, and its streams with it.
+                // The scheduler is shutting down, which ends its streams anyway.
                 return std::future::pending().await;
             }
         }
     }
 
-    /// Whether what `owner` owns is theirs to reach.
+    /// Whether the caller may access objects of the endpoint `owner`.
     pub fn reaches(&self, owner: EndpointId) -> bool {
         self.endpoint.is_none_or(|own| own == owner)
     }
@@ -159,8 +162,8 @@ fn title(access: Access) -> &'static str {
     }
 }
 
-/// Finds out whether who sends a request is whom they claim to be. `wanted` is how new the fleet must be
-/// that the request itself is answered from.
+/// Authenticates a claim. `consistency` is the read consistency with which the request itself will
+/// be answered.
 pub async fn identify(
     scheduler: &Scheduler,
     claim: Claim,
@@ -173,8 +176,9 @@ pub async fn identify(
     resolve_claim(&claim, &fleet)
 }
 
-/// Applies the request rate of the claim's endpoint. It uses this replica's own state, so a flood
-/// costs the cell no read index. Returns the caller that this state knows.
+/// Applies the request rate limit of the claim's endpoint. Uses this replica's local state, so a
+/// flood of requests causes no read-index traffic. Also returns the caller as resolved from that
+/// state.
 pub async fn throttle(
     scheduler: &Scheduler,
     limits: &TenantLimits,
@@ -197,7 +201,7 @@ pub async fn throttle(
     (caller, delay.map(drop))
 }
 
-/// What the fleet knows of a claim.
+/// Looks up a claim in the fleet and returns the authenticated caller.
 fn resolve_claim(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
     match claim {
         Claim::Local => Ok(Caller::admin(Principal::Local)),
@@ -219,7 +223,8 @@ fn resolve_claim(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
 }
 
 async fn newest(scheduler: &Scheduler, wanted: Consistency) -> Result<Arc<Fleet>, ReadError> {
-    // Many who ask while there is no leader would otherwise take all places of those who wait for one.
+    // Without a leader, answer stale reads locally. Otherwise they could fill the queue of reads
+    // that wait for a leader.
     if wanted == Consistency::Stale && scheduler.replica().leader.is_none() {
         return Ok(scheduler.read(Consistency::Stale).await?.fleet);
     }
@@ -246,7 +251,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::path::Path;
 
-    /// One of three replicas, without the others.
+    /// Starts one replica of a three-replica group whose peers are unreachable.
     async fn cut_off(directory: &Path) -> Scheduler {
         let cell = CellId::random(&mut rand::rng()).to_string();
         let authority = Authority::create(&cell, &directory.join("ca")).unwrap();

@@ -52,7 +52,7 @@ impl RotatingFile {
         Ok(())
     }
 
-    /// Newest first.
+    /// Opens the current file and all rotated files, newest first.
     pub fn open_all(&self) -> io::Result<Vec<File>> {
         let files = (0..self.files).map(|number| unless_missing(File::open(self.numbered(number))));
         files.filter_map(Result::transpose).collect()
@@ -66,7 +66,8 @@ impl RotatingFile {
     }
 }
 
-/// The last `limit` entries that are `wanted`, oldest first. `files` are newest first.
+/// Returns the last `limit` entries that match `predicate`, oldest first. `files` must be ordered
+/// newest first.
 pub(super) fn newest(
     files: Vec<File>,
     limit: usize,

@@ -57,7 +57,8 @@ impl AuditLog {
         }
     }
 
-    /// The newest `limit` entries that are `wanted`, oldest first, and whether there are more.
+    /// Returns the newest `limit` entries that match `predicate`, oldest first, and whether older
+    /// matches exist.
     pub(crate) fn newest(
         &self,
         limit: usize,

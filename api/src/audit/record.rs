@@ -14,13 +14,13 @@ use std::sync::Arc;
 const DENIED: &str = "denied";
 const FAILED: &str = "failed";
 const THROTTLED: &str = "throttled";
-/// Characters of the object, which a client chooses.
+/// Maximum length in characters of an entry's client-supplied object name.
 const OBJECT_MAX: usize = 512;
 
 pub(crate) struct AuditRecord {
     log: Option<Arc<AuditLog>>,
     entry: AuditEntry,
-    /// Whether to write it even if the request is not denied.
+    /// Whether to write the entry even if the request is not denied.
     is_audited: bool,
     is_tenant: bool,
 }
@@ -70,7 +70,7 @@ impl AuditRecord {
         }
     }
 
-    /// Adds a name from the request. A text that may hold a URL's credentials is left out.
+    /// Appends an object name from the request. Skips text that may contain a URL's credentials.
     pub fn add_object(&mut self, name: &str) {
         let is_credential = name.matches('@').count() > name.matches("@sha256:").count();
         if name.is_empty() || is_credential {
@@ -82,7 +82,7 @@ impl AuditRecord {
         object.extend(separator.chars().chain(name.chars()).take(room));
     }
 
-    /// For a request that failed after its status was sent.
+    /// Records a request that failed after its status line was sent.
     pub fn fail(mut self, status: u16) {
         (self.entry.result, self.entry.status) = (FAILED.to_owned(), Some(status));
     }

@@ -1,5 +1,5 @@
-//! Removes the file server of a shared volume that is no longer in use, and starts one that is
-//! missing, for example after a restart policy started a client.
+//! Removes the file servers of unused shared volumes, and starts missing file servers, for example
+//! after a restart policy has started a client.
 
 use super::{Controllers, leads, submit_own};
 use crate::listener::stopped;
@@ -13,7 +13,7 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_secs(1);
 /// An unused file server runs for this many periods, so that the next container finds it running.
 const IDLE_PERIODS: u32 = 5;
-/// The periods between attempts to start a file server.
+/// Number of periods between attempts to start a file server.
 const RETRY_PERIODS: u32 = 5;
 
 /// Runs until the controllers are stopped.

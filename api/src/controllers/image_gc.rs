@@ -45,9 +45,9 @@ pub async fn run(controllers: Arc<Controllers>) {
     }
 }
 
-/// Spawns the collector of one datastore, which runs once per notification. Notifications during a
-/// collection cause one more. Collections never overlap, because each would block another thread of
-/// the node if the storage hangs.
+/// Spawns the collector task for one datastore, which runs once per notification. Notifications
+/// during a collection trigger one more collection. Collections never overlap, because each would
+/// block another thread of the node if the storage hangs.
 fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc<Notify> {
     let told = Arc::new(Notify::new());
     let hears = told.clone();

@@ -30,11 +30,11 @@ pub struct Controllers {
     scheduler: Scheduler,
     streams: Streams,
     metrics: ApiMetrics,
-    /// Notify it when an image may have lost its last reference.
+    /// Wakes image garbage collection. Notify when an image may have lost its last reference.
     pub unneeded: Notify,
-    /// Notify it when a volume's disk is to be deleted.
+    /// Wakes the volume removal loop. Notify when a volume's disk should be deleted.
     pub removals: Notify,
-    /// True once the loops are to stop.
+    /// Becomes true when the loops should stop.
     stop: watch::Receiver<bool>,
 }
 
@@ -59,7 +59,7 @@ impl Controllers {
     }
 }
 
-/// A connected host that reaches the datastore and supports volumes.
+/// Returns a connected host that reaches the datastore and supports volumes.
 pub fn host_on(fleet: &Fleet, datastore: DatastoreId) -> Option<&Host> {
     let mut hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
     hosts.find(|host| is_there(host))
@@ -100,8 +100,8 @@ async fn submit_once(
     controllers.scheduler.submit(request).await.map(drop)
 }
 
-/// A host in service that satisfies `fits`. The same `purpose` selects the same host while the set
-/// of hosts is unchanged.
+/// Returns an in-service host that satisfies `fits`. The choice is deterministic for a given
+/// `purpose` and set of hosts.
 pub fn host_matching<'a>(
     fleet: &'a Fleet,
     purpose: &str,

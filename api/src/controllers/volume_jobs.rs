@@ -1,15 +1,15 @@
-//! Runs volume jobs. The leader's replica sends each job to a node.
+//! Runs volume jobs. The leader sends each job to a node.
 //!
 //! ```text
-//!  volumes at work ── order ──► one task each ──► a stream to a node ──► TellVolumeJob
-//!                       └ another, or none: the stream is closed and the job restarts
+//!  volumes with a job ── order ──► one task each ──► a stream to a node ──► TellVolumeJob
+//!                          └ changed or gone: the stream is closed and the job restarts
 //! ```
 //!
 //! Guarantees: a job is retried until a node reports its result, whichever process fails meanwhile.
-//! One replica at a time requests it, as far as a replica can know; the nodes handle the remaining
-//! races. A container start does not wait for the job of an idle volume.
+//! Only a replica that believes it is the leader sends jobs; the nodes handle the remaining races.
+//! A container start does not wait for the job of an idle volume.
 //!
-//! Does not: store state outside the fleet, or decide what follows a job.
+//! Does not: store state outside the fleet, or decide which job comes next.
 
 use super::{Controllers, leads, submit_once, submit_own};
 use crate::listener::stopped;
@@ -32,8 +32,8 @@ use tokio::time::Instant;
 
 /// The interval between checks while the fleet does not change.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The delay before each check. It batches fleet changes, which can number thousands a second, and
-/// lets a task that has reported its result finish without being aborted.
+/// Delay before each check. Batches fleet changes, which can number thousands per second, and lets
+/// a task that has reported its result finish without being aborted.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The delay before a job is retried. A node needs time to clean up an interrupted attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -41,14 +41,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent jobs per host that read or write whole disks.
 const JOBS_PER_HOST_MAX: usize = 2;
-/// Progress is recorded only after this interval, and only if it has advanced by the step below.
+/// Minimum interval between progress updates. Progress must also have advanced by
+/// [`PROGRESS_STEP_PERMILLE`].
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const PROGRESS_STEP_PERMILLE: u16 = 50;
 /// The maximum size of a job report, in bytes.
 const REPORT_MAX: usize = 1 << 20;
 
-/// How a job must currently be run. When this changes, the job's stream is closed and the job
-/// restarts 10 s later.
+/// The parameters with which a job must currently run. When they change, the job's stream is closed
+/// and the job restarts 10 s later.
 #[derive(Clone, Debug, PartialEq)]
 struct JobOrder {
     since: Timestamp,
@@ -59,7 +60,7 @@ struct JobOrder {
     holder: Option<(ContainerId, Epoch)>,
 }
 
-/// A job in progress. Dropping this cancels it.
+/// A job in progress. Dropping this value aborts the job's task.
 struct RunningJob {
     order: JobOrder,
     task: JoinHandle<()>,
@@ -154,15 +155,15 @@ impl JobRunner {
     }
 }
 
-/// Whether a host could start this work immediately, provided that the volume has no other job.
+/// Whether a host could start `work` immediately, provided that the volume has no other job.
 pub(crate) fn is_possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> bool {
     let (work, since, state) = (work.clone(), Timestamp(0), JobState::Going { permille: 0 });
     let job = Some(VolumeJob { work, since, state });
     order(fleet, &Volume { job, ..volume.clone() }, None).is_some()
 }
 
-/// Decides how to run the volume's job, or returns `None` if it cannot run yet. `before` is the
-/// host that has run it so far.
+/// Decides how to run the volume's job, or returns `None` if the job cannot run yet.
+/// `previous_host` is the host that has run the job so far.
 fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOrder> {
     let job = volume.job.as_ref().filter(|job| job.state.goes_on())?;
     if fleet.roll_call().is_some() {
@@ -170,12 +171,12 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOr
     }
     let cancelled = job.state == JobState::Cancelled;
     let needs = HostRequirements::of(volume.datastore()?, &job.work);
-    // These jobs open no disk that a container VM can have attached.
+    // Verification, clean-up and backup removal open no disk that a container VM can have attached.
     let apart = matches!(
         job.work,
         VolumeWork::Verify { .. } | VolumeWork::Clear { .. } | VolumeWork::DropBackup { .. }
     );
-    // These jobs only read the disk.
+    // Backups and cancelled moves only read the disk, so they can run alongside read-only mounts.
     let beside_readers = matches!(job.work, VolumeWork::BackUp { .. })
         || cancelled && matches!(job.work, VolumeWork::Move { .. });
     let mut writer = None;
@@ -211,7 +212,8 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOr
 
 /// The requirements on a host for the job of a volume that no VM is writing.
 struct HostRequirements<'a> {
-    /// The datastores that the host must reach. The volume's own is first, if its disk is needed.
+    /// The datastores that the host must reach. If the job needs the volume's disk, that disk's
+    /// datastore is first.
     datastores: Vec<DatastoreId>,
     store: Option<&'a str>,
 }
@@ -242,7 +244,8 @@ impl<'a> HostRequirements<'a> {
         }
     }
 
-    /// Keeps the previous host if it qualifies. Otherwise spreads volumes over the hosts that do.
+    /// Keeps the previous host if it qualifies. Otherwise spreads volumes over the qualifying
+    /// hosts.
     fn host(&self, fleet: &Fleet, volume: VolumeId, before: Option<HostId>) -> Option<HostId> {
         let will_do = |host: &&Host| {
             is_connected(host)
@@ -259,7 +262,8 @@ impl<'a> HostRequirements<'a> {
     }
 }
 
-/// Whether the job counts against [`JOBS_PER_HOST_MAX`]. A cancellation is quick and does not.
+/// Whether the job counts against [`JOBS_PER_HOST_MAX`]. Cancelled jobs finish quickly and do not
+/// count.
 fn needs_slot(order: &JobOrder) -> bool {
     match order.work {
         VolumeWork::BackUp { .. }
@@ -361,9 +365,9 @@ async fn run_on_node(
     Ok(())
 }
 
-/// The idempotency key of a job's result. A move and its clean-up are one job in the fleet, so the
-/// key includes the kind of work. Otherwise a move's result that two leaders report could be taken
-/// for the result of the clean-up.
+/// Returns the idempotency key for a job's result. A move and its clean-up are one job in the
+/// fleet, so the key includes the kind of work. Otherwise a move's result that is reported by two
+/// leaders could be mistaken for the clean-up's result.
 fn key_of_end(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
     let end = Sha256::new()
         .chain_update(id.as_bytes())

@@ -1,5 +1,5 @@
-//! Has a node delete the disks of removed volumes. The leader does this periodically. A replica
-//! that removes a volume does it immediately.
+//! Asks nodes to delete the disks of removed volumes. The leader checks periodically. A replica
+//! that removes a volume triggers the deletion immediately.
 //!
 //! Guarantees: a volume's space stays allocated until a node confirms the deletion. The list of
 //! disks comes from a linearizable read, because the files may have been reassigned. Nothing is
@@ -97,7 +97,7 @@ async fn remove_on(
 
 async fn forget(controllers: &Controllers, volume: &Volume) {
     if let Err(error) = submit_own(controllers, CommandBody::VolumeGone { id: volume.id }).await {
-        // The next round finds the disk deleted and records that.
+        // The next round finds the disk already deleted and retries this command.
         tracing::debug!(%error, volume = %volume.id, "cannot record the deletion of a volume's \
              disk");
     }

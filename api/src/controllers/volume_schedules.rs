@@ -1,9 +1,9 @@
-//! Volume schedules. The leader's replica periodically starts the jobs that are due.
+//! Volume schedules. The leader periodically starts the jobs that are due.
 //!
 //! Guarantees: a job is delayed by at most one check interval, or by work in progress on its
-//! volume. Among several schedules, the one that has waited longest goes first. A schedule whose
-//! job is refused does not block the others. No job is started that would only block access to the
-//! volume.
+//! volume. Among several schedules, the longest-waiting schedule goes first. A schedule whose job
+//! is refused does not block the others. A job that no host could run is not started, because it
+//! would only block access to the volume.
 //!
 //! Does not: catch up on missed intervals, or prune old snapshots and backups. Each job prunes its
 //! own series.
@@ -46,7 +46,7 @@ pub(super) async fn run(controllers: Arc<Controllers>) {
     }
 }
 
-/// The name of a scheduled snapshot or backup, such as `nightly-20261217T084123Z`.
+/// Returns the name for a scheduled snapshot or backup, such as `nightly-20261217T084123Z`.
 pub(crate) fn name_at(series: &str, now: Timestamp) -> String {
     let time = i64::try_from(now.0).ok().and_then(DateTime::from_timestamp_millis);
     format!("{series}-{}", time.unwrap_or_default().format("%Y%m%dT%H%M%SZ"))
@@ -74,7 +74,7 @@ async fn start_due(controllers: &Controllers, asked: &mut LastAttempts) {
             Err(SubmitError::Rejected(refusal)) => {
                 tracing::warn!(%refusal, volume = %id, schedule, "scheduled {name} was refused");
             }
-            // The error concerns the whole cell, so the next command would fail too.
+            // This error affects the whole cell, so the next command would fail too.
             Err(error) => {
                 tracing::debug!(%error, "volume schedules are waiting for the cell to accept \
                      commands");
@@ -85,7 +85,7 @@ async fn start_due(controllers: &Controllers, asked: &mut LastAttempts) {
     }
 }
 
-/// The jobs that are due, each with its volume and the name of its schedule.
+/// Returns the jobs that are due, each with its volume and the name of its schedule.
 fn due(
     fleet: &Fleet,
     asked: &LastAttempts,
@@ -108,7 +108,8 @@ fn due(
     due.into_iter().map(|(id, (_, name, work))| ((id, name.to_owned()), work)).collect()
 }
 
-/// The earliest time to request the job. After an unsuccessful attempt, other schedules go first.
+/// Returns the earliest time to request a schedule's job. An unsuccessful attempt postpones the
+/// job, so other schedules go first.
 fn next_attempt(
     volume: &Volume,
     name: &str,
@@ -122,7 +123,7 @@ fn next_attempt(
     }
 }
 
-/// The number of volumes whose scheduled job is late by more than the schedule's interval.
+/// Counts the volumes whose scheduled job is late by more than the schedule's interval.
 fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
     let late = scheduled(fleet).filter(|(volume, name, schedule)| {
         let late_ms = now.0.saturating_sub(due_since(volume, name, schedule).0);
@@ -131,7 +132,7 @@ fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
     late.map(|(volume, _, _)| volume.id).collect::<BTreeSet<VolumeId>>().len()
 }
 
-/// Every ready volume that has a disk, paired with each schedule that selects it.
+/// Yields every ready volume that has a disk, paired with each schedule that selects the volume.
 fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSchedule)> {
     fleet.volume_schedules().flat_map(move |(endpoint, name, schedule)| {
         let volumes = fleet.volumes_of(endpoint).filter(move |volume| {
@@ -143,7 +144,8 @@ fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSched
     })
 }
 
-/// When the next job is due. The first job is due from the creation of the volume.
+/// Returns the time at which the schedule's next job becomes due. The first job is due when the
+/// volume is created.
 fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule) -> Timestamp {
     let newest = match &schedule.store {
         Some(store) => volume.backups.get(&format!("{store}/{name}")).copied(),

@@ -1,8 +1,8 @@
-//! Admits a Docker request: authenticates its caller, applies its endpoint's limits, and selects
-//! the endpoint. Also completes its audit entry.
+//! Admits a Docker request: authenticates the caller, applies the endpoint's limits, and selects
+//! the endpoint. Also completes the request's audit entry.
 //!
-//! A tenant's credential selects its own endpoint. A credential for the whole cell gets the one in
-//! the header `Berth-Endpoint`, or else the configured default.
+//! A tenant's credential selects the tenant's own endpoint. A cell-wide credential selects the
+//! endpoint in the `Berth-Endpoint` header, or else the configured default.
 
 use super::Docker;
 use super::answer::Answer;
@@ -18,9 +18,9 @@ use hyper::Request;
 use tokio::sync::watch;
 
 const ENDPOINT_HEADER: &str = "berth-endpoint";
-/// Of one endpoint's credentials: a quarter of the server's connections.
+/// Maximum number of connections per tenant: a quarter of the server's connections.
 const TENANT_CONNECTIONS_MAX: usize = super::server::CONNECTIONS_MAX / 4;
-/// Query parameters that name objects. Others may hold secrets, and are not audited.
+/// Query parameters that name objects. Other parameters may hold secrets and are not audited.
 const OBJECT_PARAMETERS: [&str; 7] =
     ["name", "names", "container", "fromImage", "repo", "tag", "path"];
 
@@ -65,13 +65,14 @@ pub(super) fn admit(
         let limits = &docker.shared.limits;
         peer.count_once(|| limits.take(own, Slot::DockerConnection, 1, TENANT_CONNECTIONS_MAX))?;
     }
-    // Every change, exec, attach and copy needs an operator. A terminal's size is of no interest.
+    // Audit every route that needs the operator role (changes, execs, attaches and copies), except
+    // terminal resizes.
     let is_resize = matches!(route, Endpoint::ContainerResize | Endpoint::ExecResize);
     record.audit(route.access() >= Access::Operator && !is_resize);
     Ok(name.to_owned())
 }
 
-/// Adds the objects that the path and the query name.
+/// Adds the objects named in the request's path and query to the audit entry.
 pub(super) fn note_objects(record: &mut AuditRecord, name: &str, request: &Request<Upload>) {
     record.add_object(name);
     for (key, value) in form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes())
@@ -86,11 +87,11 @@ fn header<'a>(request: &'a Request<Upload>, name: &str) -> Option<&'a str> {
     request.headers().get(name).map(|value| value.to_str().unwrap_or(""))
 }
 
-/// In the extensions of a response: the object that the request created.
+/// Response extension that names the object created by the request.
 #[derive(Clone)]
 pub(super) struct Created(pub String);
 
-/// In the extensions of a response that streams progress: whether the operation succeeded in the end.
+/// Response extension for streamed progress. Reports whether the operation eventually succeeded.
 #[derive(Clone)]
 pub(super) struct LateOutcome(pub watch::Receiver<Option<bool>>);
 

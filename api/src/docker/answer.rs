@@ -17,11 +17,11 @@ use tokio_stream::wrappers::ReceiverStream;
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;
 pub type Answer = Response<Body>;
 
-/// What a task writes the body of a streamed answer into. An error cuts the answer off, so that
-/// the client sees that it is not whole.
+/// Sender for the body of a streamed response. Sending an error aborts the response, so that the
+/// client can detect the truncation.
 pub type BodySender = mpsc::Sender<Result<Bytes, io::Error>>;
 
-/// Pieces of a streamed answer that may wait for the client.
+/// Maximum number of chunks of a streamed response that are buffered for the client.
 const PIECES_MAX: usize = 16;
 
 fn whole(bytes: impl Into<Bytes>) -> Body {
@@ -47,14 +47,14 @@ pub fn text(status: StatusCode, text: impl Into<Bytes>) -> Answer {
     answer(status, Some("text/plain; charset=utf-8"), whole(text))
 }
 
-/// An answer without content: 204, 304.
+/// Returns a response without a body, for status 204 or 304.
 pub fn empty(status: StatusCode) -> Answer {
     answer(status, None, whole(Bytes::new()))
 }
 
-/// An error as Docker tells it.
+/// Returns an error response in Docker's JSON format.
 pub fn error(error: &DockerError) -> Answer {
-    // Clients print it as it is, and it may quote another user's text.
+    // Escape the message: clients print it verbatim, and it may quote another user's text.
     let message = berth_model::notation::escape_lines(&error.message);
     let mut answer = json(error.status, &serde_json::json!({"message": message}));
     if error.status == StatusCode::TOO_MANY_REQUESTS
@@ -65,34 +65,35 @@ pub fn error(error: &DockerError) -> Answer {
     answer
 }
 
-/// An answer whose head goes out at once and whose body a task writes.
+/// Returns a response whose headers are sent immediately, and a sender for streaming its body.
 pub fn stream(content: &'static str) -> (Answer, BodySender) {
     let (sender, receiver) = mpsc::channel::<Result<Bytes, io::Error>>(PIECES_MAX);
     let frames = ReceiverStream::new(receiver).map(|piece| piece.map(Frame::data));
     (answer(StatusCode::OK, Some(content), StreamBody::new(frames).boxed_unsync()), sender)
 }
 
-/// The answer after which the connection is the client's raw stream.
+/// Returns the response that upgrades the connection to a raw stream.
 pub fn upgraded(content: &'static str) -> Answer {
     switching("tcp", Some(content))
 }
 
-/// The same for clients that did not ask for an upgrade. They read until the connection closes, as is
-/// the rule for an answer of HTTP/1.0 that names no length.
+/// Returns the raw-stream response for clients that did not request an upgrade. The response is
+/// HTTP/1.0 without a content length, so the client reads until the connection closes.
 pub fn raw() -> Answer {
     let (mut answer, _) = stream("application/vnd.docker.raw-stream");
     *answer.version_mut() = Version::HTTP_10;
     answer
 }
 
-/// The answer after which the connection is a websocket; `accept` shows that the client's key was read.
+/// Returns the response that upgrades the connection to a websocket. `accept` is the
+/// `Sec-WebSocket-Accept` value derived from the client's key.
 pub fn websocket(accept: HeaderValue) -> Answer {
     let mut answer = switching("websocket", None);
     answer.headers_mut().insert(header::SEC_WEBSOCKET_ACCEPT, accept);
     answer
 }
 
-/// The answer after which the connection speaks `protocol`.
+/// Returns a `101 Switching Protocols` response for `protocol`.
 pub fn switching(protocol: &'static str, content: Option<&'static str>) -> Answer {
     let mut answer = answer(StatusCode::SWITCHING_PROTOCOLS, content, whole(Bytes::new()));
     let headers = answer.headers_mut();
@@ -101,7 +102,7 @@ pub fn switching(protocol: &'static str, content: Option<&'static str>) -> Answe
     answer
 }
 
-/// Headers of each answer of the engine.
+/// Adds the headers that Docker Engine sends with every response.
 pub fn add_engine_headers(headers: &mut HeaderMap) {
     const HEADERS: [(&str, &str); 4] = [
         ("api-version", crate::translate::version::API_VERSION),

@@ -1,4 +1,5 @@
-//! One request: parses its version, route and query, and dispatches it to its handler.
+//! Parses the version, route and query of a Docker request, and dispatches the request to its
+//! handler.
 
 use super::answer::{self, Answer};
 use super::error::DockerError;
@@ -25,7 +26,7 @@ use hyper::{Method, Request, StatusCode};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A request on its way through its endpoint.
+/// A Docker API request with its authenticated caller and server context.
 pub(super) struct Call {
     pub docker: Arc<Docker>,
     pub peer: Arc<Peer>,
@@ -34,23 +35,24 @@ pub(super) struct Call {
     pub endpoint: String,
     pub version: ApiVersion,
     pub query: Query,
-    /// What the path's placeholder stands for.
+    /// Value of the placeholder in the route's path, such as a container name or ID.
     pub name: String,
     pub request: Request<Upload>,
     /// W3C trace context of the client.
     pub traceparent: Option<String>,
-    /// Made by the endpoint itself, for a build. Only such calls see and create the builder.
+    /// Whether the server created this request itself, for a build. Only internal requests can see
+    /// and create the builder.
     pub is_internal: bool,
 }
 
-/// A fleet as of a read index, and the endpoint that the call is for.
+/// A linearizable snapshot of the fleet, and the endpoint that the request is for.
 pub(super) struct View {
     pub fleet: Arc<Fleet>,
     pub endpoint: EndpointId,
     pub shows_builder: bool,
 }
 
-/// Answers one request, with the engine's headers, and counts it.
+/// Serves one request, adds Docker Engine's response headers, and records metrics.
 pub(super) async fn answer(
     docker: Arc<Docker>,
     peer: Arc<Peer>,
@@ -108,7 +110,7 @@ async fn respond(
     (route, answer)
 }
 
-/// The response to a request that created the object `name`.
+/// Returns the response to a request that created the object `name`.
 pub(super) fn created(name: String, body: &serde_json::Value) -> Answer {
     let mut answer = answer::json(StatusCode::CREATED, body);
     answer.extensions_mut().insert(admission::Created(name));
@@ -238,7 +240,7 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
 }
 
 impl Call {
-    /// An empty request that the endpoint makes for the same caller.
+    /// Returns an empty internal request with the same caller and endpoint.
     pub fn internal(&self) -> Call {
         Call {
             docker: self.docker.clone(),
@@ -254,7 +256,8 @@ impl Call {
         }
     }
 
-    /// An internal request for the handler of `route`, such as `POST /containers/{id}/start`.
+    /// Returns an internal request for the handler of `route`, such as `POST
+    /// /containers/{id}/start`.
     pub fn request_to(&self, route: &str, name: &str, query: &str) -> Result<Call, DockerError> {
         Ok(Call { query: Query::read(route, query)?, name: name.to_owned(), ..self.internal() })
     }
@@ -264,12 +267,14 @@ impl Call {
         self
     }
 
-    /// Resolves when the caller's token has ended: a stream must not outlive it.
+    /// Resolves when the caller's credential expires or is revoked. A stream must not outlive its
+    /// credential.
     pub async fn dismissed(&self) {
         self.caller.ended(&self.docker.scheduler).await;
     }
 
-    /// A fleet that holds everything acknowledged before now.
+    /// Performs a linearizable read, so the view includes every command acknowledged before this
+    /// call.
     pub async fn view(&self) -> Result<View, DockerError> {
         let reading = self.docker.scheduler.read(Consistency::Linearizable).await?;
         let name = &self.endpoint;
@@ -289,7 +294,7 @@ impl Call {
         Ok(View { fleet: reading.fleet, endpoint, shows_builder: self.is_internal })
     }
 
-    /// The registries that the endpoint may use. Empty means all.
+    /// Returns the registries that the endpoint may use. An empty list allows all registries.
     pub async fn registries(&self) -> Result<Vec<String>, DockerError> {
         let view = self.view().await?;
         let own = view.fleet.endpoint(view.endpoint).map(|endpoint| &endpoint.policy.registries);
@@ -300,12 +305,13 @@ impl Call {
         })
     }
 
-    /// What this replica has applied: after a command it holds what the command did.
+    /// Returns the latest fleet that this replica has applied. After a submitted command returns,
+    /// that fleet includes the command's effect.
     pub fn newest(&self) -> Arc<Fleet> {
         self.docker.scheduler.watch().borrow().clone()
     }
 
-    /// Commits what is asked for.
+    /// Commits a command on behalf of the caller.
     pub async fn submit(
         &self,
         endpoint: EndpointId,
@@ -314,24 +320,25 @@ impl Call {
         submit(&self.docker, &self.caller, self.traceparent.clone(), endpoint, body).await
     }
 
-    /// Has images copied to where this call needs them.
+    /// Returns a prefetcher that copies images to the datastores where this request needs them.
     pub fn bringing(&self) -> ImagePrefetcher<'_> {
         let (scheduler, streams) = (&self.docker.scheduler, &self.docker.streams);
         ImagePrefetcher { scheduler, streams, principal: &self.caller.principal }
     }
 
-    /// Tells those who follow events what was done with a container.
+    /// Publishes a Docker event about a container.
     pub async fn tell(&self, vm: &ContainerVm, deed: DockerAction) {
         let told = event_publisher::of_container(vm, deed);
         self.docker.teller.tell(&self.caller, vm.endpoint(), told).await;
     }
 
-    /// The body, up to `limit` bytes.
+    /// Reads the request body, up to `limit` bytes.
     pub async fn body(&mut self, limit: usize) -> Result<Bytes, DockerError> {
         self.request.body_mut().read(limit).await
     }
 
-    /// As [`Self::body`], of a request that only an environment or arguments make large.
+    /// Like [`Self::body`], but the size error names the environment and arguments as the likely
+    /// cause.
     pub async fn body_with_environment(&mut self, limit: usize) -> Result<Bytes, DockerError> {
         self.body(limit).await.map_err(|mut error| {
             if error.status == hyper::StatusCode::PAYLOAD_TOO_LARGE {
@@ -361,7 +368,7 @@ pub(super) async fn submit(
     submit_to(&docker.scheduler, caller, traceparent, endpoint, body).await
 }
 
-/// The same, for those who have the scheduler alone.
+/// Like [`submit`], for callers that have only a [`Scheduler`].
 pub(super) async fn submit_to(
     scheduler: &Scheduler,
     caller: &Caller,

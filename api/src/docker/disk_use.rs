@@ -18,12 +18,12 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// What of the answer can be asked for.
+/// Valid values of the `type` query parameter.
 const TYPES: [&str; 4] = ["container", "image", "volume", "build-cache"];
-/// Asked of one host at once.
+/// Maximum number of containers in one disk usage request to a host.
 const BATCH_MAX: usize = 4096;
 
-/// By container; what no host could tell is missing.
+/// Size of each container's writable layer. Containers whose size no host could report are omitted.
 pub(super) type Sizes = BTreeMap<ContainerId, Bytes>;
 
 pub(super) async fn sizes<'a>(
@@ -80,7 +80,7 @@ pub(super) async fn show(call: &Call) -> Result<Answer, DockerError> {
             image::summary(found, Some(used(found.id)), Some(image::shared(found, &counts)))
         });
         shown.insert("Images".to_owned(), Value::Array(lines.collect()));
-        // Each once, however many images have it.
+        // Count each layer once, even if several images share it.
         let layers = images.iter().flat_map(|image| &image.layers);
         let layers: BTreeMap<_, _> = layers.map(|layer| (layer.id, layer.size.0)).collect();
         let total: u64 = layers.values().sum();
@@ -113,7 +113,7 @@ pub(super) async fn show(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &Value::Object(shown)))
 }
 
-/// `SizeRw` and `SizeRootFs`, where they are known.
+/// Adds `SizeRw` and `SizeRootFs` to a container's JSON, if its size is known.
 pub(super) fn add_sizes(line: &mut Value, view: &View, vm: &ContainerVm, sizes: &Sizes) {
     let Some(own) = sizes.get(&vm.id) else { return };
     let image = view.fleet.image(view.endpoint, vm.spec.image).map_or(0, |image| image.size.0);

@@ -11,7 +11,7 @@ use berth_model::{ContainerId, Explanation, Rejection};
 use berth_scheduler::{ReadError, SubmitError};
 use hyper::StatusCode;
 
-/// A status and a text for the client.
+/// An HTTP status and an error message for the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct DockerError {
@@ -68,8 +68,8 @@ impl DockerError {
         Self::conflict(format!("container {name} is not running"))
     }
 
-    /// `does` is what it does instead of being down: running, paused or restarting. Clients look for parts of
-    /// this text.
+    /// Returns the error for removing an active container. `status` is `running`, `paused` or
+    /// `restarting`. Clients match on parts of this text.
     pub fn cannot_remove(id: ContainerId, does: &str) -> Self {
         let first = if does == "paused" { "Unpause and then stop" } else { "Stop" };
         Self::conflict(format!(
@@ -78,7 +78,8 @@ impl DockerError {
         ))
     }
 
-    /// Nowhere to put it. `lie` says where volumes bind it to, see `volumes::place::lie`.
+    /// Returns the error for a refused placement. `location_hint` names the locations to which
+    /// volumes restrict the container; see `volumes::place::location_hint`.
     pub fn no_room(what: &str, explanation: &Explanation, lie: &str) -> Self {
         Self::unavailable(format!("no host can {what}: {explanation}{lie}"))
     }
@@ -125,7 +126,8 @@ impl From<SubmitError> for DockerError {
             SubmitError::TooLarge => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()),
             SubmitError::Full => Self::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()),
             SubmitError::LowSpace => Self::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
-            // Clients of Docker have no keys to ask again with.
+            // Docker clients have no idempotency keys, so the message must not suggest retrying
+            // with a key.
             SubmitError::Unknown => Self::unavailable(
                 "the cell lost its leader during the request, so the outcome is unknown; check \
                  whether it took effect before you retry",
@@ -160,7 +162,8 @@ impl From<Rejection> for DockerError {
                 Self::new(StatusCode::UNAUTHORIZED, text)
             }
             Rejection::Invalid { .. } => Self::bad(text),
-            // What was asked for is there: clients would take 404 for its container, or pull its image.
+            // Use 409 even for a missing volume: clients would interpret 404 as a missing
+            // container, or pull the image.
             Rejection::NoSuchVolume(_)
             | Rejection::NameTaken { holder: None, .. }
             | Rejection::AlreadyRunning(_)

@@ -20,9 +20,10 @@ use berth_scheduler::Scheduler;
 use std::collections::BTreeMap;
 use tokio::sync::{mpsc, oneshot};
 
-/// Words that may wait; who has more to tell waits with them.
+/// Capacity of the event queue. Publishers block while the queue is full.
 const QUEUE_MAX: usize = 4096;
-/// Words of one command, and bytes in them: it must fit into the log.
+/// Maximum number of events per command. Together with [`BATCH_BYTES_MAX`], this ensures that a
+/// command fits in the Raft log.
 const BATCH_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 64 << 10;
 
@@ -31,7 +32,7 @@ struct QueuedEvent {
     caller: Caller,
     endpoint: EndpointId,
     told: DockerEventBody,
-    /// Sent, or dropped, once that is known to all, or is lost.
+    /// Signalled or dropped once the event has been committed or lost.
     heard: Option<oneshot::Sender<()>>,
 }
 
@@ -40,7 +41,7 @@ struct QueuedEvent {
 pub(super) struct EventPublisher(mpsc::Sender<QueuedEvent>);
 
 impl EventPublisher {
-    /// Starts the task that tells; it ends with the last teller.
+    /// Starts the publishing task, which ends when the last handle is dropped.
     pub fn start(scheduler: Scheduler) -> EventPublisher {
         let (sender, waiting) = mpsc::channel(QUEUE_MAX);
         tokio::spawn(publish_batches(scheduler, waiting));
@@ -51,12 +52,12 @@ impl EventPublisher {
         self.queue(QueuedEvent { caller: caller.clone(), endpoint, told, heard: None }).await;
     }
 
-    /// Returns once the event is visible to clients that request events.
+    /// Publishes an event and waits until it is visible to clients that request events.
     pub async fn tell_all(&self, caller: &Caller, endpoint: EndpointId, told: DockerEventBody) {
         let (heard, hearing) = oneshot::channel();
         self.queue(QueuedEvent { caller: caller.clone(), endpoint, told, heard: Some(heard) })
             .await;
-        // An error is the end of the wait, too.
+        // A dropped sender also ends the wait.
         let _ = hearing.await;
     }
 
@@ -67,7 +68,7 @@ impl EventPublisher {
     }
 }
 
-/// A container as its owner calls it.
+/// Builds an event for an action on a container.
 pub(super) fn of_container(vm: &ContainerVm, deed: DockerAction) -> DockerEventBody {
     let subject = DockerEventSubject::Container {
         id: vm.id,
@@ -79,7 +80,7 @@ pub(super) fn of_container(vm: &ContainerVm, deed: DockerAction) -> DockerEventB
     DockerEventBody { subject, deed }
 }
 
-/// A prune of containers: it is about no single one.
+/// Builds the event for a container prune, which refers to no specific container.
 pub(super) fn of_prune(reclaimed: Bytes) -> DockerEventBody {
     let subject = DockerEventSubject::Container {
         id: ContainerId::from_bytes([0; 32]),
@@ -115,7 +116,7 @@ async fn publish_batches(scheduler: Scheduler, mut waiting: mpsc::Receiver<Queue
                 tracing::warn!(%error, "cannot record Docker events of client actions");
             }
             for heard in listeners.into_iter().flatten() {
-                // Its client may have left.
+                // The waiting client may have disconnected.
                 let _ = heard.send(());
             }
         }

@@ -18,9 +18,10 @@ use std::io;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often it is looked whether the cell has a leader.
+/// Interval between checks for whether the cell has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// In so many looks in a row there may be none: an election is over sooner.
+/// Number of consecutive leaderless checks after which a stream is aborted. A normal election
+/// finishes sooner.
 const LEADERLESS_CHECKS_MAX: u32 = 5;
 
 /// The events that a client requested. Times are in nanoseconds since 1970.
@@ -60,7 +61,8 @@ pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
                  its cell"),
         };
         if let Some(cut) = cut {
-            // A client must see that there is more to tell, and ask another scheduler.
+            // Abort the response so that the client notices the interruption and retries on another
+            // scheduler.
             if sender.send(Err(io::Error::other(cut))).await.is_err() {
                 tracing::debug!("events client disconnected while its stream was being aborted");
             }
@@ -69,7 +71,8 @@ pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
     Ok(answer)
 }
 
-/// Unlike elsewhere, 0 is a time: the client wants all that is remembered.
+/// Parses a time parameter. Unlike on other routes, 0 is a valid time here and requests all stored
+/// events.
 fn moment(call: &Call, name: &str) -> Result<Option<u64>, DockerError> {
     match call.query.text(name) {
         "" => Ok(None),
@@ -77,7 +80,7 @@ fn moment(call: &Call, name: &str) -> Result<Option<u64>, DockerError> {
     }
 }
 
-/// Resolves once this replica has known no leader for some seconds.
+/// Resolves once this replica has had no leader for several seconds.
 async fn leaderless(scheduler: &Scheduler) {
     let mut looks = 0;
     while looks < LEADERLESS_CHECKS_MAX {
@@ -103,8 +106,9 @@ impl EventQuery {
         Ok(())
     }
 
-    /// Sends past events if a time was given, then new ones. `until` only ends the wait for new events: those
-    /// before it are all sent, however slowly the client reads. Resolves with the reason if the stream is cut.
+    /// Sends past events if a time was given, then live events. `until` only ends the wait for live
+    /// events: all earlier events are sent, however slowly the client reads. Returns the reason if
+    /// the stream must be aborted.
     async fn send_events(
         &self,
         call: &Call,

@@ -54,17 +54,18 @@ use tokio::sync::watch;
 #[doc(hidden)]
 pub use crate::compat::in_docker::*;
 
-/// What a Docker endpoint is to be.
+/// Configuration of the Docker API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     pub listener: Listener,
-    /// The endpoint of callers whose credential names none. It need not be there yet when serving begins.
+    /// Default endpoint for callers whose credential names no endpoint. Need not exist yet when the
+    /// server starts.
     pub endpoint: String,
-    /// The registries of endpoints that have no list of their own. Empty means all.
+    /// Allowed registries for endpoints without their own allow-list. Empty allows all registries.
     pub registries: Vec<String>,
 }
 
-/// What every call works with.
+/// Server state shared by all Docker API requests.
 struct Docker {
     scheduler: Scheduler,
     streams: Streams,
@@ -74,12 +75,12 @@ struct Docker {
     teller: EventPublisher,
     controllers: Arc<Controllers>,
     shared: Arc<SharedState>,
-    /// True once the endpoint is to stop.
+    /// Becomes true when the server should stop.
     stop: watch::Receiver<bool>,
 }
 
-/// Serves the Docker API of all endpoints. `tls` is the identity of this scheduler: with it nodes
-/// are dialled, whether or not the listener demands TLS itself.
+/// Serves the Docker API of all endpoints. `tls` is this scheduler's identity, which is used to
+/// connect to nodes whether or not the listener requires TLS.
 pub async fn serve(
     options: Options,
     scheduler: Scheduler,
@@ -89,7 +90,7 @@ pub async fn serve(
     serve_with(options, Arc::default(), scheduler, tls, metrics).await
 }
 
-/// The same, with the state that it shares with `/v1`.
+/// Like [`serve`], but with state that is shared with `/v1`.
 pub async fn serve_with(
     options: Options,
     shared: Arc<SharedState>,

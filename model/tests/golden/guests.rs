@@ -1,4 +1,5 @@
-//! Between a node and the agents in its container VMs, which run on while the node is upgraded.
+//! Golden encodings of the messages between a node and its guest agents, which keep running while
+//! the node is upgraded.
 
 use super::{CONTAINER, VOLUME, check, process};
 use berth_model::container::exec::{FromExec, ToExec};

@@ -1,4 +1,4 @@
-//! What the two nodes of a migration say to each other.
+//! Golden encodings of the messages between the source and target nodes of a live migration.
 
 use super::*;
 use berth_model::Timestamp;

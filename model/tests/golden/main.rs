@@ -30,7 +30,7 @@ const ENDPOINT: EndpointId = EndpointId::from_bytes([0xe0; 16]);
 const IMAGE: ImageId = ImageId::from_bytes([0x10; 32]);
 const VOLUME: VolumeId = VolumeId::from_bytes([0x70; 16]);
 
-/// Holds the bytes of every variant of an enum, in their order.
+/// Compares the encoding of every variant of an enum, in declaration order, with the golden bytes.
 #[track_caller]
 fn check<T>(variants: &[T], expected: &Expect)
 where
@@ -45,7 +45,8 @@ where
         writeln!(lines, "{name} {}", hex::encode(bytes)).expect("room for a line");
     }
     expected.assert_eq(&lines);
-    // Who asks for one that is not there is told how many there are.
+    // The decode error for an out-of-range variant index contains the enum's variant count, which
+    // exposes variants missing from the list.
     let refused = codec::decode::<T>(&[250], 1).expect_err("no enum is so large");
     let said = refused.source().expect("a cause").to_string();
     let count = format!("0 <= i < {}", variants.len());
@@ -67,7 +68,8 @@ fn process() -> ProcessSpec {
     }
 }
 
-/// Its fields are those of version 4 of commands, which the scheduler's golden bytes hold.
+/// Returns a sample `RunOrder`. The fields match command version 4, which the scheduler's golden
+/// tests pin.
 fn order() -> RunOrder {
     let spec = ContainerSpec {
         image: IMAGE,

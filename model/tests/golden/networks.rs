@@ -1,4 +1,4 @@
-//! Networks as nodes, switches and guests are told of them.
+//! Golden encodings of the network types sent to nodes, switches and guests.
 
 use super::{CONTAINER, ENDPOINT, check};
 use berth_model::network::{

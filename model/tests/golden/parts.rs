@@ -1,4 +1,4 @@
-//! Small enums that stand in the messages.
+//! Golden encodings of the small enums embedded in messages.
 
 use super::{check, networks};
 use berth_model::cluster::host::Accelerator;

@@ -1,4 +1,4 @@
-//! Between a node and the leader.
+//! Golden encodings of the session messages between a node and the leader.
 
 use super::{CONTAINER, DATASTORE, check, networks, order};
 use berth_model::auth::certificate::{CertificateSubject, Revocation};

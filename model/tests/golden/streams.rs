@@ -1,4 +1,4 @@
-//! Between a node and the replica that serves a client.
+//! Golden encodings of the stream messages between a node and the replica that serves a client.
 
 use super::{
     CONTAINER, DATASTORE, ENDPOINT, IMAGE, VOLUME, check, networks, order, process, volumes,

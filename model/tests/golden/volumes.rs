@@ -1,4 +1,5 @@
-//! Volumes as nodes tell of them, and as guests are told: a guest may be older than its node.
+//! Golden encodings of the volume types that nodes report and guests receive. A guest may run an
+//! older release than its node.
 
 use super::{DATASTORE, ENDPOINT, VOLUME, check};
 use berth_model::volume::{Mount, NfsExport};

@@ -46,7 +46,8 @@ fn a_volume_at_rest_is_worked_on_by_any_host_that_has_what_it_takes() {
     cell.begin(VolumeWork::Move { to: store_id(101) });
     assert_eq!(host_of(&cell), Some(host_id(1)), "the one that reaches both");
     cell.done();
-    // The remains may be on a datastore whose hosts do not reach the volume itself.
+    // The files left by a move may be on a datastore whose hosts cannot reach the volume's current
+    // datastore.
     let left = ordered(&cell).unwrap();
     assert_eq!((left.work.name(), left.epoch), ("clean-up", Epoch(0)));
     cell.fleet.begin_anew(cell.fleet.index() + 1, Incarnation(9));

@@ -20,7 +20,7 @@ fn hourly(cell: &mut Cell, name: &str, app: &str, store: Option<&str>) {
     cell.apply(CommandBody::SetVolumeSchedule { endpoint, name, schedule });
 }
 
-/// A cell with one volume that has a disk, and one whose disk has not been created yet.
+/// Returns a cell with two volumes: volume 1 has a disk, and volume 2 has no disk yet.
 fn cell() -> Cell {
     let mut cell = Cell::new(1);
     cell.create_volume(2);
@@ -29,12 +29,13 @@ fn cell() -> Cell {
     cell
 }
 
-/// The volume and name of each job that is due `later` after the cell's time.
+/// Returns the volume and schedule name of each job that is due `later` milliseconds after the
+/// cell's time.
 fn check(cell: &Cell, later: u64) -> Vec<(VolumeId, String)> {
     check_after(cell, &LastAttempts::new(), later)
 }
 
-/// Like `check`, with the earlier attempts in `asked`.
+/// Like `check`, but with earlier start attempts recorded in `attempts`.
 fn check_after(cell: &Cell, asked: &LastAttempts, later: u64) -> Vec<(VolumeId, String)> {
     let due = due(&cell.fleet, asked, Timestamp(cell.time + later)).into_iter();
     due.map(|((id, schedule), work)| {
@@ -105,7 +106,7 @@ fn after_a_failure_there_is_a_pause_and_of_several_the_oldest_wish_is_next() {
     let name = name_at("b", Timestamp(cell.time));
     cell.begin(VolumeWork::BackUp { store: "vault".to_owned(), name, keep: 2 });
     cell.done();
-    // Series `a` is still empty.
+    // Schedule `a` has not taken any snapshot yet.
     assert_eq!(check(&cell, 2 * HOUR), [(volume_id(1), "a".to_owned())]);
 }
 

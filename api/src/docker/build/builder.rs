@@ -1,8 +1,8 @@
 //! Starts an endpoint's builder on demand.
 //!
 //! The builder is created and started like a client's container, so quota, placement and the
-//! registry allow-list apply. Its name keeps it unique among concurrent requests and replicas. It
-//! exits when it is idle, and is then removed. Its volume stays.
+//! registry allow-list apply. A fixed container name keeps the builder unique across concurrent
+//! requests and replicas. An idle builder exits and is then removed, but its cache volume remains.
 
 use super::engine::{Engine, SOCKET, query};
 use super::images;
@@ -21,19 +21,23 @@ use std::time::Duration;
 
 const IDLE_SECONDS: u32 = 120;
 const CACHE_CAPACITY: &str = "10GB";
-/// For each step of a start but the pull of the image.
+/// Timeout for each step of starting the builder, except the image pull.
 const STEP_DEADLINE: Duration = Duration::from_secs(300);
 const LOG_DEADLINE: Duration = Duration::from_secs(5);
 const LOG_MAX: usize = 16 << 10;
-/// A start takes two or three steps, and as many again if it meets a builder that is exiting.
+/// Maximum number of steps to start the builder. A start takes two or three steps, or twice as many
+/// if the previous builder is still exiting.
 const STEPS_MAX: usize = 12;
 
-/// A connection touches the socket first. The watcher hides the socket before its last check, so
-/// a client either keeps this builder or fails to reach it and starts the next.
+/// Shell script that runs Docker Engine in the builder and stops it when idle. Every connection
+/// first updates the socket's modification time. The idle watcher renames the socket before its
+/// final check, so a client either keeps this builder alive or fails to connect and starts a new
+/// builder.
 ///
-/// dockerd would give its own containerd only 15 seconds to start, too few for a busy host under
-/// TCG. One NAT rule replaces the engine's own, which take half of its start time. The bridge has
-/// a range that is reserved for benchmarks, so it does not overlap a network of the endpoint.
+/// The script starts containerd itself, because dockerd would allow it only 15 seconds to start,
+/// too little on a busy host under TCG. One NAT rule replaces the engine's iptables rules, which
+/// take half of its start time. The bridge uses an address range reserved for benchmarks, so it
+/// does not overlap a network of the endpoint.
 const RUN_ENGINE: &str = r#"
 is_idle() { [ $(($(date +%s) - $(stat -c %Y $1))) -ge $idle ]; }
 while sleep 5; do
@@ -54,14 +58,15 @@ exec dockerd --host=unix://$socket --config-file=/run/engine.json --storage-driv
   --bip=198.19.255.1/24 --iptables=false --ip6tables=false --mtu=$mtu --log-level=error
 "#;
 
-/// Returns once the builder's engine answers.
+/// Starts the builder if necessary, and waits until its Docker Engine responds.
 pub async fn start(call: &Call) -> Result<Engine, DockerError> {
     let call = call.internal();
-    // A client that leaves must not strand a builder that is created and not started.
+    // Run in a separate task, so that a client disconnect cannot leave a builder created but never
+    // started.
     let started = tokio::spawn(async move { bring_up(&call).await }).await;
     let started = started.map_err(|error| DockerError::internal(error.to_string()))?;
     started.map_err(|error| {
-        // Clients take 404 for a missing route.
+        // Report 404 as 500, because clients interpret 404 as an unsupported route.
         let is_missing = error.status == StatusCode::NOT_FOUND;
         let status = if is_missing { StatusCode::INTERNAL_SERVER_ERROR } else { error.status };
         DockerError::new(status, format!("cannot start the builder: {error}"))
@@ -131,7 +136,7 @@ async fn create(call: &Call, view: &View) -> Result<(), DockerError> {
     let request =
         call.request_to("POST /containers/create", "", &query([("name", BUILDER_NAME)]))?;
     match create::create(request.with_json(&body)).await {
-        // Another request was faster.
+        // A concurrent request created the builder first.
         Err(_) if call.newest().container_named(view.endpoint, BUILDER_NAME).is_some() => Ok(()),
         created => created.map(drop),
     }
@@ -140,14 +145,14 @@ async fn create(call: &Call, view: &View) -> Result<(), DockerError> {
 async fn boot(call: &Call, id: ContainerId) -> Result<Engine, DockerError> {
     let name = id.to_string();
     run::start(call.request_to("POST /containers/{id}/start", &name, "")?).await?;
-    // Opened now, because the log is removed with a builder that fails.
+    // Open the log now, because a builder that fails is removed together with its log.
     let log = call.request_to("GET /containers/{id}/logs", &name, "follow=1&stderr=1")?;
     let log = logs::logs(log).await;
     let reserved = match call.newest().container(id) {
         Some(vm) => Engine::reserve(call, vm).await?,
         None => None,
     };
-    // If it has stopped already, the ping fails and the log says why.
+    // If the builder has already stopped, the ping fails and the log shows the reason.
     let engine = reserved.unwrap_or_else(|| Engine::of(call, id));
     let Err(error) = ping(&engine).await else {
         images::prune_old(&engine).await;
@@ -167,7 +172,7 @@ async fn boot(call: &Call, id: ContainerId) -> Result<Engine, DockerError> {
     )))
 }
 
-/// Of a log in Docker's stream frames.
+/// Returns the last line of a log in Docker's multiplexed stream format.
 fn last_line(mut frames: &[u8]) -> Option<String> {
     let mut text = Vec::new();
     while let Some((&[_, _, _, _, length @ ..], rest)) = frames.split_first_chunk::<8>() {
@@ -183,7 +188,7 @@ async fn ping(engine: &Engine) -> Result<(), DockerError> {
     answer.map_err(|_| timed_out())?.map(drop)
 }
 
-/// Waits for the next state of a builder that another request starts, or that is exiting.
+/// Waits for a state change of a builder that is exiting or is being started by another request.
 async fn await_change(call: &Call, id: ContainerId, state: &VmState) -> Result<(), DockerError> {
     let mut fleets = call.docker.scheduler.watch();
     let changed = outcome::settled(&mut fleets, 0, |fleet| {

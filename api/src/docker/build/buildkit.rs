@@ -1,11 +1,11 @@
 //! `POST /grpc`: BuildKit's API, which buildx and Compose use. Calls are proxied to the builder.
 //!
-//! Two calls get extra work. Before a frontend runs, BuildKit is asked for the Dockerfile, which it
-//! fetches from the client, and the builder gets the images in it. After a build, its image is
-//! loaded on the endpoint.
+//! Two calls get extra handling. Before a frontend runs, the proxy asks BuildKit for the
+//! Dockerfile, which BuildKit fetches from the client, and provides the images that the Dockerfile
+//! references to the builder. After a build, the proxy loads the resulting image on the endpoint.
 //!
-//! The upgrade is accepted before the builder starts. buildx takes a refused upgrade for an engine
-//! without BuildKit, and would hide the reason.
+//! The upgrade is accepted before the builder starts. buildx interprets a refused upgrade as an
+//! engine without BuildKit, and would hide the reason.
 
 use super::engine::{ANSWER_MAX, Engine, lost};
 use super::images::{self, Sourcing};
@@ -34,13 +34,14 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// gRPC's `FAILED_PRECONDITION`. Clients retry on `UNAVAILABLE`, and take `UNIMPLEMENTED` for an older
-/// BuildKit.
+/// gRPC's `FAILED_PRECONDITION`. Clients would retry on `UNAVAILABLE`, and would interpret
+/// `UNIMPLEMENTED` as an older BuildKit.
 const REFUSED: &str = "9";
 const OK: &str = "0";
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const STREAMS_MAX: u32 = 128;
-/// Longest header list of a call, in bytes. An error's details quote the Dockerfile.
+/// Maximum size of a call's header list in bytes. Large, because error details quote the
+/// Dockerfile.
 const HEADERS_MAX: u32 = 1 << 20;
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
@@ -91,7 +92,8 @@ impl Proxy {
         let (head, body) = request.into_parts();
         let method = head.uri.path();
         if matches!(method, PRUNE | DISK_USAGE) && !has_cache(&self.call).await? {
-            // A stream of no records, or one empty message.
+            // Without a build cache, answer `Prune` with an empty stream and `DiskUsage` with one
+            // empty message.
             if method == PRUNE {
                 return Ok(status(OK, ""));
             }
@@ -165,7 +167,7 @@ impl Upstream {
         let needed =
             dockerfile_in(&probed.body).and_then(|it| dockerfile::needed_images(&it, &options));
         if probed.body.is_empty() && images::check_unrestricted(&self.engine.call).await.is_err() {
-            // It says what is wrong with the Dockerfile.
+            // Forward BuildKit's response, which explains the error in the Dockerfile.
             return Ok(probed.into());
         }
         let pinned = images::provide(&self.engine, needed, sourcing(&request.options)).await?;
@@ -181,7 +183,8 @@ impl Upstream {
     async fn solve(&self, head: &request::Parts, body: &[u8]) -> Result<Answer, DockerError> {
         let request: ControlSolve = messages::decode(body).ok_or_else(malformed)?;
         self.check(&request.definition, &request.options).await?;
-        // Without a frontend here, the client sends `FRONTEND_SOLVE`.
+        // If this request names no frontend, the client sends a separate `FRONTEND_SOLVE` call,
+        // which provides the images.
         if !request.frontend.is_empty() {
             images::provide(&self.engine, None, sourcing(&request.options)).await?;
         }
@@ -197,7 +200,8 @@ impl Upstream {
         Ok(reply.into())
     }
 
-    /// `definition` is a build graph that the client made without a Dockerfile.
+    /// Validates the requested platforms and image sources. `definition` is a build graph that the
+    /// client created without a Dockerfile.
     async fn check(&self, definition: &[u8], options: &Options) -> Result<(), DockerError> {
         const IMAGE: &[u8] = b"docker-image://";
         let platforms = options.get("platform").into_iter().flat_map(|list| list.split(','));
@@ -209,7 +213,7 @@ impl Upstream {
     }
 }
 
-/// A complete response to a unary call. An error has no body.
+/// A complete response to a unary gRPC call. Error responses have no body.
 struct Reply {
     head: response::Parts,
     body: Bytes,
@@ -230,7 +234,7 @@ async fn read(body: Incoming) -> Result<(Bytes, Option<HeaderMap>), DockerError>
     Ok((collected.to_bytes(), trailers))
 }
 
-/// A "trailers-only" response: the status is in the one HEADERS frame.
+/// Builds a gRPC "trailers-only" response, which carries the status in a single HEADERS frame.
 fn status(code: &'static str, message: &str) -> Answer {
     let mut response = Response::new(Body::default());
     let headers = response.headers_mut();
@@ -272,7 +276,7 @@ fn build_options(options: &Options) -> BuildOptions {
     }
 }
 
-/// From the answer to `frontend.targets`.
+/// Extracts the Dockerfile from the response to `frontend.targets`.
 fn dockerfile_in(body: &[u8]) -> Option<String> {
     let result = messages::decode::<FrontendSolved>(body)?.result?;
     let targets: serde_json::Value =

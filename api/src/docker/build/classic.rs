@@ -42,21 +42,22 @@ pub async fn build(mut call: Call) -> Result<Answer, DockerError> {
             () = call.peer.hung_up() => Ok(false),
             () = cut_off(&call) => Err(DockerError::unavailable("the endpoint ended the build")),
         };
-        // Before the answer ends, because the client may remove the network next.
+        // Disconnect the builder before the response ends, because the client may remove the
+        // network next.
         if let Some(attachment) = attachment {
             attachment.end().await;
         }
         outcome.send_replace(Some(built == Ok(true)));
         if let Err(error) = built {
             let line = format!("{}\r\n", transfer::error_line(&error.message));
-            // The client may have left.
+            // The client may have disconnected.
             let _ = client.send(Ok(line.into())).await;
         }
     });
     Ok(answer)
 }
 
-/// Checks the request as far as that needs no builder.
+/// Parses the build options and performs the checks that need no builder.
 fn options(call: &Call) -> Result<BuildOptions, DockerError> {
     platform::check_incoming(call.query.all("platform"))?;
     for tag in tags(call) {
@@ -83,7 +84,7 @@ fn tags(call: &Call) -> Vec<String> {
     call.query.all("t").iter().filter(|tag| !tag.is_empty()).cloned().collect()
 }
 
-/// Sends the context and the images, and returns the build's progress.
+/// Sends the build context and the required images to the builder, and returns the progress stream.
 async fn begin(
     call: &Call,
     engine: &Engine,
@@ -116,7 +117,8 @@ async fn begin(
     Ok(tokio::try_join!(feed, request)?.1.into_body())
 }
 
-/// `--cache-from`. Docker Engine skips images that it does not have.
+/// Provides the `--cache-from` images to the builder. Missing images are skipped, as in Docker
+/// Engine.
 async fn provide_cache_sources(call: &Call, engine: &Engine) -> Result<(), DockerError> {
     let names: Vec<String> = serde_json::from_str(call.query.text("cachefrom")).unwrap_or_default();
     let view = call.view().await?;
@@ -124,7 +126,8 @@ async fn provide_cache_sources(call: &Call, engine: &Engine) -> Result<(), Docke
     images::provide(engine, Some(present), Sourcing::default()).await.map(drop)
 }
 
-/// Passes the progress on, then publishes the image. False if the build failed.
+/// Forwards build progress to the client, then loads the image on the endpoint. Returns false if
+/// the build failed.
 async fn relay(
     call: &Call,
     engine: &Engine,
@@ -138,23 +141,25 @@ async fn relay(
         if client.send(Ok(line.into())).await.is_err() || images::error_in(&message).is_some() {
             return Ok(false);
         }
-        // Each stage reports its image. A quiet build prints only the last.
+        // Each stage reports its image ID. A quiet build prints only the final ID.
         let printed = message["stream"].as_str().filter(|_| call.query.truth("q"));
         if let Some(id) = message["aux"]["ID"].as_str().or(printed) {
             built = Some(id.trim().to_owned());
         }
     }
-    // With `outputs` there may be no image.
+    // A build with the `outputs` parameter may produce no image.
     if let Some(id) = built.filter(|id| !id.is_empty()) {
         images::publish(engine, &id, &tags(call)).await?;
     }
     Ok(true)
 }
 
-/// `--network NAME`: the builder is on that network of the endpoint while the build runs.
+/// Keeps the builder connected to an endpoint network for the duration of a build with `--network
+/// NAME`.
 struct Attachment {
     engine: Arc<Engine>,
-    /// `None` if another build connected the builder, or this one has disconnected it.
+    /// The network to disconnect from. `None` if another build connected the builder, or after
+    /// disconnecting.
     network: Option<String>,
 }
 

@@ -16,12 +16,12 @@ use std::io::{self, Cursor, Read};
 use std::path::{Component, Path, PathBuf};
 use tokio::runtime::Handle;
 
-/// More than the decoder reads ahead.
+/// Minimum number of trailing bytes withheld from the builder. Exceeds the decoder's read-ahead.
 const HELD_MIN: usize = 256 << 10;
-/// The tar reader keeps an entry's extended headers in memory.
+/// Size limit for an entry's extended headers, which the tar reader keeps in memory.
 const HEADERS_MAX: u64 = 1 << 20;
 
-/// A context on its way from the client to the builder.
+/// A build context that is being streamed from the client to the builder.
 pub struct Context {
     runtime: Handle,
     client: Upload,
@@ -29,7 +29,7 @@ pub struct Context {
     unread: Bytes,
     held: VecDeque<Bytes>,
     held_bytes: usize,
-    /// Why the upload broke off.
+    /// The error that aborted the upload, if any.
     failure: Option<DockerError>,
 }
 
@@ -39,26 +39,26 @@ impl Context {
         Context { runtime, client, builder, unread, held, held_bytes: 0, failure: None }
     }
 
-    /// The text of the Dockerfile `name`, if the context has it.
+    /// Scans the context and returns the text of the Dockerfile `name`, if present.
     pub async fn scan(mut self, name: String) -> Result<(Context, Option<String>), DockerError> {
         let (done, result) = tokio::sync::oneshot::channel();
         let scan = move || {
             let found = find(&mut self, &name);
             let _ = done.send(self.failure.take().map_or(found, Err).map(|text| (self, text)));
         };
-        // Not in the runtime's pool, which slow uploads would exhaust.
+        // Use a dedicated thread, because slow uploads would exhaust the runtime's blocking pool.
         let spawned = std::thread::Builder::new().name("build-context".into()).spawn(scan);
         spawned
             .map_err(|error| DockerError::unavailable(format!("cannot start a thread: {error}")))?;
         result.await.map_err(|_| DockerError::internal("cannot read the build context"))?
     }
 
-    /// Lets the build begin.
+    /// Sends the remainder of the context to the builder, which lets the build begin.
     pub async fn release(mut self) -> Result<(), DockerError> {
         loop {
             for piece in std::mem::take(&mut self.held) {
                 if self.builder.send(Ok(piece)).await.is_err() {
-                    // Its answer says why it stopped reading.
+                    // The builder stopped reading, and its response will report the reason.
                     return Ok(());
                 }
             }
@@ -67,7 +67,8 @@ impl Context {
         }
     }
 
-    /// False at the end of the upload.
+    /// Receives the next chunk from the client and forwards older chunks to the builder. Returns
+    /// false at the end of the upload, or if the builder stopped reading.
     async fn receive(&mut self) -> Result<bool, DockerError> {
         while self.held.front().is_some_and(|first| self.held_bytes - first.len() >= HELD_MIN) {
             let piece = self.held.pop_front().unwrap_or_default();
@@ -102,7 +103,8 @@ impl Read for Context {
     }
 }
 
-/// A broken archive has no Dockerfile here, and the builder says what is wrong with it.
+/// Finds the Dockerfile `name` in a tar archive. Returns `None` for a corrupt archive, leaving the
+/// builder to report the error.
 fn find(mut archive: impl Read, name: &str) -> Result<Option<String>, DockerError> {
     let mut magic = Vec::new();
     let _ = archive.by_ref().take(8).read_to_end(&mut magic);
@@ -123,7 +125,7 @@ fn search(archive: impl Read, name: &str) -> io::Result<Option<String>> {
         let mut entry = entry?;
         allowance.set(u64::MAX);
         let path = clean(&entry.path()?);
-        // A later entry replaces an earlier one.
+        // A later archive entry replaces an earlier entry with the same path.
         if let Some(index) = names.iter().position(|name| *name == path) {
             texts[index] = None;
             if entry.header().entry_type().is_file() && entry.size() <= LENGTH_MAX as u64 {
@@ -141,7 +143,7 @@ fn search(archive: impl Read, name: &str) -> io::Result<Option<String>> {
     Ok(texts.into_iter().flatten().next())
 }
 
-/// Fails when its allowance of bytes is used up.
+/// A reader that fails once its byte budget is exhausted.
 struct Metered<'a, R>(R, &'a std::cell::Cell<u64>);
 
 impl<R: Read> Read for Metered<'_, R> {

@@ -23,10 +23,10 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
 pub const SOCKET: &str = "/run/builder.sock";
-/// Well below the builder's idle timeout.
+/// Interval between keep-alive pings, well below the builder's idle timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const BUFFER: usize = 256 << 10;
-/// Longest answer that is read whole.
+/// Maximum size of a response that is buffered in full.
 pub const ANSWER_MAX: usize = 16 << 20;
 
 pub struct Engine {
@@ -41,15 +41,16 @@ impl Engine {
         Engine { call: call.internal(), id, _lease: Lease::default() }
     }
 
-    /// The builder is neither moved nor stopped as idle while the result exists, even if a build
-    /// spends minutes without a connection to it. `None` if it is stopping.
+    /// Takes a lease on the builder. While the returned `Engine` exists, the builder is neither
+    /// migrated nor stopped as idle, even if a build has no connection to it for minutes. Returns
+    /// `None` if the builder is stopping.
     pub async fn reserve(call: &Call, vm: &ContainerVm) -> Result<Option<Engine>, DockerError> {
         let Some(mut lease) = Lease::take(&call.bringing(), vm).await? else { return Ok(None) };
         let pinger = Engine::of(call, vm.id);
         lease.run(async move {
             loop {
                 tokio::time::sleep(PING_INTERVAL).await;
-                // The build itself reports a builder that is gone.
+                // Ignore ping failures: the build itself reports a lost builder.
                 let _ = pinger.json(Method::HEAD, "/_ping").await;
             }
         });
@@ -62,7 +63,8 @@ impl Engine {
         runs.then(|| Engine::of(call, vm.id))
     }
 
-    /// An error status becomes an error with the engine's message.
+    /// Sends a request to the builder's engine. An error status is returned as an error with the
+    /// engine's message.
     pub async fn send(
         &self,
         (method, target): (Method, &str),
@@ -91,14 +93,15 @@ impl Engine {
         })
     }
 
-    /// A request without a body. An empty answer is `null`.
+    /// Sends a request without a body and parses the JSON response. An empty response yields
+    /// `null`.
     pub async fn json(&self, method: Method, target: &str) -> Result<Value, DockerError> {
         let response = self.send((method, target), HeaderMap::new(), Body::default()).await?;
         let text = read(response.into_body()).await?;
         if text.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&text).map_err(lost) }
     }
 
-    /// A connection that has switched to HTTP/2.
+    /// Opens a connection to the engine and upgrades it to HTTP/2.
     pub async fn upgrade(
         &self,
         target: &str,
@@ -111,7 +114,7 @@ impl Engine {
         Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(lost)?))
     }
 
-    /// A tar archive of a small file in the builder.
+    /// Returns a tar archive of a small file in the builder.
     pub async fn pack(&self, path: String) -> Result<Vec<u8>, DockerError> {
         let stream = self.open(GuestOperation::Pack { path }).await?;
         crate::docker::files::store::exchange(stream, futures_util::stream::empty()).await
@@ -133,14 +136,16 @@ impl Engine {
     }
 }
 
-/// Ends when either side closes. Docker Engine takes a half-closed connection for a closed one.
+/// Relays bytes in both directions until either side closes. Docker Engine treats a half-closed
+/// connection as closed.
 async fn relay(stream: NodeStream, io: DuplexStream) {
     let (mut sender, mut receiver) = stream.split();
     let (mut reader, mut writer) = tokio::io::split(io);
     let up = async {
         let mut buffer = vec![0; BUFFER];
         while let Ok(length @ 1..) = reader.read(&mut buffer).await {
-            // The engine may answer before it has read the request. The other direction ends then.
+            // Ignore send errors: the engine may respond before it has read the whole request, and
+            // the response direction then ends the relay.
             let _ = sender.data(&buffer[..length]).await;
         }
     };
@@ -155,7 +160,8 @@ async fn relay(stream: NodeStream, io: DuplexStream) {
     }
 }
 
-/// The headers whose names start with `prefix`. The client's credentials for berth stay here.
+/// Returns only the headers whose names start with `prefix`, so that the client's berth credentials
+/// never reach the builder.
 pub fn forwarded(headers: &HeaderMap, prefix: &str) -> HeaderMap {
     let is_wanted = |(name, _): &(&HeaderName, _)| name.as_str().starts_with(prefix);
     headers.iter().filter(is_wanted).map(|(name, value)| (name.clone(), value.clone())).collect()

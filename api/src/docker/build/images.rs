@@ -1,5 +1,5 @@
-//! Copies images between an endpoint and its builder. The builder's images are a cache: a tag there
-//! is corrected from the endpoint before a build uses it.
+//! Copies images between an endpoint and its builder. The builder's images are only a cache: before
+//! a build uses a tag, the tag is updated to match the endpoint.
 
 use super::engine::{ANSWER_MAX, Engine, lost, query};
 use crate::docker::call::Call;
@@ -17,22 +17,22 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-/// The repository under which the builder has the images that a Dockerfile names by digest.
+/// Repository under which the builder stores images that a Dockerfile references by digest.
 const PINNED: &str = "localhost/berth-pinned";
 
 const CONFIGS: &str = "/var/lib/docker/image/overlay2/imagedb/content/sha256";
 
-/// How a build gets its images.
+/// Options that control how a build obtains its images.
 #[derive(Clone, Copy, Default)]
 pub struct Sourcing<'a> {
-    /// `--pull`: from their registries, even if the endpoint has them.
+    /// `--pull`: pull images from their registries even if the endpoint already has them.
     pub pulls: bool,
     /// The header `X-Registry-Config`.
     pub credentials: Option<&'a HeaderValue>,
 }
 
-/// Prepares the builder for a build. `needed` is `None` if its Dockerfile could not be read.
-/// Returns, for each image that is named by digest, its tag in the builder.
+/// Copies the images that a build needs to the builder. `needed` is `None` if the Dockerfile could
+/// not be read. Returns the builder's tag for each image that is referenced by digest.
 pub async fn provide(
     engine: &Engine,
     needed: Option<BTreeSet<String>>,
@@ -45,7 +45,7 @@ pub async fn provide(
         return Ok(pinned);
     };
     for name in needed {
-        // The builder reports an invalid reference, with its line.
+        // Skip invalid references: the builder reports them with a line number.
         let Ok(reference) = reference::parse(&name) else { continue };
         let Some((id, has_name)) = find_or_pull(&engine.call, &name, &reference, sourcing).await?
         else {
@@ -71,7 +71,8 @@ pub async fn provide(
     Ok(pinned)
 }
 
-/// For a build whose images are unknown, which the builder then pulls itself.
+/// Fails if the endpoint restricts registries. Required for a build whose images are unknown,
+/// because the builder then pulls them itself.
 pub async fn check_unrestricted(call: &Call) -> Result<(), DockerError> {
     if call.registries().await?.is_empty() {
         return Ok(());
@@ -82,8 +83,8 @@ pub async fn check_unrestricted(call: &Call) -> Result<(), DockerError> {
     ))
 }
 
-/// The image, and whether it has this name. `None` if its registry needs the client's credentials,
-/// which only the builder can ask for.
+/// Finds or pulls an image. Returns its ID and whether the image carries this reference, or `None`
+/// if the registry needs client credentials, which only the builder can request.
 async fn find_or_pull(
     call: &Call,
     name: &str,
@@ -111,7 +112,7 @@ async fn find_or_pull(
     }
 }
 
-/// `credentials` are a value of `X-Registry-Auth`.
+/// Pulls an image to the endpoint. `credentials` is an `X-Registry-Auth` header value.
 pub async fn pull(
     call: &Call,
     name: &str,
@@ -159,7 +160,7 @@ pub async fn publish(engine: &Engine, id: &str, tags: &[String]) -> Result<(), D
     Ok(())
 }
 
-/// An archive for `docker load`.
+/// Exports an image from the builder as an archive for `docker load`.
 async fn export(engine: &Engine, id: &str) -> Result<Upload, DockerError> {
     let image = engine.json(Method::GET, &format!("/images/sha256:{id}/json")).await?;
     if image["RootFS"]["Layers"].as_array().is_some_and(|layers| !layers.is_empty()) {
@@ -204,7 +205,8 @@ pub async fn prune(engine: &Engine) -> Result<u64, DockerError> {
     prune_matching(engine, r#"{"dangling": ["false"]}"#).await
 }
 
-/// BuildKit limits its own cache, but results that lost their tag would pile up.
+/// Removes the builder's untagged images that are older than 24 hours. BuildKit limits its own
+/// cache, but untagged build results would accumulate.
 pub async fn prune_old(engine: &Engine) {
     if let Err(error) = prune_matching(engine, r#"{"dangling": ["true"], "until": ["24h"]}"#).await
     {
@@ -217,7 +219,7 @@ async fn prune_matching(engine: &Engine, filters: &str) -> Result<u64, DockerErr
     Ok(engine.json(Method::POST, &target).await?["SpaceReclaimed"].as_u64().unwrap_or(0))
 }
 
-/// The lines of a progress stream.
+/// Splits a progress stream into lines.
 pub struct Lines<B> {
     body: B,
     buffer: Vec<u8>,
@@ -228,7 +230,7 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Display> + Unpin> Lines<B> {
         Lines { body, buffer: Vec::new() }
     }
 
-    /// With its line end.
+    /// Returns the next line, including its line terminator.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
         let mut searched = 0;
         loop {
@@ -247,12 +249,12 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Display> + Unpin> Lines<B> {
     }
 }
 
-/// The error that a progress line reports.
+/// Returns the error message in a progress line, if any.
 pub fn error_in(line: &Value) -> Option<&str> {
     line["errorDetail"]["message"].as_str().or(line["error"].as_str())
 }
 
-/// Reads a progress stream to its end.
+/// Reads a progress stream to its end, and fails if a line reports an error.
 async fn finish<B>(body: B) -> Result<(), DockerError>
 where
     B: hyper::body::Body<Data = Bytes, Error: Display> + Unpin,

@@ -50,13 +50,14 @@ pub struct ControlSolved {
     pub exported: Options,
 }
 
-/// The message in the body of a unary call. `None` if it is compressed or malformed.
+/// Decodes the message in the body of a unary gRPC call. Returns `None` if the message is
+/// compressed or malformed.
 pub fn decode<M: Message + Default>(body: &[u8]) -> Option<M> {
     let (&[0, length @ ..], message) = body.split_first_chunk::<5>()? else { return None };
     (u32::from_be_bytes(length) as usize == message.len()).then(|| M::decode(message).ok())?
 }
 
-/// `body` with the fields that are set in `changes`.
+/// Returns `body` with the fields that are set in `changes` overridden.
 pub fn amend(body: &[u8], changes: &impl Message) -> Vec<u8> {
     let message = [body.get(5..).unwrap_or_default(), &changes.encode_to_vec()].concat();
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);

@@ -31,7 +31,8 @@ use hyper::header::UPGRADE;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
-/// `docker system prune` also sends the label filters of its other requests.
+/// Filters accepted by `POST /build/prune`. Includes the label filters, which `docker system prune`
+/// sends with all of its requests.
 const PRUNE_FILTERS: &[&str] = &[
     "description",
     "id",
@@ -75,7 +76,7 @@ fn expect_upgrade(call: &Call) -> Result<(), DockerError> {
     }
 }
 
-/// `POST /build/cancel`.
+/// Serves `POST /build/cancel`.
 pub(super) async fn cancel(call: Call) -> Result<Answer, DockerError> {
     if let Some(engine) = Engine::running(&call, &call.view().await?) {
         let target = format!("/build/cancel?{}", query([("id", call.query.text("id"))]));
@@ -84,7 +85,7 @@ pub(super) async fn cancel(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::OK))
 }
 
-/// `POST /build/prune`.
+/// Serves `POST /build/prune`.
 pub(super) async fn prune(call: Call) -> Result<Answer, DockerError> {
     Filters::parse(call.query.text("filters"), PRUNE_FILTERS)?;
     for size in ["keep-storage", "reserved-space", "max-used-space", "min-free-space"] {
@@ -105,7 +106,8 @@ pub(super) async fn prune(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &report))
 }
 
-/// The build cache for `docker system df`, while the builder runs. Its volume is listed in any case.
+/// Returns the build cache records for `docker system df`, or an empty list unless the builder is
+/// running. The cache volume is listed either way.
 pub(super) async fn cache_records(call: &Call, view: &super::call::View) -> Value {
     let Some(engine) = Engine::running(call, view) else { return json!([]) };
     let usage = engine.json(Method::GET, "/v1.44/system/df?type=build-cache");
@@ -114,7 +116,8 @@ pub(super) async fn cache_records(call: &Call, view: &super::call::View) -> Valu
     records.filter(Value::is_array).unwrap_or_else(|| json!([]))
 }
 
-/// Without a cache there is nothing to list or prune, and no builder is started for that.
+/// Whether the endpoint has a build cache volume. Without that volume, listing and pruning do not
+/// need to start a builder.
 async fn has_cache(call: &Call) -> Result<bool, DockerError> {
     let view = call.view().await?;
     Ok(view.fleet.volume_named(view.endpoint, CACHE_VOLUME).is_some())

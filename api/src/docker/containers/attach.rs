@@ -28,20 +28,20 @@ use hyper::body::Body as _;
 use hyper::header::{self, HeaderMap};
 use tokio::sync::{Mutex, mpsc};
 
-/// Some clients send their query as a body, too.
+/// Maximum size of an attach request's body. Some clients repeat their query in the body.
 const BODY_MAX: usize = 64 << 10;
 
 /// How the client's connection is taken over from HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AttachTransport {
-    /// It asked for an upgrade.
+    /// The client requested a connection upgrade.
     Upgrade,
-    /// It did not, and means the same.
+    /// The client requested no upgrade but expects the same raw stream.
     Plain,
     WebSocket,
 }
 
-/// Everything that an attach was asked for.
+/// The parameters of an attach request.
 struct Attach {
     run: AwaitedRun,
     logs: bool,
@@ -124,7 +124,7 @@ fn read(
 ) -> Result<Attach, DockerError> {
     let query = &call.query;
     let keys = DetachKeys::parse(query.text("detachKeys"))?;
-    // Websockets had all three before they could be chosen.
+    // Before API 1.42, a websocket attach always includes stdin, stdout and stderr.
     let all = way == AttachTransport::WebSocket && call.version.is_before(42);
     let wants = |stream: &str| all || query.truth(stream);
     let stdin = wants("stdin") && vm.spec.open_stdin;
@@ -150,7 +150,8 @@ pub fn wants_upgrade(headers: &HeaderMap) -> bool {
     headers.get(header::UPGRADE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"tcp"))
 }
 
-/// Finds the run, then forwards both ways until it ends, the client leaves or detaches.
+/// Locates the run, then forwards output and stdin until the run ends or the client disconnects or
+/// detaches.
 async fn run(call: &Call, attach: Attach, sender: BodySender, stdin: mpsc::Receiver<Stdin>) {
     let mut output = Output::new(attach.output_options.clone(), sender);
     match forward(call, attach, &mut output, stdin).await {
@@ -207,8 +208,8 @@ async fn forward(
     Ok(Ok(()))
 }
 
-/// What was written before: with `stream`, only that of runs before the one attached to, which is
-/// then attached to from its start.
+/// Forwards earlier output from the log. With `stream`, only earlier runs are included, because the
+/// current run is then streamed from its first byte.
 async fn forward_history(call: &Call, attach: &Attach, output: &mut Output) -> Forwarded {
     let fleet = call.docker.scheduler.watch().borrow().clone();
     let Some(vm) = fleet.container(attach.run.container) else { return Ok(Ok(())) };

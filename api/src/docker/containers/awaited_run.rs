@@ -18,20 +18,20 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
 
-/// A node that has not yet got its assignment is asked again after this long, or at the next
-/// change of the fleet.
+/// Delay before retrying a node that has not yet received its assignment. A fleet change triggers
+/// the retry earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Hosts that are asked at once for a run that nobody saw here.
+/// Maximum number of hosts queried in parallel for a run that this replica never observed.
 const QUERIED_HOSTS_MAX: usize = 64;
 
-/// A run as its client found it.
+/// The state of a container's run at the time a client attached.
 pub struct AwaitedRun {
     pub container: ContainerId,
-    /// Of the fleet that it was read from.
+    /// Log index of the fleet from which this state was read.
     index: u64,
-    /// The epoch at that time.
+    /// The container's epoch when the client attached.
     pub epoch: Epoch,
-    /// Whether that run goes on, and whether its process ran already.
+    /// Whether the run was starting, running or absent when the client attached.
     pub present: RunPhase,
     datastore: Option<DatastoreId>,
 }
@@ -41,7 +41,7 @@ pub struct AwaitedRun {
 pub enum RunPhase {
     Running,
     Starting,
-    /// The next one is awaited.
+    /// The container has no active run, so the client waits for the next run.
     Down,
 }
 
@@ -63,15 +63,16 @@ impl AwaitedRun {
 /// The location of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RunLocation {
-    /// It has a host.
+    /// The run was placed on `host`.
     On { host: HostId, epoch: Epoch, up: bool, started_at: Option<Timestamp> },
-    /// It is over, and its container was removed before this replica saw it run.
+    /// The run has ended, and its container was removed before this replica saw it running.
     Missed(Epoch),
-    /// There is none and there will be none.
+    /// No run exists, and none will start.
     Nothing,
 }
 
-/// `seen`: the index up to which it is known not to have ended.
+/// Locates the awaited run, or returns `None` to keep waiting. The run is known not to have ended
+/// up to log index `seen`.
 fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
     let wanted = match run.present {
         RunPhase::Running | RunPhase::Starting => run.epoch,
@@ -80,7 +81,8 @@ fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
     let Some(vm) = fleet.container(run.container) else {
         let missed = match fleet.happenings_after(seen) {
             Ok(happenings) => first_end(happenings, run.container, wanted),
-            // Too much happened since to say.
+            // The event history no longer reaches back to `seen`, so assume that the run was
+            // missed.
             Err(_) => Some(wanted),
         };
         return Some(missed.map_or(RunLocation::Nothing, RunLocation::Missed));
@@ -103,7 +105,7 @@ fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
             Some(host) => on(host, false, None),
             None => Some(RunLocation::Nothing),
         },
-        // It ran and is started again: its output is in the log.
+        // The run has ended and the container is restarting, so the run's output is in the log.
         VmState::Waiting { ended, .. } => match vm.last_host {
             Some(host) => on(host, false, ended.as_ref().and_then(|ended| ended.started_at)),
             None => Some(RunLocation::Nothing),
@@ -112,8 +114,9 @@ fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
     }
 }
 
-/// Waits for the run and opens the node's stream, which comes with the run's epoch; `None` if there will be no run. `whole`: also what a
-/// run wrote that goes on already.
+/// Waits for the run, then returns the node's stream and the run's epoch, or `None` if no run will
+/// start. With `from_start`, the stream includes the earlier output of a run that is already in
+/// progress.
 pub async fn open(
     call: &Call,
     run: &AwaitedRun,
@@ -145,7 +148,7 @@ pub async fn open(
         let request = StreamRequest::Attach { container: run.container, epoch, from, stdin };
         match call.docker.streams.open(node, request).await {
             Ok(stream) => return Ok(Some((stream, epoch))),
-            // The run has a host, but the host's node has not heard of it yet.
+            // The run is placed, but the host's node has not received the assignment yet.
             Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_)))
                 if up =>
             {
@@ -153,7 +156,7 @@ pub async fn open(
                     return Err(StreamError::Failed(SchedulerStopping.to_string()));
                 }
             }
-            // It is over; what it wrote is in the log.
+            // The run has ended, so read its output from the log.
             Err(StreamError::Refused(
                 StreamRefusal::NotHere(_)
                 | StreamRefusal::OtherEpoch(_)
@@ -166,7 +169,7 @@ pub async fn open(
     }
 }
 
-/// The output of a run that is over.
+/// Opens the logged output of a run that has ended.
 async fn from_log(
     call: &Call,
     fleet: &Fleet,
@@ -175,7 +178,7 @@ async fn from_log(
     started_at: Option<Timestamp>,
 ) -> Result<NodeStream, StreamError> {
     let vm = fleet.container(run.container);
-    // Of one that is being removed, the log may be gone before its record is.
+    // While a container is being removed, its log may be deleted before its record.
     let vm = vm.filter(|vm| !matches!(vm.state, VmState::Removing { .. })).ok_or_else(removed)?;
     let source = logs::source(fleet, vm);
     let (host, datastore) = source.map_err(|error| StreamError::Failed(error.message))?;
@@ -185,7 +188,7 @@ async fn from_log(
         datastore,
         epoch,
         follow: false,
-        // Runs before this one are left out by time; the first has none before it.
+        // Exclude earlier runs by timestamp. The container's first run needs no such filter.
         since: started_at.filter(|_| epoch != first || vm.ended_before.is_some()),
         until: None,
         tail: None,
@@ -193,8 +196,9 @@ async fn from_log(
     call.docker.streams.open(host, request).await
 }
 
-/// The output of a run that came and went unseen. Its host keeps that for some seconds. Which one it was
-/// is not told any more, so that all are asked that reach its datastore.
+/// Opens the output of a run that started and ended before this replica observed it. The run's host
+/// retains the output for a few seconds. The fleet does not record which host that was, so this
+/// queries the hosts that reach the run's datastore.
 async fn query_all_hosts(
     call: &Call,
     fleet: &Fleet,
@@ -221,7 +225,7 @@ fn removed() -> StreamError {
     StreamError::Failed("the container was removed before its output could be read".to_owned())
 }
 
-/// The first run from `wanted` on that has ended.
+/// Returns the epoch of the container's first ended run with an epoch of at least `awaited_epoch`.
 fn first_end<'a>(
     mut happenings: impl Iterator<Item = &'a DockerEvent>,
     container: ContainerId,

@@ -1,4 +1,4 @@
-//! `docker pause`, `unpause` and `rename`. Their state is stored in the fleet.
+//! `docker pause`, `unpause` and `rename`. The paused state and the name are stored in the fleet.
 
 use super::signal::{running_on, send_to_host};
 use crate::docker::answer::{self, Answer};
@@ -11,7 +11,7 @@ use berth_model::stream::StreamRequest;
 use berth_scheduler::SubmitError;
 use hyper::StatusCode;
 
-/// Answers once the container's processes are halted, or go on.
+/// Pauses or unpauses a container. Responds once its processes are frozen or thawed.
 pub async fn pause(call: &Call, paused: bool) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;

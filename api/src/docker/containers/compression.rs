@@ -5,13 +5,14 @@ use crate::docker::error::DockerError;
 use flate2::write::MultiGzDecoder;
 use std::io::Write as _;
 
-/// Packed bytes that are taken at once: what comes out of them is a thousand times as much at most.
+/// Number of compressed bytes to decode at once. The output is at most about 1,000 times as large.
 const PIECE: usize = 4 << 10;
 const GZIP: &[u8] = b"\x1f\x8b\x08";
-/// bzip2, xz and zstd. A tar archive begins with a name, which none of these is.
+/// Magic numbers of bzip2, xz and zstd. A tar archive begins with a file name, which is not
+/// expected to match these.
 const OTHERS: [&[u8]; 3] = [b"BZh9", b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd"];
 
-/// By the first bytes of an archive.
+/// Detects gzip from the first bytes of an archive. Fails for unsupported compression formats.
 pub fn is_gzip(start: &[u8]) -> Result<bool, DockerError> {
     if OTHERS.iter().any(|magic| start.starts_with(magic)) {
         return Err(DockerError::bad(
@@ -32,8 +33,9 @@ pub enum ArchiveCompression {
 }
 
 impl ArchiveCompression {
-    /// The next bytes of the archive itself, piece by piece. Later pieces may begin with anything, also
-    /// with a packed file that the archive holds.
+    /// Decompresses the next chunk of input into chunks of the tar archive. Only the first chunk
+    /// determines the format, since a later chunk may begin with a compressed file inside the
+    /// archive.
     pub fn unpack(&mut self, data: &[u8]) -> Result<Vec<Vec<u8>>, DockerError> {
         if data.is_empty() {
             return Ok(Vec::new());
@@ -54,7 +56,7 @@ impl ArchiveCompression {
         Ok(pieces)
     }
 
-    /// What is left at the end; an archive that was cut short is an error.
+    /// Returns the remaining decompressed bytes. Fails if the gzip stream is truncated.
     pub fn finish(self) -> Result<Vec<u8>, DockerError> {
         match self {
             ArchiveCompression::Gzip(decoder) => decoder.finish().map_err(|error| broken(&error)),

@@ -23,13 +23,14 @@ use rand::Rng as _;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Longest body: what is read out of it must fit into one command of the log.
+/// Maximum request body size. The data parsed from the body must fit in one Raft log command.
 const BODY_MAX: usize = 768 << 10;
-/// A longer one is kept without its environment and arguments, which the spec has too.
+/// A body larger than this is stored without its environment and arguments, which the spec also
+/// contains.
 const KEPT_BODY_MAX: usize = 384 << 10;
 /// How long the planner may take to choose a datastore.
 const PLACE_DEADLINE: Duration = Duration::from_secs(30);
-/// Made-up names that are tried before giving up.
+/// Maximum number of retries when a generated container name is already taken.
 const NAMES_MAX: u32 = 5;
 
 pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
@@ -91,7 +92,8 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         mounting.take_back(&call, &view).await;
         return Err(error);
     }
-    // After the commit, so that the later of two concurrent creates sees the earlier.
+    // Check after the commit, so that the later of two concurrent creates sees the earlier
+    // container.
     let fleet = call.newest();
     let warnings = fleet.container(id).map(|vm| sharing::second_writer_warnings(&fleet, vm));
     merged.warnings.extend(warnings.into_iter().flatten());
@@ -110,7 +112,7 @@ fn check_privileged(view: &View) -> Result<(), DockerError> {
     }
 }
 
-/// The request as the spec keeps it for inspect.
+/// Returns the request body to store in the spec for `docker inspect`.
 fn body_to_keep(body: &str, document: &Value) -> Result<String, DockerError> {
     if body.len() <= KEPT_BODY_MAX {
         return Ok(body.to_owned());
@@ -118,7 +120,7 @@ fn body_to_keep(body: &str, document: &Value) -> Result<String, DockerError> {
     let mut members = document.as_object().cloned().unwrap_or_default();
     members.retain(|name, _| !["env", "cmd", "entrypoint"].contains(&&*name.to_ascii_lowercase()));
     let rest = Value::Object(members).to_string();
-    // The rest counts twice: as text, and as what is read out of it.
+    // The remaining fields count twice: as JSON text and in parsed form.
     if body.len() + rest.len() > BODY_MAX {
         let limit = BODY_MAX >> 10;
         let text = format!(
@@ -130,7 +132,7 @@ fn body_to_keep(body: &str, document: &Value) -> Result<String, DockerError> {
     Ok(rest)
 }
 
-/// Its volumes first and the network that it needs, then the container itself.
+/// Creates the container's volumes and network first, then the container itself.
 async fn create_with_dependencies(
     call: &Call,
     view: &View,
@@ -150,8 +152,8 @@ async fn create_with_dependencies(
     settle(call, view, id, index).await
 }
 
-/// Clients take a create that finds something missing for one without its image: they pull that, and ask
-/// again.
+/// Converts a 404 into a 400. Clients interpret a 404 from create as a missing image, and would
+/// pull the image and retry.
 fn not_of_the_image(error: DockerError) -> DockerError {
     match error.status {
         StatusCode::NOT_FOUND => DockerError::bad(error.message),
@@ -159,8 +161,8 @@ fn not_of_the_image(error: DockerError) -> DockerError {
     }
 }
 
-/// Commits it under the name that was asked for, or under the first made-up one that is free.
-/// Answers the index in the log.
+/// Commits the container under the requested name, or under the first generated name that is free.
+/// Returns the log index.
 async fn commit(
     call: &Call,
     view: &View,
@@ -187,7 +189,7 @@ async fn commit(
     }
 }
 
-/// Waits for the datastore; what has no place is removed again.
+/// Waits until a datastore is chosen for the container. Removes the container if placement fails.
 async fn settle(call: &Call, view: &View, id: ContainerId, index: u64) -> Result<(), DockerError> {
     let mut fleets = call.docker.scheduler.watch();
     let placed = outcome::settled(&mut fleets, index, |fleet| outcome::created(fleet, id));

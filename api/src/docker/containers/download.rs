@@ -1,7 +1,7 @@
 //! Sends archives to a client, including from a container that migrates during the download.
 //!
 //! ```text
-//!  source: … archive, Moved { to } ─► the same operation at `to` ─► what the client has is compared, the rest is sent
+//!  source: … archive, Moved { to } ─► repeat the operation at `to` ─► verify the sent prefix, send the rest
 //! ```
 //!
 //! Guarantees: the client receives an archive identical to the output of one complete guest
@@ -23,11 +23,12 @@ use std::io;
 
 const TAR: &str = "application/x-tar";
 
-/// What a client has of an archive.
+/// Tracks the part of an archive that has been sent to the client.
 #[derive(Default)]
 struct Sent {
     all: ArchivePrefix,
-    /// Of one that is packed again, until that has come as far.
+    /// Prefix of the archive being regenerated after a migration. `Some` until that prefix is as
+    /// long as the part already sent.
     again: Option<ArchivePrefix>,
 }
 
@@ -63,7 +64,8 @@ pub fn send_until(
     answer
 }
 
-/// `stream` is that of `errand`.
+/// Sends the archive from `stream`, which must be the output of `operation`. Repeats the operation
+/// on the new host if the container migrates.
 pub fn send_following(
     call: Call,
     vm: &ContainerVm,
@@ -93,7 +95,7 @@ pub fn send_following(
     answer
 }
 
-/// As long as the client is there.
+/// Drives `sending` until it completes or the client disconnects.
 async fn send_while_connected(
     sending: impl Future<Output = Result<(), StreamError>>,
     sender: &BodySender,
@@ -104,12 +106,12 @@ async fn send_while_connected(
     };
     if let Err(error) = sent {
         tracing::warn!(%error, "archive download aborted");
-        // So that the client sees that it is not whole, unless that has left.
+        // Abort the response so that the client, if still connected, detects the truncation.
         let _ = sender.send(Err(io::Error::other(error))).await;
     }
 }
 
-/// Sends what `news` leaves of each piece.
+/// Forwards each chunk of `stream` to the client after passing it through `filter`.
 async fn forward(
     stream: NodeStream,
     sender: &BodySender,
@@ -126,14 +128,14 @@ async fn forward(
             None => return Ok(()),
         };
         if !data.is_empty() {
-            // That the client has left is seen beside this.
+            // Ignore the error: `send_while_connected` detects a disconnected client.
             let _ = sender.send(Ok(data)).await;
         }
     }
 }
 
 impl Sent {
-    /// What the client lacks of the next piece.
+    /// Returns the part of the next chunk that the client has not received yet.
     fn news(&mut self, mut data: Bytes) -> Result<Bytes, ArchiveChanged> {
         if let Some(again) = &mut self.again {
             let behind = usize::try_from(self.all.length - again.length).unwrap_or(usize::MAX);
@@ -173,7 +175,8 @@ impl From<ArchiveChanged> for StreamError {
 mod tests {
     use super::*;
 
-    /// What the client gets of the pieces that each host sends; `None` if it is cut off.
+    /// Returns the bytes that the client receives when each host in turn sends the given chunks, or
+    /// `None` if the download is aborted.
     fn check(hosts: &[&[&'static str]]) -> Option<String> {
         let (mut sent, mut got) = (Sent::default(), Vec::new());
         for (moves, pieces) in hosts.iter().enumerate() {

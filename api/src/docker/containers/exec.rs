@@ -24,7 +24,8 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc};
 
-/// Longest body: a long environment fits, and a node remembers thousands.
+/// Maximum request body size: enough for a long environment, but small because a node stores
+/// thousands of execs.
 const BODY_MAX: usize = 128 << 10;
 
 /// An exec's id, and where to find the exec.
@@ -52,7 +53,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
             call.tell(vm, DockerAction::ExecCreated { exec, command }).await;
             Ok(created(exec.to_string(), &json!({"Id": exec.to_string()})))
         }
-        // It ended between our look and the node's.
+        // The container stopped after the check above and before the node received the request.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Err(DockerError::not_running(&call.name))
         }
@@ -60,7 +61,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     }
 }
 
-/// The host of a container in which a process can be started.
+/// Returns the container's host, or an error if the container is not running or is paused.
 fn takes_execs<'a>(view: &'a View, vm: &ContainerVm, name: &str) -> Result<&'a Host, DockerError> {
     let host = running_on(view, vm, name)?;
     if vm.is_paused() {
@@ -79,7 +80,8 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     let subject = subject(&view, &call.name)?;
     takes_execs(&view, subject.vm, &subject.vm.id.to_string())?;
     let ExecState { spec, standing } = state(&call, &subject).await?;
-    // Whether output is framed is the starter's word, whatever the process has.
+    // The start request decides whether output is multiplexed, regardless of whether the process
+    // has a terminal.
     let raw = start.tty.unwrap_or(false);
     let attach = !start.detach.unwrap_or(false);
     let size = start.console_size.map(|[rows, columns]| (rows, columns));
@@ -103,7 +105,7 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
         let Some(taken) = taking.done().await else { return };
         let (call, view) = (&call, &view);
         let session = |output, stdin| serve(call, view, ask, &spec, raw, at_eof, (output, stdin));
-        // Its place among the connections is held until then.
+        // The client's connection slot is held until the session ends.
         hijack(call, taken, keys, session).await;
     });
     Ok(answer)
@@ -114,7 +116,8 @@ async fn publish_started(call: &Call, subject: &ExecTarget<'_>, spec: &ExecSpec)
     call.tell(subject.vm, DockerAction::ExecStarted { exec: subject.exec, command }).await;
 }
 
-/// Starts the process for a client that has had its answer: some lose the output that comes with it.
+/// Starts the process and relays its streams. Called only after the HTTP response was sent, because
+/// some clients lose output that arrives together with the response.
 async fn serve(
     call: &Call,
     view: &View,
@@ -124,7 +127,7 @@ async fn serve(
     at_eof: AtEof,
     (output, mut stdin): (BodySender, mpsc::Receiver<Stdin>),
 ) {
-    // It was found before.
+    // This lookup has already succeeded in `start`.
     let Ok(subject) = subject(view, &call.name) else { return };
     let (container, exec) = (subject.vm.id, subject.exec);
     let output_options =
@@ -155,7 +158,8 @@ async fn serve(
     }
 }
 
-/// Answers once the process runs, or says why it does not.
+/// Responds to a detached start once the process is running, or with the reason that it failed to
+/// start.
 async fn detached(stream: NodeStream) -> Result<Answer, DockerError> {
     let (_sender, mut receiver) = stream.split();
     while let Some(piece) = receiver.next().await? {

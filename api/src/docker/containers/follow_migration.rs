@@ -1,13 +1,14 @@
 //! Resumes streams on the target host after a run migrates.
 //!
 //! ```text
-//!  source: … output, Moved { to, offset }, stdin that it did not take ─► the same request at `to`, from `offset`
+//!  source: … output, Moved { to, offset }, unconsumed stdin ─► the same request at `to`, from `offset`
 //! ```
 //!
 //! Guarantees: the client receives each byte of output, and the process each byte of stdin, exactly
 //! once and in order. Otherwise the client gets an error.
 //!
-//! Does not: need a leader, or resume a guest operation. `download` repeats some of those.
+//! Does not: need a leader, or resume a guest operation. `download` repeats some guest operations
+//! instead.
 
 use super::output::{ClientGone, Output};
 use crate::docker::call::Call;
@@ -17,15 +18,17 @@ use berth_model::{ContainerId, ExecId, Host, HostId};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// So often the fleet is asked where a run is that is not where it went, and so long after each other.
+/// Maximum number of attempts to open a stream to a migrated run. [`RETRY`] is the delay between
+/// attempts.
 const ATTEMPTS: usize = 5;
 const RETRY: Duration = Duration::from_millis(500);
-/// So many moves a question about an exec may be behind.
+/// Maximum number of migration redirects that an exec request follows.
 const MOVES: usize = 8;
 
 type Forwarded = Result<Result<(), StreamError>, ClientGone>;
 
-/// Asks `to`, and if that cannot serve it, the host that the fleet knows the container VM at.
+/// Opens a stream to host `to`. On failure, retries at the host that the fleet records for the
+/// container VM.
 pub async fn open(
     call: &Call,
     container: ContainerId,
@@ -51,7 +54,7 @@ pub async fn open(
     }
 }
 
-/// Asks `host` about an exec, and then each host that its run has gone to.
+/// Sends an exec request to `host`, following redirects to each host that the run has migrated to.
 pub async fn exec(
     call: &Call,
     host: &Host,
@@ -71,13 +74,13 @@ pub async fn exec(
     follow_redirects(call, container, opened, request).await
 }
 
-/// The host that runs the container VM, according to the leader.
+/// Returns the host that runs the container VM, according to the leader.
 async fn current_host(call: &Call, container: ContainerId) -> Option<HostId> {
     let view = call.view().await.ok()?;
     view.fleet.container(container)?.state.charged().map(|(host, _)| host)
 }
 
-/// Goes where it is sent, if a request about an exec was answered so.
+/// Follows the `Moved` redirects, if any, in the response to an exec request.
 async fn follow_redirects(
     call: &Call,
     container: ContainerId,
@@ -97,7 +100,8 @@ async fn follow_redirects(
     opened
 }
 
-/// Forwards logs to their end. `from` makes the request for those behind an offset.
+/// Forwards logs until they end, across migrations. `from` builds the request that resumes at a
+/// given offset.
 pub async fn logs(
     call: &Call,
     container: ContainerId,
@@ -116,8 +120,9 @@ pub async fn logs(
     }
 }
 
-/// Forwards the output of an attach or an exec until it ends. `from` is the same as for logs. Stdin
-/// is sent through `sender`, and its writer waits while `sender` is disconnected.
+/// Forwards the output of an attach or an exec until it ends. `from` builds the request that
+/// resumes at a given offset. Stdin is sent through `sender`, whose lock is held while
+/// reconnecting.
 pub async fn attached(
     call: &Call,
     container: ContainerId,
@@ -127,13 +132,14 @@ pub async fn attached(
 ) -> Forwarded {
     let mut owed: Option<(tokio::sync::MutexGuard<'_, StreamSender>, Vec<ToNode>)> = None;
     loop {
-        // Beside the output, which the process may have to get rid of before it takes more.
+        // Resend stdin concurrently with forwarding output: the process may block on writing output
+        // before it reads more input.
         let repeating = owed.take();
         let repeat = async move {
             if let Some((mut sender, untaken)) = repeating {
                 for said in &untaken {
                     if sender.send(said).await.is_err() {
-                        // The other half hears why.
+                        // The receiving half of the stream reports the error.
                         break;
                     }
                 }

@@ -27,9 +27,10 @@ use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 
-/// So much of an archive is sent at once: whole pieces for the guest, however its client cuts it.
+/// Number of archive bytes sent to the node at once. A multiple of the guest's message size, so
+/// messages are full regardless of the client's chunking.
 const UPLOAD_BATCH: usize = 4 * STDIN_DATA_MAX;
-/// Code of a path that is not there.
+/// Failure code with which the guest agent reports a nonexistent path.
 const MISSING: u8 = 127;
 const PATH_STAT: &str = "x-docker-container-path-stat";
 
@@ -59,12 +60,13 @@ pub async fn changes(call: &Call) -> Result<Answer, DockerError> {
         json!({"Path": change.path, "Kind": kind})
     });
     let shown: Vec<Value> = shown.collect();
-    // As the engine says nothing.
+    // Like Docker Engine, return `null` instead of an empty list.
     let shown = if shown.is_empty() { Value::Null } else { Value::Array(shown) };
     Ok(answer::json(StatusCode::OK, &shown))
 }
 
-/// `HEAD` tells of the path alone; `GET` sends it as an archive too.
+/// Serves `/containers/{id}/archive`. `HEAD` returns only the path's stat header; `GET` also sends
+/// the path as a tar archive.
 pub async fn read_archive(call: Call) -> Result<Answer, DockerError> {
     let path = path(&call)?;
     let view = call.view().await?;
@@ -114,13 +116,13 @@ pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
             for piece in packing.unpack(data)? {
                 gathered.extend_from_slice(&piece);
                 let whole = gathered.len() - gathered.len() % UPLOAD_BATCH;
-                // If it is not taken, the other half hears why.
+                // Ignore send errors: the receiving half of the stream reports the cause.
                 let _ = sender.data(&gathered[..whole]).await;
                 gathered.drain(..whole);
             }
         }
         gathered.extend(packing.finish()?);
-        // As above.
+        // Send errors are reported by the receiving half of the stream.
         let _ = sender.data(&gathered).await;
         let _ = sender.eof().await;
         std::future::pending::<Result<(), DockerError>>().await
@@ -183,7 +185,8 @@ pub async fn open(
     open_on_host(call, host, request).await
 }
 
-/// With the processes of a running container halted until it is done.
+/// Runs a guest operation in a running container, with the container's processes frozen until the
+/// operation ends.
 pub async fn open_halted(
     call: &Call,
     view: &View,
@@ -202,7 +205,7 @@ async fn open_on_host(
 ) -> Result<NodeStream, DockerError> {
     match call.docker.streams.open(host, request).await {
         Ok(stream) => Ok(stream),
-        // It ended between our look and the node's.
+        // The container stopped after the state check and before the node received the request.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Err(DockerError::not_running(&call.name))
         }
@@ -211,7 +214,8 @@ async fn open_on_host(
 }
 
 /// Runs a guest operation offline: a host that reaches the container's disks boots a VM with them.
-/// The volumes are reopened each time for exclusive use, and the order carries their new epochs.
+/// The volumes are reopened each time for exclusive use, and the run order carries their new
+/// epochs.
 pub async fn inspect_offline(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,

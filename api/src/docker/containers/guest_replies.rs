@@ -31,11 +31,11 @@ impl GuestReply for Changes {
 }
 
 impl GuestReply for PathInfo {
-    /// Two paths; they go into a header.
+    /// The reply holds two paths and must fit in an HTTP header.
     const LONGEST: usize = 16 << 10;
 }
 
-/// A list that is refused as soon as it is longer.
+/// A list whose deserialization fails as soon as it exceeds `MOST` entries.
 #[derive(Debug)]
 pub struct AtMost<T, const MOST: usize>(pub Vec<T>);
 

@@ -17,39 +17,42 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{Mutex, mpsc};
 
-/// Pieces of stdin that may wait for the node.
+/// Maximum number of stdin chunks buffered for the node.
 const STDIN_PIECES: usize = 8;
 const STDIN_PIECE_MAX: usize = 64 << 10;
 
-/// What the client's side of a hijacked connection says.
+/// Input events from the client of a hijacked connection.
 pub enum Stdin {
     Data(Bytes),
     Eof,
-    /// The keys that detach.
+    /// The client typed the detach key sequence.
     Detached,
-    /// Nothing reaches the client any more.
+    /// The client has disconnected and can receive no more output.
     Gone,
 }
 
-/// What the end of the client's sending side means.
+/// The action to take when the client closes its sending side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtEof {
-    /// Nothing: the stock client closes it at once where it has no stdin.
+    /// Continue the session. The stock client closes its sending side immediately when it has no
+    /// stdin.
     GoOn,
-    /// The end of the process's stdin, too.
+    /// Close the process's stdin too.
     CloseStdin,
-    /// The client leaves, and its process keeps its stdin.
+    /// End the session and leave the process's stdin open.
     Leave,
 }
 
 impl AtEof {
-    /// `stdin`: the client sends it; `closes_stdin`: with it ends that of the process.
+    /// Chooses the action. `stdin` is whether the client sends stdin, and `closes_stdin` is whether
+    /// the client's EOF closes the process's stdin.
     pub fn of(upgraded: bool, stdin: bool, closes_stdin: bool) -> Self {
         match (stdin, closes_stdin) {
             (true, true) => AtEof::CloseStdin,
             (true, false) => AtEof::Leave,
             (false, _) if upgraded => AtEof::GoOn,
-            // Who speaks plain HTTP or over a websocket closes nothing before it goes.
+            // Plain HTTP and websocket clients do not half-close, so EOF means that the client has
+            // disconnected.
             (false, _) => AtEof::Leave,
         }
     }
@@ -58,13 +61,13 @@ impl AtEof {
 /// How a client's session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionEnd {
-    /// The process ended, or the client went.
+    /// The process ended, or the client disconnected.
     Over,
     Detached,
 }
 
-/// Serves one attached client to its end. `session` writes what the client is to see and is told what
-/// it says; `keys` detach it.
+/// Serves one attached client until its session ends. `session` receives a sender for output and a
+/// receiver for the client's input. `keys` is the detach key sequence.
 pub async fn hijack<S: Future<Output = ()>>(
     call: &Call,
     taken: RawConnection,
@@ -91,7 +94,8 @@ pub async fn hijack<S: Future<Output = ()>>(
     docker.metrics.hijacked.dec();
 }
 
-/// Resolves once a client has to go, whatever there is to tell it yet.
+/// Resolves when the client must be disconnected regardless of pending output: the server is
+/// stopping, or the client's credential has become invalid.
 pub async fn cut_off(call: &Call) {
     tokio::select! {
         () = stopped(call.docker.stop.clone()) => {}
@@ -99,7 +103,7 @@ pub async fn cut_off(call: &Call) {
     }
 }
 
-/// Resolves once a client has left that sends no stdin.
+/// Resolves when a client that sends no stdin has disconnected or detached.
 pub async fn gone(stdin: &mut mpsc::Receiver<Stdin>, at_eof: AtEof) {
     while let Some(said) = stdin.recv().await {
         match said {
@@ -111,8 +115,9 @@ pub async fn gone(stdin: &mut mpsc::Receiver<Stdin>, at_eof: AtEof) {
     std::future::pending().await
 }
 
-/// Sends stdin to the node, if it is `wanted`; resolves only when the client leaves. One that is lost
-/// does not wait for a process that takes none.
+/// Forwards stdin to the node if `forward_stdin` is set. Resolves only when the client disconnects
+/// or detaches. A lost client ends the session even while a send is blocked by a process that does
+/// not read stdin.
 pub async fn feed(
     sender: &Mutex<StreamSender>,
     stdin: &mut mpsc::Receiver<Stdin>,
@@ -133,7 +138,8 @@ pub async fn feed(
                     unless_gone(async { sender.lock().await.eof().await }, peer.lost()).await
                 }
                 AtEof::Leave => {
-                    // What it has sent may be on its way after a run that moved.
+                    // Wait for the lock: after a migration, the client's earlier stdin may still be
+                    // in the course of being resent.
                     drop(unless_gone(sender.lock(), peer.lost()).await);
                     return SessionEnd::Over;
                 }
@@ -143,7 +149,7 @@ pub async fn feed(
         };
         match sent {
             Some(Ok(())) => {}
-            // The other half hears why.
+            // The receiving half of the stream reports the error.
             Some(Err(_)) => break,
             None => return SessionEnd::Over,
         }
@@ -151,7 +157,8 @@ pub async fn feed(
     std::future::pending().await
 }
 
-/// Reads the client to its end, so that nothing it sent is left to reset the connection.
+/// Reads from the client until EOF, because closing a socket with unread data would reset the
+/// connection.
 async fn read_client(
     mut reader: Reader,
     mut keys: Option<DetachKeys>,
@@ -167,9 +174,9 @@ async fn read_client(
                 tracing::trace!("stdin closed after the container exited");
                 return;
             }
-            // It may hear output yet, for as long as it is there.
+            // A half-closed client can still receive output, so wait until the connection is lost.
             peer.lost().await;
-            // Where nobody takes that, the session is over.
+            // If the receiver was dropped, the session has already ended.
             let _ = stdin.send(Stdin::Gone).await;
             return;
         }
@@ -194,7 +201,7 @@ async fn write_client(
     mut pieces: mpsc::Receiver<Result<Bytes, io::Error>>,
 ) -> io::Result<()> {
     while let Some(piece) = pieces.recv().await {
-        // An error has been told in the stream already; the connection ends after it.
+        // The error was already reported to the client in the stream, so just close the connection.
         let Ok(piece) = piece else { break };
         writer.write_all(&piece).await?;
         if pieces.is_empty() {
@@ -238,9 +245,9 @@ mod tests {
         client.set_zero_linger().unwrap();
         drop(client);
         let (client, mut stdin) = mpsc::channel(1);
-        // More than a connection holds.
+        // Send more data than the socket buffers can hold, so that the write blocks.
         client.send(Stdin::Data(vec![0; 64 << 20].into())).await.unwrap();
-        // From here on time jumps to whatever is waited for.
+        // With the clock paused, tokio advances time to the next timer.
         tokio::time::pause();
         let sender = Mutex::new(StreamSender::to("host-2", sender));
         let feeding = feed(&sender, &mut stdin, true, AtEof::CloseStdin, &peer);

@@ -21,7 +21,7 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     }
     let since_ns = time::parse_ns("since", call.query.text("since"))?;
     let until_ns = time::parse_ns("until", call.query.text("until"))?;
-    // As the engine does it, whatever is no number of lines means all.
+    // As in Docker Engine, a `tail` value that is not a line count means all lines.
     let tail = call.query.text("tail").parse::<u64>().ok();
     let mut view = call.view().await?;
     if !call.query.truth("follow") && await_short_run(&call, view.container(&call.name)?).await {
@@ -51,13 +51,14 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     let millis = |ns: Option<u64>| ns.map(|ns| Timestamp(ns / 1_000_000));
     let (host, datastore) = source(&view.fleet, vm)?;
     let (container, epoch) = (vm.id, vm.epoch);
-    // The node counts in milliseconds; what is too late by less is left out here.
+    // The node filters in milliseconds, so round up. `Output` then applies the exact nanosecond
+    // bound.
     let until = millis(until_ns).map(|until| Timestamp(until.0.saturating_add(1)));
     let request = StreamRequest::Logs {
         container,
         datastore,
         epoch,
-        // The output of what does not run cannot grow.
+        // A stopped container produces no more output, so there is nothing to follow.
         follow: call.query.truth("follow") && outcome::is_up(&vm.state),
         since: millis(since_ns),
         until,
@@ -85,13 +86,14 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     Ok(answer)
 }
 
-/// Under Docker Engine a short command has ended before its client can ask for the log, and scripts
-/// rely on that. A guest gets until `SHORT_RUN` after its start. True if it had to be awaited.
+/// Waits for a recently started container to exit, until `SHORT_RUN` after its start. Under Docker
+/// Engine a short command ends before its client can request the log, and scripts rely on that.
+/// Returns true if there was a wait.
 async fn await_short_run(call: &Call, vm: &ContainerVm) -> bool {
     const SHORT_RUN: Duration = Duration::from_secs(1);
     let VmState::Running { started_at, .. } = vm.state else { return false };
     let age = Duration::from_millis(crate::clock::now().0.saturating_sub(started_at.0));
-    // One that removes itself would take its log with it.
+    // Do not wait for an auto-remove container, whose log is deleted when it exits.
     let Some(rest) = SHORT_RUN.checked_sub(age).filter(|_| !vm.spec.auto_remove) else {
         return false;
     };
@@ -99,13 +101,14 @@ async fn await_short_run(call: &Call, vm: &ContainerVm) -> bool {
     let ended = outcome::settled(&mut fleets, 0, |fleet| {
         fleet.container(vm.id).is_none_or(|now| !outcome::is_up(&now.state)).then_some(())
     });
-    // If it still runs, its log so far is the answer.
+    // If the container is still running after the timeout, the client gets the log so far.
     let _ = tokio::time::timeout(rest, ended).await;
     true
 }
 
-/// A host that can read the container's output, and the datastore that holds it: where it runs or
-/// last ran, else any connected one that reaches the datastore.
+/// Returns a host that can read the container's output, and the datastore that holds the output.
+/// Prefers the container's current or last host, and otherwise takes any connected host that
+/// reaches the datastore.
 pub fn source<'a>(
     fleet: &'a Fleet,
     vm: &ContainerVm,
@@ -113,7 +116,7 @@ pub fn source<'a>(
     source_matching(fleet, vm, |_| true)
 }
 
-/// The same of the hosts that fit.
+/// Like [`source`], but considers only hosts that satisfy `fits`.
 pub fn source_matching<'a>(
     fleet: &'a Fleet,
     vm: &ContainerVm,

@@ -1,7 +1,8 @@
-//! Copies into a stopped container, whose inspection has neither its shared volumes nor its tmpfs.
+//! Copies files into a stopped container. The VM that is booted for the copy mounts neither the
+//! container's shared volumes nor its tmpfs.
 //!
-//! The container's guest agent returns the entries that belong in a shared volume, and they are then
-//! extracted there. Compose writes inline configs and secrets in this way.
+//! The guest agent returns the archive entries that belong in a shared volume, and those entries
+//! are then extracted into that volume. Compose writes inline configs and secrets in this way.
 
 use super::guest_operations;
 use crate::docker::call::{Call, View};
@@ -27,7 +28,7 @@ pub struct Copy {
 }
 
 impl Copy {
-    /// Opens the stream that takes the archive.
+    /// Opens the node stream that receives the archive.
     pub async fn open(
         &self,
         call: &Call,
@@ -47,7 +48,8 @@ impl Copy {
         guest_operations::open(call, view, vm, operation).await
     }
 
-    /// Extracts the archives in the guest's reply. The guest is not trusted, so it cannot choose where.
+    /// Extracts the archives in the guest's reply into the shared volumes. The guest is not
+    /// trusted, so the destinations come from the container's spec.
     pub async fn forward(
         &self,
         call: &Call,

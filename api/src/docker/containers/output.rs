@@ -15,15 +15,15 @@ use std::io;
 pub struct OutputOptions {
     pub stdout: bool,
     pub stderr: bool,
-    /// A terminal's output has no frames.
+    /// Whether to omit Docker's stream frames, as for terminal output.
     pub raw: bool,
     pub timestamps: bool,
-    /// What the log driver keeps with each line goes before it, and a space. None of the drivers keeps
-    /// anything.
+    /// Whether to prefix each line with the log driver's attributes and a space. No driver stores
+    /// attributes, so only the space is added.
     pub details: bool,
-    /// A frame for each line, as of logs, and not for each piece that was written.
+    /// Whether to send one frame per line, as for logs, instead of one frame per write.
     pub by_line: bool,
-    /// Nanoseconds since 1970; what was written before is left out.
+    /// Output written before this time, in nanoseconds since 1970, is omitted.
     pub since_ns: Option<u64>,
     pub until_ns: Option<u64>,
 }
@@ -48,7 +48,7 @@ impl LineState {
     }
 }
 
-/// The client is gone.
+/// Error returned when the client has disconnected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientGone;
 
@@ -58,18 +58,18 @@ impl Output {
         Self { output_options, stdout, stderr, sender }
     }
 
-    /// Resolves once the client is gone.
+    /// Resolves when the client disconnects.
     pub async fn closed(&self) {
         self.sender.closed().await;
     }
 
-    /// Forwards what a node sends until it says that all is done.
+    /// Forwards a node's output to the client until the node ends the stream.
     pub async fn forward(
         &mut self,
         receiver: &mut StreamReceiver,
     ) -> Result<Result<(), StreamError>, ClientGone> {
         let forwarded = self.forward_pieces(receiver).await?;
-        // A line that has begun goes on at the other host.
+        // After a migration, do not flush: a partial line continues on the target host.
         if !matches!(forwarded, Err(StreamError::Moved { .. })) {
             self.flush().await?;
         }
@@ -90,7 +90,8 @@ impl Output {
                 Ok(Some(StreamChunk::Output { stream, time_ns, data })) => {
                     self.write(stream, time_ns, data).await?;
                 }
-                // Loads go elsewhere; what a confused node sends is left out.
+                // Ignore non-output chunks, which belong to other stream types and come only from a
+                // misbehaving node.
                 Ok(Some(
                     StreamChunk::Progress { .. }
                     | StreamChunk::Loaded(_)
@@ -149,7 +150,7 @@ impl Output {
         self.send(bytes).await
     }
 
-    /// Sends lines on that have no end.
+    /// Sends buffered lines that have no trailing newline.
     async fn flush(&mut self) -> Result<(), ClientGone> {
         for lines in [self.stdout.frames.flush(), self.stderr.frames.flush()] {
             self.send(lines.into()).await?;
@@ -164,7 +165,7 @@ impl Output {
         self.sender.send(Ok(bytes)).await.map_err(|_| ClientGone)
     }
 
-    /// Tells the client that the output was cut short, then cuts its stream off.
+    /// Reports to the client that the output was interrupted, then aborts the stream.
     pub async fn fail(self, error: &StreamError) {
         let text = format!("the container's output was interrupted: {error}");
         let told = if self.output_options.raw {
@@ -175,7 +176,8 @@ impl Output {
         if self.send(told.into()).await.is_err() {
             return;
         }
-        // HTTP throws away what it has not written when a body breaks: first let it write.
+        // The HTTP server discards unwritten data when a body fails, so wait for the channel to
+        // drain first.
         match self.sender.reserve_many(self.sender.max_capacity()).await {
             Ok(places) => drop(places),
             Err(_) => return,

@@ -1,5 +1,5 @@
-//! `docker start`, `stop`, `restart` and `rm`: commits the desired state, then waits until it is
-//! reached.
+//! `docker start`, `stop`, `restart` and `rm`: commits the desired state, then waits until that
+//! state is reached.
 
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
@@ -18,14 +18,15 @@ use berth_scheduler::SubmitError;
 use hyper::StatusCode;
 use std::time::Duration;
 
-/// How long a start may take: booting without hardware help is slow where many boot at once.
+/// Timeout for a container start. Long, because booting under TCG is slow when many VMs boot at
+/// once.
 const START_DEADLINE: Duration = Duration::from_secs(300);
-/// How long after the grace a container VM may take to be down.
+/// Extra time after the grace period for a container VM to stop.
 const STOP_SLACK: Duration = Duration::from_secs(60);
-/// How long a remove waits for the host to let go.
+/// How long `docker rm` waits for the host to release the container VM.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(10);
 const START_BODY_MAX: usize = 64 << 10;
-/// Grace of a stop where neither request nor container names one.
+/// Default stop grace period, used if neither the request nor the container sets one.
 const GRACE_SECONDS: u32 = 10;
 
 /// The container to start, as it was before the start.
@@ -37,7 +38,8 @@ struct StartTarget {
 }
 
 pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
-    // Before API 1.24 a start could bring a HostConfig; taking it now would be ignoring it.
+    // Before API 1.24 a start request could carry a `HostConfig`. Reject such a body instead of
+    // silently ignoring it.
     let body = call.body(START_BODY_MAX).await?;
     if !matches!(body.trim_ascii(), b"" | b"{}" | b"null") {
         return Err(DockerError::bad(
@@ -57,7 +59,7 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     start_and_settle(&call, &view, vm, (start, START_DEADLINE)).await
 }
 
-/// `command` brings the run, which may take until `deadline`.
+/// Submits `command`, which starts a run, and waits up to `deadline` for the outcome.
 async fn start_and_settle(
     call: &Call,
     view: &View,
@@ -86,7 +88,8 @@ async fn start_and_settle(
         Err(SubmitError::Rejected(Rejection::BeingRemoved(_) | Rejection::NoSuchContainer(_))) => {
             return Err(DockerError::no_such_container(&subject.name));
         }
-        // One that removes itself is removed now, as with the engine: its client waits for that.
+        // As in Docker Engine, remove an auto-remove container whose start is refused. The client
+        // waits for that removal.
         Err(SubmitError::Rejected(
             held @ (Rejection::VolumeHeld { .. }
             | Rejection::VolumeBusy { .. }
@@ -102,7 +105,7 @@ async fn start_and_settle(
         Err(error) => return Err(refused(error, &vm.name)),
     };
     let started = starter.await_start(subject.id, index, turn, |fleet| {
-        // The run before it has to end first.
+        // On a restart, wait for the previous run to end first.
         let ends = fleet.container(subject.id).is_some_and(|vm| {
             vm.comes_back || outcome::is_up(&vm.state) && vm.epoch == subject.epoch
         });
@@ -136,7 +139,8 @@ async fn start_and_settle(
     }
 }
 
-/// Waits for the outcome of the command at `index`, but not for a host that is down.
+/// Waits for the outcome of the command at `index`, but fails early if the container depends on a
+/// host that is down.
 async fn unless_stranded<T>(
     call: &Call,
     (id, index): (ContainerId, u64),
@@ -157,7 +161,8 @@ async fn unless_stranded<T>(
     }
 }
 
-/// Clients know a port that another has by the words before it.
+/// Converts a refused start into a Docker error. Port conflicts get Docker Engine's message prefix,
+/// which clients match on.
 fn refused(error: SubmitError, name: &str) -> DockerError {
     let is_port = matches!(&error, SubmitError::Rejected(Rejection::PortTaken { .. }));
     let mut refusal = DockerError::from(error);
@@ -168,8 +173,8 @@ fn refused(error: SubmitError, name: &str) -> DockerError {
     refusal
 }
 
-/// A start that found no host is not left waiting: its client is told that it failed. What was to be
-/// removed at its end is removed, for the client waits for that.
+/// Cancels a refused start, so that the container does not start after its client saw a failure. An
+/// auto-remove container is removed, because the client waits for that removal.
 async fn cancel_start(call: &Call, view: &View, subject: &StartTarget) -> Result<(), SubmitError> {
     if !subject.auto_remove {
         let body = CommandBody::StopContainer { id: subject.id, order: None };
@@ -183,7 +188,8 @@ async fn cancel_start(call: &Call, view: &View, subject: &StartTarget) -> Result
     Ok(())
 }
 
-/// What a client hears of a refused start. One that may still wait for a host may yet run.
+/// Returns the client's error for a refused start. If the cancellation is unconfirmed, the error
+/// warns that the container may still start.
 fn start_error(refusal: DockerError, taken_back: Result<(), SubmitError>) -> DockerError {
     match taken_back {
         Ok(())
@@ -200,8 +206,8 @@ fn start_error(refusal: DockerError, taken_back: Result<(), SubmitError>) -> Doc
     }
 }
 
-/// Why the process did not run. Clients read exit codes off these texts: 127 off `executable file
-/// not found`, 126 off `permission denied`.
+/// Returns the error for a process that failed to start. Clients derive exit codes from the text:
+/// 127 from `executable file not found` and 126 from `permission denied`.
 fn failed(exit: &Exit) -> DockerError {
     let said = |words: &[&str]| words.iter().any(|word| exit.error.contains(word));
     let error = &exit.error;
@@ -225,7 +231,7 @@ fn failed(exit: &Exit) -> DockerError {
     DockerError::new(status, format!("the container could not be started: {reason}"))
 }
 
-/// Gives the terminal the size that the create request named; a later resize overrides it.
+/// Sets the terminal to the size given in the create request. A later resize overrides this size.
 async fn set_console_size(call: &Call, id: ContainerId, before: &ContainerVm) {
     if !before.spec.tty {
         return;
@@ -237,7 +243,7 @@ async fn set_console_size(call: &Call, id: ContainerId, before: &ContainerVm) {
     let Some(host) = fleet.host(*host) else { return };
     let request = StreamRequest::Resize { container: id, epoch: vm.epoch, rows, columns };
     if let Err(error) = call.docker.streams.carry_out(host, request).await {
-        // The client sets the size again by itself once it is attached.
+        // Not fatal: the client sets the size again once it is attached.
         tracing::debug!(%error, container = %id.short(), "cannot set the initial terminal size");
     }
 }
@@ -252,13 +258,15 @@ pub async fn stop(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
 
-/// One command ends the run and brings the next, whatever becomes of the client or this replica.
+/// Restarts a container with a single command, so the restart completes even if the client
+/// disconnects or this replica fails.
 pub async fn restart(call: &Call) -> Result<Answer, DockerError> {
     let mut view = call.view().await?;
     let vm = view.container(&call.name)?;
     let (id, order) = (vm.id, stop_order(call, vm)?);
     let mut command = CommandBody::RestartContainer { id, order: Some(order) };
-    // Some replica does not know that command yet, or mounts have to change while the container is down.
+    // Fall back to separate stop and start commands if a replica does not support
+    // `RestartContainer` yet, or if mounts must change while the container is stopped.
     if view.fleet.feature_level() < FeatureLevel::RESTARTS
         || !vm.spec.auto_remove && files::needs_live_mounts(&call.bringing(), &view.fleet, vm).await
     {
@@ -277,12 +285,12 @@ pub async fn restart(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer)
 }
 
-/// Whether it runs, or is about to.
+/// Whether the container is running or about to run.
 fn can_stop(vm: &ContainerVm) -> bool {
     outcome::is_up(&vm.state) || matches!(vm.state, VmState::Waiting { .. }) || vm.is_restarting()
 }
 
-/// What the request says over what the container says.
+/// Returns the stop signal and grace period. Request parameters override the container's settings.
 fn stop_order(call: &Call, vm: &ContainerVm) -> Result<StopOrder, DockerError> {
     let signal = match call.query.text("signal") {
         "" => vm.spec.stop_signal,
@@ -296,7 +304,7 @@ fn stop_order(call: &Call, vm: &ContainerVm) -> Result<StopOrder, DockerError> {
     Ok(StopOrder { signal, grace_seconds })
 }
 
-/// Orders the stop and waits until nothing of it runs.
+/// Submits a stop command and waits until the container has stopped.
 pub async fn stop_and_wait(
     call: &Call,
     view: &View,
@@ -355,7 +363,8 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
         }
         Err(error) => return Err(error.into()),
     };
-    // The name is free. Waiting for the run lets the next container use its capacity and its writes.
+    // The container's name is already free. Also wait for the run to end, so that the next
+    // container can use the freed capacity and sees this container's writes.
     let released = outcome::settled(&mut fleets, index, |fleet| outcome::released(fleet, id));
     if let Ok(Err(ending)) =
         tokio::time::timeout(RELEASE_DEADLINE + outcome::flush_time(vm), released).await

@@ -48,14 +48,15 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &shown))
 }
 
-/// The number of the latest incident in which it lost its own files.
+/// Returns the number of the latest incident in which the container's delta disk was replaced.
 fn delta_replaced(view: &View, vm: &ContainerVm) -> Option<u64> {
     let mut incidents = view.fleet.incidents().rev();
     let found = incidents.find(|one| one.casualties.get(&vm.id).is_some_and(|it| it.fresh_delta));
     found.map(|incident| incident.number)
 }
 
-/// How it stands is in the fleet; what the last checks said is known where it runs.
+/// Returns the container's health. The status is stored in the fleet, but recent check results must
+/// be fetched from the container's host.
 async fn health(call: &Call, view: &View, vm: &ContainerVm) -> Option<HealthReport> {
     let known = HealthReport { health: vm.health?, ..HealthReport::default() };
     let VmState::Running { host, .. } = &vm.state else { return Some(known) };
@@ -71,14 +72,14 @@ async fn health(call: &Call, view: &View, vm: &ContainerVm) -> Option<HealthRepo
     }
 }
 
-/// Whether its image is the one that is wanted, or was made on top of it.
+/// Whether the container's image is the image `filter` or a descendant of that image.
 fn has_ancestor(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
     let Ok(wanted) = view.image(wanted) else { return false };
     let below = |id: &ImageId| view.fleet.image(view.endpoint, *id).and_then(image::parent);
     std::iter::successors(Some(vm.spec.image), below).any(|id| id == wanted.id)
 }
 
-/// Whether it has a volume of that name, or anything at that path.
+/// Whether the container mounts a volume named `filter`, or has a mount at the path `filter`.
 fn mounts(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
     let named = view.fleet.volume_named(view.endpoint, wanted).map(|volume| volume.id);
     vm.spec.mounts().any(|mount| match mount {
@@ -91,7 +92,7 @@ fn mounts(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
 
 pub async fn list(call: &Call) -> Result<Answer, DockerError> {
     let limit = match call.query.number::<i64>("limit")? {
-        // The engine reads -1 and 0 as no limit.
+        // Docker Engine treats -1 and 0 as no limit.
         None | Some(..=0) => None,
         Some(limit) => Some(usize::try_from(limit).unwrap_or(usize::MAX)),
     };

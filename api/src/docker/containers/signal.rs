@@ -28,7 +28,8 @@ async fn send_signal(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
     let id = vm.id.to_string();
-    // One that is between two runs hears no signal; that it is not to go on is enough.
+    // A restarting container has no process to signal. Stopping the container prevents its next
+    // run, which suffices.
     if number == signal::SIGKILL || vm.is_restarting() {
         if !vm.is_restarting() {
             running_on(&view, vm, &id)?;
@@ -55,7 +56,7 @@ pub async fn resize(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::OK))
 }
 
-/// Rows and columns that the query names.
+/// Parses the terminal's rows and columns from the query.
 pub fn size(call: &Call) -> Result<(u16, u16), DockerError> {
     let number = |name: &str| -> Result<u16, DockerError> {
         call.query.number(name)?.ok_or_else(|| DockerError::bad(format!("{name} is missing")))
@@ -70,7 +71,7 @@ pub async fn send_to_host(
 ) -> Result<(), DockerError> {
     match call.docker.streams.carry_out(host, request).await {
         Ok(()) => Ok(()),
-        // It ended between our look and the node's.
+        // The container stopped after the state check and before the node received the request.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Err(DockerError::not_running(&call.name))
         }
@@ -78,7 +79,7 @@ pub async fn send_to_host(
     }
 }
 
-/// The host of a container whose process runs.
+/// Returns the host of a running container, or an error if the container is not running.
 pub fn running_on<'a>(
     view: &'a View,
     vm: &ContainerVm,

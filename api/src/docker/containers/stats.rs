@@ -18,11 +18,11 @@ use serde_json::Value;
 use std::io;
 use std::time::Duration;
 
-/// Between two answers while nothing runs.
+/// Interval between empty samples while the container is not running.
 const PAUSE: Duration = Duration::from_secs(1);
 
 pub async fn stats(call: Call) -> Result<Answer, DockerError> {
-    // The engine streams unless it is told not to.
+    // Docker Engine streams by default.
     let follow = call.query.text("stream").is_empty() || call.query.truth("stream");
     let once = call.query.truth("one-shot");
     if follow && once {
@@ -49,7 +49,7 @@ pub async fn stats(call: Call) -> Result<Answer, DockerError> {
     let request = StreamRequest::Stats { container: vm.id, epoch: vm.epoch, follow: !once };
     let mut samples = Samples::open(&call, host, vm.id, request).await?;
     let first = samples.next().await?;
-    // Without a second one there is nothing to measure a share of the CPU by.
+    // CPU usage can only be computed from two samples.
     let second = if once { None } else { samples.next().await? };
     let shown = match (first, second) {
         (Some(first), Some(second)) => stats::show(&vm, Some(&first), &second),
@@ -59,7 +59,7 @@ pub async fn stats(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &shown))
 }
 
-/// Of one run, wherever it moves.
+/// The resource samples of one run, followed across migrations.
 struct Samples<'a> {
     call: &'a Call,
     container: ContainerId,
@@ -95,7 +95,7 @@ impl<'a> Samples<'a> {
     }
 }
 
-/// Over all runs, until the container is removed.
+/// Streams samples across all runs of a container, until the container is removed.
 async fn stream_samples(call: &Call, mut vm: ContainerVm, sender: &BodySender) {
     let mut fleets = call.docker.scheduler.watch();
     let mut index = fleets.borrow().index();
@@ -107,11 +107,12 @@ async fn stream_samples(call: &Call, mut vm: ContainerVm, sender: &BodySender) {
         let Some(host) = fleet.host(host) else { return };
         let request = StreamRequest::Stats { container: vm.id, epoch: vm.epoch, follow: true };
         if let Err(error) = samples(call, host, request, &vm, sender).await {
-            // Cut off, so that the client sees that there is more to tell.
+            // Abort the response so that the client detects the interruption.
             let _ = sender.send(Err(io::Error::other(error))).await;
             return;
         }
-        // The run is over for its node, and soon for the fleet.
+        // The node ended the stream because the run has ended. Wait until the fleet records that
+        // too.
         let (id, epoch) = (vm.id, vm.epoch);
         let over = |fleet: &Fleet| {
             let running = fleet.container(id).filter(|vm| vm.epoch == epoch);
@@ -124,8 +125,8 @@ async fn stream_samples(call: &Call, mut vm: ContainerVm, sender: &BodySender) {
     }
 }
 
-/// Waits until the container runs, and keeps reporting it as stopped meanwhile. Returns `None` if
-/// it is removed.
+/// Waits until the container runs, and sends empty samples meanwhile. Returns `None` if the
+/// container is removed.
 async fn next_run(
     fleets: &mut Fleets,
     index: u64,

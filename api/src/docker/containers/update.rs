@@ -1,4 +1,4 @@
-//! `docker update`: other limits, or another restart policy.
+//! `docker update`: changes a container's resource limits or restart policy.
 
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use std::io;
 
-/// The code of a run whose end nobody could tell.
+/// Exit code recorded for a run whose real exit status is unknown.
 const LOST: i32 = 255;
 
 pub async fn wait(call: Call) -> Result<Answer, DockerError> {
@@ -21,7 +21,7 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
     let condition = call.query.text("condition");
     let (id, awaited) = (vm.id, awaited(condition, vm, view.fleet.incarnation())?);
     let index = view.fleet.index();
-    // An end that has been and is not awaited any more.
+    // If the condition already holds, respond with the last exit status.
     let at_once = match awaited {
         Some(_) => None,
         None => Some(
@@ -49,7 +49,7 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
         };
         let piece = match end {
             Ok(end) => Ok(Bytes::from(format!("{}\n", exit_body(&end)))),
-            // Cut off, so that no exit code is read out of nothing.
+            // Abort the response so that the client does not read an empty body as an exit code.
             Err(ending) => Err(io::Error::other(ending)),
         };
         if sender.send(piece).await.is_err() {
@@ -60,7 +60,7 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
     Ok(answer)
 }
 
-/// What is to be waited for; `None` if it is so already.
+/// Returns the event to wait for, or `None` if the condition already holds.
 fn awaited(
     condition: &str,
     vm: &ContainerVm,
@@ -69,7 +69,7 @@ fn awaited(
     let up = outcome::is_up(&vm.state);
     let next = if up { vm.epoch } else { incarnation.epoch_after(vm.epoch) };
     match condition {
-        // One that is to be started again counts as running.
+        // A container that is about to be restarted counts as running.
         "" | "not-running" | "next-exit" if !up && vm.is_restarting() => {
             Ok(Some(WaitCondition::Restart(next)))
         }
@@ -82,11 +82,12 @@ fn awaited(
 
 fn exit_body(end: &WaitResult) -> Value {
     match end {
-        // The machine was lost under the process: no exit status of its own exists.
+        // The VM was lost while the process was running, so the process has no exit status.
         WaitResult::Exit(Exit { code: LOST, error, .. }) if !error.is_empty() => {
             json!({"StatusCode": LOST, "Error": {"Message": error}})
         }
-        // Why a process did not start has been told by the start.
+        // Omit the error text: the start request has already reported why a process failed to
+        // start.
         WaitResult::Exit(Exit { code, .. }) => json!({"StatusCode": code}),
         WaitResult::NeverRan => json!({"StatusCode": 0}),
         WaitResult::Unseen => json!({

@@ -17,16 +17,16 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-/// The version that RFC 6455 defines, and the only one.
+/// The only supported websocket version, as defined by RFC 6455.
 const VERSION: &[u8] = b"13";
-/// Longest message of a client, in bytes: it is held whole.
+/// Maximum size of a message from a client, in bytes. Each message is buffered in full.
 const MESSAGE_MAX: usize = 4 << 20;
-/// Longest message to one.
+/// Maximum size of a message to a client, in bytes.
 const PIECE_MAX: usize = 64 << 10;
-/// How long a client may take to agree that all is said.
+/// How long to wait for the client to complete the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The answer after which the client speaks in messages.
+/// Validates the websocket handshake and returns the upgrade response.
 pub fn accept(headers: &HeaderMap) -> Result<Answer, DockerError> {
     let says = |name: HeaderName, wanted: &[u8]| {
         headers.get(name).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(wanted))
@@ -43,8 +43,8 @@ pub fn accept(headers: &HeaderMap) -> Result<Answer, DockerError> {
     Ok(answer::websocket(accept))
 }
 
-/// Serves a client to its end. `session` has what the messages on its connection hold, as a stream that can
-/// be split as the connection could.
+/// Serves a websocket client until its session ends. `session` receives the message payloads as a
+/// raw byte stream, like a hijacked connection.
 pub async fn serve<S: Future<Output = ()>>(
     call: &Call,
     taken: RawConnection,
@@ -60,7 +60,8 @@ pub async fn serve<S: Future<Output = ()>>(
     let inside = RawConnection { early: Bytes::new(), io: Box::new(inside) };
     let passing = async {
         tokio::select! {
-            // The session ends then, too, and is not to look as if all were said.
+            // Check `cut_off` first: it also ends the session, and the client must not see that as
+            // a clean close.
             biased;
             () = cut_off(call) => {}
             () = relay(socket, outside) => {}
@@ -69,7 +70,7 @@ pub async fn serve<S: Future<Output = ()>>(
     tokio::join!(session(inside), passing);
 }
 
-/// Both ways until the client closes the websocket, or all is said to it.
+/// Relays in both directions until the client closes the websocket or the output ends.
 async fn relay<S>(socket: WebSocketStream<S>, stream: DuplexStream)
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -77,10 +78,11 @@ where
     let (mut client, mut messages) = socket.split();
     let (mut output, mut stdin) = tokio::io::split(stream);
     let mut hearing = std::pin::pin!(async {
-        // Pings are answered by the websocket itself.
+        // The websocket library answers pings automatically.
         while let Some(Ok(message)) = messages.next().await {
             if message.is_binary() || message.is_text() {
-                // What nobody takes any more is read all the same: there may be output to tell yet.
+                // Keep reading even if the session accepts no more stdin, because output may still
+                // be pending.
                 let _ = stdin.write_all(&message.into_data()).await;
             }
         }
@@ -100,7 +102,7 @@ where
     };
     match told {
         Ok(()) => {
-            // It has to say that it heard; one that does not is left.
+            // Wait for the client's close frame, but give up after the timeout.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, hearing).await;
         }
         Err(error) => tracing::debug!(%error, "websocket client disconnected"),

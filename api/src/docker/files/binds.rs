@@ -16,7 +16,7 @@ pub struct Bind {
     pub writes: bool,
 }
 
-/// The copies and live mounts of a container. `volume` holds the pushed files.
+/// Returns a container's copies and live mounts. `volume` holds the pushed files.
 pub fn of(spec: &ContainerSpec, volume: Option<VolumeId>) -> Vec<Bind> {
     let binds = spec.mounts().filter_map(|mount| match mount {
         Mount::Copy(copy) if !copy.is_time_zone() => {
@@ -32,7 +32,7 @@ pub fn of(spec: &ContainerSpec, volume: Option<VolumeId>) -> Vec<Bind> {
     binds.collect()
 }
 
-/// Where each source leads now. Containers and pushes can move links at any time.
+/// Resolves the symlinks in each source path. Containers and pushes can change links at any time.
 pub async fn follow(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
@@ -46,7 +46,7 @@ pub async fn follow(
     Ok(sources.into_iter().zip(store::decode::<Vec<BindSource>>(&reply)?).collect())
 }
 
-/// A source, and the path that its links lead to.
+/// Yields the source path and its symlink-resolved target, if any.
 pub fn names<'a>(
     found: &'a BTreeMap<String, BindSource>,
     source: &'a String,
@@ -58,8 +58,8 @@ pub fn names<'a>(
     std::iter::once(source).chain(target)
 }
 
-/// Returns the mounts by their paths. Read-only ones are copies until a start finds a reason to
-/// make them live.
+/// Returns the mounts, keyed by container path. Read-only mounts are copies, unless a later start
+/// converts them to live mounts.
 pub(in crate::docker) async fn resolve(
     call: &Call,
     view: &View,
@@ -77,7 +77,8 @@ pub(in crate::docker) async fn resolve(
         let paths = pushed.iter().map(|(_, bind)| (bind.source.clone(), bind.create)).collect();
         let reply = store::ask(&call.bringing(), volume, StoreRequest::Resolve { paths }).await?;
         let mut sources = store::decode::<Vec<BindSource>>(&reply)?.into_iter();
-        // The guest follows links at each start. One of an earlier release follows only relative ones.
+        // The guest resolves symlinks at each start. A guest agent from an earlier release resolves
+        // only relative symlinks.
         let follows_links = super::is_upgraded(&view.fleet);
         for (path, bind) in pushed {
             let source = match sources.next() {
@@ -102,7 +103,8 @@ pub(in crate::docker) async fn resolve(
     Ok(mounts)
 }
 
-/// It begins with Docker Engine's text, which clients match.
+/// Returns the error for a bind source that was not pushed. The message begins with Docker Engine's
+/// text, which clients match.
 pub fn not_pushed(source: &str) -> DockerError {
     let is_plain = source.chars().all(|it| it.is_ascii_alphanumeric() || "/._-+".contains(it));
     let quoted = match is_plain {

@@ -26,10 +26,10 @@ struct Sources {
     copied: BTreeSet<String>,
 }
 
-/// Makes live mounts of the sources that need them, and copies the others.
+/// Converts the sources that need it to live mounts, and updates the copies of the other sources.
 pub async fn prepare_start(cell: &ImagePrefetcher<'_>, id: ContainerId) -> Result<(), DockerError> {
     let fleet = cell.scheduler.watch().borrow().clone();
-    // A running container that is restarted has had every push.
+    // Skip running containers that are being restarted: they have already received every push.
     let is_stopped =
         |vm: &&ContainerVm| matches!(vm.state, VmState::Created | VmState::Exited { .. });
     let Some(vm) = fleet.container(id).filter(is_stopped) else { return Ok(()) };
@@ -45,7 +45,7 @@ pub async fn prepare_start(cell: &ImagePrefetcher<'_>, id: ContainerId) -> Resul
     }
 }
 
-/// Whether a copy would become a live mount at a start. False if that cannot be found out.
+/// Whether the next start would convert a copy to a live mount. Returns false if the check fails.
 pub async fn needs_live_mounts(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
@@ -55,8 +55,9 @@ pub async fn needs_live_mounts(
     classify(cell, fleet, volume.id, vm).await.is_ok_and(|sources| !sources.live.is_empty())
 }
 
-/// A source is live if it is large, if containers write it, or if it leads through a link, which the
-/// guest then follows at every start.
+/// Splits a container's sources into live mounts and copies. A source must be live if it is large,
+/// if a container writes to it, or if its path contains a symlink, which the guest then resolves at
+/// every start.
 async fn classify(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
@@ -83,7 +84,7 @@ async fn classify(
                     sources.live.push(source);
                 }
             }
-            // An earlier run may have a copy of a time zone that has been removed since.
+            // An earlier run may hold a copy of a time zone file that has since been removed.
             _ if is_time_zone => sources.copied.extend((vm.epoch.0 > 0).then_some(source)),
             Some(BindSource::NotPushed | BindSource::Missing) | None => {
                 return Err(binds::not_pushed(&source));
@@ -93,8 +94,8 @@ async fn classify(
     Ok(sources)
 }
 
-/// Updates the running containers that have copies of the changed paths. Returns a warning for
-/// each that keeps its old copy.
+/// Updates the running containers that have copies of the changed paths. Returns a warning for each
+/// container that keeps its old copy.
 pub async fn refresh(
     cell: &ImagePrefetcher<'_>,
     endpoint: EndpointId,
@@ -126,7 +127,8 @@ pub async fn refresh(
     warnings.into_iter().flatten().collect()
 }
 
-/// Tries twice, because the file server or the container may be stopping.
+/// Updates a container's copies. Retries once, because the file server or the container may be
+/// stopping.
 async fn update(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
@@ -140,7 +142,8 @@ async fn update(
         let fleet = cell.scheduler.watch().borrow().clone();
         let Some(vm) = fleet.container(id) else { return Ok(()) };
         let errand = GuestOperation::Files(FilesOperation::UpdateCopies { paths: paths.clone() });
-        // The archive is small. It is read first, so that the volume is not held while a VM boots.
+        // Read the small archive into memory first, so that the volume is not held while a VM
+        // boots.
         let archive = store::ask(cell, volume, StoreRequest::Pack { paths: paths.clone() }).await?;
         let target = if let VmState::Running { host, .. } = vm.state {
             let host = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;

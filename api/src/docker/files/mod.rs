@@ -30,10 +30,11 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use serde_json::json;
 
-/// Of a new volume, if the quota allows it. Applications keep their data there too.
+/// Size of a newly created volume for pushed files, if the quota allows. Applications also store
+/// their data there.
 const CAPACITY: Bytes = Bytes::gib(8);
 
-/// One JSON document per line.
+/// Lists pushed files as newline-delimited JSON.
 pub(super) async fn list(call: Call) -> Result<Answer, DockerError> {
     let (paths, view) = (paths(&call)?, call.view().await?);
     let Some(volume) = volume(&call, &view).await? else {
@@ -94,8 +95,8 @@ pub(super) async fn remove(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
 
-/// Refuses the removal of the volume while it has pushed files. Commands that remove all volumes do not
-/// delete the sources of bind mounts on Docker Engine.
+/// Refuses to remove the volume of pushed files while it contains files. On Docker Engine, commands
+/// that remove all volumes do not delete the sources of bind mounts.
 pub(super) async fn check_empty(
     call: &Call,
     view: &View,
@@ -135,7 +136,8 @@ fn paths(call: &Call) -> Result<Vec<String>, DockerError> {
     }
 }
 
-/// The volume of pushed files. A disk of that name is shared first, as after a restore into a new volume.
+/// Returns the volume of pushed files. A volume with that name that is not yet shared, as after a
+/// restore into a new volume, is converted to a shared volume first.
 async fn volume(call: &Call, view: &View) -> Result<Option<VolumeId>, DockerError> {
     let fleet = call.newest();
     let named = fleet.volume_named(view.endpoint, FILES_VOLUME);
@@ -176,7 +178,7 @@ async fn ensure_volume(call: &Call, view: &View) -> Result<VolumeId, DockerError
         let default = create::any_default_store(view)
             .and_then(|label| view.fleet.volume_store(view.endpoint, label));
         large.capacity = default.map(|store| store.capacity.max(CAPACITY));
-        // It must leave most of a disk quota to the containers.
+        // Use the large size only if most of the disk quota remains for containers.
         let quota = view.fleet.endpoint(view.endpoint).and_then(|endpoint| endpoint.quota.disk);
         let fits = quota.is_none_or(|quota| quota.0 / 8 >= CAPACITY.0)
             && default.is_some_and(|store| store.quota.is_none());

@@ -1,8 +1,9 @@
-//! Runs requests on a shared volume, usually that of pushed files: in its file server if that runs,
-//! and otherwise in an offline inspection, which counts against no quota.
+//! Runs requests on a shared volume, usually the volume of pushed files. A request runs in the
+//! volume's file server if that server is running, and otherwise in an offline inspection VM, which
+//! counts against no quota.
 //!
-//! A transfer lasts as long as its client takes. It keeps a file server from being stopped as idle,
-//! but gives an inspection up as soon as a file server needs the disk.
+//! A transfer lasts as long as its client takes. A transfer keeps a file server from being stopped
+//! as idle, but gives up an inspection VM when a file server needs the disk.
 
 use crate::controllers::host_matching;
 use crate::docker::error::DockerError;
@@ -23,9 +24,9 @@ use std::time::Duration;
 
 /// How long a request waits for a file server that is starting, stopping or moving.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(120);
-/// It also bounds the copies of one container.
+/// Maximum size of a reply. Also limits the total size of one container's copies.
 const REPLY_MAX: usize = 256 << 20;
-/// Input is sent in whole frames of the guest channel.
+/// Input batch size: a multiple of the guest channel's frame size, so that frames are full.
 const BATCH: usize = 4 * STDIN_DATA_MAX;
 
 /// How long a transfer may keep a disk that a file server needs. Most requests finish in this time.
@@ -38,7 +39,7 @@ pub enum Claim {
 }
 
 impl Claim {
-    /// Returns when the transfer has to end.
+    /// Resolves when the transfer must end because a file server needs the disk.
     pub async fn revoked(self) -> DockerError {
         match self {
             Claim::Server(_lease) => std::future::pending().await,
@@ -87,7 +88,8 @@ async fn open_with(
     })
 }
 
-/// `None` if the file server's state has to change first.
+/// Tries to open a stream for `operation`. Returns `None` if the file server's state has to change
+/// first.
 async fn try_open(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
@@ -147,7 +149,8 @@ async fn inspect(
     Ok(Some(cell.streams.open(host, request).await?))
 }
 
-/// The reply to a short request that can be repeated. It is, once, if its VM was stopping.
+/// Runs a short, idempotent request and returns its reply. Retries once, because the VM may have
+/// been stopping.
 pub async fn ask(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
@@ -162,7 +165,7 @@ pub async fn ask(
     }
 }
 
-/// Performs a change that does not wait for a client.
+/// Runs a modifying request whose input is already in memory.
 pub async fn change(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
@@ -187,7 +190,7 @@ pub async fn exchange(
     let (mut sender, mut receiver) = stream.split();
     let sending = async {
         let (mut input, mut batch) = (std::pin::pin!(input), Vec::new());
-        // If a send fails, the receiver learns why.
+        // Ignore send errors: the receiving half of the stream reports the cause.
         while let Some(piece) = input.try_next().await? {
             batch.extend_from_slice(&piece);
             let whole = batch.len() - batch.len() % BATCH;

@@ -54,8 +54,9 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
         .query
         .truth("shared-size")
         .then(|| image::layer_counts(view.fleet.images_of(view.endpoint)));
-    // Only from version 1.51 of the API on is it counted who uses an image. But CLI 29, which asks for
-    // manifests, marks an image as in use by that count. The classic image store lists no manifests.
+    // Docker reports the number of containers per image only from API 1.51. CLI 29, which requests
+    // manifests, needs that count to mark an image as in use. As with the classic image store, no
+    // manifests are listed.
     let users = call.query.truth("manifests").then(|| {
         let mut users: BTreeMap<ImageId, usize> = BTreeMap::new();
         for vm in view.containers() {
@@ -82,7 +83,7 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let found = view.image(&call.name)?;
     platform::check_stored(call.query.all("platform"), &call.name)?;
     let mut shown = image::inspect(found);
-    // What it was made of, as long as the endpoint has that.
+    // Report the parent image only while the endpoint still has that image.
     if let Some(parent) = image::parent(found)
         && view.fleet.image(view.endpoint, parent).is_some_and(|parent| !parent.removed)
     {
@@ -91,7 +92,8 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     if call.version.is_before(50) && shown["Config"].get("OnBuild").is_none() {
         shown["Config"]["OnBuild"] = Value::Null;
     }
-    // Compose 1 asks for the newest version, and cannot make a service anew without what that has dropped.
+    // Compose 1 requests the newest API version, but cannot recreate a service without the fields
+    // that this version dropped.
     let client = call.request.headers().get(hyper::header::USER_AGENT);
     let is_old_compose =
         client.is_some_and(|name| name.as_bytes().starts_with(b"docker-compose/1."));
@@ -109,8 +111,8 @@ pub async fn history(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &image::history(found)))
 }
 
-/// One of the connected hosts that reach a datastore. The same `purpose` finds the same host as long as
-/// there are the same, so that work on one thing meets there.
+/// Returns a connected host that reaches all `datastores`. The choice is deterministic for a given
+/// `purpose` and set of hosts, so operations on the same object run on the same host.
 fn host_on<'a>(
     fleet: &'a Fleet,
     datastores: &[DatastoreId],
@@ -125,8 +127,8 @@ fn host_on<'a>(
     })
 }
 
-/// Where images of an endpoint enter: its image store, else the datastore that most connected
-/// hosts reach and do not find slow.
+/// Returns the datastore for an endpoint's new images: the configured image store, or else the
+/// datastore that the most connected hosts reach and do not report as slow.
 fn image_store(view: &View) -> Result<DatastoreId, DockerError> {
     let fleet: &Fleet = &view.fleet;
     let store = fleet.endpoint(view.endpoint).and_then(|endpoint| endpoint.image_store);
@@ -148,7 +150,7 @@ fn image_store(view: &View) -> Result<DatastoreId, DockerError> {
     })
 }
 
-/// One datastore of an image that a connected host reaches.
+/// Returns a datastore that holds the image and that a connected host reaches.
 fn datastore_of(fleet: &Fleet, image: &berth_model::Image) -> Result<DatastoreId, DockerError> {
     let reached = |id: &&DatastoreId| {
         fleet.hosts().any(|host| is_in_service(host) && host.facts.datastores.contains_key(*id))
@@ -158,7 +160,7 @@ fn datastore_of(fleet: &Fleet, image: &berth_model::Image) -> Result<DatastoreId
     })
 }
 
-/// What is left of a call while a node works for it: it commits what comes of that.
+/// The request context that is kept while a node works on an image, used to commit the result.
 pub(super) struct Committer {
     pub docker: Arc<super::Docker>,
     pub caller: Caller,
@@ -182,8 +184,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Tells those who follow events what was done with an image: `id` is its id, or the reference where
-    /// that is what it is about.
+    /// Publishes a Docker event about an image. `id` is the image ID, or the image reference if the
+    /// action concerns a reference.
     async fn publish_event(&self, id: String, name: String, deed: DockerAction) {
         let subject = DockerEventSubject::Image { id, name, labels: BTreeMap::new() };
         self.docker
@@ -199,12 +201,12 @@ impl Committer {
     }
 }
 
-/// As Docker writes ids of images.
+/// Formats an image ID as Docker does, with the `sha256:` prefix.
 pub fn format_id(id: ImageId) -> String {
     format!("sha256:{id}")
 }
 
-/// The answer of `docker commit`.
+/// Returns the response body for `docker commit`.
 fn commit_response(id: ImageId) -> Value {
     json!({"Id": format_id(id)})
 }
