@@ -1,13 +1,15 @@
-//! `berth bench failover`: admission control that keeps capacity for the loss of hosts, exactly.
+//! `berth bench failover`: measures the exact admission control that reserves capacity for host
+//! failures.
 //!
-//! Cases `n+1` and `n+2` (any one host, any two), `n+1-apart` with groups of ten of which no two may
-//! share a host, and `n+1-brim` on a cell so full that arrivals are refused. A full cell's container VMs come and go; each arrival is asked first
-//! ([`Failover::would_hold`]). What is counted is the whole upkeep: asking, placing, removing.
-//! Case `rack` is the loss itself, see `lost_rack`.
+//! The cases are `n+1` and `n+2` (the loss of any one or any two hosts), `n+1-apart` (anti-affinity
+//! groups of ten VMs) and `n+1-brim` (a cell so full that new VMs are refused). Container VMs are
+//! removed from and added to a full cell, and each new VM is first checked with
+//! [`Failover::would_hold`]. The measured time includes the check, the placement and the removal.
+//! Case `rack` measures the recovery from a failure; see `lost_rack`.
 //!
-//! Guarantees: answers are held against a plain rerun: after a yes every loss is planned from
-//! scratch and must place everything, after a no the loss that was named must not. With two losses
-//! and many hosts the pairs are too many: some are drawn.
+//! Guarantees: sampled decisions are compared with plans computed from scratch. After an admission,
+//! the restart plan for every host loss must place all VMs. After a refusal, the plan for the
+//! reported loss must fail. If there are too many host pairs for `n+2`, a random sample is checked.
 
 use crate::checks::none_of;
 use crate::percentiles::quantile;
@@ -24,13 +26,13 @@ use std::time::Duration;
 
 const BENCH: &str = "failover";
 pub(crate) const FILL: Permille = Permille(850);
-/// Less than one host of a thousand is free.
+/// Fill level that leaves only 0.1 % of the capacity free.
 const BRIM: Permille = Permille(999);
-/// Arrivals that are asked about, at most as many as there are container VMs.
+/// Maximum number of admission checks per case. The number of container VMs also limits them.
 const CHECKS_MAX: u32 = 2_000;
-/// Every so manieth answer is held against a rerun.
+/// Every Nth decision is compared with plans computed from scratch.
 const SAMPLED: u32 = 50;
-/// Pairs of hosts that are planned again for one answer, at most.
+/// Maximum number of host pairs whose loss is replanned to verify one decision.
 const PAIRS_MAX: usize = 20_000;
 const GROUP: u32 = 10;
 const HOST_SCOPE: u32 = 0;
@@ -55,7 +57,7 @@ pub fn run(options: Options) -> BenchReport {
         ("n+1-apart", Tolerance::One, FILL, true),
         ("n+2", Tolerance::Two, FILL, false),
     ] {
-        // Groups of ten that are apart need hosts to be apart on.
+        // Skip the anti-affinity case if there are too few hosts to spread a group over.
         if apart && hosts < 2 * GROUP {
             continue;
         }
@@ -80,11 +82,11 @@ struct FailoverBench {
     hosts: u32,
     limit: CpuMemory,
     free: Vec<CpuMemory>,
-    /// By handle.
+    /// Host and demand of each VM, indexed by handle.
     placed: Vec<(Slot, CpuMemory)>,
     /// Number of the next container VM.
     next: u32,
-    /// Where the search for room begins.
+    /// The host at which the next search for free capacity starts.
     slot: Slot,
     source: StdRng,
     found: FailoverResults,
@@ -133,7 +135,7 @@ impl FailoverBench {
         bench
     }
 
-    /// The next one; with groups, ten in a row are one.
+    /// Creates the next VM. In the anti-affinity case, ten consecutive VMs form a group.
     fn fresh(&mut self) -> Vm {
         let number = self.next;
         self.next += 1;
@@ -150,7 +152,8 @@ impl FailoverBench {
         }
     }
 
-    /// The next host in turn with room: those that follow each other are on different hosts.
+    /// Picks the next host with enough free capacity, round-robin, so that consecutive VMs land on
+    /// different hosts.
     fn slot_for(&mut self, demand: CpuMemory) -> Option<Slot> {
         let hosts = self.hosts;
         let turn = (0..hosts).map(|step| (self.slot + step) % hosts);
@@ -170,7 +173,7 @@ impl FailoverBench {
         }
     }
 
-    /// One leaves, one comes, with the same handle.
+    /// Repeatedly removes a random VM and tries to admit a new VM under the same handle.
     fn churn(&mut self) {
         for round in 0..CHECKS_MAX.min(self.next) {
             if self.placed.is_empty() {
@@ -189,7 +192,8 @@ impl FailoverBench {
             if let (Some(slot), Some(answer)) = (slot, &answer)
                 && round.is_multiple_of(SAMPLED)
             {
-                // Asking for the cluster takes the question back; the next one asks anew.
+                // Reading the cluster rolls back the tentative placement; the next call recomputes
+                // it.
                 self.rerun(handle, &vm, slot, answer);
             }
             let began = clock::process_cpu();
@@ -199,7 +203,7 @@ impl FailoverBench {
                     self.failover.place(handle, vm, slot);
                     self.found.held += 1;
                 }
-                // It stays as it was.
+                // The new VM was refused, so restore the old VM.
                 _ => {
                     self.keep(handle, old_slot, old);
                     if let Some((vm, slot)) = gone {
@@ -214,7 +218,8 @@ impl FailoverBench {
         }
     }
 
-    /// Plans losses from scratch on a copy.
+    /// Verifies an admission decision by planning host losses from scratch on a copy of the
+    /// cluster.
     fn rerun(&mut self, handle: Handle, vm: &Vm, slot: Slot, answer: &Result<(), Shortfall>) {
         self.found.reruns += 1;
         let mut plain = self.failover.cluster().clone();
@@ -247,7 +252,8 @@ impl FailoverBench {
         }
     }
 
-    /// Every single host; with two losses, pairs too, all or as many as are drawn.
+    /// Returns the host losses to verify: every single host and, for `n+2`, all pairs or a random
+    /// sample of pairs.
     fn losses(&mut self) -> Vec<Vec<Slot>> {
         let hosts = self.hosts;
         let mut losses: Vec<Vec<Slot>> = (0..hosts).map(|slot| vec![slot]).collect();

@@ -1,7 +1,8 @@
-//! Case `rack` of `berth bench failover`: how long it takes to decide about all that a lost rack ran.
+//! Case `rack` of `berth bench failover`: the time needed to place all VMs of a failed rack again.
 //!
-//! One cluster, 85 % full. Counted is the CPU of apply and of the planner, from the first `HostSilent` until the
-//! last container VM runs again. Does not: wait for leases, log or boot; hosts say at once that a start went well.
+//! The cell is one cluster, 85 % full. The benchmark measures the CPU time of applying commands and
+//! planning, from the first `HostSilent` until the last container VM runs again. Does not: wait for
+//! leases, log writes or boots; hosts report each start as successful immediately.
 
 use crate::cell::{self, Cell};
 use crate::clock;
@@ -44,7 +45,7 @@ pub fn run(
     }
     settle(&mut commits, &mut planner)?;
 
-    // Of a small cell no more than the others have room for.
+    // In a small cell, fail only as many hosts as the remaining hosts can absorb.
     let lost: Vec<HostId> = (0..RACK_HOSTS.min(hosts / 20)).map(cell::host_id).collect();
     let runs: usize = lost.iter().map(|host| commits.fleet().placed_on(*host).count()).sum();
     let began = clock::process_cpu();
@@ -86,7 +87,7 @@ pub fn run(
     Ok(())
 }
 
-/// Plans, and has hosts start what they get, until nothing more is decided. Says how many plans that took.
+/// Plans and starts VMs until the planner has nothing left to place. Returns the number of plans.
 fn settle(commits: &mut Commits, planner: &mut Planner) -> Result<u32, EngineError> {
     let mut plans = 0;
     loop {

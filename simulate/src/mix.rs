@@ -1,8 +1,8 @@
-//! A sequence of placement specs, and a cell that it fills to a chosen share.
+//! A sequence of placement specs, and a cell sized so that they fill a given fraction of it.
 //!
 //! Guarantees: equal demands share one spec, as the requests of one batch do.
 //!
-//! Does not: know rules. The caller supplies the labels.
+//! Does not: handle rules. The caller supplies the labels.
 
 use crate::cell::{self, Cell};
 use crate::synthetic::{self, SyntheticCell};
@@ -13,7 +13,7 @@ use berth_model::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Hosts of one rack where the trace names none.
+/// Hosts per rack if the trace does not define racks.
 const RACK_HOSTS: usize = 40;
 
 /// A cyclic sequence of placement specs.
@@ -24,7 +24,7 @@ pub struct Mix {
 }
 
 impl Mix {
-    /// The made-up one, of six shapes.
+    /// Returns the synthetic mix of six VM shapes.
     pub fn made_up() -> Mix {
         Mix::of((0..synthetic::SHAPES).map(synthetic::demand))
     }
@@ -41,17 +41,17 @@ impl Mix {
         Mix { wishes: demands.into_iter().map(wish).collect(), labels: None }
     }
 
-    /// The same demands, with labels by number. No specs are shared then.
+    /// Adds labels computed from each spec's sequence number. Labelled specs are not shared.
     pub fn labelled(self, labels: fn(u64) -> BTreeMap<String, String>) -> Mix {
         Mix { labels: Some(labels), ..self }
     }
 
-    /// The first `count`.
+    /// Returns the first `count` demands.
     pub fn demands(&self, count: usize) -> Vec<Demand> {
         (0..count as u64).map(|number| self.wish(number).demand.clone()).collect()
     }
 
-    /// The spec with this number.
+    /// Returns the spec with this sequence number.
     pub fn wish(&self, number: u64) -> Arc<PlacementSpec> {
         let many = self.wishes.len().max(1) as u64;
         let position = usize::try_from(number % many).unwrap_or(0);
@@ -68,7 +68,7 @@ impl Mix {
         (from..from + count).map(|number| self.wish(number)).collect()
     }
 
-    /// What the first `count` of them take together, and the most that one takes.
+    /// Returns the sum and the per-resource maximum of the first `count` demands.
     fn totals(&self, count: u64) -> (Resources, Resources) {
         let (mut all, mut most) = (Resources::default(), Resources::default());
         for number in 0..count {
@@ -81,18 +81,19 @@ impl Mix {
     }
 }
 
-/// A mix, and the cell for it.
+/// A mix of placement specs and a cell sized for it.
 #[derive(Clone, Debug)]
 pub struct Workload {
     pub mix: Mix,
     pub cell: Cell,
-    /// Where the hosts come from, in words.
+    /// Description of the source of the hosts, for the report.
     pub about: String,
 }
 
 impl Workload {
-    /// `hosts` hosts that `vms` of the mix fill to `fill`. Hosts that the trace names are taken in
-    /// turn as they are; others are made equal, and never too small for the largest.
+    /// Creates a cell of `hosts` hosts. If the trace defines hosts, they are used cyclically.
+    /// Otherwise the hosts are identical, sized so that `vms` VMs of the mix fill them to `fill`,
+    /// and large enough for the largest VM.
     pub fn new(
         trace: Option<&Trace>,
         hosts: u32,
@@ -131,7 +132,7 @@ impl Workload {
     }
 }
 
-/// A host of this size in a rack of forty.
+/// Returns the facts of a host of this size, in racks of forty hosts.
 pub fn sized(number: usize, size: Resources) -> HostFacts {
     let rack = format!("rack-{}", number / RACK_HOSTS);
     let domain = vec![(synthetic::RACK.to_owned(), rack)];
@@ -139,7 +140,7 @@ pub fn sized(number: usize, size: Resources) -> HostFacts {
     HostFacts { supply, ..cell::facts("host".to_owned(), size, Bytes::ZERO) }
 }
 
-/// What a host of so many cores and GiB has.
+/// Returns the resources of a host with `cpus` cores and `gib` GiB of memory.
 pub fn host_size(cpus: u32, gib: u32) -> Resources {
     Resources { cpu: MilliCpus::whole(cpus.into()), memory: Bytes::gib(gib.into()) }
 }
@@ -149,7 +150,7 @@ fn equal_hosts(mix: &Mix, hosts: u32, vms: u32, fill: Permille) -> Resources {
     let each = |all: u64| {
         (all.saturating_mul(1000) / u64::from(fill.0.max(1))).div_ceil(u64::from(hosts.max(1)))
     };
-    // Whole cores and GiB, as machines have them.
+    // Round up to whole cores and GiB, like real hardware.
     let cpu = MilliCpus(each(all.cpu.0).next_multiple_of(1000)).max(most.cpu);
     let memory = Bytes(each(all.memory.0).next_multiple_of(1 << 30)).max(most.memory);
     Resources { cpu, memory }

@@ -1,12 +1,12 @@
-//! `berth bench network`: how fast containers speak with each other, with the outside and through published
-//! ports, and how long networks take to come and go.
+//! `berth bench network`: measures throughput and latency between containers, to external machines
+//! and through published ports, and the time to create and remove networks.
 //!
-//! On a cell that is up, by the programs that its users have: `docker`, `qperf` and `berth`. Each pair of hosts
-//! stands for one way to carry frames. A Docker Engine does the same, if there is one, so that one run tells how
-//! far apart they are. Both endpoints need the image `qperf`, of `cargo xtask images`.
+//! The benchmark runs on a live cell with the ordinary clients: `docker`, `qperf` and `berth`. Each
+//! pair of hosts represents one frame transport. If a Docker Engine is given, the same tests run on
+//! it for comparison. Both endpoints need the image `qperf` from `cargo xtask images`.
 //!
-//! Guarantees: every container, network and rule that it made is removed at the end, also if SIGINT or SIGTERM ends
-//! it.
+//! Guarantees: every container, network and rule that the benchmark creates is removed at the end,
+//! even after SIGINT or SIGTERM.
 
 use crate::clock;
 use crate::docker::{Docker, DockerError, stdout_of, with_cleanup};
@@ -17,42 +17,44 @@ use std::sync::{Mutex, PoisonError};
 use tokio::process::Command;
 
 const BENCH: &str = "network";
-/// Figure and unit, test of qperf and which of its numbers, and how many of its units are one.
+/// Each entry has the figure's name and unit, the qperf test, the qperf output field, and the
+/// divisor that converts the field to the unit.
 const TESTS: [(&str, &str, &str, &str, f64); 4] = [
     ("tcp_mib_per_second", "MiB/s", "tcp_bw", "bw", 1_048_576.0),
     ("udp_mib_per_second", "MiB/s", "udp_bw", "recv_bw", 1_048_576.0),
     ("tcp_latency_us", "us", "tcp_lat", "latency", 1_000.0),
     ("udp_latency_us", "us", "udp_lat", "latency", 1_000.0),
 ];
-/// One for each of [`TESTS`], in its unit.
+/// One result for each of [`TESTS`], in that test's unit.
 type Speeds = [f64; TESTS.len()];
 
-/// Where qperf listens, and the next number for what it measures. An engine may serve the same machine.
+/// The qperf control port. Test data uses the next port. The Docker Engine uses other ports because
+/// it may run on the same machine.
 pub const PORT: u16 = 19765;
 const ENGINE_PORT: u16 = 19767;
-/// Datagrams that fit into one frame of every network.
+/// UDP datagram size in bytes, small enough for a single frame on every network.
 const DATAGRAM: &str = "1300";
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The cell's Docker endpoint; without it the one that `docker` takes by itself.
+    /// The cell's Docker endpoint. `None` uses the default of the `docker` client.
     pub docker: Option<String>,
-    /// A Docker Engine.
+    /// The address of a Docker Engine to compare with.
     pub engine: Option<String>,
     pub pairs: Vec<Pair>,
-    /// Address of a host, whose published ports are asked.
+    /// Address of the host through which published ports are tested.
     pub at: String,
-    /// The same of the engine's machine.
+    /// Address of the Docker Engine's machine, for testing its published ports.
     pub engine_at: String,
-    /// A machine beyond the hosts on which `qperf` listens at [`PORT`].
+    /// An external machine on which `qperf` listens at [`PORT`].
     pub outside: Option<String>,
-    /// So many are made and removed.
+    /// Number of networks to create and remove.
     pub networks: u32,
-    /// For each test of qperf.
+    /// Duration of each qperf test.
     pub seconds: u32,
 }
 
-/// Two hosts, and what the cases between them are called.
+/// Two hosts, and the name prefix of the cases measured between them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pair {
     pub name: String,
@@ -67,7 +69,8 @@ pub enum NetworkError {
     Qperf(String),
 }
 
-/// Runs the benchmark. `berth` is that program, and reaches the cell as its environment says.
+/// Runs the benchmark. `berth` is the path of the CLI, which finds the cell through its
+/// environment.
 pub async fn run(options: &Options, berth: &Path) -> Result<BenchReport, NetworkError> {
     let cell = Docker::new(options.docker.clone());
     let engine = options.engine.clone().map(|host| Docker::new(Some(host)));
@@ -137,7 +140,7 @@ async fn measure(
     Ok(sheet)
 }
 
-/// The results of one engine.
+/// The results measured on the Docker Engine.
 struct NetworkResults {
     bridge: Speeds,
     outside: Option<Speeds>,
@@ -174,7 +177,7 @@ async fn come_and_go(
     Ok(())
 }
 
-/// A container in which qperf listens, on a network of its own.
+/// A container that runs a qperf server on a dedicated network.
 struct Server<'a> {
     docker: &'a Docker,
     port: u16,
@@ -200,17 +203,18 @@ impl<'a> Server<'a> {
         Ok(Server { docker, port, seconds })
     }
 
-    /// By a container on the same network.
+    /// Measures from a client container on the server's network.
     async fn asked_within(&self, flags: &[&str]) -> Result<Speeds, NetworkError> {
         self.client(flags, &self.docker.name("server"), self.port).await
     }
 
-    /// By this machine, through its published ports.
+    /// Measures from the local machine through the server's published ports.
     async fn asked_at(&self, address: &str) -> Result<Speeds, NetworkError> {
         speeds(&stdout_of(Command::new("qperf").args(self.question(address, self.port))).await?)
     }
 
-    /// Not the server is asked, but one beyond the hosts, by a container as its.
+    /// Measures from a client container on the server's network to the external qperf server, if
+    /// there is one.
     async fn outside(
         &self,
         flags: &[&str],
@@ -231,7 +235,7 @@ impl<'a> Server<'a> {
         speeds(&self.docker.ask(&ask).await?)
     }
 
-    /// Arguments of qperf. It waits for a server that is about to listen.
+    /// Returns the qperf client arguments. The client waits for a server that is still starting.
     fn question(&self, whom: &str, port: u16) -> Vec<String> {
         let (next, seconds) = (port + 1, self.seconds);
         let line = format!(
@@ -247,14 +251,14 @@ impl<'a> Server<'a> {
     }
 }
 
-/// Placement rules that hold containers on one host, by a label.
+/// Placement rules that pin labelled containers to a host.
 struct Rules<'a> {
     berth: &'a Path,
     made: Mutex<Vec<String>>,
 }
 
 impl Rules<'_> {
-    /// Gives the label for this host.
+    /// Returns the label that pins a container to `host`, creating the rule on first use.
     async fn hold(&self, cell: &Docker, host: &str) -> Result<String, DockerError> {
         let rule = cell.name(host);
         let label = format!("berth-bench={rule}");
@@ -279,7 +283,7 @@ impl Rules<'_> {
     }
 }
 
-/// Of what qperf says with `-uu`: a line for each test, and its numbers below it.
+/// Parses the output of `qperf -uu`: one line per test, followed by indented results.
 fn speeds(said: &str) -> Result<Speeds, NetworkError> {
     let number = |test: &str, wanted: &str| -> Option<f64> {
         let mut lines = said.lines().skip_while(|line| line.strip_suffix(':') != Some(test));

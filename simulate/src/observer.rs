@@ -3,13 +3,13 @@
 use crate::engine::HeldPlacement;
 use berth_model::{PlacementSpec, ReservationId};
 
-/// Is notified of each placement when it is reserved and when it ends, in order.
+/// Receives a call, in order, when each placement is reserved and when it ends.
 pub trait PlacementObserver {
     fn held(&mut self, wish: &PlacementSpec, held: &HeldPlacement);
     fn ended(&mut self, id: ReservationId);
 }
 
-/// Nobody.
+/// The no-op observer.
 impl PlacementObserver for () {
     fn held(&mut self, _: &PlacementSpec, _: &HeldPlacement) {}
     fn ended(&mut self, _: ReservationId) {}

@@ -1,11 +1,13 @@
-//! `berth bench pack`: how few hosts a real mix takes, online and after live migrations.
+//! `berth bench pack`: measures how many hosts a real workload needs, with online placement and
+//! after live migrations.
 //!
-//! What was alive after the first requests of a trace arrives again, one by one in its order, at a
-//! cell whose cluster packs: the shipped fleet, mirror and strategy. Then the shipped packing plan
-//! empties hosts within a budget of moves. Beside them: first fit and best fit in the same order,
-//! and the bound of the linear programme over patterns, which nothing beats.
+//! The VMs that are alive after the first requests of a trace are placed in trace order on a
+//! cluster with the pack strategy, using the production fleet, placement index and strategy. The
+//! production packing planner then empties hosts within a budget of moves. The baselines are first
+//! fit and best fit in the same order, and the lower bound from the linear programme over packing
+//! patterns.
 //!
-//! Guarantees: the moves are carried out one by one by plain code here, which must find each of them
+//! Guarantees: independent code in this module replays the moves one by one and checks that each is
 //! legal. Does not: migrate.
 
 use crate::cell::{self, Cell};
@@ -24,7 +26,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 const BENCH: &str = "pack";
-/// Hosts that are there, over what best fit takes, in thousandths: nobody may run out of them.
+/// Hosts in the cell, relative to the number that best fit needs. The surplus keeps every strategy
+/// from running out of hosts.
 const THERE: Permille = Permille(1250);
 /// Smaller move budgets that are reported too, in percent of the container VMs.
 const BUDGETS: [u32; 3] = [1, 2, 5];
@@ -32,11 +35,11 @@ const BUDGETS: [u32; 3] = [1, 2, 5];
 #[derive(Clone, Debug)]
 pub struct Options {
     pub trace: Option<Source>,
-    /// Requests of the trace after which is looked who is alive.
+    /// Number of trace requests to replay. The VMs alive at that point are packed.
     pub first: u32,
     pub host: Resources,
     pub batch: u32,
-    /// Moves at most, in thousandths of the container VMs.
+    /// Maximum number of moves, in thousandths of the container VM count.
     pub moves: Permille,
     pub seed: u64,
 }
@@ -127,7 +130,7 @@ pub fn run(options: &Options) -> Result<BenchReport, PackError> {
     Ok(sheet)
 }
 
-/// What arrives, and what it is called.
+/// Returns the name of the workload and its demands in arrival order.
 fn demands(options: &Options) -> Result<(&'static str, Vec<Demand>), TraceError> {
     let count = usize::try_from(options.first).unwrap_or(usize::MAX);
     Ok(match options.trace.as_ref().map(Source::read).transpose()? {
@@ -136,7 +139,7 @@ fn demands(options: &Options) -> Result<(&'static str, Vec<Demand>), TraceError>
             let alive = azure.alive_after(count);
             ("azure", alive.iter().map(crate::trace::azure::Request::demand).collect())
         }
-        // Of these nobody is known to leave.
+        // These traces record no departures.
         Some(trace @ (Trace::Huawei(_) | Trace::Alibaba(_))) => {
             let plain =
                 |demand: Demand| Demand { numa: None, resources: BTreeMap::new(), ..demand };
@@ -149,8 +152,8 @@ fn fits(charge: Resources, free: Resources) -> bool {
     charge.cpu <= free.cpu && charge.memory <= free.memory
 }
 
-/// Hosts that a greedy takes which opens one only when nothing fits; the least score wins, the
-/// first of equals.
+/// Returns the number of hosts used by a greedy packing that opens a host only when no open host
+/// fits. The host with the lowest score wins, and ties go to the earliest host.
 fn greedy(size: Resources, charges: &[Resources], score: impl Fn(Resources) -> u64) -> u64 {
     let mut open: Vec<Resources> = Vec::new();
     for charge in charges {
@@ -217,7 +220,7 @@ impl Online {
         plan_moves(&self.hosts, &self.vms, budget, &guide, &Settings::default(), |_, _, _| true)
     }
 
-    /// What is not as it should be.
+    /// Replays the plan's moves, and returns a description of each illegal move.
     fn carry_out(&mut self, plan: &Plan) -> Vec<String> {
         let mut free: Vec<Option<Resources>> =
             self.hosts.iter().map(|row| Some(row.limit)).collect();

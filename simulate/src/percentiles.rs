@@ -1,6 +1,7 @@
 //! Quantiles of measurements, by nearest rank.
 
-/// The smallest sample that `permille` of all samples do not exceed; `None` without samples.
+/// Returns the smallest sample that at least `permille` of all samples do not exceed, or `None` if
+/// there are no samples.
 pub fn quantile(samples: &[f64], permille: usize) -> Option<f64> {
     let mut sorted = samples.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
-/// One number. `value` is in `unit`.
+/// One measurement. `value` is in `unit`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Figure {
     pub bench: Cow<'static, str>,
@@ -13,7 +13,7 @@ pub struct Figure {
     pub unit: Cow<'static, str>,
 }
 
-/// One thing that must hold.
+/// The result of a check that must pass for the figures to be valid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     pub bench: Cow<'static, str>,
@@ -23,7 +23,7 @@ pub struct Check {
     pub detail: String,
 }
 
-/// One line of the answer.
+/// One line of a report.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Line {
@@ -35,10 +35,10 @@ pub enum Line {
 #[derive(Clone, Debug, PartialEq)]
 pub struct BenchReport {
     bench: &'static str,
-    /// What was run, in words, and what of it was not real. Not part of the JSON.
+    /// Description of the benchmark and of its simulated parts. Not part of the JSON.
     about: String,
     lines: Vec<Line>,
-    /// Tables for people. Not part of the JSON.
+    /// Tables for the text output. Not part of the JSON.
     notes: String,
 }
 
@@ -59,7 +59,8 @@ impl BenchReport {
         self.lines.push(Line::Figure(Figure { bench, case, figure, value, unit }));
     }
 
-    /// `found` is what was seen, or what was seen that must not be.
+    /// Adds a check. `outcome` is `Ok` with the observed detail, or `Err` with a description of the
+    /// failure.
     pub fn check(&mut self, case: &str, check: &'static str, found: Result<String, String>) {
         let ok = found.is_ok();
         let (Ok(detail) | Err(detail)) = found;
@@ -72,7 +73,8 @@ impl BenchReport {
         &self.lines
     }
 
-    /// Takes over the lines of another process, as [`BenchReport::json`] writes them, under `case`.
+    /// Appends the lines that another process wrote with [`BenchReport::json`], replacing their
+    /// case with `case`.
     pub fn append(&mut self, json: &str, case: &str) -> Result<(), serde_json::Error> {
         for line in json.lines() {
             let mut line: Line = serde_json::from_str(line)?;
@@ -84,7 +86,7 @@ impl BenchReport {
         Ok(())
     }
 
-    /// How many checks failed.
+    /// Returns the number of failed checks.
     pub fn failed(&self) -> usize {
         let failed = |line: &&Line| match line {
             Line::Figure(_) => false,
@@ -93,7 +95,7 @@ impl BenchReport {
         self.lines.iter().filter(failed).count()
     }
 
-    /// The figures of several cases, one case a row. Those that a case lacks stay empty.
+    /// Formats the given figures as a table with one row per case. Missing figures are left blank.
     pub fn table(&self, cases: &[String], figures: &[&str]) -> String {
         let width = cases.iter().map(String::len).fold(16, usize::max);
         let mut text = format!("  {:<width$}", "case");
@@ -111,7 +113,7 @@ impl BenchReport {
         text
     }
 
-    /// Shown to people after the lines.
+    /// Adds text that is shown after the lines in the text output.
     pub fn note(&mut self, text: &str) {
         self.notes.push_str(text);
     }
@@ -125,7 +127,7 @@ impl BenchReport {
         })
     }
 
-    /// For people.
+    /// Formats the report as human-readable text.
     pub fn text(&self) -> String {
         let mut text = format!("{}: {}\n", self.bench, self.about);
         for line in &self.lines {
@@ -147,7 +149,7 @@ impl BenchReport {
         text
     }
 
-    /// For programs: one object a line.
+    /// Formats the report as JSON, one object per line.
     pub fn json(&self) -> Result<String, serde_json::Error> {
         let mut text = String::new();
         for line in &self.lines {
@@ -158,7 +160,7 @@ impl BenchReport {
     }
 }
 
-/// As many decimals as say something.
+/// Formats a value with two decimals, or with none if it is an integer or at least 1000.
 fn readable(value: f64) -> String {
     if value.fract() == 0.0 || value.abs() >= 1000.0 {
         format!("{value:.0}")

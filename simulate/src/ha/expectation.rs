@@ -27,7 +27,8 @@ struct Pattern {
 }
 
 impl Expectation {
-    /// Describes the first difference. `layout` is what runs at the end.
+    /// Returns an error that describes the first mismatch. `layout` lists the services that run at
+    /// the end.
     pub fn check(&self, events: &[Event], layout: &Layout) -> Result<(), String> {
         let seen = events.iter().filter_map(|event| event.names.first());
         for subject in seen.chain(self.events.keys()).collect::<BTreeSet<_>>() {

@@ -15,7 +15,7 @@ use berth_node::witness::judge::{LeaseJudge, LeaseReading};
 use berth_node_base::clock::Millis;
 use std::collections::BTreeMap;
 
-/// The one that all hosts share.
+/// The datastore that all hosts share.
 pub const DATASTORE: DatastoreId = DatastoreId::from_bytes([1; 16]);
 const START_MS: Millis = 1000;
 const STOP_MS: Millis = 1000;
@@ -24,7 +24,7 @@ const KEEPER: KeeperPolicy =
 /// The exit code of a run whose VM ended without reporting one.
 const UNKNOWN_EXIT_CODE: i32 = 255;
 
-/// What lies on the datastore, by the host that it is of.
+/// Contents of the shared datastore: each host's lease and fences.
 #[derive(Debug, Default)]
 pub struct Datastore {
     leases: BTreeMap<HostId, LeaseReading>,
@@ -38,11 +38,11 @@ pub struct Host {
     pub network: bool,
     pub reaches_datastore: bool,
     pub in_session: bool,
-    /// What the leader has yet to hear.
+    /// Facts not yet reported to the leader.
     pub outbox: Vec<Fact>,
     pub runs: BTreeMap<RunId, Run>,
     pub watch: LeaseWatch,
-    /// `None` without power.
+    /// `None` while the host is powered off.
     keeper: Option<Keeper>,
     judges: BTreeMap<HostId, LeaseJudge>,
 }
@@ -59,7 +59,7 @@ enum Stage {
         until: Millis,
     },
     Up,
-    /// Its process ends at once.
+    /// The container's process exits immediately after starting.
     Failing,
     Stopping {
         until: Millis,
@@ -78,7 +78,8 @@ pub enum ObservedAction {
 /// The ways in which a service misbehaves.
 #[derive(Clone, Debug, Default)]
 pub struct Misbehaviour {
-    /// By [`Attempt`]: how many in a row fail, and how many have.
+    /// Indexed by [`Attempt`]: the number of consecutive attempts that should fail, and the number
+    /// that have failed so far.
     failures: [(u32, u32); 2],
     ignores_stop: bool,
     only_on: Option<String>,
@@ -117,7 +118,7 @@ impl Run {
 }
 
 impl Host {
-    /// It has no power yet.
+    /// Creates a host that is powered off.
     pub fn new(id: HostId, facts: HostFacts) -> Host {
         Host {
             id,
@@ -137,7 +138,8 @@ impl Host {
         self.keeper.is_some() && self.network
     }
 
-    /// As in the peer's own tests the network comes and goes with the power.
+    /// Powers the host on or off. The network link follows the power state, to match the peer's own
+    /// tests.
     pub fn switch(&mut self, on: bool, now: Millis) {
         self.network = on;
         if !on {
@@ -156,7 +158,7 @@ impl Host {
         self.watch.watched.clear();
     }
 
-    /// Migrations are `World`'s: they need both hosts.
+    /// Applies an assignment. `ScenarioWorld` handles migrations, because they involve two hosts.
     pub fn obey(&mut self, assignment: &Assignment, habits: &Misbehaviours, now: Millis) {
         self.runs.retain(|id, _| {
             assignment.vms.get(&id.container).is_some_and(|order| order.epoch == id.epoch)
@@ -184,7 +186,7 @@ impl Host {
         }
     }
 
-    /// Lets machines go on that are not frozen.
+    /// Advances the VMs that are not frozen, and returns their visible state changes.
     pub fn run(&mut self, habits: &mut Misbehaviours, now: Millis) -> Vec<(RunId, ObservedAction)> {
         let mut deeds = Vec::new();
         for (id, run) in self.runs.iter_mut().filter(|(_, run)| !run.frozen) {
@@ -213,7 +215,7 @@ impl Host {
         deeds
     }
 
-    /// One turn of its keeper.
+    /// Runs one iteration of the host's keeper.
     pub fn keep(&mut self, datastore: &mut Datastore, now: Millis) {
         let Some(keeper) = &mut self.keeper else { return };
         let standing =
@@ -263,7 +265,7 @@ impl Host {
         }
     }
 
-    /// One turn of its witness.
+    /// Runs one iteration of the host's witness.
     pub fn witness(&mut self, datastore: &mut Datastore, now: Millis) -> Vec<LeaseObservation> {
         let watched = &self.watch.watched;
         self.judges.retain(|host, _| watched.iter().any(|one| one.host == *host));

@@ -1,8 +1,8 @@
-//! A simulated leader: one fleet, and the shipped planner, detector and mover around it, called as often as their
-//! actors call them.
+//! A simulated leader: one fleet with the production planner, detector and mover, each called at
+//! the same interval as in its real actor.
 //!
-//! Does not: replicate; a command is applied at the moment when it is proposed. Nor run on one of the hosts: the
-//! schedulers are machines of their own, and none of them fails.
+//! Does not: replicate, so a command is applied as soon as it is proposed. The leader does not run
+//! on a simulated host: schedulers are separate machines that never fail.
 
 use crate::cell::{self, Cell, ENDPOINT};
 use berth_model::change::Answer;
@@ -18,7 +18,7 @@ use berth_scheduler_core::mobility::{Mover, Usage};
 use berth_scheduler_core::planner::{PlanOutcome, Planner};
 use std::sync::Arc;
 
-/// The dispatcher's.
+/// The dispatcher's tick interval.
 pub const TICK_MS: Millis = 250;
 const MOVER_MS: Millis = 500;
 
@@ -33,7 +33,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Of a cell with one cluster and no hosts.
+    /// Creates the leader of a new cell with one cluster and no hosts.
     pub fn found(policy: ClusterPolicy) -> Result<Leader, Rejection> {
         let mut leader = Leader::elected(Arc::default(), 0);
         let cell = Cell { clusters: vec![(cell::CLUSTER.to_owned(), policy)], hosts: Vec::new() };
@@ -43,7 +43,7 @@ impl Leader {
         Ok(leader)
     }
 
-    /// It knows nothing but the fleet.
+    /// Creates a newly elected leader, which has no state except the fleet.
     pub fn elected(fleet: Arc<Fleet>, now: Millis) -> Leader {
         let silent_after =
             Millis::try_from(Options::SILENT_AFTER.as_millis()).unwrap_or(Millis::MAX);
@@ -69,7 +69,7 @@ impl Leader {
         Arc::make_mut(&mut self.fleet).apply(index, Timestamp(self.now), command)
     }
 
-    /// One tick. An error is a refusal of what the fleet had no reason to refuse.
+    /// Runs one tick. Returns an error if the fleet rejects a command that it should have accepted.
     pub fn lead(&mut self, is_present: impl Fn(HostId) -> bool) -> Result<(), Rejection> {
         let now = Timestamp(self.now);
         for host in self.liveness.tick() {
@@ -83,7 +83,7 @@ impl Leader {
         for step in self.detector.look(&self.fleet, now.0, &quiet, is_present) {
             match step {
                 DetectorAction::Propose(command) => drop(self.apply(command)?),
-                // No host has a fence command, and this leader is never late.
+                // No simulated host has a fence command, and the simulated leader never stalls.
                 DetectorAction::SwitchOff { .. } | DetectorAction::Stalled { .. } => {}
             }
         }

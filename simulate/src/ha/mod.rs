@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 #[doc(hidden)]
 pub use crate::compat::in_ha::*;
 
-/// So long a run goes on after its last round.
+/// Time for which a scenario keeps running after its last round.
 const AFTERMATH_SECONDS: u64 = 600;
 
 /// The result of one scenario.
@@ -45,23 +45,25 @@ const AFTERMATH_SECONDS: u64 = 600;
 pub struct ScenarioReport {
     pub scenario: String,
     pub verdict: ScenarioVerdict,
-    /// Empty for one that passes.
+    /// The reason for the verdict. Empty if the scenario passed.
     pub reason: String,
-    /// Where each service runs at the end.
+    /// The host on which each service runs at the end, if any.
     #[serde(rename = "final")]
     pub at_the_end: BTreeMap<String, Option<String>>,
-    /// The second when each was complete, and its host.
+    /// Completed fences, each as the time in seconds and the host name.
     pub fences: Vec<(u64, String)>,
     pub moves: usize,
-    /// From the loss of its host until it ran again; of several times the longest.
+    /// For each service, the time from the loss of its host until it ran again. After several
+    /// losses, the longest time.
     pub recovery_seconds: BTreeMap<String, u64>,
     pub events: Vec<Event>,
-    /// Whether it was judged against a peer. If not, the peer's figures are empty.
+    /// Whether the scenario was compared with a peer (another HA implementation). If not, the
+    /// peer's figures are empty.
     #[serde(skip)]
     pub has_peer: bool,
     #[serde(skip)]
     pub peer_moves: usize,
-    /// What the peer took after the same fault.
+    /// The peer's recovery time for each service after the same fault.
     #[serde(skip)]
     pub peer_recovery_seconds: BTreeMap<String, u64>,
 }
@@ -78,7 +80,7 @@ pub enum ScenarioVerdict {
 /// The reason why a scenario ends early.
 #[derive(Debug, thiserror::Error)]
 enum ScenarioError {
-    /// A command has no counterpart here.
+    /// A scenario command has no equivalent in berth.
     #[error("{0}")]
     Foreign(String),
     #[error("{0}")]
@@ -87,7 +89,7 @@ enum ScenarioError {
     Refused(#[from] Rejection),
 }
 
-/// All scenarios of a file. Each must have exactly one of `expect` and `peer`.
+/// Parses a scenario file. Each scenario must have exactly one of `expect` and `peer`.
 pub fn read(text: &str) -> Result<Vec<Scenario>, serde_json::Error> {
     #[derive(Deserialize)]
     struct Outcome {
@@ -147,7 +149,7 @@ pub fn run(scenario: &Scenario) -> ScenarioReport {
     report
 }
 
-/// For people: a line for each scenario and for each of its recoveries, and the sums.
+/// Formats the reports as text: one line per scenario and per recovery, then the totals.
 pub fn text(reports: &[ScenarioReport]) -> String {
     let width = reports.iter().map(|report| report.scenario.len()).max().unwrap_or(0);
     let (mut lines, mut compared, mut halved) = (Vec::new(), 0, 0);

@@ -1,8 +1,10 @@
-//! Who carries out a scenario's commands: at the switches of hosts, and with the commands of a cell.
+//! The simulated operator, which executes a scenario's commands by switching hosts on and off and
+//! sending commands to the cell.
 //!
-//! Guarantees: what the cell refuses is left undone, as what the peer refuses is. A container VM that does not run is
-//! on no host; so it is started where the scenario has it, unless rules are against that or the policy chooses at
-//! each start, and then where the planner says.
+//! Guarantees: a command that the cell refuses is skipped, as the peer would skip it. A stopped
+//! container VM has no host, so the operator starts it on the host that the scenario names. The
+//! planner chooses the host instead if rules forbid the named host or the policy rebalances on
+//! every start.
 
 use super::host::{DATASTORE, Host};
 use super::leader::Leader;
@@ -22,7 +24,7 @@ use berth_scheduler_core::mobility::moves_for;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// From the power's going until it is back.
+/// Time for which a rebooting host stays powered off.
 const REBOOT_MS: Millis = 20_000;
 const SIGTERM: u8 = 15;
 
@@ -31,11 +33,11 @@ pub struct Operator<'a> {
     scenario: &'a Scenario,
     services: BTreeMap<String, Managed>,
     armed: bool,
-    /// Hosts that are switched off once they are empty, and whether on again.
+    /// Hosts to power off once they are empty. The value is true for a reboot.
     closing: BTreeMap<HostId, bool>,
-    /// Hosts that are switched on then.
+    /// Rebooting hosts, each with the time at which it powers on again.
     booting: BTreeMap<HostId, Millis>,
-    /// How many events were looked at.
+    /// Number of events already processed.
     seen: usize,
 }
 
@@ -44,16 +46,16 @@ struct Managed {
     service: Service,
     size: Size,
     used: Size,
-    /// It is to be started as soon as the cell can.
+    /// Whether the service should be started as soon as the cell can start it.
     due: bool,
-    /// It runs on its node already when the peer learns of it.
+    /// Whether the service was already running on its node when it was added to the peer.
     found: bool,
-    /// A command has just named it.
+    /// Whether a command has requested a move that has not yet appeared in the events.
     named: bool,
 }
 
 impl<'a> Operator<'a> {
-    /// Hosts, image, policy and rules are set up.
+    /// Sets up the scenario's hosts, image, policy and rules.
     pub fn new(scenario: &'a Scenario) -> Result<Operator<'a>, ScenarioError> {
         let hosts = (0..).zip(&scenario.hosts).map(|(number, (name, told))| {
             let mut host = Host::new(cell::host_id(number), translate::facts(name, told.size));
@@ -103,7 +105,7 @@ impl<'a> Operator<'a> {
         self.set_policy()
     }
 
-    /// One tick of the world, and what had to wait for it.
+    /// Advances the world by one tick, and performs any deferred operator actions.
     pub fn tick(&mut self) -> Result<(), ScenarioError> {
         self.switch_hosts();
         self.world.let_hosts_work()?;
@@ -113,8 +115,10 @@ impl<'a> Operator<'a> {
         self.follow_events()
     }
 
-    /// Whether a container VM fails over is a label, and cannot change. So services are ignored all at once, by
-    /// disarming the cluster, or else only as long as nothing befalls them.
+    /// Sets the cluster's availability policy. Failover is enabled per container VM by an immutable
+    /// label, so berth cannot ignore a single service later. If all services are ignored, the
+    /// cluster is disarmed. Otherwise the scenario is supported only while no ignored service is
+    /// moved or recovered.
     fn set_policy(&mut self) -> Result<(), ScenarioError> {
         let is_needed = self.services.values().any(|one| one.service.state != State::Ignored);
         let armed = self.armed && (is_needed || self.services.is_empty());
@@ -165,7 +169,7 @@ impl<'a> Operator<'a> {
                 leader.apply(CommandBody::SetMaintenance { host, maintenance: false })?;
             }
             HostOrder::ShutDown { reboot } => {
-                // A silent one cannot be told.
+                // The fleet refuses to shut down an unresponsive host.
                 if leader.apply(CommandBody::ShutDownHost { host, reboot, policy: None }).is_ok() {
                     self.closing.insert(host, reboot);
                 }
@@ -310,7 +314,8 @@ impl<'a> Operator<'a> {
         if starting.is_empty() { Ok(()) } else { self.start_at_home(&starting) }
     }
 
-    /// Where the fleet refuses that, the container VM goes on waiting for the planner.
+    /// Places each starting service on the host that the scenario names. If the fleet refuses, the
+    /// container VM keeps waiting for the planner.
     fn start_at_home(&mut self, starting: &Layout) -> Result<(), ScenarioError> {
         let mut layout = self.world.layout();
         layout.extend(starting.clone());
@@ -344,7 +349,8 @@ impl Managed {
     }
 }
 
-/// Those of required rules that do not hold, and all that are to be together with them.
+/// Returns the services of violated required rules, and all services tied to them by affinity
+/// rules.
 fn misplaced<'a>(scenario: &'a Scenario, layout: &Layout) -> BTreeSet<&'a String> {
     let broken = scenario.enabled_rules().filter(|rule| rule.is_required() && !rule.holds(layout));
     let mut found: BTreeSet<&String> = broken.flat_map(|rule| &rule.services).collect();

@@ -1,7 +1,7 @@
-//! Scenarios as their file has them; `scenarios/README.md` describes it.
+//! The scenario file format, described in `scenarios/README.md`.
 //!
-//! Guarantees: a command that is not understood is an error of the file, and never passed over. Does not: say what
-//! any of it means for a cell; `translate` and `operator` do.
+//! Guarantees: an unknown command is a parse error and is never skipped. Does not: map scenarios to
+//! cell commands; `translate` and `operator` do.
 
 use super::expectation::Expectation;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 const FIRST_ROUND: u64 = 20;
 const ROUND: u64 = 100;
-/// One pass of the peer's own loop, in seconds.
+/// Duration of one iteration of the peer's control loop, in seconds.
 pub const PASS: u64 = 20;
 const MIB: f64 = 1_048_576.0;
 
@@ -24,7 +24,7 @@ pub struct Scenario {
     pub static_usage: BTreeMap<String, Size>,
     #[serde(default)]
     pub measured_usage: BTreeMap<String, Size>,
-    /// By section and name.
+    /// The peer's settings, by section and name.
     #[serde(default)]
     pub policy: BTreeMap<String, BTreeMap<String, Value>>,
     #[serde(default)]
@@ -55,7 +55,7 @@ pub enum Switch {
     Off,
 }
 
-/// Cpus and bytes, as far as they are told.
+/// CPU count and memory in bytes, each optional.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
 pub struct Size {
     #[serde(alias = "cpus", alias = "maxcpu")]
@@ -85,7 +85,7 @@ pub enum State {
     #[default]
     #[serde(alias = "disabled")]
     Stopped,
-    /// It stays as it is, and nobody looks after it.
+    /// The service keeps its current state and is not managed by HA.
     Ignored,
 }
 
@@ -103,7 +103,7 @@ pub struct Rule {
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum RuleKind {
     NodeAffinity {
-        /// With their priorities, the higher first.
+        /// Node names with their priorities. A higher priority is preferred.
         nodes: BTreeMap<String, u32>,
         #[serde(default)]
         strict: u8,
@@ -120,7 +120,7 @@ pub enum Affinity {
     Negative,
 }
 
-/// What the peer itself did.
+/// The recorded behaviour of the peer (another HA implementation) in this scenario.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Peer {
     pub events: Vec<Event>,
@@ -129,7 +129,8 @@ pub struct Peer {
     pub moves: usize,
 }
 
-/// `[second, what, names…]`: a host for `fenced`, else a service and the hosts concerned.
+/// An event, serialized as `[second, what, names…]`. The names are a host for `fenced`, and
+/// otherwise a service followed by the hosts involved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub second: u64,
@@ -145,9 +146,9 @@ pub enum Order {
     Host(String, HostOrder),
     Service(String, ServiceOrder),
     Arm(bool),
-    /// The peer's master on some host ends, or begins.
+    /// The peer's master daemon stops or starts on a host, which is simulated as a leader election.
     Election,
-    /// It has no counterpart, and why not.
+    /// A command with no equivalent in berth. The string gives the reason.
     Foreign(String),
 }
 
@@ -171,11 +172,12 @@ pub enum ServiceOrder {
     Use(Size),
 }
 
-/// Services that run, and where.
+/// Maps each running service to its host.
 pub type Layout = BTreeMap<String, String>;
 
 impl Scenario {
-    /// Each round with its second, on the peer's clock: a delay begins with the pass that orders it.
+    /// Returns each round with its start time in seconds on the peer's clock. A delay counts from
+    /// the start of the loop iteration that requests it.
     pub fn timetable(&self) -> Vec<(u64, &[Order])> {
         let mut second = FIRST_ROUND;
         let mut rounds = Vec::new();
@@ -198,7 +200,7 @@ impl Scenario {
 }
 
 impl Rule {
-    /// Among those of its services that run; priorities apart.
+    /// Returns whether the rule is satisfied by its running services. Node priorities are ignored.
     pub fn holds(&self, layout: &Layout) -> bool {
         let hosts: Vec<&String> =
             self.services.iter().filter_map(|name| layout.get(name)).collect();
@@ -224,7 +226,7 @@ impl Rule {
 }
 
 impl Size {
-    /// What it does not tell is as in `before`.
+    /// Fills unset fields from `before`.
     pub fn or(self, before: Size) -> Size {
         Size { cpu: self.cpu.or(before.cpu), memory: self.memory.or(before.memory) }
     }
@@ -239,7 +241,7 @@ impl Event {
         self.what == "migrate" || self.what == "relocate"
     }
 
-    /// The host, if a service was started.
+    /// Returns the host if this is a `started` event.
     pub fn started_on(&self) -> Option<&String> {
         self.names.get(1).filter(|_| self.what == "started")
     }
@@ -275,7 +277,7 @@ impl TryFrom<String> for Order {
     }
 }
 
-/// With quotes or without.
+/// Deserializes an optional count from a number or a quoted number.
 fn count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
     let text = Value::deserialize(deserializer)?.to_string();
     text.trim_matches('"').parse().map(Some).map_err(serde::de::Error::custom)
@@ -323,7 +325,7 @@ fn service_order(words: &[&str]) -> Option<ServiceOrder> {
             let service = Service { node: node.to_owned(), state, ..Service::default() };
             ServiceOrder::Add { service, runs: rest.get(1) == Some(&"1") }
         }
-        // Only its record goes.
+        // The peer deletes only the HA record and leaves the service as it is.
         ["delete"] => ServiceOrder::Become(State::Ignored),
         ["stop", seconds] => ServiceOrder::Stop { grace_seconds: seconds.parse().ok()? },
         ["migrate" | "manual-migrate", to] => ServiceOrder::Move { to: to.to_owned(), cold: false },
@@ -335,7 +337,7 @@ fn service_order(words: &[&str]) -> Option<ServiceOrder> {
     })
 }
 
-/// Commands count memory in MiB.
+/// Parses the size arguments of a command. Memory is given in MiB.
 fn size(words: &[&str]) -> Option<Size> {
     words.chunks(2).try_fold(Size::default(), |size, pair| match *pair {
         ["cpu" | "maxcpu", cpus] => Some(Size { cpu: Some(cpus.parse().ok()?), ..size }),

@@ -1,4 +1,4 @@
-//! The scenarios of `docs/availability.md`, and how verdicts come about.
+//! Tests of the scenarios in `docs/availability.md` and of the verdict rules.
 
 use super::*;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ fn every_scenario_of_the_availability_guide_passes() {
     assert_eq!(counts, [44, 0, 0], "{}", text(&reports));
 }
 
-/// So none of them passes on a cell that reacts to nothing.
+/// Ensures that no scenario would pass on a cell that ignores all faults and commands.
 #[test]
 fn no_scenario_passes_before_its_first_command() {
     for scenario in read(SCENARIOS).unwrap() {
@@ -68,7 +68,8 @@ fn the_table_names_a_peer_only_where_there_is_one() {
     assert!(own.contains("runs again after") && !own.contains("peer"), "{own}");
 }
 
-/// Three hosts; `vm-1` runs on the first, and for the peer on the second from second 241 on.
+/// Builds a scenario with three hosts and `vm-1` on the first. The peer restarts `vm-1` on the
+/// second host at second 241.
 fn scenario(rounds: &[&str], rules: &Value) -> Scenario {
     let on = json!({"power": "on", "network": "on"});
     let rounds: Vec<Vec<&str>> =

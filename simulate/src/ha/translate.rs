@@ -1,6 +1,7 @@
-//! A scenario's hosts, services, rules and policy, as an operator would ask a cell for them.
+//! Translates a scenario's hosts, services, rules and policy into their berth equivalents.
 //!
-//! Guarantees: rules are taken one by one, without what follows from several together. Does not: apply anything.
+//! Guarantees: each rule is translated separately, without inferring constraints from combinations
+//! of rules. Does not: apply anything.
 
 use super::host::{DATASTORE, Misbehaviour};
 use super::scenario::{Affinity, PASS, Rule, RuleKind, Scenario, Service, Size};
@@ -24,7 +25,8 @@ const USUAL_HOST: Resources = Resources { cpu: MilliCpus(24_000), memory: Bytes:
 const USUAL_SERVICE: Resources = Resources { cpu: MilliCpus(1000), memory: Bytes::gib(1) };
 const PREFERRED: Strength = Strength::Preferred { weight: 100 };
 
-/// The peer refuses nothing for its size: so much overcommit that any host holds all, as far as a policy can say that.
+/// Returns a policy with enough overcommit for any one host to hold all services, up to the maximum
+/// ratios, because the peer never refuses a service for its size.
 pub fn cluster_policy(scenario: &Scenario) -> ClusterPolicy {
     let sizes = scenario.static_usage.values().map(|size| resources(*size, USUAL_SERVICE));
     let all = sizes.fold(Resources::default(), |sum, size| sum + size);
@@ -43,7 +45,8 @@ pub fn cluster_policy(scenario: &Scenario) -> ClusterPolicy {
     policy
 }
 
-/// Timers and limits are the defaults. The peer always moves back after a maintenance.
+/// Returns the availability policy, with default timers and limits. `move_back` is set because the
+/// peer always moves services back after maintenance.
 pub fn availability(scenario: &Scenario) -> AvailabilityPolicy {
     let mut policy = AvailabilityPolicy { move_back: true, ..AvailabilityPolicy::DEFAULT };
     let shutdown = scenario.setting("ha", "shutdown_policy").cloned();
@@ -58,7 +61,7 @@ pub fn availability(scenario: &Scenario) -> AvailabilityPolicy {
     if scenario.setting("crs", "ha").is_some_and(|mode| mode == "dynamic") {
         balancing.goal = BalancingGoal::Use;
     }
-    // In percent; the peer's default of 30 is our default.
+    // The peer's threshold is a percentage. Its default of 30 maps to berth's default level.
     if let Some(percent) =
         scenario.setting("crs", "ha-auto-rebalance-threshold").and_then(Value::as_f64)
     {
@@ -73,7 +76,7 @@ pub fn availability(scenario: &Scenario) -> AvailabilityPolicy {
     policy
 }
 
-/// Whether a start chooses the host anew.
+/// Returns whether the host is chosen again each time a service starts.
 pub fn chooses_at_start(scenario: &Scenario) -> bool {
     is_on(scenario, "ha-rebalance-on-start")
 }
@@ -93,7 +96,7 @@ pub fn facts(name: &str, size: Size) -> HostFacts {
     facts
 }
 
-/// One restart and one relocation are what the peer allows where nothing is said.
+/// Returns the container spec of a service. The peer's defaults are one restart and one relocation.
 pub fn spec(name: &str, service: &Service, size: Size) -> ContainerSpec {
     let Resources { cpu, memory } = resources(size, USUAL_SERVICE);
     let demand = Demand {
@@ -115,8 +118,9 @@ pub fn spec(name: &str, service: &Service, size: Size) -> ContainerSpec {
     ContainerSpec { labels, restart: RestartPolicy::Always, ..synthetic::spec(demand) }
 }
 
-/// Of `fa-abcdef`: `b` starts and `c` migrations fail before one succeeds, unless `f` names another host than the
-/// one that tries; with `d` it does not stop when it is asked to.
+/// Decodes the faults in a service name of the form `fa-abcdef`. Digit `b` is the number of starts
+/// and `c` the number of migrations that fail before one succeeds. A nonzero `f` limits the
+/// failures to that host. A nonzero `d` makes the service ignore stop requests.
 pub fn misbehaviour(name: &str) -> Misbehaviour {
     let number = name.strip_prefix("fa-").unwrap_or_default();
     let digit =
@@ -125,7 +129,8 @@ pub fn misbehaviour(name: &str) -> Misbehaviour {
     Misbehaviour::new([digit(1), digit(2)], digit(3) > 0, only_on)
 }
 
-/// What is missing, or zero for "no limit", is as `usual`.
+/// Converts a size to resources. A value that is missing or zero ("no limit") is taken from
+/// `default`.
 pub fn resources(size: Size, usual: Resources) -> Resources {
     let told = |amount: Option<f64>| amount.filter(|amount| *amount > 0.0);
     Resources {
@@ -134,7 +139,8 @@ pub fn resources(size: Size, usual: Resources) -> Resources {
     }
 }
 
-/// Priorities are one preferred rule for each: "on a host of at least this one". So a lower one breaks more.
+/// Translates a peer rule. Each node priority becomes a preferred rule "on a host of at least this
+/// priority", so a host with a lower priority violates more rules.
 pub fn rules(rule: &Rule) -> Vec<RuleSpec> {
     let selector = Selector {
         terms: vec![Term::In(SERVICE.to_owned(), rule.services.iter().cloned().collect())],

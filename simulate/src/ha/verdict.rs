@@ -1,20 +1,24 @@
-//! Whether a run of a scenario passes, by its `expect` or by the rules (a) to (e) of `scenarios/README.md`.
+//! Decides whether a scenario passed, using its `expect` or the rules (a) to (e) of
+//! `scenarios/README.md`.
 //!
-//! Guarantees: it looks only at the scenario and at what a report shows, and reads the peer's events as it reads ours.
+//! Guarantees: the verdict depends only on the scenario and on the data in the report. The peer's
+//! events and berth's events are interpreted identically.
 
 use super::scenario::{Event, HostOrder, Layout, Order, RuleKind, Scenario};
 
-/// A service that ran on a host when that was cut off or shut down, and was not moved away.
+/// A service that was running on a host when the host was cut off or shut down, and was not
+/// migrated away.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
     pub service: String,
-    /// The second, and the host.
+    /// Time of the fault in seconds, and the affected host.
     fault: (u64, String),
-    /// Until it was started again, if ever.
+    /// Seconds until the service restarted, or `None` if it never did.
     pub seconds: Option<u64>,
 }
 
-/// Names the first rule that is not met. `layout` is what runs at the end.
+/// Returns an error that names the first violated verdict rule. `layout` lists the services that
+/// run at the end.
 pub fn judge(scenario: &Scenario, events: &[Event], layout: &Layout) -> Result<(), String> {
     fenced_first(events).map_err(|why| format!("(a) {why}"))?;
     if let Some(expectation) = &scenario.expect {
@@ -78,8 +82,8 @@ pub fn losses(scenario: &Scenario, events: &[Event]) -> Vec<Loss> {
     losses
 }
 
-/// What the peer took for the same loss. If it had the service on another host then, the longest that it took
-/// for any of that fault.
+/// Returns the peer's recovery time for the same loss. If the peer ran the service on another host,
+/// returns its longest recovery time for that fault.
 pub fn peer_time(loss: &Loss, theirs: &[Loss]) -> Option<u64> {
     let at_once = || theirs.iter().filter(|one| one.fault == loss.fault);
     match at_once().find(|one| one.service == loss.service) {
@@ -105,7 +109,8 @@ fn faults(scenario: &Scenario) -> Vec<(u64, &String)> {
     faults
 }
 
-/// Between two starts on different hosts it was stopped or migrated, or the first host was fenced.
+/// Checks that between two starts on different hosts, the service was stopped or migrated, or the
+/// first host was fenced.
 fn fenced_first(events: &[Event]) -> Result<(), String> {
     for (position, start) in events.iter().enumerate() {
         let (Some(service), Some(new)) = (start.names.first(), start.started_on()) else {
@@ -130,7 +135,8 @@ fn fenced_first(events: &[Event]) -> Result<(), String> {
     Ok(())
 }
 
-/// Of a service whose state the peer did not change, its last event tells.
+/// Returns the peer's final layout. If a service has no recorded final state, its last event
+/// determines whether it runs.
 fn peer_layout(scenario: &Scenario) -> Layout {
     let peer = &scenario.peer;
     let runs = |service: &str| match peer.final_state.get(service) {
@@ -145,7 +151,8 @@ fn peer_layout(scenario: &Scenario) -> Layout {
     peer.final_node.clone().into_iter().filter(|(service, _)| runs(service)).collect()
 }
 
-/// Where rules or priorities leave one host, this and (b) ask for that very host.
+/// Checks that each service that the peer runs also runs in berth, on a host of equal priority. If
+/// rules or priorities leave only one host, this check and rule (b) require exactly that host.
 fn runs_alike(scenario: &Scenario, ours: &Layout, theirs: &Layout) -> Result<(), String> {
     for (service, their_host) in theirs {
         let host = ours.get(service).ok_or_else(|| format!("{service} is not running"))?;

@@ -1,7 +1,7 @@
-//! One scenario at work: a leader, its hosts, and what passes between them, tick by tick.
+//! A running scenario: a leader, its hosts and the messages between them, advanced tick by tick.
 //!
-//! Guarantees: events tell what machines did, and what the fleet decided, in the order in which it happened. After each
-//! tick no service executes on two hosts, or the run ends with that.
+//! Guarantees: events record the actions of VMs and the decisions of the fleet in chronological
+//! order. If a service executes on two hosts after a tick, the scenario fails immediately.
 
 use super::ScenarioError;
 use super::host::{Attempt, Datastore, Host, Misbehaviours, ObservedAction};
@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const MIGRATION_MS: Millis = 5000;
-/// Between two reports of use.
+/// Interval between usage reports.
 const USAGE_MS: Millis = 5000;
 
 /// The leader and the hosts of one running scenario.
@@ -29,18 +29,18 @@ pub struct ScenarioWorld {
     pub leader: Leader,
     pub hosts: Vec<Host>,
     pub habits: Misbehaviours,
-    /// What each is measured to use.
+    /// Measured resource usage of each container VM.
     pub used: BTreeMap<ContainerId, Resources>,
     pub events: Vec<Event>,
     datastore: Datastore,
-    /// Migrations whose end the hosts have settled.
+    /// Migrations whose outcome the hosts have already decided.
     decided: BTreeSet<MigrationNumber>,
-    /// The fleet as events and assignments have it.
+    /// The fleet state from which events and assignments were last derived.
     told: Arc<Fleet>,
 }
 
 impl ScenarioWorld {
-    /// The fleet knows the hosts, and calls them silent until they are heard.
+    /// Registers the hosts with the fleet, and marks unreachable hosts as silent.
     pub fn new(mut leader: Leader, hosts: Vec<Host>) -> Result<ScenarioWorld, ScenarioError> {
         for host in &hosts {
             leader.apply(CommandBody::HostSeen {
@@ -63,7 +63,7 @@ impl ScenarioWorld {
         })
     }
 
-    /// Hosts go on, and those that can tell the leader of it.
+    /// Advances the hosts by one tick. Reachable hosts report to the leader.
     pub fn let_hosts_work(&mut self) -> Result<(), ScenarioError> {
         let now = self.leader.now;
         self.settle_migrations();
@@ -75,7 +75,7 @@ impl ScenarioWorld {
                 match deed {
                     ObservedAction::Started => self.note("started", run.container, &[id]),
                     ObservedAction::Stopped => self.note("stopped", run.container, &[id]),
-                    // As for the peer, a start that fails is no event.
+                    // A failed start produces no event, which matches the peer.
                     ObservedAction::Failed => {}
                 }
             }
@@ -84,7 +84,7 @@ impl ScenarioWorld {
         self.check_once()
     }
 
-    /// The leader decides, and tells the hosts that hear it.
+    /// Runs one leader tick, and sends updates to the hosts that have a session.
     pub fn let_leader_work(&mut self) -> Result<(), ScenarioError> {
         let hosts = &self.hosts;
         self.leader.lead(|id| hosts.iter().any(|host| host.id == id && host.in_session))?;
@@ -108,7 +108,7 @@ impl ScenarioWorld {
         Ok(())
     }
 
-    /// What runs, as the machines have it.
+    /// Returns the services that are actually running, according to the hosts.
     pub fn layout(&self) -> Layout {
         let mut layout = Layout::new();
         for host in &self.hosts {
@@ -151,7 +151,8 @@ impl ScenarioWorld {
         Ok(())
     }
 
-    /// A live one moves when its time is over, if both hosts are there then.
+    /// Finishes live migrations that have run for `MIGRATION_MS`. A migration succeeds only if both
+    /// hosts are reachable.
     fn settle_migrations(&mut self) {
         let (fleet, now) = (Arc::clone(&self.leader.fleet), self.leader.now);
         for migration in fleet.migrations().filter(|one| one.manner == Manner::Live) {
@@ -260,7 +261,8 @@ impl ScenarioWorld {
         self.leader.fleet.container(id).map_or_else(|| id.to_string(), |vm| vm.name.clone())
     }
 
-    /// Rounded up, so that nothing looks quicker than it was.
+    /// Returns the current time in seconds, rounded up so that recovery times are never
+    /// understated.
     fn second(&self) -> u64 {
         self.leader.now.div_ceil(1000)
     }

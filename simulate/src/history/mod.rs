@@ -31,20 +31,21 @@ use std::collections::BTreeMap;
 #[doc(hidden)]
 pub use crate::compat::in_history::*;
 
-/// What clients did to many keys.
+/// The operations that clients performed, grouped by key.
 #[derive(Clone, Debug)]
 pub struct History<K, V> {
     keys: BTreeMap<K, Vec<Operation<V>>>,
 }
 
-/// One thing that one client did to one key.
+/// One client operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<V> {
     pub span: Span,
     pub deed: RegisterAction<V>,
 }
 
-/// When it was under way. What ends at the instant at which another begins is at once with it.
+/// The time interval of an operation. Two operations are concurrent even if one ends at the instant
+/// at which the other starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     pub called: u64,
@@ -55,19 +56,20 @@ pub struct Span {
 /// An operation and its result, or only the request if there was no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterAction<V> {
-    /// The key held this, or nothing. A removal refused for want of the object is `Read(None)`.
+    /// The key held this value, or was empty. A removal that failed because the object did not
+    /// exist is `Read(None)`.
     Read(Option<V>),
-    /// The key held something, no matter what: a creation that was refused.
+    /// A creation was refused because the key already held some value.
     Occupied,
-    /// The key did not hold this: a replacement that was refused.
+    /// A replacement was refused because the key did not hold this value.
     Differs(V),
-    /// The key holds this now, whatever it held before.
+    /// The key was set to this value unconditionally.
     Write(V),
-    /// The key held nothing, and holds this now.
+    /// The key was empty and was set to this value.
     Create(V),
-    /// The key held `from`, and holds `to` now.
+    /// The key held `from` and was set to `to`.
     Replace { from: V, to: V },
-    /// The key held something, and holds nothing now.
+    /// The key held some value, which was removed.
     Remove,
 }
 
@@ -76,7 +78,7 @@ pub enum RegisterAction<V> {
 pub enum HistoryError<K: std::fmt::Debug, V: std::fmt::Debug> {
     #[error(transparent)]
     Violation(Box<Violation<K, V>>),
-    /// Use fewer operations a key, or fewer at once.
+    /// The search exceeded its bound. Use fewer operations per key, or less concurrency.
     #[error(
         "the history of {key:?} has too many possible orders to check: {operations} operations"
     )]
@@ -94,19 +96,19 @@ where
     K: Ord + Clone + std::fmt::Debug,
     V: Ord + Clone + std::fmt::Debug,
 {
-    /// Adds one operation; they may come in any order.
+    /// Adds one operation. Operations may be recorded in any order.
     pub fn record(&mut self, key: K, span: Span, deed: RegisterAction<V>) {
         self.keys.entry(key).or_default().push(Operation { span, deed });
     }
 
-    /// Adds what another client saw.
+    /// Merges another client's history into this history.
     pub fn extend(&mut self, other: Self) {
         for (key, operations) in other.keys {
             self.keys.entry(key).or_default().extend(operations);
         }
     }
 
-    /// How many operations were recorded.
+    /// Returns the number of recorded operations.
     pub fn len(&self) -> usize {
         self.keys.values().map(Vec::len).sum()
     }
@@ -119,7 +121,7 @@ where
         self.keys.keys()
     }
 
-    /// Each key begins empty.
+    /// Checks that the history is linearizable, assuming that each key starts empty.
     pub fn check(&self) -> Result<(), HistoryError<K, V>> {
         for (key, operations) in &self.keys {
             match search::search(&steps(operations)) {
@@ -138,7 +140,7 @@ where
     }
 }
 
-/// The operations with their values numbered.
+/// Converts operations to search steps, replacing each distinct value with a number.
 fn steps<V: Ord>(operations: &[Operation<V>]) -> Vec<SearchStep> {
     let mut numbers = BTreeMap::new();
     let mut number = |value| {

@@ -1,35 +1,39 @@
-//! The search for an order of one key's operations.
+//! Searches for a linearization of one key's operations.
 //!
 //! ```text
-//!  position: what is done, and what the key holds then
-//!     │ look     every read that fits is done at once: it changes nothing, so earlier is as good
+//!  state: the linearized operations, and the resulting value of the key
+//!     │  apply every matching read immediately: a read changes nothing, so earlier is never worse
 //!     ▼
-//!  choices ──► take one that may come next ──► position ──► … ──► all answered ones are done
-//!     ▲                                           │
-//!     └──────────── none left: take it back ◄─────┘
+//!  choices ──► apply a step that may come next ──► state ──► … ──► all answered steps are done
+//!     ▲                                              │
+//!     └──────────── no choice left: backtrack ◄──────┘
 //! ```
 //!
-//! The search is that of Wing and Gong ("Testing and verifying concurrent objects", 1993): what may
-//! come next is what no other one was answered before, tried depth first. Lowe ("Testing for
-//! linearizability", 2017) remembers positions, so that none is searched from twice. What a
-//! register allows beyond that:
+//! The algorithm is the depth-first search of Wing and Gong ("Testing and verifying concurrent
+//! objects", 1993): an operation may come next if no remaining operation was answered before its
+//! call. As in Lowe ("Testing for linearizability", 2017), visited states are cached so that none
+//! is searched twice. Register semantics allow further pruning:
 //!
-//! - What must still be read, and what nobody will write again, is not written over.
-//! - Of two that do the same, the one answered first goes first; either order is as good.
-//! - An operation without an answer is only taken for the next one to see what it left. Where
-//!   nothing sees it, never is as good.
-//! - Where there are but reads and plain writes, a write all of whose readers could follow at once
-//!   is not taken back (after Gibbons and Korach, "Testing shared memories", 1997). With values
-//!   that are written once, the search never goes astray by more than a step.
+//! - A value is not overwritten if it must still be read and no remaining operation writes it
+//!   again.
+//! - If two operations are identical, only the operation answered first is tried, since both orders
+//!   are equivalent.
+//! - An unanswered operation is applied only if the next operation observes its result. Otherwise
+//!   it is assumed never to take effect.
+//! - In a history of only reads and unconditional writes, the search does not backtrack over a
+//!   write whose readers could all follow immediately (after Gibbons and Korach, "Testing shared
+//!   memories", 1997). If each value is written once, the search never backtracks more than one
+//!   step.
 //!
-//! `tests::agrees_with_trying_every_order` holds all of it against the plain definition.
+//! `tests::search_agrees_with_brute_force` compares the search with the definition of
+//! linearizability.
 
 use std::collections::BTreeSet;
 
-/// What a key holds that holds nothing.
+/// The value number of an empty key.
 pub const NOTHING: usize = 0;
 
-/// Positions that are looked at before the search gives up: some 50 MB of memory.
+/// Maximum number of states visited before the search gives up. They take about 50 MB.
 const POSITIONS_MAX: usize = 1 << 18;
 
 /// An operation on a key whose values are numbered from 1.
@@ -38,7 +42,7 @@ pub struct SearchStep {
     pub called: u64,
     pub answered: Option<u64>,
     pub sight: ObservedValue,
-    /// What the key holds afterwards, if that changes.
+    /// The value that the operation writes, or `None` for a read-only operation.
     pub leaves: Option<usize>,
 }
 
@@ -68,14 +72,15 @@ impl ObservedValue {
     }
 }
 
-/// Whether there is an order. The key holds nothing at first.
+/// Searches for a linearization of `steps`, starting from an empty key.
 pub fn search(steps: &[SearchStep]) -> SearchOutcome {
     let mut at = SearchState::new(steps);
     if at.has_value_from_nowhere() {
         return SearchOutcome::Broken;
     }
     let mut seen = BTreeSet::new();
-    // For each step taken, how long the trail was before, and what else could have been taken.
+    // The backtracking stack. Each entry has the trail length before a step, and the untried
+    // alternatives to that step.
     let mut forks: Vec<(usize, Vec<usize>)> = Vec::new();
     loop {
         let open = at.look();
@@ -104,25 +109,26 @@ pub fn search(steps: &[SearchStep]) -> SearchOutcome {
     }
 }
 
-/// The completed operations and the resulting value of the key.
+/// A search state: the operations linearized so far and the resulting value of the key.
 struct SearchState {
-    /// In the order of their calls; those that were answered first.
+    /// Answered steps followed by unanswered steps, each sorted by call time.
     steps: Vec<SearchStep>,
-    /// How many were answered.
+    /// Number of answered steps.
     answered: usize,
-    /// A bit for each step.
+    /// Bitmap of the steps that are linearized.
     done: Vec<u64>,
-    /// Every answered step before this one is done.
+    /// Index of the first answered step that is not yet linearized.
     first: usize,
-    /// Answered steps that are not done.
+    /// Number of answered steps that are not yet linearized.
     to_come: u32,
     value: usize,
-    /// The last step has no answer: the next one must see what it left.
+    /// Whether the last applied step was unanswered, so that the next step must observe its result.
     is_owed: bool,
-    /// By value: answered steps to come that must find it, and steps to come that leave it.
+    /// Indexed by value. `readers` counts the remaining answered steps that must observe the value,
+    /// and `writers` the remaining steps that write it.
     readers: Vec<u32>,
     writers: Vec<u32>,
-    /// Only reads that tell the value, and writes that do not look.
+    /// Whether the history has only reads of an exact value and unconditional writes.
     is_plain: bool,
     trail: Vec<UndoStep>,
 }
@@ -135,7 +141,8 @@ struct UndoStep {
     is_owed: bool,
 }
 
-/// The completed steps that may come next, and the earliest response time of the remaining ones.
+/// The answered steps that may be linearized next, and the earliest response time among the
+/// remaining steps.
 struct Frontier {
     steps: Vec<usize>,
     until: u64,
@@ -144,7 +151,7 @@ struct Frontier {
 impl SearchState {
     fn new(steps: &[SearchStep]) -> Self {
         let mut steps = steps.to_vec();
-        // Nobody knows what a read without an answer saw.
+        // Drop unanswered reads: their result is unknown.
         steps.retain(|step| step.answered.is_some() || step.leaves.is_some());
         steps.sort_by_key(|step| (step.answered.is_none(), step.called));
         let answered = steps.iter().filter(|step| step.answered.is_some()).count();
@@ -187,7 +194,7 @@ impl SearchState {
         self.done[step / 64] & (1 << (step % 64)) != 0
     }
 
-    /// Does every read that fits; answers what may come next then.
+    /// Applies every read that matches the current value, and returns the resulting frontier.
     fn look(&mut self) -> Frontier {
         loop {
             let open = self.open();
@@ -220,7 +227,7 @@ impl SearchState {
         open
     }
 
-    /// Steps that change the value and may come next; the most promising one last.
+    /// Returns the writing steps that may come next, with the most promising step last.
     fn choices(&self, open: &Frontier) -> Vec<usize> {
         let mut choices: Vec<usize> = Vec::new();
         let mut answered = open.steps.clone();
@@ -252,13 +259,14 @@ impl SearchState {
             && keeps_readers
     }
 
-    /// Who must still find the present value, once `step` has.
+    /// Returns the number of steps other than `step` that must still observe the current value.
     fn readers_left(&self, step: SearchStep) -> u32 {
         let itself = step.answered.is_some() && step.sight == ObservedValue::Is(self.value);
         self.readers[self.value] - u32::from(itself)
     }
 
-    /// Whether the last write is as well here as anywhere: all its readers have followed.
+    /// Returns whether the last write needs no backtracking, because all its readers have been
+    /// applied.
     fn is_settled(&self) -> bool {
         self.is_plain && !self.is_owed && self.readers[self.value] == 0
     }
@@ -275,7 +283,7 @@ impl SearchState {
         }
     }
 
-    /// Takes steps back until `length` are left.
+    /// Undoes steps until the trail has `length` entries.
     fn go_back(&mut self, length: usize) {
         while self.trail.len() > length {
             let Some(taken) = self.trail.pop() else { return };
@@ -297,7 +305,7 @@ impl SearchState {
         }
     }
 
-    /// The same for two positions only if the search goes on alike from both.
+    /// Returns the cache key of this state. States with equal keys have identical continuations.
     fn fingerprint(&self) -> (usize, Vec<u64>, usize, bool) {
         let word = self.first / 64;
         (word, self.done[word..].to_vec(), self.value, self.is_owed)
@@ -305,7 +313,7 @@ impl SearchState {
 }
 
 impl SearchStep {
-    /// The highest value that it speaks of.
+    /// Returns the highest value number that this step reads or writes.
     fn values(&self) -> usize {
         let seen = match self.sight {
             ObservedValue::Unseen => NOTHING,

@@ -1,4 +1,4 @@
-//! The search held against trying every order, and against histories broken on purpose.
+//! Tests the search against brute force, and on deliberately broken histories.
 
 use super::search::{NOTHING, ObservedValue, SearchOutcome, SearchStep, search};
 use super::{History, HistoryError, RegisterAction, Span, steps};
@@ -15,7 +15,7 @@ fn check(told: &[Told]) -> Result<(), HistoryError<&'static str, u32>> {
     history.check()
 }
 
-/// The answer at which the history stops making sense.
+/// Returns the first operation that makes the history non-linearizable.
 fn violation(told: &[Told]) -> RegisterAction<u32> {
     match check(told) {
         Err(HistoryError::Violation(violation)) => violation.answer.deed,
@@ -128,7 +128,8 @@ fn each_key_is_a_history_of_its_own() {
     assert_eq!(fault.to_string(), expected);
 }
 
-/// A register that really is one, asked by `clients` at a time; one in `deaf` hears no answer.
+/// Generates a linearizable history with about `clients` concurrent operations. One in
+/// `loss_one_in` responses is lost.
 fn of_a_register(operations: u32, clients: u64, deaf: u32, conditional: bool) -> Vec<Told> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut draw = |below: u64| {
@@ -171,7 +172,7 @@ fn thousands_of_operations_on_one_key_are_decided() {
     }
 }
 
-/// Whether any order of `left` explains them: the definition, tried out.
+/// Checks linearizability by brute force, trying every order of the steps in `left`.
 fn tried_out(left: &[SearchStep], value: usize) -> bool {
     if left.iter().all(|step| step.answered.is_none()) {
         return true;

@@ -1,25 +1,25 @@
-//! What to show of a history that has no order: the first answer that none explains.
+//! Explains a non-linearizable history by finding the first response that no order can produce.
 //!
-//! Every beginning of a linearizable history is linearizable, if what was under way at its end
-//! counts as without an answer. So the shortest beginning that is not can be found by halving.
+//! Every prefix of a linearizable history is linearizable if operations still in progress at its
+//! end count as unanswered. So a binary search finds the shortest prefix that is not linearizable.
 
 use super::search::{self, SearchOutcome};
 use super::{Operation, RegisterAction, steps};
 use std::fmt;
 
-/// Changes that are shown beside an answer.
+/// Maximum number of preceding changes included in a violation.
 const SHOWN: usize = 8;
 
-/// An answer that no order of what was done until then explains.
+/// A response that no order of the preceding and concurrent operations can produce.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation<K, V> {
     pub key: K,
     pub answer: Operation<V>,
-    /// The last changes that were asked for before it was given, in the order of their calls.
+    /// The last changes requested before the offending response, in call order.
     pub changes: Vec<Operation<V>>,
 }
 
-/// `operations` have no order.
+/// Returns the first violation in `operations`, which must not be linearizable.
 pub fn first<K: Clone, V: Ord + Clone>(key: &K, operations: &[Operation<V>]) -> Violation<K, V> {
     let mut answered: Vec<&Operation<V>> =
         operations.iter().filter(|operation| operation.span.answered.is_some()).collect();
@@ -36,7 +36,7 @@ pub fn first<K: Clone, V: Ord + Clone>(key: &K, operations: &[Operation<V>]) -> 
     Violation { key: key.clone(), answer, changes }
 }
 
-/// What was known at `end`.
+/// Returns the history as it was known at time `end`.
 fn until<V: Clone>(operations: &[Operation<V>], end: u64) -> Vec<Operation<V>> {
     let mut known = operations.to_vec();
     known.retain(|operation| operation.span.called <= end);

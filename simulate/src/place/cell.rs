@@ -1,7 +1,7 @@
-//! The cell of the benchmark: an authority, replicas in processes of their own, simulated nodes.
+//! The benchmark's cell: a certificate authority, one process per replica, and simulated nodes.
 //!
-//! Guarantees: everything lies in one directory, and no process outlives this one: replicas end with
-//! their standard input.
+//! Guarantees: all files are stored in one directory. No child process outlives the benchmark,
+//! because a replica exits when its standard input closes.
 
 use super::image_streams::{self, NodeStreams};
 use super::node::{Node, NodeTotals};
@@ -20,13 +20,13 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-/// The longest that one order may take.
+/// Timeout for one command sent to a replica.
 const ORDER_LIMIT: Duration = Duration::from_secs(1800);
-/// Beside a replica's data.
+/// Name of the configuration file in a replica's directory.
 const CONFIGURATION: &str = "replica.json";
-/// For a replica to end by itself.
+/// Time allowed for a replica to exit before it is killed.
 const END_LIMIT: Duration = Duration::from_secs(20);
-/// Of `statfs`: file systems that keep nothing when the power goes.
+/// `statfs` types of the in-memory file systems: `TMPFS_MAGIC` and `RAMFS_MAGIC`.
 const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
 pub struct Cell {
@@ -118,43 +118,44 @@ impl Cell {
         Ok(checked)
     }
 
-    /// Resident memory of one replica's process, in bytes.
+    /// Returns the resident memory of a replica's process, in bytes.
     pub fn resident(&self, replica: u64) -> Option<u64> {
         memory::resident(self.replicas.get(&replica)?.child.id()?)
     }
 
-    /// CPU that all replicas have used so far.
+    /// Returns the total CPU time that the replicas have used.
     pub fn cpu(&self) -> Duration {
         let pids = self.replicas.values().filter_map(|replica| replica.child.id());
         pids.filter_map(clock::cpu_of).sum()
     }
 
-    /// Whether the logs lie on a file system that fsync means something to.
+    /// Checks that the Raft logs are on a persistent file system, where fsync has a real cost.
     pub fn log_is_on_disk(&self) -> Result<String, String> {
         is_on_disk(&self.directory)
     }
 
-    /// Ends a replica as a power failure of its machine would, but for what the kernel has yet to write.
+    /// Kills a replica. This resembles a power failure, except that data in the page cache
+    /// survives.
     pub async fn kill(&mut self, id: u64) -> Result<(), PlaceError> {
         let replica = self.replicas.get_mut(&id).ok_or(PlaceError::NoLeader)?;
         replica.child.kill().await.map_err(|source| PlaceError::Spawn(id, source))
     }
 
-    /// Starts what was killed on the same directory.
+    /// Restarts a killed replica on its existing directory.
     pub fn start_again(&mut self, id: u64) -> Result<(), PlaceError> {
         let replica = self.replicas.get_mut(&id).ok_or(PlaceError::NoLeader)?;
         *replica = Replica::start(id, &replica.folder, &replica.program)?;
         Ok(())
     }
 
-    /// Ends the replicas in order; whichever does not end is killed.
+    /// Shuts the replicas down one by one, and kills any replica that does not exit in time.
     pub async fn stop(self) {
         for (id, replica) in self.replicas {
             let Replica { mut child, orders, answers, .. } = replica;
             drop((orders, answers));
             if tokio::time::timeout(END_LIMIT, child.wait()).await.is_err() {
                 tracing::warn!(replica = id, "the replica did not exit in time");
-                // An error means that it has ended meanwhile.
+                // An error means that the process has already exited.
                 let _ = child.kill().await;
             }
         }
@@ -210,7 +211,7 @@ impl Replica {
     }
 }
 
-/// Simulated nodes, each with a certificate and a session of its own.
+/// Starts simulated nodes, each with its own certificate and session.
 pub fn start_nodes(
     hosts: impl Iterator<Item = (berth_model::HostId, berth_model::HostFacts)>,
     streams: NodeStreams,
@@ -245,8 +246,8 @@ pub fn is_on_disk(path: &Path) -> Result<String, String> {
     Ok(format!("{} (file system type {kind:#x}), fsync on", path.display()))
 }
 
-/// For `count` replicas, one of each kind. Free at this moment; held until all are known, so that none
-/// comes twice.
+/// Returns `KINDS` currently free loopback addresses for each of `count` replicas. All ports stay
+/// bound until the last is chosen, so that no port is returned twice.
 pub fn free_addresses<const KINDS: usize>(
     count: u64,
 ) -> Result<[BTreeMap<u64, SocketAddr>; KINDS], PlaceError> {
@@ -262,7 +263,8 @@ pub fn free_addresses<const KINDS: usize>(
     Ok(kinds)
 }
 
-/// Each host is a socket here and one at the leader, which inherits the limit.
+/// Raises the open file limit to at least `needed`. Each host needs one socket in this process and
+/// one in the leader, which inherits the limit.
 pub fn raise_open_files(needed: u64) -> Result<(), PlaceError> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

@@ -21,7 +21,7 @@ pub enum NodeStreams {
     Images,
 }
 
-/// Serves on loopback for as long as this process runs.
+/// Starts a stream listener on loopback that serves until this process exits.
 pub fn listen(tls: Tls) -> Result<SocketAddr, PlaceError> {
     let bind = || {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;

@@ -1,5 +1,5 @@
-//! Load on a scheduler: clients that each wait for their answer, and a look at every published
-//! fleet to see when what was asked for had come true.
+//! Generates load on a scheduler. Each client waits for its response, and every published fleet is
+//! examined to find when a container VM reached the requested state.
 
 use super::{LIFE_IN_FLIGHT_MAX, Options, STALL};
 use crate::clock::{self, milliseconds};
@@ -18,13 +18,13 @@ use tokio::sync::Notify;
 /// The result of one load phase.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LoadResult {
-    /// From submit to answer, of each accepted command.
+    /// Latency from submission to response, for each accepted command.
     pub commit_ms: Vec<f64>,
-    /// From the first submit to the last answer.
+    /// Time from the first submission to the last response.
     pub commit_seconds: f64,
-    /// From submit until the fleet showed what was asked for.
+    /// Time from submission until the fleet showed the requested state, for each container VM.
     pub reached_ms: Vec<f64>,
-    /// From the first submit until the last was reached.
+    /// Time from the first submission until the last container VM reached the requested state.
     pub reached_seconds: f64,
     pub failed: BTreeMap<String, u64>,
 }
@@ -32,11 +32,11 @@ pub struct LoadResult {
 /// The latencies of container VMs that were started one at a time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SingleVmTimes {
-    /// Of creates and starts.
+    /// Commit latencies of the create and start commands.
     pub commit_ms: Vec<f64>,
-    /// From the create's submit until it had a datastore.
+    /// Time from submitting the create until the container VM had a datastore.
     pub placed_ms: Vec<f64>,
-    /// From the create's submit until it ran.
+    /// Time from submitting the create until the container VM was running.
     pub running_ms: Vec<f64>,
     pub failed: BTreeMap<String, u64>,
 }
@@ -97,7 +97,8 @@ impl Load {
         Ok(())
     }
 
-    /// What did not come through is asked for again: the leader may have gone with it.
+    /// Creates a container VM, retrying on failure, because the command may have been lost with the
+    /// leader.
     pub async fn insist(&self, number: u32) -> Result<(), String> {
         const PAUSE: Duration = Duration::from_millis(5);
         let began = clock::now();
@@ -107,7 +108,7 @@ impl Load {
             let Err(reason) = self.submit(CommandBody::CreateContainer(Box::new(new))).await else {
                 return Ok(());
             };
-            // The answer may have been lost, and not the container VM.
+            // The command may have been committed even though its response was lost.
             if self.scheduler.watch().borrow().container(id).is_some() {
                 return Ok(());
             }
@@ -192,7 +193,7 @@ fn is_running(vm: &ContainerVm) -> bool {
 #[derive(Default)]
 struct Tracker {
     step: RefCell<LoadResult>,
-    /// Submitted, and not yet seen as asked for.
+    /// Submission times of the container VMs that have not yet reached the requested state.
     waiting: RefCell<BTreeMap<ContainerId, Instant>>,
     /// The index of the last fleet that was examined.
     seen: Cell<u64>,
@@ -220,7 +221,7 @@ impl Tracker {
         self.changed.notify_one();
     }
 
-    /// Until all are reached, or nothing comes on any more.
+    /// Watches the fleet until all container VMs reach the requested state or progress stalls.
     async fn follow(&self, mut fleets: berth_scheduler::Fleets, is_so: fn(&ContainerVm) -> bool) {
         let mut progress = clock::now();
         loop {
@@ -243,7 +244,8 @@ impl Tracker {
         self.step.borrow_mut().failed.insert(reason, stalled);
     }
 
-    /// Whether any was reached since the last look.
+    /// Records the container VMs that reached the requested state since the last call. Returns
+    /// whether there were any.
     fn look(&self, fleet: &Fleet, is_so: fn(&ContainerVm) -> bool) -> bool {
         let now = clock::now();
         let (mut waiting, mut step) = (self.waiting.borrow_mut(), self.step.borrow_mut());

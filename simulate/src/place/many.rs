@@ -1,5 +1,5 @@
-//! Several cells at once on one machine, each with replicas and logs of its own, which share hosts
-//! and placements evenly: as a federation of cells holds more than one cell should.
+//! Runs several cells concurrently on one machine, each with its own replicas and logs. Hosts and
+//! placements are divided evenly, as in a federation of cells that is too large for a single cell.
 
 use super::cell::Cell;
 use super::orders::{Checked, ReplicaCommand, ReplicaResponse};
@@ -15,17 +15,18 @@ use std::time::Duration;
 
 const CASE: &str = "cells";
 
-/// One cell, ready to be filled.
+/// A started cell that is ready for placements.
 struct Member {
     options: Options,
     cell: Cell,
     leader: u64,
-    /// A replica that does not hold the load, and what it weighed.
+    /// The replica whose memory is measured: a follower if there is one, because the leader also
+    /// runs the load generator. `resident_before` is its resident memory before the load.
     weighed: u64,
     before: u64,
 }
 
-/// What became of it.
+/// The results of filling one cell.
 struct Filled {
     found: Placings,
     checked: Vec<Checked>,
@@ -40,7 +41,7 @@ pub async fn run_bench(
     directory: &Path,
 ) -> Result<BenchReport, PlaceError> {
     let mut members = Vec::new();
-    // One after the other: their elections would only disturb each other.
+    // Start the cells sequentially, so that their elections do not disturb each other.
     for number in 0..options.cells {
         let own = directory.join(format!("cell-{number}"));
         members.push(Member::start(share(options, number), program, &own).await?);
@@ -69,7 +70,7 @@ pub async fn run_bench(
     Ok(sheet)
 }
 
-/// What the cell with this number has of all; the first ones take what does not divide.
+/// Returns the options for cell `number`. The first cells take the remainder of the division.
 fn share(options: Options, number: u32) -> Options {
     let part = |all: u32| all / options.cells + u32::from(number < all % options.cells);
     let (hosts, vms) = (part(options.hosts).max(1), part(options.vms).max(2));

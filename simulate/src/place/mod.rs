@@ -44,44 +44,46 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Most placements that a replica takes at once; what is more would only be refused.
+/// Maximum number of placements that a replica accepts concurrently. It refuses any more.
 pub const ITEMS_MAX: u64 = 1 << 16;
-/// Hosts with a session each, at most: each is a socket here and one at the leader.
+/// Maximum number of hosts with a node session. Each session takes one socket in this process and
+/// one in the leader.
 pub const SESSIONS_MAX: u32 = 10_000;
-/// Container VMs whose lives are measured, at most.
+/// Maximum number of container VMs in the lifecycle cases.
 const LIVES_MAX: u32 = 5_000;
-/// Hosts of a cell in which they are.
+/// Maximum number of hosts for which the lifecycle cases run.
 const LIVES_HOSTS_MAX: u32 = 2_000;
-/// The most concurrent creates or starts. A replica rejects proposals beyond 4,096, reports included.
+/// Maximum number of concurrent creates or starts. A replica rejects proposals beyond 4,096,
+/// reports included.
 const LIFE_IN_FLIGHT_MAX: usize = 1000;
-/// Placements that are under way in the batch cases.
+/// Number of placements in flight in the batch cases.
 const BATCH_ITEMS: u32 = 16_384;
-/// Placements that are asked for one after the other.
+/// Number of placements in the sequential case.
 const ONE_BY_ONE: u32 = 2_000;
-/// Placements that are asked for one a request with many in flight, at most.
+/// Maximum number of placements in the case with many concurrent single-placement requests.
 const SINGLES_MAX: u32 = 100_000;
-/// One client's command that has no answer by then has failed.
+/// Timeout for one client command.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(30);
-/// A step in which nothing came on for so long is over.
+/// A benchmark step ends if it makes no progress for this long.
 const STALL: Duration = Duration::from_secs(30);
 const ENDPOINT: &str = "bench";
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Options {
     pub hosts: u32,
-    /// Placements, at least 2.
+    /// Number of placements, at least 2.
     pub vms: u32,
-    /// An odd number.
+    /// Number of replicas, which must be odd.
     pub replicas: u32,
-    /// Placements in one request of the batch case.
+    /// Number of placements per request in the batch case.
     pub batch: u32,
-    /// Requests for one placement each that are in flight at once.
+    /// Number of single-placement requests in flight at once.
     pub in_flight: u32,
-    /// Threads that decide placements, of each replica.
+    /// Number of placement threads per replica.
     pub planners: u32,
-    /// Through the HTTP API.
+    /// Whether to send requests through the HTTP API.
     pub http: bool,
-    /// Cells that share hosts and placements.
+    /// Number of cells among which the hosts and placements are divided.
     pub cells: u32,
     pub seed: u64,
 }
@@ -170,12 +172,12 @@ impl Options {
         Ok(())
     }
 
-    /// Whether each host has a node with a session.
+    /// Returns whether each host has a simulated node with a session.
     fn has_sessions(&self) -> bool {
         self.cells == 1 && self.hosts <= SESSIONS_MAX
     }
 
-    /// How many container VMs live: some are created under load, some one at a time.
+    /// Returns the number of container VMs in the lifecycle cases, both concurrent and sequential.
     fn lives(&self) -> u32 {
         if self.has_sessions() && self.hosts <= LIVES_HOSTS_MAX {
             self.vms.min(LIVES_MAX)
@@ -184,12 +186,12 @@ impl Options {
         }
     }
 
-    /// How many of these are created and started one at a time, at the end.
+    /// Returns the number of container VMs that are created and started sequentially at the end.
     fn alone(&self) -> u32 {
         (self.lives() / 10).clamp(1, 200)
     }
 
-    /// Batches in flight at once.
+    /// Returns the number of batches in flight at once.
     fn batches(&self) -> u32 {
         (BATCH_ITEMS / self.batch.max(1)).clamp(1, 64)
     }
@@ -199,8 +201,8 @@ impl Options {
     }
 }
 
-/// Runs the benchmark. `program` is `berth`: with `bench replica FILE` it must end up in
-/// [`run_replica`] with that path. Everything is kept below `directory` and removed at the end.
+/// Runs the benchmark. `program` is the `berth` binary, whose `bench replica FILE` must call
+/// [`run_replica`] with that path. All files are created under `directory` and removed at the end.
 pub async fn run(
     options: Options,
     program: &Path,
@@ -220,8 +222,8 @@ pub async fn run(
     .await
 }
 
-/// What a full cell weighs, and how long it takes to come back: the leader is killed `rounds` times.
-/// `options` as for [`run`]; every container VM lives.
+/// Measures the size of a full cell and its recovery time, by killing the leader `rounds` times.
+/// `options` are the same as for [`run`], but every container VM is created and started.
 pub async fn run_restart(
     options: Options,
     rounds: u32,
@@ -236,7 +238,8 @@ pub async fn run_restart(
     .await
 }
 
-/// The same writes to berth and to `etcd`, a program of the peer: `writes` in each larger case.
+/// Sends the same writes to berth and to the `etcd` binary for comparison. `writes` is the number
+/// of writes in each of the larger cases.
 pub async fn run_beside_etcd(
     writes: u32,
     program: &Path,
@@ -256,8 +259,8 @@ pub async fn run_tenants(
     within(directory, async |own| http::tenants::run_bench(options, program, own).await).await
 }
 
-/// Does `work` in a directory made for it below `directory`. Neither that nor a process that was
-/// started is left behind, however the work ends, and also if SIGINT or SIGTERM ends it.
+/// Runs `work` in a new temporary directory under `directory`. The directory and all child
+/// processes are gone afterwards, however the work ends, even after SIGINT or SIGTERM.
 async fn within(
     directory: &Path,
     work: impl AsyncFnOnce(&Path) -> Result<BenchReport, PlaceError>,
@@ -274,13 +277,14 @@ async fn within(
         _ = interrupt.recv() => Err(PlaceError::Interrupted),
         _ = terminate.recv() => Err(PlaceError::Interrupted),
     };
-    // Work that was dropped has killed its processes. While they die they may still write in there.
+    // Dropping the work killed its child processes. Reap them before removing the directory,
+    // because they may write to it until they exit.
     while rustix::io::retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
     outcome
 }
 
-/// Runs a cell of simulated hosts until SIGINT or SIGTERM. `ready` gets the address of `/v1` once
-/// the container VMs run.
+/// Runs a cell of simulated hosts until SIGINT or SIGTERM. Calls `ready` with the address of `/v1`
+/// once the container VMs are running.
 pub async fn run_fleet(
     options: FleetOptions,
     program: &Path,

@@ -24,17 +24,17 @@ use tokio::time::MissedTickBehavior;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
-/// Nodes that dial at once: real ones do not share one machine's CPUs.
+/// Maximum number of nodes that connect at once. Unlike real nodes, these share one machine's CPUs.
 const DIALS: usize = 64;
 
 /// The totals over all nodes.
 pub struct NodeTotals {
     dials: Semaphore,
-    /// Sessions that ended after their welcome.
+    /// Number of sessions that ended after being established.
     pub lost: Cell<u64>,
-    /// Sessions that stand.
+    /// Number of open sessions.
     pub sessions: Cell<u64>,
-    /// Container VMs that run on all nodes.
+    /// Number of container VMs running on all nodes.
     pub running: Cell<u64>,
 }
 
@@ -49,14 +49,14 @@ pub struct Node {
     tls: Tls,
     facts: HostFacts,
     schedulers: Vec<(u64, SocketAddr)>,
-    /// Which of them is dialled next.
+    /// Index of the scheduler to connect to next.
     next: usize,
     tally: Rc<NodeTotals>,
     held: Assignment,
     runs: Runs,
 }
 
-/// What runs here, and what is to be said of it.
+/// The node's running and ended VMs, and its unacknowledged reports.
 #[derive(Debug, Default)]
 struct Runs {
     running: BTreeMap<ContainerId, Epoch>,
@@ -66,7 +66,7 @@ struct Runs {
 }
 
 impl Runs {
-    /// Makes it as the assignment says; there is a new report if that changed anything.
+    /// Applies an assignment. Returns a new report if anything changed.
     fn obey(&mut self, assignment: &Assignment) -> Option<Report> {
         let mut facts = Vec::new();
         self.running.retain(|id, _| assignment.vms.contains_key(id));
@@ -89,7 +89,7 @@ impl Runs {
                         facts.push(Fact::VmExited { container, epoch, exit, finished_at });
                     }
                 }
-                // These hosts do not say that they migrate.
+                // Simulated hosts do not advertise migration support.
                 Want::Send { .. } | Want::Receive { .. } => {}
                 Want::Discard => {
                     self.running.remove(&container);
@@ -137,7 +137,7 @@ impl Node {
         Node { tls, facts, schedulers, next: 0, tally, held, runs }
     }
 
-    /// Keeps a session with the leader for as long as this process runs.
+    /// Maintains a session with the leader until this process exits.
     pub async fn run(mut self) {
         loop {
             match self.session().await {
@@ -178,7 +178,7 @@ impl Node {
         }
     }
 
-    /// Dials and registers, up to the welcome.
+    /// Connects, registers and waits for the `Welcome` message.
     async fn register(&mut self) -> Result<(LinkSender, LinkReceiver), SimulatedSessionEnd> {
         let (_, address) = self.schedulers[self.next % self.schedulers.len()];
         let (mut link, _) = self.tls.connect(address, Role::Scheduler).await?;

@@ -1,5 +1,5 @@
-//! What the benchmark and a replica's process say to each other: one JSON object a line, one
-//! answer for each order. The end of the orders ends the replica.
+//! The protocol between the benchmark and a replica process: one JSON object per line, and one
+//! response per command. The replica exits when the command stream ends.
 
 use super::Options;
 use super::load::{LoadResult, SingleVmTimes};
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// The file that a replica starts with.
+/// The configuration file of a replica process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Configuration {
     pub options: Options,
@@ -38,27 +38,27 @@ impl Configuration {
 pub enum ReplicaCommand {
     /// Wait until the cell is set up and this replica knows its leader.
     Ready,
-    /// Wait until so many hosts are connected.
+    /// Wait until this number of hosts is connected.
     AwaitHosts(u64),
     /// Record the image on every cluster.
     RecordImages,
-    /// Make all hosts known without sessions.
+    /// Register all hosts without opening sessions.
     RegisterHosts,
-    /// Ask for places.
+    /// Request the placements of a wave.
     Place(Wave),
-    /// End what the placements of a wave hold.
+    /// Release the reservations of a wave.
     Release(Wave),
     /// Create the container VMs with these numbers, and wait until they have datastores.
     Create { from: u32, to: u32 },
-    /// Start them, and wait until they run.
+    /// Start the container VMs with these numbers, and wait until they run.
     Start { from: u32, to: u32 },
-    /// Create and start these one after the other.
+    /// Create and start the container VMs with these numbers sequentially.
     OneAtATime { from: u32, to: u32 },
-    /// Wait until this index is applied, then tell of the state.
+    /// Wait until this index is applied, then report the fleet's state.
     Check { index: u64 },
     /// Wait until this index is applied.
     Applied { index: u64 },
-    /// Create this container VM, as often as it takes until the cell says yes.
+    /// Create this container VM, retrying until the cell accepts it.
     Insist { number: u32 },
     /// Encode the state as a snapshot, and decode it again.
     Snapshot,
@@ -77,13 +77,13 @@ pub enum ReplicaResponse {
     Failed(String),
 }
 
-/// The fleet of one replica.
+/// A summary of one replica's fleet, with the results of its checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checked {
     pub index: u64,
     pub term: u64,
     pub state_hash: u64,
-    /// What does not hold.
+    /// The violated invariant, if any.
     pub broken: Option<String>,
     pub over_capacity: Vec<String>,
     pub silent_hosts: u64,

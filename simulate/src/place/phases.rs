@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub const BENCH: &str = "place";
-/// Some heartbeats of every node.
+/// Duration of the idle measurement, which covers several heartbeats of every node.
 const IDLE: Duration = Duration::from_secs(3);
 
 pub async fn run_bench(options: Options, mut cell: Cell) -> Result<BenchReport, PlaceError> {
@@ -22,7 +22,7 @@ pub async fn run_bench(options: Options, mut cell: Cell) -> Result<BenchReport, 
     outcome
 }
 
-/// Waits until the cell is ready with all its hosts; answers leader and term.
+/// Waits until the cell is ready and all hosts are connected. Returns the leader and the term.
 pub async fn get_ready(options: Options, cell: &mut Cell) -> Result<(u64, u64), PlaceError> {
     let (mut leader, mut term) = (0, 0);
     for id in cell.ids() {
@@ -50,7 +50,7 @@ async fn steps(options: Options, cell: &mut Cell) -> Result<BenchReport, PlaceEr
          includes the clients; no hypervisor, no HTTP"
     );
     let mut sheet = BenchReport::new(BENCH, about);
-    // Not the leader: it also holds the load.
+    // Measure a follower's memory, because the leader also runs the load generator.
     let weighed = cell.ids().into_iter().find(|id| *id != leader).unwrap_or(leader);
     let mut waves = Waves { sheet: &mut sheet, leader, failed: BTreeMap::new(), short: Vec::new() };
 
@@ -62,7 +62,7 @@ async fn steps(options: Options, cell: &mut Cell) -> Result<BenchReport, PlaceEr
     let all = Wave { from, to, batch: options.batch, in_flight: options.batches() };
     waves.run(cell, "batch", all).await?;
     let full = cell.check(leader, 0).await?;
-    // It must have applied all of it to be weighed.
+    // Wait until the follower has applied all placements before measuring its memory.
     cell.check(weighed, full.index).await?;
     if let (Some(before), Some(after)) = (before, cell.resident(weighed)) {
         let grown = after.saturating_sub(before) as f64;
@@ -90,7 +90,7 @@ async fn steps(options: Options, cell: &mut Cell) -> Result<BenchReport, PlaceEr
     Ok(sheet)
 }
 
-/// What the sessions cost while nobody asks for anything: it is part of every figure that follows.
+/// Measures the CPU cost of idle sessions, which is included in every later figure.
 async fn idle(cell: &Cell, sheet: &mut BenchReport) {
     let (began, cpu) = (clock::now(), cell.cpu());
     tokio::time::sleep(IDLE).await;
@@ -98,12 +98,12 @@ async fn idle(cell: &Cell, sheet: &mut BenchReport) {
     sheet.figure("idle", "server_cpu_percent", 100.0 * used, "%");
 }
 
-/// Placements, one case after the other.
+/// Runs the placement cases in sequence and collects their failures.
 struct Waves<'a> {
     sheet: &'a mut BenchReport,
     leader: u64,
     failed: BTreeMap<String, u64>,
-    /// Cases in which not all were placed.
+    /// The cases in which some placements were not made.
     short: Vec<String>,
 }
 
@@ -130,7 +130,7 @@ impl Waves<'_> {
     }
 }
 
-/// The figures of one wave, of which the servers used `cpu`.
+/// Adds the figures of one wave. `cpu` is the CPU time that the servers used.
 pub fn placings(sheet: &mut BenchReport, case: &str, found: &Placings, cpu: Duration) {
     let placed = found.placed as f64;
     sheet.figure(case, "placements_per_second", placed / found.seconds.max(1e-9), "1/s");
@@ -142,7 +142,8 @@ pub fn placings(sheet: &mut BenchReport, case: &str, found: &Placings, cpu: Dura
     sheet.figure(case, "seconds", found.seconds, "s");
 }
 
-/// Without samples there is no figure; the checks say why.
+/// Adds the p50 and p99 figures. Adds nothing if there are no samples; a failed check then gives
+/// the reason.
 pub fn quantiles(sheet: &mut BenchReport, case: &str, names: [&'static str; 2], samples: &[f64]) {
     for (name, permille) in names.into_iter().zip([500, 990]) {
         if let Some(value) = quantile(samples, permille) {
@@ -153,12 +154,12 @@ pub fn quantiles(sheet: &mut BenchReport, case: &str, names: [&'static str; 2], 
 
 /// The results that the checks use.
 struct PlaceResults {
-    /// When everything was placed.
+    /// The fleet's state after all placements were made.
     full: Checked,
     failed: BTreeMap<String, u64>,
     short: Vec<String>,
     lives: Option<LifecycleResults>,
-    /// When the load began.
+    /// The Raft term when the load started.
     term: u64,
 }
 

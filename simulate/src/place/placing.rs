@@ -1,7 +1,8 @@
-//! Placement requests on a scheduler: clients that each wait for their answer.
+//! Sends placement requests to a scheduler from clients that each wait for their response.
 //!
-//! Guarantees: requests are made before the clock starts; ids are those of the numbers, so that what
-//! was placed can be released again. Does not: try again; what was refused or failed is told.
+//! Guarantees: requests are built before the clock starts. Reservation IDs are derived from the
+//! placement numbers, so that the reservations can be released later. Does not: retry; refusals and
+//! failures are reported.
 
 use super::load::Load;
 use super::{COMMAND_DEADLINE, ENDPOINT};
@@ -19,30 +20,30 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Reservations of one `Release`.
+/// Maximum number of reservations in one `Release` command.
 const RELEASED: usize = 1000;
 
-/// Which placements, and how they are asked for.
+/// A range of placement numbers, with the batch size and concurrency for requesting them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wave {
     pub from: u32,
     pub to: u32,
-    /// Placements in one request.
+    /// Number of placements per request.
     pub batch: u32,
-    /// Requests at once.
+    /// Number of concurrent requests.
     pub in_flight: u32,
 }
 
-/// What a wave of placements came to.
+/// The results of a wave of placements.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Placings {
-    /// From the request to its answer.
+    /// Latency of each request.
     pub each_ms: Vec<f64>,
-    /// From the first request to the last answer.
+    /// Time from the first request to the last response.
     pub seconds: f64,
     pub placed: u64,
     pub refused: u64,
-    /// Requests without an answer.
+    /// Number of failed requests, by error message.
     pub failed: BTreeMap<String, u64>,
 }
 
@@ -112,7 +113,8 @@ impl Load {
         }
     }
 
-    /// As the API makes them: random for each request, counted within it.
+    /// Derives a reservation ID in the same way as the API: random bytes per request, plus a
+    /// counter within the request.
     fn reservation_id(&self, number: u32, batch: u32) -> ReservationId {
         let request = u64::from(number / batch.max(1)) << 32;
         let mut bytes = [0; 16];
@@ -120,7 +122,7 @@ impl Load {
         ReservationId::of_request(&bytes, number).once()
     }
 
-    /// Ends what the placements of a wave hold.
+    /// Releases the reservations of a wave.
     pub async fn release(&self, wave: Wave) -> Result<(), String> {
         let ids: Vec<ReservationId> =
             (wave.from..wave.to).map(|number| self.reservation_id(number, wave.batch)).collect();
@@ -130,7 +132,7 @@ impl Load {
         Ok(())
     }
 
-    /// Hosts without a session of their own: known to the fleet, and to nobody else.
+    /// Registers the hosts in the fleet without opening sessions for them.
     pub async fn register_hosts(&self) -> Result<(), String> {
         const AT_ONCE: usize = 256;
         let hosts: Vec<_> = self.made_up.hosts().collect();

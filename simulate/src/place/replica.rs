@@ -1,7 +1,7 @@
-//! One replica in a process of its own: the scheduler that ships, without its HTTP listeners, and
-//! orders over standard input.
+//! A replica process: the production scheduler without its HTTP listeners, controlled by commands
+//! on standard input.
 //!
-//! Guarantees: it ends when the orders end, so that none outlives the benchmark.
+//! Guarantees: the process exits when standard input closes, so it never outlives the benchmark.
 
 use super::load::Load;
 use super::orders::{Checked, Configuration, ReplicaCommand, ReplicaResponse};
@@ -17,9 +17,9 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// For a leader, for all nodes, for a replica that lags.
+/// Timeout when waiting for a leader, for all nodes to connect, or for a lagging replica.
 const WAIT: Duration = Duration::from_secs(300);
-/// The longest that a scheduler waits for a node.
+/// The longest heartbeat timeout that a scheduler accepts.
 const SILENT_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// Runs until standard input ends. Must be called inside an actix system.
@@ -40,7 +40,8 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
     let mut settings = berth_scheduler::Options::new(raft, nodes_listen, bootstrap);
     settings.planners = usize::try_from(options.planners).unwrap_or(1);
     if !options.has_sessions() {
-        // Nobody speaks for the hosts, so nobody may be missed while this runs.
+        // Hosts without a session send no heartbeats, so they must not time out during the
+        // benchmark.
         settings.silent_after = SILENT_AFTER_MAX;
     }
     let scheduler = berth_scheduler::start(settings, tls, &Registry::new()).await?;
@@ -56,7 +57,8 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
         let told = tokio::select! {
             told = carry_out(&load, order?) => told,
             reason = scheduler.stopped() => break Err(PlaceError::Stopped(format!("{reason}"))),
-            // The next order comes after the answer, so this can only be the end of them.
+            // The benchmark sends no command before it has the previous response, so this can only
+            // be the end of input.
             _ = orders.recv() => break Ok(()),
         };
         answer(&told)?;
@@ -65,7 +67,8 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
     ended
 }
 
-/// Standard input, read on a thread of its own: a read of it cannot be cancelled.
+/// Reads commands from standard input on a dedicated thread, because such a read cannot be
+/// cancelled.
 fn orders() -> mpsc::UnboundedReceiver<Result<ReplicaCommand, PlaceError>> {
     let (sender, receiver) = mpsc::unbounded_channel();
     std::thread::spawn(move || {

@@ -1,8 +1,9 @@
-//! `berth bench restart`: what a full cell weighs, and how long it takes to come back.
+//! `berth bench restart`: measures the memory and snapshot size of a full cell, and its failover
+//! and restart times.
 //!
-//! All container VMs run on simulated nodes. Then, round by round, the leader is killed: the next write
-//! that the others take ends the failover; the killed replica starts again on its directory, and
-//! serves once it holds everything that was applied when it died.
+//! All container VMs run on simulated nodes. Each round kills the leader. The failover ends when
+//! the other replicas accept the next write. The killed replica then restarts on its directory, and
+//! the restart ends when it has applied everything that it had applied before the kill.
 
 use super::cell::Cell;
 use super::load::LoadResult;
@@ -45,7 +46,8 @@ async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<BenchRe
         cell.kill(killed).await?;
         cell.order(other, &ReplicaCommand::Insist { number: vms + round }).await?;
         failovers.push(milliseconds(began.elapsed()));
-        // A machine of its own would not share its CPUs with all nodes that look for the new leader.
+        // Let all nodes reconnect before timing the restart. On its own machine, the replica would
+        // not share its CPUs with them.
         leader = led_by(cell, other).await?;
         cell.order(leader, &ReplicaCommand::AwaitHosts(u64::from(hosts))).await?;
         let began = clock::now();
@@ -65,7 +67,7 @@ async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<BenchRe
     Ok(sheet)
 }
 
-/// The leader that a replica knows.
+/// Returns the leader according to `replica`.
 async fn led_by(cell: &mut Cell, replica: u64) -> Result<u64, PlaceError> {
     let ReplicaResponse::Ready { leader, .. } = cell.order(replica, &ReplicaCommand::Ready).await?
     else {

@@ -1,6 +1,7 @@
-//! A fleet filled once, then in rounds: some leave, as many come.
+//! The churn benchmark: fills a fleet once, then in each round releases some placements and adds
+//! the same number.
 //!
-//! Guarantees: what is checked between the rounds is not in the figures. Does not: choose the
+//! Guarantees: the checks between rounds are excluded from the figures. Does not: choose the
 //! workload.
 
 use crate::cell::ENDPOINT;
@@ -19,24 +20,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Where the figures are taken.
+/// The fill level at which measurements are taken.
 const FILL_PERCENT: f64 = 85.0;
 const ROUNDS_MIN: u64 = 4;
 const ROUNDS_MAX: u64 = 400;
-/// How often all hosts are recounted during the rounds, and how many places in all for that.
+/// Limits on recounting all hosts during the rounds: the number of recounts, and the total number
+/// of placements that they visit.
 const RECOUNTS: u64 = 16;
 const RECOUNTED: u64 = 2_000_000;
-/// Refusals that are held against a plain scan.
+/// Maximum number of refusals that are verified with a full scan.
 const REFUSALS_CHECKED: usize = 64;
 /// How often a worker retries an item before it refuses it regardless of pending decisions.
 const REFUSALS_MAX: usize = 2;
 
-/// How much is placed, and how.
+/// The size, batch size and seed of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// At most.
+    /// Maximum number of placements.
     pub vms: u64,
-    /// Requests decided before they are applied as one command.
+    /// Number of requests that are decided before they are applied as one command.
     pub batch: u64,
     pub seed: u64,
 }
@@ -50,7 +52,7 @@ pub struct Churn<W> {
     placed: Vec<ReservationId>,
     source: StdRng,
     batch: u64,
-    /// When full.
+    /// Number of placements once the cell is filled.
     population: u64,
 }
 
@@ -78,7 +80,7 @@ impl Churn<()> {
 }
 
 impl<W: PlacementObserver> Churn<W> {
-    /// The same with rules and an observer.
+    /// Like `run`, but with placement rules and an observer.
     pub fn run_watched(
         workload: Workload,
         load: Load,
@@ -127,7 +129,8 @@ impl<W: PlacementObserver> Churn<W> {
             self.next += count;
             let held = self.engine.place(&wishes)?;
             self.keep(&wishes, &held);
-            // To ask all hosts each time would take longer than to fill them.
+            // Check the fill level only every 16 batches, because summing all hosts takes longer
+            // than placing a batch.
             if self.next.is_multiple_of(self.batch * 16)
                 && fill_percent(self.engine.fleet()) >= FILL_PERCENT
             {
@@ -172,7 +175,8 @@ impl<W: PlacementObserver> Churn<W> {
     fn keep(&mut self, wishes: &[Arc<PlacementSpec>], held: &[Option<HeldPlacement>]) {
         let fleet = self.engine.fleet();
         let both = wishes.iter().zip(held).filter_map(|(wish, held)| Some((wish, held.as_ref()?)));
-        // As they were held: one that was refused at first may have found its place later.
+        // Notify the observer in commit order: an item that was refused at first may have been
+        // placed by a later command.
         let mut in_order: Vec<_> = both.collect();
         in_order.sort_by_key(|(_, held)| command_of(fleet, held));
         for (wish, held) in in_order {
@@ -193,16 +197,17 @@ impl<W: PlacementObserver> Churn<W> {
     }
 }
 
-/// The index of the command that holds the place.
+/// Returns the log index of the command that created the reservation.
 fn command_of(fleet: &Fleet, held: &HeldPlacement) -> Option<u64> {
     fleet.reservation(held.id).map(|found| found.meta.created)
 }
 
-/// A refusal is correct if a full scan also finds no host, on the fleet at the time when the worker
-/// may have made its final refusal.
+/// Verifies refusals. A refusal is correct if a full scan also finds no host, on the fleet at the
+/// time when the worker may have made its final refusal.
 ///
 /// The worker retries items that it refused while others were pending, so reservations were not
-/// always made in request order. They are replayed here, command by command, as in `after`.
+/// always made in request order. They are replayed here command by command, in the order recorded
+/// in `after`.
 fn check_refusals(
     measured: &mut ChurnResults,
     mut trial: Commits,
@@ -227,7 +232,7 @@ fn check_refusals(
                 trial.hold(wish, held)?;
                 alone = false;
             } else if (alone || round >= REFUSALS_MAX) && doubted.contains_key(&position) {
-                // Which host is the best does not matter here.
+                // Only the existence of a host matters here, not which host is best.
                 let ask = PlacementQuery::hold(ENDPOINT, wish);
                 match scan::decide(trial.fleet(), &Guides::default(), &ask) {
                     Some(place) => drop(doubted.insert(position, Some(place.host))),

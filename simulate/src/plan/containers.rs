@@ -1,10 +1,11 @@
-//! The same for container VMs: the shipped planner of what waits, and every command of their lives
-//! (created, given a datastore, started, given a host, running, removed, discarded).
+//! The churn benchmark for container VMs: the production planner, and every command of the
+//! lifecycle (create, assign a datastore, start, assign a host, run, remove, discard).
 //!
-//! A decision is one container VM that was given both its datastore and its host; the CPU is that
-//! of the whole process, with all those commands applied. The cell is filled to 85 % of its memory
-//! first; then, in rounds, some leave and as many come. Those that find no host wait, are asked
-//! again when something changes that could help, and count as refused each time they are asked.
+//! A decision is one container VM that received both a datastore and a host. The CPU time covers
+//! the whole process, including applying all these commands. The cell is first filled to 85 % of
+//! its memory, and each round then removes some VMs and adds the same number. A VM that finds no
+//! host waits and is retried after any change that could help. Each failed attempt counts as a
+//! refusal.
 
 use super::{CONTAINERS as CASE, FILL};
 use crate::checks::{fill_percent, has_place, none_of, over_capacity};
@@ -21,16 +22,16 @@ use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What each host is to run.
+/// The runs newly assigned to each host.
 type Started = BTreeMap<HostId, Vec<(ContainerId, Epoch)>>;
 
-/// Container VMs that come and go in one round.
+/// Number of container VMs removed and added per round.
 const ROUND: u32 = 64;
 const ROUNDS_MIN: u32 = 4;
 const ROUNDS_MAX: u32 = 160;
-/// How often all hosts are recounted, and who waits is held against a plain scan.
+/// Number of times that all hosts are recounted and waiting VMs are verified with a full scan.
 const RECOUNTS: u32 = 8;
-/// Of those that wait, so many each time.
+/// Number of waiting VMs that are verified at each recount.
 const WAITING_CHECKED: usize = 16;
 
 pub fn run(sheet: &mut BenchReport, hosts: u32, vms: u32, seed: u64) -> Result<(), EngineError> {
@@ -86,7 +87,7 @@ struct ContainerBench {
     next: u32,
     running: Vec<ContainerId>,
     planning: Duration,
-    /// Hosts chosen.
+    /// Number of VMs that were assigned a host.
     decided: u64,
     refused: u64,
 }
@@ -109,7 +110,7 @@ impl ContainerBench {
         })
     }
 
-    /// New ones are created, given a datastore, started, given a host, and run.
+    /// Creates, places and starts `count` new container VMs.
     fn arrive(&mut self, count: u32) -> Result<(), EngineError> {
         let mut fresh = Vec::new();
         for _ in 0..count {
@@ -120,7 +121,7 @@ impl ContainerBench {
         }
         self.decide()?;
         for id in fresh {
-            // Without a datastore it waits for one, and the next plan asks again.
+            // A VM without a datastore cannot start yet. The next plan retries it.
             let vm = self.commits.fleet().container(id);
             if vm.is_some_and(|vm| vm.datastore.is_some()) {
                 self.commits.apply(CommandBody::StartContainer { id })?;
@@ -129,7 +130,7 @@ impl ContainerBench {
         self.decide()
     }
 
-    /// Plans until nothing is left to decide, and what got a host runs there.
+    /// Plans until nothing is left to decide, and reports each placed VM as started.
     fn decide(&mut self) -> Result<(), EngineError> {
         loop {
             let (hosts, more) = self.plan()?;
@@ -147,7 +148,8 @@ impl ContainerBench {
         }
     }
 
-    /// Plans once and applies the plan; answers what each host is to run.
+    /// Plans once and applies the plan. Returns the runs assigned to each host, and whether more
+    /// planning is needed.
     fn plan(&mut self) -> Result<(Started, bool), EngineError> {
         let cpu = clock::process_cpu();
         let index = self.commits.fleet().index();
@@ -183,7 +185,7 @@ impl ContainerBench {
         Ok((hosts, plan.more))
     }
 
-    /// Any that run are removed by force, and their hosts discard what they stored.
+    /// Force-removes `count` random running VMs, and reports their disks as discarded.
     fn depart(&mut self, count: u32, source: &mut StdRng) -> Result<(), EngineError> {
         for _ in 0..count {
             if self.running.is_empty() {
@@ -209,7 +211,7 @@ impl ContainerBench {
         Ok(())
     }
 
-    /// Those that wait although a host would take them now.
+    /// Returns the names of waiting VMs for which a full scan finds a host.
     fn wrongly_refused(&self) -> Vec<String> {
         let fleet = self.commits.fleet();
         let waiting = fleet.unplaced().take(WAITING_CHECKED).filter(|vm| has_place(fleet, vm));

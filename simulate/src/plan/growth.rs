@@ -1,5 +1,6 @@
-//! How the cost of a decision grows with the cell: the same churn on cells of 100 to 100,000 hosts,
-//! each in a process of its own, so that none finds the memory of the one before.
+//! Measures how the cost of a decision grows with the cell, by running the churn case on cells of
+//! 100 to 100,000 hosts. Each size runs in its own process, so that it cannot reuse memory
+//! allocated for the previous size.
 
 use super::{BENCH, CHURN, Options, PlanError};
 use crate::report::BenchReport;
@@ -17,7 +18,8 @@ const COLUMNS: [&str; 7] = [
     "bytes_per_vm",
 ];
 
-/// `program` with `arguments` must end up in [`super::run`] without growth and write JSON.
+/// Runs all sizes. `program` with `arguments` must call [`super::run`], not the growth benchmark,
+/// and print JSON.
 pub fn run(
     options: &Options,
     program: &Path,

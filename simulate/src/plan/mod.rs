@@ -39,28 +39,29 @@ pub const BENCH: &str = "plan";
 const CHURN: &str = "churn";
 const CONTAINERS: &str = "container-vms";
 const FILL: Permille = Permille(850);
-/// Container VMs have more commands in a life, and no traces: a smaller cell says as much.
+/// Maximum number of hosts in the `container-vms` case. Container VMs need more commands and use no
+/// trace, so a smaller cell is just as informative.
 const CONTAINER_HOSTS_MAX: u32 = 10_000;
 
 #[derive(Clone, Debug)]
 pub struct Options {
     pub hosts: u32,
-    /// How many are there at any time.
+    /// Number of VMs in the cell at any time.
     pub vms: u32,
     pub seed: u64,
     pub strategy: Strategy,
-    /// Requests decided before they are applied as one command.
+    /// Number of requests that are decided before they are applied as one command.
     pub batch: u32,
-    /// Planner threads, at most; with one, only the churn is measured.
+    /// Maximum number of planner threads. With 1, the `planners-P` cases are skipped.
     pub planners: u32,
     pub trace: Option<Source>,
-    /// A host of the replay.
+    /// Host size for the `replay` case.
     pub host: Resources,
-    /// Only the case of this name; all if empty.
+    /// Name of the only case to run. Empty runs all cases.
     pub only: String,
 }
 
-/// Requests decided before they are applied as one command.
+/// Number of requests that are decided before they are applied as one command.
 #[derive(Clone, Copy, Debug)]
 struct BatchSize(u64);
 
@@ -124,7 +125,8 @@ pub fn run(options: &Options) -> Result<BenchReport, PlanError> {
     Ok(sheet)
 }
 
-/// Growth with the cell; `program` with `arguments` must end up in [`run`] and write JSON.
+/// Measures how the cost grows with the cell. `program` with `arguments` must call [`run`] and
+/// print JSON.
 pub fn run_growth(
     options: &Options,
     program: &Path,
@@ -176,7 +178,7 @@ mod tests {
                 .iter()
                 .filter(|line| matches!(line, Line::Check(check) if !check.ok))
                 .collect();
-            // So few hosts have no room to spare for what comes and goes.
+            // A cell this small has no spare capacity for churn, so rejections are expected.
             let rejected = |line: &&&Line| {
                 !matches!(
                     line, Line::Check(check) if check.check == "nothing_rejected"

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// Batches that are measured with any number of planners.
+/// Maximum number of batches measured per case, whatever the number of planners.
 const BATCHES_MAX: u64 = 400;
 
 /// A message to a planner.
@@ -36,13 +36,13 @@ enum PlannerInput {
     Applied { fleet: Arc<Fleet>, number: u64, index: u64, answer: Answer },
 }
 
-/// A message from a planner, starting with its number.
+/// A message from a planner. The first field is the planner's number.
 enum PlannerOutput {
     Proposed(usize, u64, Vec<u8>),
     Done(usize, Result<PlaceAnswer, PlaceFailure>, u64),
 }
 
-/// A filled cell and the requests still to come.
+/// A filled cell and the source of further requests.
 pub struct ParallelFixture {
     commits: Commits,
     mix: Mix,
@@ -74,7 +74,7 @@ struct ParallelResults {
     conflicts: u64,
 }
 
-/// Measures 1, 2, 4 … up to `planners` threads on the same ground, one after the other.
+/// Measures 1, 2, 4 … up to `planners` threads in turn, on the same fixture.
 pub fn run(
     sheet: &mut BenchReport,
     mut ground: ParallelFixture,
@@ -146,7 +146,7 @@ impl Planner {
         Planner { number, desk: PlacementWorker::new(limits()), source, told }
     }
 
-    /// Until nobody gives orders or listens any more.
+    /// Processes inputs until either channel is closed.
     fn run(mut self, orders: &Receiver<PlannerInput>) {
         for order in orders {
             let fleet = match order {
@@ -167,7 +167,7 @@ impl Planner {
         }
     }
 
-    /// `None` once nobody listens.
+    /// Runs one worker turn and sends its output. Returns `None` if the output channel is closed.
     fn turn(&mut self, fleet: &Arc<Fleet>) -> Option<()> {
         self.desk.turn(fleet, NOW);
         while let Some(task) = self.desk.next_explanation() {
@@ -205,14 +205,15 @@ impl Committer<'_> {
         }
         let (mut given, mut owed) = (orders.len() as u64, orders.len());
         while owed > 0 {
-            // All planners ended only where one panicked; leaving the scope says so.
+            // The channel closes only if the planners panicked. Leaving the thread scope propagates
+            // the panic.
             let Ok(told) = told.recv() else { break };
             match told {
                 PlannerOutput::Proposed(planner, number, bytes) => {
                     let (index, answer) = self.ground.commits.apply_bytes(&bytes)?;
                     let fleet = self.ground.commits.snapshot();
                     if let Some(planner) = orders.get(planner) {
-                        // One that has ended misses nothing.
+                        // A send fails only if the planner has exited, which is safe to ignore.
                         let _ =
                             planner.send(PlannerInput::Applied { fleet, number, index, answer });
                     }
@@ -248,7 +249,7 @@ impl Committer<'_> {
         }
     }
 
-    /// Some leave, as many come.
+    /// Releases one batch of random reservations, and sends the planner a new batch to place.
     fn give(&mut self, planner: &Sender<PlannerInput>) -> Result<(), EngineError> {
         let ground = &mut *self.ground;
         let mut leaving = Vec::new();

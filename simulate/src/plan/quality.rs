@@ -1,11 +1,12 @@
-//! How well each strategy does what it is for, beside a greedy that looks at every host each time
-//! and beside what nothing could beat.
+//! Measures how well each strategy meets its goal, compared with a greedy full scan of all hosts
+//! and with a lower bound. The strategy and the scan get the same arrivals and departures.
 //!
-//! Both get the same arrivals and departures. `pack` is measured in hosts in use (bound: the linear
-//! programme over patterns), `spread` in how far the fullest host is from the emptiest, counted in
-//! container VMs (bound: what does not divide evenly), `balance` in the mean distance between a
-//! host's shares of cpu and memory in use (bound: that distance of the whole, by the triangle
-//! inequality).
+//! - `pack`: the number of hosts in use. The bound comes from the linear programme over packing
+//!   patterns.
+//! - `spread`: the difference in container VM count between the fullest and the emptiest host. The
+//!   bound is 1 if the VMs do not divide evenly among the hosts, and otherwise 0.
+//! - `balance`: the mean difference between a host's CPU and memory utilization. By the triangle
+//!   inequality, the bound is the same difference for the whole cell.
 
 use crate::cell::ENDPOINT;
 use crate::engine::{Commits, Engine, EngineError, HeldPlacement};
@@ -19,10 +20,11 @@ use berth_scheduler_solvers::packing;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// A greedy that looks at every host takes long on more.
+/// Maximum number of hosts. The full scan is too slow on larger cells.
 const HOSTS_MAX: u32 = 200;
 const VMS_PER_HOST: u32 = 10;
-/// The share of all that is there in the end, in percent: where there is a choice left.
+/// Steady-state VM count, in percent of the count that the cell is sized for. The slack leaves the
+/// strategies a choice of hosts.
 const FILLED: u64 = 70;
 const BATCH: u64 = 50;
 
@@ -65,11 +67,12 @@ pub fn run(
     Ok(())
 }
 
-/// The engine and a plain scan over the same arrivals and departures.
+/// The production engine and a full scan, given the same arrivals and departures.
 struct Pair {
     engine: Engine,
     plain: Commits,
-    /// In each of them; `None` where it was refused.
+    /// Each request's reservation in the engine's fleet and in the scan's fleet. `None` if it was
+    /// refused.
     placed: Vec<[Option<ReservationId>; 2]>,
     decided: u64,
     same: u64,
@@ -87,7 +90,7 @@ impl Pair {
         let mut source = StdRng::seed_from_u64(seed);
         let wanted = u64::from(hosts) * u64::from(VMS_PER_HOST) * FILLED / 100;
         let (mut next, mut guides) = (0, Guides::default());
-        // Filled once, then half of all replaced.
+        // Fill the cell once, then replace half of the VMs.
         while next < wanted + wanted / 2 {
             for _ in 0..(pair.placed.len() as u64 + BATCH).saturating_sub(wanted) {
                 let position = source.random_range(0..pair.placed.len());
@@ -106,7 +109,7 @@ impl Pair {
                 let place = scan::decide(pair.plain.fleet(), &guides, &ask);
                 let mut id = None;
                 if let Some(place) = place {
-                    // Other ids than the engine's: these are of a fleet of their own.
+                    // The scan has a separate fleet, so its IDs need not match the engine's.
                     let number = u128::from(next) << 64 | u128::from(pair.decided);
                     let held = HeldPlacement {
                         id: ReservationId::from_bytes(number.to_be_bytes()),
@@ -132,7 +135,7 @@ pub fn hosts_used(fleet: &Fleet) -> f64 {
 fn lower_bound(fleet: &Fleet) -> Option<f64> {
     let mut sizes = fleet.hosts().map(|host| fleet.limit_of_host(host));
     let size = sizes.next()?;
-    // The bound speaks of hosts of one size.
+    // The bound applies only if all hosts have the same size.
     if sizes.any(|other| other != size) {
         return None;
     }

@@ -1,9 +1,9 @@
-//! A trace replayed whole: everything comes and leaves when it did, on few hosts more than the
-//! least that could hold its peak.
+//! Replays a whole trace, with all arrivals and departures in order, on slightly more hosts than
+//! the lower bound for its peak load.
 //!
-//! The bound of the peak is the larger of two, over time: what cpu and memory together need as if
-//! they were liquid, at every instant; and the bound of the linear programme over patterns
-//! (`packing::lower_bound`), at the fullest instants, since it takes too long for all.
+//! The lower bound is the larger of two values. The volume bound treats CPU and memory as freely
+//! divisible, and is computed at every instant. The pattern bound (`packing::lower_bound`) solves a
+//! linear programme, which is slow, so it is computed only at the fullest instants.
 
 use super::{BatchSize, PlanError};
 use crate::cell::{self, Cell};
@@ -18,21 +18,21 @@ use berth_scheduler_solvers::packing;
 use std::time::Duration;
 
 const CASE: &str = "replay";
-/// Hosts beyond the bound, in thousandths.
+/// Extra hosts above the lower bound, in thousandths.
 const BEYOND: u64 = 50;
-/// Instants whose linear programme is solved.
+/// Number of instants at which the linear programme is solved.
 const PROGRAMMES: usize = 8;
-/// Those lie at least so many events apart.
+/// Minimum number of events between two instants at which the linear programme is solved.
 const APART: usize = 2_000;
 const RECOUNTS: usize = 16;
 
-/// The bound of a trace's peak, and where it comes from.
+/// The lower bound on the hosts needed at a trace's peak, and its two components.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peak {
     pub bound: u64,
     pub by_volume: u64,
     pub by_patterns: u64,
-    /// Container VMs alive at once, at most.
+    /// Maximum number of container VMs alive at once.
     pub vms: u64,
 }
 
@@ -135,7 +135,7 @@ fn replay(
 
 struct Run {
     mix: Mix,
-    /// By position of the request.
+    /// The reservation of each request, indexed by its position in the trace.
     held: Vec<Option<ReservationId>>,
     arriving: Vec<usize>,
     leaving: Vec<ReservationId>,
@@ -174,7 +174,7 @@ impl Run {
     }
 }
 
-/// Hosts of `size` that the trace needs at its fullest, at least.
+/// Computes a lower bound on the number of hosts of `size` that the trace needs at its peak.
 pub fn peak(azure: &Azure, events: &[Event], size: Resources) -> Peak {
     let mut now = Resources::default();
     let (mut alive, mut vms) = (0_u64, 0);
@@ -194,7 +194,7 @@ pub fn peak(azure: &Azure, events: &[Event], size: Resources) -> Peak {
         vms = vms.max(alive);
     }
     let by_volume = instants.iter().map(|(bound, _)| *bound).max().unwrap_or(0);
-    // Fullest first, the earlier of equals.
+    // Sort the fullest instants first, breaking ties by time.
     instants.sort_by_key(|(bound, position)| (std::cmp::Reverse(*bound), *position));
     let mut chosen: Vec<usize> = Vec::new();
     for (_, position) in instants {
@@ -248,7 +248,7 @@ mod tests {
     fn the_peak_is_what_is_there_at_once() {
         let azure = azure(&[(0, 6, Some(5)), (0, 6, Some(10)), (5, 6, None), (20, 6, None)]);
         let peak = peak(&azure, &azure.events(), host_size(10, 10));
-        // Two at a time, and no two fit a host.
+        // Two VMs are alive at a time, and no two fit on one host.
         assert_eq!(peak, Peak { bound: 2, by_volume: 2, by_patterns: 2, vms: 2 });
     }
 

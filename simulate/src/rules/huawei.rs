@@ -1,8 +1,8 @@
-//! All requests of the Huawei trace with all its rules, one after the other; nothing leaves.
+//! Places all requests of the Huawei trace in order, with all its rules and without departures.
 //!
-//! Guarantees: each refusal is asked of a plain scan again, and sorted by what would have let it in:
-//! without its rules, without its NUMA binding, or nothing but more room. Rules and capacity are
-//! counted again at the end, from the places alone.
+//! Guarantees: each refusal is verified with a full scan, and classified by its cause: a rule, the
+//! NUMA binding, or a lack of capacity. At the end, rules and capacity are rechecked from the
+//! placements alone.
 
 use super::BENCH;
 use crate::cell::{self, Cell, ENDPOINT};
@@ -23,12 +23,12 @@ const GROUP: &str = "group";
 const KEEP: &str = "keep";
 const DOMAIN: &str = "domain";
 
-/// Why there was no place.
+/// The cause of a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
-    /// Without its rule there was one.
+    /// The request would have fit without its rule.
     Rule,
-    /// Without its NUMA binding there was one.
+    /// The request would have fit without its rule and its NUMA binding.
     Numa,
     Room,
 }
@@ -62,7 +62,7 @@ pub fn run(trace: &Huawei, batch: u32, seed: u64) -> Result<BenchReport, EngineE
 struct Replay<'a> {
     trace: &'a Huawei,
     engine: Engine,
-    /// Each with its place, in the order of the file.
+    /// The placed requests and their hosts, in file order.
     placed: Vec<(Request, HostId)>,
     reasons: BTreeMap<Reason, u64>,
     wrong: Vec<String>,
@@ -190,7 +190,8 @@ fn rules() -> [(&'static str, RuleSpec); 3] {
     ]
 }
 
-/// Counted from the trace's own words, not from labels and rules.
+/// Returns the rule violations, computed from the trace's own group fields rather than from berth's
+/// labels and rules.
 fn violations(fleet: &Fleet, placed: &[(Request, HostId)]) -> Vec<String> {
     let rack_of = |host: &Host| {
         host.facts

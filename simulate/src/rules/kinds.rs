@@ -1,7 +1,7 @@
 //! The kinds of rules that are measured, each as one rule over all groups.
 //!
-//! Ten requests that come one after the other are a group; the first of them is its anchor. Labels
-//! are the same whatever the rule, so that requests of every case are equally large.
+//! Ten consecutive requests form a group, and the first request is the group's anchor. The labels
+//! are the same for every kind of rule, so that requests have the same size in all cases.
 
 use crate::synthetic::{FAST, FLASH, RACK};
 use berth_model::placement::rule::{DatastoreSelector, HostSelector, Term};
@@ -16,37 +16,37 @@ pub const TIER: &str = "tier";
 pub const QUICK: &str = "quick";
 const SLOW: &str = "slow";
 const GROUP_SIZE: u64 = 10;
-/// Of `AtMost`.
+/// The limit of the `AtMost` rule.
 pub const AT_MOST: u32 = 2;
-/// Of `Spread`.
+/// The maximum skew of the `Spread` rule.
 pub const MAX_SKEW: u32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// No rule.
     Plain,
-    /// No two of a group on one host.
+    /// No two VMs of a group share a host.
     Apart,
-    /// A group in one rack.
+    /// All VMs of a group are in one rack.
     Together,
-    /// A group evenly over the racks.
+    /// A group's VMs are spread evenly over the racks.
     Spread,
-    /// Members in a rack where their group's anchor is.
+    /// Members are in the same rack as their group's anchor.
     Near,
-    /// Members not on the host of their group's anchor, and the other way round.
+    /// Members never share a host with their group's anchor.
     Away,
-    /// At most two of a group on one host.
+    /// At most two VMs of a group share a host.
     AtMost,
-    /// Quick groups on hosts with flash.
+    /// Groups in the `quick` tier run on hosts with flash storage.
     Hosts,
-    /// Quick groups' disks on fast datastores.
+    /// Groups in the `quick` tier have their disks on fast datastores.
     Datastores,
-    /// Rather no two of a group on one host.
+    /// Like `Apart`, but preferred instead of required.
     PreferredApart,
 }
 
 impl Kind {
-    /// The plain one first: the others are compared with it.
+    /// All kinds. `Plain` is first because it is the baseline for the others.
     pub const ALL: [Kind; 10] = [
         Kind::Plain,
         Kind::Apart,
@@ -114,13 +114,13 @@ impl Kind {
             | Kind::Hosts
             | Kind::Datastores => Strength::Required,
         };
-        // Rules that count do so within each group; the others count nothing.
+        // Rules with a scope count VMs within each group. The other rules count nothing.
         let each = kind.scope().map(|_| GROUP.to_owned());
         Some(RuleSpec { selector, each, strength, kind })
     }
 }
 
-/// Of the request with this number.
+/// Returns the labels of the request with this sequence number.
 pub fn labels(number: u64) -> BTreeMap<String, String> {
     let group = number / GROUP_SIZE;
     let role = if number.is_multiple_of(GROUP_SIZE) { ANCHOR } else { MEMBER };

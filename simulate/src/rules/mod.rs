@@ -20,8 +20,8 @@ use referee::Referee;
 
 const BENCH: &str = "rules";
 const FILL: Permille = Permille(850);
-/// A rule may cost so many times what plain placements cost; more is told, not failed: a figure
-/// depends on the machine.
+/// Columns of the summary table. A high `ratio_to_plain` is reported but fails no check, because
+/// timings depend on the machine.
 const COLUMNS: [&str; 5] =
     ["cpu_us_per_decision", "ratio_to_plain", "placed", "refused", "violations"];
 
@@ -31,7 +31,7 @@ pub struct Options {
     pub vms: u32,
     pub seed: u64,
     pub strategy: Strategy,
-    /// Requests decided before they are applied as one command.
+    /// Number of requests that are decided before they are applied as one command.
     pub batch: u32,
     pub trace: Option<Source>,
 }
@@ -114,7 +114,8 @@ mod tests {
         }
     }
 
-    /// Rack for rack there is not room for all: what is refused first may have a place later.
+    /// The racks differ in size, so not every VM fits. A request that is refused at first may be
+    /// placed later.
     #[test]
     fn a_cell_whose_racks_differ_is_judged_by_what_stood_when() {
         let sheet = run(&Options { hosts: 20, vms: 100, batch: 256, ..options() }).unwrap();

@@ -1,8 +1,8 @@
-//! An independent judge of placements: rules in plain words over plain maps.
+//! An independent checker of placement rules, implemented with simple maps.
 //!
-//! Guarantees: it shares no code with the engine; it sees each place as it is held and each one that
-//! ends, in their order, and judges every place by what stood when it was made. Does not: judge
-//! what is broken afterwards by someone's leaving.
+//! Guarantees: the checker shares no code with the engine. It observes every reservation and
+//! release in order, and checks each placement against the state at the time when it was made. Does
+//! not: report violations caused later by a VM's departure.
 
 use super::kinds::{ANCHOR, AT_MOST, GROUP, Kind, MAX_SKEW, QUICK, ROLE, TIER};
 use crate::engine::HeldPlacement;
@@ -12,7 +12,7 @@ use berth_model::{DatastoreId, HostId, PlacementSpec, ReservationId};
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the judge knows of a host.
+/// The attributes of a host that the rules depend on.
 #[derive(Clone, Debug)]
 struct Site {
     rack: String,
@@ -32,13 +32,13 @@ struct GroupPlacements {
 pub struct Referee {
     kind: Kind,
     sites: BTreeMap<HostId, Site>,
-    /// Racks that there are.
+    /// Number of racks in the cell.
     racks: usize,
     fast: BTreeSet<DatastoreId>,
     groups: BTreeMap<String, GroupPlacements>,
     placed: BTreeMap<ReservationId, (String, HostId, bool)>,
     pub violations: Vec<String>,
-    /// Pairs of a group on one host that the preferred rule would rather not have.
+    /// Number of pairs of VMs in one group that share a host, against the preferred rule.
     pub unwanted: u64,
 }
 
@@ -69,7 +69,7 @@ impl Referee {
         }
     }
 
-    /// What is wrong with one more of this group on this host.
+    /// Returns the violation, if any, that adding this placement to its group would cause.
     fn judge(
         &self,
         wish: &PlacementSpec,
@@ -153,7 +153,7 @@ fn least(counts: &BTreeMap<String, u32>) -> u32 {
     counts.values().copied().min().unwrap_or(0)
 }
 
-/// None stands at zero.
+/// Decrements a count, and removes the entry when it reaches zero.
 fn fall<K: Ord + Clone>(counts: &mut BTreeMap<K, u32>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count -= 1;
@@ -171,7 +171,8 @@ mod tests {
     use crate::synthetic::SyntheticCell;
     use berth_model::{NumaNodes, Permille, Placement, Strategy};
 
-    /// Places of the first requests, each on the host with the number given.
+    /// Places consecutive requests on the hosts with the given indexes, and returns the number of
+    /// violations.
     fn check(kind: Kind, hosts: &[usize]) -> usize {
         let cell = SyntheticCell::new(64, 640, Permille(850), 1).cell(Strategy::Spread);
         let fleet = Commits::new(cell).unwrap();

@@ -12,7 +12,8 @@ use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, CommandBody, FeatureLevel, HostFacts, MilliCpus, Permille, Resources};
 use berth_scheduler::Fleet;
 
-/// Something else than now, once clients have set the cell up.
+/// Returns a random change to the cell's settings, or `None` until the clients have set the cell
+/// up.
 pub fn of_cell(fleet: &Fleet, dice: &mut SimRng) -> Option<CommandBody> {
     fleet.images_of(ENDPOINT).next()?;
     let to = FeatureLevel::NEWEST;
@@ -38,7 +39,8 @@ fn of_policy(dice: &mut SimRng) -> CommandBody {
         policy.cpu_overcommit = Permille(1000 * dice.within(1..3) as u32);
         policy.cpu_reserve = Permille(250 * dice.within(0..4) as u32);
         policy.memory_reserve = Permille(250 * dice.within(0..4) as u32);
-        // A container VM has a hundredth.
+        // Each container VM uses a hundredth of the datastore, so only a large reserve has an
+        // effect.
         policy.disk_reserve = Permille(*dice.pick(&[0, 850, 900]).unwrap_or(&0));
     }
     CommandBody::SetPolicy { cluster: fixture::CLUSTER_ID, policy }
@@ -58,7 +60,7 @@ fn of_quota(dice: &mut SimRng) -> CommandBody {
     CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults: EndpointDefaults::default(), quota }
 }
 
-/// A host with other parts or labels than it may have had.
+/// Returns a host's facts: either the initial facts, or a random capacity and no labels.
 pub fn of_host(number: u32, dice: &mut SimRng) -> HostFacts {
     let mut facts = fixture::host(number);
     if dice.permille(500) {

@@ -40,7 +40,8 @@ enum PendingCall {
         called: Micros,
         answer: PendingAnswer<Result<Applied, ProposeError>>,
     },
-    /// Everything up to index `told` had been acknowledged to some client.
+    /// A linearizable read. `acknowledged` is the highest index acknowledged to any client before
+    /// the read started.
     Read {
         told: u64,
         called: Micros,
@@ -53,7 +54,7 @@ struct Client {
     wish: Option<ClientRequest>,
     waiting: Option<(u64, PendingCall)>,
     made: OwnedObjects,
-    /// Position of its watch in the events.
+    /// Number of events that the client's watch has consumed.
     watched: usize,
 }
 
@@ -64,7 +65,8 @@ pub struct Clients {
     told: u64,
     pub answered: u64,
     pub register: Register,
-    /// What the first client does first.
+    /// The commands that set up the cell, in reverse order. Client 0 sends them before any other
+    /// request.
     setup: Vec<CommandBody>,
 }
 
@@ -114,13 +116,13 @@ impl Clients {
         Self { clients, told: 0, answered: 0, register: Register::default(), setup }
     }
 
-    /// The cell is set up, and everybody has an answer.
+    /// Returns whether the cell is set up and no client has an outstanding request.
     pub fn are_quiet(&self) -> bool {
         self.setup.is_empty() && self.clients.iter().all(|client| client.wish.is_none())
     }
 
-    /// The client does something at this replica: what it could not finish, else something new.
-    /// False if there is nothing for now.
+    /// Makes a client send a request to this replica: a retry of its unfinished request, or else a
+    /// new request. Returns false if the client has nothing to send.
     pub fn act(
         &mut self,
         number: usize,
@@ -135,7 +137,8 @@ impl Clients {
             return true;
         }
         if client.wish.is_none() {
-            // A short run ends its faults before the cell is set up, and healing needs a cell.
+            // In a short run the faults end before the cell is set up. Setup must continue, because
+            // healing needs a cell.
             if calm && (number != 0 || self.setup.is_empty()) {
                 return false;
             }
@@ -185,7 +188,7 @@ impl Clients {
         true
     }
 
-    /// Looks for answers of a replica that had a turn. Names clients that may act again.
+    /// Collects the responses of a replica after its turn. Returns the clients that may send again.
     pub fn listen(
         &mut self,
         scheduler: &Scheduler,
@@ -227,7 +230,8 @@ impl Clients {
         free
     }
 
-    /// Handles the response of a replica's placement worker. False if no client still waits for it.
+    /// Handles the response of a replica's placement worker. Returns false if the client is not
+    /// waiting for it.
     pub fn placed(
         &mut self,
         number: usize,
@@ -274,7 +278,8 @@ impl Clients {
         true
     }
 
-    /// The replica is gone; who waited for it asks another. Names them.
+    /// Abandons the calls to a replica that went down, and returns the affected clients so that
+    /// they try another replica.
     pub fn cut_off(&mut self, replica: u64) -> Vec<usize> {
         let mut free = Vec::new();
         for (number, client) in self.clients.iter_mut().enumerate() {
@@ -290,7 +295,7 @@ impl Clients {
         free
     }
 
-    /// How long a client thinks before it acts again.
+    /// Returns a client's think time before its next request or retry.
     pub fn pause(&self, number: usize, dice: &mut SimRng) -> Micros {
         match self.clients[number].wish {
             Some(_) => dice.within(10 * MILLISECOND..500 * MILLISECOND),
@@ -384,7 +389,8 @@ impl Clients {
         RequestOutcome::Done
     }
 
-    /// Looks at the fleet that a read may be served from, and goes on with its watch there.
+    /// Checks that a read is not stale, and advances the client's watch on the replica that served
+    /// the read.
     fn read(
         &mut self,
         number: usize,

@@ -1,8 +1,9 @@
-//! What hosts share: the directories of container VMs on their datastore, and the disks of volumes.
+//! The simulated shared datastore: the directories of container VMs and the disks of volumes.
 //!
-//! Guarantees: watches volumes itself: two runs at once of which one writes what the other has, a disk that is
-//! missing, or deleted under a run, and an epoch that comes again or falls are objections. No disk has a
-//! lock here, so that only the fleet keeps container VMs apart.
+//! Guarantees: these are reported as violations: two concurrent runs that share a volume which at
+//! least one of them writes, a missing disk, a disk that is deleted while in use, and a volume
+//! epoch that repeats or decreases. Simulated disks have no lock, so the fleet alone must prevent
+//! conflicting access.
 
 use super::oracle::LogOracle;
 use berth_model::volume::Mount;
@@ -14,29 +15,29 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Datastore {
     pub runs: BTreeMap<ContainerId, Run>,
-    /// Exit codes of the runs before those, whose files stay as long as their container VM.
+    /// Exit codes of earlier runs. Their files are kept as long as the container VM exists.
     pub earlier: BTreeMap<(ContainerId, Epoch), i32>,
-    /// Disks of volumes, each with the epoch of the latest run that writes it.
+    /// The volume disks, each with the epoch of the latest run that mounted it writable.
     disks: BTreeMap<VolumeId, Epoch>,
 }
 
-/// The newest run of one container VM, as its files tell.
+/// The latest run of one container VM, as recorded in its files.
 #[derive(Clone, Debug)]
 pub struct Run {
     pub epoch: Epoch,
     pub state: RunState,
-    /// Its volumes, and whether it writes them.
+    /// The mounted volumes. The value is true if the mount is writable.
     pub mounted: BTreeMap<VolumeId, bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunState {
-    /// A virtual machine runs it.
+    /// The run's VM is executing on a host.
     Live {
         host: HostId,
         started: bool,
     },
-    /// Its machine is gone and nobody has written down how it ended.
+    /// The VM is gone, and no exit status has been recorded.
     Cut,
     Over {
         code: i32,
@@ -44,7 +45,7 @@ pub enum RunState {
 }
 
 impl Datastore {
-    /// What runs, and where.
+    /// Returns each running container VM and its host.
     pub fn live(&self) -> impl Iterator<Item = (ContainerId, HostId)> {
         self.runs.iter().filter_map(|(container, run)| match run.state {
             RunState::Live { host, .. } => Some((*container, host)),
@@ -52,7 +53,8 @@ impl Datastore {
         })
     }
 
-    /// A machine is made on a host, with the volumes that it was told.
+    /// Starts a run on a host with the volumes in `spec`, and reports any invalid mount as a
+    /// violation.
     pub fn begin(
         &mut self,
         container: ContainerId,
@@ -80,7 +82,7 @@ impl Datastore {
         }
     }
 
-    /// Why it must not be mounted.
+    /// Returns the reason why this mount is a violation, if it is.
     fn fault(&self, container: ContainerId, mount: &VolumeMount) -> Option<String> {
         let id = mount.volume;
         let mut others = self.users(id).filter(|(other, _)| *other != container);
@@ -103,7 +105,7 @@ impl Datastore {
         }
     }
 
-    /// A node deletes the disk of a volume that was removed.
+    /// Deletes the disk of a removed volume, as a node does.
     pub fn delete(&mut self, volume: &Volume, witness: &LogOracle) {
         let id = volume.id;
         if let Some((user, _)) = self.users(id).next() {
@@ -116,7 +118,7 @@ impl Datastore {
         }
     }
 
-    /// Runs that go on with a volume, and whether they write it.
+    /// Returns the live runs that mount a volume, and whether each mount is writable.
     fn users(&self, volume: VolumeId) -> impl Iterator<Item = (ContainerId, bool)> {
         self.live().filter_map(move |(container, _)| {
             let writes = self.runs.get(&container)?.mounted.get(&volume)?;
@@ -165,7 +167,8 @@ mod tests {
     }
 
     impl Bench {
-        /// Container VM `n` starts with the volume as the cell knows it; answers what was objected to so far.
+        /// Starts container VM `n` with `volume` mounted. Returns the first violation so far, or an
+        /// empty string.
         fn start(&mut self, n: u8, read_only: bool, volume: Volume) -> String {
             let mount = VolumeMount {
                 volume: VOLUME,

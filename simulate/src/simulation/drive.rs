@@ -1,12 +1,13 @@
-//! What a scheduler keeps: its snapshots lie on a simulated disk, and in half of all runs its log does
-//! too, on raft-engine; else that is in plain memory.
+//! A scheduler's simulated storage. Snapshots are stored on a simulated disk. In half of all runs
+//! the Raft log is too, using raft-engine; otherwise the log is kept in memory.
 //!
-//! Guarantees: what was synced is there after a crash, whole. A crash may come in the middle of a write. Half
-//! of them end the process alone: the next one reads all that was written, and a later power cut may take
-//! what was not synced. The others are power cuts, which leave any part of that. The disk may be full for
-//! a while.
-//! Does not: damage what was synced. A replica refuses to start then, which the raft crate's own tests
-//! show.
+//! Guarantees: synced data survives a crash intact. A crash may interrupt a write. Half of the
+//! crashes kill only the process: the next process reads everything that was written, and a later
+//! power cut may still lose unsynced data. The other crashes are power cuts, which keep an
+//! arbitrary part of the unsynced data. The disk may be temporarily full.
+//!
+//! Does not: corrupt synced data. A replica refuses to start in that case, which the raft crate's
+//! tests cover.
 
 use crate::simulation::rng::SimRng;
 use berth_raft::Options;
@@ -15,30 +16,30 @@ use berth_raft::stepped::SteppedDisk;
 use std::error::Error;
 use tempfile::TempDir;
 
-/// One in so many seeds runs on raft-engine, which takes a little longer.
+/// One in this many seeds uses raft-engine, which is slightly slower.
 const SHARE: u64 = 2;
-/// Steps of the disk in which a write is done, about.
+/// Approximate number of disk steps that one write takes.
 const WRITE_STEPS: u64 = 8;
-/// With less room than this a scheduler refuses what can wait.
+/// Free space in bytes below which a scheduler refuses non-urgent commands.
 const LOW_WATER: u64 = 256 << 10;
 
 pub struct Drive {
     disk: SimulatedDisk,
     log: Log,
-    /// What files may hold together, while that is less than ever needed.
+    /// Limit on the total size of all files, while a full disk is simulated.
     room: Option<u64>,
 }
 
 enum Log {
     Memory(MemoryLog),
     Files {
-        /// Made at the first start.
+        /// Temporary directory for raft-engine's file names, created at the first start.
         names: Option<TempDir>,
     },
 }
 
 impl Drive {
-    /// `seed` is that of the whole run.
+    /// Creates a replica's storage. `seed` is the seed of the whole run.
     pub fn new(seed: u64, replica: u64) -> Self {
         let log = if seed.is_multiple_of(SHARE) {
             Log::Files { names: None }
@@ -48,7 +49,7 @@ impl Drive {
         Self { disk: SimulatedDisk::new(seed ^ replica << 32), log, room: None }
     }
 
-    /// For a process that starts. None may run on it.
+    /// Opens the storage for a starting process. No other process may be using it.
     pub fn open(&mut self, options: &Options) -> Result<SteppedDisk, Box<dyn Error>> {
         let names = match &mut self.log {
             Log::Memory(log) => return Ok(SteppedDisk::new(log.clone(), self.disk.clone())),
@@ -56,7 +57,7 @@ impl Drive {
         };
         let directory = match names {
             Some(names) => names,
-            // raft-engine syncs it, which costs nothing in memory.
+            // raft-engine fsyncs this directory, which is free on tmpfs.
             None => {
                 names.insert(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?)
             }
@@ -68,7 +69,8 @@ impl Drive {
         Ok(SteppedDisk::new(log, self.disk.clone()))
     }
 
-    /// The next write fails; on plain memory it may be there `whole` all the same.
+    /// Makes the next write fail. With the in-memory log and `persisted` set, the data is stored
+    /// despite the error.
     pub fn fail_write(&self, whole: bool) {
         match &self.log {
             Log::Memory(log) if whole => log.fail_once(Failing::Everything),
@@ -77,18 +79,19 @@ impl Drive {
         }
     }
 
-    /// There is room for so many more bytes, or enough.
+    /// Limits the free space to `bytes`. `None` removes the limit.
     pub fn leave_room(&mut self, bytes: Option<u64>) {
         self.room = bytes.map(|bytes| self.disk.used() + bytes);
         self.disk.set_room(self.room);
     }
 
-    /// What a scheduler finds that looks how much room there is.
+    /// Returns whether a scheduler's free-space check would report low space.
     pub fn is_low(&self) -> bool {
         self.room.is_some_and(|room| room < self.disk.used() + LOW_WATER)
     }
 
-    /// Whether it failed to do something for the process that is there, which may end of that.
+    /// Returns whether an I/O operation of the current process has failed, which may make the
+    /// process exit.
     pub fn has_failed(&self) -> bool {
         let log_has = match &self.log {
             Log::Memory(log) => log.has_failed(),
@@ -97,7 +100,7 @@ impl Drive {
         log_has || self.disk.has_failed()
     }
 
-    /// No write is to fail any more.
+    /// Clears all injected write failures and the space limit.
     pub fn mend(&mut self) {
         if let Log::Memory(log) = &self.log {
             log.mend();
@@ -106,7 +109,8 @@ impl Drive {
         self.leave_room(None);
     }
 
-    /// The process ends, perhaps in the middle of what `work` does, and perhaps because power goes.
+    /// Crashes the process, possibly in the middle of the writes in `work`. Half of the crashes are
+    /// power cuts.
     pub fn end(&self, dice: &mut SimRng, work: impl FnOnce()) {
         self.disk.lose_power_after(dice.within(0..WRITE_STEPS));
         work();
@@ -116,12 +120,12 @@ impl Drive {
         }
     }
 
-    /// Power goes and is back. No process may run on it.
+    /// Simulates a power cut. No process may be using the storage.
     pub fn lose_power(&self) {
         self.disk.lose_power();
     }
 
-    /// Whether the log is lost with what was not synced.
+    /// Returns whether the log is stored on the simulated disk, where unsynced writes can be lost.
     pub fn has_log(&self) -> bool {
         match self.log {
             Log::Memory(_) => false,

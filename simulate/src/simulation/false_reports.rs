@@ -1,8 +1,9 @@
 //! False or outdated reports from a host.
 //!
-//! Does not: generate reports that the cell cannot detect as false. It never denies one of the
-//! host's own runs that continues or starts while the report is in transit. It also never claims a
-//! run from before the cell was created for a container VM that has not started since.
+//! Does not: generate reports that the cell cannot detect as false. A report never contradicts a
+//! run on the same host that continues or starts while the report is in transit. A report also
+//! never claims a run from before the cell was created for a container VM that has not started
+//! since.
 
 use super::hosts::Host;
 use super::rng::SimRng;
@@ -10,7 +11,8 @@ use berth_model::report::{Fact, FoundVm};
 use berth_model::{ContainerId, ContainerVm, Epoch, Exit, RunOrder, Timestamp, VmState};
 use berth_scheduler::Fleet;
 
-/// Something about a container VM of `fleet` or of the past, if the host can think of anything.
+/// Returns a false or outdated fact about a current or former container VM, or `None` if there is
+/// no candidate.
 pub fn false_report(host: &Host, fleet: &Fleet, dice: &mut SimRng) -> Option<Fact> {
     let said = dice.within(0..host.said.len() as u64 + 1) as usize;
     match (dice.within(0..10), host.said.get(said)) {
@@ -22,7 +24,7 @@ pub fn false_report(host: &Host, fleet: &Fleet, dice: &mut SimRng) -> Option<Fac
         _ => {
             let vms: Vec<&ContainerVm> = fleet.containers().collect();
             let vm = *dice.pick(&vms)?;
-            // So often it does not start while this is on its way.
+            // An epoch so far ahead that the VM cannot reach it while the report is in transit.
             let never = Epoch(vm.epoch.0 + dice.within(10..14));
             if !runs(host, fleet, vm.id) && dice.permille(500) {
                 return Some(about(vm.id, vm.epoch, dice));
@@ -37,7 +39,7 @@ pub fn false_report(host: &Host, fleet: &Fleet, dice: &mut SimRng) -> Option<Fac
     }
 }
 
-/// Whether it runs there, or may soon.
+/// Returns whether the container VM runs on this host, or may do so soon.
 fn runs(host: &Host, fleet: &Fleet, container: ContainerId) -> bool {
     fleet.container(container).is_some_and(|vm| match vm.state.charged() {
         Some((charged, _)) => charged == host.id,
@@ -63,7 +65,7 @@ fn random_fact(container: ContainerId, epoch: Epoch, dice: &mut SimRng) -> Fact 
     }
 }
 
-/// As if there had been a roll call.
+/// Returns a `VmFound` fact, which a host normally sends only during a roll call.
 fn found(vm: &ContainerVm, epoch: Epoch) -> Fact {
     let datastore = vm.datastore.unwrap_or(super::fixture::DATASTORE);
     let run = RunOrder {

@@ -3,154 +3,155 @@
 use super::rng::SimRng;
 use super::time::{CLOCK_NEAR_MS, HOUR_MS, MILLISECOND, Micros, SECOND};
 
-/// Something bad; most of it ends by itself or by an event of its own.
+/// An injected fault, or the end of one. Most faults expire or are ended by a later event.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    /// One process is killed, or its machine loses power; of what it was writing, so many writes are on
-    /// disk.
+    /// A replica's process is killed, or its machine loses power. `written` of its pending writes
+    /// reach the disk.
     Crash {
         replica: u64,
         written: u64,
     },
-    /// The power of all goes off at once.
+    /// All replicas lose power at once.
     Blackout {
         written: u64,
     },
-    /// A process stands still and finds out later.
+    /// A replica's process is suspended for `time`.
     Pause {
         replica: u64,
         time: Micros,
     },
-    /// Nothing comes through this way for a while; the other way may work.
+    /// Messages from `from` to `to` are dropped for `time`. The opposite direction may still work.
     Cut {
         from: u64,
         to: u64,
         time: Micros,
     },
-    /// One replica reaches nobody and is reached by nobody.
+    /// A replica is partitioned from all other replicas.
     Isolate {
         replica: u64,
         time: Micros,
     },
-    /// Messages are lost, doubled and late.
+    /// Messages between replicas are lost, duplicated and delayed.
     Weather {
         lost: u32,
         doubled: u32,
         slow: Micros,
     },
-    /// Its disk takes long.
+    /// A replica's disk writes are slow.
     SlowDisk {
         replica: u64,
         write_time: Micros,
     },
-    /// Its disk has room for so many more bytes, for a while.
+    /// A replica's disk has only `left` free bytes for `time`.
     FullDisk {
         replica: u64,
         left: u64,
         time: Micros,
     },
-    /// There is room on its disk again.
+    /// Ends a `FullDisk` fault.
     Room {
         replica: u64,
     },
-    /// The next write fails and leaves undefined content.
+    /// A replica's next write fails and leaves undefined content.
     BadWrite {
         replica: u64,
         whole: bool,
     },
-    /// A clock is set. At most one clock at a time is far off.
+    /// A replica's clock jumps. At most one clock at a time has a large offset.
     ClockJump {
         replica: u64,
         off_ms: i64,
     },
-    /// One follower is away and the leader's disk is slow; then the leader's power goes off and the
-    /// other follower is away instead: what was acknowledged must be on the leader's disk.
+    /// Tests that acknowledged entries are on the leader's disk. First, follower `away` is isolated
+    /// and the leader's disk is slowed. Then the leader loses power, and follower `other` is
+    /// isolated instead.
     Ambush {
         leader: u64,
         away: u64,
         other: u64,
     },
-    /// Its second half.
+    /// The second phase of `Ambush`.
     Sprung {
         leader: u64,
         other: u64,
     },
-    /// A leader stands still until another has taken its place; hosts ask it again just before it
-    /// finds out.
+    /// The leader is suspended until it has been replaced. Hosts reconnect to it just before it
+    /// resumes.
     Relapse {
         leader: u64,
         time: Micros,
     },
-    /// A host looks for a scheduler, this one first.
+    /// A host drops its session and connects to `replica`.
     Astray {
         host: usize,
         replica: u64,
     },
-    /// An operator moves the leadership.
+    /// An operator transfers the leadership.
     Transfer {
         to: u64,
     },
     /// An operator adds, replaces or removes a replica.
     ChangeGroup,
-    /// A scheduler's machine burns down; its number never comes back.
+    /// A scheduler's machine is lost for good, and its replica ID is never reused.
     DiskLoss {
         replica: u64,
     },
-    /// One follower is away; then another's disk is replaced by an empty one, on which it starts under its
-    /// old number, and the leader's power may go off: what both acknowledged must not be voted away.
+    /// Tests that an election cannot lose acknowledged entries. First, follower `away` is isolated.
+    /// Then `replica` restarts with an empty disk under its old ID, and the leader may lose power.
     EmptyDisk {
         replica: u64,
         away: u64,
     },
-    /// Its second half.
+    /// The second phase of `EmptyDisk`.
     Emptied {
         replica: u64,
     },
-    /// An operator takes a host out of service, or back.
+    /// An operator puts a host into maintenance, or takes it out.
     Maintenance {
         host: usize,
         maintenance: bool,
     },
     /// An operator changes a policy, a quota or a rule; see `changes`.
     Reconfigure,
-    /// A host has other parts or labels than before.
+    /// A host's capacity or labels change.
     Refit {
         host: usize,
     },
-    /// The node process of a host starts anew.
+    /// A host's node process restarts.
     NodeRestart {
         host: usize,
     },
     HostPowerLoss {
         host: usize,
     },
-    /// A host reaches no scheduler.
+    /// A host loses its connection to all schedulers.
     Unplug {
         host: usize,
     },
     PlugIn {
         host: usize,
     },
-    /// What goes to and from a host takes up to so much longer, and so does what happens there.
+    /// A host's messages and VM operations are delayed by up to `slow`.
     SlowHost {
         host: usize,
         slow: Micros,
         time: Micros,
     },
-    /// A host says what is not so.
+    /// A host sends false reports for `time`.
     Liar {
         host: usize,
         time: Micros,
     },
-    /// A host is quick and honest again.
+    /// Ends a host's `SlowHost` and `Liar` faults.
     HostWell {
         host: usize,
     },
-    /// Links between replicas work again.
+    /// Restores all links between replicas.
     Mend,
 }
 
-/// What may happen, without its particulars.
+/// The kind of a fault, without its parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Crash,
@@ -179,7 +180,7 @@ enum Kind {
     Liar,
 }
 
-/// How often each happens, beside the others.
+/// The relative weight of each kind of fault.
 const KINDS: [(Kind, u64); 24] = [
     (Kind::Crash, 18),
     (Kind::Blackout, 5),
@@ -207,16 +208,16 @@ const KINDS: [(Kind, u64); 24] = [
     (Kind::Liar, 6),
 ];
 
-/// What is done to the cell.
+/// The fault generator of one run.
 #[derive(Debug)]
 pub struct Faults {
     pub count: u64,
-    /// Specific to this run: some faults are frequent and some never occur. This finds bugs that
-    /// need several faults of one kind in a row sooner than uniform weights would.
+    /// Weights chosen for this run, so that some faults are frequent and some never occur. This
+    /// finds bugs that need several faults of one kind in a row sooner than uniform weights would.
     weights: [u64; KINDS.len()],
 }
 
-/// Whom a fault can strike.
+/// The replicas that a fault can affect.
 pub struct Targets {
     pub replicas: Vec<u64>,
     pub leader: Option<u64>,
@@ -225,7 +226,7 @@ pub struct Targets {
 impl Faults {
     pub fn new(dice: &mut SimRng) -> Self {
         let weights = KINDS.map(|(kind, weight)| match dice.within(0..4) {
-            // Something always happens.
+            // Crashes are never disabled, so the total weight is never zero.
             0 if kind != Kind::Crash => 0,
             3 => 5 * weight,
             _ => weight,

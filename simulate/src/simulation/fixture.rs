@@ -28,27 +28,28 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 pub const HOSTS: u32 = 4;
-/// Container VMs and reservations that the tenant may have.
+/// The tenant's quota of container VMs and reservations.
 pub const QUOTA: u32 = 14;
 pub const CLUSTER_ID: ClusterId = ClusterId::from_bytes([1; 16]);
 pub const DATASTORE: DatastoreId = DatastoreId::from_bytes([1; 16]);
 const IMAGE: ImageId = ImageId::from_bytes([1; 32]);
-/// Two with this label never share a host.
+/// Label for anti-affinity: two VMs with this label never share a host.
 const ALONE: &str = "alone";
-/// What every other host has.
+/// Label of the even-numbered hosts.
 const FLASH: &str = "flash";
-/// How many rules there may be; the first is there from the beginning.
+/// Number of possible rules. Rule 0 exists from the start.
 pub const RULES: u64 = 4;
-/// Names of volumes. Each may be had by another volume once the one before it was removed.
+/// Volume names. A name can be reused once its volume has been removed.
 pub const VOLUMES: [&str; 4] = ["data", "files", "cache", "queue"];
-/// Names of networks, each of which has room for five container VMs. The last is one of the
-/// building.
+/// Network names. Each network has addresses for five container VMs. The last is an external
+/// network.
 pub const NETWORKS: [&str; 3] = ["front", "back", UPLINK];
-/// Every host reaches it.
+/// The uplink that every host is connected to.
 const UPLINK: &str = "lan";
 /// One in this many cells starts at the first release's feature level, until an operator raises it.
 const OLD_SHARE: u64 = 4;
-/// All replicas are of one build, so one speaks for all.
+/// The replica that reports its feature level. One report is enough, because all replicas have the
+/// same build.
 pub const REPORTING_REPLICA: u64 = 1;
 
 pub fn hosts() -> impl Iterator<Item = (HostId, HostFacts)> {
@@ -90,7 +91,7 @@ pub fn quota() -> Quota {
     Quota { containers: Some(QUOTA), ..Quota::default() }
 }
 
-/// Of the rules that there may be, the one with this number.
+/// Returns the rule with this number, which is below [`RULES`].
 pub fn rule(number: u8) -> NewRule {
     let alone = Term::In(ALONE.to_owned(), BTreeSet::from(["yes".to_owned()]));
     let only = |term| Selector { terms: vec![term] };
@@ -116,7 +117,7 @@ pub fn rule(number: u8) -> NewRule {
     }
 }
 
-/// The commands that set the cell of this seed up, in order. Each is harmless twice.
+/// Returns the commands that set up the cell for this seed, in order. Each command is idempotent.
 pub fn commands(seed: u64) -> Vec<CommandBody> {
     let defaults = EndpointDefaults::default();
     let bootstrap = Bootstrap {
@@ -128,7 +129,8 @@ pub fn commands(seed: u64) -> Vec<CommandBody> {
         ],
     };
     let level = FeatureLevel::NEWEST;
-    // Of neighbours, one keeps its log in files and one does not.
+    // The seed's parity selects the log backend. Dividing by 2 makes the feature level independent
+    // of that choice.
     let founding = if (seed / 2).is_multiple_of(OLD_SHARE) {
         CommandBody::Bootstrap(bootstrap)
     } else {
@@ -147,7 +149,7 @@ pub fn commands(seed: u64) -> Vec<CommandBody> {
     ]
 }
 
-/// Once a host has shown the datastore.
+/// Returns the command that records the image. A host must have reported the datastore first.
 pub fn image() -> CommandBody {
     CommandBody::RecordImage(Box::new(NewImage {
         id: IMAGE,
@@ -160,7 +162,8 @@ pub fn image() -> CommandBody {
     }))
 }
 
-/// Once a host has shown the datastore, in a cell whose replicas all know volumes.
+/// Returns the command that creates the volume store. A host must have reported the datastore
+/// first, and the cell's feature level must support volumes.
 pub fn store() -> CommandBody {
     let place = StorePlace::Datastore { datastore: DATASTORE, folder: ENDPOINT_NAME.to_owned() };
     CommandBody::SetVolumeStore {
@@ -185,8 +188,8 @@ pub fn volume(id: VolumeId, name: &str) -> CommandBody {
     }))
 }
 
-/// The one of [`NETWORKS`] that has this place there. Its id decides who may speak there, and who
-/// gives addresses.
+/// Returns the command that creates network `index` of [`NETWORKS`]. The ID selects the trust level
+/// and whether an external DHCP server assigns the addresses.
 pub fn network(id: NetworkId, place: usize) -> CommandBody {
     let [drawn, server, ..] = *id.as_bytes();
     let uplink = NETWORKS[place].to_owned();
@@ -208,7 +211,7 @@ pub fn network(id: NetworkId, place: usize) -> CommandBody {
     }))
 }
 
-/// With any address that is free.
+/// Returns a NIC that takes any free address.
 pub fn nic(network: NetworkId) -> Nic {
     Nic {
         network,
@@ -225,8 +228,8 @@ pub fn nic(network: NetworkId) -> Nic {
     }
 }
 
-/// The address that an external DHCP server gives a NIC, if any. The server has few addresses, and
-/// may give the same one to two NICs.
+/// Returns the address that an external DHCP server gives a NIC, if any. The server has few
+/// addresses, and may give the same address to two NICs.
 pub fn leased(nic: &Nic) -> Option<Ipv4Addr> {
     let network = nic.found.as_deref()?;
     let is_served = network.outer.as_ref().is_some_and(|outer| outer.dhcp);
@@ -234,7 +237,7 @@ pub fn leased(nic: &Nic) -> Option<Ipv4Addr> {
     is_served.then(|| Ipv4Addr::from(first + u32::from(nic.mac[1] % 5)))
 }
 
-/// One of the two ports that container VMs compete for.
+/// Returns a request for one of the two host ports that container VMs compete for.
 pub fn port() -> PublishedPort {
     PublishedPort {
         protocol: Protocol::Tcp,
@@ -301,15 +304,17 @@ pub fn container(id: ContainerId, spec: ContainerSpec) -> CommandBody {
     }))
 }
 
-/// Nobody listens there: letters go through the simulated network.
+/// Returns a replica's nominal address. Nothing listens on it, because packets use the simulated
+/// network.
 pub fn address(replica: u64) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 7000 + replica as u16))
 }
 
-/// A small cell: snapshots and comparisons come often.
+/// Returns a replica's Raft options, with small thresholds so that snapshots and state hash
+/// comparisons are frequent.
 pub fn options(id: u64) -> Options {
     let founders = 1..=super::world::FOUNDERS;
-    // Who comes later is started without a list, and waits to be called.
+    // A replica that joins later starts without peers, and waits to be added to the group.
     let founds = founders.contains(&id);
     let peers = founders.filter(|_| founds).map(|id| (id, address(id))).collect();
     let mut options = Options::new(id, peers, address(id), PathBuf::new());

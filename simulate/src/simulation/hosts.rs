@@ -19,12 +19,12 @@ use berth_node::assignment_diff::{DiffStep, LocalVm, StopSent, diff};
 use berth_node::session::{AssignmentVerdict, GenerationCheck, GenerationFloor, Outbox};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Beats without an answer after which another scheduler is tried.
+/// Number of unanswered heartbeats after which a node tries another scheduler.
 const TIMEOUT_BEATS: u64 = 3;
-/// Facts that a host may repeat.
+/// Number of recently sent facts that a host keeps for replay as false reports.
 const SENT_FACTS_MAX: usize = 32;
 
-/// Something that happens to a run by itself.
+/// A scheduled event of a run: the VM finishes booting, or exits with the code in `ends`.
 #[derive(Clone, Copy, Debug)]
 pub struct RunEvent {
     pub container: ContainerId,
@@ -32,7 +32,7 @@ pub struct RunEvent {
     pub ends: Option<i32>,
 }
 
-/// What a node wants of the world around it.
+/// The messages that a node sends and the run events that it schedules.
 #[derive(Default)]
 pub struct NodeOutput {
     pub messages: Vec<FromNode>,
@@ -43,29 +43,29 @@ pub struct NodeOutput {
 pub struct Host {
     pub id: HostId,
     facts: HostFacts,
-    /// Number of the session, and whom it is with.
+    /// The current session, as the scheduler's ID and the session number.
     pub session: Option<(u64, u64)>,
     welcomed: bool,
     silent_beats: u64,
     sequence: u64,
-    /// Whom to ask next.
+    /// ID of the scheduler to connect to next.
     pub next_scheduler: u64,
     floor: Option<GenerationFloor>,
     obedience: GenerationCheck,
-    /// The number of the fact that tells a new cell all that runs here.
+    /// Sequence number of the unacknowledged fact that completes the roll call.
     roll: Option<u64>,
     outbox: Outbox,
     assignment: Option<Assignment>,
     first: bool,
     local: BTreeMap<ContainerId, LocalVm>,
     ends: BTreeMap<ContainerId, Fact>,
-    /// What goes to and fro, and what happens here, takes up to so much longer.
+    /// Maximum extra delay of this host's messages and VM operations.
     pub slow: Micros,
-    /// It says what is not so, beside the truth.
+    /// Whether the host sends false reports in addition to its true reports.
     pub lies: bool,
-    /// What it reported lately, in earlier sessions too.
+    /// Recently reported facts, including facts from earlier sessions.
     pub said: VecDeque<Fact>,
-    /// The session before this one.
+    /// The previous session.
     pub session_before: Option<(u64, u64)>,
 }
 
@@ -103,12 +103,12 @@ impl Host {
         }
     }
 
-    /// It is quick and honest again.
+    /// Ends the host's delays and false reports.
     pub fn recover(&mut self) {
         (self.slow, self.lies) = (0, false);
     }
 
-    /// The node process ends and starts again; what runs goes on and is found.
+    /// Restarts the node process. Running VMs survive, and the new process adopts them.
     pub fn restart_node(&mut self, datastore: &Datastore) {
         let fresh = Host::new(self.id, self.facts.clone());
         *self = Host {
@@ -135,13 +135,13 @@ impl Host {
         }
     }
 
-    /// The node finds other parts or labels on its machine when it starts again.
+    /// Restarts the node with a different host capacity or labels.
     pub fn refit(&mut self, facts: HostFacts, datastore: &Datastore) {
         self.facts = facts;
         self.restart_node(datastore);
     }
 
-    /// The machine loses its power: whatever ran there is gone without a word.
+    /// Cuts the host's power. Its VMs disappear without an exit status.
     pub fn lose_power(&mut self, datastore: &mut Datastore) {
         for run in datastore.runs.values_mut() {
             if matches!(run.state, RunState::Live { host, .. } if host == self.id) {
@@ -151,13 +151,13 @@ impl Host {
         self.restart_node(datastore);
     }
 
-    /// Leaves whom it has a session with and asks this scheduler.
+    /// Drops the current session, and connects to `scheduler` next.
     pub fn look_for(&mut self, scheduler: u64) {
         self.lose_session();
         self.next_scheduler = scheduler;
     }
 
-    /// The session is gone, as far as the node knows.
+    /// Forgets the current session on the node's side.
     fn lose_session(&mut self) {
         self.session_before = self.session.take();
         self.welcomed = false;
@@ -165,7 +165,8 @@ impl Host {
         self.next_scheduler += 1;
     }
 
-    /// Once a second. `dial` gives the next session its number.
+    /// Sends a heartbeat or opens a session; called once per second. `dial` returns the new
+    /// session's scheduler and number.
     pub fn beat(&mut self, dial: impl FnOnce(u64) -> (u64, u64), output: &mut NodeOutput) {
         self.silent_beats += 1;
         if self.session.is_some() && self.silent_beats > TIMEOUT_BEATS {
@@ -206,7 +207,7 @@ impl Host {
                 self.next_scheduler = leader.unwrap_or(self.next_scheduler);
             }
             FromScheduler::Refused { .. } => self.lose_session(),
-            // Where simulated schedulers are, the world knows, and there are no switches.
+            // Simulated nodes need no scheduler addresses and have no switch.
             FromScheduler::Heard { .. }
             | FromScheduler::Schedulers(_)
             | FromScheduler::Directory(_)
@@ -222,7 +223,7 @@ impl Host {
             FromScheduler::Assignment(update) => match self.obedience.update(&update) {
                 AssignmentVerdict::Obey(assignment) => self.obey(assignment, around, output),
                 AssignmentVerdict::Older { .. } => self.lose_session(),
-                // It is asked for again once all is told.
+                // The node requests the assignment again once its roll call is acknowledged.
                 AssignmentVerdict::Untold => {}
                 AssignmentVerdict::WholeWanted { reason } => {
                     output.messages.push(FromNode::WholeWanted { reason });
@@ -245,7 +246,8 @@ impl Host {
         }
         self.floor = floor;
         if std::mem::take(&mut self.first) {
-            // The next leader may not know what the last one was told.
+            // Report again in a new session, because a new leader may lack the reports sent to the
+            // old leader.
             for local in self.local.values_mut() {
                 match local {
                     LocalVm::Ended { told, .. } | LocalVm::Discarded { told } => *told = false,
@@ -318,7 +320,7 @@ impl Host {
         }
     }
 
-    /// Finds out whether the run ever was, and starts it if not.
+    /// Starts a run, unless the datastore shows that the run has already ended.
     fn start(
         &mut self,
         container: ContainerId,
@@ -327,7 +329,8 @@ impl Host {
         around: &mut HostEnvironment<'_>,
         output: &mut NodeOutput,
     ) {
-        // An assignment may be on its way while the end that an earlier node process told has its effect.
+        // A stale assignment may arrive for a run whose exit an earlier node process has already
+        // reported.
         if let Some(code) = around.datastore.earlier.get(&(container, epoch)).copied() {
             return self.ended(container, epoch, code, around.now);
         }
@@ -390,7 +393,7 @@ impl Host {
         output.later.push((around.now + takes, event));
     }
 
-    /// Something happened to a run here.
+    /// Handles a run's scheduled boot or exit.
     pub fn ran(
         &mut self,
         event: RunEvent,

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-/// Runs every seed and tells of each; answers how long it took. Ends early once `tell` says false.
+/// Runs every seed and passes each report to `on_report`, stopping early if it returns false.
+/// Returns the elapsed time.
 pub fn run_many(
     seeds: Range<u64>,
     steps: u64,
@@ -53,7 +54,7 @@ pub(super) fn in_parallel<T: Send>(
                 plant();
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    // The receiver is gone after an early end.
+                    // The receiver is dropped if the caller stops early.
                     if seed >= seeds.end || sender.send((seed, run(seed))).is_err() {
                         return;
                     }

@@ -65,11 +65,11 @@ use world::World;
 /// Everything must heal within this time after the faults end.
 const HEALED_AFTER: Micros = 90 * SECOND;
 
-/// One run.
+/// Options for one simulation run.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub seed: u64,
-    /// Events until the faults end; healing takes some more.
+    /// Number of events until the faults end. Healing takes additional events.
     pub steps: u64,
 }
 
@@ -80,7 +80,7 @@ pub struct SimulationReport {
     pub verdict: SimulationVerdict,
     pub steps: u64,
     pub faults: u64,
-    /// Of the last states, in hexadecimal digits.
+    /// Hash of the final states, in hexadecimal.
     pub state_hash: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -94,7 +94,7 @@ pub enum SimulationVerdict {
     Fail,
 }
 
-/// Runs all three simulations of one seed. The trace ends with the first that fails.
+/// Runs all three simulations for one seed. Stops at the first failure, so the trace ends there.
 pub fn run(options: Options, trace: Trace) -> Result<SimulationReport, berth_metrics::Error> {
     let outage::Outcome { report: outages, trace, .. } = outage::run(options, None, trace);
     if outages.verdict == SimulationVerdict::Fail {
@@ -143,7 +143,7 @@ fn run_group(options: Options, trace: Trace) -> Result<SimulationReport, berth_m
     })
 }
 
-/// Where it happened was printed.
+/// Returns the message of a panic. The panic hook has already printed its location.
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let said = panic.downcast_ref::<String>().map(String::as_str);
     said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default()
@@ -183,8 +183,8 @@ fn is_broken(world: &World) -> bool {
     world.witness.truth().broken.is_some()
 }
 
-/// Returns hosts to service after the faults, as operators would. It sends at least one command
-/// each time, to detect a cell that accepts none.
+/// Returns hosts to service after the faults, as operators would. Always sends at least one
+/// command, to detect a cell that accepts no commands.
 fn end_maintenance(world: &mut World) {
     world.tidy_group();
     let fleet = world.witness.truth().fleet.clone();
@@ -194,8 +194,8 @@ fn end_maintenance(world: &mut World) {
     }
 }
 
-/// Ends the runs on one host if a request was refused. Requests that then fit must get the
-/// capacity. False if none was refused or nothing runs.
+/// Stops the VMs on one host if any VM is unplaced, to check that waiting VMs get the freed
+/// capacity. Returns false if no VM is unplaced or none is running.
 fn make_room(world: &mut World) -> bool {
     let fleet = world.witness.truth().fleet.clone();
     let busy = fleet.containers().find_map(|vm| vm.state.charged());
@@ -206,7 +206,7 @@ fn make_room(world: &mut World) -> bool {
     true
 }
 
-/// What is not as it should be yet.
+/// Returns the reason why the cell has not healed yet, or `None` if it has.
 fn unhealed_reason(world: &World, calm_since: u64) -> Option<String> {
     if let Some(trouble) = world.group_trouble() {
         return Some(trouble);

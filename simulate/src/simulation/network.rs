@@ -1,8 +1,9 @@
-//! Between replicas: delay, loss, doubles, reordering and partitions, one way too.
+//! The simulated network between replicas: delay, loss, duplication, reordering and partitions,
+//! including one-way partitions.
 //!
-//! Guarantees: what a replica passes on for a client keeps its order and comes once or not at all, as
-//! on a real link; raft's own messages may be doubled and overtake each other, which raft allows.
-//! Does not: carry what nodes say; sessions do.
+//! Guarantees: client requests that a replica forwards arrive in order and at most once, as on a
+//! real link. Raft's own messages may be duplicated and reordered, which Raft tolerates. Does not:
+//! carry node traffic; `sessions` does.
 
 use super::rng::SimRng;
 use super::time::{MILLISECOND, Micros};
@@ -14,19 +15,19 @@ pub type ReplicaPath = (u64, u64);
 
 #[derive(Debug, Default)]
 pub struct Network {
-    /// Nothing comes through here.
+    /// The paths on which all packets are dropped.
     pub cut: BTreeSet<ReplicaPath>,
-    /// In a thousand raft messages.
+    /// Rates of lost and of duplicated Raft messages, per thousand.
     pub lost: u32,
     pub doubled: u32,
-    /// Longest delay beyond the ordinary one.
+    /// Maximum extra delay on top of the normal latency.
     pub slow: Micros,
-    /// When the last letter of each link arrives.
+    /// Arrival time of the last ordered packet on each path.
     last: BTreeMap<ReplicaPath, Micros>,
 }
 
 impl Network {
-    /// When the letter arrives: never, once or twice.
+    /// Returns the arrival times of a packet: none if it is lost, and two if it is duplicated.
     pub fn carry(
         &mut self,
         way: ReplicaPath,

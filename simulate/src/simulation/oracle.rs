@@ -24,7 +24,7 @@ pub struct AppliedCommand {
     pub bytes: Vec<u8>,
     pub time_ms: u64,
     pub answer: Vec<u8>,
-    /// Of the state after it.
+    /// Hash of the state after the command.
     pub hash: u64,
 }
 
@@ -36,11 +36,11 @@ pub struct ReferenceLog {
     pub fleet: Arc<Fleet>,
     pub events: Vec<Event>,
     pub memory: invariants::Memory,
-    /// The replicas, as they said themselves.
+    /// The leaders and memberships that the replicas have reported.
     pub group: invariants::Group,
     /// The names of the commands applied since the last read, and whether each had an effect.
     pub news: Vec<(u64, &'static str, bool)>,
-    /// The first thing that was wrong.
+    /// The first violation found.
     pub broken: Option<String>,
 }
 
@@ -66,7 +66,7 @@ pub struct CheckedMachine {
     machine: SchedulerMachine,
     witness: LogOracle,
     replica: u64,
-    /// Applied last.
+    /// Position of the last applied command.
     at: CommandPosition,
 }
 
@@ -126,11 +126,12 @@ impl StateMachine for CheckedMachine {
 
     fn restore(&mut self, index: u64, bytes: &[u8]) -> Result<(), String> {
         self.machine.restore(index, bytes)?;
-        // Whatever else comes under this index was in the snapshot already.
+        // The snapshot already contains every command with this index.
         self.at = (index, u32::MAX);
         let hash = self.machine.state_hash();
         let truth = self.witness.truth();
-        // An entry without commands leaves the state of the one before.
+        // An entry without commands leaves the state unchanged, so compare with the last command up
+        // to this index.
         let line = truth.lines.range(..=self.at).next_back();
         let same = line.is_none_or(|(_, line)| line.hash == hash);
         drop(truth);
@@ -148,12 +149,12 @@ impl StateMachine for CheckedMachine {
 }
 
 impl ReferenceLog {
-    /// Of the newest command that any replica has applied.
+    /// Returns the index of the newest command that any replica has applied.
     pub fn last_index(&self) -> u64 {
         self.lines.last_key_value().map_or(0, |((index, _), _)| *index)
     }
 
-    /// What a replica says of itself and of its group after a turn.
+    /// Checks the status and membership that a replica reports after a turn.
     pub fn look_at_group(&mut self, status: &Status, members: &Members) {
         let broken = self.group.check(status, members);
         self.broken = self.broken.take().or(broken);
@@ -172,7 +173,8 @@ impl ReferenceLog {
         let known = self.events.len();
         let since = self.events.last().map_or(0, |event| event.index);
         let same = self.events.iter().rev().take_while(|event| event.index == since).count();
-        // What has this index already was seen with an earlier command of the entry.
+        // Skip the events at index `since` that were already recorded for an earlier command of the
+        // same entry.
         if let Ok(events) = after.events_after(since.saturating_sub(1)) {
             self.events.extend(events.skip(same).cloned());
         }

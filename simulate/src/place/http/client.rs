@@ -1,4 +1,4 @@
-//! A plain HTTP/1.1 client of one replica.
+//! A plain HTTP/1.1 client for one replica.
 
 use super::super::PlaceError;
 use berth_model::view::{CellView, ListView, ReservationView};
@@ -9,11 +9,11 @@ use serde_json::Value;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// No request takes so long that is answered at all.
+/// Request timeout, far longer than any request that succeeds.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The largest that the API gives.
+/// The largest page size that the API allows.
 const PAGE: u32 = 1000;
-/// Of an answer that is no success, as much is told.
+/// Maximum number of bytes of an error response to include in a message.
 const ERROR_TEXT_MAX: usize = 200;
 
 pub struct Client {
@@ -52,7 +52,7 @@ impl Client {
         Ok(Client { http, server: format!("http://{server}") })
     }
 
-    /// One question whose answer is read as it is.
+    /// Posts `body` and returns the JSON response without checking the status.
     pub async fn post(&self, path: &'static str, question: &Value) -> Result<Value, PlaceError> {
         let trouble = |why: String| PlaceError::Http(format!("POST {path}: {why}"));
         let request = self.http.post(format!("{}{path}", self.server)).json(question);
@@ -73,7 +73,7 @@ impl Client {
         answer.is_ok_and(|answer| answer.status().is_success())
     }
 
-    /// All that are held, page by page.
+    /// Returns all reservations, fetching every page.
     pub async fn placements(&self) -> Result<Vec<ReservationView>, PlaceError> {
         let mut all = Vec::new();
         let mut query = format!("limit={PAGE}");
@@ -81,7 +81,7 @@ impl Client {
             let path = format!("/v1/placements?{query}");
             let page: ListView<ReservationView> = self.get(&path).await?;
             all.extend(page.items);
-            // Tokens are made of characters that a query may hold.
+            // Page tokens are URL-safe and need no escaping.
             let Some(next) = page.next else { return Ok(all) };
             query = format!("limit={PAGE}&page={next}");
         }

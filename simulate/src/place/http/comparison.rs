@@ -18,18 +18,18 @@ use std::path::Path;
 use std::time::Duration;
 
 const BENCH: &str = "etcd";
-/// Who is asked, and how.
+/// Labels of the three targets: berth, etcd over JSON and etcd over gRPC.
 const BERTH: &str = "berth";
 const JSON: &str = "etcd JSON";
 const GRPC: &str = "etcd gRPC";
 const REPLICAS: u32 = 3;
 const HOSTS: u32 = 64;
-/// Writes in one request of the batch case; etcd takes 128 at most.
+/// Writes per request in the batch case. etcd accepts at most 128.
 const BATCH: u32 = 64;
 const IN_FLIGHT_MAX: u32 = 4000;
 const FIGURES: [&str; 4] = ["writes_per_second", "p50_ms", "p99_ms", "server_us_per_write"];
 
-/// Name, writes in one request, requests in flight, and writes of `writes`.
+/// Returns the cases as (name, writes per request, requests in flight, total writes).
 fn cases(writes: u32) -> [(&'static str, u32, u32, u32); 5] {
     [
         ("in-flight-1", 1, 1, (writes / 20).max(1)),
@@ -40,7 +40,7 @@ fn cases(writes: u32) -> [(&'static str, u32, u32, u32); 5] {
     ]
 }
 
-/// `writes` is the number of the larger cases.
+/// Runs the comparison. `writes` is the number of writes in each of the larger cases.
 pub async fn run_bench(
     writes: u32,
     program: &Path,
@@ -52,7 +52,7 @@ pub async fn run_bench(
         vms: cases(writes).iter().map(|(.., count)| count).sum(),
         replicas: REPLICAS,
         batch: BATCH,
-        // Connections of both are open at once.
+        // The connections to berth and to etcd are open at the same time.
         in_flight: 2 * IN_FLIGHT_MAX,
         planners: 1,
         http: true,
@@ -133,8 +133,8 @@ fn figures(sheet: &mut BenchReport, case: &str, found: &Placings, cpu: Duration)
     sheet.figure(case, each, cpu.as_secs_f64() * 1e6 / written.max(1.0), "us");
 }
 
-/// The bodies of all requests of a wave to etcd, as `body` makes them, and how many writes each
-/// holds. `way` tells the keys apart.
+/// Returns the etcd request bodies of a wave, encoded by `body`, each with its number of writes.
+/// `protocol` is part of each key, so that the JSON and gRPC runs write different keys.
 fn puts(
     wave: Wave,
     way: &str,

@@ -1,5 +1,5 @@
-//! Three processes of etcd, for a comparison: started by hand, as its manual says, and nothing of
-//! it tuned. Ended by their process ids. Asked through its gateway, which takes JSON.
+//! A three-member etcd cluster for comparison, started as the etcd manual describes and without
+//! tuning. Members are stopped by process ID. Requests use etcd's JSON gateway.
 
 use super::super::PlaceError;
 use super::super::cell::free_addresses;
@@ -16,9 +16,9 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 
-/// One write.
+/// A request with a single write.
 pub const PUT: BenchRequest = BenchRequest { path: "/v3/kv/put", read: |_, count| Ok(all(count)) };
-/// Many at once.
+/// A transaction with several writes.
 pub const TXN: BenchRequest = BenchRequest { path: "/v3/kv/txn", read: read_txn };
 
 fn all(count: u64) -> BenchResponse {
@@ -34,13 +34,13 @@ fn read_txn(bytes: &[u8], count: u64) -> Result<BenchResponse, String> {
     if txn.succeeded { Ok(all(count)) } else { Err("a transaction failed".to_owned()) }
 }
 
-/// One write.
+/// A key and value to write to etcd.
 pub struct Put {
     pub key: String,
     pub value: Vec<u8>,
 }
 
-/// What the gateway is sent: one write, or all as a transaction.
+/// Encodes a JSON gateway request: a single put, or a transaction of all `puts`.
 pub fn body(puts: &[Put], is_txn: bool) -> Vec<u8> {
     let put = |put: &Put| {
         let (key, value) = (STANDARD.encode(&put.key), STANDARD.encode(&put.value));
@@ -61,7 +61,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Everything lies below `directory`.
+    /// Starts `count` members, with all their files under `directory`.
     pub async fn start(program: &Path, directory: &Path, count: u64) -> Result<Etcd, PlaceError> {
         let [peers, clients] = free_addresses(count)?;
         let named: Vec<String> =
@@ -92,7 +92,7 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// Where the leader serves.
+    /// Returns the leader's client address.
     pub async fn leader(&self) -> Result<SocketAddr, PlaceError> {
         for (_, address) in &self.members {
             let status = Client::new(*address)?.post("/v3/maintenance/status", &json!({})).await?;
@@ -104,7 +104,7 @@ impl Etcd {
         Err(PlaceError::NoLeader)
     }
 
-    /// Keys that are there.
+    /// Returns the number of stored keys.
     pub async fn count(&self) -> Result<u64, PlaceError> {
         let all = STANDARD.encode([0]);
         let question = json!({ "key": all, "range_end": all, "count_only": true });
@@ -112,7 +112,7 @@ impl Etcd {
         Ok(answer["count"].as_str().and_then(|count| count.parse().ok()).unwrap_or_default())
     }
 
-    /// CPU that all members have used so far.
+    /// Returns the total CPU time that the members have used.
     pub fn cpu(&self) -> Duration {
         self.members.iter().filter_map(|(child, _)| clock::cpu_of(child.id()?)).sum()
     }

@@ -68,8 +68,8 @@ async fn populate(
     synthetic: &SyntheticCell,
     servers: &Servers,
 ) -> Result<SocketAddr, PlaceError> {
-    // A listener costs an open file, so only one host in each cluster has one. The others join once
-    // the image is everywhere.
+    // A listener costs an open file, so only one host per cluster gets a stream listener. The other
+    // hosts join once every cluster has the image.
     servers.add_hosts(synthetic, 0..fleet.clusters, NodeStreams::Images).await?;
     let [address, docker] = servers.first()?;
     let api = Client::new(address)?;
@@ -80,7 +80,7 @@ async fn populate(
         let body = json!({"name": format!("vm-{number}"), "endpoint": ENDPOINT, "image": "bench", "command": ["sleep"], "network": "none", "demand": demand, "start": true});
         send(api.request(Method::POST, "/v1/container-vms").json(&body))
     };
-    // The first in each cluster copies the image there.
+    // Creating the first VM in each cluster copies the image to that cluster.
     let first = fleet.clusters.min(fleet.vms);
     for number in 0..first {
         create(number).await?;

@@ -1,7 +1,9 @@
-//! Many requests over connections that stand already, each sent when the one before it on the same
-//! connection is answered. As little as HTTP/1.1 needs: the client shares the machine with the
-//! servers, and what it costs is taken from them. So requests are bytes before the clock starts, and
-//! of an answer's head only status and length are looked at.
+//! A minimal HTTP/1.1 load generator. Connections are opened in advance, and each has one request
+//! in flight at a time.
+//!
+//! The client shares the machine with the servers, so any CPU that it uses slows them down.
+//! Requests are therefore serialized before the clock starts, and only the status and length are
+//! read from a response head.
 
 use super::super::PlaceError;
 use super::super::placing::Placings;
@@ -14,15 +16,16 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// No request takes so long that is answered at all.
+/// Request timeout, far longer than any request that succeeds.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Of an answer that is no success, as much is told.
+/// Maximum number of bytes of an error response to include in a message.
 const ERROR_TEXT_MAX: usize = 200;
-/// Headers of an answer, and bytes of it, beyond which it is none of those that are asked for.
+/// Limits on the header count and the size of a response. No expected response exceeds them.
 const HEADERS_MAX: usize = 32;
 const ANSWER_MAX: usize = 16 << 20;
 
-/// Sends all bodies, `in_flight` at once; the clock runs once all connections stand.
+/// Sends all bodies with `in_flight` concurrent requests. Timing starts once all connections are
+/// open.
 pub async fn run(
     server: SocketAddr,
     asked: BenchRequest,
@@ -48,7 +51,8 @@ pub async fn run(
     Ok(flood.end())
 }
 
-/// Requests that clients share, each with the number of its writes, and what came of them.
+/// A queue of requests shared by the clients, each with its number of writes, and the collected
+/// results.
 pub struct Flood<R> {
     left: RefCell<std::vec::IntoIter<(R, u64)>>,
     found: RefCell<Placings>,
@@ -62,12 +66,12 @@ impl<R> Flood<R> {
         Flood { left, found, began: clock::now() }
     }
 
-    /// The next request.
+    /// Takes the next request from the queue.
     pub fn take(&self) -> Option<(R, u64)> {
         self.left.borrow_mut().next()
     }
 
-    /// What came of a request for `count` writes.
+    /// Records the result of a request for `count` writes.
     pub fn note(&self, sent: Instant, count: u64, answer: Result<BenchResponse, String>) {
         match answer {
             Ok(answer) if answer.placed + answer.refused == count => {
@@ -107,7 +111,7 @@ pub async fn connect(server: SocketAddr) -> Result<TcpStream, String> {
     Ok(stream)
 }
 
-/// All bytes of a request.
+/// Serializes a complete HTTP request.
 fn request(server: SocketAddr, asked: BenchRequest, body: &[u8]) -> Vec<u8> {
     let (path, length) = (asked.path, body.len());
     let mut request = format!(
@@ -119,10 +123,10 @@ fn request(server: SocketAddr, asked: BenchRequest, body: &[u8]) -> Vec<u8> {
     request
 }
 
-/// One question at a time.
+/// An HTTP/1.1 connection with one request in flight at a time.
 struct Connection {
     stream: TcpStream,
-    /// What came of the present answer.
+    /// The bytes of the current response received so far.
     answer: Vec<u8>,
 }
 
@@ -131,7 +135,7 @@ impl Connection {
         Ok(Connection { stream: connect(server).await?, answer: Vec::with_capacity(4 << 10) })
     }
 
-    /// The body of the answer.
+    /// Sends a request and returns the response body.
     async fn ask(&mut self, request: &[u8]) -> Result<&[u8], String> {
         self.answer.clear();
         self.stream.write_all(request).await.map_err(|error| error.to_string())?;
@@ -162,17 +166,17 @@ impl Connection {
     }
 }
 
-/// What is to be known of an answer to read it.
+/// The parts of a response head that are needed to read the body.
 struct Head {
     status: u16,
-    /// Where its body begins.
+    /// Offset at which the body starts.
     end: usize,
-    /// `None` if it comes in chunks, as etcd sends longer ones.
+    /// Content length. `None` for chunked encoding, which etcd uses for longer responses.
     length: Option<usize>,
 }
 
 impl Head {
-    /// `None` while it is not all there.
+    /// Parses a response head. Returns `None` while the head is incomplete.
     fn read(answer: &[u8]) -> Result<Option<Head>, String> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut response = httparse::Response::new(&mut headers);
@@ -193,7 +197,8 @@ impl Head {
         Ok(Some(Head { status: response.code.unwrap_or_default(), end, length }))
     }
 
-    /// Where in `answer` the body lies, once it is all there; one of chunks is put together there.
+    /// Returns the range of the body in `buffer` once the body is complete. A chunked body is
+    /// reassembled in place.
     fn body(&self, answer: &mut Vec<u8>) -> Result<Option<Range<usize>>, String> {
         if let Some(length) = self.length {
             let end = self.end + length;
@@ -208,7 +213,7 @@ impl Head {
             let size = usize::try_from(size).ok().filter(|size| *size <= ANSWER_MAX);
             let size = size.ok_or("a chunk is too long")?;
             let begins = at + begins;
-            // A line's end follows each chunk, and nothing but that the last.
+            // Each chunk is followed by CRLF. No trailers are expected after the last chunk.
             at = begins + size + 2;
             if answer.len() < at {
                 return Ok(None);
@@ -229,7 +234,7 @@ impl Head {
 mod tests {
     use super::*;
 
-    /// The body, once so many bytes of the answer are there.
+    /// Parses the first `received` bytes of a response, and returns the body if it is complete.
     fn check(answer: &str, there: usize) -> Option<String> {
         let mut answer = answer.as_bytes()[..there].to_vec();
         let body = Head::read(&answer).unwrap()?.body(&mut answer).unwrap()?;

@@ -1,7 +1,8 @@
-//! etcd's own API, gRPC: many requests at once over a few connections of HTTP/2.
+//! A load generator for etcd's native gRPC API, which multiplexes many requests over a few HTTP/2
+//! connections.
 //!
-//! A connection and all that is asked over it are one task, so that what is ready together is
-//! written together: as in `flood`, what the client costs is taken from the servers.
+//! A connection and all its requests run in one task, so that frames that are ready together are
+//! written together. As in `flood`, any CPU that the client uses slows the servers down.
 
 use super::super::PlaceError;
 use super::super::placing::Placings;
@@ -16,17 +17,18 @@ use http::{Request, Version};
 use protobuf::CodedOutputStream;
 use std::net::SocketAddr;
 
-/// One write.
+/// A request with a single write.
 pub const PUT: BenchRequest = BenchRequest { path: "/etcdserverpb.KV/Put", read };
-/// Many at once.
+/// A transaction with several writes.
 pub const TXN: BenchRequest = BenchRequest { path: "/etcdserverpb.KV/Txn", read };
-/// Requests at once on one connection, at most: `h2` gives up a connection when some 100 small
-/// frames wait to be read, and an answer may be two.
+/// Maximum number of concurrent requests per connection. `h2` closes a connection when about 100
+/// small frames are waiting to be read, and a response may take two frames.
 const STREAMS: u32 = 32;
-/// Before each message: whether it is compressed, and its length.
+/// Length of the gRPC message prefix: a compression flag and the message length.
 const PREFIX: usize = 5;
 
-/// Sends all bodies, `in_flight` at once; the clock runs once all connections stand.
+/// Sends all bodies with `in_flight` concurrent requests. Timing starts once all connections are
+/// open.
 pub async fn run(
     server: SocketAddr,
     asked: BenchRequest,
@@ -62,7 +64,8 @@ pub async fn run(
                 shared.note(sent, count, ended.and_then(|()| (asked.read)(&answer, count)));
             }
         });
-        // The connection comes first: whom it brings an answer goes on in the same turn.
+        // Poll the connection first, so that a client whose response arrives proceeds in the same
+        // poll.
         tokio::select! {
             biased;
             ended = connection => shared.fail(format!("a connection closed: {ended:?}")),
@@ -73,7 +76,7 @@ pub async fn run(
     Ok(flood.end())
 }
 
-/// Asks once; the message that is answered comes into `answer`.
+/// Makes one gRPC call, and stores the response message in `reply`.
 async fn ask(
     sender: &mut SendRequest<Bytes>,
     head: &Request<()>,
@@ -88,7 +91,7 @@ async fn ask(
     while let Some(part) = body.data().await {
         answer.extend_from_slice(&part.map_err(told)?);
     }
-    // An answer without a message may have its status in the head.
+    // A response without a message may carry its status in the headers instead of the trailers.
     let end = body.trailers().await.map_err(told)?.unwrap_or(head.headers);
     if end.get("grpc-status").is_some_and(|status| status == "0") {
         return Ok(());
@@ -96,8 +99,8 @@ async fn ask(
     Err(format!("request failed: {end:?}"))
 }
 
-/// What etcd is sent: one `PutRequest`, or a `TxnRequest` that holds them all in its field 2, each
-/// as field 2 of an operation.
+/// Encodes an etcd request: one `PutRequest`, or a `TxnRequest` with one operation per put in
+/// field 2. Each operation holds its put in field 2.
 pub fn body(puts: &[Put], is_txn: bool) -> Vec<u8> {
     let request = |put: &Put| {
         let put = [field(1, put.key.as_bytes()), field(2, &put.value)].concat();
@@ -106,7 +109,7 @@ pub fn body(puts: &[Put], is_txn: bool) -> Vec<u8> {
     puts.iter().flat_map(request).collect()
 }
 
-/// A field of a message: bytes, or a message of its own, which is written alike.
+/// Encodes a length-delimited protobuf field, which holds bytes or a nested message.
 fn field(number: u32, bytes: &[u8]) -> Vec<u8> {
     let mut field = Vec::new();
     let mut writer = CodedOutputStream::vec(&mut field);
@@ -115,7 +118,7 @@ fn field(number: u32, bytes: &[u8]) -> Vec<u8> {
     field
 }
 
-/// A message as it is sent: not compressed.
+/// Adds the gRPC prefix for an uncompressed message.
 fn framed(message: &[u8]) -> Bytes {
     let mut framed = vec![0u8];
     framed.extend_from_slice(&(message.len() as u32).to_be_bytes());
@@ -123,8 +126,8 @@ fn framed(message: &[u8]) -> Bytes {
     framed.into()
 }
 
-/// Both answers have a header in field 1, and it a revision in field 3. A transaction without
-/// conditions is done if it is answered.
+/// Checks a put or transaction response. Both have a header in field 1, with the revision in its
+/// field 3. A transaction without conditions always succeeds, so a revision proves success.
 fn read(answer: &[u8], count: u64) -> Result<BenchResponse, String> {
     let header = answer.get(PREFIX..).and_then(|message| find(message, 1));
     match header.and_then(|(_, header)| find(header, 3)) {
@@ -133,8 +136,8 @@ fn read(answer: &[u8], count: u64) -> Result<BenchResponse, String> {
     }
 }
 
-/// A field's number, or how long it is and its bytes. By hand, for `protobuf` reads nothing that
-/// comes over a network.
+/// Finds a protobuf field, and returns its varint value or its length and bytes. Parsed by hand
+/// because the `protobuf` crate must not parse network input.
 fn find(mut message: &[u8], wanted: u64) -> Option<(u64, &[u8])> {
     loop {
         let (key, value) = (varint(&mut message)?, varint(&mut message)?);
@@ -172,10 +175,10 @@ mod tests {
     use http::{HeaderMap, HeaderValue, Response};
     use tokio::net::TcpListener;
 
-    /// A header with cluster 300, revision 5 and term 2.
+    /// A framed response whose header has cluster 300, revision 5 and term 2.
     const ANSWER: &[u8] = &[0, 0, 0, 0, 9, 0x0a, 7, 0x08, 0xac, 0x02, 0x18, 5, 0x20, 2];
 
-    /// Answers every call as etcd does, and ends it with `status`.
+    /// Runs a mock etcd server that answers every call and ends it with gRPC status `status`.
     async fn serve(listener: TcpListener, status: &'static str) {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(async move {
@@ -202,7 +205,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = listener.local_addr().unwrap();
         tokio::spawn(serve(listener, status));
-        // More than one connection takes.
+        // Use more concurrent requests than one connection carries.
         run(server, TXN, vec![(Vec::new(), 2); 200], STREAMS + 8).await.unwrap()
     }
 

@@ -51,7 +51,8 @@ async fn steps(options: Options, servers: &Servers) -> Result<BenchReport, Place
     let mut sheet = BenchReport::new(BENCH, about);
     let leader = servers.leader().await?;
     let cases = [
-        // Half of all in batches, the rest one by one: nothing is released between them.
+        // Half of the placements are sent in batches and the rest singly. No reservation is
+        // released between cases.
         ("http-batch".to_owned(), batch, options.batches(), vms / 2),
         ("http-single-1".to_owned(), 1, 1, (vms / 4).min(ONE_BY_ONE)),
         (format!("http-single-{}", options.in_flight), 1, options.in_flight, vms / 4),
@@ -118,7 +119,7 @@ fn over_capacity(options: Options, held: &[ReservationView]) -> Vec<String> {
     over.map(|(host, _)| host.to_owned()).collect()
 }
 
-/// The bodies of all requests of a wave, and how many each asks for.
+/// Returns the request bodies of a wave, each with its number of placements.
 fn bodies(wave: Wave) -> Result<Vec<(Vec<u8>, u64)>, PlaceError> {
     let numbers: Vec<u32> = (wave.from..wave.to).collect();
     let batches = numbers.chunks(usize::try_from(wave.batch.max(1)).unwrap_or(1));

@@ -1,6 +1,7 @@
-//! Schedulers as they ship, each a process of its own, and the nodes of their hosts.
+//! Production schedulers, one process each, and the simulated nodes of their hosts.
 //!
-//! Guarantees: everything lies in one directory; a process that does not end at SIGTERM is killed.
+//! Guarantees: all files are stored in one directory. A process that does not exit after SIGTERM is
+//! killed.
 
 use super::super::cell::{free_addresses, is_on_disk, raise_open_files, start_nodes};
 use super::super::image_streams::NodeStreams;
@@ -22,9 +23,9 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 
-/// For a replica to serve, and for all nodes to have a session.
+/// Timeout for a replica to become ready, and for all nodes to open a session.
 const READY_LIMIT: Duration = Duration::from_secs(300);
-/// How often it is looked whether they do: nobody tells this process.
+/// Interval between readiness checks. Readiness has no notification, so it must be polled.
 const LOOK: Duration = Duration::from_millis(50);
 const END_LIMIT: Duration = Duration::from_secs(20);
 
@@ -62,7 +63,7 @@ impl Servers {
             .await
     }
 
-    /// With the clusters and hosts of `synthetic`.
+    /// Starts the replicas with the clusters and hosts of `synthetic`.
     pub async fn start_with(
         options: Options,
         synthetic: &SyntheticCell,
@@ -129,7 +130,7 @@ impl Servers {
         until(all, "not all hosts have a session").await
     }
 
-    /// Where everything lies.
+    /// Returns the directory that holds all files of the cell.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -144,7 +145,7 @@ impl Servers {
         Ok([replica.api, replica.docker])
     }
 
-    /// Where the leader serves.
+    /// Returns the leader's API address.
     pub async fn leader(&self) -> Result<SocketAddr, PlaceError> {
         let first = self.addresses().next().ok_or(PlaceError::NoLeader)?;
         let leader = Client::new(first)?.cell().await?.replica.leader;
@@ -152,7 +153,7 @@ impl Servers {
         replica.map(|replica| replica.api).ok_or(PlaceError::NoLeader)
     }
 
-    /// CPU that all replicas have used so far.
+    /// Returns the total CPU time that the replicas have used.
     pub fn cpu(&self) -> Duration {
         let pids = self.replicas.iter().filter_map(|replica| replica.child.id());
         pids.filter_map(clock::cpu_of).sum()
@@ -169,10 +170,10 @@ impl Servers {
     }
 }
 
-/// Ends one process, by force if it does not end by itself.
+/// Sends SIGTERM to a process, and kills it if it does not exit in time.
 pub async fn end(mut child: Child) {
     let pid = child.id();
-    // An error means that it has ended.
+    // An error means that the process has already exited.
     let _ = pid
         .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
         .map(|pid| kill_process(pid, Signal::TERM));
@@ -234,7 +235,7 @@ pub async fn until(is_so: impl AsyncFn() -> bool, otherwise: &str) -> Result<(),
     Ok(())
 }
 
-/// What `berth scheduler` reads.
+/// Returns the TOML configuration for `berth scheduler`.
 fn configuration(
     options: Options,
     synthetic: &SyntheticCell,
@@ -265,7 +266,7 @@ fn configuration(
         options.planners,
     );
     for (name, policy) in synthetic.clusters() {
-        // Writing to a text cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(
             text,
             "[[clusters]]\nname = {name:?}\nstrategy = \"spread\"\ncpu_overcommit_permille = {}\n\

@@ -30,26 +30,26 @@ use std::path::Path;
 
 /// The largest ratio of the medians that passes.
 const RATIO_MAX: f64 = 1.5;
-/// Unmeasured requests of each kind to each cell.
+/// Number of unmeasured warm-up requests of each kind to each cell.
 const WARM_UP: u32 = 20;
-/// Tenants that are set up at once.
+/// Number of tenants that are set up concurrently.
 const SETUP_IN_FLIGHT: usize = 16;
 const CELLS: [&str; 2] = ["one", "many"];
 const FIGURES: [&str; 2] = ["p50_ms", "p99_ms"];
 
 #[derive(Clone, Copy, Debug)]
 pub struct TenantsOptions {
-    /// In the large cell, at least 1.
+    /// Number of endpoints in the large cell, at least 1.
     pub endpoints: u32,
-    /// In the large cell, at least 1.
+    /// Number of clusters in the large cell, at least 1.
     pub clusters: u32,
-    /// In each cell.
+    /// Number of hosts in each cell.
     pub hosts: u32,
-    /// Of the tenant whose `docker ps` is measured.
+    /// Number of containers of the tenant whose `docker ps` is measured.
     pub containers: u32,
-    /// Of each other tenant.
+    /// Number of containers of each other tenant.
     pub other_containers: u32,
-    /// Measured requests of each kind to each cell.
+    /// Number of measured requests of each kind to each cell.
     pub requests: u32,
 }
 
@@ -131,7 +131,7 @@ async fn steps(options: TenantsOptions, servers: [&Servers; 2]) -> Result<BenchR
     for case in [Case::DockerPs, Case::Query, Case::Reservation] {
         let mut samples = [Vec::new(), Vec::new()];
         for number in 0..WARM_UP + requests {
-            // Each cell goes first in every second round.
+            // Alternate which cell is measured first.
             for which in [number % 2, 1 - number % 2].map(|which| which as usize) {
                 let ms = cells[which].measure(case, number).await?;
                 samples[which].extend((number >= WARM_UP).then_some(ms));
@@ -199,7 +199,8 @@ impl TenantCell {
         Ok(cell)
     }
 
-    /// Returns its token. The first tenant has the endpoint that the cell was bootstrapped with.
+    /// Creates a tenant and returns its token. The first tenant uses the endpoint that the cell was
+    /// bootstrapped with.
     async fn add_tenant(&self, number: u32) -> Result<String, PlaceError> {
         let TenantsOptions { clusters, containers, other_containers, .. } = self.options;
         let post = |path| self.api.request(Method::POST, path);
@@ -226,7 +227,8 @@ impl TenantCell {
         Ok(token)
     }
 
-    /// The milliseconds until the whole response has arrived. A wrong response is an error.
+    /// Returns the latency of one request in milliseconds, including the response body. An
+    /// incorrect response is an error.
     async fn measure(&self, case: Case, number: u32) -> Result<f64, PlaceError> {
         let request = match case {
             Case::DockerPs => {

@@ -1,6 +1,6 @@
-//! No command raises what a host or datastore holds above its capacity times overcommit. Where that was
-//! lowered, what is held above it stays, and becomes no more. The sums that are believed here are held
-//! against their parts by `sums`.
+//! No command raises the allocation of a host or datastore above its capacity times the overcommit
+//! ratio. If the limit was lowered below the current allocation, the excess may remain but must not
+//! grow. This check trusts the fleet's totals, which `sums` verifies.
 
 use super::Step;
 

@@ -1,5 +1,5 @@
 //! A node's report changes only the run that it refers to, so a late exit report does not end the
-//! next run. Changes caused by the passage of time can come with any command and are not attributed
+//! next run. Changes caused by the passage of time can accompany any command and are not attributed
 //! to the node.
 
 use super::Step;
@@ -19,7 +19,7 @@ pub fn check(step: &Step<'_>) -> Option<String> {
             !facts.iter().any(|fact| speaks_of(fact, *id, epoch) || takes_its_address(fact))
         })
     };
-    // Seldom is there anything to explain by time.
+    // Fast path: changes rarely need to be explained by the passage of time.
     unexplained(step.before)?;
     let id = unexplained(&aged(step))?;
     let (was, is) = (step.before.container(id), step.after.container(id));
@@ -27,7 +27,7 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     Some(format!("container VM {} was changed from {was:?} to {is:?} by {facts:?}", id.short()))
 }
 
-/// The state before, and what time made of it until the command came.
+/// Returns the previous fleet, advanced to the command's time by a no-op command.
 fn aged(step: &Step<'_>) -> Fleet {
     let mut fleet = Fleet::clone(step.before);
     let nothing = Command::new(
@@ -36,7 +36,7 @@ fn aged(step: &Step<'_>) -> Fleet {
         RequestId::from_bytes([0; 16]),
         CommandBody::Release { ids: Vec::new() },
     );
-    // It releases nothing; the cell may not even be set up.
+    // The result is irrelevant: the command releases nothing, and the cell may not be set up yet.
     let _ = fleet.apply(step.after.index(), step.after.time(), nothing);
     fleet
 }

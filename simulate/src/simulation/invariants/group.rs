@@ -3,16 +3,16 @@
 use berth_raft::{FormerRole, Members, ReplicaId, Role, Status};
 use std::collections::BTreeMap;
 
-/// What replicas said of their group so far.
+/// The leaders and memberships that replicas have reported so far.
 #[derive(Debug, Default)]
 pub struct Group {
     leaders: BTreeMap<u64, ReplicaId>,
-    /// By the entry that made it so.
+    /// Memberships, keyed by the index of the log entry that established them.
     groups: BTreeMap<u64, Members>,
 }
 
 impl Group {
-    /// The newest members that any replica knows.
+    /// Returns the newest membership that any replica has reported.
     pub fn newest(&self) -> Option<&Members> {
         self.groups.last_key_value().map(|(_, members)| members)
     }
@@ -36,7 +36,7 @@ impl Group {
             return None;
         }
         let known = self.groups.entry(members.at).or_insert_with(|| members.clone());
-        // Whom a replica talks to may be more than who is in its group.
+        // Compare only the voters, because a replica may also have peers outside its group.
         if (&known.voters, &known.outgoing) != (&members.voters, &members.outgoing) {
             let at = members.at;
             return Some(format!("replica {id} has another group at {at}: {members:?}, {known:?}"));
@@ -44,7 +44,8 @@ impl Group {
         None
     }
 
-    /// A learner that was given up may be called again; a voter may not.
+    /// Returns whether `id` was removed as a voter. A removed learner may be added again, but a
+    /// removed voter may not.
     fn was_removed(&self, id: ReplicaId) -> bool {
         self.newest().is_some_and(|members| members.removed.get(&id) == Some(&FormerRole::Voter))
     }

@@ -4,7 +4,7 @@ use super::Step;
 use berth_model::{Change, IdempotencyKey};
 use std::collections::BTreeMap;
 
-/// The first effect under each key. A run is shorter than keys are kept.
+/// The first result recorded for each key. Keys never expire within a simulation run.
 pub type Memory = BTreeMap<IdempotencyKey, Change>;
 
 pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {

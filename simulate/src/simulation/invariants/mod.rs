@@ -1,10 +1,12 @@
 //! The invariants that must hold after every applied command, under any fault of replicas, networks
 //! and hosts.
 //!
-//! Each has its own file. They are not in `tests`, because the simulator binary checks them too.
+//! Each invariant has its own file. They are not in `tests`, because the simulator binary checks
+//! them too.
 //!
 //! Other modules check further properties: `oracle` checks agreement between replicas, `hosts`
-//! running container VMs, `datastore` volume disks, and `clients` the responses to clients.
+//! checks running container VMs, `datastore` checks volume disks, and `clients` checks the
+//! responses to clients.
 
 pub(super) mod capacity;
 mod epochs;
@@ -25,18 +27,18 @@ use berth_model::change::Answer;
 use berth_model::{Command, Event};
 use berth_scheduler::Fleet;
 
-/// One command and what it did.
+/// One applied command, with its response and the fleet before and after.
 pub struct Step<'a> {
     pub before: &'a Fleet,
     pub after: &'a Fleet,
     pub index: u64,
     pub command: &'a Command,
     pub answer: &'a Answer,
-    /// What the fleet told of it.
+    /// The events that the command produced.
     pub events: &'a [Event],
 }
 
-/// What invariants remember from step to step.
+/// State that the invariants keep between steps.
 #[derive(Default)]
 pub struct Memory {
     keys: keys::Memory,
@@ -44,7 +46,7 @@ pub struct Memory {
     once: once::Memory,
 }
 
-/// Names the first that does not hold.
+/// Returns a description of the first violated invariant, if any.
 pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     keys::check(step, &mut memory.keys)
         .or_else(|| once::check(step, &mut memory.once))

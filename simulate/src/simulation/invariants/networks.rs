@@ -1,6 +1,6 @@
 //! Addresses and MACs are unique within a network, and each host port has one owner. Incremental
-//! directory updates give a host the same result as the full directory. Owners are found here by
-//! plain counting.
+//! directory updates give a host the same result as the full directory. Owners are counted here
+//! independently of the fleet's code.
 
 use super::Step;
 use berth_model::network::Directory;
@@ -9,7 +9,7 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::directory::{SentDirectory, directory_for};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What each host was told.
+/// For each host, the sender's state and the directory built from the updates sent so far.
 #[derive(Default)]
 pub struct Memory(BTreeMap<HostId, (Option<SentDirectory>, Directory)>);
 
@@ -23,7 +23,7 @@ fn held_twice(fleet: &Fleet) -> Option<String> {
         let Some(attachments) = vm.spec.network.attachments() else { continue };
         for nic in &attachments.nics {
             // A stopped container VM only requests its MAC and any address that its client
-            // specified. One that waits for DHCP has no address.
+            // specified. A VM that waits for DHCP has no address.
             let is_up = vm.state.holds_volumes();
             let has_address = !nic.address.is_unspecified() && (is_up || !nic.fixed);
             let is_double = has_address && !addresses.insert((nic.network, nic.address));
@@ -43,20 +43,21 @@ fn held_twice(fleet: &Fleet) -> Option<String> {
     None
 }
 
-/// Whether the ports are on the container VM's own external address. In the simulation, the network
-/// whose name sorts first has the default route.
+/// Returns whether the ports are on the container VM's own external address. In the simulation, the
+/// network whose name sorts first has the default route.
 fn has_own_ports(fleet: &Fleet, nics: &[Nic]) -> bool {
     let networks = nics.iter().filter_map(|nic| fleet.network(nic.network));
     let first = networks.min_by(|one, other| one.name.cmp(&other.name));
     first.is_some_and(|network| network.outer.is_some())
 }
 
-/// Only files are left of it.
+/// Returns whether only the files of a removed container VM remain.
 fn is_gone(vm: &ContainerVm) -> bool {
     matches!(vm.state, VmState::Removing { charge: None, .. })
 }
 
-/// Tells one host after the other, so that some news come together.
+/// Updates one host's directory per step, round-robin, so that some updates cover several changes.
+/// Returns an error if the result differs from the full directory.
 fn told_wrongly(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     let hosts = step.after.hosts();
     let turn = step.index as usize % hosts.len().max(1);

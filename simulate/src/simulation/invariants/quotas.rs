@@ -1,5 +1,5 @@
-//! No command raises what an endpoint holds above its quota. Where that was lowered, what is held above
-//! it stays, and becomes no more.
+//! No command raises an endpoint's usage above its quota. If the quota was lowered below the
+//! current usage, the excess may remain but must not grow.
 
 use super::Step;
 use berth_model::{Bytes, Endpoint, EndpointId};

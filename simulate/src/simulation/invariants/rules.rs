@@ -27,7 +27,7 @@ pub fn check(step: &Step<'_>) -> Option<String> {
             "the fleet lists {listed:?} as rule violations, but the actual ones are {against:?}"
         ));
     }
-    // Nothing else places anything.
+    // Only `Place` and `Reserve` commands make placements.
     if !matches!(step.command.body, CommandBody::Place { .. } | CommandBody::Reserve(_)) {
         return None;
     }
@@ -55,7 +55,8 @@ fn stood(fleet: &Fleet, who: PlacedSubject) -> bool {
     }
 }
 
-/// Covers only the kinds of rules that the simulation creates.
+/// Returns the subjects that violate `rule`. Covers only the kinds of rules that the simulation
+/// creates.
 fn violators<'a>(
     fleet: &'a Fleet,
     rule: &'a Rule,
