@@ -5,14 +5,14 @@ use berth_model::Timestamp;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Filters by name; a thing passes a name if one of its values fits, and passes if it passes all.
+/// Filter values by filter name. An item must match at least one value of every filter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filters {
     by_name: BTreeMap<String, Vec<String>>,
 }
 
 impl Filters {
-    /// Reads `text`; a name that is not in `known` is refused by name.
+    /// Parses the `filters` parameter. Rejects a filter whose name is not in `known`.
     pub fn parse(text: &str, known: &[&str]) -> Result<Self, Invalid> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -50,19 +50,19 @@ impl Filters {
         self.by_name.entry(name.to_owned()).or_default().push(value.to_owned());
     }
 
-    /// The values of one name; empty if it was not given.
+    /// Returns the values of filter `name`, or an empty slice if it is not set.
     pub fn values(&self, name: &str) -> &[String] {
         self.by_name.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether a name was not given, or one of its values fits.
+    /// Returns true if filter `name` is not set or one of its values matches.
     pub fn pass(&self, name: &str, fits: impl Fn(&str) -> bool) -> bool {
         let values = self.values(name);
         values.is_empty() || values.iter().any(|value| fits(value))
     }
 
-    /// Labels are the exception: all of them must be there, and none of those under `label!`. `key`
-    /// or `key=value`.
+    /// Returns true if `labels` match every `label` value and no `label!` value; other filters need
+    /// only one match. Each value is `key` or `key=value`.
     pub fn pass_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         let has = |wanted: &String| match wanted.split_once('=') {
             Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
@@ -71,7 +71,7 @@ impl Filters {
         self.values("label").iter().all(has) && !self.values("label!").iter().any(has)
     }
 
-    /// The one value of a name that takes a truth: `true`, `1`, `false`, `0`.
+    /// Parses the single value of a boolean filter: `true`, `1`, `false` or `0`.
     pub fn truth(&self, name: &str) -> Result<Option<bool>, Invalid> {
         match self.values(name) {
             [] => Ok(None),
@@ -84,7 +84,8 @@ impl Filters {
         }
     }
 
-    /// The `until` of a prune, in nanoseconds since 1970. `0` is a time, before which nothing was created.
+    /// Parses the `until` filter of a prune into nanoseconds since 1970. `0` means 1970, not unset,
+    /// so nothing is pruned.
     pub fn until(&self, now: Timestamp) -> Result<Option<u64>, Invalid> {
         match self.values("until") {
             [] => Ok(None),

@@ -1,4 +1,4 @@
-//! Create bodies as stock clients send them, taken off the wire.
+//! Container create bodies captured from stock Docker clients.
 
 pub const CLI_28_BODIES: &[&str] = &[
     include_str!("../../../tests/fixtures/create-requests/cli-create.json"),

@@ -2,7 +2,7 @@
 
 use super::Invalid;
 
-/// Checks a name as the engine does; a leading slash is taken off.
+/// Validates a container name as Docker Engine does, and returns it without a leading slash.
 pub fn checked(name: &str) -> Result<&str, Invalid> {
     let bare = name.strip_prefix('/').unwrap_or(name);
     let valid = bare.len() >= 2
@@ -21,8 +21,8 @@ pub fn checked(name: &str) -> Result<&str, Invalid> {
 /// Longer names are refused: they would not fit a host name or a line of a table.
 const LENGTH_MAX: usize = 255;
 
-/// `adjective_noun` from the seafaring words below, and a number where `attempt` says that plain
-/// words were taken.
+/// Generates an `adjective_noun` name from `random`. On a retry after a name collision (`attempt` >
+/// 0), appends a number.
 pub fn generate(draw: u64, attempt: u32) -> String {
     let adjectives = ADJECTIVES.len() as u64;
     let nouns = NOUNS.len() as u64;

@@ -4,15 +4,15 @@ use super::Invalid;
 use berth_model::Timestamp;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, SecondsFormat};
 
-/// What Docker shows for a time that has not come.
+/// Docker's zero timestamp, shown for an event that has not happened.
 pub const NEVER: &str = "0001-01-01T00:00:00Z";
 
-/// RFC 3339 with nanoseconds: `2026-11-24T08:00:00.123000000Z`.
+/// Formats `time` as RFC 3339 with nanoseconds: `2026-11-24T08:00:00.123000000Z`.
 pub fn show(time: Timestamp) -> String {
     show_ns(u64::min(time.0, u64::MAX / 1_000_000) * 1_000_000)
 }
 
-/// As [`show`], from nanoseconds since 1970.
+/// Like [`show`], but takes nanoseconds since 1970.
 pub fn show_ns(time_ns: u64) -> String {
     i64::try_from(time_ns).map_or_else(
         |_| NEVER.to_owned(),
@@ -25,8 +25,8 @@ pub fn seconds(time: Timestamp) -> i64 {
     i64::try_from(time.0 / 1000).unwrap_or(i64::MAX)
 }
 
-/// A moment in a query, in nanoseconds since 1970: `1700000000`, `1700000000.5`, RFC 3339.
-/// `0` and the empty text are no moment. What is finer than a nanosecond is left out, as the engine does.
+/// Parses a query timestamp (`1700000000`, `1700000000.5` or RFC 3339) into nanoseconds since 1970.
+/// Returns `None` for `0` and the empty string. Truncates to nanoseconds, as Docker Engine does.
 pub fn parse_ns(name: &str, text: &str) -> Result<Option<u64>, Invalid> {
     let wrong = || {
         Invalid::bad(format!(
@@ -48,17 +48,17 @@ pub fn parse_ns(name: &str, text: &str) -> Result<Option<u64>, Invalid> {
     let seconds: u64 = whole.parse().map_err(|_| wrong())?;
     let nanos: u64 = format!("{fraction:0<9.9}").parse().map_err(|_| wrong())?;
     let ns = seconds.checked_mul(1_000_000_000).and_then(|ns| ns.checked_add(nanos));
-    // What does not fit the wire's nanoseconds is no moment that a log could hold.
+    // Reject times that overflow `i64` nanoseconds: no log entry can have such a timestamp.
     ns.filter(|ns| i64::try_from(*ns).is_ok()).map(|ns| (ns > 0).then_some(ns)).ok_or_else(wrong)
 }
 
-/// As [`parse_past_ns`], to the millisecond.
+/// Like [`parse_past_ns`], but with millisecond precision.
 pub fn moment(name: &str, text: &str, now: Timestamp) -> Result<Option<Timestamp>, Invalid> {
     Ok(parse_past_ns(name, text, now)?.map(|ns| Timestamp(ns / 1_000_000)))
 }
 
-/// As [`parse_ns`], durations before `now` (`10m`, `1h30m`, `0.5s`), and dates and times without a zone,
-/// which are of UTC: `2026-11-24`, `2026-11-24T08:00`.
+/// Like [`parse_ns`], but also accepts durations before `now` (`10m`, `1h30m`, `0.5s`), and dates
+/// and times without a zone, taken as UTC (`2026-11-24`, `2026-11-24T08:00`).
 pub fn parse_past_ns(name: &str, text: &str, now: Timestamp) -> Result<Option<u64>, Invalid> {
     match duration_ns(text) {
         Some(ago) => Ok(Some(now.0.saturating_mul(1_000_000).saturating_sub(ago))),
@@ -74,7 +74,7 @@ fn date_ns(text: &str) -> Option<u64> {
     u64::try_from(ns).ok()
 }
 
-/// A duration as Go writes it; `None` if it is none.
+/// Parses a Go duration string into nanoseconds. Returns `None` if the syntax is invalid.
 pub fn duration_ns(text: &str) -> Option<u64> {
     const UNITS: [(&str, f64); 7] = [
         ("ns", 1.0),
@@ -95,11 +95,11 @@ pub fn duration_ns(text: &str) -> Option<u64> {
         sum += number * unit.1;
         rest = &rest[end..];
     }
-    // Beyond what fits, it saturates.
+    // The cast saturates on overflow.
     (!text.is_empty()).then_some(sum as u64)
 }
 
-/// A span in words: `About a minute`, `3 days`.
+/// Formats a duration in words, as Docker does: `About a minute`, `3 days`.
 pub fn span(milliseconds: u64) -> String {
     let seconds = milliseconds / 1000;
     let minutes = seconds / 60;

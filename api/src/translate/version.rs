@@ -2,17 +2,17 @@
 
 use hyper::StatusCode;
 
-/// What this endpoint speaks.
+/// The newest Docker API version that berth serves.
 pub const API_VERSION: &str = "1.50";
 /// The release of Docker Engine that introduced [`API_VERSION`]. It is reported as the server's version,
 /// because clients compare that with Docker's release numbers.
 pub const ENGINE_VERSION: &str = "28.2.0";
-/// The oldest that it serves.
+/// The oldest Docker API version that berth serves.
 pub const API_VERSION_MIN: &str = "1.24";
 
 pub const NEWEST: ApiVersion = ApiVersion { major: 1, minor: 50 };
 const OLDEST: ApiVersion = ApiVersion { major: 1, minor: 24 };
-/// From here on output that is multiplexed says so in its media type.
+/// First API version in which multiplexed output has its own media type.
 const MULTIPLEXED: ApiVersion = ApiVersion { major: 1, minor: 42 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,8 @@ pub struct ApiVersion {
     minor: u32,
 }
 
-/// A version that is not served; `plain` is told as text, as the engine does to old clients.
+/// Error for an unsupported API version. If `plain` is set, the message is sent as plain text, as
+/// Docker Engine does for old clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionRefused {
     pub status: StatusCode,
@@ -30,7 +31,8 @@ pub struct VersionRefused {
 }
 
 impl ApiVersion {
-    /// Takes `/v1.50` off `path`; without it the newest version is meant.
+    /// Strips a version prefix such as `/v1.50` from `path`. A path without a prefix uses the
+    /// newest version.
     pub fn split(path: &str) -> Result<(ApiVersion, &str), VersionRefused> {
         let Some((version, rest)) = path.strip_prefix("/v").and_then(|tail| {
             let (version, _) = tail.split_once('/')?;
@@ -73,12 +75,12 @@ impl ApiVersion {
         Some(ApiVersion { major: number(major)?, minor: number(minor)? })
     }
 
-    /// Whether it is older than 1.`minor`.
+    /// Returns true if this version is older than 1.`minor`.
     pub fn is_before(self, minor: u32) -> bool {
         self < ApiVersion { major: 1, minor }
     }
 
-    /// The media type of output; a terminal's has no frames.
+    /// Returns the media type of container output. TTY output is never multiplexed.
     pub fn output_type(self, tty: bool) -> &'static str {
         if tty || self < MULTIPLEXED {
             "application/vnd.docker.raw-stream"

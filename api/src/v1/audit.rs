@@ -125,7 +125,8 @@ pub fn begin(api: &Api, operation: &Operation, request: &HttpRequest) -> AuditRe
     record
 }
 
-/// Whether an authorized request is recorded. A backup is a copy of the whole cell.
+/// Returns true if an authorized request is recorded. The only audited read is a backup, which
+/// copies the whole cell.
 pub fn is_audited(operation: &Operation, request: &HttpRequest) -> bool {
     match operation.verb {
         HttpMethod::Get => operation.path == "/v1/backup",
@@ -140,7 +141,8 @@ pub fn is_dry_run(request: &HttpRequest) -> bool {
     query.any(|(name, value)| name == "dry_run" && value != "false")
 }
 
-/// Names the endpoint in the path of an authorized request, before the request can delete it.
+/// Records the endpoint named in the path of an authorized request, before the request can delete
+/// the endpoint.
 pub fn note_endpoint(api: &Api, record: &mut AuditRecord, request: &HttpRequest) {
     let Some(name) = request.match_info().get("endpoint") else { return };
     let fleet = newest(api);

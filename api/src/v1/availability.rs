@@ -105,7 +105,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let view = show::availability(fleet, lookup::cluster(fleet, call.path("cluster"))?);
-    // Its brake changes with its hosts, so the fleet's revision is the resource's.
+    // The brake state depends on the cluster's hosts, so the ETag is the fleet's revision.
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 

@@ -20,9 +20,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Pieces between the task and the socket.
+/// Capacity, in chunks, of the channel between the backup task and the socket.
 const AHEAD: usize = 4;
-/// A client that takes no piece for so long is cut.
+/// A client that accepts no chunk within this time is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const OPERATIONS: &[Operation] = &[Operation {
@@ -65,7 +65,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
         drop(turn);
         if !is_whole {
             tracing::warn!(index, "a client did not finish downloading its backup");
-            // It must not take what it has for the whole, should it read on after all.
+            // End the stream with an error, so that a client that resumes reading cannot mistake a
+            // truncated backup for a complete one.
             let cut = io::Error::new(io::ErrorKind::TimedOut, "the client was too slow");
             let _ = sender.send(Err(cut)).await;
         }
@@ -78,7 +79,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     Ok(with_freshness(response, &reading))
 }
 
-/// Whether all of it was taken, no piece later than `patience`.
+/// Sends all `chunks`. Returns false if the client disconnects or does not accept a chunk within
+/// `timeout`.
 async fn feed(
     pieces: impl Iterator<Item = Vec<u8>>,
     sender: &mpsc::Sender<io::Result<Bytes>>,

@@ -18,18 +18,18 @@ use std::time::Duration;
 /// How long a request body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A request that its operation may be asked for.
+/// A request that has been authorized and validated for its operation.
 pub struct Call {
     pub api: web::Data<Api>,
     pub caller: Caller,
     pub request: HttpRequest,
     pub body: Bytes,
-    /// Name and value, decoded; as they came.
+    /// Decoded parameters as `(name, value)`, in order of arrival.
     values: Vec<(&'static str, String)>,
 }
 
 impl Call {
-    /// Holds what came from `caller` against `route`.
+    /// Reads the request from `caller` and validates its parameters and body against `route`.
     pub async fn read(
         route: &Arc<Route>,
         api: web::Data<Api>,
@@ -42,7 +42,7 @@ impl Call {
         Ok(Self { api, caller, request, body, values })
     }
 
-    /// The first value.
+    /// Returns the first value of parameter `name`.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.values.iter().find(|(found, _)| *found == name).map(|(_, value)| value.as_str())
     }
@@ -51,7 +51,7 @@ impl Call {
         self.values.iter().filter(move |(found, _)| *found == name).map(|(_, value)| value.as_str())
     }
 
-    /// A parameter of the path, which is always there.
+    /// Returns a path parameter. Routing guarantees that the parameter is present.
     pub fn path(&self, name: &str) -> &str {
         self.text(name).unwrap_or_default()
     }
@@ -64,7 +64,7 @@ impl Call {
         self.text(name).and_then(|text| text.parse().ok())
     }
 
-    /// How long `?wait` waits; `None` where it does not.
+    /// Returns the timeout that `?wait` requests, or `None` if the client does not wait.
     pub fn wait(&self) -> Option<Duration> {
         let most = self.api.limits.wait;
         match self.text("wait") {
@@ -74,24 +74,25 @@ impl Call {
         }
     }
 
-    /// Whether a reading of this replica's own will do.
+    /// Returns true if the client accepts a stale read of this replica's local state.
     pub fn is_stale(&self) -> bool {
         self.text("consistency") == Some("stale")
     }
 
-    /// The body, which fits its schema.
+    /// Deserializes the body, which has already passed schema validation.
     pub fn body<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         serde_json::from_slice(&self.body)
             .map_err(|error| Problem::new(ProblemKind::Invalid, format!("invalid body: {error}")))
     }
 
-    /// The same, where one may be left out.
+    /// Like [`Call::body`], but returns the default value for an empty body.
     pub fn body_or_default<T: DeserializeOwned + Default>(&self) -> Result<T, Problem> {
         if self.body.is_empty() { Ok(T::default()) } else { self.body() }
     }
 }
 
-/// What path, query and headers say: name and value, decoded, each as its operation takes it.
+/// Decodes the path, query and header parameters into `(name, value)` pairs, and validates them
+/// against `route`.
 pub fn parameters(
     route: &Route,
     request: &HttpRequest,
@@ -113,7 +114,7 @@ fn path(
         let text = request.match_info().get(name).unwrap_or_default();
         let text = percent_decode_str(text).decode_utf8();
         let text = text.map_err(|_| Problem::not_found(format!("{name}: not valid UTF-8")))?;
-        // What cannot be a name is the name of nothing.
+        // A syntactically invalid name cannot exist, so report 404 rather than 400.
         ready.check(&text).map_err(|problem| Problem::not_found(problem.detail))?;
         values.push((name, text.into_owned()));
     }
@@ -160,7 +161,8 @@ fn unknown(route: &Route, name: &str) -> Problem {
     })
 }
 
-/// Headers that decide what a request does: where they cannot be heeded, they are refused.
+/// Precondition headers. An operation that does not support such a header rejects it, because
+/// ignoring it would be unsafe.
 const CONDITIONS: [&str; 2] = ["If-Match", "If-Unmodified-Since"];
 
 fn headers(

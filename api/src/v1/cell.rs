@@ -1,4 +1,4 @@
-//! The cell itself.
+//! The `/v1/cell` operation: status of the cell and of the responding replica.
 
 use super::call::Call;
 use super::errors::Problem;
@@ -60,7 +60,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 fn roll_call(fleet: &Fleet) -> Option<RollCallView> {
-    /// Enough to see which they are.
+    /// Maximum number of awaited hosts that the view lists by name.
     const NAMES_MAX: usize = 100;
     let call = fleet.roll_call()?;
     let named = |id| fleet.host(id).map_or_else(String::new, |host| host.facts.name.clone());

@@ -21,7 +21,7 @@ use berth_model::{Access, ClusterId, EndpointId};
 
 const NAME: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
-/// An empty one, so that the example can be tried.
+/// Cluster parameter whose example is an empty cluster, so that the example `DELETE` succeeds.
 const EMPTY: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "spare");
 
@@ -157,7 +157,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let view = show::cluster(fleet, lookup::cluster(fleet, call.path("cluster"))?);
-    // Sums over hosts change with the hosts, so the fleet's revision is the resource's.
+    // The view includes totals over the cluster's hosts, so the ETag is the fleet's revision.
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 
@@ -177,7 +177,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     Ok(with_location(answer, &format!("/v1/clusters/{id}")))
 }
 
-/// The problem for an object that a concurrent request removed.
+/// Returns the error for an object that a concurrent request removed.
 pub fn gone(what: &str) -> Problem {
     Problem::new(ProblemKind::Conflict, format!("the {what} was removed by a concurrent request"))
 }

@@ -143,7 +143,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let network = find(fleet, endpoint.id, call.path("name"))?;
-    // Who reaches it and is on it changes without it.
+    // The view lists hosts and counts container VMs, which change independently of the network, so
+    // the ETag is the fleet's revision.
     let etag = revision(fleet, fleet.index());
     Ok(read_response(&call, &reading, &etag.0, &view(fleet, network)))
 }
@@ -164,7 +165,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     match fleet.network_named(endpoint, name) {
         Some(held) => check_same(held, &new)?,
         None => {
-            // Else it could take the addresses that `bridge` is to have.
+            // Create `bridge` first, or the new network could take its subnet.
             make_default(&call.api, &wish, endpoint).await?;
             let create = CommandBody::CreateNetwork(Box::new(new));
             wish.submit(&call.api, endpoint, "create container network", create).await?;
@@ -190,7 +191,7 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::NoContent().finish())
 }
 
-/// Makes an endpoint's `bridge` if it is not there.
+/// Creates an endpoint's `bridge` network if it does not exist.
 pub async fn make_default(
     api: &Api,
     wish: &WriteRequest,
@@ -237,7 +238,8 @@ fn view(fleet: &Fleet, network: &Network) -> ContainerNetworkView {
     }
 }
 
-/// A network as a client wrote it. What lies in what is the fleet's to check.
+/// Converts a request into a network definition. The fleet checks that the gateway and range are
+/// inside the subnet.
 fn new_network(
     id: NetworkId,
     name: &str,
@@ -284,7 +286,8 @@ fn new_network(
     })
 }
 
-/// Those whose addresses no container VM may get.
+/// Returns the name servers inside `subnet`, whose addresses must not be allocated to container
+/// VMs.
 fn name_servers(subnet: &Subnet, dns: &[IpAddr]) -> BTreeMap<String, Ipv4Addr> {
     let numbered = (1..).zip(dns).filter_map(|(number, address)| match address {
         IpAddr::V4(address) => Some((number, *address)),
@@ -300,7 +303,7 @@ fn read<T: FromStr<Err: std::fmt::Display>>(member: &str, text: &str) -> Result<
     text.parse::<T>().map_err(wrong)
 }
 
-/// Whether what is there is what is wanted.
+/// Checks that the existing network has the requested settings.
 fn check_same(held: &Network, new: &NewNetwork) -> Result<(), Problem> {
     if held.outer.is_none() {
         let detail = format!("the endpoint already has a Docker network named {}", held.name);

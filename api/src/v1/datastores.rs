@@ -18,7 +18,7 @@ use berth_model::{Access, Datastore, EndpointId};
 
 const NAME: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "shared");
-/// One that no host reaches, so that the example can be tried.
+/// Datastore parameter whose example no host can reach, so that the example `DELETE` succeeds.
 const LOST: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "lost");
 

@@ -17,7 +17,7 @@ use berth_scheduler_core::fleet::Fleet;
 use std::sync::Weak;
 use std::time::Duration;
 
-/// Steps of a forced deletion that one request takes.
+/// Maximum number of steps of a forced deletion per request.
 const STEPS_MAX: u32 = 64;
 /// How long a request waits for hosts to delete the containers or volumes of one step.
 const STEP_WAIT: Duration = Duration::from_secs(5);
@@ -113,13 +113,14 @@ fn patched(
     })
 }
 
-/// Takes steps of a forced deletion while they make progress. Responds with 202 if objects are left.
+/// Runs the steps of a forced deletion while they make progress. Responds with 202 if objects are
+/// left.
 pub async fn purge(
     call: &Call,
     id: EndpointId,
     mut condition: Option<Condition>,
 ) -> Result<HttpResponse, Problem> {
-    // Each step is safe to repeat, and a key would make a resumed deletion skip it.
+    // Each step is safe to repeat, and an idempotency key would make a resumed deletion skip steps.
     let wish = WriteRequest::read(call).without_key();
     let (api, remove_volumes) = (&call.api, call.truth("remove_volumes"));
     let is_gone = |fleet: &Fleet| fleet.endpoint(id).is_none();

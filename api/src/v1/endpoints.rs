@@ -28,7 +28,7 @@ use berth_scheduler_core::fleet::Fleet;
 
 pub const NAME: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
-/// An empty one, so that the example can be tried.
+/// Endpoint parameter whose example is an empty endpoint, so that the example `DELETE` succeeds.
 const EMPTY: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "spare");
 
@@ -282,7 +282,7 @@ async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
     let labels: Vec<_> = labels.collect();
     let command = |endpoint: &Endpoint| {
         if labels.is_empty() {
-            // A cell that is being upgraded has only this command.
+            // A cell that is being upgraded may not support `SetEndpointLabels` yet.
             let shown = wanted.placement_labels.unwrap_or(endpoint.shows_placement_labels());
             return CommandBody::SetPlacementLabels { endpoint: endpoint.id, shown };
         }
@@ -326,11 +326,12 @@ pub async fn configure_with_retries(
     }
 }
 
-/// Defaults, quota, and whether machines boot cold if that was said.
+/// An endpoint's defaults, its quota, and `cold_boot` if the client specified it.
 type Settings = (EndpointDefaults, Quota, Option<bool>);
 
-/// The same for a request that comes again, whatever it changed before. A cell of which some replica is
-/// of an older release takes what says nothing of booting.
+/// Builds the command that applies the settings. The command depends only on the request, so a
+/// retry builds an identical command. Without `cold_boot`, uses a command that replicas of an older
+/// release also accept.
 fn set_up(id: EndpointId, (defaults, quota, cold_boot): Settings) -> CommandBody {
     match cold_boot {
         None => CommandBody::ConfigureEndpoint { id, defaults, quota },
@@ -338,7 +339,8 @@ fn set_up(id: EndpointId, (defaults, quota, cold_boot): Settings) -> CommandBody
     }
 }
 
-/// `on_this` makes the change only if it is made to what it was computed from.
+/// Submits the command for the endpoint in the path. With `require_unchanged`, the command fails if
+/// the endpoint has changed since the command was computed.
 async fn configure(
     call: &Call,
     on_this: bool,

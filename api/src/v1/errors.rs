@@ -14,17 +14,17 @@ use std::fmt;
 
 pub const PROBLEM_JSON: &str = "application/problem+json";
 
-/// What went wrong with one request.
+/// The error of a failed `/v1` request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     pub kind: ProblemKind,
     pub detail: String,
-    /// Where in the body.
+    /// Path of the offending field in the request body.
     pub at: Option<String>,
     pub explanation: Option<Box<ExplanationView>>,
 }
 
-/// The kind of a problem. One table below gives the code, title and status of each.
+/// The kind of a [`Problem`]. `row` defines the status, code and title of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProblemKind {
     BadRequest,
@@ -59,7 +59,7 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    /// In the order of their statuses.
+    /// All kinds, sorted by HTTP status.
     pub const ALL: [ProblemKind; 29] = [
         ProblemKind::BadRequest,
         ProblemKind::Unauthenticated,
@@ -152,7 +152,7 @@ impl ProblemKind {
         self.row().2
     }
 
-    /// Whether the same request may do better in a second.
+    /// Returns true if the error is transient, so that a retry may succeed.
     pub fn passes(self) -> bool {
         matches!(
             self,
@@ -178,13 +178,13 @@ impl Problem {
         Self::new(ProblemKind::NotFound, detail)
     }
 
-    /// What stands at `at` in the body is wrong.
+    /// Sets the path of the offending field in the request body.
     pub fn at(mut self, at: impl Into<String>) -> Self {
         self.at = Some(at.into());
         self
     }
 
-    /// Nowhere to put it, and why.
+    /// Creates a `NoRoom` problem that explains why no host fits.
     pub fn no_room(fleet: &Fleet, explanation: &Explanation) -> Self {
         let view = show::explanation(fleet, explanation);
         let explanation = Some(Box::new(view));
@@ -222,7 +222,8 @@ impl ResponseError for Problem {
         StatusCode::from_u16(self.kind.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
-    /// Without a body: the middleware writes it, for it knows the request's id.
+    /// Returns a response without a body. The middleware writes the body, which includes the
+    /// request id.
     fn error_response(&self) -> HttpResponse {
         let mut response = HttpResponse::new(self.status_code());
         if self.kind.passes() {
@@ -352,7 +353,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// Status, code, and after how many seconds to come again.
+    /// Returns the status, the problem code and the `Retry-After` header for `error`.
     fn told(error: SubmitError) -> (u16, &'static str, Option<String>) {
         let problem = Problem::from(error);
         let response = problem.error_response();

@@ -4,11 +4,11 @@
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
-/// Levels that names reach down.
+/// Maximum nesting depth of a field name.
 const LEVELS: usize = 3;
 
-/// Every name that a value of `schema` may have, with dots between levels. Names inside maps of
-/// clients' own names are not told: a map is shown whole.
+/// Returns every field name of `schema`, with dots between levels. Maps with client-defined keys
+/// have no nested names and are always shown in full.
 pub fn names(schema: &Value, definitions: &Map<String, Value>) -> Vec<String> {
     let mut names = BTreeSet::new();
     walk(schema, definitions, "", 0, &mut names);
@@ -42,7 +42,7 @@ fn walk(
     }
 }
 
-/// What stands in a list is named as if it stood there alone.
+/// Fields of array items are named without an index, as in `list.x`.
 fn walk_items(
     schema: &Value,
     definitions: &Map<String, Value>,
@@ -55,7 +55,7 @@ fn walk_items(
     }
 }
 
-/// `value` with no members but those named.
+/// Removes all fields except `names` from `value`.
 pub fn cut(value: Value, names: &[&str]) -> Value {
     match value {
         Value::Object(members) => Value::Object(

@@ -8,7 +8,7 @@ use actix_web::HttpResponse;
 use berth_model::Access;
 use berth_model::view::ReadinessView;
 
-/// Commands that a replica may have yet to apply and still count as up to date.
+/// Maximum number of committed but unapplied commands at which a replica still counts as ready.
 const LAG_MAX: u64 = 10_000;
 
 pub const OPERATIONS: &[Operation] = &[

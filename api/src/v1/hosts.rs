@@ -17,7 +17,7 @@ use berth_model::view::{HostPatch, HostView, ListView, bounds};
 use berth_model::{Access, EndpointId, Host, HostState};
 
 const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "host-1");
-/// A silent one, so that the example can be tried.
+/// Host parameter whose example is an unresponsive host, so that the example `DELETE` succeeds.
 const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "lost");
 
 const CONDITIONS: &[&str] = &[
@@ -185,7 +185,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let view = show::host(fleet, lookup::host(fleet, call.path("host"))?);
-    // What it holds changes with what is placed, so the fleet's revision is the resource's.
+    // The view includes the host's allocations, which change with placements, so the ETag is the
+    // fleet's revision.
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 

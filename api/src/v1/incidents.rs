@@ -18,7 +18,7 @@ use berth_model::{Access, EndpointId};
 use std::collections::BTreeMap;
 
 const NUMBER: Parameter = Parameter::path("incident", bounds::NUMBER, "Incident number.", "1");
-/// A silent one, so that the example can be tried.
+/// Host parameter whose example is an unresponsive host, so that the example request succeeds.
 const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "dead");
 
 const ONE: ResponseSpec = ResponseSpec {
@@ -97,7 +97,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
     let wanted = |one: &&Incident| {
-        // The record outlives its host.
+        // Match by the recorded name or id: an incident outlives its host.
         let is_of = |host: &str| one.host_name == host || host.parse().ok() == Some(one.host);
         cluster.is_none_or(|cluster| cluster.id == one.cluster)
             && call.text("host").is_none_or(is_of)
@@ -133,7 +133,8 @@ async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(&call);
     let fleet = reading(&call).await?.fleet;
     let host = lookup::host(&fleet, call.path("host"))?;
-    // The word was given for one silence: a request that comes again does not mean the next.
+    // The operator's declaration applies to one incident. A retried request must not fence a later
+    // incident of the host.
     let mut its_own = fleet.incidents().rev().filter(|one| one.host == host.id);
     let done_before = its_own.find(|one| one.off == Some(Proof::Operator));
     let done_before = done_before.filter(|_| wish.has_done(&fleet, STEP));

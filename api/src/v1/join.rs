@@ -53,7 +53,7 @@ pub const OPERATIONS: &[Operation] = &[
         verb: HttpMethod::Post,
         path: "/v1/join",
         id: "join",
-        // The token in the body is what it takes.
+        // The join token in the body authenticates the request.
         needs: RequiredAccess::Nothing,
         tag: "join",
         summary: "Exchange a join token and a signing request for a certificate.",
@@ -117,7 +117,8 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let id = token.id;
     let directory = authority_directory(&call)?;
     let identity = identity(call.api.tls.identity().cell.clone(), process);
-    // What curl and Prometheus check: the address that it is seen under, and no name of its choice.
+    // curl and Prometheus verify this name. Use the observed peer address, never a name that the
+    // client chooses.
     let address = call.request.peer_addr().map(|peer| peer.ip().to_string());
     let names: Vec<String> = address.into_iter().collect();
     let request = wanted.signing_request;
@@ -149,7 +150,7 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     let identity = Identity::new(cell, revocations::certified(role), id);
     let is_own = self_service::require(&call, identity.role, &identity.id)?;
     let earlier = call.request.conn_data::<PresentedCertificate>().filter(|_| is_own).cloned();
-    // Not as of an older state, in which the caller may not have been revoked yet.
+    // Use an up-to-date read: a stale state might not include the caller's revocation.
     let fleet = reading(&call).await?.fleet;
     if !call.caller.is_known_still(&fleet) {
         return Err(Denied::Revoked.into());
@@ -170,7 +171,8 @@ pub(super) async fn sign(
     let trusted = call.api.tls.authorities_pem().to_owned();
     let sign = move || {
         let authority = Authority::load(&directory).map_err(unusable)?;
-        // Or a holder of a leaked key would get a certificate that outlasts the rotation.
+        // Refuse during a rotation, or the holder of a leaked key could get a certificate that
+        // outlasts the rotation.
         if is_rotating(&trusted, authority.certificate_pem()) {
             let detail =
                 "the CA is being rotated; use `berth ca issue` until the rotation is finished";
@@ -186,7 +188,7 @@ pub(super) async fn sign(
     Ok(HttpResponse::Ok().json(CertificateView { certificate }))
 }
 
-/// Whether this scheduler accepts callers of another authority than the one that signs.
+/// Returns true during a CA rotation, when this scheduler trusts a CA other than the signing CA.
 fn is_rotating(trusted_pem: &str, stored_pem: &str) -> bool {
     trusted_pem.trim() != stored_pem.trim() || stored_pem.matches("BEGIN CERTIFICATE").count() > 1
 }
@@ -201,7 +203,7 @@ fn ending(_: actix_web::error::BlockingError) -> Problem {
     Problem::new(ProblemKind::Ending, "this scheduler is shutting down")
 }
 
-/// The token, if it is one to join with.
+/// Looks up the token `text` and checks that it is a join token.
 fn shown<'a>(fleet: &'a Fleet, text: &str) -> Result<(&'a Token, Joiner), Problem> {
     let credential: Credential = text.parse().map_err(|_| Denied::UnknownToken)?;
     let token = fleet.token_shown(&credential, clock::now()).ok_or(Denied::UnknownToken)?;
@@ -240,7 +242,7 @@ fn certified(
     })
 }
 
-/// An invalid signing request is a client error.
+/// Maps a signing error to a problem. An invalid signing request is a client error.
 fn refused(error: PkiError) -> Problem {
     if !matches!(error, PkiError::Certificate(_)) {
         return unusable(error);

@@ -17,7 +17,7 @@ fn missing(kind: &str, name: &str) -> Problem {
     Problem::not_found(format!("no {kind} `{name}`"))
 }
 
-/// The endpoint of that name; `system` is the cell's own.
+/// Resolves an endpoint name to an owner id. `system` or no name means the cell itself.
 pub fn owner(fleet: &Fleet, name: Option<&str>) -> Result<EndpointId, Problem> {
     match name {
         None | Some(SYSTEM_ENDPOINT) => Ok(EndpointId::SYSTEM),
@@ -50,13 +50,13 @@ pub fn datastore<'a>(fleet: &'a Fleet, name: &str) -> Result<&'a Datastore, Prob
     fleet.datastore_named(name).or_else(by_id).ok_or_else(|| missing("datastore", name))
 }
 
-/// A host in one of the endpoint's clusters.
+/// Finds a host in one of the clusters that `owner` may use.
 pub fn own_host<'a>(fleet: &'a Fleet, owner: EndpointId, name: &str) -> Result<&'a Host, Problem> {
     let found = host(fleet, name).ok().filter(|host| fleet.allows_cluster(owner, host.cluster));
     found.ok_or_else(|| missing("host", name))
 }
 
-/// A datastore, unless only clusters that the endpoint may not use reach it.
+/// Finds a datastore, unless it is reachable only from clusters that `owner` may not use.
 pub fn own_datastore<'a>(
     fleet: &'a Fleet,
     owner: EndpointId,
@@ -92,7 +92,7 @@ pub fn reservation<'a>(
     found.filter(is_visible).ok_or_else(|| missing("placement", id))
 }
 
-/// By id, or by name. A token of the whole cell takes precedence over tenants' tokens of that name.
+/// Finds a token by id or name. A cell-wide token takes precedence over tenant tokens of that name.
 pub fn token<'a>(caller: &Caller, fleet: &'a Fleet, name: &str) -> Result<&'a Token, Problem> {
     let visible = || fleet.tokens().filter(|token| caller.reaches(token.meta.endpoint));
     let id = name.parse().ok();
@@ -110,7 +110,7 @@ pub fn token<'a>(caller: &Caller, fleet: &'a Fleet, name: &str) -> Result<&'a To
     }
 }
 
-/// By id, `endpoint/name`, or a name that only one endpoint has: of those that the caller reaches.
+/// Finds a rule visible to the caller by id, `endpoint/name` or an unambiguous name.
 pub fn rule<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a Rule, Problem> {
     if let Some((owner_name, name)) = wanted.split_once('/') {
         let owner = owner_for(caller, fleet, Some(owner_name))?;
@@ -129,19 +129,21 @@ pub fn rule<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a R
     }
 }
 
-/// Whose objects a call is about: the endpoint that it names, or a tenant's own. `SYSTEM` for those
-/// of all.
+/// Returns the owner whose objects a call refers to: the `endpoint` parameter, or else a tenant's
+/// own endpoint. `SYSTEM` means all owners.
 pub fn asked_owner(call: &Call, fleet: &Fleet) -> Result<EndpointId, Problem> {
     owner_for(&call.caller, fleet, call.text("endpoint"))
 }
 
-/// The same as a filter: `None` is every owner, and `SYSTEM` only the cell's own objects.
+/// Like [`asked_owner`], but as a filter: `None` means all owners, and `SYSTEM` only the cell's own
+/// objects.
 pub fn owner_filter(call: &Call, fleet: &Fleet) -> Result<Option<EndpointId>, Problem> {
     let is_filtered = call.caller.endpoint.is_some() || call.text("endpoint").is_some();
     is_filtered.then(|| asked_owner(call, fleet)).transpose()
 }
 
-/// The endpoint that a request names. Without a name, a tenant's own, or else `SYSTEM`.
+/// Resolves the endpoint that a request names. Without a name, returns a tenant's own endpoint, or
+/// `SYSTEM` for a cell-wide caller.
 pub fn owner_for(
     caller: &Caller,
     fleet: &Fleet,
@@ -154,7 +156,8 @@ pub fn owner_for(
     }
 }
 
-/// A tenant gets the same error for another endpoint whether or not it exists.
+/// Finds an endpoint that the caller may access. A tenant gets the same error for any other
+/// endpoint, whether or not it exists.
 pub fn own_endpoint<'a>(
     caller: &Caller,
     fleet: &'a Fleet,
@@ -167,7 +170,7 @@ pub fn own_endpoint<'a>(
     }
 }
 
-/// The owners whose objects the caller can reach.
+/// Returns the owners whose objects the caller may access.
 fn owners(caller: &Caller, fleet: &Fleet) -> Vec<EndpointId> {
     let all = || fleet.endpoints().map(|endpoint| endpoint.id);
     caller
@@ -182,8 +185,8 @@ fn ambiguous(kind: &str, name: &str) -> Problem {
     )
 }
 
-/// By id, the start of one, `endpoint/name`, or a name that only one endpoint has: of those that the
-/// caller reaches.
+/// Finds a container VM visible to the caller by id, id prefix, `endpoint/name` or an unambiguous
+/// name.
 pub fn container_vm<'a>(
     caller: &Caller,
     fleet: &'a Fleet,
@@ -211,7 +214,7 @@ pub fn container_vm<'a>(
     }
 }
 
-/// By id, `endpoint/name`, or a name that only one endpoint has: of those that the caller reaches.
+/// Finds a volume visible to the caller by id, `endpoint/name` or an unambiguous name.
 pub fn volume<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a Volume, Problem> {
     let none = || missing("volume", wanted);
     if let Some((owner_name, name)) = wanted.split_once('/') {

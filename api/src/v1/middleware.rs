@@ -21,7 +21,8 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub struct PresentedCertificate(pub Vec<u8>);
 
-/// Remembers what a connection says of its client. A certificate has been verified in the handshake.
+/// Stores the client's identity in the connection's extensions. The TLS handshake has already
+/// verified any certificate.
 pub fn note_client(connection: &dyn Any, extensions: &mut Extensions) {
     if connection.is::<TcpStream>() {
         extensions.insert(Connection::Local);
@@ -37,7 +38,8 @@ pub fn note_client(connection: &dyn Any, extensions: &mut Extensions) {
     });
 }
 
-/// Gives the request an id, counts its answer, and writes the body of a problem.
+/// Assigns a request id, records metrics for the response, and writes the body of a problem
+/// response.
 pub async fn observe(
     api: web::Data<Api>,
     request: ServiceRequest,
@@ -72,7 +74,8 @@ pub async fn observe(
     Ok(response)
 }
 
-/// Methods that routes have; a client's inventions do not become series.
+/// Returns the metric label for `method`. Unknown methods map to `other`, so that clients cannot
+/// create new series.
 fn known(method: &str) -> &'static str {
     const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
     METHODS.into_iter().find(|known| *known == method).unwrap_or("other")

@@ -79,31 +79,32 @@ use table::Table;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 const WORKERS: usize = 2;
-/// Questions of what would be that are answered at once, and how long others wait for a turn.
+/// Maximum number of concurrent what-if queries.
 const CONCURRENT_QUERIES: usize = 2;
-/// Backups that are streamed at once: each holds the whole fleet's bytes.
+/// Maximum number of concurrent backup downloads. Each download holds the whole serialized fleet in
+/// memory.
 const BACKUPS: usize = 2;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the placement API is to be.
+/// Configuration of the `/v1` server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     pub listener: Listener,
     pub limits: Limits,
-    /// Directory of the cell's authority, if machines may join through this process.
+    /// Directory of the cell's certificate authority. Set if hosts may join through this process.
     pub authority: Option<PathBuf>,
 }
 
-/// What one client may ask of one process.
+/// Request limits of one `/v1` server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest body of a request, in bytes.
+    /// Maximum size of a request body, in bytes.
     pub body: usize,
-    /// The longest that `?wait` waits, whatever it says.
+    /// Upper bound on the time that `?wait` may request.
     pub wait: Duration,
-    /// Streams of events that are open at once.
+    /// Maximum number of concurrent event streams.
     pub streams: usize,
-    /// After so long without a message a stream of events says how far it is.
+    /// Idle time after which an event stream sends a heartbeat with its current position.
     pub heartbeat: Duration,
 }
 
@@ -119,13 +120,13 @@ impl Default for Limits {
 }
 
 impl Options {
-    /// With every limit at its default.
+    /// Returns options with default limits.
     pub fn new(listener: Listener) -> Self {
         Self { listener, limits: Limits::default(), authority: None }
     }
 }
 
-/// What every handler works with.
+/// State shared by all handlers.
 #[derive(Clone)]
 struct Api {
     scheduler: Scheduler,
@@ -133,26 +134,26 @@ struct Api {
     registry: Registry,
     limits: Limits,
     streams: Streams,
-    /// Questions that may take seconds of a processor.
+    /// Limits concurrent what-if queries, which can take seconds of CPU time.
     questions: Arc<Semaphore>,
     backups: Arc<Semaphore>,
     table: Arc<Table>,
-    /// Who this process is, and whom it trusts.
+    /// This process's TLS identity and trusted CA.
     tls: Tls,
     authority: Option<PathBuf>,
     shared: Arc<SharedState>,
-    /// Reads of the audit log, which may scan all its files: one by an admin of the cell, and one by a
-    /// tenant.
+    /// Limits reads of the audit log, which may scan all its files, to one by a cell admin and one
+    /// by a tenant.
     audit_reads: [Arc<Semaphore>; 2],
 }
 
 impl Api {
-    /// A turn to ask what would be: few are answered at once, so that they cannot starve what is.
+    /// Acquires a permit for a what-if query. The limit keeps queries from starving real work.
     async fn query_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         acquire_permit(&self.questions, "too many queries are running; try again later").await
     }
 
-    /// What speaks to nodes.
+    /// Returns a client that opens streams to nodes.
     fn nodes(&self) -> crate::streams::Streams {
         crate::streams::Streams::new(self.tls.clone(), self.metrics.clone())
     }
@@ -192,7 +193,7 @@ pub async fn serve(
     serve_with(options, Arc::default(), scheduler, tls, metrics, registry).await
 }
 
-/// The same, with the state that it shares with the Docker API.
+/// Like [`serve`], but takes the state that is shared with the Docker API.
 pub async fn serve_with(
     options: Options,
     shared: Arc<SharedState>,
@@ -266,7 +267,8 @@ pub async fn serve_with(
     Ok(Serving::new(address, stop, task))
 }
 
-/// Runs work that takes time in proportion to the cell outside the threads that serve requests.
+/// Runs `work` on the blocking thread pool. Use this for work whose cost grows with the size of the
+/// cell.
 async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Problem> {

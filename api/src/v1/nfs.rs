@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// What would end a path, or stand for something else in it.
+/// Characters that are percent-encoded in an export path because they are special in a URL.
 const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'?').add(b'#');
 
 pub fn parse(text: &str) -> Result<NfsExport, String> {
@@ -44,7 +44,7 @@ pub fn parse(text: &str) -> Result<NfsExport, String> {
     Ok(NfsExport { server, path: format!("/{}", path.trim_end_matches('/')), uid, gid, minor })
 }
 
-/// As [`parse`] reads it, with every option.
+/// Formats an export as a URL with every option. Inverse of [`parse`].
 pub fn written(export: &NfsExport) -> String {
     let NfsExport { server, path, uid, gid, minor } = export;
     let path = utf8_percent_encode(path, RESERVED);

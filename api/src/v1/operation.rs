@@ -12,7 +12,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use std::pin::Pin;
 
 pub type HandlerFuture = Pin<Box<dyn Future<Output = Result<HttpResponse, Problem>>>>;
-/// Adds a type to the document, and says how to refer to it.
+/// Registers a type's schema with the generator and returns a reference to the schema.
 pub type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,20 +38,20 @@ impl HttpMethod {
 
 pub struct Operation {
     pub verb: HttpMethod,
-    /// With its parameters in braces.
+    /// URL path, with parameters in braces.
     pub path: &'static str,
     pub id: &'static str,
-    /// Who may ask for it.
+    /// Access level that a caller needs.
     pub needs: RequiredAccess,
     pub tag: &'static str,
     pub summary: &'static str,
-    /// In groups, so that lists share theirs.
+    /// Parameters, in groups so that operations can share common sets.
     pub parameters: &'static [&'static [Parameter]],
     pub body: Option<Body>,
     pub answers: &'static [ResponseSpec],
-    /// Beside those that follow from parameters and body.
+    /// Problems in addition to the kinds implied by the parameters and body.
     pub problems: &'static [ProblemKind],
-    /// Where an answer's ids lead.
+    /// OpenAPI links from ids in a response to other operations.
     pub links: &'static [Link],
     pub handler: fn(Call) -> HandlerFuture,
 }
@@ -66,7 +66,7 @@ impl Operation {
 pub struct Body {
     pub schema: SchemaOf,
     pub required: bool,
-    /// JSON.
+    /// Example body, as JSON.
     pub example: &'static str,
 }
 
@@ -76,7 +76,7 @@ pub struct ResponseSpec {
     pub status: u16,
     pub summary: &'static str,
     pub content: &'static [Content],
-    /// Whether it names the state of what it shows.
+    /// True if the response has an `ETag` header.
     pub etag: bool,
 }
 
@@ -87,7 +87,8 @@ pub enum Content {
     Text(&'static str),
 }
 
-/// From an answer's status and a place in its body to the path parameter of another operation.
+/// An OpenAPI link: maps a value in the response with `status` to a path parameter of another
+/// operation.
 #[derive(Clone, Copy)]
 pub struct Link {
     pub status: u16,
@@ -100,7 +101,7 @@ pub fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
     generator.subschema_for::<T>()
 }
 
-/// An operation's handler out of an async function.
+/// Wraps an async function as an operation's handler.
 macro_rules! handler {
     ($function:path) => {
         |call| Box::pin($function(call))

@@ -17,15 +17,15 @@ use std::collections::BTreeMap;
 
 const LIMIT_DEFAULT: u64 = 100;
 pub const LIMIT_MAX: u64 = 1000;
-/// Cell, incarnation and checksum before the id.
+/// Length of a page token's header: cell id prefix, incarnation and checksum. The last id follows.
 const HEAD: usize = 8 + 4 + 4;
 
-/// Which page is asked for.
+/// The pagination and filter parameters of a list request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Of the list.
+    /// Request path of the list, plus its sort order. Page tokens are bound to this path.
     path: String,
-    /// Ids up to this one were on earlier pages.
+    /// Last id of the previous page.
     after: Option<String>,
     limit: usize,
     labels: Vec<String>,
@@ -55,7 +55,7 @@ impl Page {
         })
     }
 
-    /// The page of `objects`, which come in the order of their ids.
+    /// Returns the requested page of `objects`, which must be sorted by id.
     pub fn of<T, V>(
         &self,
         fleet: &Fleet,
@@ -71,7 +71,7 @@ impl Page {
         self.first_of(fleet, rest, &id, view)
     }
 
-    /// As [`Page::of`], for lists that have the parameters `search` and `sort`.
+    /// Like [`Page::of`], for lists that have the parameters `search` and `sort`.
     pub fn of_named<T, V>(
         &self,
         fleet: &Fleet,
@@ -90,7 +90,7 @@ impl Page {
             natural_order(name(object), other_name).then_with(|| id(object).cmp(&other_id()))
         };
         let after = self.after.as_deref().and_then(|key| key.rsplit_once(' '));
-        // Sorted, and one longer than the page. Most objects cost one comparison.
+        // Keeps the smallest `limit + 1` objects, sorted. Most objects cost one comparison.
         let mut first: Vec<T> = Vec::new();
         for object in found.filter(|object| self.wants(labels(object))) {
             let follows = |other: &T| order(&object, name(other), &|| id(other)).is_gt();
@@ -107,7 +107,7 @@ impl Page {
         self.first_of(fleet, first.into_iter(), key, view)
     }
 
-    /// As [`Page::of`], for objects in the order of their numbers. `sort=newest` reverses it.
+    /// Like [`Page::of`], for objects ordered by number. `sort=newest` reverses the order.
     pub fn of_numbered<T, V>(
         call: &Call,
         fleet: &Fleet,
@@ -152,7 +152,7 @@ impl Page {
     }
 }
 
-/// Ignores ASCII case.
+/// Returns true if `name` contains `text`, ignoring ASCII case.
 fn contains(name: &str, text: &str) -> bool {
     let mut parts = name.as_bytes().windows(text.len().max(1));
     parts.any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
@@ -170,7 +170,7 @@ pub fn natural_order(one: &str, other: &str) -> Ordering {
     }
 }
 
-/// A state's name; empty before the cell is set up.
+/// Returns the opaque revision of log index `index`. Empty before the cell is bootstrapped.
 pub fn revision(fleet: &Fleet, index: u64) -> OpaqueRevision {
     OpaqueRevision(fleet.revision_at(index).map(|found| found.to_string()).unwrap_or_default())
 }
@@ -184,7 +184,8 @@ fn place(fleet: &Fleet) -> [u8; 12] {
     bytes
 }
 
-/// Over the list, too: ids of one kind say nothing about the order of another's.
+/// Computes a page token's checksum. It covers the list's path, so a token of one list is invalid
+/// for another.
 fn check(place: &[u8], path: &str, id: &[u8]) -> [u8; 4] {
     let digest = sha2::Sha256::new().chain_update(place).chain_update(path).chain_update(id);
     let digest = digest.finalize();
@@ -253,7 +254,7 @@ mod tests {
         let next = first.next.unwrap();
         assert_eq!(unseal(&next, "/v1/hosts", &fleet).unwrap_err().kind, ProblemKind::UnknownToken);
         page.after = Some(unseal(&next, "/v1/rules", &fleet).unwrap());
-        // Something came in before the place, and something after it.
+        // One object was inserted before the cursor and one after.
         let second = list(&page, &["a", "aa", "b", "bb", "c"]);
         assert_eq!((second.items, second.next), (vec!["bb".to_owned(), "c".to_owned()], None));
     }

@@ -36,9 +36,9 @@ impl ParameterLocation {
 /// The values that a parameter accepts.
 #[derive(Clone, Copy)]
 pub enum ParameterType {
-    /// `true`, `false`, or nothing, which is true.
+    /// A boolean: `true`, `false`, or an empty value, which means true.
     Truth,
-    /// True, false, or how long at most.
+    /// A boolean, or a timeout in seconds.
     Wait {
         seconds_max: u64,
     },
@@ -52,18 +52,18 @@ pub enum ParameterType {
         most: usize,
         pattern: &'static str,
     },
-    /// May be given several times.
+    /// A string parameter that may be repeated up to `times` times.
     Texts {
         least: usize,
         most: usize,
         pattern: &'static str,
         times: usize,
     },
-    /// Names of members of what is answered, between commas.
+    /// Comma-separated field names of the response schema.
     Fields(SchemaOf),
 }
 
-/// The most names in one `fields`.
+/// Maximum number of names in one `fields` parameter.
 const FIELDS_MAX: usize = 64;
 
 impl Parameter {
@@ -75,7 +75,8 @@ impl Parameter {
         Self { name, place: ParameterLocation::Header, shape, summary, example: None }
     }
 
-    /// A name or id in the path; `example` is one that a cell has.
+    /// Defines a path parameter that takes a name or id. `example` must name an object of the
+    /// example cell.
     pub const fn path(
         name: &'static str,
         pattern: &'static str,
@@ -86,7 +87,7 @@ impl Parameter {
         Self { name, place: ParameterLocation::Path, shape, summary, example: Some(example) }
     }
 
-    /// As the document shows it; `fields` are the names that may be asked for.
+    /// Renders the parameter for the OpenAPI document. `fields` are the valid field names.
     pub fn document(&self, fields: &[String]) -> Value {
         let schema = match self.shape {
             ParameterType::Truth => json!({"type": "boolean"}),
@@ -146,7 +147,7 @@ impl Parameter {
     }
 }
 
-/// A parameter with its pattern built and its fields listed.
+/// A parameter with its regex compiled and its valid field names resolved.
 pub struct CompiledParameter {
     pub parameter: &'static Parameter,
     pattern: Option<Regex>,
@@ -154,7 +155,7 @@ pub struct CompiledParameter {
 }
 
 impl CompiledParameter {
-    /// Fails where a pattern does not hold water, which a test would tell.
+    /// Fails if the pattern is not a valid regex, which the tests would catch.
     pub fn new(parameter: &'static Parameter, fields: Vec<String>) -> Result<Self, String> {
         let pattern = match parameter.shape {
             ParameterType::Text { pattern, .. } | ParameterType::Texts { pattern, .. } => {
@@ -188,7 +189,7 @@ impl CompiledParameter {
         let shown: String = value.chars().take(80).collect();
         let wrong = |what: String| Err(Problem::bad(format!("{name}={shown}: expected {what}")));
         let number_in = |least: u64, most: u64| {
-            // `+1` is no number here, though the parser would take it.
+            // Reject `+1`, which `str::parse` would accept.
             let digits = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
             digits && value.parse().is_ok_and(|number: u64| (least..=most).contains(&number))
         };
@@ -236,7 +237,7 @@ impl CompiledParameter {
     }
 }
 
-// What many operations share.
+// Parameters that many operations share.
 
 pub const CONSISTENCY: Parameter = Parameter::query(
     "consistency",
@@ -251,7 +252,7 @@ pub const DRY_RUN: Parameter = Parameter::query(
     "Return the decision and its explanation without changing anything.",
 );
 
-/// The longest that an answer is waited for.
+/// Upper bound of the `wait` parameter.
 pub const WAIT_SECONDS_MAX: u64 = 300;
 
 pub const WAIT: Parameter = Parameter::query(
@@ -264,7 +265,7 @@ pub const WAIT: Parameter = Parameter::query(
 pub const FORCE: Parameter =
     Parameter::query("force", ParameterType::Truth, "Kill the container VM if it is running.");
 
-/// One entity tag or several, or `*`.
+/// One or more entity tags, or `*`.
 const TAG: ParameterType =
     ParameterType::Text { least: 1, most: 1024, pattern: "^[!-~]([ -~]*[!-~])?$" };
 
@@ -287,9 +288,9 @@ pub const IDEMPOTENCY_KEY: Parameter = Parameter::header(
     "Requests with the same key take effect once. Keys are remembered for ten minutes.",
 );
 
-/// Of every read.
+/// Parameters of every read operation.
 pub const READ: &[Parameter] = &[CONSISTENCY, IF_NONE_MATCH];
-/// Of every list.
+/// Parameters of every list operation.
 pub const LIST: &[Parameter] = &[
     CONSISTENCY,
     IF_NONE_MATCH,
@@ -307,8 +308,8 @@ pub const LIST: &[Parameter] = &[
         "label",
         ParameterType::Texts {
             least: 1,
-            // All of them together, written in percent, fit into what an HTTP library takes as a
-            // path: 64 KiB.
+            // Even fully percent-encoded, all label filters together fit the HTTP library's 64 KiB
+            // limit for a path.
             most: 512,
             pattern: "^[A-Za-z0-9_][A-Za-z0-9_./:-]*(=[^\\u0000]*)?$",
             times: 8,
@@ -317,10 +318,10 @@ pub const LIST: &[Parameter] = &[
     ),
 ];
 pub const WRITE: &[Parameter] = &[IDEMPOTENCY_KEY];
-/// Of a change of what is there.
+/// Parameters of an operation that changes an existing object.
 pub const CHANGE: &[Parameter] = &[IDEMPOTENCY_KEY, IF_MATCH];
 
-/// For lists of objects that have names.
+/// Search and sort parameters for lists of named objects.
 pub const BY_NAME: &[Parameter] = &[
     Parameter::query(
         "search",
@@ -334,7 +335,7 @@ pub const BY_NAME: &[Parameter] = &[
     ),
 ];
 
-/// For lists of objects that have numbers.
+/// Sort parameter for lists of numbered objects.
 pub const BY_AGE: &[Parameter] = &[Parameter::query(
     "sort",
     ParameterType::Word(&["id", "newest"]),
@@ -349,7 +350,8 @@ pub const fn fields(of: SchemaOf) -> Parameter {
     )
 }
 
-/// By the name or id of another object; `example` is one that a cell has.
+/// Defines a query parameter that takes another object's name or id. `example` must name an object
+/// of the example cell.
 pub const fn named(name: &'static str, summary: &'static str, example: &'static str) -> Parameter {
     let shape =
         ParameterType::Text { least: 1, most: 255, pattern: berth_model::view::bounds::NAME };

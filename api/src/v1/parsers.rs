@@ -32,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
     serde_json::from_slice::<T>(body).map(drop).map_err(|error| error.to_string())
 }
 
-/// Operations by id, and the type of each one's body.
+/// The body deserializer of each operation, by operation id.
 const READERS: [(&str, Reader); 37] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
@@ -80,7 +80,7 @@ fn bodies() {
     let bodies: Vec<_> =
         table.routes().filter_map(|route| route.body.as_ref().map(|b| (route, b))).collect();
     let examples = bodies.iter().map(|(_, (body, _))| body.example.as_bytes().to_vec());
-    // Each input goes to every operation; its first byte says whose refusal counts.
+    // The first byte of each input selects the operation, and the rest is the body.
     let seeds = examples.enumerate().map(|(at, example)| {
         let at = u8::try_from(at).expect("fewer than 256 operations have a body");
         [&[at][..], &example].concat()
@@ -106,7 +106,7 @@ fn bodies() {
     assert_eq!(operations().filter(|operation| operation.body.is_some()).count(), READERS.len());
 }
 
-/// A verb and where to, and a header on each further line.
+/// Each input is a line with a method and a request target, followed by one header per line.
 #[test]
 fn targets_and_headers() {
     let table = Table::new().expect("a table that does not contradict itself");
@@ -138,7 +138,7 @@ fn targets_and_headers() {
         });
         let (_, route) = found.ok_or("no such path")?;
         let values = parameters(route, request.request()).map_err(|problem| problem.detail)?;
-        // Of a cell that is not set up, which gave no tag out.
+        // A cell that is not bootstrapped has issued no ETag, so every `If-Match` must fail.
         let tags = values.iter().find(|(name, _)| *name == "If-Match");
         assert!(
             tags.is_none_or(|(_, tags)| newest_tagged_revision(&Fleet::default(), tags).is_err())
@@ -147,7 +147,8 @@ fn targets_and_headers() {
     });
 }
 
-/// Opaque texts that clients show or give back.
+/// Fuzzes the opaque strings that clients send back: credentials, join tokens, revisions and page
+/// tokens.
 #[test]
 fn what_was_given_out() {
     let (cell, fleet) = (CellId::from_bytes([1; 16]), Fleet::default());

@@ -1,4 +1,4 @@
-//! The rows of the bodies of `POST /networks/{id}/connect` and `disconnect`.
+//! Field tables for the bodies of `POST /networks/{id}/connect` and `disconnect`.
 
 use super::Field;
 use super::Rule::{Honoured, Ignored, Never};
@@ -31,6 +31,6 @@ pub const NETWORK_CONNECT: &[Field] = &[
 
 pub const NETWORK_DISCONNECT: &[Field] = &[
     Field("Container", Honoured),
-    // Nothing holds a connection but the container itself.
+    // There is nothing to force: only the container itself holds a network connection.
     Field("Force", Honoured),
 ];

@@ -1,4 +1,4 @@
-//! The rows of the body of `POST /networks/create`.
+//! Field table for the body of `POST /networks/create`.
 
 use super::Default::Text;
 use super::Rule::{Honoured, Never, Weighed, Within};
@@ -19,7 +19,7 @@ pub const NETWORK_CREATE: &[Field] = &[
         ),
     ),
     Field("Internal", Honoured),
-    // Any container may be connected.
+    // Every network is attachable.
     Field("Attachable", Honoured),
     Field(
         "Ingress",

@@ -1,11 +1,11 @@
-//! The rows of the query parameters of every served route, in the order of the API document. Routes
-//! that are not served refuse every request, so they need no rows.
+//! Field tables for the query parameters of every served route, in the order of the API document.
+//! Routes that are not served refuse every request, so they need no table.
 
 use super::Default::Text;
 use super::Field;
 use super::Rule::{Honoured, Never};
 
-/// Over either kind of connection.
+/// Query parameters of `attach`, over a hijacked connection or a WebSocket.
 const ATTACH: &[Field] = &[
     Field("detachKeys", Honoured),
     Field("logs", Honoured),
@@ -15,7 +15,7 @@ const ATTACH: &[Field] = &[
     Field("stderr", Honoured),
 ];
 
-/// By method and path as in the document.
+/// Query parameters of each route, keyed by method and path as in the API document.
 pub const QUERIES: &[(&str, &[Field])] = &[
     (
         "GET /containers/json",
@@ -114,7 +114,7 @@ pub const QUERIES: &[(&str, &[Field])] = &[
         "DELETE /images/{name}",
         &[
             Field("force", Honoured),
-            // Images have no parents here that could go with them.
+            // berth's images have no parent images to prune.
             Field("noprune", Honoured),
             Field("platforms", Honoured),
         ],

@@ -1,4 +1,5 @@
-//! The tables against the request types of bollard-stubs, and what they let through.
+//! Checks the field tables against the request types of bollard-stubs, and tests which requests
+//! they accept.
 
 use super::field_paths::field_paths;
 use super::*;
@@ -8,9 +9,9 @@ use expect_test::expect;
 use serde_json::json;
 use std::collections::BTreeSet;
 
-/// Fields of API 1.50 that bollard-stubs, which follows a later version, no longer has.
+/// Fields of API 1.50 that are missing from bollard-stubs, which follows a later version.
 const REMOVED_LATER: [&str; 2] = ["MacAddress", "HostConfig.KernelMemoryTCP"];
-/// Fields that only the later version has.
+/// Fields that bollard-stubs has and API 1.50 lacks.
 const ADDED_LATER: [&str; 2] = [
     "ClusterVolumeSpec.AccessMode.AccessibilityRequirements.Requisite[].Segments",
     "ClusterVolumeSpec.AccessMode.AccessibilityRequirements.Preferred[].Segments",

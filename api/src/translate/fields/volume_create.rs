@@ -1,4 +1,4 @@
-//! The rows of the body of `POST /volumes/create`.
+//! Field table for the body of `POST /volumes/create`.
 
 use super::Field;
 use super::Rule::{Honoured, Never, Within};

@@ -6,7 +6,7 @@ use crate::translate::{Invalid, time};
 use berth_model::{ContainerId, Image, Timestamp};
 use serde_json::{Map, Value, json};
 
-/// What an image may say of how its containers run.
+/// Keys of a container config that an image config may contain.
 const CONFIG_KEYS: [&str; 12] = [
     "User",
     "ExposedPorts",
@@ -30,13 +30,13 @@ pub struct ImageMetadata<'a> {
     pub now: Timestamp,
 }
 
-/// Of `docker import`: one layer and nothing below.
+/// Builds the config document for `docker import`: one layer and no parent image.
 pub fn imported(words: &ImageMetadata<'_>) -> Result<String, Invalid> {
     document(&Value::Null, Map::new(), "", words).map(|made| made.to_string())
 }
 
-/// Of `docker commit`: `config` as `docker inspect` shows that of the container; `given` is the one in
-/// the request, which goes before it.
+/// Builds the config document for `docker commit`. `config` is the container's config as `docker
+/// inspect` shows it. `overrides` is the config in the request, and takes precedence.
 pub fn committed(
     image: &Image,
     (container, config): (ContainerId, &Value),
@@ -48,7 +48,7 @@ pub fn committed(
     let line = own.get("Cmd").and_then(Value::as_array).into_iter().flatten();
     let line = line.filter_map(Value::as_str).collect::<Vec<_>>().join(" ");
     let mut made = document(&below, merged(image_keys(given), own), &line, words)?;
-    // Where it comes from, in the engine's members.
+    // Record the image's origin in the same fields as Docker Engine.
     made["parent"] = json!(format!("sha256:{}", image.id));
     made["container"] = json!(container.to_string());
     made["container_config"] = config.clone();
@@ -56,7 +56,8 @@ pub fn committed(
     Ok(made.to_string())
 }
 
-/// Labels that say where a container VM is are not the image's.
+/// Removes the `berth.*` labels, which describe a container VM's placement and do not belong in an
+/// image.
 fn remove_placement_labels(labels: &mut Value) {
     if let Value::Object(labels) = labels {
         labels.retain(|name, _| !name.starts_with("berth."));
@@ -77,7 +78,7 @@ fn image_keys(config: &Value) -> Map<String, Value> {
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
     for name in ["Cmd", "Entrypoint"] {
-        // A client may write one word without its list.
+        // A client may send a single string instead of a list.
         if let Some(word @ Value::String(_)) = kept.get_mut(name) {
             *word = json!([&*word]);
         }
@@ -88,7 +89,7 @@ fn image_keys(config: &Value) -> Map<String, Value> {
     kept
 }
 
-/// What `given` does not say comes from `own`; maps and the environment are both together.
+/// Fills the keys missing from `overrides` from `defaults`. Maps and `Env` are merged by key.
 fn merged(mut given: Map<String, Value>, own: Map<String, Value>) -> Map<String, Value> {
     let entered = given.contains_key("Entrypoint");
     for (name, value) in own {

@@ -17,10 +17,10 @@ use bollard_stubs::models::{
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Names that `GET /images/json` can filter by.
+/// Filters that `GET /images/json` supports.
 pub const FILTERS: &[&str] = &["before", "dangling", "label", "reference", "since", "until"];
 
-/// When the image was made, by its own config document.
+/// Returns the creation time from the image's config document, or else from its metadata.
 pub fn created(image: &Image) -> Timestamp {
     document(image)["created"]
         .as_str()
@@ -32,7 +32,8 @@ fn document(image: &Image) -> Value {
     serde_json::from_str(&image.document).unwrap_or(Value::Null)
 }
 
-/// The images to show, newest first. `named` finds the one that `before` or `since` names.
+/// Returns the images that match `filters`, newest first. `lookup` resolves the image name in a
+/// `before` or `since` filter.
 pub fn select<'a>(
     images: impl Iterator<Item = &'a Image>,
     filters: &Filters,
@@ -65,7 +66,7 @@ pub fn select<'a>(
                 image.references.iter().any(|reference| reference_fits(reference, pattern))
             })
         })
-        // Last, for it takes the config document apart.
+        // The time filters run last because `created` parses the config document.
         .map(|image| (created(image), image))
         .filter(|(created, _)| before.is_none_or(|bound| *created < bound))
         .filter(|(created, _)| since.is_none_or(|bound| *created > bound))
@@ -75,13 +76,14 @@ pub fn select<'a>(
     Ok(shown.into_iter().map(|(_, image)| image).collect())
 }
 
-/// `busybox`, `busybox:1`, `team/*`: `*` and `?` stand for anything but a slash.
+/// Matches a reference against a pattern such as `busybox`, `busybox:1` or `team/*`. `*` and `?`
+/// never match a slash.
 fn reference_fits(reference: &str, pattern: &str) -> bool {
     let name = super::container::removal::name_of(reference);
     wild(reference.as_bytes(), pattern.as_bytes()) || wild(name.as_bytes(), pattern.as_bytes())
 }
 
-/// Matches without backtracking further than the last star, so that no pattern is slow.
+/// Matches a glob pattern. Backtracks only to the last `*`, so no pattern takes exponential time.
 fn wild(text: &[u8], pattern: &[u8]) -> bool {
     let (mut at, mut next) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
@@ -105,8 +107,8 @@ fn wild(text: &[u8], pattern: &[u8]) -> bool {
     pattern[next..].iter().all(|byte| *byte == b'*')
 }
 
-/// One image of a list; `containers` is how many use it, `shared` how many bytes of its layers other images
-/// have too, if that was asked for.
+/// Builds one entry of the image list. `containers` is the number of containers that use the image,
+/// and `shared` the size of the layers shared with other images. Each is `None` unless requested.
 pub fn summary(image: &Image, containers: Option<usize>, shared: Option<Bytes>) -> Value {
     json!(ImageSummary {
         id: format!("sha256:{}", image.id),
@@ -114,7 +116,7 @@ pub fn summary(image: &Image, containers: Option<usize>, shared: Option<Bytes>) 
         repo_digests: image.digests().cloned().collect(),
         created: time::seconds(created(image)),
         size: size(image.size),
-        // Docker's word for "not counted", here and below.
+        // Docker reports -1 for "not calculated", here and in `containers`.
         shared_size: shared.map_or(-1, size),
         labels: image.config.labels.clone().into_iter().collect(),
         containers: containers.map_or(-1, |count| i64::try_from(count).unwrap_or(i64::MAX)),
@@ -122,7 +124,7 @@ pub fn summary(image: &Image, containers: Option<usize>, shared: Option<Bytes>) 
     })
 }
 
-/// What clients of an older API are told otherwise in the list of images.
+/// Adapts an image list entry to an older API version.
 pub fn to_older(line: &mut Value, version: ApiVersion) {
     add_virtual_size(line, version);
     let is_nameless = |names: &str| line[names].as_array().is_none_or(Vec::is_empty);
@@ -132,14 +134,15 @@ pub fn to_older(line: &mut Value, version: ApiVersion) {
     }
 }
 
-/// What an image and those below it took, before all of it was called its size.
+/// Adds `VirtualSize`, the size including parent images, for API versions before 1.44. It equals
+/// `Size`.
 pub fn add_virtual_size(shown: &mut Value, version: ApiVersion) {
     if version.is_before(44) {
         shown["VirtualSize"] = shown["Size"].clone();
     }
 }
 
-/// Of an image that was asked for by reference, only the names that fit are shown.
+/// Removes the tags and digests that do not match the `reference` filter from an image list entry.
 pub fn keep_named(line: &mut Value, filters: &Filters) {
     for names in ["RepoTags", "RepoDigests"] {
         let names = line[names].as_array_mut().into_iter();
@@ -152,7 +155,7 @@ pub fn keep_named(line: &mut Value, filters: &Filters) {
     }
 }
 
-/// How often each layer is among `images`.
+/// Counts the images that contain each layer.
 pub fn layer_counts<'a>(images: impl Iterator<Item = &'a Image>) -> BTreeMap<LayerId, usize> {
     let mut counts = BTreeMap::new();
     for image in images {
@@ -164,13 +167,13 @@ pub fn layer_counts<'a>(images: impl Iterator<Item = &'a Image>) -> BTreeMap<Lay
     counts
 }
 
-/// Bytes of the layers that another image has too.
+/// Returns the total size of the layers that `image` shares with other images.
 pub fn shared(image: &Image, counts: &BTreeMap<LayerId, usize>) -> Bytes {
     let is_shared = |layer: &&ImageLayer| counts.get(&layer.id).is_some_and(|count| *count > 1);
     Bytes(image.layers.iter().filter(is_shared).map(|layer| layer.size.0).sum())
 }
 
-/// The answer of `GET /images/{name}/json`.
+/// Builds the response to `GET /images/{name}/json`.
 pub fn inspect(image: &Image) -> Value {
     let document = document(image);
     let text = |name: &str| document[name].as_str().unwrap_or_default().to_owned();
@@ -215,7 +218,7 @@ pub fn inspect(image: &Image) -> Value {
     }
     value["Created"] = json!(time::show(created(image)));
     value["Metadata"] = json!({"LastTagTime": time::show(image.tagged_at)});
-    // What the image says of itself, and berth does not read.
+    // Copy the config fields that berth does not parse straight from the config document.
     for name in ["Healthcheck", "OnBuild", "Shell", "ArgsEscaped"] {
         if !document["config"][name].is_null() {
             value["Config"][name] = document["config"][name].clone();
@@ -224,12 +227,13 @@ pub fn inspect(image: &Image) -> Value {
     value
 }
 
-/// The image that this one was committed on top of.
+/// Returns the parent of an image created by `docker commit`.
 pub fn parent(image: &Image) -> Option<ImageId> {
     document(image)["parent"].as_str()?.strip_prefix("sha256:")?.parse().ok()
 }
 
-/// What clients of before API 1.45 are told of the container that an image was committed from.
+/// Adds `Container` and `ContainerConfig`, which describe the source of a committed image in API
+/// versions before 1.45.
 pub fn add_container(shown: &mut Value, image: &Image) {
     let document = document(image);
     shown["Container"] = json!(document["container"].as_str().unwrap_or_default());
@@ -237,7 +241,8 @@ pub fn add_container(shown: &mut Value, image: &Image) {
     shown["ContainerConfig"] = config.cloned().unwrap_or_else(|| json!({}));
 }
 
-/// The answer of `GET /images/{name}/history`, newest first. Only the newest entry has an id here.
+/// Builds the response to `GET /images/{name}/history`, newest first. Only the newest entry has an
+/// id.
 pub fn history(image: &Image) -> Value {
     let document = document(image);
     let mut layers = image.layers.iter();

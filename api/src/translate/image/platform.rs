@@ -13,7 +13,7 @@ struct Platform {
     architecture: String,
 }
 
-/// For an image that is to be pulled, imported or loaded.
+/// Checks the requested platforms for a pull, import or load.
 pub fn check_incoming(requested: &[String]) -> Result<(), Invalid> {
     match first_foreign(requested)? {
         None => Ok(()),
@@ -23,8 +23,8 @@ pub fn check_incoming(requested: &[String]) -> Result<(), Invalid> {
     }
 }
 
-/// For the stored image `reference`. Another platform is "not found", as in Docker Engine's classic
-/// image store.
+/// Checks the requested platforms for the stored image `reference`. Any platform but linux/amd64 is
+/// "not found", as in Docker Engine's classic image store.
 pub fn check_stored(requested: &[String], reference: &str) -> Result<(), Invalid> {
     match first_foreign(requested)? {
         None => Ok(()),
@@ -35,7 +35,7 @@ pub fn check_stored(requested: &[String], reference: &str) -> Result<(), Invalid
     }
 }
 
-/// The first platform that is not linux/amd64, as `os/architecture`.
+/// Returns the first platform that is not linux/amd64, as `os/architecture`.
 fn first_foreign(requested: &[String]) -> Result<Option<String>, Invalid> {
     for text in requested.iter().filter(|text| !text.is_empty()) {
         let Platform { os, architecture } = parse(&text.to_ascii_lowercase())?;
@@ -46,7 +46,7 @@ fn first_foreign(requested: &[String]) -> Result<Option<String>, Invalid> {
     Ok(None)
 }
 
-/// An OCI platform in JSON, `os/architecture[/variant]`, or one of the two alone.
+/// Parses an OCI platform in JSON, `os/architecture[/variant]`, a bare OS or a bare architecture.
 fn parse(text: &str) -> Result<Platform, Invalid> {
     if text.starts_with('{') {
         return serde_json::from_str(text)

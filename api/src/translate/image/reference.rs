@@ -1,30 +1,30 @@
-//! References to images: `busybox`, `team/app:2`, `localhost:5000/app`, `sha256:…`, an id's start.
+//! Image references: `busybox`, `team/app:2`, `localhost:5000/app`, `sha256:…` or an id prefix.
 
 use crate::translate::Invalid;
 use berth_model::image::reference::{self, ImageName};
 
 pub use berth_model::image::reference::repository;
 
-/// What a client may mean by an image's name.
+/// A parsed image reference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reference {
-    /// Familiar form with a tag, as images carry it: `busybox:latest`.
+    /// Docker's familiar form with a tag, as stored on images: `busybox:latest`.
     Tag(String),
-    /// `name@sha256:…`, as images carry it; a tag before it says nothing more.
+    /// `name@sha256:…`, as stored on images. A tag before the digest is dropped.
     Digest(String),
-    /// Hex digits after `sha256:`.
+    /// The hex digits of an image id or id prefix, without `sha256:`.
     Id(String),
 }
 
-/// Reads a reference; the default registry, library and tag are left out or filled in as the
-/// engine does.
+/// Parses a reference. Like Docker Engine, strips the default registry and `library/`, and adds the
+/// default tag.
 pub fn parse(text: &str) -> Result<Reference, Invalid> {
     let wrong = || refusal(text);
     if let Some(digits) = text.strip_prefix("sha256:") {
         let hex = !digits.is_empty() && digits.len() <= 64 && digits.bytes().all(is_hex);
         return if hex { Ok(Reference::Id(digits.to_owned())) } else { Err(wrong()) };
     }
-    // All digits of an id are no name, though they look like one.
+    // 64 hex digits are an image id, although they would also parse as a name.
     if text.len() == 64 && is_id_prefix(text) {
         return Ok(Reference::Id(text.to_owned()));
     }
@@ -35,7 +35,8 @@ pub fn parse(text: &str) -> Result<Reference, Invalid> {
     })
 }
 
-/// Clients look for what the engine says of capitals.
+/// Builds the error for an invalid reference. Clients match on Docker Engine's message about
+/// uppercase names.
 fn refusal(text: &str) -> Invalid {
     let path = repository(text).path;
     let path = path.split(':').next().unwrap_or_default();
@@ -46,7 +47,7 @@ fn refusal(text: &str) -> Invalid {
     })
 }
 
-/// Whether the text may be the start of an image's id.
+/// Returns true if `text` could be a prefix of an image id.
 pub fn is_id_prefix(text: &str) -> bool {
     !text.is_empty() && text.len() <= 64 && text.bytes().all(is_hex)
 }

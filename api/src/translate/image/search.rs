@@ -6,11 +6,11 @@ use crate::translate::filter::Filters;
 use berth_model::image::registry::FoundRepository;
 use serde_json::{Value, json};
 
-/// How many are looked for if nobody says.
+/// Default number of search results.
 const LIMIT: u32 = 25;
 const LIMIT_MAX: u32 = 100;
 
-/// The registry that `term` begins with, else Docker Hub, and what is looked for there.
+/// Splits `term` into a registry, by default Docker Hub, and the query to send there.
 pub fn split_term(term: &str) -> Result<(String, String), Invalid> {
     if term.contains("://") {
         return Err(Invalid::bad(format!(
@@ -45,7 +45,7 @@ pub fn limit(asked: Option<u32>) -> Result<u32, Invalid> {
 /// The filters on search results.
 pub struct SearchFilters {
     official: Option<bool>,
-    /// Registries do not say any more what was built automatically: nothing was.
+    /// Registries do not report automated builds, so `is-automated=true` matches nothing.
     automated: bool,
     stars: u64,
 }

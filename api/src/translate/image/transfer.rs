@@ -54,7 +54,7 @@ pub fn pulling(tag: &str, path: &str) -> Value {
     json!({"status": format!("Pulling from {path}"), "id": tag})
 }
 
-/// The last lines of a push.
+/// Builds the final messages of a push.
 pub fn pushed(tag: &str, digest: BlobDigest, size: Bytes) -> Vec<Value> {
     let size = size.0;
     vec![
@@ -63,7 +63,7 @@ pub fn pushed(tag: &str, digest: BlobDigest, size: Bytes) -> Vec<Value> {
     ]
 }
 
-/// How far a layer is, as one line of a load's progress.
+/// Builds the progress message for one layer of a `docker load`.
 pub fn loading(layer: &str, current: Bytes, total: Bytes) -> Value {
     let short: String = layer.trim_start_matches("sha256:").chars().take(12).collect();
     json!({
@@ -74,7 +74,7 @@ pub fn loading(layer: &str, current: Bytes, total: Bytes) -> Value {
     })
 }
 
-/// `[==>   ]  1.2 MiB/4 MiB`
+/// Renders a progress bar such as `[==> ] 1.2 MiB/4 MiB`.
 fn bar(current: Bytes, total: Bytes) -> String {
     const WIDTH: u64 = 50;
     let done = if total.0 == 0 {
@@ -88,7 +88,8 @@ fn bar(current: Bytes, total: Bytes) -> String {
     format!("[{}>{}]  {current}/{total}", "=".repeat(filled), " ".repeat(empty))
 }
 
-/// The last line of a load, by reference or id.
+/// Builds the final messages of a load: one per reference, or the image id if there is no
+/// reference.
 pub fn loaded(id: &str, references: &[String]) -> Vec<Value> {
     if references.is_empty() {
         return vec![json!({"stream": format!("Loaded image ID: sha256:{id}\n")})];
@@ -97,7 +98,7 @@ pub fn loaded(id: &str, references: &[String]) -> Vec<Value> {
     references.iter().map(line).collect()
 }
 
-/// The line that reports an error after the response has started.
+/// Builds the message that reports an error after the response has started.
 pub fn error_line(message: &str) -> Value {
     json!({"errorDetail": {"message": message}, "error": message})
 }

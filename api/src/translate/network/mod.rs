@@ -18,39 +18,41 @@ use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// Names that `GET /networks` can filter by.
+/// Filters that `GET /networks` supports.
 pub const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
-/// What serves all networks that a client makes, in Docker's word.
+/// Driver name reported for all networks that clients create.
 pub const DRIVER: &str = "bridge";
-/// The same of container networks, which operators make.
+/// Driver name reported for container networks, which operators create.
 pub const EXTERNAL: &str = "external";
-/// The network of containers without one.
+/// Name of Docker's predefined network for containers without networking.
 pub const NONE: &str = "none";
 
 const DEFAULT_SUBNET: Subnet = Subnet { address: Ipv4Addr::new(172, 17, 0, 0), prefix: 16 };
 const DEFAULT_GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
-/// QEMU's user-mode network, the same in every container VM and reached by none.
+/// Subnet of QEMU's user-mode network. Every container VM has a private, isolated instance of it.
 const USER_SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 0, 2, 0), prefix: 24 };
 const USER_GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
 
-/// A network as clients see it.
+/// A network as Docker clients see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed<'a> {
     pub id: NetworkId,
     pub name: &'a str,
     pub driver: &'static str,
-    /// With its gateway.
+    /// The subnet and its gateway address.
     subnet: Option<(Subnet, Ipv4Addr)>,
-    /// What the fleet has of it: nothing of `none`, nor of `bridge` before its first container.
+    /// The network's record in the fleet. `None` for `none`, and for `bridge` before its first
+    /// container.
     pub kept: Option<&'a Network>,
 }
 
-/// Whether no client can make or remove one of that name.
+/// Returns true if `name` is reserved: clients can neither create nor remove such a network.
 pub fn is_predefined(name: &str) -> bool {
     [DEFAULT_NETWORK, NONE, "host", "default"].contains(&name)
 }
 
-/// Of one that every endpoint has: the same on every replica, and another at every endpoint.
+/// Derives the id of a predefined network. The id is equal on every replica and unique per
+/// endpoint.
 pub fn predefined_id(endpoint: EndpointId, name: &str) -> NetworkId {
     let mut hash = Sha256::new();
     hash.update(endpoint.as_bytes());
@@ -58,7 +60,8 @@ pub fn predefined_id(endpoint: EndpointId, name: &str) -> NetworkId {
     NetworkId::from_bytes(hash.finalize().into())
 }
 
-/// All of an endpoint, of which the fleet has `kept`. `known`: its hosts know networks.
+/// Lists an endpoint's networks: the `stored` ones from the fleet plus the predefined ones.
+/// `networks_supported` is true if the endpoint's hosts support networks.
 pub fn all<'a>(
     endpoint: EndpointId,
     kept: impl Iterator<Item = &'a Network>,
@@ -78,7 +81,7 @@ pub fn all<'a>(
     all
 }
 
-/// The one of containers that name none, as it is made.
+/// Returns the definition of `bridge`, the network for containers that specify no network.
 pub fn default_network(endpoint: EndpointId) -> NewNetwork {
     NewNetwork {
         id: predefined_id(endpoint, DEFAULT_NETWORK),
@@ -108,7 +111,7 @@ impl<'a> Listed<'a> {
         }
     }
 
-    /// Whether a container VM is on it, running or not.
+    /// Returns true if `vm` is attached to this network, whether or not it is running.
     pub fn has(&self, vm: &ContainerVm) -> bool {
         match &vm.spec.network {
             NetworkMode::None => self.name == NONE,
@@ -119,8 +122,8 @@ impl<'a> Listed<'a> {
         }
     }
 
-    /// `created` is when its endpoint was made; `running` are the containers on it, which the list of
-    /// networks leaves out.
+    /// Renders the network as `docker network inspect` does. `created` is the endpoint's creation
+    /// time. `running` are the attached running containers, which the network list omits.
     pub fn show<'b>(
         &self,
         created: Timestamp,
@@ -197,14 +200,15 @@ impl<'a> Listed<'a> {
         shown
     }
 
-    /// `is_used`: some container is on it, running or not.
+    /// Returns true if the network matches `filters`. `is_used` is true if any container is
+    /// attached, running or not.
     pub fn passes(&self, filters: &Filters, is_used: bool) -> Result<bool, Invalid> {
         let id = self.id.to_string();
         let predefined = is_predefined(self.name);
         let kind = if predefined { "builtin" } else { "custom" };
         let nothing = BTreeMap::new();
         let labels = self.kept.map_or(&nothing, |network| &network.meta.labels);
-        // Those that are always there count as used.
+        // Predefined networks always count as used.
         let dangling = !predefined && !is_used;
         Ok(filters.truth("dangling")?.is_none_or(|wanted| wanted == dangling)
             && filters.pass("name", |wanted| self.name.contains(wanted))

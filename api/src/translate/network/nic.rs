@@ -16,13 +16,14 @@ use std::net::Ipv4Addr;
 
 const NO_IP6: &str =
     "a container's IPv6 address is derived from its IPv4 address; use --ip, and leave --ip6 out";
-/// Bytes a second that a container may send, and be sent.
+/// Driver options that limit a container's outbound and inbound rate, in bytes per second.
 const RATE_OUT: &str = "berth.rate.out";
 const RATE_IN: &str = "berth.rate.in";
-/// Slower, a full frame waits for longer than a client.
+/// Lowest rate limit, in bytes per second. Below it, a full frame is delayed for longer than a
+/// client would wait.
 const RATE_MIN: u64 = 1_000;
 
-/// `EndpointSettings`, as far as a client can ask for them.
+/// The fields of Docker's `EndpointSettings` that a request may contain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointRequest {
@@ -33,8 +34,8 @@ pub struct EndpointRequest {
     pub aliases: Option<Vec<String>>,
     pub driver_opts: Option<BTreeMap<String, String>>,
     pub gw_priority: Option<i64>,
-    /// Output of inspect that a client sends back, as is the next. It asks for nothing, but shows whether
-    /// `mac_address` was generated.
+    /// Inspect output that a client sends back, like `endpoint_id`. Not a request for an address;
+    /// used only to detect whether `mac_address` was generated.
     #[serde(rename = "IPAddress")]
     pub ip_address: Option<String>,
     #[serde(rename = "EndpointID")]
@@ -56,11 +57,11 @@ pub struct NicOptions {
     pub address: Option<Ipv4Addr>,
     pub mac: Option<[u8; 6]>,
     pub aliases: Vec<String>,
-    /// Containers as their client calls them, and what they are called here.
+    /// Links as `(container name or id, alias)` pairs.
     pub links: Vec<(String, String)>,
     pub priority: i32,
     pub rates: Rates,
-    /// The settings are a copy of those of a running container.
+    /// True if the client copied the settings from the inspect output of a running container.
     pub copied: bool,
 }
 
@@ -71,7 +72,7 @@ impl EndpointRequest {
         if said(&addresses.ipv6).is_some() {
             return Err(Invalid::bad(NO_IP6));
         }
-        // A MAC address that was generated from the old container's IP address stays with that address.
+        // Drop a copied MAC address that was derived from the old container's IP address.
         let old_address = self.ip_address.as_ref().and_then(|text| text.parse().ok());
         let mac = said(&self.mac_address).map(|text| read_mac(&text)).transpose()?;
         let copied = said(&self.endpoint_id).is_some();
@@ -91,7 +92,7 @@ impl EndpointRequest {
     }
 }
 
-/// What the driver's options ask for: there are no others.
+/// Parses the rate limits from the driver options. Rejects any other option.
 pub fn rates(options: &BTreeMap<String, String>) -> Result<Rates, Invalid> {
     let mut rates = Rates::default();
     for (option, value) in options {
@@ -115,13 +116,15 @@ pub fn rates(options: &BTreeMap<String, String>) -> Result<Rates, Invalid> {
     Ok(rates)
 }
 
-/// `10M`, in powers of 1,000 as rates are. Case does not matter: the docker CLI lowercases `--network`.
+/// Parses a rate such as `10M`, in powers of 1,000. Case-insensitive, because the docker CLI
+/// lowercases `--network`.
 fn read_rate(text: &str) -> Option<u64> {
     notation::rate(text).filter(|rate| *rate >= RATE_MIN)
 }
 
-/// The networks of a container that is made, as its client calls them; that of its network mode is the first.
-/// As with the engine, `bridge` is only for those that name no other.
+/// Returns the networks in a create request, by the name or id that the client used. The network of
+/// `NetworkMode` is first. As in Docker Engine, `bridge` is added only if no other network is
+/// requested.
 pub fn requested_networks(request: &CreateRequest) -> Result<Vec<(String, NicOptions)>, Invalid> {
     let nothing = HostConfig::default();
     let host = request.host_config.as_ref().unwrap_or(&nothing);
@@ -163,7 +166,7 @@ fn called(name: &str) -> &str {
     if matches!(name, "" | "default") { DEFAULT_NETWORK } else { name }
 }
 
-/// `db:database`, `db` alone, or `/db:/web/database` as inspect shows it.
+/// Parses a link: `db:database`, `db` alone, or `/db:/web/database` as inspect shows it.
 fn read_link(text: &str) -> (String, String) {
     let (container, alias) = text.split_once(':').unwrap_or((text, text));
     let alias = alias.rsplit_once('/').map_or(alias, |(_, last)| last);
@@ -179,7 +182,7 @@ pub fn linked_name(linked: &LinkTarget, around: &InspectContext<'_>) -> String {
     }
 }
 
-/// `02:42:ac:11:00:02`; zeros are none.
+/// Parses a MAC address such as `02:42:ac:11:00:02`. Rejects the all-zero address.
 fn read_mac(text: &str) -> Result<[u8; 6], Invalid> {
     let wrong = || Invalid::bad(format!("invalid MAC address: {text}"));
     let separator = if text.contains('-') { '-' } else { ':' };
@@ -196,7 +199,7 @@ pub fn show_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// What Docker calls a container's place on a network by.
+/// Derives Docker's `EndpointID`, which identifies a container's attachment to a network.
 pub fn endpoint_id(container: ContainerId, network: NetworkId) -> String {
     let mut hash = Sha256::new();
     hash.update(container.as_bytes());
@@ -204,7 +207,7 @@ pub fn endpoint_id(container: ContainerId, network: NetworkId) -> String {
     hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Docker's word for the network of one that was not made by a request of Docker's.
+/// Returns Docker's `NetworkMode` for a container VM that was not created through the Docker API.
 pub fn network_mode(network: &NetworkMode) -> &'static str {
     match network {
         NetworkMode::None => NONE,
@@ -212,7 +215,7 @@ pub fn network_mode(network: &NetworkMode) -> &'static str {
     }
 }
 
-/// The network that `docker ps` tells of as its mode.
+/// Returns the network that `docker ps` reports as the container's network mode.
 pub fn first_network<'a>(vm: &ContainerVm, around: &InspectContext<'a>) -> &'a str {
     let first = vm.spec.network.attachments().and_then(|attached| attached.nics.first());
     let network = first.and_then(|nic| around.networks.iter().find(|it| it.id == nic.network));
@@ -238,7 +241,7 @@ pub fn network_settings(vm: &ContainerVm, around: &InspectContext<'_>) -> Networ
     }
 }
 
-/// Without addresses, as of one that does not run.
+/// Returns endpoint settings without addresses, as shown for a stopped container.
 fn bare(network: NetworkId) -> EndpointSettings {
     EndpointSettings {
         network_id: Some(network.to_string()),
@@ -251,7 +254,7 @@ fn bare(network: NetworkId) -> EndpointSettings {
     }
 }
 
-/// By the network's name, or by its id once it is gone.
+/// Returns a NIC's settings, keyed by network name, or by network id if the network was removed.
 fn settings(
     vm: &ContainerVm,
     nic: &Nic,
@@ -271,11 +274,12 @@ fn settings(
     if nic.rates != Rates::default() {
         shown.driver_opts = Some(options(nic.rates).into_iter().collect());
     }
-    // Nobody resolves names on the others.
+    // Container names are not resolved on the default network or on external networks.
     if network.is_some_and(|network| !network.is_default() && network.outer.is_none()) {
         shown.dns_names = Some(names(vm, nic));
     }
-    // One that the client named is shown before the start, too; others end with the address.
+    // A MAC address set by the client is shown even before the start. Generated MACs end with the
+    // IP address.
     if network.is_some_and(|network| network.outer.is_none())
         && nic.mac[2..] != nic.address.octets()
     {
@@ -287,7 +291,7 @@ fn settings(
         shown.endpoint_id = Some(endpoint_id(vm.id, nic.network));
         shown.gateway = Some(network.gateway.to_string());
         shown.mac_address = Some(show_mac(nic.mac));
-        // A server on a container network may have given none yet.
+        // The DHCP server of a container network may not have assigned an address yet.
         if !nic.address.is_unspecified() {
             shown.ip_address = Some(nic.address.to_string());
             shown.ip_prefix_len = Some(network.subnet.prefix.into());
@@ -301,14 +305,14 @@ fn settings(
     (network.map_or_else(|| nic.network.to_string(), |network| network.name.clone()), shown)
 }
 
-/// As [`rates`] reads them.
+/// Converts rate limits to driver options. Inverse of [`rates`].
 fn options(rates: Rates) -> BTreeMap<String, String> {
     let limited = [(RATE_OUT, rates.out), (RATE_IN, rates.into)].into_iter();
     let limited = limited.filter(|(_, rate)| *rate > 0);
     limited.map(|(option, rate)| (option.to_owned(), rate.to_string())).collect()
 }
 
-/// Under which others on the network find it.
+/// Returns the DNS names under which other containers on the network resolve `vm`.
 fn names(vm: &ContainerVm, nic: &Nic) -> Vec<String> {
     let mut names = vec![vm.name.clone()];
     let more = [vm.id.short(), vm.spec.hostname.clone()];
@@ -344,12 +348,12 @@ pub fn complete(networks: &mut Value, request: &CreateRequest) {
     }
 }
 
-/// Makes `Networks` what clients of before API 1.45 look for: the short id is an alias. Before 1.44 there were
-/// no `DNSNames` (`has_names`).
+/// Adapts `Networks` to API versions before 1.45, which list the short id as an alias. `has_names`
+/// is false before 1.44, which had no `DNSNames`.
 pub fn show_to_older(networks: &mut Value, container: ContainerId, has_names: bool) {
     for (_, endpoint) in networks.as_object_mut().into_iter().flatten() {
         let Some(members) = endpoint.as_object_mut() else { continue };
-        // The default network has no names.
+        // The default network has no DNS names.
         if !members.get("DNSNames").is_some_and(Value::is_array) {
             continue;
         }

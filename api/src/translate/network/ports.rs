@@ -1,4 +1,5 @@
-//! Published ports: `-p` and `-P` as requests have them, and how ports are shown.
+//! Published ports: parses `-p` and `-P` from create requests, and renders ports for inspect and
+//! `docker ps`.
 
 use crate::translate::Invalid;
 use crate::translate::container::InspectContext;
@@ -16,11 +17,11 @@ use std::sync::Arc;
 #[serde(rename_all = "PascalCase", default)]
 pub struct Binding {
     pub host_ip: Option<String>,
-    /// One port, or a range of which one is taken.
+    /// A host port, or a range from which one port is allocated.
     pub host_port: Option<String>,
 }
 
-/// First and last port, and the protocol: `80`, `8000-8010/udp`.
+/// Parses `80` or `8000-8010/udp` into first port, last port and protocol.
 pub fn range(text: &str) -> Option<(u16, u16, &str)> {
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -30,7 +31,8 @@ pub fn range(text: &str) -> Option<(u16, u16, &str)> {
     }
 }
 
-/// What a container that is made publishes; `of_image` are the ports that its image exposes.
+/// Returns the ports that a create request publishes. `image_ports` are the ports that the image
+/// exposes.
 pub fn read(request: &CreateRequest, of_image: &[String]) -> Result<Vec<PublishedPort>, Invalid> {
     let nothing = HostConfig::default();
     let host = request.host_config.as_ref().unwrap_or(&nothing);
@@ -40,7 +42,7 @@ pub fn read(request: &CreateRequest, of_image: &[String]) -> Result<Vec<Publishe
         if port != last {
             return Err(Invalid::bad(format!("invalid port: {text:?}; bind each port separately")));
         }
-        // One without bindings is exposed, and no more.
+        // A port without bindings is exposed but not published.
         for binding in bindings.iter().flatten() {
             published.push(bind(port, protocol, binding)?);
         }
@@ -99,7 +101,7 @@ fn bind(port: u16, protocol: Protocol, binding: &Binding) -> Result<PublishedPor
     Ok(PublishedPort { protocol, port, address, among, taken: 0 })
 }
 
-/// Of one that runs: its exposed ports, and what each is bound to. Else none.
+/// Returns a container's exposed ports and their bindings. Empty unless the container is running.
 pub fn bound(vm: &ContainerVm, around: &InspectContext<'_>) -> PortMap {
     let own = own_address(vm, around);
     let mut ports = PortMap::new();
@@ -116,7 +118,7 @@ pub fn bound(vm: &ContainerVm, around: &InspectContext<'_>) -> PortMap {
     ports
 }
 
-/// The same as `docker ps` has them.
+/// Renders the exposed and published ports in the format of `docker ps`.
 pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     let own = own_address(vm, around);
     let published: Vec<_> = published(vm).collect();
@@ -138,9 +140,9 @@ pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
     Value::Array(bound.chain(others).collect())
 }
 
-/// Where its ports are published if that is not at hosts.
+/// Returns the container's own address, if its ports are published there instead of on hosts.
 fn own_address(vm: &ContainerVm, around: &InspectContext<'_>) -> Option<Ipv4Addr> {
-    // There is seldom one, and lists are long.
+    // Fast path for long container lists: container networks are rare.
     if around.networks.iter().all(|network| network.outer.is_none()) {
         return None;
     }
@@ -148,7 +150,8 @@ fn own_address(vm: &ContainerVm, around: &InspectContext<'_>) -> Option<Ipv4Addr
     external_address(vm.spec.network.attachments()?, find).map(|(_, address)| address)
 }
 
-/// The container network at whose address it publishes its ports, if its way out is one, and that address.
+/// If the container's default route is on a container network, returns that network and the
+/// container's address there. Ports are published at that address.
 pub fn external_address<'a>(
     attached: &Attachments,
     find: impl Fn(NetworkId) -> Option<&'a Network>,
@@ -162,7 +165,7 @@ pub fn external_address<'a>(
     Some((network, out.address))
 }
 
-/// Whether it runs and publishes one of those ports of hosts.
+/// Returns true if `vm` is running and publishes a host port in the range `wanted`.
 pub fn publishes(vm: &ContainerVm, wanted: &str) -> bool {
     let Some((first, last, protocol)) = range(wanted) else { return false };
     published(vm)

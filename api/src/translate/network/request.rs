@@ -10,19 +10,19 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-/// `false` leaves containers their published ports among themselves, and nothing else.
+/// With `false`, containers on the network can reach each other only on published ports.
 pub const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
-/// Options that networks have anyway.
+/// Options that are accepted only with the value that every berth network has anyway.
 pub const GIVEN_OPTIONS: [(&str, &str); 2] = [
     ("com.docker.network.bridge.enable_ip_masquerade", "true"),
     ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0"),
 ];
 
-/// Stored among a network's options, and not shown there: settings without effect that inspect has to repeat.
+/// Hidden network options. They record settings that have no effect but that inspect must echo.
 pub const ATTACHABLE: &str = "berth.requested.attachable";
 pub const RANGE_GIVEN: &str = "berth.requested.ip-range";
 
-/// One of its own, drawn by the fleet.
+/// Placeholder that asks the fleet to allocate an IPv6 subnet.
 const AUTO_SUBNET6: Subnet6 = Subnet6 { address: Ipv6Addr::UNSPECIFIED, prefix: 64 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -63,13 +63,13 @@ impl IpamConfig {
 }
 
 impl NetworkRequest {
-    /// Reads what `fields::check_network_create` let through.
+    /// Deserializes a body that has passed `fields::check_network_create`.
     pub fn read(checked: Value) -> Result<Self, Invalid> {
         serde_json::from_value(checked)
             .map_err(|error| Invalid::bad(format!("invalid network configuration: {error}")))
     }
 
-    /// The same, understood.
+    /// Validates the request and converts it into a network definition.
     pub fn new_network(self, id: NetworkId) -> Result<NewNetwork, Invalid> {
         let name = self.name.unwrap_or_default();
         check_name(&name)?;
@@ -91,7 +91,7 @@ impl NetworkRequest {
                  for each further subnet",
             ));
         }
-        // Clients say that they want no IPv6 also where they name a subnet of it.
+        // An explicit IPv6 subnet enables IPv6, because clients send `EnableIPv6: false` even then.
         let drawn = self.enable_ipv6.unwrap_or(false).then_some(AUTO_SUBNET6);
         let config = configs.pop().unwrap_or_default();
         let subnet = non_empty(config.subnet).map(|text| read_subnet(&text)).transpose()?;
@@ -160,8 +160,8 @@ fn check_driver(driver: &str) -> Result<(), Invalid> {
     }
 }
 
-/// The MTU, and who may speak with whom; which addresses are kept is only checked, and all other options
-/// must say what is so anyway.
+/// Returns the MTU and the inter-container trust level. The address retention option is only
+/// validated. Any other option must match `GIVEN_OPTIONS`.
 fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Invalid> {
     let (mut mtu, mut trust) = (MTU, Trust::Open);
     for (option, value) in options {
@@ -217,8 +217,9 @@ fn read_subnet(text: &str) -> Result<Subnet, Invalid> {
     text.parse().map_err(|error| Invalid::bad(format!("invalid subnet: {error}")))
 }
 
-/// Nothing but the prefix: the rest of an address is the IPv4 address of the same container.
-/// The gateway may be given if it follows from the IPv4 `gateway`, as in the output of inspect.
+/// Parses an IPv6 subnet. Only the prefix is configurable: the remaining bits are the container's
+/// IPv4 address. A gateway is accepted if it is derived from the IPv4 `gateway`, as in the output
+/// of inspect.
 fn read_subnet6(config: IpamConfig, gateway: Option<Ipv4Addr>) -> Result<Subnet6, Invalid> {
     let text = config.subnet.unwrap_or_default();
     let subnet: Subnet6 =
@@ -235,7 +236,7 @@ fn read_subnet6(config: IpamConfig, gateway: Option<Ipv4Addr>) -> Result<Subnet6
     Ok(subnet)
 }
 
-/// One of IPv4.
+/// Parses an IPv4 address.
 pub fn read_address(text: &str) -> Result<Ipv4Addr, Invalid> {
     text.parse().map_err(|_| Invalid::bad(format!("invalid IPv4 address: {text}")))
 }

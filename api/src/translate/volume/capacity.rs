@@ -4,7 +4,7 @@ use crate::translate::Invalid;
 use berth_model::volume::{SIZE_MAX, SIZE_MIN};
 use berth_model::{Bytes, notation};
 
-/// `what` is the option or label that says it.
+/// Parses a capacity. `setting` names the option or label, for the error message.
 pub fn read(what: &str, text: &str) -> Result<Bytes, Invalid> {
     notation::size(text, Bytes::mib(1)).filter(|size| (SIZE_MIN..=SIZE_MAX).contains(size)).ok_or_else(|| {
         Invalid::bad(format!(

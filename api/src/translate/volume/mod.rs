@@ -11,12 +11,12 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// What serves all volumes, in Docker's word.
+/// Driver name reported for all volumes.
 pub const DRIVER: &str = "local";
-/// Label of volumes that nobody named, as with the engine.
+/// Label that marks anonymous volumes, as in Docker Engine.
 pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
-/// Label that gives a volume its size, also one that is there: no other request of the stock client changes a
-/// volume. It is not kept, for the next resize would make it untrue.
+/// Label that sets the size of a new or existing volume. The stock client has no other way to
+/// modify a volume. The label is not stored, because the next resize would make it stale.
 pub const CAPACITY_LABEL: &str = "berth.capacity";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -31,21 +31,21 @@ pub struct VolumeRequest {
 /// The validated settings of a requested volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeSettings {
-    /// `None` for one that nobody names.
+    /// `None` for an anonymous volume.
     pub name: Option<String>,
-    /// Label of the store, if it is given.
+    /// Label of the volume store, if the client specified a store.
     store: Option<String>,
-    /// Of a new one.
+    /// Requested size of the volume.
     pub capacity: Option<Bytes>,
-    /// One that is there is to grow to `capacity`.
+    /// True if an existing volume should grow to `capacity`.
     grows: bool,
-    /// As they were given.
+    /// Driver options exactly as the client sent them.
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
 }
 
 impl VolumeRequest {
-    /// Reads what `fields::check_volume_create` let through.
+    /// Deserializes a body that has passed `fields::check_volume_create`.
     pub fn read(checked: Value) -> Result<Self, Invalid> {
         serde_json::from_value(checked)
             .map_err(|error| Invalid::bad(format!("invalid volume configuration: {error}")))
@@ -78,13 +78,14 @@ impl VolumeSettings {
         self.store.as_deref().unwrap_or(DEFAULT_STORE)
     }
 
-    /// The size that the label asks of a volume that is there, if it has another.
+    /// Returns the size that [`CAPACITY_LABEL`] requests for the existing `volume`, if it differs
+    /// from the current size.
     pub fn resizes(&self, volume: &Volume) -> Option<Bytes> {
         self.capacity.filter(|size| self.grows && *size != volume.size)
     }
 
-    /// Whether the options ask for another volume than this one. It may have grown since it was made with
-    /// the same.
+    /// Returns true if the requested options conflict with the existing `volume`. The original
+    /// capacity is no conflict, even if the volume has grown since.
     pub fn contradicts(&self, volume: &Volume) -> bool {
         let made_with = read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);
         let is_other = |size| !self.grows && size != volume.size && Some(size) != made_with;
@@ -101,7 +102,7 @@ impl VolumeSettings {
     }
 }
 
-/// Store and capacity. Names of options are told apart without regard to case.
+/// Returns the volume store and the capacity. Option names are case-insensitive.
 fn read_options(
     options: &BTreeMap<String, String>,
 ) -> Result<(Option<String>, Option<Bytes>), Invalid> {
@@ -128,7 +129,7 @@ fn read_options(
 }
 
 fn check_name(text: &str) -> Result<(), Invalid> {
-    // The slash before a container's name is none before a volume's.
+    // Unlike a container name, a volume name must not have a leading slash.
     if name::checked(text) == Ok(text) {
         return Ok(());
     }
@@ -138,7 +139,7 @@ fn check_name(text: &str) -> Result<(), Invalid> {
     )))
 }
 
-/// Drivers have no difference here: there is one.
+/// Checks the driver name. All accepted names refer to the same driver.
 pub fn check_driver(driver: Option<&str>) -> Result<(), Invalid> {
     match driver.unwrap_or_default() {
         "" | DRIVER | "berth" => Ok(()),

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One of `HostConfig.Mounts`.
+/// An entry of `HostConfig.Mounts`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Mount {
@@ -46,15 +46,15 @@ pub struct DriverConfig {
 /// All mounts that a create request specifies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountRequests {
-    /// By path.
+    /// Volume mounts, keyed by mount point.
     pub volumes: BTreeMap<String, VolumeMountRequest>,
-    /// By path.
+    /// Bind mounts, keyed by mount point.
     pub binds: BTreeMap<String, BindRequest>,
-    /// Containers whose volumes are wanted too, and whether only to be read.
+    /// `--volumes-from` entries, as `(container, read_only)`.
     pub from: Vec<(String, bool)>,
-    /// Where there is to be a volume of the container's own, unless something else is there.
+    /// Paths that get an anonymous volume unless something else is mounted there.
     pub declared: BTreeSet<String>,
-    /// Where memory is.
+    /// Mount points of tmpfs mounts.
     pub memory: BTreeSet<String>,
 }
 
@@ -63,7 +63,7 @@ pub struct MountRequests {
 pub struct BindRequest {
     pub source: String,
     pub read_only: bool,
-    /// A missing source below a pushed directory is created as a directory.
+    /// If true, a missing source below a pushed directory is created as a directory.
     pub create: bool,
 }
 
@@ -77,14 +77,14 @@ enum Requested {
 pub struct VolumeMountRequest {
     pub volume: VolumeSettings,
     pub read_only: bool,
-    /// What the image has there fills it if it is empty.
+    /// If true, an empty volume is populated with the image's files at the mount point.
     pub copy: bool,
     /// See `VolumeMount::subpath`.
     pub subpath: String,
 }
 
 impl Default for VolumeMountRequest {
-    /// One of the container's own.
+    /// Returns a writable mount of an anonymous volume.
     fn default() -> Self {
         Self {
             volume: VolumeSettings::default(),
@@ -123,7 +123,7 @@ pub fn read(request: &CreateRequest) -> Result<MountRequests, Invalid> {
     Ok(wishes)
 }
 
-/// `name:/path`, `name:/path:ro,nocopy`, `/source:/path`, or a path alone.
+/// Parses a `-v` value: `name:/path`, `name:/path:ro,nocopy`, `/source:/path`, or a path alone.
 fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Invalid> {
     let parts: Vec<&str> = bind.split(':').collect();
     let (name, path, modes) = match parts.as_slice() {
@@ -187,7 +187,8 @@ fn of_source(
     Ok((target(path)?, Requested::Bind(BindRequest { source, read_only, create })))
 }
 
-/// Nothing else mounts anything below a pushed path, so only `shared` would make a difference.
+/// Rejects shared propagation. The other modes have no effect, because nothing else mounts below a
+/// pushed path.
 fn check_propagation(mode: &str) -> Result<(), Invalid> {
     match mode {
         "" | "private" | "rprivate" | "slave" | "rslave" => Ok(()),
@@ -241,7 +242,7 @@ fn of_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
     ))
 }
 
-/// The clean form of a relative path that never leaves its root.
+/// Normalizes a relative path. Returns `None` if the path is absolute or escapes its root.
 fn within_volume(path: &str) -> Option<String> {
     let depth = path.split('/').try_fold(0_usize, |depth, part| match part {
         "" | "." => Some(depth),
@@ -252,7 +253,7 @@ fn within_volume(path: &str) -> Option<String> {
     is_local.then(|| clean(path).split_off(1))
 }
 
-/// `container`, `container:ro`.
+/// Parses a `--volumes-from` value, `container` or `container:ro`, into `(container, read_only)`.
 fn of_other(text: &str) -> Result<(String, bool), Invalid> {
     let (container, modes) = text.split_once(':').unwrap_or((text, ""));
     if container.is_empty() {
@@ -261,14 +262,14 @@ fn of_other(text: &str) -> Result<(String, bool), Invalid> {
     Ok((container.to_owned(), read_modes(modes)?.0))
 }
 
-/// Whether it is only read, and whether it is filled.
+/// Parses comma-separated mount modes into `(read_only, copy)`.
 fn read_modes(modes: &str) -> Result<(bool, bool), Invalid> {
     let (mut read_only, mut copy) = (false, true);
     for mode in modes.split(',').filter(|mode| !mode.is_empty()) {
         match mode {
             "ro" => read_only = true,
             "nocopy" => copy = false,
-            // No other container sees it under labels of SELinux, whatever they are.
+            // `z` and `Z` are no-ops: volumes are not shared under SELinux labels.
             "rw" | "z" | "Z" => {}
             _ => return Err(Invalid::bad(format!("invalid mode: {modes}"))),
         }
@@ -286,7 +287,7 @@ impl Mount {
         Invalid::bad(format!("invalid mount config for type \"{kind}\": {text}"))
     }
 
-    /// Refuses the options of other types than its own.
+    /// Rejects the options of every mount type except `own`.
     pub fn check_options(&self, own: &str) -> Result<(), Invalid> {
         let given = [
             ("BindOptions", self.bind_options.is_some()),
@@ -301,7 +302,7 @@ impl Mount {
     }
 }
 
-/// Where something can be mounted.
+/// Validates and normalizes a mount point.
 fn target(path: &str) -> Result<String, Invalid> {
     let clean = clean(path);
     if path.starts_with('/') && clean != "/" && !path.contains('\0') {
@@ -312,7 +313,7 @@ fn target(path: &str) -> Result<String, Invalid> {
     )))
 }
 
-/// From the root, without what says nothing: `//`, `.` and `..`.
+/// Normalizes `path` into an absolute path without `//`, `.` and `..`.
 pub fn clean(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// How long the planner may take to choose a datastore.
 const PLACE_DEADLINE: Duration = Duration::from_secs(30);
-/// Steps of a request that undo what others of its steps did.
+/// Names of the steps that roll back earlier steps of a request.
 const TAKE_BACK: &str = "take back";
 const REMOVE: &str = "remove";
 
@@ -35,7 +35,8 @@ impl WaitOutcome {
     }
 }
 
-/// A refusal by quota is told as one.
+/// Converts a placement refusal into an error: `QuotaExceeded` if the quota rejected every
+/// candidate, else `NoRoom`.
 pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
     let mut problem = Problem::no_room(fleet, explanation);
     let by_quota = explanation.refused.get(&Filter::Quota).copied().unwrap_or(0);
@@ -45,8 +46,8 @@ pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
     problem
 }
 
-/// What a client hears of a refusal once what it left was to be undone. As long as that may be there, the
-/// planner goes on trying, and what was refused may come true later.
+/// Returns the error to report for a refused request, given the result of its rollback. If the
+/// rollback is unconfirmed, the planner may keep trying and the request may still take effect.
 fn refusal_after_rollback(refusal: Problem, undone: Result<(), Problem>) -> Problem {
     match undone {
         Ok(()) => refusal,
@@ -65,7 +66,8 @@ fn refusal_after_rollback(refusal: Problem, undone: Result<(), Problem>) -> Prob
     }
 }
 
-/// Waits until a datastore is chosen. What has no place is removed again, and told why.
+/// Waits until a datastore is chosen. If placement fails, removes the container VM and returns the
+/// reason.
 pub async fn placed(
     api: &Api,
     wish: &WriteRequest,
@@ -95,8 +97,8 @@ pub async fn placed(
     Err(refusal_after_rollback(problem, remove_created(api, wish, owner, id).await))
 }
 
-/// Starts what was just made. What is refused or fails is removed again: a client that heard no
-/// has nothing to clean up, and its name is free.
+/// Starts a newly created container VM. Removes the VM if the start is refused or fails, so that
+/// the client has nothing to clean up and can reuse the name.
 pub async fn run_new(
     api: &Api,
     wish: &WriteRequest,
@@ -123,7 +125,7 @@ async fn remove_created(
     wish.submit(api, owner, REMOVE, remove).await.map(drop)
 }
 
-/// Starts it; with `wait`, until it runs or cannot.
+/// Starts a container VM. With `wait`, waits until the VM runs or the start fails.
 pub async fn run(
     api: &Api,
     wish: &WriteRequest,
@@ -154,7 +156,7 @@ pub async fn run(
         };
         prepared.map_err(|reason| Problem::new(ProblemKind::StartFailed, reason))?;
     }
-    // Of a start that this very request has asked for before, the run may be over.
+    // On a retry of this request, the run that the first attempt started may already have ended.
     let before = vm.filter(|_| !wish.has_done(&fleet, "start")).map(|vm| vm.epoch);
     let start = CommandBody::StartContainer { id };
     let index = wish.submit_if(api, owner, "start", condition, start).await?.revision.index;
@@ -168,7 +170,8 @@ pub async fn run(
         }
         return Ok(WaitOutcome::NotYet);
     };
-    // What this very request has taken back before shows no trace of it.
+    // A start that an earlier attempt of this request rolled back leaves no trace in the container
+    // VM's state.
     let question = |fleet: &Fleet| match wish.has_done(fleet, TAKE_BACK) {
         true => Some(StartOutcome::TakenBack),
         false => outcome::started(fleet, id, index, before),
@@ -178,7 +181,7 @@ pub async fn run(
         Ok(Ok(StartOutcome::Ran)) => Ok(WaitOutcome::Yes),
         Ok(Ok(StartOutcome::Refused(explanation))) => {
             let problem = refused(&newest(api), &explanation);
-            // Its client hears no; it must not start by itself later.
+            // The client gets an error, so the container VM must not start later.
             let stop = CommandBody::StopContainer { id, order: None };
             let stopped = wish.submit(api, owner, TAKE_BACK, stop).await;
             Err(refusal_after_rollback(problem, stopped.map(drop)))

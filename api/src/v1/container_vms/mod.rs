@@ -302,7 +302,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let vm = lookup::container_vm(&call.caller, fleet, call.path("container"))?;
-    // What it shows of a migration or an incident changes while it does not.
+    // During a migration, a recovery or host downtime, the view changes although the container VM's
+    // record does not.
     let is_on_its_way = fleet.migration_of(vm.id).is_some()
         || fleet.is_recovering(vm.id)
         || fleet.downtime_of_host(vm).is_some();
@@ -321,7 +322,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     if call.truth("dry_run") {
         let mut trial = trial(api, &reading.fleet, resolved).await?;
         if call.caller.endpoint.is_some() {
-            // They may belong to other tenants.
+            // Preemption victims may belong to other tenants.
             trial.victims.clear();
         }
         return Ok(HttpResponse::Ok().json(trial));
@@ -346,7 +347,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let create = CommandBody::CreateContainer(Box::new(new));
     let index = wish.submit(api, owner, "create", create).await?.revision.index;
     let mut reached = WaitOutcome::Yes;
-    // A start needs the datastore, so it waits for it in any case.
+    // A start needs a datastore, so it waits for that placement even without `?wait`.
     if wait.is_some() || begin {
         placed(api, &wish, owner, id, index).await?;
     }
@@ -367,7 +368,7 @@ fn answer(api: &Api, id: ContainerId, status: StatusCode) -> Result<HttpResponse
     Ok(write_response(status, &etag.0, &show::container_vm(&fleet, vm)))
 }
 
-/// Where it would go if it were created and started now.
+/// Runs a dry run: computes where the container VM would be placed if it were created and started.
 async fn trial(api: &Api, fleet: &Arc<Fleet>, resolved: Resolved) -> Result<TrialView, Problem> {
     let Resolved { owner, mut new, .. } = resolved;
     // The default network is created on first use, and does not affect placement.
@@ -386,7 +387,8 @@ async fn trial(api: &Api, fleet: &Arc<Fleet>, resolved: Resolved) -> Result<Tria
     })
 }
 
-/// The container VM that a change names, and the condition of the change.
+/// Looks up the container VM in the path. Returns its id and owner, the request's precondition and
+/// the default stop order.
 async fn target(
     call: &Call,
 ) -> Result<(ContainerId, EndpointId, Option<Condition>, StopOrder), Problem> {

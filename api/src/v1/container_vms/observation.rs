@@ -158,7 +158,7 @@ fn conflict(detail: impl Into<String>) -> Problem {
 #[derive(Default)]
 struct Lines {
     lines: Vec<(OutputStream, u64, Vec<u8>)>,
-    /// The position of the unfinished line of stdout and of stderr.
+    /// Index in `lines` of the unfinished line of stdout and of stderr.
     open: [Option<usize>; 2],
     truncated: bool,
 }

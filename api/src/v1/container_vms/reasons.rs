@@ -68,7 +68,7 @@ async fn explain(call: Call) -> Result<HttpResponse, Problem> {
     Ok(with_freshness(HttpResponse::Ok().json(PlacementReasonsView { reasons }), &reading))
 }
 
-/// How the current run came to its host.
+/// Explains how the current run was placed on `host`.
 fn arrival(fleet: &Fleet, vm: &ContainerVm, host: &Host) -> String {
     let name = &host.facts.name;
     let migration = fleet.ended_migrations().rev().find(|one| {
@@ -84,7 +84,7 @@ fn arrival(fleet: &Fleet, vm: &ContainerVm, host: &Host) -> String {
     }
     let is_restart = |(_, lost): &(_, &AffectedVm)| match lost.fate {
         RecoveryState::Restarting { .. } => true,
-        // A later run may be on the same host.
+        // A later run may be on the same host as the restart, so check the run too.
         RecoveryState::Restarted { host: on } => {
             let is_that_run = vm.epoch.0 == lost.epoch.0 + 1
                 || matches!(vm.state, VmState::Running { started_at, .. } if started_at <= lost.since);
@@ -127,7 +127,7 @@ fn constraints(fleet: &Fleet, caller: &Caller, vm: &ContainerVm) -> Vec<String> 
     {
         found.push(format!("Its host must have the label {name}={value}."));
     }
-    // Derived rules are not stored, and a tenant does not see the rules of others.
+    // Derived rules are not stored, and a tenant does not see other tenants' rules.
     let matched = fleet.matched(vm.endpoint(), vm.labels());
     let rules = matched.iter().filter_map(|matched| fleet.rule(matched.rule.id));
     for rule in rules.filter(|rule| caller.reaches(rule.meta.endpoint)) {

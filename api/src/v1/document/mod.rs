@@ -50,12 +50,12 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     Ok(HttpResponse::Ok().content_type("application/json").body(text))
 }
 
-/// Schemas of everything that the operations take and give.
+/// Builds the OpenAPI document. Holds the schemas of all request and response bodies.
 pub struct Document {
-    /// Knows every schema by now, so that asking it again only makes a reference.
+    /// Already contains every schema, so later calls only produce references.
     generator: RefCell<SchemaGenerator>,
     definitions: Map<String, Value>,
-    /// Of answers that `fields` cut down; filled as they are referred to.
+    /// Schemas of responses projected by `fields=`, each created on first reference.
     partials: RefCell<Map<String, Value>>,
     problems: RefCell<Map<String, Value>>,
 }
@@ -91,19 +91,19 @@ impl Document {
         Self { generator: generator.into(), definitions, partials, problems }
     }
 
-    /// Every schema that has a name.
+    /// Returns all named schemas.
     pub fn definitions(&self) -> &Map<String, Value> {
         &self.definitions
     }
 
-    /// How the document refers to a type.
+    /// Returns the schema, usually a `$ref`, by which the document refers to a type.
     pub fn refer(&self, schema: SchemaOf) -> Value {
         let mut value = schema(&mut self.generator.borrow_mut()).to_value();
         bound(&mut value);
         value
     }
 
-    /// The whole document.
+    /// Builds the complete OpenAPI document.
     pub fn finish(&self, routes: &[Arc<Route>]) -> Value {
         let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
         let mut tags = BTreeSet::new();
@@ -172,7 +172,7 @@ impl Document {
         shown
     }
 
-    /// The same schema with nothing required; what it refers to is so, too.
+    /// Returns a copy of `schema` without `required`. References point to partial copies too.
     fn partial(&self, schema: &Value) -> Value {
         match schema {
             Value::Object(words) => {
@@ -187,7 +187,8 @@ impl Document {
                             let reference = format!("#/components/schemas/{named}");
                             shown.insert("$ref".to_owned(), json!(reference));
                         }
-                        // Variants that lack their tag are told apart no more.
+                        // Without a required tag, a value may match several variants, so `oneOf`
+                        // becomes `anyOf`.
                         ("oneOf", value) => {
                             shown.insert("anyOf".to_owned(), self.partial(value));
                         }
@@ -205,14 +206,14 @@ impl Document {
 
     fn name_partial(&self, name: &str, named: &str) {
         let Some(whole) = self.definitions.get(name) else { return };
-        // Entered first, so that what refers to itself ends.
+        // Insert a placeholder first, so that a recursive schema terminates.
         let known = self.partials.borrow_mut().insert(named.to_owned(), Value::Null);
         let shown = known.unwrap_or_else(|| self.partial(whole));
         self.partials.borrow_mut().insert(named.to_owned(), shown);
     }
 
     fn body(&self, body: &Body) -> Value {
-        // A test reads every example into its type.
+        // A test validates every example against its schema.
         let example: Value = serde_json::from_str(body.example).unwrap_or_default();
         json!({
             "required": body.required,
@@ -255,7 +256,8 @@ impl Document {
         Value::Object(responses)
     }
 
-    /// The name of a shared response: many operations have the same problems.
+    /// Registers a problem response and returns its name. Operations with identical problems share
+    /// the response.
     fn problem(&self, status: u16, kinds: &[ProblemKind]) -> String {
         let words: Vec<String> = kinds.iter().map(|kind| kind.code().replace('-', "_")).collect();
         let name = format!("Problem{status}_{}", words.join("."));
@@ -264,7 +266,8 @@ impl Document {
         name
     }
 
-    /// `cut` answers may lack whatever `fields` did not name.
+    /// Describes a successful response. If `is_projected`, the body may lack any field that
+    /// `fields=` did not select.
     fn answer(&self, answer: &ResponseSpec, cut: bool, is_read: bool) -> Value {
         let headers = headers(answer.etag, is_read);
         let mut shown = json!({"description": answer.summary, "headers": headers});
@@ -296,7 +299,8 @@ fn takes(operation: &Operation, name: &str) -> bool {
     operation.parameters().any(|parameter| parameter.name == name)
 }
 
-/// What can go wrong: what follows from the operation's form, and what it says itself.
+/// Returns an operation's possible problems: the declared kinds plus the kinds implied by its
+/// access, parameters and body.
 fn problems(operation: &Operation) -> BTreeSet<ProblemKind> {
     let mut kinds = BTreeSet::from([
         ProblemKind::BadRequest,
@@ -390,7 +394,7 @@ fn link(link: &Link) -> (String, Value) {
     (link.to.to_owned(), shown)
 }
 
-/// Gives whole numbers without bounds those of their format.
+/// Adds the missing `minimum` and `maximum` to integer schemas, according to their `format`.
 fn bound(schema: &mut Value) {
     match schema {
         Value::Object(words) => {

@@ -1,4 +1,5 @@
-//! That the document and the routes say the same, and that every schema can be held against.
+//! Checks that the OpenAPI document matches the routes, and that every request schema can be used
+//! for validation.
 
 use super::*;
 use crate::v1::table::{Table, operations};
@@ -75,7 +76,8 @@ fn requests_refuse_what_they_do_not_know_and_bound_what_they_do() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// Collects what has no bound: numbers, texts, lists, maps, objects that take any member.
+/// Collects the schemas that lack a bound: integers, strings, arrays, maps, and objects that accept
+/// unknown fields.
 fn unbounded(schema: &Value, definitions: &Map<String, Value>, at: &str, wrong: &mut Vec<String>) {
     if let Some(name) = schema["$ref"].as_str().and_then(|r| r.rsplit('/').next()) {
         return unbounded(&definitions[name], definitions, name, wrong);

@@ -9,7 +9,7 @@ use berth_model::{EndpointId, Event, FleetEventKind, Subject};
 use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::Compacted;
 
-/// The events that a client requests.
+/// Selects the events that a client requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventFeedFilter {
     pub owner: Option<EndpointId>,
@@ -18,7 +18,8 @@ pub struct EventFeedFilter {
 }
 
 impl EventFeedFilter {
-    /// An endpoint's own history reaches further back than the shared one.
+    /// Returns the events after index `after`. Uses the owner's history if there is an owner,
+    /// because an endpoint's history reaches further back than the shared history.
     pub fn events_after<'a>(
         &self,
         fleet: &'a Fleet,
@@ -45,12 +46,12 @@ pub fn gone(why: &str) -> Problem {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventPage {
     pub events: Vec<EventView>,
-    /// Everything up to this index has been looked at.
+    /// Index up to which all events have been examined.
     pub after: u64,
     pub more: bool,
 }
 
-/// The first events after `after`: whole revisions, so that a page may be a little longer than
+/// Returns the first events after `after`. A revision is never split, so a page may slightly exceed
 /// `limit`.
 pub fn page(
     fleet: &Fleet,
@@ -73,7 +74,7 @@ pub fn page(
     Ok(page)
 }
 
-/// The newest `count` events after `after`, oldest first.
+/// Returns the newest `count` events after `after`, oldest first.
 pub fn last(
     fleet: &Fleet,
     after: u64,
@@ -87,7 +88,7 @@ pub fn last(
     Ok(EventPage { events, after: fleet.index().max(after), more: false })
 }
 
-/// The next revisions after `after`, `most` at most, with their indexes.
+/// Returns up to `limit` revisions after `after`, with their indexes.
 pub fn revisions(
     fleet: &Fleet,
     after: u64,
@@ -170,7 +171,7 @@ mod tests {
     use berth_model::command::{Bootstrap, Command, CommandBody, Principal};
     use berth_model::{CellId, Quota, RequestId, Timestamp};
 
-    /// One in which so much happened that the first of it is forgotten.
+    /// Returns a fleet with so much history that its oldest events have been compacted.
     fn old_fleet() -> Fleet {
         let id = EndpointId::from_bytes([1; 16]);
         let bootstrap = Bootstrap {
@@ -204,7 +205,7 @@ mod tests {
     fn what_is_not_kept_any_more_is_a_problem_and_no_shorter_list() {
         let (fleet, filter) = (old_fleet(), EventFeedFilter::default());
         let oldest = fleet.events_after(0).err().unwrap().oldest;
-        // Nor is it hidden by a filter that would have left it out.
+        // The error is returned even if the filter would have excluded the compacted events.
         let hosts = EventFeedFilter { kind: Some("host"), ..filter };
         for filter in [filter, hosts] {
             let refused = [

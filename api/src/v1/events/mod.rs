@@ -100,7 +100,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         let opened = stream::open(&call, after.unwrap_or(fleet.index()), filter)?;
         return Ok(with_freshness(opened, &reading));
     }
-    // Without a revision, everything that is kept.
+    // Without a revision, start at the oldest retained event.
     let after = match after {
         Some(after) => after,
         None => filter.events_after(fleet, 0).map_or_else(|compacted| compacted.oldest, |_| 0),
@@ -117,7 +117,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     Ok(with_freshness(HttpResponse::Ok().json(view), &reading))
 }
 
-/// The word as the events know it.
+/// Returns the entry of `KINDS` that equals `kind`.
 fn known(kind: &str) -> Option<&'static str> {
     KINDS.iter().copied().find(|known| *known == kind)
 }
@@ -132,7 +132,7 @@ fn wants_stream(call: &Call) -> bool {
     })
 }
 
-/// The revision to go on from.
+/// Returns the index to resume after: the later of `after` and `Last-Event-ID`.
 fn after(call: &Call, fleet: &Fleet) -> Result<Option<u64>, Problem> {
     let mut after = None;
     for name in ["after", "Last-Event-ID"] {
@@ -164,7 +164,7 @@ fn subject_of(id: &str) -> Result<Subject, Problem> {
     subject.ok_or_else(|| Problem::not_found(format!("object: `{id}` is not the id of an object")))
 }
 
-/// An object's id as its own resource shows it.
+/// Formats an object's id as the object's `/v1` resource does.
 fn id_of(subject: &Subject) -> String {
     match subject {
         Subject::Cluster(id) => id.to_string(),

@@ -21,16 +21,17 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use berth_scheduler::{Fleet, Fleets, Scheduler};
 
-/// A client that takes nothing for so long is cut.
+/// A client that accepts no message within this time is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
-/// A replica that has known no leader for so long is taken to be cut off: an election is over sooner.
+/// A replica without a leader for this long is assumed to be partitioned. An election takes less
+/// time.
 const LEADERLESS: Duration = Duration::from_secs(5);
-/// Messages between the task and the socket.
+/// Capacity, in messages, of the channel between the stream's task and the socket.
 const AHEAD: usize = 4;
-/// Revisions looked up at once.
+/// Number of revisions read from the feed per batch.
 const REVISIONS: usize = 64;
 
-/// How many streams one process serves.
+/// Limits the number of concurrent event streams of one process.
 #[derive(Clone, Debug)]
 pub struct Streams(Arc<Semaphore>);
 
@@ -46,10 +47,10 @@ impl Streams {
     }
 }
 
-/// Opens a stream of what comes after `after`.
+/// Opens a stream of the events after index `after`.
 pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResponse, Problem> {
     let fleets = call.api.scheduler.watch();
-    // What is gone already is told as a problem, while there is a status to tell it by.
+    // Report an expired revision as 410 before the response starts and the status is fixed.
     feed::revisions(&fleets.borrow(), after, 1, &filter)?;
     // One tenant gets at most an eighth of the streams.
     let share = call.api.limits.streams.div_ceil(8);
@@ -74,7 +75,7 @@ pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResp
     };
     actix_rt::spawn(async move {
         metrics.event_streams.inc();
-        // What is cut short can be resumed.
+        // A slow client is disconnected and can resume from its last event id.
         if follower.run().await == Err(StreamAbort::Slow) {
             metrics.event_streams_cut.inc();
         }
@@ -88,12 +89,13 @@ pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResp
         .streaming(body))
 }
 
-/// Since when this replica has known no leader.
+/// The time since which this replica has had no leader.
 #[derive(Debug, Default)]
 struct Leaderless(Option<Instant>);
 
 impl Leaderless {
-    /// Until when one may yet be found; `None` while there is one.
+    /// Records whether a leader is known. Returns the deadline for finding a leader, or `None`
+    /// while there is a leader.
     fn until(&mut self, is_led: bool, now: Instant) -> Option<Instant> {
         self.0 = if is_led { None } else { self.0.or(Some(now)) };
         self.0.map(|since| since + LEADERLESS)
@@ -103,7 +105,7 @@ impl Leaderless {
 struct Follower {
     caller: Caller,
     fleets: Fleets,
-    /// `None` for a client that takes whatever this replica has.
+    /// `None` for a `consistency=stale` stream, which stays open without a leader.
     scheduler: Option<Scheduler>,
     leaderless: Leaderless,
     filter: EventFeedFilter,
@@ -116,9 +118,9 @@ struct Follower {
 /// Why a stream ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StreamAbort {
-    /// The client is gone.
+    /// The client disconnected.
     Gone,
-    /// It reads too slowly.
+    /// The client reads too slowly.
     Slow,
 }
 
@@ -133,7 +135,7 @@ impl Follower {
             if !self.send_revisions(&fleet).await? {
                 return Ok(());
             }
-            // On a busy cell there is always news, but none may be what the client asked for.
+            // On a busy cell the fleet changes constantly, but the filter may match no event.
             if self.sent_at.elapsed() >= self.heartbeat {
                 self.send_heartbeat(&fleet).await?;
             }
@@ -156,7 +158,7 @@ impl Follower {
         }
     }
 
-    /// Everything up to the fleet's index; false where the stream cannot go on.
+    /// Sends all matching revisions up to the fleet's index. Returns false if the stream must end.
     async fn send_revisions(&mut self, fleet: &Fleet) -> Result<bool, StreamAbort> {
         loop {
             let revisions = match feed::revisions(fleet, self.after, REVISIONS, &self.filter) {
@@ -181,7 +183,8 @@ impl Follower {
         }
     }
 
-    /// Names what has been looked at, so that a client that resumes skips what it did not ask for.
+    /// Sends the last examined revision, so that a resuming client skips the events that its filter
+    /// excluded.
     async fn send_heartbeat(&mut self, fleet: &Fleet) -> Result<(), StreamAbort> {
         let at = revision(fleet, self.after).0;
         self.send(format!("id: {at}\nevent: heartbeat\ndata: {{\"revision\":\"{at}\"}}\n\n")).await

@@ -1,7 +1,7 @@
-//! Balancing proposals for a cluster, and their start at an operator's request.
+//! Computes balancing proposals for a cluster, and starts them at an operator's request.
 //!
-//! Proposals start in order, up to the first one that cannot start yet. The handler does not wait
-//! for them or store the rest. A further request computes new proposals.
+//! Proposals start in order, up to the first proposal that cannot start yet. The handler neither
+//! waits for them nor stores the rest. A further request computes new proposals.
 
 use super::begun;
 use crate::access::RequiredAccess;

@@ -16,7 +16,7 @@ use berth_model::{Access, ClusterId, CommandBody, ContainerVm, EndpointId, VmSta
 use berth_scheduler_core::fleet::Fleet;
 use std::sync::Arc;
 
-/// One that no other example needs.
+/// Cluster parameter. The example cluster is safe to drain because no other example needs it.
 const NAME: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "spare");
 
@@ -101,7 +101,8 @@ async fn change(
     let (wish, fleet) = (WriteRequest::read(call), reading(call).await?.fleet);
     let cluster = lookup::cluster(&fleet, call.path("cluster"))?.id;
     let command = command(&fleet, cluster)?;
-    // Taken first, because a client assumes that a throttled request changed nothing.
+    // Acquire the permit before submitting: a client assumes that a throttled request changed
+    // nothing.
     let _turn = call.api.query_permit().await?;
     wish.submit(&call.api, EndpointId::SYSTEM, "drain cluster", command).await?;
     left(call, newest(&call.api), cluster).await

@@ -19,7 +19,7 @@ use berth_model::{Access, EndpointId, HostId};
 use berth_scheduler::Fleet;
 use std::sync::Arc;
 
-/// One that no other example needs.
+/// Host parameter. The example host is safe to drain because no other example needs it.
 const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "idle");
 
 const LEFT: ResponseSpec = ResponseSpec {
@@ -102,7 +102,8 @@ async fn begin(
 ) -> Result<HttpResponse, Problem> {
     let wish = WriteRequest::read(call);
     let host = lookup::host(&reading(call).await?.fleet, call.path("host"))?.id;
-    // Before anything is done: who is told that too much is asked takes it that nothing was.
+    // Acquire the permit before submitting: a client assumes that a throttled request changed
+    // nothing.
     let _turn = call.api.query_permit().await?;
     wish.submit(&call.api, EndpointId::SYSTEM, "empty host", command(host)).await?;
     left(call, newest(&call.api), host).await

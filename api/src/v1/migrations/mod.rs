@@ -184,7 +184,8 @@ async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     let id = vm.id;
     wish.concerns(vm.endpoint());
     if wish.has_done(&fleet, STEP) {
-        // A host cannot be chosen anew for what is on its way.
+        // This is a retry: report the migration that the first attempt started instead of choosing
+        // a new host.
         return answer(&call, fleet.index(), latest_of(&fleet, id).as_slice()).await;
     }
     let host = to.map(|name| lookup::host(&fleet, &name)).transpose()?;
@@ -212,7 +213,7 @@ async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
     answer(&call, accepted.revision.index, latest_of(&fleet, container).as_slice()).await
 }
 
-/// Numbers of the migrations that a `Migrate` began.
+/// Returns the numbers of the migrations that a `Migrate` command started.
 fn begun(accepted: &Accepted) -> Vec<u64> {
     let Change::MigrationsBegun { numbers } = &accepted.change else { return Vec::new() };
     numbers.iter().map(|number| number.count).collect()
@@ -226,7 +227,8 @@ async fn answer(call: &Call, index: u64, numbers: &[u64]) -> Result<HttpResponse
     Ok(HttpResponse::build(status).json(view))
 }
 
-/// The fleet once they have ended, or the client waits no longer.
+/// With `?wait`, waits until the migrations `numbers` have ended or the wait times out. Returns the
+/// newest fleet.
 async fn await_ends(call: &Call, index: u64, numbers: &[u64]) -> Result<Arc<Fleet>, Problem> {
     if let Some(wait) = call.wait() {
         let mut fleets = call.api.scheduler.watch();
@@ -249,7 +251,7 @@ fn latest_of(fleet: &Fleet, id: ContainerId) -> Option<u64> {
     newest_first(fleet).find(|one| one.container == id).map(|one| one.number.count)
 }
 
-/// Those that are open, then the others by their ends.
+/// Iterates over the open migrations, then the ended migrations, most recently ended first.
 fn newest_first(fleet: &Fleet) -> impl Iterator<Item = &Migration> {
     fleet.migrations().chain(fleet.ended_migrations().rev())
 }

@@ -92,7 +92,8 @@ pub const OPERATIONS: &[Operation] = &[
     },
 ];
 
-/// Checks that a monitor's certificate is not revoked. Monitoring must work without a leader.
+/// Checks that a monitor's certificate is not revoked. Uses a stale read, because monitoring must
+/// work without a leader.
 pub async fn identify(peer: &Peer, api: &Api) -> Result<Caller, Problem> {
     let holder = CertificateSubject::new(Role::Monitor.as_str(), peer.identity.id.as_str());
     let shown = Claim::Admin(Certificate { holder, issued_at: Timestamp(peer.issued_at_ms) });
@@ -108,7 +109,7 @@ pub fn authorize(operation: &str) -> Result<(), Problem> {
     Err(Problem::new(ProblemKind::Forbidden, detail))
 }
 
-/// `None` for other roles.
+/// Returns the view of a monitor's revocation, or `None` if `holder` is not a monitor.
 pub fn revocation(holder: &CertificateSubject, one: &Revocation) -> Option<MonitorRevocationView> {
     (holder.role == Role::Monitor.as_str()).then(|| MonitorRevocationView {
         id: holder.id.clone(),

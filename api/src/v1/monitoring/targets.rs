@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 
 struct Process {
     listen: ListenAddress,
-    /// The address at which the rest of the cell reaches its machine.
+    /// IP address at which the rest of the cell reaches the process's machine.
     machine: IpAddr,
     labels: Vec<(&'static str, String)>,
 }
@@ -35,8 +35,9 @@ pub fn all(fleet: &Fleet) -> Vec<TargetGroupView> {
     groups(&show::cell_name(fleet), schedulers.chain(nodes).collect())
 }
 
-/// A loopback address that several machines use is replaced by each machine's own. Prometheus then
-/// reports them as down, instead of storing its own machine's metrics under all their names.
+/// Builds one target group per process. A loopback address that several machines use is replaced by
+/// each machine's own IP. Prometheus then reports those targets as down, instead of scraping its
+/// own machine under all their names.
 fn groups(cell: &str, processes: Vec<Process>) -> Vec<TargetGroupView> {
     let mut users: BTreeMap<SocketAddr, u32> = BTreeMap::new();
     for process in &processes {

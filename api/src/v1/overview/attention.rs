@@ -9,10 +9,11 @@ use berth_scheduler_core::fleet::Downtime;
 use std::sync::Arc;
 
 const EACH_KIND_MAX: usize = 10;
-/// The share of a quota from which it is reported.
+/// Fraction of a quota at which its usage is reported.
 const NEARLY_USED: f64 = 0.9;
 
-/// The problems that are shown, and the number of the others. `replicas` is `None` without a leader.
+/// Returns the cell's problems, capped per kind, and the number omitted. `replicas` is `None`
+/// without a leader.
 pub fn of_cell(
     fleet: &Fleet,
     replicas: Option<&ReplicasView>,
@@ -125,7 +126,7 @@ fn hosts(fleet: &Fleet) -> Vec<AttentionView> {
     fleet.silences().chain(fleet.cuts()).filter(|it| !is_expected(it)).map(report).collect()
 }
 
-/// Without the container VMs of a host that has only just become unresponsive.
+/// Lists the container VMs that are down, except VMs whose host is still only suspect.
 fn down_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
     let report = |(vm, reason): (&ContainerVm, Downtime)| {
         let (critical, summary) = describe_downtime(fleet, vm, reason)?;
@@ -135,7 +136,7 @@ fn down_vms(fleet: &Fleet, owner: EndpointId) -> Vec<AttentionView> {
     fleet.down_vms(owner).into_iter().filter_map(report).collect()
 }
 
-/// Whether it is critical, and the summary.
+/// Returns whether the downtime is critical, and a summary.
 fn describe_downtime(fleet: &Fleet, vm: &ContainerVm, reason: Downtime) -> Option<(bool, String)> {
     if let VmState::Pending { refused: Some(why) } | VmState::Waiting { refused: Some(why), .. } =
         &vm.state

@@ -112,7 +112,7 @@ async fn overview(call: Call) -> Result<HttpResponse, Problem> {
     let view = if let Some(own) = call.caller.endpoint {
         in_background(move || of_tenant(&fleet, own)).await?
     } else {
-        // Only the leader knows how the replicas are doing.
+        // Only the leader knows the status of the replicas.
         let has_leader = scheduler.replica().leader.is_some();
         let group = if has_leader { Some(replicas::view(&scheduler.group().await)) } else { None };
         in_background(move || of_cell(&fleet, group.as_ref())).await?
