@@ -7,14 +7,15 @@ use reqwest::header::HeaderValue;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// How `https` servers are held to be schedulers of the cell.
+/// How the client verifies that an `https` server is a scheduler of the cell, and whether it
+/// presents a certificate.
 #[derive(Clone, Copy, Debug)]
 pub enum Security<'a> {
-    /// Not at all: only `http` can be spoken, to this machine.
+    /// No TLS. Only `http` URLs can be used, which is meant for a scheduler on this machine.
     Plain,
-    /// By the cell's authority; the client shows no certificate.
+    /// Verifies the server against the cell's CA, without presenting a client certificate.
     Authority(&'a Trust),
-    /// The same, and the client shows its own certificate.
+    /// Verifies the server against the cell's CA, and presents a client certificate.
     Certificate(&'a Tls),
 }
 
@@ -32,7 +33,8 @@ impl Security<'_> {
     }
 }
 
-/// The HTTP library demands a configuration even where all is plain.
+/// Returns a TLS configuration with no trusted roots. `reqwest` needs a configuration even for
+/// plain HTTP.
 fn trusting_nobody() -> Result<rustls::ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(rustls::ClientConfig::builder_with_provider(provider)
@@ -42,7 +44,8 @@ fn trusting_nobody() -> Result<rustls::ClientConfig, rustls::Error> {
 }
 
 impl Client {
-    /// Shows a token with every request. Refused where it would travel in the clear.
+    /// Sends `token` with every request. Fails if any scheduler URL would expose the token over
+    /// plain HTTP to another machine.
     pub fn showing(mut self, token: &Credential) -> Result<Self, ClientError> {
         if let Some(server) = self.servers.iter().find(|server| is_in_the_clear(server)) {
             return Err(ClientError::TokenInTheClear(server.clone()));
@@ -55,7 +58,8 @@ impl Client {
     }
 }
 
-/// Plain HTTP to anything but this machine. A name counts as another machine's, but for `localhost`.
+/// Returns whether `server` is a plain HTTP URL of another machine. Every host name except
+/// `localhost` counts as remote.
 fn is_in_the_clear(server: &str) -> bool {
     let Some(rest) = server.strip_prefix("http://") else { return false };
     let authority = rest.split('/').next().unwrap_or_default();

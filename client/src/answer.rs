@@ -4,13 +4,13 @@ use crate::{ClientError, view};
 use reqwest::{Response, StatusCode};
 use serde::de::DeserializeOwned;
 
-/// Of one answer or one event, in bytes: far more than the API sends.
+/// Maximum size of a response or a streamed event, in bytes. Far more than the API ever sends.
 pub const MAX_LENGTH: usize = 256 << 20;
 
 pub async fn read<T: DeserializeOwned>(response: Response) -> Result<T, ClientError> {
     let status = response.status();
     let bytes = content(response).await?;
-    // An answer without content reads as null, so that `()` can be asked for.
+    // Parse an empty response as `null`, so that it deserializes to `()`.
     let empty = status == StatusCode::ACCEPTED && bytes.is_empty();
     if empty || status == StatusCode::NO_CONTENT {
         return serde_json::from_str("null").map_err(ClientError::Content);
@@ -48,7 +48,7 @@ async fn content(mut response: Response) -> Result<Vec<u8>, ClientError> {
     Ok(content)
 }
 
-/// Counts how long the event is that a stream is in.
+/// Tracks the size of the current server-sent event, to enforce [`MAX_LENGTH`].
 #[derive(Default)]
 pub struct EventMeter {
     length: usize,
@@ -56,7 +56,7 @@ pub struct EventMeter {
 }
 
 impl EventMeter {
-    /// Takes the next bytes of the stream; an empty line ends an event.
+    /// Counts the next chunk of the stream. An empty line ends an event and resets the count.
     pub fn count(&mut self, piece: &[u8]) -> Result<(), ClientError> {
         for byte in piece {
             self.length += 1;
@@ -86,7 +86,7 @@ mod tests {
             meter.count(&piece).unwrap();
             meter.count(b"\r\n\r\n").unwrap();
         }
-        // A line's end is not the event's.
+        // A single newline ends a line but not the event.
         meter.count(&piece).unwrap();
         meter.count(b"\n").unwrap();
         assert!(matches!(meter.count(&piece), Err(ClientError::TooLong)));

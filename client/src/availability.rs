@@ -1,4 +1,4 @@
-//! Availability policies and incidents: one method a call.
+//! API calls for availability policies and incidents.
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{AvailabilityPatch, AvailabilityView, IncidentView, ListView};
@@ -10,7 +10,7 @@ impl Client {
         self.object(&availability(cluster)).await
     }
 
-    /// What is not said stays as it is.
+    /// Changes a cluster's availability policy. Omitted fields keep their values.
     pub async fn patch_availability(
         &self,
         cluster: &str,
@@ -20,7 +20,7 @@ impl Client {
         self.write(Method::PATCH, &availability(cluster), options, Some(request)).await
     }
 
-    /// Whether what lost hosts ran is started elsewhere.
+    /// Enables or disables automatic failover in a cluster.
     pub async fn set_armed(
         &self,
         cluster: &str,
@@ -40,7 +40,7 @@ impl Client {
         self.write(Method::POST, &path, options, None::<&()>).await
     }
 
-    /// The oldest first; their `state` is `open` or `closed`.
+    /// Lists incidents, oldest first. The `state` filter is `open` or `closed`.
     pub async fn incidents(
         &self,
         query: &ListQuery,
@@ -52,7 +52,8 @@ impl Client {
         self.object(&format!("/v1/incidents/{number}")).await
     }
 
-    /// Vouches that a silent host is off. If it is not, two container VMs may write one volume.
+    /// Confirms that an unresponsive host is powered off. If the host is still running, two
+    /// container VMs may write to the same volume.
     pub async fn fence_host(
         &self,
         host: &str,

@@ -1,15 +1,16 @@
-//! A backup as a stream of bytes.
+//! Downloads a backup of the cell as a byte stream.
 
 use crate::{Asked, Client, ClientError};
 use futures_util::stream::{self, Stream};
 use std::time::Duration;
 
-/// Longer than any backup takes; a stream that stands still is cut by the scheduler.
+/// Timeout for a whole download, longer than any backup takes. The scheduler closes a stalled
+/// stream earlier.
 const LIFE: Duration = Duration::from_secs(6 * 3600);
 
 impl Client {
-    /// A backup of the cell, piece by piece; an error is the last item. `stale` takes what the
-    /// replica has, even while the cell has no leader.
+    /// Streams a backup of the cell in chunks. An error ends the stream. With `stale`, accepts the
+    /// replica's possibly stale state, even without a leader.
     pub async fn backup(
         &self,
         stale: bool,

@@ -1,4 +1,4 @@
-//! One method a call of `/v1`.
+//! The core `/v1` operations, one method for each.
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
@@ -17,7 +17,8 @@ impl Client {
         self.object("/v1/cell").await
     }
 
-    /// The same of whichever replica is asked, even while the cell has no leader.
+    /// Like [`Client::cell`], but returns the queried replica's possibly stale state, even without
+    /// a leader.
     pub async fn cell_stale(&self) -> Result<CellView, ClientError> {
         self.get("/v1/cell", &[("consistency", "stale".to_owned())]).await
     }
@@ -38,7 +39,7 @@ impl Client {
         self.write(Method::POST, "/v1/clusters", options, Some(request)).await
     }
 
-    /// Only one without hosts.
+    /// Deletes a cluster, which must have no hosts.
     pub async fn delete_cluster(
         &self,
         cluster: &str,
@@ -58,7 +59,7 @@ impl Client {
         self.object(&format!("/v1/policies/{}", segment(cluster))).await
     }
 
-    /// The whole policy: what is not said takes its default.
+    /// Replaces a cluster's placement policy. Omitted fields take their defaults.
     pub async fn set_policy(
         &self,
         cluster: &str,
@@ -77,7 +78,7 @@ impl Client {
         self.object(&format!("/v1/hosts/{}", segment(host))).await
     }
 
-    /// Begins or ends its maintenance.
+    /// Puts a host into maintenance mode, or takes it out.
     pub async fn patch_host(
         &self,
         host: &str,
@@ -88,7 +89,7 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
-    /// A restored cell waits no longer for what runs on this host.
+    /// Makes a restored cell stop waiting for this host to report its VMs.
     pub async fn give_up_host(
         &self,
         host: &str,
@@ -98,7 +99,7 @@ impl Client {
         self.write(Method::POST, &path, options, None::<&()>).await
     }
 
-    /// Only one that is silent and holds nothing.
+    /// Deletes a host, which must be unresponsive and have nothing placed on it.
     pub async fn delete_host(&self, host: &str, options: &WriteOptions) -> Result<(), ClientError> {
         self.delete(&format!("/v1/hosts/{}", segment(host)), options).await
     }
@@ -114,7 +115,7 @@ impl Client {
         self.object(&format!("/v1/datastores/{}", segment(datastore))).await
     }
 
-    /// Begins or ends its maintenance.
+    /// Puts a datastore into maintenance mode, or takes it out.
     pub async fn patch_datastore(
         &self,
         datastore: &str,
@@ -125,7 +126,8 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
-    /// Only one that no host reaches and nothing is on.
+    /// Removes a datastore from the cell. No host may reach the datastore, and nothing may be
+    /// placed on it.
     pub async fn forget_datastore(
         &self,
         datastore: &str,
@@ -161,7 +163,8 @@ impl Client {
         self.write(Method::POST, "/v1/endpoints", options, Some(request)).await
     }
 
-    /// All its settings: what is not said takes its default, or has no limit.
+    /// Replaces an endpoint's settings. Omitted settings take their defaults, and omitted quotas
+    /// become unlimited.
     pub async fn put_endpoint(
         &self,
         endpoint: &str,
@@ -172,7 +175,7 @@ impl Client {
         self.write(Method::PUT, &path, options, Some(request)).await
     }
 
-    /// Some of its settings.
+    /// Changes the given settings of an endpoint and keeps the others.
     pub async fn patch_endpoint(
         &self,
         endpoint: &str,
@@ -193,7 +196,7 @@ impl Client {
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 
-    /// Only one that owns nothing.
+    /// Deletes an endpoint, which must own no objects.
     pub async fn delete_endpoint(
         &self,
         endpoint: &str,
@@ -206,7 +209,7 @@ impl Client {
         self.get("/v1/images", &query.query()).await
     }
 
-    /// By reference, id, or the start of one, as `system` sees it.
+    /// Fetches an image by reference, id or id prefix, as resolved in the `system` endpoint.
     pub async fn image(&self, image: &str) -> Result<ImageView, ClientError> {
         self.object(&format!("/v1/images/{}", segment(image))).await
     }
@@ -218,7 +221,8 @@ impl Client {
         self.get("/v1/container-vms", &query.query()).await
     }
 
-    /// `container` is an id, the start of one, or a name (`endpoint/name` where it is not unique).
+    /// Fetches a container VM by id, id prefix or name. Use `endpoint/name` if the name is not
+    /// unique.
     pub async fn container_vm(&self, container: &str) -> Result<ContainerVmView, ClientError> {
         self.object(&format!("/v1/container-vms/{}", segment(container))).await
     }
@@ -231,7 +235,8 @@ impl Client {
         self.write(Method::POST, "/v1/container-vms", options, Some(request)).await
     }
 
-    /// Where it would go now, or why nowhere; nothing is made.
+    /// Dry run of creating a container VM: returns where it would be placed, or why it does not
+    /// fit.
     pub async fn try_container_vm(
         &self,
         request: &ContainerVmRequest,
@@ -259,7 +264,7 @@ impl Client {
         self.write(Method::POST, &path, options, Some(request)).await
     }
 
-    /// Removes its pins to a host and a datastore.
+    /// Removes a container VM's pins to a host and a datastore.
     pub async fn unpin_container_vm(
         &self,
         container: &str,
@@ -277,12 +282,14 @@ impl Client {
         self.delete(&format!("/v1/container-vms/{}", segment(container)), options).await
     }
 
-    /// How many more of one shape fit, now and after the loss of any one host.
+    /// Counts how many more container VMs of a given size fit, currently and after the worst single
+    /// host failure.
     pub async fn capacity(&self, request: &CapacityRequest) -> Result<CapacityView, ClientError> {
         self.ask("/v1/capacity", request).await
     }
 
-    /// Where everything on some hosts would go if they were lost, or one was drained.
+    /// Simulates the loss of hosts or the drain of a host, and returns where their workloads would
+    /// be placed.
     pub async fn what_if(&self, request: &WhatIfRequest) -> Result<WhatIfView, ClientError> {
         self.ask("/v1/what-if", request).await
     }
@@ -291,22 +298,22 @@ impl Client {
         self.get("/v1/tokens", &query.query()).await
     }
 
-    /// The answer holds the secret, which is shown this once.
+    /// Creates a token. Only this response contains the secret.
     pub async fn create_token(&self, request: &TokenRequest) -> Result<NewTokenView, ClientError> {
         self.ask_once("/v1/tokens", request).await
     }
 
-    /// From then on every scheduler refuses it.
+    /// Revokes a token on all schedulers.
     pub async fn revoke_token(&self, token: &str) -> Result<(), ClientError> {
         self.delete(&format!("/v1/tokens/{}", segment(token)), &WriteOptions::NONE).await
     }
 
-    /// Whose certificates count no longer.
+    /// Lists the certificate revocations.
     pub async fn revocations(&self) -> Result<RevocationsView, ClientError> {
         self.get("/v1/revocations", &[]).await
     }
 
-    /// From then on every process of the cell refuses them.
+    /// Revokes a subject's certificates in every process of the cell.
     pub async fn revoke_certificates(
         &self,
         request: &RevocationRequest,
@@ -314,18 +321,18 @@ impl Client {
         self.write(Method::POST, "/v1/revocations", &WriteOptions::NONE, Some(request)).await
     }
 
-    /// Certificates of the cell's authorities, in PEM.
+    /// Fetches the cell's CA certificates, in PEM format.
     pub async fn authority(&self) -> Result<String, ClientError> {
         let answer = self.send(Asked::Read, "/v1/authority", |request| request).await?;
         crate::answer::text(answer).await
     }
 
-    /// Has the key of a new machine certified.
+    /// Exchanges a join token and a signing request for a new machine's certificate.
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinedView, ClientError> {
         self.ask_once("/v1/join", request).await
     }
 
-    /// Has a key certified, or renews the certificate that this client shows.
+    /// Requests a certificate for a key, or renews the certificate that this client presents.
     pub async fn issue_certificate(
         &self,
         request: &CertificateRequest,
@@ -333,7 +340,7 @@ impl Client {
         self.ask("/v1/certificates", request).await
     }
 
-    /// The OpenAPI document of the API.
+    /// Fetches the OpenAPI document of the API.
     pub async fn document(&self) -> Result<serde_json::Value, ClientError> {
         self.get("/v1/openapi.json", &[]).await
     }

@@ -20,7 +20,7 @@ impl Client {
         self.write(Method::POST, &path, options, Some(request)).await
     }
 
-    /// Like [`Client::what_if`], and for the loss of a cluster.
+    /// Like [`Client::what_if`], but can also simulate the loss of a cluster.
     pub async fn what_if_with(&self, request: &WhatIfOptions) -> Result<WhatIfView, ClientError> {
         self.ask("/v1/what-if", request).await
     }
@@ -33,12 +33,12 @@ impl Client {
         self.get(&format!("/v1/clusters/{}/drain", segment(cluster)), &[]).await
     }
 
-    /// The stored objects that only this cluster can reach.
+    /// Lists the stored objects that only this cluster can reach.
     pub async fn stranded_in_cluster(&self, cluster: &str) -> Result<StrandedView, ClientError> {
         self.get(&format!("/v1/clusters/{}/stranded", segment(cluster)), &[]).await
     }
 
-    /// The drain lasts until [`Client::undrain_cluster`].
+    /// Starts draining a cluster. The drain lasts until [`Client::undrain_cluster`].
     pub async fn drain_cluster(
         &self,
         cluster: &str,

@@ -44,7 +44,7 @@ pub enum ClientError {
     Content(#[source] serde_json::Error),
     #[error("the event stream ended; open it again")]
     StreamEnded,
-    /// The API says no, and why.
+    /// The API rejected the request with a problem document.
     #[error("{}", .0.detail)]
     Problem(Box<ProblemView>),
     #[error("the server responded with status {status}: {body}")]
@@ -52,7 +52,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// A request that got no answer.
+    /// Converts the error of a request that received no response.
     pub(crate) fn of_request(server: &str, source: reqwest::Error) -> Self {
         let server = server.to_owned();
         match refusal(&source) {
@@ -61,7 +61,7 @@ impl ClientError {
         }
     }
 
-    /// The problem document, if the API told one.
+    /// Returns the problem document, if the API sent one.
     pub fn problem(&self) -> Option<&ProblemView> {
         match self {
             ClientError::Problem(problem) => Some(problem),
@@ -82,7 +82,7 @@ impl ClientError {
         }
     }
 
-    /// The status that was answered, if that was no success.
+    /// Returns the HTTP status of an error response.
     pub(crate) fn status(&self) -> Option<u16> {
         if let ClientError::Status { status, .. } = self {
             return Some(*status);
@@ -90,7 +90,8 @@ impl ClientError {
         self.problem().map(|problem| problem.status)
     }
 
-    /// Whether another scheduler may do better.
+    /// Returns whether the error is specific to this scheduler, so that another scheduler may
+    /// succeed.
     pub fn is_of_the_server(&self) -> bool {
         let is_unheard = matches!(
             self,
@@ -102,7 +103,7 @@ impl ClientError {
         is_unheard || matches!(self.status(), Some(429 | 503 | 504))
     }
 
-    /// Whether what was asked for may have been done all the same.
+    /// Returns whether the request may have taken effect despite the error.
     pub(crate) fn may_be_done(&self) -> bool {
         if let ClientError::Unreachable { source, .. } = self {
             return !source.is_connect();
@@ -114,18 +115,18 @@ impl ClientError {
         is_lost || self.problem().is_some_and(|problem| problem.code == "unconfirmed")
     }
 
-    /// Of several schedulers' failures the heaviest is told: that it may have been done, then what a
-    /// scheduler said.
+    /// Ranks the errors from several schedulers; the highest is reported. An error with an unknown
+    /// outcome ranks first, then a problem document, then all other errors.
     pub(crate) fn weight(&self) -> u8 {
         if self.may_be_done() { 2 } else { u8::from(self.problem().is_some()) }
     }
 }
 
-/// What a server says in the handshake to a client whose certificate it does not take.
+/// Returns the TLS alert in `error`'s source chain if the server rejected the client certificate.
 fn refusal(error: &reqwest::Error) -> Option<rustls::Error> {
     let mut cause = error.source();
     while let Some(error) = cause {
-        // One within an error of IO is no source of that.
+        // `io::Error::source` skips the wrapped error, so use `get_ref`.
         let within = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         let alert = within.and_then(|within| within.downcast_ref::<rustls::Error>());
         if let Some(refusal @ rustls::Error::AlertReceived(alert)) = alert {

@@ -48,48 +48,50 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-/// A connection attempt that takes longer than this is given up for the next scheduler.
+/// Timeout for connecting to a scheduler, after which the client tries the next scheduler.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Schedulers close a connection that is idle for 5 s, and a request that crosses the close is lost.
+/// How long idle connections are pooled. Shorter than the schedulers' 5 s idle timeout, because a
+/// request that races with the close is lost.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest that one answer may take; writes with `wait` take as long as a start does.
+/// Timeout for a whole request. Allows for writes with `wait`, which take as long as a VM start.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(330);
-/// Longest that the answer to a read may take to begin. A backup waits for its turn and a leader first.
+/// Timeout for the response headers of a read. Allows for a backup request, which first queues and
+/// waits for a leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Cheap to clone.
+/// A client of the `/v1` API. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
-    /// `http://address:port`, without a slash at the end.
+    /// Base URLs of the schedulers, such as `http://address:port`, without a trailing slash.
     servers: Vec<String>,
-    /// Marked as sensitive.
+    /// Value of the `Authorization` header, marked as sensitive.
     authorization: Option<HeaderValue>,
-    /// Whatever the asked scheduler has will do.
+    /// Whether reads accept possibly stale state from the queried scheduler.
     stale: bool,
-    /// How long a scheduler may take to begin its answer to a read.
+    /// Timeout for a scheduler to start responding to a read.
     patience: Duration,
 }
 
-/// What is asked, and so what may be done where the answer is no help.
+/// The kind of a request, which determines when it may be retried on another scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Asked {
-    /// A `GET`, which another scheduler is asked if one is silent.
+    /// A `GET`. Also retried on the next scheduler if the response times out.
     Read,
-    /// Has one effect however often it is sent: it carries its key, or changes nothing.
+    /// Safe to repeat, because the request carries an idempotency key or changes nothing.
     Again(Method),
-    /// A `POST` that does something each time.
+    /// A `POST` that takes effect each time. Retried only if it certainly had no effect.
     Once,
 }
 
 impl Client {
-    /// A client of the schedulers at `servers` (`http://127.0.0.1:7000`, `https://…`); with `tls`
-    /// it shows its certificate.
+    /// Creates a client of the schedulers at `servers` (`http://127.0.0.1:7000`, `https://…`). With
+    /// `tls`, the client presents a certificate.
     pub fn new(servers: &[String], tls: Option<&Tls>) -> Result<Self, ClientError> {
         Self::with(servers, tls.map_or(Security::Plain, Security::Certificate))
     }
 
-    /// The same, for a client that may have no certificate.
+    /// Like [`Client::new`], but also supports TLS without a client certificate.
     pub fn with(servers: &[String], security: Security<'_>) -> Result<Self, ClientError> {
         let servers: Vec<String> =
             servers.iter().map(|server| server.trim_end_matches('/').to_owned()).collect();
@@ -116,13 +118,13 @@ impl Client {
         Ok(Self { http, servers, authorization: None, stale: false, patience: READ_TIMEOUT })
     }
 
-    /// The same client, which takes what the asked scheduler has of the cell or an object, even
-    /// while the cell has no leader. Lists say so for themselves.
+    /// Makes reads of the cell and of single objects accept the queried scheduler's possibly stale
+    /// state, which works even without a leader. Lists use [`ListQuery::stale`] instead.
     pub fn reading_stale(self) -> Self {
         Self { stale: true, ..self }
     }
 
-    /// Asks one server after the other until one can serve.
+    /// Sends the request to each scheduler in turn until a scheduler can serve it.
     async fn send(
         &self,
         asked: Asked,
@@ -170,7 +172,7 @@ impl Client {
         read(self.send(Asked::Read, path, |request| request.query(query)).await?).await
     }
 
-    /// The cell, or one object of it.
+    /// Fetches the cell or a single object, honouring [`Client::reading_stale`].
     async fn object<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let stale = self.stale.then(|| ("consistency", "stale".to_owned()));
         self.get(path, stale.as_slice()).await
@@ -204,7 +206,7 @@ impl Client {
 }
 
 impl Client {
-    /// A question with a body: nothing changes.
+    /// Sends a `POST` that changes no state and is therefore safe to retry.
     async fn ask<B: Serialize + ?Sized, T: DeserializeOwned>(
         &self,
         path: &str,
@@ -214,7 +216,8 @@ impl Client {
         read(self.send(asked, path, |request| request.json(body)).await?).await
     }
 
-    /// Makes something whose answer cannot be given twice.
+    /// Sends a `POST` whose response cannot be replayed, such as a new secret. It is retried only
+    /// if it certainly had no effect.
     async fn ask_once<B: Serialize + ?Sized, T: DeserializeOwned>(
         &self,
         path: &str,

@@ -1,4 +1,4 @@
-//! `berth compose`: pushes the files that a project mounts, and then becomes `docker compose`.
+//! `berth compose`: pushes the files that a project mounts, then execs `docker compose`.
 //!
 //! Compose itself parses the project, with `docker compose config`.
 
@@ -84,7 +84,8 @@ fn push_project(options: &[String], command: &[String], push_outside: bool) -> R
     let (mut roots, mut empty, mut outside) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (path, is_created) in sources(&project) {
         let path = local::absolute(Path::new(&path))?;
-        // The endpoint refuses these, and gives the reason.
+        // Skip system paths and the Docker socket: the endpoint rejects these mounts with its own
+        // error.
         if push::is_system(&path) || path.ends_with("/docker.sock") {
             continue;
         }
@@ -129,7 +130,7 @@ fn confirm(path: &str) -> Result<bool> {
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
-/// The options before the command, and the command with its arguments.
+/// Splits the arguments into the global options and the subcommand with its arguments.
 fn split(arguments: &[String]) -> (&[String], &[String]) {
     let mut at = 0;
     while let Some(option) = arguments.get(at).filter(|it| it.starts_with('-')) {
@@ -148,7 +149,7 @@ fn values<'a>(options: &'a [String], names: &'a [&str]) -> impl Iterator<Item = 
     })
 }
 
-/// As Compose finds it, with links resolved.
+/// Finds the project directory by Compose's rules, and resolves symlinks.
 fn project_directory(options: &[String]) -> Result<PathBuf> {
     let here = std::env::current_dir()?;
     let listed = std::env::var("COMPOSE_FILE").unwrap_or_default();
@@ -163,17 +164,19 @@ fn project_directory(options: &[String]) -> Result<PathBuf> {
     Ok(directory.canonicalize().unwrap_or(here))
 }
 
-/// The local paths that the services mount, and whether a missing one becomes a directory.
+/// Maps each local path that a service mounts to whether Compose creates it as a directory if
+/// missing.
 fn sources(project: &Value) -> BTreeMap<String, bool> {
     let mut found = BTreeMap::new();
     let mut add = |path: &Value, is_created: bool| {
-        // Compose prints a dollar sign escaped.
+        // Compose prints `$` as `$$`.
         found.extend(path.as_str().map(|path| (path.replace("$$", "$"), is_created)));
     };
     for service in project["services"].as_object().into_iter().flat_map(|all| all.values()) {
         let list = |name: &str| service[name].as_array().into_iter().flatten();
         for mount in list("volumes").filter(|mount| mount["type"] == "bind") {
-            // Newer releases omit the option when it is true, and older ones when it is false.
+            // Newer Compose releases omit `create_host_path` when it is true, older releases when
+            // it is false.
             let options = mount["bind"].as_object();
             add(
                 &mount["source"],

@@ -26,7 +26,7 @@ pub fn run<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Result<St
     run_with_input(arguments, &[])
 }
 
-/// `input` must fit into a pipe's buffer.
+/// Runs `docker` with `input` on stdin. `input` must fit in the pipe buffer.
 pub fn run_with_input<S: AsRef<OsStr>>(
     arguments: impl IntoIterator<Item = S>,
     input: &[u8],
@@ -34,7 +34,7 @@ pub fn run_with_input<S: AsRef<OsStr>>(
     let mut command = Command::new("docker");
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().context(NOT_INSTALLED)?;
-    // If the client exits without reading it, its own error says more.
+    // Ignore write errors: if `docker` exits without reading stdin, its stderr is more informative.
     let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input));
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
@@ -47,7 +47,7 @@ pub fn config_directory() -> Result<PathBuf> {
         .context("there is no home directory; set DOCKER_CONFIG")
 }
 
-/// The headers that the client adds to every request, such as a token.
+/// Returns the headers that the `docker` client adds to every request, such as a token.
 fn headers() -> BTreeMap<String, String> {
     let config = config_directory().ok().and_then(|it| std::fs::read(it.join("config.json")).ok());
     let config: Value = config.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
@@ -61,7 +61,7 @@ fn headers() -> BTreeMap<String, String> {
 /// Writes a request's body, on another thread.
 pub type WriteBody = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
-/// Returns the body of a successful response.
+/// Sends an HTTP request to the Docker endpoint and returns the body of a successful response.
 pub fn request(
     method: Method,
     (route, query): (&str, &[(&str, &str)]),
@@ -89,7 +89,7 @@ async fn send(request: Request<BoxBody<Bytes, io::Error>>) -> Result<Incoming> {
     let io = TokioIo::new(tokio::io::join(reader, writer));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
     tokio::spawn(connection);
-    // The task owns the child, which therefore ends with the runtime.
+    // The task owns the child process, so dropping the runtime kills the child.
     let exit = tokio::spawn(child.wait_with_output());
     let response = match sender.send_request(request).await {
         Ok(response) => response,
@@ -121,7 +121,7 @@ fn stream_body(write: WriteBody) -> BoxBody<Bytes, io::Error> {
     std::thread::spawn(move || {
         let mut out = BufWriter::with_capacity(256 << 10, Upload(sender.clone()));
         if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
-            // It fails only if the request has ended already.
+            // The send fails only if the request has already ended.
             let _ = sender.blocking_send(Err(error));
         }
     });

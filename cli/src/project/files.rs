@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 pub const ROUTE: &str = "/berth/files";
-/// The paths of one request, which are in its URL.
+/// Maximum number of paths per request, because the paths are sent in the URL.
 const PATHS_PER_REQUEST: usize = 16;
-/// The number of paths that a message names.
+/// Maximum number of paths listed in a message.
 const NAMED_MAX: usize = 10;
 
 /// Upload, list, download and remove the sources of bind mounts.
@@ -108,8 +108,8 @@ pub fn not_overwritten(paths: &[String]) -> String {
     )
 }
 
-/// The endpoint ends a slow transfer if a container needs the volume. The next one is not disturbed,
-/// because it goes through that container's file server.
+/// Retries an interrupted transfer once. The endpoint aborts a slow transfer if a container needs
+/// the volume. The retry goes through that container's file server, so it is not aborted.
 pub fn repeat_if_interrupted<T>(mut transfer: impl FnMut() -> Result<T>) -> Result<T> {
     match transfer() {
         Err(error) if format!("{error:#}").contains(INTERRUPTED) => {
@@ -135,7 +135,7 @@ pub fn query<'a>(paths: impl IntoIterator<Item = &'a String>) -> Vec<(&'static s
     paths.into_iter().map(|path| ("path", path.as_str())).collect()
 }
 
-/// The endpoint's files at and below `paths`. Without paths, the roots of its pushes.
+/// Lists the endpoint's files at and below `paths`, or the pushed roots if `paths` is empty.
 pub fn stored(paths: &BTreeSet<String>, pushed_only: bool) -> Result<BTreeMap<String, StoredFile>> {
     let (paths, mut files) = (query(paths), BTreeMap::new());
     for some in paths.chunks(PATHS_PER_REQUEST).chain(paths.is_empty().then_some(&[][..])) {
@@ -155,7 +155,7 @@ fn list(paths: &BTreeSet<String>, format: Format) -> Result<()> {
     if let Some(path) = paths.iter().find(|path| !is_listed(path)) {
         bail!("{path} has not been pushed");
     }
-    // The digest of a short secret would reveal it.
+    // Omit the digest, which would reveal the content of a short secret.
     let files = files.into_values().map(|file| StoredFile { pushed: None, ..file });
     if format != Format::Table {
         return output::structured(format, &files.collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Local paths and files, as a push sees them.
+//! Normalizes local paths and scans local files for a push.
 
 use anyhow::{Context, Result, ensure};
 use berth_model::files::{FILES_MAX, FileKind, FileVersion, is_within};
@@ -15,7 +15,7 @@ pub struct LocalFile {
     pub size: u64,
 }
 
-/// The path as Docker clients name it: absolute, without `..`, and with its links unresolved.
+/// Normalizes `path` as Docker clients do: absolute, without `..`, and with symlinks unresolved.
 pub fn absolute(path: &Path) -> Result<String> {
     let mut clean = PathBuf::from("/");
     let whole = if path.is_absolute() { path.to_owned() } else { working_directory()?.join(path) };
@@ -29,7 +29,8 @@ pub fn absolute(path: &Path) -> Result<String> {
     text(&clean)
 }
 
-/// Docker clients and shells use `$PWD`, which keeps the links that lead there.
+/// Returns the working directory. Like Docker clients and shells, prefers `$PWD`, which preserves
+/// symlinks.
 fn working_directory() -> Result<PathBuf> {
     let real = std::env::current_dir().context("cannot get the working directory")?;
     let named = std::env::var_os("PWD").map(PathBuf::from).filter(|it| it.is_absolute());
@@ -41,15 +42,15 @@ fn text(path: &Path) -> Result<String> {
     text.with_context(|| format!("{} is not valid UTF-8; rename it", path.display()))
 }
 
-/// The paths that are below no other of them.
+/// Drops every path that is nested in another path of the set.
 pub fn outermost(paths: &BTreeSet<String>) -> BTreeSet<String> {
     let is_inner =
         |path: &String| paths.iter().any(|other| other != path && is_within(path, other));
     paths.iter().filter(|path| !is_inner(path)).cloned().collect()
 }
 
-/// Everything at and below the roots, except sockets, pipes and devices. Only a root that is a
-/// link is followed.
+/// Scans `roots` recursively, skipping sockets, pipes and devices. Follows a symlink only if it is
+/// a root.
 pub fn scan(roots: &BTreeSet<String>) -> Result<BTreeMap<String, LocalFile>> {
     let mut found = BTreeMap::new();
     let mut waiting: Vec<_> = roots.iter().map(|it| (it.clone(), origin(Path::new(it)))).collect();
@@ -96,8 +97,8 @@ pub fn version(path: &Path, metadata: &Metadata) -> io::Result<FileVersion> {
     Ok(FileVersion { kind, digest, mode, uid, gid, origin: String::new(), also_pulled: Vec::new() })
 }
 
-/// Identifies a directory, and tells it from a later or a foreign one at the same path. For any other
-/// file it identifies the parent, because editors replace files.
+/// Returns an id that distinguishes a directory from a recreated one, or another machine's, at the
+/// same path. For a file, identifies the parent directory, because editors replace files.
 pub fn origin(path: &Path) -> String {
     let Some(found) = path.ancestors().find_map(|it| it.metadata().ok().filter(Metadata::is_dir))
     else {
@@ -108,14 +109,14 @@ pub fn origin(path: &Path) -> String {
     hex::encode(&Sha256::digest(text)[..8])
 }
 
-/// The origins that a file at or below `roots` can have if it was pushed from here or pulled to here.
+/// Returns the origin ids that a file under `roots` can have if this checkout pushed or pulled it.
 pub fn origins(roots: &BTreeSet<String>, files: &BTreeMap<String, LocalFile>) -> BTreeSet<String> {
     let inner = files.iter().filter(|(_, file)| file.version.kind == FileKind::Directory);
     let outer = roots.iter().flat_map(|root| Path::new(root).ancestors());
     inner.map(|(path, _)| Path::new(path)).chain(outer).map(origin).collect()
 }
 
-/// `path`, and the paths below `roots` that its links lead to.
+/// Returns `path` and the paths below `roots` that it resolves to through symlinks.
 pub fn aliases(path: &str, roots: &BTreeSet<String>) -> Vec<String> {
     let alias = |root: &String| {
         let (real, top) = (fs::canonicalize(path).ok()?, fs::canonicalize(root).ok()?);

@@ -1,7 +1,8 @@
-//! Compares local files with the endpoint's, and decides what a push changes. It does no I/O.
+//! Compares local files with the endpoint's files, and decides what a push changes. Performs no
+//! I/O.
 //!
-//! Guarantees: only local edits are sent. Nothing that the endpoint has is changed at or below a
-//! protected path. Every difference that remains is reported.
+//! Guarantees: only local edits are sent. Existing remote files at or below a protected path are
+//! never changed. Every remaining difference is reported.
 
 use super::local::LocalFile;
 use berth_model::files::{FileKind, FileState, FileVersion, PushPlan, StoredFile, is_within};
@@ -11,25 +12,25 @@ use std::path::Path;
 #[derive(Default)]
 pub struct Request {
     pub roots: BTreeSet<String>,
-    /// Created on the endpoint if it lacks them. They do not exist locally.
+    /// Directories that do not exist locally, to be created on the endpoint if missing.
     pub directories: BTreeSet<String>,
-    /// The writable mounts, for an implicit push.
+    /// Sources of writable mounts, under which an implicit push only adds files.
     pub protected: BTreeSet<String>,
     /// See [`super::local::origins`].
     pub origins: BTreeSet<String>,
     pub force: bool,
 }
 
-/// The paths in which the two sides still differ after the push.
+/// Paths that still differ between the local checkout and the endpoint after the push.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Differences {
-    /// Local edits below a protected path.
+    /// Local edits that are not sent because they are below a protected path.
     pub withheld: Vec<String>,
-    /// Changed or deleted by a container, and not locally.
+    /// Files that a container changed or deleted and that are unchanged locally.
     pub changed: Vec<String>,
-    /// Only on the endpoint. A directory stands for its content.
+    /// Paths that exist only on the endpoint. The content of such a directory is not listed.
     pub extra: Vec<String>,
-    /// The owner or the mode differs from that of another checkout's push.
+    /// Files whose local owner or mode differs from the version that another checkout pushed.
     pub foreign: Vec<String>,
 }
 
@@ -85,7 +86,7 @@ pub fn plan(
     plan.roots.clone_from(roots);
     plan.protected.clone_from(&request.protected);
     for path in directories.iter().filter(|path| !remote.contains_key(*path)) {
-        // As Docker Engine creates it.
+        // Use the owner and mode that Docker Engine gives a missing bind source.
         let (kind, digest, origin) = (FileKind::Directory, String::new(), String::new());
         plan.files.insert(
             path.clone(),
@@ -105,7 +106,7 @@ pub fn plan(
 }
 
 impl Request {
-    /// The local directory that pushed or pulled a version.
+    /// Returns the origin id of the local directory that pushed or pulled `version`, if any.
     fn origin_of<'a>(&self, version: &'a FileVersion) -> Option<&'a String> {
         version.origins().find(|origin| self.origins.contains(*origin))
     }
@@ -114,15 +115,16 @@ impl Request {
         self.protected.iter().any(|mount| is_within(path, mount))
     }
 
-    /// Whether the local absence of a stored file is a deletion by the user.
+    /// Returns whether a stored file that is missing locally counts as deleted by the user.
     fn removes(&self, stored: &StoredFile) -> bool {
         let Some(last) = &stored.pushed else { return false };
-        // Another checkout may have pulled a container's file, which this one never had.
+        // Another checkout may have pulled a file written by a container, which this checkout never
+        // had.
         let was_here = self.origin_of(last).is_some() || stored.state != FileState::Written;
         (was_here || self.force)
             && self.roots.iter().any(|root| is_within(&stored.path, root))
             && !self.protects(&stored.path)
-            // The mount point of a source that Compose creates.
+            // Keep the mount point of a bind source that Compose creates.
             && !self.directories.iter().any(|directory| is_within(directory, &stored.path))
     }
 }
@@ -136,8 +138,8 @@ mod tests {
         FileVersion { kind, digest, mode: 0o644, uid, gid: uid, origin, also_pulled: Vec::new() }
     }
 
-    /// The endpoint was pushed to from the directory `a`, by user 1. Returns the paths to send and
-    /// to remove, and the differences.
+    /// Plans a push to an endpoint whose files uid 1 pushed from origin `a`. Returns the paths to
+    /// send, the paths to remove and the differences.
     fn check(request: Request, origin: &str, uid: u32) -> (String, String, Differences) {
         let local = ["same", "edited", "new", "written", "deleted"].map(|name| {
             (format!("/p/{name}"), LocalFile { version: version(name, origin, uid), size: 1 })

@@ -1,7 +1,7 @@
 //! `berth pod`: a Docker Engine in a privileged container VM, with a Docker context for it.
 //!
-//! A pod has its own certificate authority, whose key is discarded. Its keys reach it by
-//! `docker cp`, so they are not in the cell's log.
+//! Each pod has its own certificate authority, whose key is discarded. The pod's TLS keys are
+//! copied in with `docker cp`, which keeps them out of the cell's Raft log.
 
 use super::docker;
 use crate::setup::context::{DockerContext, parse_name};
@@ -104,7 +104,8 @@ fn create(pod: &Create) -> Result<()> {
     }
     let port = pod.port.unwrap_or(free_port);
     if let Err(error) = start(pod, &volume, &address, port) {
-        // The first error is the one to report. An earlier pod's volume is kept.
+        // Ignore cleanup errors so that the original error is reported. Keep a volume left by an
+        // earlier pod.
         let _ = remove(name);
         if is_new {
             let _ = docker::run(["volume", "rm", &volume]);
@@ -115,8 +116,9 @@ fn create(pod: &Create) -> Result<()> {
     output::line(name)
 }
 
-/// Runs the image once, which checks it and the endpoint's setting, and finds a free port. A port
-/// that the endpoint chooses would change at each start.
+/// Runs the image once to check that it has `dockerd` and that the endpoint allows privileged
+/// containers. Returns the host address and a free port. The pod needs a fixed port, because a
+/// dynamic port would change at each start.
 fn probe(pod: &Create) -> Result<(String, u16)> {
     progress::line(&format!("checking the image {}", pod.image));
     let options = ["run", "-d", "--rm", "--privileged", "-m=128m", "-p=2376", "--entrypoint=sleep"];
@@ -188,7 +190,8 @@ fn await_engine(name: &str, host: &str) -> Result<()> {
         if docker::run(["inspect", "-f", "{{.State.Status}} {{.RestartCount}}", name])?
             != "running 0"
         {
-            // The engine logs to stderr, which is where the client puts it too.
+            // Show the engine's last log lines. `dockerd` logs to stderr, so `docker logs` prints
+            // them to stderr too.
             let _ = std::process::Command::new("docker").args(["logs", "--tail=10", name]).status();
             bail!("dockerd exited");
         }

@@ -1,8 +1,9 @@
-//! Downloads pushed files, with what containers wrote.
+//! Downloads pushed files, including changes made by containers.
 //!
-//! Guarantees: nothing is written outside the target. The only links that are followed lead to the
-//! directory of `--to`, or to an outermost pushed path; any other may have come from a container. A
-//! local file is replaced only if it is as it was last pushed or pulled, unless `force` is set.
+//! Guarantees: nothing is written outside the target. Symlinks are followed only up to the `--to`
+//! directory or an outermost pushed path, because any other symlink may have come from a container.
+//! Unless `force` is set, a local file is replaced only if it is unchanged since the last push or
+//! pull.
 
 use super::files::{ROUTE, query, stored};
 use super::{docker, local, push};
@@ -22,19 +23,21 @@ use tar::EntryType;
 
 #[derive(Default)]
 struct Pull {
-    /// Where each named path goes: a path whose links are followed, and the rest below it.
+    /// Local destination of each requested path: a base whose symlinks are followed, and a path
+    /// relative to the base.
     targets: BTreeMap<PathBuf, (PathBuf, PathBuf)>,
     pushed: BTreeMap<String, StoredFile>,
     force: bool,
-    /// The local versions of the files that now have the endpoint's content, by their paths there.
+    /// Local versions of the files whose content matches the endpoint's after the pull, keyed by
+    /// remote path.
     pulled: BTreeMap<String, FileVersion>,
-    /// Those of them that had it before.
+    /// Paths in `pulled` whose local content already matched before the pull.
     unchanged: BTreeSet<String>,
     kept: Vec<String>,
 }
 
-/// Writes each path to its own place, or into the directory `to`. Returns the local paths that were
-/// not overwritten.
+/// Downloads each path to the same local path, or into the directory `to`. Returns the local paths
+/// that were not overwritten.
 pub fn pull(paths: &BTreeSet<String>, to: Option<&Path>, force: bool) -> Result<Vec<String>> {
     let paths = local::outermost(paths);
     let mut pull = Pull { pushed: stored(&paths, true)?, force, ..Pull::default() };
@@ -55,7 +58,8 @@ pub fn pull(paths: &BTreeSet<String>, to: Option<&Path>, force: bool) -> Result<
         it.kind != FileKind::Directory && !pull.unchanged.contains(*path)
     };
     let count = pull.pulled.iter().filter(is_new).count() as u64;
-    // After an error too, or the files that were written would count as local edits.
+    // Record the pull even after an error. Otherwise the files already written would count as local
+    // edits.
     if to.is_none()
         && let Err(error) = pull.record(&paths)
     {
@@ -72,7 +76,8 @@ pub fn pull(paths: &BTreeSet<String>, to: Option<&Path>, force: bool) -> Result<
 }
 
 impl Pull {
-    /// Tells the endpoint which versions this directory has, so that a push can build on them.
+    /// Reports the pulled versions to the endpoint, as the baseline for the next push from this
+    /// directory.
     fn record(&mut self, paths: &BTreeSet<String>) -> Result<()> {
         let origins: Vec<_> = paths.iter().map(|it| (it, local::origin(Path::new(it)))).collect();
         let here = local::origins(paths, &BTreeMap::new());
@@ -86,7 +91,8 @@ impl Pull {
                 if last.has_content_of(&version) && (is_here || stored.state == FileState::Pushed) {
                     continue;
                 }
-                // A local change of the owner or the mode remains an edit.
+                // Keep the recorded owner and mode, so that a local `chown` or `chmod` still counts
+                // as an edit.
                 if is_here && last.kind == version.kind {
                     version = FileVersion { digest: version.digest, ..last.clone() };
                 }
@@ -101,7 +107,7 @@ impl Pull {
         push::send(PushPlan { pulled, ..PushPlan::default() }).map(drop)
     }
 
-    /// Returns the named paths that the archive lacks.
+    /// Extracts the archive. Returns the requested paths that it does not contain.
     fn unpack(&mut self, archive: impl Read) -> Result<BTreeSet<PathBuf>> {
         let mut missing: BTreeSet<PathBuf> = self.targets.keys().cloned().collect();
         let mut archive = tar::Archive::new(archive);
@@ -116,12 +122,13 @@ impl Pull {
                 None => self.kept.push(path.display().to_string()),
             }
         }
-        // An interrupted download is an error, even if it ends between two entries.
+        // Read to the end to detect a download that was interrupted between two entries.
         io::copy(&mut archive.into_inner(), &mut io::sink())?;
         Ok(missing)
     }
 
-    /// `None` if a link or a file is in the way.
+    /// Maps a remote path to its local path. Returns `None` if a parent component is a symlink or a
+    /// file.
     fn locate(&self, path: &Path) -> Result<Option<PathBuf>> {
         let mut targets = self.targets.iter();
         let found = targets.find_map(|(top, target)| Some((target, path.strip_prefix(top).ok()?)));
@@ -162,7 +169,7 @@ impl Pull {
             self.pulled.insert(name, local::version(file, &file.metadata()?)?);
             return Ok(());
         }
-        // Only its owner can enter it.
+        // Stage the new file in a directory that other users cannot access.
         let scratch = tempfile::Builder::new()
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(parent)?;
@@ -180,7 +187,8 @@ impl Pull {
                 let version = self.pulled.get(&*first.to_string_lossy());
                 let is_pulled = version.is_some_and(|it| it.kind == FileKind::File);
                 let Some(first) = self.locate(&first)?.filter(|_| is_pulled) else {
-                    // Its first name was kept, and has other content here.
+                    // The hard link's target was not overwritten, so its local content differs and
+                    // cannot be copied.
                     self.kept.push(file.display().to_string());
                     return Ok(());
                 };
@@ -188,7 +196,7 @@ impl Pull {
             }
             out.set_modified(UNIX_EPOCH + Duration::from_secs(header.mtime()?.min(1 << 40)))?;
         } else {
-            // Pipes and devices.
+            // Skip pipes and devices.
             return Ok(());
         }
         set_access(&new, &header, 0o400)?;
@@ -213,7 +221,8 @@ impl Pull {
     }
 }
 
-/// Only root can keep the owner. A container must not create a set-user-ID program here.
+/// Applies the archived mode, and the owner if running as root. Drops the setuid, setgid and sticky
+/// bits, so that a container cannot create a local setuid program.
 fn set_access(file: &Path, header: &tar::Header, at_least: u32) -> io::Result<()> {
     if rustix::process::geteuid().is_root() {
         lchown(file, header.uid()?.try_into().ok(), header.gid()?.try_into().ok())?;
@@ -230,7 +239,7 @@ fn set_access(file: &Path, header: &tar::Header, at_least: u32) -> io::Result<()
 mod tests {
     use super::*;
 
-    /// An entry with `->` is a link.
+    /// Builds a tar archive. An entry whose content starts with `->` becomes a symlink.
     fn archive(entries: &[(&str, &str)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (name, text) in entries {

@@ -1,4 +1,4 @@
-//! Uploads local edits, and reports how the endpoint still differs.
+//! Uploads local edits, and reports the remaining differences from the endpoint's files.
 
 use super::docker;
 use super::files::{ROUTE, count, repeat_if_interrupted, some, stored};
@@ -17,12 +17,13 @@ use std::io::{self, Read, Write};
 pub enum Mode {
     /// `berth files push`.
     Explicit { force: bool },
-    /// Before Compose starts containers. It creates the `directories` that the endpoint lacks, and only
-    /// adds files below writable mounts: the project's, and those of existing containers.
+    /// The push that precedes a Compose command that starts containers. Creates the `directories`
+    /// that the endpoint lacks. Below writable mounts, of the project or of existing containers, it
+    /// only adds files.
     Implicit { directories: BTreeSet<String>, writable: BTreeSet<String> },
 }
 
-/// Returns the paths that were not changed because containers wrote them.
+/// Pushes `roots`. Returns the paths that were not overwritten because containers changed them.
 pub fn push(roots: &BTreeSet<String>, mode: &Mode) -> Result<Vec<String>> {
     let roots = local::outermost(roots);
     if let Some(root) = roots.iter().find(|root| is_system(root)) {
@@ -48,7 +49,8 @@ pub fn push(roots: &BTreeSet<String>, mode: &Mode) -> Result<Vec<String>> {
         let (mut plan, mut left) = plan::plan(&request, &local, &remote);
         plan.mounted = Some(mounts.iter().flat_map(|(source, _)| aliases(source)).collect());
         let bytes = plan.bytes;
-        // Even an empty plan is sent, because it completes the update of containers' copies.
+        // Send even an empty plan: the request also completes pending updates of containers' copies
+        // of pushed files.
         let report = send(plan)?;
         for path in &report.withheld {
             let list = if local.contains_key(path) { &mut left.withheld } else { &mut left.extra };
@@ -59,7 +61,8 @@ pub fn push(roots: &BTreeSet<String>, mode: &Mode) -> Result<Vec<String>> {
     })
 }
 
-/// The sources that the endpoint's containers mount, and whether they write them.
+/// Returns the bind mount sources of the endpoint's containers, each with whether the mount is
+/// writable.
 fn bind_mounts() -> Result<BTreeSet<(String, bool)>> {
     let list = docker::request(Method::GET, ("/containers/json", &[("all", "1")]), None)?;
     let list: Vec<Value> = serde_json::from_reader(list).context("cannot list the containers")?;
@@ -126,7 +129,8 @@ pub fn send(plan: PushPlan) -> Result<PushReport> {
     serde_json::from_reader(response).context("invalid response from the endpoint")
 }
 
-/// The owners and modes are in the plan.
+/// Appends a file or symlink to the archive. The header's owner and mode are placeholders: the plan
+/// carries the real values.
 fn append(
     archive: &mut tar::Builder<impl Write>,
     path: &str,

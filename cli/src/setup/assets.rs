@@ -10,7 +10,7 @@ use berth_assets::packages::Apt;
 use berth_cli_base::progress;
 use std::path::{Path, PathBuf};
 
-/// See build.rs; empty in a development build.
+/// The guest agent binary, embedded by build.rs. Empty in a development build.
 const AGENT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/agent"));
 const DIRECTORY: &str = "guest";
 
@@ -56,7 +56,8 @@ pub(super) fn directory(layout: &Layout) -> PathBuf {
     layout.state(DIRECTORY).join(CURRENT)
 }
 
-/// For a new host: the operator's kernel, the distribution's newest, or else one that is here already.
+/// Installs the assets for a new host. Uses the kernel that the operator pinned, or else the
+/// distribution's newest. Falls back to a kernel that is already on disk.
 pub(super) fn for_host(layout: &Layout) -> Result<()> {
     let root = layout.state(DIRECTORY);
     let source = if install::is_pinned(&root) { Source::Present } else { Source::Newest };
@@ -70,7 +71,7 @@ pub(super) fn for_host(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// For `berth up`, in the user's cache.
+/// Installs the assets for `berth up` in the user's cache, and returns their directory.
 pub fn for_up() -> Result<PathBuf> {
     let installed = install(&Cache::open()?.path(DIRECTORY), Source::Present)?;
     Ok(installed.link.canonicalize()?)
@@ -88,7 +89,8 @@ fn install(root: &Path, source: Source<'_>) -> Result<Installed> {
     )
 }
 
-/// Of the package and the tarball: `bin/berth` and `lib/berth/assets` have the same prefix.
+/// Returns the assets directory shipped in the Debian package or tarball, where `bin/berth` and
+/// `lib/berth/assets` share a prefix.
 fn packaged() -> Result<PathBuf> {
     let program = std::env::current_exe().context("cannot find the berth executable")?;
     Ok(program.ancestors().nth(2).unwrap_or(Path::new("/")).join("lib/berth/assets"))

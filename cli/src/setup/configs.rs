@@ -15,7 +15,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 pub const DEFAULT: &str = "default";
-/// Of berth-vms.service.
+/// The cgroup of berth-vms.service.
 pub const CGROUP: &str = "/machine.slice/berth-vms.service";
 
 /// Offsets from the port base.
@@ -58,7 +58,7 @@ fn parse_datastore(text: &str) -> Result<(String, PathBuf), String> {
     Ok((name.to_owned(), std::path::absolute(path).map_err(|error| error.to_string())?))
 }
 
-/// A machine with its defaults filled in.
+/// The setup options of this machine, with defaults resolved.
 pub struct Plan {
     pub layout: Layout,
     pub options: Options,
@@ -66,17 +66,18 @@ pub struct Plan {
     pub name: String,
 }
 
-/// What a host has to know of its cell.
+/// Information about the cell that a host's configuration needs.
 pub struct Cell {
     pub cluster: String,
-    /// Their listeners for nodes, by replica.
+    /// Address on which each scheduler listens for nodes, keyed by replica id.
     pub schedulers: BTreeMap<String, String>,
     pub api: String,
-    /// At most half of its hosts have the driver `switch`. VMs cannot migrate live between drivers.
+    /// Whether at most half of the cluster's hosts use the `switch` network driver. VMs cannot
+    /// live-migrate between hosts with different drivers.
     pub suits_kernel_driver: bool,
 }
 
-/// Texts of files, by role.
+/// Contents of the configuration files, by role.
 pub type Files = Vec<(Role, String)>;
 
 impl Plan {
@@ -106,7 +107,8 @@ impl Plan {
         }
     }
 
-    /// The first scheduler has the authority and founds the cell; others renew their certificates at `joined_at`.
+    /// Generates a scheduler's configuration. The first scheduler holds the CA and bootstraps the
+    /// cell. Later schedulers renew their certificates at the API address `joined_at`.
     pub fn scheduler(&self, replica: u64, cluster: &str, joined_at: Option<&str>) -> Result<Files> {
         let listener = |offset| json!({ "listen": self.at(offset), "tls": true });
         let mut file = json!({
@@ -176,7 +178,7 @@ impl Plan {
             "tunnel": self.at(STREAMS),
             "own_ports": ([&[berth_node_switch::SSH_PORT], &scheduler_ports[..]].concat()),
         });
-        // The node's last: a machine that has it is a host.
+        // Write the node's file last, because its presence marks the machine as a host.
         Ok(vec![
             text(Role::Keeper, &keeper)?,
             text(Role::Switch, &switch)?,
@@ -193,7 +195,8 @@ impl Plan {
         probe_kernel_driver().context("cannot create taps and nftables rules")
     }
 
-    /// As its own files would be, with a cell and an id that are not known yet.
+    /// Generates a host configuration with a placeholder cell and host id, for validation before
+    /// the real values are known.
     pub fn some_host(&self) -> Result<Files> {
         let cell = Cell {
             cluster: self.options.cluster.clone().unwrap_or_else(|| DEFAULT.to_owned()),
@@ -214,7 +217,7 @@ impl Plan {
         json!(config::tls::TlsSection::from(self.tls_files(stem)))
     }
 
-    /// As the processes will read them.
+    /// Parses the generated files as the berth processes will.
     pub fn parse(&self, files: &Files) -> Result<doctor::Machine> {
         let mut machine = doctor::Machine::default();
         for (role, text) in files {
@@ -234,7 +237,7 @@ impl Plan {
             }
             let file = self.layout.config(*role);
             replace_file(&file, text.as_bytes())?;
-            // It may get the keys of a backup store.
+            // Mode 0600, because the operator may add backup store credentials to the file.
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600))?;
         }
         Ok(())
@@ -246,7 +249,7 @@ fn text(role: Role, file: &Value) -> Result<(Role, String)> {
     Ok((role, format!("# `berth config example --role {role}` explains every key.\n\n{table}")))
 }
 
-/// A value that is not TOML is text.
+/// Applies a `KEY=VALUE` setting. A value that is not valid TOML is taken as a string.
 fn set(file: &mut Value, setting: &str) -> Result<()> {
     let (key, text) = setting.split_once('=').context("expected KEY=VALUE")?;
     let value = toml::from_str::<Value>(&format!("value = {text}"));

@@ -61,7 +61,7 @@ pub struct Create {
     layout: Layout,
 }
 
-/// As Docker has them.
+/// Validates a context name by Docker's rules.
 pub fn parse_name(text: &str) -> Result<String, String> {
     let is_name = text.len() > 1
         && text != "default"
@@ -74,9 +74,9 @@ pub fn parse_name(text: &str) -> Result<String, String> {
 pub struct DockerContext {
     pub name: String,
     meta: String,
-    /// The CA, certificate and key, as far as it has them, by the names that Docker gives them.
+    /// The CA certificate, client certificate and key, where present, under Docker's file names.
     pub tls: Vec<(&'static str, String)>,
-    /// Of `/v1`, for an admin.
+    /// URL of the `/v1` API. Set only for an admin.
     api: Option<String>,
 }
 
@@ -103,7 +103,8 @@ impl DockerContext {
         Ok(archive.into_inner()?)
     }
 
-    /// Writes it into a Docker configuration directory. Returns the directory of its TLS files.
+    /// Writes the context into a Docker configuration directory. Returns the directory of the
+    /// context's TLS files.
     pub fn store_in(&self, docker: &Path) -> Result<PathBuf> {
         let id = hex::encode(Sha256::digest(&self.name));
         let tls = docker.join("contexts/tls").join(&id).join("docker");
@@ -158,7 +159,8 @@ pub(super) fn for_operator(layout: &Layout) {
     }
 }
 
-/// Where others reach a listener.
+/// Returns the address at which clients reach a listener, replacing a wildcard IP with the
+/// machine's main address.
 pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
     match listen.ip().is_unspecified() {
         true => SocketAddr::new(interfaces::main_address(), listen.port()),
@@ -198,7 +200,8 @@ fn issue(create: &Create, holder: &str) -> Result<DockerContext> {
     })
 }
 
-/// Returns whether it is the user's current context. It becomes that unless they use another Docker.
+/// Stores the context, and makes it current unless the user has selected another context or a local
+/// Docker Engine exists. Returns whether the context is current.
 fn store(context: &DockerContext, user: &User) -> Result<bool> {
     let tls = context.store_in(&user.docker)?;
     let [ca, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| Some(tls.join(name)));
@@ -223,7 +226,7 @@ fn store(context: &DockerContext, user: &User) -> Result<bool> {
     Ok(true)
 }
 
-/// Replaces the file whole.
+/// Atomically replaces `file` with a file of mode 0600.
 pub fn write_private(file: &Path, content: &[u8]) -> std::io::Result<()> {
     if let Some(directory) = file.parent() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
@@ -257,7 +260,8 @@ impl User {
             ));
         };
         let (uid, gid) = (Uid::from_raw(uid.parse()?), Gid::from_raw(gid.parse()?));
-        // `sudo -E` keeps the variables of another user.
+        // Ignore paths that this user does not own, because `sudo -E` keeps another user's
+        // environment.
         let is_own = |path: &PathBuf| {
             let owner = path.ancestors().find_map(|place| fs::metadata(place).ok());
             owner.is_some_and(|about| about.uid() == uid.as_raw())
@@ -270,7 +274,7 @@ impl User {
         Ok(User { name: user.to_owned(), uid, gid, home, docker })
     }
 
-    /// On a thread that has this user's rights.
+    /// Runs `work` on a thread with this user's uid and gid.
     fn act<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let act = || {
             if self.uid != geteuid() {

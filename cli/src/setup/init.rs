@@ -1,7 +1,7 @@
 //! `berth init`: creates a cell. This machine becomes its first scheduler and, by default, a host.
 //!
-//! All checks run before any change. The scheduler's configuration is written last, and a machine
-//! that has one is only started, so an interrupted run can be repeated.
+//! All checks run before any change. The scheduler's configuration is written last. If that file
+//! exists, `berth init` only starts the services, so an interrupted run can be repeated.
 
 use super::configs::{API, Cell, DEFAULT, Files, NODES, Options, Plan};
 use super::{Layout, START_TIMEOUT, assets, check_first, context, systemd};
@@ -18,7 +18,7 @@ use berth_node::options::HypervisorKind;
 use berth_wire::pki::{self, Authority};
 use berth_wire::tls::{self, Identity, Tls};
 
-/// Machines that may join with the printed token.
+/// Maximum number of hosts that can join with the printed token.
 const HOSTS_PER_TOKEN: u32 = 100;
 
 /// Create a cell on this machine.
@@ -135,7 +135,8 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Everything that can fail on this machine alone.
+/// Runs the local setup steps that can fail: the checks, creating directories and installing the
+/// guest assets.
 pub(super) async fn prepare(plan: &Plan, files: &Files, ignore_checks: bool) -> Result<()> {
     let machine = plan.parse(files)?;
     check_first(&machine, ignore_checks).await?;
@@ -156,7 +157,7 @@ pub(super) fn print_commands(layout: &Layout, roles: &[Role]) -> Result<()> {
     ))
 }
 
-/// With a certificate for one day, which is stored only for a moment.
+/// Creates an admin client with a one-day certificate, whose files are deleted once loaded.
 fn admin(scheduler: &SchedulerConfig) -> Result<Client> {
     let directory = &scheduler.join.as_ref().context("this scheduler has no CA")?.authority;
     let authority = Authority::load(directory)?.issuing_for(1);
@@ -184,7 +185,8 @@ pub(super) async fn wait(
     })
 }
 
-/// Once the host is there, new volumes go to its first datastore, unless the endpoint has a store.
+/// Creates the endpoint's default volume store on the host's first datastore, unless the endpoint
+/// has a store. Fails until the host is connected.
 async fn create_default_volume_store(
     client: &Client,
     node: &NodeConfig,
@@ -204,7 +206,7 @@ async fn create_default_volume_store(
 
 async fn print_join_commands(client: &Client, scheduler: &SchedulerConfig) -> Result<()> {
     const PREFIX: &str = "berth-init-";
-    // Its earlier tokens have the same names.
+    // Revoke the tokens of an earlier `berth init`, because the new tokens reuse their names.
     let earlier = pages::all(async |query| client.tokens(&query).await).await?;
     for token in earlier.iter().filter(|token| token.name.starts_with(PREFIX)) {
         client.revoke_token(&token.id).await?;

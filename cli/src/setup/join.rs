@@ -1,8 +1,8 @@
 //! `berth join`: adds this machine to a cell.
 //!
 //! The CA certificate is fetched over an unverified connection and compared with the digest in the
-//! token. No secret is sent before they match. The machine's private key is generated locally and
-//! never leaves it.
+//! token. No secret is sent until the digest matches. The private key is generated locally and
+//! never leaves the machine.
 
 use super::configs::{Cell, DEFAULT, Options, Plan, RAFT};
 use super::{API_PORT, Layout, init, systemd};
@@ -83,7 +83,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     let (layout, api) = (&arguments.layout, format!("https://{at}"));
     layout.require_rights()?;
     let own = layout.config(if arguments.scheduler { Role::Scheduler } else { Role::Node });
-    // The token may have one use, so the cell's answer is kept until the services run.
+    // The token may be single-use, so save the join response until the services are running.
     let answer = layout.etc().join(format!("joined-{}.json", token.credential.id()));
     let earlier = std::fs::read(&answer).ok().and_then(|it| serde_json::from_slice(&it).ok());
     ensure!(
@@ -157,7 +157,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
         return output::line(&format!("this machine is scheduler {}", replica.id));
     }
     init::wait("the node", Role::Node, async || {
-        // A node may ask about its host only once the cell knows that.
+        // A node may query its own host only after the host has registered with the cell.
         client.host_drain(&identity.id).await.map(drop).ok().context("it has not registered yet")
     })
     .await?;
@@ -187,7 +187,8 @@ async fn add_replica(client: &Client, replica: &ReplicaRequest) -> Result<()> {
     Ok(())
 }
 
-/// A client of the scheduler at `address`, if that has the authority that the token names.
+/// Creates a client for the scheduler at `address`. Fails unless the scheduler's CA matches the
+/// digest in the token.
 async fn pinned_client(address: &str, token: &JoinToken) -> Result<Client> {
     let servers = [format!("https://{address}")];
     let any_authority = Trust::anybody().context("cannot set up TLS")?;
@@ -203,7 +204,7 @@ async fn request_certificate(
     token: &JoinToken,
     directory: &Path,
 ) -> Result<(Identity, TlsFiles, JoinedView)> {
-    // The token may be good for one machine alone: whatever can fail here does so before it is shown.
+    // The token may be single-use, so run every local step that can fail before sending it.
     pki::prepare(directory)?;
     let (signing_request, key) = pki::request()?;
     let request = JoinRequest { token: token.credential.reveal(), signing_request };

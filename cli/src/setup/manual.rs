@@ -12,7 +12,7 @@ pub fn completions(mut command: Command, shell: Shell) -> Result<()> {
     output::text(&String::from_utf8_lossy(&script))
 }
 
-/// One page for each subcommand.
+/// Writes a man page for each subcommand into `directory`.
 pub fn man_pages(command: Command, directory: &Path) -> Result<()> {
     std::fs::create_dir_all(directory)
         .and_then(|()| clap_mangen::generate_to(command, directory))

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 const PORT_BASE: u16 = 7100;
 pub const API_PORT: u16 = PORT_BASE + 1;
-/// For a service to serve; a node boots a guest first.
+/// Timeout for a service to become ready. Allows for the node, which first boots a guest.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Where an installed berth has its files.
@@ -60,14 +60,15 @@ impl Layout {
         self.root.join("run/berth/node")
     }
 
-    /// Fails before anything is made if this user cannot set the machine up.
+    /// Fails if this user lacks the privileges for the setup. Called before anything is created.
     fn require_rights(&self) -> Result<()> {
         let is_root = rustix::process::geteuid().is_root();
         ensure!(is_root || self.root != Path::new("/"), "this needs root; run it with sudo");
         Ok(())
     }
 
-    /// Disks and keys are for root alone.
+    /// Creates the configuration and state directories with mode 0700, because they hold keys and
+    /// disks.
     fn make_directories(&self) -> Result<()> {
         for directory in [self.etc(), self.state("")] {
             let make = || {
@@ -84,7 +85,7 @@ fn parse_root(text: &str) -> std::io::Result<PathBuf> {
     std::path::absolute(text)
 }
 
-/// Runs the doctor's checks on what is about to be set up.
+/// Runs the `berth doctor` checks on the planned configuration.
 async fn check_first(planned: &doctor::Machine, ignore: bool) -> Result<()> {
     let findings = doctor::examine(planned, doctor::Stage::Planned).await;
     doctor::warn(&findings);

@@ -13,7 +13,7 @@ use berth_client::{Client, WriteOptions};
 use berth_wire::tls::Tls;
 use std::path::Path;
 
-/// Less than the unit's `TimeoutStopSec`.
+/// Timeout for draining the host. Must be less than `TimeoutStopSec` of berth-shutdown.service.
 const TIMEOUT_SECONDS: u32 = 14 * 60;
 
 pub async fn run(config: &Path, flush: bool) -> Result<()> {

@@ -1,4 +1,5 @@
-//! berth's systemd units. The Debian package installs them; any other berth writes them with its own paths.
+//! berth's systemd units. The Debian package ships them. Other installations write them at setup,
+//! with adapted paths.
 
 use super::Layout;
 use anyhow::{Context, Result, ensure};
@@ -34,14 +35,14 @@ pub fn require() -> Result<()> {
     Ok(())
 }
 
-/// Such as `running` or `stopping`; `None` if systemd does not run.
+/// Returns the system state, such as `running` or `stopping`, or `None` if systemd is not running.
 pub fn state() -> Option<String> {
     let output = Command::new("systemctl").arg("is-system-running").output().ok()?;
     let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     (!["", "offline", "unknown"].contains(&state.as_str())).then_some(state)
 }
 
-/// Starts the services of these roles, now and at each boot.
+/// Enables and starts the services of `roles`.
 pub fn start(layout: &Layout, roles: &[Role]) -> Result<()> {
     let program = std::env::current_exe().context("cannot find the berth executable")?;
     let is_packaged = program == Path::new(PACKAGED_PROGRAM)
@@ -76,7 +77,8 @@ pub fn systemctl(arguments: &[&str]) -> Result<String> {
 }
 
 fn adapt(unit: &str, program: &Path, root: &Path) -> Result<String> {
-    // systemd has a syntax for anything else, which differs between its settings.
+    // Reject paths with special characters, because systemd's escaping rules differ between
+    // settings.
     let plain = |path: &Path| {
         let is_plain = |it: char| it.is_ascii_alphanumeric() || "/._-+".contains(it);
         let text = path.to_str().filter(|text| text.chars().all(is_plain)).map(str::to_owned);

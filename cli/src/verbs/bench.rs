@@ -60,7 +60,7 @@ pub enum Case {
     Replica { configuration: PathBuf },
 }
 
-/// Most hosts, and most container VMs, that a benchmark takes.
+/// Upper limit for count arguments, such as the number of hosts or container VMs.
 const LARGEST: i64 = 10_000_000;
 const AT_LEAST_ONE: fn() -> clap::builder::RangedI64ValueParser<u32> =
     || value_parser!(u32).range(1..=LARGEST);
@@ -258,7 +258,7 @@ pub struct StorageArguments {
     json: bool,
 }
 
-/// `VCPU,GIB`.
+/// Parses a host size written as `VCPU,GIB`.
 fn host(text: &str) -> Result<Resources, String> {
     let wrong = || format!("`{text}` is not a host size; write CPUs and GiB, as in 40,112");
     let (cpus, gib) = text.split_once(',').ok_or_else(wrong)?;

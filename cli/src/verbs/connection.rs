@@ -35,7 +35,8 @@ pub struct Connection {
     pub output: Format,
 }
 
-/// What a command uses where no scheduler is named; `berth context create --admin` writes it.
+/// Default connection settings, used if `--api` is not set. `berth context create --admin` writes
+/// them.
 #[derive(serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
@@ -46,7 +47,7 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// Below a home directory.
+    /// Path of the profile, relative to the home directory.
     pub const FILE: &str = ".config/berth/client.toml";
 
     fn load() -> Result<Profile> {
@@ -74,7 +75,7 @@ impl Connection {
         Connection { api: profile.api, ca, certificate, key, ..own }.connect()
     }
 
-    /// The token of `--token` or `--token-file`.
+    /// Returns the token from `--token` or `--token-file`.
     pub fn credential(&self) -> Result<Option<berth_model::Credential>> {
         match (&self.token, &self.token_file) {
             (Some(token), _) => token.credential().context("--token").map(Some),

@@ -52,7 +52,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Waits for those that are on their way, one after the other.
+/// Waits in turn for each volume that is being moved.
 async fn moved(client: &Client, volumes: &[DrainedVolumeView], format: Format) {
     for volume in volumes.iter().filter(|volume| volume.to.is_some()) {
         let name = &volume.volume;
@@ -61,13 +61,14 @@ async fn moved(client: &Client, volumes: &[DrainedVolumeView], format: Format) {
             Format::Json | Format::Yaml => Ok(()),
         };
         if let Ok(view) = jobs::fetch_volume(client, name).await {
-            // The last look at the datastore tells why one has failed.
+            // Ignore a failed move here: the final drain status reports the reason.
             let _ended = jobs::wait(client, view, tell).await;
         }
     }
 }
 
-/// A refusal is told once, when a move is to begin.
+/// Copies the refusal reasons of the initial drain response into the final status. The API reports
+/// a refusal only when a move is requested.
 fn with_reasons(mut left: DrainView, begun: &[DrainedVolumeView]) -> DrainView {
     for volume in left.volumes.iter_mut().filter(|volume| volume.to.is_none()) {
         let before = begun.iter().find(|before| before.volume == volume.volume);

@@ -48,7 +48,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// A line each, so that what follows can be read as it comes.
+/// Prints one event as its own line or YAML document, so that consumers can process the output as a
+/// stream.
 fn show(event: &EventView, format: Format) -> Result<()> {
     match format {
         Format::Table => output::line(&line(event)),
@@ -64,7 +65,8 @@ fn show(event: &EventView, format: Format) -> Result<()> {
 
 pub fn line(event: &EventView) -> String {
     let what = match (event.phase.as_deref(), &event.detail) {
-        // The object's own `created` event precedes this phase, in which its disk is allocated.
+        // Print the `created` phase (disk allocated) as `ready`, to distinguish it from the
+        // object's earlier `created` event.
         (Some("created"), _) => "ready".to_owned(),
         (Some(phase), _) => phase.to_owned(),
         (None, Some(detail)) => format!("{} {detail}", event.what),

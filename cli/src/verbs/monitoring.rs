@@ -111,7 +111,8 @@ fn label<'a>(target: &'a TargetGroupView, name: &str) -> &'a str {
     target.labels.get(name).map_or("", String::as_str)
 }
 
-/// Every scheduler, so that discovery survives the loss of one. Prometheus merges equal targets.
+/// Returns the URL of every scheduler, so that service discovery survives a scheduler failure.
+/// Prometheus merges duplicate targets.
 fn discovery_urls(client: &Client, targets: &[TargetGroupView]) -> BTreeSet<String> {
     let schedulers = targets.iter().filter(|target| label(target, "component") == "scheduler");
     let url = |target| label(target, "__scheme__").to_owned() + "://" + &target.targets.concat();
@@ -119,7 +120,8 @@ fn discovery_urls(client: &Client, targets: &[TargetGroupView]) -> BTreeSet<Stri
     if urls.is_empty() { client.each().map(|(url, _)| url.to_owned()).collect() } else { urls }
 }
 
-/// Returns Prometheus's `tls_config`.
+/// Writes the CA file and, if missing, a monitor certificate and key. Returns Prometheus's
+/// `tls_config` for them.
 async fn certificate(client: &Client, directory: &Path, name: &str) -> Result<Value> {
     let [ca, certificate, key] =
         ["ca.pem", &format!("monitor-{name}.pem"), &format!("monitor-{name}.key")]
@@ -147,7 +149,8 @@ async fn certificate(client: &Client, directory: &Path, name: &str) -> Result<Va
     Ok(json!({"ca_file": ca, "cert_file": certificate, "key_file": key}))
 }
 
-/// Only a scheduler that has the CA key can issue one.
+/// Asks each scheduler in turn for a monitor certificate, because only a scheduler that holds the
+/// CA key can issue it.
 async fn issue(client: &Client, request: &MonitorCertificateRequest) -> Result<String> {
     let mut failure = anyhow::anyhow!("no scheduler is configured");
     for (_, scheduler) in client.each() {

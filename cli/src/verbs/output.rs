@@ -28,12 +28,12 @@ pub fn line(line: &str) -> Result<()> {
     text(&format!("{line}\n"))
 }
 
-/// Whole, in a form for programs; a table has no such form and is shown as JSON.
+/// Prints `value` in a machine-readable format. [`Format::Table`] falls back to JSON.
 pub fn structured(format: Format, value: &impl serde::Serialize) -> Result<()> {
     text(&serialize(format, value)?)
 }
 
-/// What [`structured`] prints.
+/// Returns the text that [`structured`] prints.
 pub fn serialize(format: Format, value: &impl serde::Serialize) -> Result<String> {
     match format {
         Format::Yaml => serde_yaml_ng::to_string(value).context("cannot format the output as YAML"),
@@ -44,12 +44,12 @@ pub fn serialize(format: Format, value: &impl serde::Serialize) -> Result<String
     }
 }
 
-/// A table without lines, as `docker ps` and `kubectl get` draw it.
+/// Prints a borderless table in the style of `docker ps` and `kubectl get`.
 pub fn table(header: &[&str], rows: Vec<Vec<String>>) -> Result<()> {
     text(&render_table(header, rows))
 }
 
-/// What [`table`] prints.
+/// Returns the text that [`table`] prints.
 pub fn render_table(header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);

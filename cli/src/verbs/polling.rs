@@ -1,6 +1,6 @@
-//! Status requests of commands that wait for an operation.
+//! Retries the status requests of commands that wait for an operation.
 //!
-//! The operation continues while a scheduler restarts or a leader is elected, so the command keeps
+//! The operation continues during a scheduler restart or a leader election, so the command keeps
 //! waiting too.
 
 use berth_cli_base::clock;
@@ -8,11 +8,11 @@ use berth_client::ClientError;
 use std::time::{Duration, Instant};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A cell elects a new leader within seconds.
+/// Allows about a minute of retries, far longer than a leader election takes.
 const RETRIES_MAX: u32 = 60;
 
-/// Repeats `request` while no scheduler can serve it, but not after the `deadline` that the user set.
-/// Any other error is returned at once.
+/// Retries `request` while no scheduler can serve it, until the user's `deadline`. Returns any
+/// other error immediately.
 pub async fn retry_unavailable<T>(
     deadline: Option<Instant>,
     request: impl AsyncFn() -> Result<T, ClientError>,
@@ -34,7 +34,8 @@ mod tests {
     use super::*;
     use std::cell::Cell;
 
-    /// Returns whether the request succeeded, and how often it was sent.
+    /// Retries a request that fails `failures` times. Returns whether it succeeded and how often it
+    /// was sent.
     async fn after_failures(
         failures: u32,
         error: fn() -> ClientError,

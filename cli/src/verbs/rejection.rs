@@ -3,7 +3,8 @@
 use anyhow::{Result, anyhow};
 use berth_client::ClientError;
 
-/// A refusal with each host's own reason under it, if placement refused.
+/// Converts a client error, appending each host's rejection reason if the error is a placement
+/// refusal.
 pub fn with_host_reasons<T>(answer: Result<T, ClientError>) -> Result<T> {
     answer.map_err(|error| {
         let explanation = error.problem().and_then(|problem| problem.explanation.clone());

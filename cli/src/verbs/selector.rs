@@ -1,12 +1,16 @@
 //! Label selectors on the command line.
 //!
-//! `app=web` has the value, `app=web,api` one of them, `app!=web` another or none, `app` is there,
-//! `!app` is not. kubectl's forms are read too: `app==web`, `app=web,tier=db`, `app in (web, api)` and
-//! `app notin (web)`. A value in double quotes is taken literally.
+//! - `app=web`: the label has this value.
+//! - `app=web,api`: the label has any of these values.
+//! - `app!=web`: the label has another value or is absent.
+//! - `app`, `!app`: the label exists, or does not exist.
+//!
+//! kubectl's forms are accepted too: `app==web`, `app=web,tier=db`, `app in (web, api)` and `app
+//! notin (web)`. A value in double quotes is taken literally.
 
 use berth_client::view::TermView;
 
-/// The terms of one argument.
+/// The selector terms parsed from one command-line argument.
 #[derive(Clone, Debug)]
 pub struct Terms(Vec<TermView>);
 
@@ -25,7 +29,7 @@ pub fn parse(text: &str) -> Result<Terms, String> {
 
 fn read(text: &str) -> Option<Vec<TermView>> {
     let mut terms = Vec::new();
-    // After `app=web`, a plain word is a further value.
+    // After a term such as `app=web`, a plain word is another value of that term.
     let mut takes_values = false;
     for part in split(text)? {
         let is_plain =
@@ -45,7 +49,8 @@ fn read(text: &str) -> Option<Vec<TermView>> {
     Some(terms)
 }
 
-/// At the commas outside parentheses and quotes, with each part trimmed.
+/// Splits `text` at commas outside parentheses and quotes, and trims each part. Returns `None` if
+/// parentheses or quotes are unbalanced.
 fn split(text: &str) -> Option<Vec<&str>> {
     let (mut depth, mut quoted) = (0, false);
     let parts = text.split(|c| {
@@ -89,7 +94,8 @@ fn label(name: &str) -> Option<String> {
     (!name.is_empty() && !name.contains(is_odd)).then(|| name.to_owned())
 }
 
-/// Refuses what is more likely another syntax than a value: `~web`, `(web,api)`, `web tier=db`.
+/// Parses a label value. Rejects text that is probably an unsupported selector syntax, such as
+/// `~web`, `(web,api)` or `web tier=db`.
 fn value(text: &str) -> Option<String> {
     if let Some(quoted) = text.strip_prefix('"') {
         return quoted.strip_suffix('"').filter(|inner| !inner.contains('"')).map(str::to_owned);
@@ -98,7 +104,7 @@ fn value(text: &str) -> Option<String> {
     (!text.starts_with(['=', '~', '(', '\'']) && !joins_terms).then(|| text.to_owned())
 }
 
-/// The same way back.
+/// Formats selector terms in the command-line syntax, separated by spaces.
 pub fn format_terms(terms: &[TermView]) -> String {
     let one = |term: &TermView| match term {
         TermView::Exists { label } => label.clone(),

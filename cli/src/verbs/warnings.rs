@@ -1,6 +1,7 @@
-//! Warnings about settings that are valid but probably not meant. They go to stderr and change no exit code.
+//! Warnings about settings that are valid but probably unintended. Warnings go to stderr and do not
+//! affect the exit status.
 //!
-//! A name that matches nothing is not refused, because the host or cluster may be added later.
+//! An unknown name is not an error, because the host or cluster may be added later.
 
 use berth_cli_base::{pages, progress, units};
 use berth_client::view::{EndpointView, HostView, RuleKindView};
@@ -9,7 +10,7 @@ use berth_model::notation::escape_line;
 use berth_model::volume::{BACKUPS_LABEL, SIZE_MIN};
 use std::collections::BTreeSet;
 
-/// Names listed in one warning.
+/// Maximum number of known names listed in a warning.
 const NAMES_MAX: usize = 8;
 
 pub fn print(warnings: impl IntoIterator<Item = String>) {
@@ -18,7 +19,8 @@ pub fn print(warnings: impl IntoIterator<Item = String>) {
     }
 }
 
-/// A caller who may not list hosts gets no warnings.
+/// Prints the warnings from a name check. A failed check, such as when the caller may not list
+/// hosts, prints nothing.
 fn print_found(warnings: Result<Vec<String>, ClientError>) {
     match warnings {
         Ok(warnings) => print(warnings),
@@ -92,7 +94,8 @@ pub fn of_endpoint(endpoint: &EndpointView) {
     print(tiny_quota("disk quota", quota.disk_bytes));
 }
 
-/// Zero is taken as meant: it closes an endpoint or a store.
+/// Returns a warning if a quota is so small that its unit was probably omitted. Zero counts as
+/// intentional, because it blocks all use of an endpoint or a store.
 pub fn tiny_quota(what: &str, bytes: Option<u64>) -> Option<String> {
     let bytes = bytes.filter(|bytes| (1..SIZE_MIN.0).contains(bytes))?;
     Some(format!(

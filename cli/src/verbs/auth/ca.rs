@@ -160,7 +160,7 @@ fn require_authority(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The other end reads the id as a number or a host id; better refused here than there.
+/// Rejects at issue time an id that TLS peers could not parse as a replica number or host id.
 fn check_id(role: RoleName, id: &str) -> Result<()> {
     match role {
         RoleName::Scheduler => id

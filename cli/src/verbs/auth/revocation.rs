@@ -92,7 +92,7 @@ pub async fn run(verb: Verb) -> Result<()> {
     }
 }
 
-/// The last moment before this certificate was issued.
+/// Returns the revocation cutoff that spares the certificate in `file`: 1 ms before its issue time.
 fn before(file: &Path, role: RoleName, id: &str) -> Result<u64> {
     let Peer { identity, issued_at_ms } = read_peer(file).context("nothing was revoked")?;
     let holder = Identity::new(identity.cell.as_str(), role.role(), id);
@@ -120,7 +120,8 @@ fn name(one: &RevocationView) -> String {
     format!("{role} {}", one.id)
 }
 
-/// `None` for monitors, which have their own operation.
+/// Maps a role to its API type. Returns `None` for monitors, which are revoked through a separate
+/// API call.
 const fn certified(role: RoleName) -> Option<CertifiedRole> {
     Some(match role {
         RoleName::Scheduler => CertifiedRole::Scheduler,

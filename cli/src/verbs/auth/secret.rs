@@ -9,11 +9,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::str::FromStr;
 
-/// More than any token has.
+/// Maximum number of bytes read from a token file. Exceeds the length of any token.
 const LENGTH_MAX: u64 = 4096;
 
-/// A text as it came. Reading it never fails, for the command line would repeat in its error what it
-/// could not read.
+/// An unvalidated secret. Parsing never fails, because clap would echo the rejected value in its
+/// error message.
 #[derive(Clone)]
 pub struct Secret(String);
 
@@ -41,7 +41,7 @@ impl FromStr for Secret {
     }
 }
 
-/// A token from a file that nobody else may read.
+/// Reads a token from a file. Fails if the group or other users have any access to the file.
 pub fn read(path: &Path) -> Result<Credential> {
     let shown = path.display();
     let mut file = File::open(path).with_context(|| format!("cannot open {shown}"))?;

@@ -87,7 +87,8 @@ impl Create {
     fn request(&self) -> Result<TokenRequest> {
         let grant = match (self.join, self.role) {
             (None, Some(role)) => {
-                // clap asks for no `--join` beside a flag that excludes it.
+                // clap does not enforce `requires = "join"` when `--role`, which conflicts with
+                // `--join`, is present.
                 ensure!(
                     self.uses.is_none() && self.host.is_none() && self.replica.is_none(),
                     "--uses, --host and --replica require --join"
@@ -138,7 +139,7 @@ pub async fn run(verb: Verb) -> Result<()> {
                 ));
             }
             match create.connection.output {
-                // Alone, so that it can go straight into a file.
+                // Print only the secret, so that the output can be redirected to a token file.
                 Format::Table => output::line(&made.secret),
                 format @ (Format::Json | Format::Yaml) => output::structured(format, &made),
             }

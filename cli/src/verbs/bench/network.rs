@@ -37,7 +37,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// And whether programs read the answer.
+    /// Returns the benchmark options and the `--json` flag.
     pub fn options(self) -> (Options, bool) {
         let Arguments { docker, engine, pairs, at, engine_at, outside, networks, seconds, json } =
             self;

@@ -46,13 +46,13 @@ pub async fn backup(arguments: BackupArguments) -> Result<()> {
     let aside = file.with_file_name(format!(".{name}.partial"));
     let outcome = save(&client, stale, &aside, &file).await;
     if outcome.is_err() {
-        // What is there of it is of no use.
+        // Remove the incomplete backup.
         let _ = fs::remove_file(&aside);
     }
     print_summary(&file, &outcome?)
 }
 
-/// Reads a backup whole, or says what is wrong with which file.
+/// Reads and validates a complete backup file. Errors name the file.
 pub fn read(file: &Path) -> Result<Backup> {
     let opened = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
     backup::read(BufReader::new(opened))
@@ -64,7 +64,7 @@ async fn save(client: &Client, stale: bool, aside: &Path, file: &Path) -> Result
     let mut out = File::create(aside).with_context(|| failed("create"))?;
     download(client, stale, &mut out).await?;
     out.sync_all().with_context(|| failed("write"))?;
-    // It counts only if it can be read again.
+    // Read the backup back to verify it before it replaces the destination file.
     let taken = read(aside)?;
     fs::rename(aside, file).with_context(|| failed("rename"))?;
     let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());

@@ -9,7 +9,7 @@ use berth_client::view::{MemberRole, MemberView, ReplicaRequest, ReplicasView};
 use berth_client::{Client, ClientError, WriteOptions};
 use std::net::SocketAddr;
 
-/// Seconds between two words about a change that takes long.
+/// Seconds between progress messages during a slow membership change.
 const PROGRESS_SECONDS: u64 = 10;
 
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -128,8 +128,8 @@ pub async fn run(verb: Verb) -> Result<()> {
     }
 }
 
-/// Repeats the request until the change is complete. The request is idempotent, and the scheduler
-/// that first received it may be the one that leaves.
+/// Repeats a membership request until the change is complete. The request is idempotent, and the
+/// scheduler that first received it may be the replica being removed.
 async fn change(
     how: &ChangeArguments,
     failure: &str,
@@ -159,7 +159,7 @@ fn votes(replicas: &ReplicasView, id: u64) -> bool {
     is_settled && matches!(role, Some(MemberRole::Leader | MemberRole::Voter))
 }
 
-/// What a change that takes long is held up by, as far as it can be seen.
+/// Returns a progress message that explains what a pending membership change is waiting for.
 fn waited_for(replicas: &ReplicasView) -> String {
     let learner = replicas.items.iter().find(|member| member.role == MemberRole::Learner);
     match learner {

@@ -113,7 +113,7 @@ pub struct Set {
 #[derive(Clone, Debug)]
 struct Addresses(Vec<String>);
 
-/// Bytes a second, if there is a limit.
+/// Bandwidth limit in bytes per second, or `None` for unlimited.
 #[derive(Clone, Copy, Debug)]
 struct Bandwidth(Option<u64>);
 
@@ -181,7 +181,7 @@ fn show(view: &AvailabilityView, format: Format) -> Result<()> {
     }
 }
 
-/// Settings under the names of their flags.
+/// Builds the table rows, naming each setting after its flag.
 fn rows(view: &AvailabilityView) -> Vec<Vec<String>> {
     let policy = &view.policy;
     let list = |all: &[String]| if all.is_empty() { NONE.to_owned() } else { all.join(",") };

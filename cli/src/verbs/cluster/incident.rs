@@ -128,7 +128,7 @@ fn show(incident: &IncidentView, format: Format) -> Result<()> {
     }
 }
 
-/// Times count from its beginning.
+/// Renders an incident as text, with times relative to the start of the incident.
 fn incident_report(incident: &IncidentView) -> String {
     let IncidentView { number, host, cluster, began_at_ms, .. } = incident;
     let after = |at_ms: u64| format!("+{}", units::seconds(at_ms.saturating_sub(*began_at_ms)));

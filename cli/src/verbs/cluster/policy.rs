@@ -124,7 +124,7 @@ impl From<PortHostsName> for PortHosts {
 }
 
 impl Set {
-    /// The whole policy that results.
+    /// Applies the given flags to the current policy and returns the complete new policy.
     fn over(&self, held: PolicyView) -> Result<PolicyRequest> {
         let permille = |wanted: Option<u64>, held: u32| -> Result<u32> {
             wanted.map_or(Ok(held), u32::try_from).context("a ratio is too large")
@@ -151,7 +151,8 @@ impl Set {
             admission: Some(self.admission()?.unwrap_or(held.admission)),
             preemption: Some(self.preemption.unwrap_or(held.preemption)),
             cpu_model: Some(self.cpu_model.clone().unwrap_or(held.cpu_model)),
-            // A scheduler of an older release does not know it.
+            // Omit the default value unless the flag was given, because older schedulers do not
+            // know this field.
             published_ports: self
                 .published_ports
                 .map(PortHosts::from)
@@ -180,7 +181,7 @@ impl Set {
     }
 }
 
-/// Of cpu and of memory, in thousandths.
+/// Parses `CPU,MEMORY` shares, in thousandths.
 fn parse_shares(text: &str) -> Result<(u32, u32), String> {
     let shares = text
         .split_once(',')

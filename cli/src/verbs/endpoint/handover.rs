@@ -1,5 +1,5 @@
-//! The directory that an operator hands to a tenant. It is a Docker configuration directory whose
-//! current context is the endpoint, and it has a token for `berth`.
+//! Writes the credential directory that an operator hands to a tenant: a Docker configuration
+//! directory whose current context is the endpoint, plus a token for `berth`.
 //!
 //! | file | contents |
 //! |---|---|
@@ -7,7 +7,8 @@
 //! | `context.tar` | for `docker context import`; only with a client certificate |
 //! | `token`, `ca.pem` | the endpoint's admin token, and the cell's CA, for `/v1` |
 //!
-//! A Docker context cannot carry a token. Without a client certificate, `config.json` has it.
+//! A Docker context cannot carry a token, so without a client certificate the token is stored in
+//! `config.json`.
 
 use crate::setup::context::{DockerContext, write_private};
 use anyhow::{Context, Result, ensure};
@@ -86,7 +87,8 @@ impl Handover {
         let Some(directory) = &self.directory else {
             let home =
                 std::env::home_dir().context("there is no home directory; use --directory")?;
-            // Both names come from the server.
+            // Sanitize the cell and endpoint names, because they come from the server and become
+            // path components.
             let names = [&endpoint.meta.cell, &endpoint.name].map(|name| name.replace('/', "_"));
             ensure!(
                 names.iter().all(|name| !name.starts_with('.')),
@@ -94,13 +96,13 @@ impl Handover {
             );
             return Ok(home.join(".config/berth/endpoints").join(names.join("/")));
         };
-        // It could be the user's own Docker configuration.
+        // Reject a non-empty directory, which could be the user's own Docker configuration.
         let is_empty = directory.read_dir().map_or(true, |mut entries| entries.next().is_none());
         ensure!(is_empty, "{} is not empty; choose another --directory", directory.display());
         Ok(directory.clone())
     }
 
-    /// The context, and whether it has a client certificate.
+    /// Builds the Docker context, and also returns whether it includes a client certificate.
     async fn context(
         &self,
         client: &Client,
@@ -124,7 +126,7 @@ impl Handover {
                 ),
             }
         }
-        // Docker reserves `default`, and needs two characters.
+        // Docker reserves the context name `default` and requires at least two characters.
         let is_usable = endpoint.name.len() > 1 && endpoint.name != "default";
         let name =
             if is_usable { endpoint.name.clone() } else { format!("berth-{}", endpoint.name) };
@@ -133,7 +135,8 @@ impl Handover {
     }
 }
 
-/// The Docker address of the first scheduler that answers, and whether it uses TLS.
+/// Returns the Docker API address of the first scheduler that responds, and whether that listener
+/// uses TLS.
 async fn docker_address(client: &Client) -> Result<(String, bool)> {
     let mut failure = anyhow::anyhow!("no scheduler is configured");
     for (url, server) in client.each() {
@@ -146,7 +149,8 @@ async fn docker_address(client: &Client) -> Result<(String, bool)> {
         .context("cannot get the Docker address; finish the upgrade, or use --no-credential"))
 }
 
-/// A listener on all addresses is reached at the host of `/v1`.
+/// Returns the address for clients of `listen`, replacing a wildcard IP with the host of the `api`
+/// URL.
 fn reachable(listen: SocketAddr, api: &str) -> String {
     let authority = api.split('/').nth(2).unwrap_or(api);
     let host = authority.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
@@ -156,7 +160,8 @@ fn reachable(listen: SocketAddr, api: &str) -> String {
     }
 }
 
-/// Only a scheduler that has the CA key can issue one, and only for an admin of the cell.
+/// Asks each scheduler in turn to issue a certificate. Issuing requires a scheduler that holds the
+/// CA key and a caller that is a cell admin.
 async fn certificate(client: &Client, request: &CertificateRequest) -> Option<String> {
     for (_, server) in client.each() {
         if let Ok(issued) = server.issue_certificate(request).await {

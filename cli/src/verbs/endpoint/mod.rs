@@ -22,7 +22,7 @@ use settings::{Defaults, Policy, Quota, Setting};
 use std::time::Duration;
 
 const OPTIONS: WriteOptions = WriteOptions::NONE;
-/// The request rate of a new endpoint.
+/// Default request rate limit of a new endpoint.
 const REQUESTS_PER_SECOND: u32 = 200;
 
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -165,14 +165,15 @@ async fn create(arguments: Create) -> Result<()> {
     }
 }
 
-/// Gives a new endpoint its policy, volume store and credential.
+/// Sets up the policy, default volume store and credential of a new endpoint.
 async fn equip(
     client: &Client,
     created: &EndpointView,
     arguments: &Create,
 ) -> Result<EndpointView> {
     let (mut policy, id) = (arguments.policy.clone().patch(&[]), &created.id);
-    // During an upgrade, older schedulers know neither policies nor stores on any datastore.
+    // During an upgrade, older schedulers support neither endpoint policies nor volume stores
+    // without a fixed datastore.
     let is_upgraded = client.cell().await?.feature_level >= FeatureLevel::TENANTS.0;
     if is_upgraded {
         policy.requests_per_second.get_or_insert(Some(REQUESTS_PER_SECOND));
@@ -181,7 +182,7 @@ async fn equip(
     let mut store =
         VolumeStoreRequest { datastore: arguments.volume_datastore.clone(), ..Default::default() };
     store.class = store.datastore.is_none().then(|| StorePlace::ANY_CLASS.to_owned());
-    // A folder's name is shorter than an endpoint's can be.
+    // Name the folder after the endpoint's id if the endpoint's name is too long for a folder.
     store.folder = (created.name.len() > FOLDER_MAX as usize).then(|| id.clone());
     if is_upgraded || store.datastore.is_some() {
         with_host_reasons(client.set_volume_store(id, DEFAULT_STORE, &store, &OPTIONS).await)?;
@@ -190,7 +191,8 @@ async fn equip(
         return Ok(view);
     }
     match arguments.handover.issue(client, &view, "admin").await {
-        // A caller that asked for no directory may have no use for a credential.
+        // Only warn: a caller that passed neither `--directory` nor `--docker-host` may not need a
+        // credential.
         Err(error) if arguments.handover.is_default() => {
             progress::line(&format!(
                 "warning: no credential: {error:#}; see `berth endpoint context`"
@@ -207,13 +209,15 @@ async fn set(arguments: Set) -> Result<()> {
     let unchanged = || format!("`{endpoint}` was not changed");
     let view = with_host_reasons(client.endpoint(&endpoint).await).with_context(unchanged)?;
     if unlimited {
-        // A cell that is being upgraded has only the first four.
+        // A cell that is being upgraded supports only the first four quotas, so unset the others
+        // only if any is set.
         let limits = &view.policy;
         let has_more =
             limits.max_images.or(limits.max_networks).is_some() || limits.max_image_bytes.is_some();
         unset.extend(&Setting::QUOTAS[..if has_more { 7 } else { 4 }]);
     }
-    // The policy goes first, because its names are the likeliest to be rejected.
+    // Patch the policy first, because the cluster, registry and datastore names in it are the most
+    // likely to be rejected.
     let view = set_policy(&client, view, &policy.patch(&unset), &defaults)
         .await
         .with_context(unchanged)?;
@@ -230,7 +234,7 @@ async fn set(arguments: Set) -> Result<()> {
     get::print(&get::ENDPOINTS, &view, connection.output)
 }
 
-/// Sends only the requests that change something.
+/// Patches the endpoint's policy and Docker settings, skipping empty patches.
 async fn set_policy(
     client: &Client,
     mut view: EndpointView,

@@ -142,7 +142,8 @@ impl Setting {
         Setting::MaxNetworks,
     ];
 
-    /// The patch for a flag: its value, removal, or no change.
+    /// Returns the patch for this setting: `Some(Some(_))` sets it, `Some(None)` removes it, and
+    /// `None` leaves it unchanged.
     fn patch<T>(self, value: Option<T>, unset: &[Setting]) -> Option<Option<T>> {
         (value.is_some() || unset.contains(&self)).then_some(value)
     }

@@ -36,7 +36,8 @@ pub async fn run(endpoint: Option<String>, connection: &Connection) -> Result<()
     )
 }
 
-/// The only endpoint that the credential reaches.
+/// Returns the credential's endpoint. Fails unless exactly one endpoint is visible to the
+/// credential.
 async fn own(client: &Client) -> Result<EndpointView> {
     match <[EndpointView; 1]>::try_from(client.endpoints(&ListQuery::default()).await?.items) {
         Ok([only]) => Ok(only),

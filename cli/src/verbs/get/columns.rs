@@ -1,4 +1,4 @@
-//! The columns in which each kind of object is shown.
+//! Table columns for each kind of object.
 
 use super::super::selector;
 use berth_cli_base::units;
@@ -9,11 +9,11 @@ use berth_client::view::{
     VolumeStoreView, VolumeView,
 };
 
-/// How objects of one kind are shown.
+/// Table layout for one kind of object.
 pub struct Columns<T> {
     pub header: &'static [&'static str],
     pub row: fn(&T) -> Vec<String>,
-    /// What lists are sorted by.
+    /// Returns the sort key for lists.
     pub name: fn(&T) -> &str,
 }
 
@@ -328,7 +328,7 @@ pub const VOLUMES: Columns<VolumeView> = Columns {
     name: |volume| &volume.name,
 };
 
-/// What is being done to it, or has failed.
+/// Describes the volume's running, cancelled or failed job. Empty if there is no such job.
 fn job(volume: &VolumeView) -> String {
     let Some(job) = &volume.job else { return String::new() };
     match job.state {
@@ -356,7 +356,7 @@ pub const VOLUME_SCHEDULES: Columns<VolumeScheduleView> = Columns {
     name: |schedule| &schedule.name,
 };
 
-/// As `--every` takes it.
+/// Formats an interval in the syntax of `--every`.
 fn every(minutes: u32) -> String {
     match minutes {
         days if days.is_multiple_of(1440) => format!("{}d", days / 1440),
@@ -467,7 +467,7 @@ fn state(container: &ContainerVmView) -> String {
     }
 }
 
-/// The first twelve digits of an id, its kind left out.
+/// Abbreviates an id to its first 12 characters, after removing any `sha256:` prefix.
 fn short(id: &str) -> String {
     id.strip_prefix("sha256:").unwrap_or(id).chars().take(12).collect()
 }

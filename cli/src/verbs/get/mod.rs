@@ -79,10 +79,11 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Kinds of events that may change what is shown: sums and names of others are, too.
+    /// Returns the event kinds that can change the listing of this kind. Listings include totals
+    /// and names of related objects, so their events count too.
     fn events(self) -> &'static [&'static str] {
         match self {
-            // These have no events.
+            // The cell and volumes emit no events.
             Kind::Cell | Kind::Volumes => &[],
             Kind::Networks => &["host"],
             Kind::Clusters => &["cluster", "host", "container-vm", "placement"],
@@ -132,7 +133,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     watch::follow(&client, kinds, between, look).await
 }
 
-/// One object, as the API returns it.
+/// Fetches one object as the JSON that the API returns.
 pub async fn object(client: &Client, kind: Kind, name: &str) -> Result<serde_json::Value> {
     let command = GetCommand { client, format: Format::Json, object: Some(name.to_owned()) };
     Ok(serde_json::from_str(&command.once(kind, &ListQuery::default()).await?)?)
@@ -220,17 +221,17 @@ impl GetCommand<'_> {
     }
 }
 
-/// Shows one object.
+/// Prints one object.
 pub fn print<T: Serialize>(columns: &Columns<T>, item: &T, format: Format) -> Result<()> {
     output::text(&one(columns, item, format)?)
 }
 
-/// The same of several.
+/// Prints a list of objects, sorted by name.
 pub fn print_all<T: Serialize>(columns: &Columns<T>, items: Vec<T>, format: Format) -> Result<()> {
     output::text(&several(columns, items, format)?)
 }
 
-/// By name: each as a row under one header, or whole.
+/// Renders objects, sorted by name, as a table, JSON or YAML.
 fn several<T: Serialize>(
     columns: &Columns<T>,
     mut items: Vec<T>,
@@ -245,7 +246,7 @@ fn several<T: Serialize>(
     }
 }
 
-/// One object: as a row under its header, or whole.
+/// Renders one object as a single-row table, JSON or YAML.
 fn one<T: Serialize>(columns: &Columns<T>, item: &T, format: Format) -> Result<String> {
     match format {
         Format::Table => Ok(output::render_table(columns.header, vec![(columns.row)(item)])),

@@ -7,20 +7,21 @@ use futures_util::StreamExt as _;
 use std::pin::pin;
 use std::time::Duration;
 
-/// For kinds of objects that have no events.
+/// Polling interval for object kinds that emit no events.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Revisions that arrive during one listing cause only one more.
+/// Maximum number of queued revisions that are coalesced into a single refresh.
 const REVISIONS_AT_ONCE: usize = 4096;
 
-/// Prints the result of `look` whenever it changes, separated by `between`. It looks after each
-/// event of one of `kinds`, or at an interval if there are none.
+/// Prints the output of `render` whenever it changes, with `separator` between outputs. Calls
+/// `render` after each event of one of `kinds`, or polls if `kinds` is empty.
 pub async fn follow(
     client: &Client,
     kinds: &[&str],
     between: &str,
     look: impl AsyncFn() -> Result<String>,
 ) -> Result<()> {
-    // From before the first look, so that nothing falls between the two.
+    // Read the newest revision before the first listing, so that no change between the listing and
+    // the watch is missed.
     let from = if kinds.is_empty() { None } else { Some(client.newest().await?) };
     let mut shown = look().await?;
     output::text(&shown)?;

@@ -1,7 +1,8 @@
-//! `berth support-bundle`: an archive of the cell's state and this machine's configuration and logs.
+//! `berth support-bundle`: an archive of the cell's state and this machine's configuration and
+//! logs.
 //!
-//! It is needed when something is broken, so a part that cannot be collected is listed in the
-//! archive and does not stop the others.
+//! Bundles are collected when something is broken, so a failure to collect one part is recorded in
+//! the archive and does not stop the collection.
 
 use super::redact;
 use crate::setup::context::write_private;
@@ -16,7 +17,7 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
 const DAEMONS: [&str; 4] = ["scheduler", "node", "keeper", "switch"];
-/// The end of each log file that is included.
+/// Number of bytes included from the end of each log file.
 const LOG_BYTES: u64 = 2 << 20;
 
 /// Collect the cell's state and this machine's logs for a bug report.
@@ -44,7 +45,7 @@ pub struct Arguments {
 struct Bundle {
     files: Vec<(String, String)>,
     missing: Vec<String>,
-    /// Strings that were removed from configuration files.
+    /// Strings redacted from the configuration files, which must also be removed from the logs.
     secrets: Vec<String>,
 }
 
@@ -150,12 +151,14 @@ impl Bundle {
         }
     }
 
-    /// Returns whether its secrets are known, so that they can be removed from the daemon's log.
+    /// Adds a redacted configuration file. Returns whether the file was parsed: only then are its
+    /// secrets known, so that the daemon's log can be redacted.
     fn add_configuration(&mut self, file: &Path) -> bool {
         let redacted = std::fs::read_to_string(file)
             .context("cannot read it, so its log is omitted too")
             .and_then(|text| {
-                // The parser's message would quote the file.
+                // Discard the parse error, whose message would quote the file and could leak a
+                // secret.
                 let mut value = toml::from_str(&text)
                     .ok()
                     .context("it is not valid TOML, so its log is omitted too")?;
@@ -195,7 +198,8 @@ fn tail(path: &Path) -> Result<String> {
     let start = file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES)))?;
     file.take(LOG_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
-    // The first line may start in the middle of a secret.
+    // Drop the truncated first line, which may start in the middle of a secret and so escape
+    // redaction.
     Ok(text.split_inclusive('\n').skip(usize::from(start > 0)).collect())
 }
 

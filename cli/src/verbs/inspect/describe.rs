@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use std::fmt::Write as _;
 
 const EVENTS: u32 = 15;
-/// Of a list of names, and of the container VMs of a host.
+/// Maximum number of items shown for a list field, and for the container VMs of a host.
 const ITEMS_MAX: usize = 20;
-/// Shown before the other fields, which are in alphabetical order.
+/// Fields that are printed first. The remaining fields follow in alphabetical order.
 const FIRST: [&str; 7] = ["name", "id", "endpoint", "state", "condition", "cluster", "host"];
 
 /// Show an object in detail, with its recent events.
@@ -36,7 +36,7 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
     ensure!(kind != Kind::Cell, "use `berth status` for the cell");
     let client = connection.client()?;
     let object = get::object(&client, kind, &name).await?;
-    // A migration's events are those of its container VM.
+    // A migration has no events of its own, so use the id of its container VM.
     let id = object["id"].as_str().or(object["container"].as_str());
     let recent = match id {
         Some(id) => client.newest_events(Some(id), EVENTS).await?.items,
@@ -80,7 +80,7 @@ fn section(title: &str, lines: Vec<String>) -> String {
     lines.iter().fold(format!("\n{title}:\n"), |text, line| text + "  " + &escape_line(line) + "\n")
 }
 
-/// The revisions and the cell's id help only programs.
+/// Removes the revision fields and the cell id, which are useful only to programs.
 fn without_revisions(mut object: Value) -> Value {
     if let Some(fields) = object.as_object_mut() {
         fields.retain(|name, _| !["cell", "created", "modified"].contains(&name.as_str()));
@@ -88,7 +88,7 @@ fn without_revisions(mut object: Value) -> Value {
     object
 }
 
-/// Writes each field that has a value, with nested ones indented.
+/// Writes each non-empty field of `object`, indenting nested fields.
 fn fields(text: &mut String, object: &Value, indent: usize) {
     let mut fields: Vec<_> = object.as_object().into_iter().flatten().collect();
     fields.sort_by_key(|(name, _)| FIRST.iter().position(|it| it == name).unwrap_or(FIRST.len()));
@@ -119,7 +119,8 @@ fn fields(text: &mut String, object: &Value, indent: usize) {
     }
 }
 
-/// The title of a field, and its value if it fits on a line. The name of a field ends in its unit.
+/// Returns a field's title, and its formatted value if that fits on one line. The suffix of the
+/// field name, such as `_bytes`, selects the unit.
 fn field(name: &str, value: &Value) -> (String, Option<String>) {
     let units = [
         ("_at_ms", "", units::time as fn(u64) -> String),

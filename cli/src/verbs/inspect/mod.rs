@@ -1,4 +1,4 @@
-//! The subcommands that summarize a cell for a person.
+//! Subcommands that give human-readable summaries of a cell.
 
 pub mod bundle;
 pub mod describe;

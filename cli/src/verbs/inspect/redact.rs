@@ -47,10 +47,12 @@ const HARMLESS_KEYS: &[&str] = &[
     "watchdog",
 ];
 
-/// What follows this in a log line is the output of a program that is given passwords.
+/// Log marker for a failed fence command. The rest of the line is that command's output, which may
+/// contain passwords.
 const FENCE_FAILURE: &str = "the fence command failed";
 
-/// Shorter strings are too likely to occur in a log by chance.
+/// Minimum length of a secret that is removed from logs. Shorter strings would too often match by
+/// chance.
 const SECRET_LENGTH_MIN: usize = 6;
 
 /// Removes the command lines of container VMs, and label values other than berth's own.
@@ -80,7 +82,8 @@ pub fn configuration(value: &mut toml::Value, secrets: &mut Vec<String>) {
         toml::Value::Table(table) => {
             let others = table.iter_mut().filter(|(key, _)| !HARMLESS_KEYS.contains(&key.as_str()));
             for (key, value) in others {
-                // Host labels are ordinary words, which would be replaced everywhere.
+                // Do not record host label values as secrets: they are ordinary words, which would
+                // be replaced throughout the logs.
                 let mut ignored = Vec::new();
                 configuration(value, if key == "labels" { &mut ignored } else { secrets });
             }
@@ -100,7 +103,7 @@ pub fn configuration(value: &mut toml::Value, secrets: &mut Vec<String>) {
 /// Removes `secrets`, berth's tokens, and the credentials and queries of URLs.
 pub fn text(text: &str, secrets: &[String]) -> String {
     let mut secrets: Vec<&String> = secrets.iter().collect();
-    // One may contain another.
+    // Replace the longest secrets first, because a secret may contain a shorter secret.
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
     let lines = text.split_inclusive('\n').map(|line| match line.split_once(FENCE_FAILURE) {
         Some((start, _)) => format!("{start}{FENCE_FAILURE} {REDACTED}\n"),
@@ -126,7 +129,8 @@ fn without_credentials(word: &str) -> String {
     match word.split_once("://") {
         _ if has_token => REDACTED.to_owned(),
         Some((scheme, rest)) => match rest.rsplit_once('@').unwrap_or(("", rest)) {
-            // The `@` may be in the query, or the `?` in the password.
+            // Ambiguous URL: the `@` may be in the query, or the `?` in the password. Redact
+            // everything after the scheme.
             (before, _) if before.contains('?') => format!("{scheme}://{REDACTED}"),
             (_, after) => format!("{scheme}://{}", after.split('?').next().unwrap_or_default()),
         },

@@ -49,7 +49,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 .reveal()
         }
     };
-    // A browser does not send the fragment to the server.
+    // Put the token in the URL fragment, which browsers do not send to the server.
     let link = format!("{url}/ui/#token={token}");
     output::line(&link)?;
     if !arguments.no_browser
@@ -82,7 +82,8 @@ async fn new_token(client: &Client, caller: &CallerView, arguments: &Arguments) 
     Ok(client.create_token(&request).await?.secret)
 }
 
-/// Other users can read a browser's command line, so it gets a private file that redirects.
+/// Opens `link` in a browser through a private HTML file that redirects. Passing the link as an
+/// argument would expose the token to other local users.
 fn open(link: &str) -> Result<()> {
     let is_set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let desktop = is_set("DISPLAY").or(is_set("WAYLAND_DISPLAY")).map(|_| "xdg-open".into());

@@ -46,7 +46,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
 async fn apply(client: &Client, cluster: &str, ended: &mut Vec<MigrationView>) -> Result<()> {
     loop {
-        // What others began counts against the limits, too.
+        // Migrations started by other clients also count against the cluster's limits.
         let others = open_in(client, cluster).await?;
         let advice = with_host_reasons(client.balance(cluster, &WriteOptions::NONE).await)
             .with_context(|| format!("`{cluster}` was not balanced"))?;

@@ -1,4 +1,4 @@
-//! `berth cluster drain`: empties a cluster, and reports what remains in it.
+//! `berth cluster drain`: empties a cluster, and reports the container VMs that remain.
 
 use super::drain::{POLL_INTERVAL, how, report_changes, report_stranded};
 use crate::verbs::connection::Connection;

@@ -83,10 +83,10 @@ async fn wait_and_show(client: &Client, begun: HostDrainView, arguments: &Argume
     if arguments.no_wait { Ok(()) } else { require_empty(&last) }
 }
 
-/// Names what stays on datastores that only `place` reaches.
+/// Warns about objects stored on datastores that only `place`, a host or cluster, can reach.
 pub(super) fn report_stranded(place: &str, list: Result<StrandedView, ClientError>) -> Result<()> {
     let items = match list {
-        // An earlier release has no such list.
+        // Older schedulers do not have this route.
         Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => Vec::new(),
         list => list.with_context(|| format!("cannot list what stays in {place}"))?.items,
     };
@@ -103,7 +103,8 @@ pub(super) fn report_stranded(place: &str, list: Result<StrandedView, ClientErro
     Ok(())
 }
 
-/// Until nothing more will leave by itself, or the time is up; answers the last look.
+/// Polls the drain until no container VM can still leave without operator action, or until
+/// `seconds` have passed. Returns the last drain status.
 pub async fn await_empty(
     client: &Client,
     mut view: HostDrainView,

@@ -18,7 +18,7 @@ use berth_cli_base::{progress, units};
 use berth_client::view::{MigrationOptions, MigrationView};
 use berth_client::{Client, WriteOptions};
 
-/// Between two lines about one that goes on.
+/// Seconds between progress messages for a running migration.
 const PROGRESS_SECONDS: u8 = 5;
 
 /// Live-migrate a container VM to another host or cluster.
@@ -73,11 +73,11 @@ pub const MIGRATIONS: Columns<MigrationView> = Columns {
             one.why.as_ref().unwrap_or(&one.reason).clone(),
         ]
     },
-    // They stay in the order of their numbers.
+    // A constant sort key keeps the rows ordered by migration number.
     name: |_| "",
 };
 
-/// A migration's state for display. The API's name for `migrating` is `going`.
+/// Returns a migration's state for display, showing the API state `going` as `migrating`.
 fn state_label(migration: &MigrationView) -> &str {
     if migration.state == "going" { "migrating" } else { &migration.state }
 }

@@ -58,7 +58,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     };
     let mut done = Vec::new();
     for (position, HostView { name, maintenance, .. }) in hosts.iter().enumerate().skip(first) {
-        // The maintenance of the host at which it ended is this command's own.
+        // A host that was already in maintenance stays in it. The exception is the `--from` host,
+        // which the interrupted upgrade itself left drained.
         let stays_out = *maintenance && !(from.is_some() && position == first);
         let upgraded = upgrade(&client, name, stays_out, &arguments).await;
         done.push(
@@ -73,7 +74,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
 }
 
-/// All of the cluster, by name.
+/// Returns all hosts of the cluster, sorted by name. Fails if any host is not connected.
 async fn connected_hosts(client: &Client, cluster: &str) -> Result<Vec<HostView>> {
     let query = ListQuery { cluster: Some(cluster.to_owned()), ..ListQuery::default() };
     let mut hosts = pages::all_of(query, async |query| client.hosts(&query).await).await?;
@@ -101,7 +102,7 @@ async fn upgrade(
     progress::line(&format!("{host}: empty; running the command"));
     let (program, words) = arguments.command.split_first().context("no command was given")?;
     let mut command = tokio::process::Command::new(program);
-    // Standard output is for the answer.
+    // Redirect the command's stdout to stderr, because stdout is reserved for the result.
     command.args(words).env(HOST_VARIABLE, host).stdout(std::io::stderr());
     let status = command.status().await.with_context(|| format!("cannot run {program}"))?;
     ensure!(status.success(), "{program} failed with {status}");
@@ -117,10 +118,11 @@ async fn upgrade(
 
 async fn await_return(client: &Client, host: &str, arguments: &Arguments) -> Result<HostView> {
     let [settle, timeout] = [arguments.settle, arguments.timeout].map(u64::from);
-    // When it was first seen to be connected, and since when it was then.
+    // When the host was first seen connected, and its `state_since_ms` then. A changed
+    // `state_since_ms` means that the host reconnected, which restarts the settle period.
     let seen = Cell::new(None);
     let look = async || -> Result<HostView, String> {
-        // The scheduler that is asked may be on that very host.
+        // Retry on errors: the queried scheduler may run on the host that is being upgraded.
         let view = client.host(host).await.map_err(|error| error.to_string())?;
         let same = seen.take().filter(|(_, since_ms)| *since_ms == view.state_since_ms);
         if !is_connected(&view) {

@@ -80,7 +80,7 @@ impl DemandArguments {
     }
 }
 
-/// `name=value`, or a name alone for an empty value.
+/// Parses a label written as `name=value`. A bare name has an empty value.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').unwrap_or((text, ""));
     match name.is_empty() {
@@ -96,7 +96,7 @@ fn parse_resource(text: &str) -> Result<(String, u64), String> {
     Ok((name.to_owned(), count))
 }
 
-/// A demand in one line.
+/// Formats a resource demand as one line of text.
 pub fn described(demand: &DemandView) -> String {
     let mut text = format!("{} cpu", units::cpus(demand.cpu_millis));
     match demand.machine_memory_bytes {

@@ -49,7 +49,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 "pass either a container VM or the flags of a request, not both"
             );
             existing(&client.container_vm(&container).await?, format)?;
-            // Schedulers of earlier releases lack this operation.
+            // Ignore errors, because older schedulers do not have this operation.
             match client.explain_cluster(&container).await {
                 Ok(choice) if format == Format::Table && choice.clusters.len() > 1 => {
                     show_clusters(&choice)
@@ -71,15 +71,16 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             };
             let placement = client.try_container_vm(&request).await?;
             show_trial(&placement, format)?;
-            // A script must be able to tell by the exit code.
+            // Exit with a non-zero status, so that scripts can detect that the request does not
+            // fit.
             anyhow::ensure!(placement.place.is_some(), "no host can take this request");
             Ok(())
         }
     }
 }
 
-/// Returns the first image, for a request that names none. Placement needs an image, because a host
-/// must reach it.
+/// Returns the id of the first image, for a request without `--image`. Placement needs an image,
+/// because the chosen host must be able to reach it.
 async fn any_image(client: &Client, endpoint: Option<String>) -> Result<String> {
     let whose = endpoint.as_ref().map_or("the cell".to_owned(), |name| format!("`{name}`"));
     let query = ListQuery { limit: Some(1), endpoint, ..ListQuery::default() };
@@ -155,8 +156,8 @@ fn show_trial(trial: &TrialView, format: Format) -> Result<()> {
     }
 }
 
-/// Everything that is known of a refusal: its summary, which ends with what would help, and under
-/// each filter's count the hosts' own reasons.
+/// Formats a placement refusal: the summary, which ends with a suggested relaxation, then each
+/// filter's rejection count and per-host reasons.
 pub fn refusal(what: &str, asked: Option<&DemandView>, explanation: &ExplanationView) -> String {
     let asked = asked.map_or(String::new(), |asked| format!(" ({})", described(asked)));
     let mut text = format!("{what} fits nowhere{asked}: {}\n", explanation.summary);

@@ -83,7 +83,7 @@ pub struct ExtendArguments {
     connection: Connection,
 }
 
-/// `name=size`, with `@datastore` behind it if only that will do.
+/// Parses a disk written as `name=size`, or `name=size@datastore` to require a datastore.
 fn parse_disk(text: &str) -> Result<DiskRequest, String> {
     let wrong = || format!("`{text}` is not a disk; write it as data=10g or data=10g@store");
     let (name, rest) = text.split_once('=').ok_or_else(wrong)?;
@@ -139,7 +139,7 @@ fn show(answer: &PlacementsView, format: Format) -> Result<()> {
         output::table(header, placed)?;
     }
     let refused = answer.items.iter().filter_map(|item| item.explanation.as_ref());
-    // Identical requests get the same refusal, so it is printed once.
+    // Identical requests get identical refusals, so print each distinct refusal once.
     let mut told = Vec::new();
     for explanation in refused {
         if !told.contains(&explanation.summary) {

@@ -11,8 +11,8 @@ use berth_client::view::{JobStateView, VolumeJobRequest, VolumeView};
 use berth_client::{Client, WriteOptions};
 use std::time::Duration;
 
-/// Between two looks at a job: twice as long each time, for a snapshot takes no second and a backup may take
-/// hours.
+/// Initial interval for polling a job. The interval doubles up to `INTERVAL_MAX`, because a
+/// snapshot takes under a second but a backup may take hours.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
@@ -178,7 +178,8 @@ pub async fn run(verb: Verb) -> Result<()> {
     begin(&volume, &request, &how).await
 }
 
-/// What a disk is to have again.
+/// Builds the request for `berth volume restore`: a revert to a snapshot, or a restore from a
+/// backup.
 fn content(
     snapshot: Option<String>,
     from: Option<String>,
@@ -229,7 +230,8 @@ async fn cancel(volume: &str, connection: &Connection) -> Result<()> {
     output::line(if is_ending { "cancelling the job" } else { "no job is running" })
 }
 
-/// Waits until what `begun` shows has ended, and tells each tenth of the way in percent. Fails as it does.
+/// Waits for the job of `initial` to end, and calls `on_progress` with the percentage at every 10
+/// %. Returns the job's error if the job fails.
 pub async fn wait(
     client: &Client,
     begun: VolumeView,
@@ -250,7 +252,7 @@ pub async fn wait(
     Ok(view)
 }
 
-/// How far the job that began then is, in percent; `None` once it is done.
+/// Returns the percent complete of the job that started at `since`, or `None` once it is done.
 fn progress(view: &VolumeView, since: &str) -> Result<Option<u8>> {
     let job = view.job.as_ref().filter(|job| job.since == since).ok_or_else(|| {
         anyhow!("another job has started on {}; the result of this job is unknown", view.name)

@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 /// The maximum number of attempts when concurrent changes conflict.
 const TRIES: u32 = 5;
 
-/// A label, and what it is to be; `None` takes it away.
+/// A label name and its new value. `None` removes the label.
 pub type Change = (String, Option<String>);
 
-/// `name=value`, `name` for an empty value, `name-` to take it away.
+/// Parses a label change: `name=value` sets a value, `name` sets an empty value, and `name-`
+/// removes the label.
 pub fn parse(text: &str) -> Result<Change, String> {
     match text.strip_suffix('-').filter(|name| !name.contains('=')) {
         Some("") => Err("`-` is not a label; write name- to remove one".to_owned()),

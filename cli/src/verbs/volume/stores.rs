@@ -135,7 +135,8 @@ pub async fn run(verb: Verb) -> Result<()> {
     }
 }
 
-/// The export with its server's address in place of a name, for guests look up none.
+/// Replaces the server name in an NFS export URL with its IPv4 address, because guests do not
+/// resolve the name.
 async fn with_address(export: String) -> Result<String> {
     let place = export.strip_prefix("nfs://").and_then(|rest| rest.split_once('/'));
     let (server, path) = place.context("--nfs: expected nfs://server/path")?;
