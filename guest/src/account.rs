@@ -6,19 +6,20 @@ use std::collections::BTreeMap;
 
 const PASSWD: &str = "/etc/passwd";
 const GROUP: &str = "/etc/group";
-/// Larger account files than this are no account files.
+/// Maximum number of bytes read from the passwd or group file.
 const FILE_MAX: u64 = 16 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub uid: u32,
     pub gid: u32,
-    /// Supplementary groups, the primary one first.
+    /// Supplementary groups, starting with the primary group.
     pub groups: Vec<u32>,
     pub home: String,
 }
 
-/// Reads the account files below the present root, missing ones as empty, and resolves.
+/// Resolves `user` with the passwd and group files under the current root. A missing file counts as
+/// empty.
 pub fn look_up(user: &str, further_groups: &[String]) -> Result<Account, String> {
     resolve(user, further_groups, &read(PASSWD)?, &read(GROUP)?)
 }
@@ -26,7 +27,7 @@ pub fn look_up(user: &str, further_groups: &[String]) -> Result<Account, String>
 fn read(path: &str) -> Result<String, String> {
     use std::io::Read as _;
     use std::os::unix::fs::OpenOptionsExt as _;
-    // The image is not trusted: a pipe in its place must not hold us up.
+    // The image is untrusted: the path could be a FIFO, which must not block the agent.
     let opened = std::fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
     let file = match opened {
         Ok(file) => file,
@@ -40,7 +41,7 @@ fn read(path: &str) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The names of users by their numbers, below the present root.
+/// Returns user names by UID, from the passwd file under the current root.
 pub fn names() -> Result<BTreeMap<u32, String>, String> {
     let passwd = read(PASSWD)?;
     let named = entries(&passwd).filter_map(|fields| {
@@ -104,7 +105,7 @@ pub fn resolve(
     Ok(Account { uid, gid, groups: unique, home: home.to_string() })
 }
 
-/// The groups that list this user.
+/// Returns the GIDs of the groups that list `user` as a member.
 fn memberships(group: &str, user: Option<&str>) -> Vec<u32> {
     let Some(user) = user else { return Vec::new() };
     entries(group)
@@ -125,7 +126,8 @@ fn named_group(group: &str, wanted: &str) -> Result<Option<u32>, String> {
     }))
 }
 
-/// The number, if the text is one; an error if it is out of range.
+/// Parses a numeric UID or GID. Returns `None` if `text` is not a number, and an error if it is out
+/// of range.
 fn number(text: &str) -> Result<Option<u32>, String> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Ok(None);

@@ -10,11 +10,11 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use std::ffi::CStr;
 use std::fs;
 
-/// Each of a thousand processes beside the main one takes four, and the kernel gives its first process
-/// 1,024.
+/// The agent's open file limit. Each of up to 1,000 execs needs four descriptors, and the kernel's
+/// default for PID 1 is 1,024.
 const DESCRIPTORS: u64 = 16 << 10;
 
-/// What the agent works with.
+/// The descriptors that boot opens for the agent's event loop.
 pub struct Machine {
     pub agent: Port,
     pub uevents: Uevents,
@@ -29,7 +29,8 @@ pub fn boot() -> Result<Machine, AgentError> {
     let mut uevents = Uevents::open()?;
     modules::load(modules::BOOT)?;
     report_smaller_blocks();
-    // Out of memory inside the container must never end the agent, and with it the VM.
+    // An out-of-memory condition in the container must never kill the agent, which would stop the
+    // VM.
     fs::write("/proc/self/oom_score_adj", "-1000")
         .during(|| "protect the agent from the OOM killer")?;
     let limit = Rlimit { current: Some(DESCRIPTORS), maximum: Some(DESCRIPTORS) };
@@ -37,7 +38,7 @@ pub fn boot() -> Result<Machine, AgentError> {
     kernel_limits::lift();
     network::begin()?;
     fs::create_dir_all("/run").during(|| "make /run")?;
-    // A container does not need it to start.
+    // Not fatal: a container can start without the resolver.
     resolver::start().unwrap_or_else(|trouble| say(&trouble.text()));
     let agent = devices::open_port(AGENT_PORT, &mut uevents)?;
     Ok(Machine { agent, uevents, signals })
@@ -58,8 +59,9 @@ fn mount_kernel_file_systems() -> Result<(), AgentError> {
     Ok(())
 }
 
-/// The kernel names free memory to the host only while 32 blocks of it are free. Of its usual 2 MiB the smallest
-/// machines never have so many; larger ones keep that size, which leaves the host's huge pages whole.
+/// Reduces the block size of free page reporting in small VMs. The kernel reports free memory to
+/// the host only while 32 blocks are free, and the smallest VMs never have 32 free blocks of the
+/// default 2 MiB. Larger VMs keep the default, which avoids splitting the host's huge pages.
 fn report_smaller_blocks() {
     const SMALL_MACHINE: u64 = 128 << 20;
     const ORDER: &str = "/sys/module/page_reporting/parameters/page_reporting_order";

@@ -1,4 +1,4 @@
-//! The container's control group: its limits, its device filter, and what it uses.
+//! The container's cgroup: limits, device filter and usage statistics.
 
 use crate::device_rules;
 use crate::error::{AgentError, ErrorContext as _};
@@ -14,7 +14,7 @@ use std::fs;
 const ROOT: &str = "/sys/fs/cgroup";
 pub const CONTAINER: &str = "/sys/fs/cgroup/container";
 
-/// Makes the group with the spec's limits.
+/// Creates the cgroup with the spec's limits and device filter.
 pub fn make(spec: &GuestSpec) -> Result<(), AgentError> {
     set(&format!("{ROOT}/cgroup.subtree_control"), "+cpu +cpuset +io +memory +pids")?;
     fs::create_dir_all(CONTAINER).during(|| "create the container's cgroup")?;
@@ -24,31 +24,32 @@ pub fn make(spec: &GuestSpec) -> Result<(), AgentError> {
     bpf::attach_device_filter(&group, &filter).during(|| "attach the device filter")
 }
 
-/// Removes the group, which holds no process any more.
+/// Removes the cgroup, which must be empty.
 pub fn remove() -> Result<(), AgentError> {
     fs::remove_dir(CONTAINER).during(|| "remove the container's cgroup")
 }
 
-/// Sets the group's limits; they may be others than before.
+/// Sets or updates the cgroup's limits.
 pub fn limit(limits: &Limits) -> Result<(), AgentError> {
     const NONE: &str = "max";
     let or_none = |limit: Option<u64>| limit.map_or(NONE.to_string(), |limit| limit.to_string());
     let cpu = match limits.cpu {
-        // Microseconds of CPU time in each period of 100 ms; the kernel takes no less than 1 ms.
+        // Microseconds of CPU time per 100 ms period. The kernel's minimum is 1 ms.
         Some(limit) => limit.0.saturating_mul(100).max(1000).to_string(),
         None => NONE.to_string(),
     };
     set(&format!("{CONTAINER}/memory.max"), &or_none(limits.memory.map(|limit| limit.0)))?;
     set(&format!("{CONTAINER}/pids.max"), &or_none(limits.pids))?;
     set(&format!("{CONTAINER}/cpu.max"), &format!("{cpu} 100000"))?;
-    // An empty line gives back all of them.
+    // An empty line allows all CPUs again.
     set(&format!("{CONTAINER}/cpuset.cpus"), &format!("{}\n", limits.cpus))
 }
 
-/// Moves the calling process into the group.
+/// Moves the calling process into the cgroup.
 pub fn join() -> Result<(), AgentError> {
     match fs::write(format!("{CONTAINER}/cgroup.procs"), "0") {
-        // A privileged container has delegated controllers, so only its leaves take processes.
+        // A privileged container has delegated controllers to child cgroups, so only leaf cgroups
+        // accept processes.
         Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
             let leaf = format!("{CONTAINER}/berth-exec");
             fs::create_dir_all(&leaf).during(|| format!("create {leaf}"))?;
@@ -58,12 +59,13 @@ pub fn join() -> Result<(), AgentError> {
     }
 }
 
-/// Halts all processes of the group, or lets them go on; [`frozen`] tells when it is so.
+/// Freezes or thaws all processes of the cgroup. The change is asynchronous: [`frozen`] returns the
+/// current state.
 pub fn freeze(frozen: bool) -> Result<(), AgentError> {
     set(&format!("{CONTAINER}/cgroup.freeze"), if frozen { "1" } else { "0" })
 }
 
-/// A descriptor that gives notice when [`frozen`] may answer otherwise.
+/// Opens `cgroup.events`, which signals when the result of [`frozen`] may have changed.
 pub fn events() -> Result<OwnedFd, AgentError> {
     let path = format!("{CONTAINER}/cgroup.events");
     fs::File::open(&path).map(OwnedFd::from).during(|| format!("open {path}"))
@@ -73,7 +75,7 @@ pub fn frozen() -> bool {
     field(&read("cgroup.events"), "frozen") == Some(1)
 }
 
-/// The container's processes, in the agent's numbering.
+/// Returns the PIDs of the container's processes, in the agent's PID namespace.
 pub fn processes() -> Vec<u32> {
     let (mut groups, mut all) = (vec![std::path::PathBuf::from(CONTAINER)], Vec::new());
     while let Some(group) = groups.pop() {
@@ -86,25 +88,27 @@ pub fn processes() -> Vec<u32> {
     all
 }
 
-/// Whether the kernel killed a process of the container for want of memory.
+/// Whether the kernel's OOM killer has killed a process of the container.
 pub fn oom_killed() -> bool {
     let events = read("memory.events");
     field(&events, "oom_kill").is_some_and(|count| count > 0)
 }
 
-/// Whether next to nothing of the container's memory could be freed: its processes hold the rest.
+/// Whether the container has almost no reclaimable memory left.
 pub fn memory_exhausted() -> bool {
     is_exhausted(&read("memory.stat"), number(&read("memory.max")))
 }
 
-/// Less than a thirty-second part of the limit is in files and other caches. There is no swap.
+/// Whether page cache and reclaimable slab make up less than 1/32 of the limit. The guest has no
+/// swap, so no other memory is reclaimable.
 fn is_exhausted(stat: &str, limit: u64) -> bool {
     let caches = ["inactive_file", "active_file", "slab_reclaimable"];
     let freeable = caches.iter().filter_map(|name| field(stat, name)).fold(0, u64::saturating_add);
     freeable < limit / 32
 }
 
-/// The process of the container that holds most memory, as the kernel's own killer would choose.
+/// Returns the container's process with the largest resident set, the victim that the kernel's OOM
+/// killer would choose.
 pub fn largest_process() -> Option<Pid> {
     let resident = |pid: i32| {
         let text = fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
@@ -115,7 +119,7 @@ pub fn largest_process() -> Option<Pid> {
     largest.and_then(Pid::from_raw)
 }
 
-/// What the container uses now. What cannot be read counts as zero.
+/// Samples the container's resource usage. Unreadable counters are reported as zero.
 pub fn sample(interface: Option<&str>) -> Sample {
     let network = |counter: &str| {
         let path = format!("/sys/class/net/{}/statistics/{counter}", interface.unwrap_or("none"));
@@ -135,7 +139,7 @@ pub fn sample(interface: Option<&str>) -> Sample {
         sent_packets: network("tx_packets"),
         time_ns: crate::clock::wall_ns(),
         memory: Bytes(number(&read("memory.current"))),
-        // "max" is no number and reads as zero: no limit.
+        // "max" does not parse as a number and yields zero, which means no limit.
         memory_limit: Bytes(number(&read("memory.max"))),
         processes: number(&read("pids.current")),
         disk_read: Bytes(total(&io, "rbytes=")),
@@ -145,11 +149,11 @@ pub fn sample(interface: Option<&str>) -> Sample {
     }
 }
 
-/// Time of all virtual CPUs, and how many there are, from /proc/stat.
+/// Parses /proc/stat. Returns the total time of all vCPUs in nanoseconds, and the number of vCPUs.
 fn machine(stat: &str) -> (u64, u32) {
-    /// The kernel counts in hundredths of a second towards us.
+    /// Nanoseconds per /proc/stat tick (`USER_HZ` is 100).
     const TICK: u64 = 10_000_000;
-    // What guests of guests use is in the first two already.
+    // Skip the `guest` and `guest_nice` columns, which `user` and `nice` already include.
     const COLUMNS: usize = 8;
     let all = stat.lines().find_map(|line| line.strip_prefix("cpu ")).unwrap_or_default();
     let ticks = all.split_whitespace().take(COLUMNS).map(number).fold(0, u64::saturating_add);
@@ -169,7 +173,7 @@ fn number(text: &str) -> u64 {
     text.trim().parse().unwrap_or(0)
 }
 
-/// The value in a file of `name value` lines.
+/// Returns the value for `name` in a file of `name value` lines.
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let (key, value) = line.split_once(' ')?;
@@ -177,7 +181,7 @@ fn field(text: &str, name: &str) -> Option<u64> {
     })
 }
 
-/// The sum of `key=` over all devices of io.stat.
+/// Sums the values of `key=` over all devices in io.stat.
 fn total(text: &str, key: &str) -> u64 {
     text.split_whitespace()
         .filter_map(|word| word.strip_prefix(key)?.parse::<u64>().ok())

@@ -1,11 +1,11 @@
-//! The guest's clocks and the kernel's random pool: the one place that reads or sets them.
+//! The guest's clocks and the kernel's entropy pool. No other module reads or sets them.
 
 use crate::error::{AgentError, ErrorContext as _};
 use crate::syscalls;
 use rustix::time::{ClockId, Timespec};
 
 const SECOND: u64 = 1_000_000_000;
-/// Up to this a difference goes away by and by, and no program sees a jump.
+/// Largest clock offset that is slewed instead of stepped, so that programs see no jump.
 const SMALL: u64 = SECOND / 2;
 
 /// Nanoseconds since 1970 UTC, by the guest's clock.
@@ -27,28 +27,29 @@ pub fn set_wall_ns(unix_ns: u64) -> Result<(), AgentError> {
     rustix::time::clock_settime(ClockId::Realtime, time).during(|| "set the clock")
 }
 
-/// The wall clock of a running container, which follows the host's.
+/// Keeps the wall clock of a running container in sync with the host's clock.
 ///
-/// The host's word may be old when it is heard: it waits while the guest gets no CPU. So a clock that is
-/// behind it is behind indeed, but one that is ahead may be right.
+/// A time sample from the host may be stale on arrival, because it is queued while the guest gets
+/// no CPU. A guest clock that is behind the sample is therefore certainly slow, but a clock that is
+/// ahead of it may be correct.
 #[derive(Debug, Default)]
 pub struct WallClock {
-    /// By how much it was ahead of the last word, if that was more than [`SMALL`].
+    /// How far the clock was ahead of the previous sample, if by more than [`SLEW_MAX`].
     ahead: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Correction {
     Set,
-    /// By so many nanoseconds.
+    /// Slew the clock forward by this many nanoseconds.
     Gain(u64),
     Lose(u64),
-    /// The next word will tell.
+    /// Make no correction until the next sample confirms the offset.
     Wait,
 }
 
 impl WallClock {
-    /// Takes the host's word, nanoseconds since 1970 UTC.
+    /// Corrects the clock with a time sample from the host, in nanoseconds since 1970 UTC.
     pub fn follow(&mut self, unix_ns: u64) -> Result<(), AgentError> {
         let slew = |microseconds| syscalls::slew_clock(microseconds).during(|| "slew the clock");
         match self.correct(unix_ns, wall_ns()) {
@@ -71,7 +72,8 @@ impl WallClock {
         if ahead <= SMALL {
             return Correction::Lose(ahead);
         }
-        // Words that waited were said at different times and are heard at one: no two of them agree.
+        // Queued samples were taken at different times but arrive together, so their offsets
+        // differ. Two matching offsets mean that the clock really is ahead.
         if before.is_some_and(|before| before.abs_diff(ahead) <= SMALL) {
             return Correction::Set;
         }
@@ -97,7 +99,7 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// What becomes of words of the host and what the own clock shows when they are heard, in
+    /// Checks the corrections for a series of (host time, guest time on arrival) samples, in
     /// milliseconds.
     fn check(words: &[(u64, u64)], expected: &[Correction]) {
         let mut clock = WallClock::default();

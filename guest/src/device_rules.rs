@@ -1,6 +1,8 @@
-//! Which devices the container may use: Docker's default rules and those that it asked for, as a BPF filter.
+//! Builds the BPF filter for the devices that the container may use: Docker's default rules plus
+//! the requested rules.
 //!
-//! By default it may create any device node, but the agent's port and the disks cannot be opened.
+//! By default the container may create any device node, but cannot open the agent's port or the
+//! disks.
 
 use crate::syscalls::bpf::{
     AND, COPY, EXIT, JUMP_ANY_BIT, JUMP_UNEQUAL, LOAD_32, SET, SHIFT_RIGHT, instruction,
@@ -23,7 +25,7 @@ const ALLOWED: [(u32, Option<u32>); 10] = [
     (136, None),
 ];
 
-/// Registers. The kernel passes the context in 1 and takes the verdict from 0.
+/// BPF registers. The kernel passes the context in r1 and reads the verdict from r0.
 const CONTEXT: u8 = 1;
 const KIND: u8 = 2;
 const MAJOR: u8 = 3;
@@ -42,7 +44,7 @@ pub fn is_privileged(spec: &GuestSpec) -> bool {
     requested(spec).contains(&Device::privileged())
 }
 
-/// Allows an access if any one rule allows all of it.
+/// Builds a program that allows an access if a single rule permits all of its access bits.
 pub fn filter(requested: &[Device]) -> Vec<u64> {
     let mut program = vec![
         instruction(LOAD_32, KIND, CONTEXT, 0, 0),
@@ -62,7 +64,7 @@ pub fn filter(requested: &[Device]) -> Vec<u64> {
     program
 }
 
-/// Each test that fails jumps to the next rule.
+/// Compiles one rule. Each failed comparison jumps to the next rule.
 fn allow(rule: &Device) -> Vec<u64> {
     let kind = match rule.kind {
         DeviceKind::All => None,
@@ -98,7 +100,8 @@ mod tests {
     const READ: u32 = 2;
     const READ_WRITE: u32 = 6;
 
-    /// Runs the filter as the kernel would, on the few instructions that it uses.
+    /// Interprets the filter as the kernel would. Supports only the instructions that the filter
+    /// uses.
     fn run(program: &[u64], kind: u32, access: u32, major: u32, minor: u32) -> bool {
         let context = [kind | access << 16, major, minor];
         let (mut registers, mut at) = ([0u64; 11], 0);

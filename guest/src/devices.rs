@@ -14,13 +14,12 @@ use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// How long a device may take to appear. Under load without hardware virtualisation, hot-plug was
-/// seen to take over a second.
+/// Timeout for a device to appear. Under load with TCG, a hot-plug can take over a second.
 const APPEAR_NS: u64 = 20_000_000_000;
 
 pub type Port = OwnedFd;
 
-/// The kernel's announcements of devices.
+/// A netlink socket that receives the kernel's uevents.
 pub struct Uevents(OwnedFd);
 
 impl Uevents {
@@ -37,7 +36,8 @@ impl Uevents {
         Ok(Uevents(socket))
     }
 
-    /// Asks `find` now and after each announcement, until it finds or the time is up.
+    /// Calls `find` immediately and after each uevent, until it returns a value or the timeout
+    /// expires.
     pub fn wait_for<T>(
         &mut self,
         what: &str,
@@ -62,15 +62,15 @@ impl Uevents {
         }
     }
 
-    /// What an announcement says does not matter: the truth is in /sys. One that was lost to a full
-    /// buffer (ENOBUFS) still woke us.
+    /// Discards pending uevents. They serve only as wake-ups, and /sys is the source of truth, so
+    /// an overflow (ENOBUFS) is harmless.
     fn drain(&mut self) {
         let mut buffer = [0; 8192];
         while rustix::net::recv(&self.0, &mut buffer, RecvFlags::DONTWAIT).is_ok() {}
     }
 }
 
-/// Opens the virtio-serial port called `name`, without blocking reads and writes.
+/// Opens the virtio-serial port called `name` in non-blocking mode.
 pub fn open_port(name: &str, uevents: &mut Uevents) -> Result<Port, AgentError> {
     use rustix::fs::{Mode, OFlags, open};
     let device = uevents.wait_for(&format!("virtio-serial port {name}"), || {
@@ -80,14 +80,15 @@ pub fn open_port(name: &str, uevents: &mut Uevents) -> Result<Port, AgentError> 
     open(&device, flags, Mode::empty()).during(|| format!("open port {name}"))
 }
 
-/// The block device with this virtio-blk serial.
+/// Waits for the block device with this virtio-blk serial.
 pub fn disk(serial: &str, uevents: &mut Uevents) -> Result<PathBuf, AgentError> {
     uevents.wait_for(&format!("disk with serial {serial}"), || {
         Ok(named("/sys/block", "serial", serial).filter(|device| has_appeared(device)))
     })
 }
 
-/// The kernel shows a disk a moment before it can be opened, and announces it when it can.
+/// Whether the disk can be opened. The kernel lists a disk in /sys slightly earlier, and sends a
+/// uevent once the disk is usable.
 fn has_appeared(device: &Path) -> bool {
     match fs::File::open(device) {
         Ok(_) => true,
@@ -98,7 +99,8 @@ fn has_appeared(device: &Path) -> bool {
     }
 }
 
-/// The network interface with one of these MACs, the first of them that there is.
+/// Waits for a network interface with any of `macs`, and returns its name. Earlier MACs take
+/// precedence.
 pub fn interface(macs: &[[u8; 6]], uevents: &mut Uevents) -> Result<String, AgentError> {
     let texts: Vec<String> =
         macs.iter().map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":")).collect();
@@ -113,7 +115,8 @@ pub fn interface(macs: &[[u8; 6]], uevents: &mut Uevents) -> Result<String, Agen
         .ok_or_else(|| AgentError::new(format!("network interface {text} has no name")))
 }
 
-/// `/dev/<entry>` for the entry of `class` whose attribute has this value.
+/// Returns `/dev/<entry>` for the entry of the sysfs directory `class` whose `attribute` equals
+/// `value`.
 fn named(class: &str, attribute: &str, value: &str) -> Option<PathBuf> {
     let entries = fs::read_dir(class).ok()?;
     entries.filter_map(Result::ok).find_map(|entry| {

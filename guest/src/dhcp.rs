@@ -21,37 +21,37 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 const SECOND: u64 = 1_000_000_000;
 /// How long an address is kept when its remaining lease time is unknown.
 const UNKNOWN: u64 = 60 * SECOND;
-/// Between questions at least.
+/// Minimum interval between requests.
 const PAUSE: u64 = 4 * SECOND;
-/// Some servers, and who stands before them, drop what is shorter.
+/// Minimum message length. Some servers and relays drop shorter messages.
 const MESSAGE_MIN: usize = 300;
-/// A server that is there has answered by then.
+/// How long after a request to check for the reply.
 const REPLY_TIMEOUT: u64 = SECOND;
 
-/// All times are nanoseconds since the kernel started.
+/// Renewal state of one lease. All times are nanoseconds since the kernel started.
 pub struct Renewal {
     interface: String,
     mac: [u8; 6],
     address: Ipv4Addr,
-    /// As the node said it.
+    /// The lease as reported by the node.
     lease: GuestLease,
     /// The server that last granted the lease.
     server: Ipv4Addr,
     /// The rebinding time: from then on, requests are broadcast to all servers.
     anybody: u64,
     ask: u64,
-    /// When to look for an answer.
+    /// When to check for a reply.
     look: Option<u64>,
-    /// `None` once the address is gone.
+    /// Expiry time of the lease. `None` once the address is lost.
     end: Option<u64>,
-    /// Since it was asked.
+    /// The outstanding request, if any.
     exchange: Option<Exchange>,
     ports: Ports,
 }
 
 struct Exchange {
     socket: UdpSocket,
-    /// Tells its answers from those to others.
+    /// The DHCP transaction ID, which matches replies to this request.
     number: u32,
 }
 
@@ -73,12 +73,12 @@ enum DhcpReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewalOutcome {
     Held,
-    /// It may be another's from now on.
+    /// The lease has ended, and the address may be assigned to another client.
     Over,
 }
 
 impl Renewal {
-    /// Returns `None` if the address has no lease, or an infinite one.
+    /// Returns `None` if the address has no lease or an infinite lease.
     pub fn new(nic: &GuestNic, interface: &str, now: u64) -> Option<Renewal> {
         let lease = nic.lease.filter(|lease| lease.seconds != u32::MAX)?;
         let mut renewal = Renewal {
@@ -100,19 +100,19 @@ impl Renewal {
         Some(renewal)
     }
 
-    /// Whether what the node says of the NIC is what it goes by already.
+    /// Whether the node's configuration of `nic` describes the lease that is already being renewed.
     pub fn is_of(&self, nic: &GuestNic) -> bool {
         let is_known = |lease: GuestLease| lease.seconds == 0 || lease == self.lease;
         (nic.mac, nic.address) == (self.mac, self.address) && nic.lease.is_some_and(is_known)
     }
 
-    /// When there is something to do; `None` once the address is gone.
+    /// Returns the time of the next step, or `None` once the address is lost.
     pub fn due(&self) -> Option<u64> {
         let next = self.ask.min(self.end?);
         Some(self.look.map_or(next, |look| look.min(next)))
     }
 
-    /// Does what is due.
+    /// Handles any reply, checks for expiry, and sends a request if a renewal is due.
     pub fn go_on(&mut self, now: u64) -> Result<RenewalOutcome, AgentError> {
         let Some(end) = self.end else { return Ok(RenewalOutcome::Over) };
         self.look = None;
@@ -125,7 +125,7 @@ impl Renewal {
             }
         }
         if now >= self.ask {
-            // Also where it fails it is tried again only then.
+            // Schedule the retry before sending, so that a failed send also waits for the interval.
             self.ask = now + (end.saturating_sub(now) / 4).max(PAUSE);
             self.look = Some(now + REPLY_TIMEOUT);
             self.send_request(now)?;
@@ -133,7 +133,7 @@ impl Renewal {
         Ok(RenewalOutcome::Held)
     }
 
-    /// The time runs from now on.
+    /// Starts the timers of a lease that begins at `now`.
     fn begin(&mut self, lease: GuestLease, now: u64) {
         let time = u64::from(lease.seconds) * SECOND;
         self.server = lease.server;
@@ -151,7 +151,8 @@ impl Renewal {
         };
         let question = self.build_request(number);
         let anybody = (now >= self.anybody).then_some(Ipv4Addr::BROADCAST);
-        // Also then: the host may let nobody in but who was spoken to.
+        // Also unicast while rebinding: the host's firewall may admit replies only from addresses
+        // that the guest has contacted.
         let server = Some(self.server).filter(|server| !server.is_unspecified());
         let mut asked = anybody.into_iter().chain(server);
         let asked =
@@ -160,8 +161,8 @@ impl Renewal {
         asked.during(doing)
     }
 
-    /// Hears what comes to any address, for some servers answer to everybody. By its interface it
-    /// stands beside those of other NICs.
+    /// Opens the client socket. It binds to the wildcard address, because some servers broadcast
+    /// their replies. Binding to the interface lets the sockets of several NICs share the port.
     fn open(&self) -> std::io::Result<UdpSocket> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
@@ -185,7 +186,7 @@ impl Renewal {
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
             broadcast: false,
             requested_ip: None,
-            // As when the address was asked for: servers know their clients by it.
+            // Servers identify clients by this value, so it must match the original request.
             client_identifier: Some(EthernetAddress(self.mac)),
             server_identifier: None,
             parameter_request_list: None,
@@ -205,7 +206,7 @@ impl Renewal {
         let exchange = self.exchange.as_ref()?;
         let mut room = [0; 1500];
         loop {
-            // An error says that there is nothing more.
+            // An error means that no more datagrams are pending.
             let length = exchange.socket.recv(&mut room).ok()?;
             if let Some(answer) = self.read(exchange.number, &room[..length]) {
                 return Some(answer);
@@ -239,7 +240,7 @@ mod tests {
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 9);
     const MINUTE: u32 = 60;
 
-    /// At a machine's start; its server is one of this process.
+    /// Returns the renewal state at uptime 0, using the in-process `server`.
     fn renewal(seconds: u32, server: &UdpSocket) -> Renewal {
         let lease = GuestLease { server: Ipv4Addr::LOCALHOST, seconds };
         let mut renewal = Renewal::new(&nic(lease), "lo", 0).expect("it is lent for a time");
@@ -276,7 +277,8 @@ mod tests {
         message
     }
 
-    /// Goes on as soon as the server's answer to the next question is there.
+    /// Sends the next request, answers it with `kind`, and advances the renewal once the reply has
+    /// arrived.
     fn answered(
         renewal: &mut Renewal,
         server: &UdpSocket,
@@ -299,7 +301,7 @@ mod tests {
         let mut renewal = renewal(MINUTE, &server);
         assert_eq!(renewal.due(), Some(30 * SECOND));
         assert_eq!(answered(&mut renewal, &server, DhcpMessageType::Ack), RenewalOutcome::Held);
-        // It looked for the answer a second after it had asked.
+        // The new lease starts when the reply is read, one second after the request.
         assert_eq!(renewal.due(), Some((31 + 60) * SECOND));
         assert_eq!(answered(&mut renewal, &server, DhcpMessageType::Nak), RenewalOutcome::Over);
         assert_eq!(renewal.due(), None);

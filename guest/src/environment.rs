@@ -2,7 +2,7 @@
 
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// `NAME=value` entries in Docker's order. Entries without `=` unset a name.
+/// Returns `NAME=value` entries in Docker's order. A spec entry without `=` unsets the variable.
 pub fn environment(spec: &[String], hostname: &str, terminal: bool, home: &str) -> Vec<String> {
     let mut entries = vec![format!("PATH={DEFAULT_PATH}"), format!("HOSTNAME={hostname}")];
     if terminal {
@@ -24,7 +24,7 @@ pub fn environment(spec: &[String], hostname: &str, terminal: bool, home: &str) 
     entries
 }
 
-/// The value of a name, if it is set.
+/// Returns the value of a variable, if it is set.
 pub fn value<'a>(entries: &'a [String], wanted: &str) -> Option<&'a str> {
     entries.iter().find_map(|entry| entry.strip_prefix(wanted)?.strip_prefix('='))
 }

@@ -23,7 +23,7 @@ impl AgentError {
         self.cause.as_ref().is_some_and(|cause| cause.kind() == std::io::ErrorKind::StorageFull)
     }
 
-    /// The whole story in one line.
+    /// Formats the operation and its cause as one line.
     pub fn text(&self) -> String {
         match &self.cause {
             Some(cause) => format!("{}: {}", self.doing, plain(cause)),
@@ -43,11 +43,11 @@ impl<T, E: Into<std::io::Error>> ErrorContext<T> for Result<T, E> {
     }
 }
 
-/// The kernel's word as Go programs print it: lower case, without the number.
+/// Formats an OS error as Go programs do: in lower case, without the error number.
 pub fn plain(error: &std::io::Error) -> String {
     let text = error.to_string();
     let bare = text.split(" (os error").next().unwrap_or(&text);
-    // ETXTBSY, EIO and their like begin with an acronym only in other languages than ours.
+    // English error texts do not start with an acronym, so lowercasing the whole text is safe.
     bare.to_lowercase()
 }
 

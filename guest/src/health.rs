@@ -1,4 +1,4 @@
-//! A container's health state: when the next check is due, and what the results add up to. This
+//! A container's health state: schedules checks and derives the status from their results. This
 //! module is pure, and follows Docker Engine's rules.
 
 use berth_model::container::health::{CheckResult, Health, HealthCheck, HealthReport};
@@ -21,19 +21,19 @@ impl HealthMonitor {
         &self.report
     }
 
-    /// When the next check begins, after one that ended `now`.
+    /// Returns the start time of the next check, given that the previous check ended at `now`.
     pub fn next(&self, now: u64) -> u64 {
         let starting = self.report.health == Health::Starting && self.in_start_period(now);
         let pause = if starting { self.check.start_interval_ms } else { self.check.interval_ms };
         now.saturating_add(pause.saturating_mul(MS))
     }
 
-    /// When a check that begins `now` has taken too long.
+    /// Returns the deadline of a check that starts at `now`.
     pub fn patience(&self, now: u64) -> u64 {
         now.saturating_add(self.check.timeout_ms.saturating_mul(MS))
     }
 
-    /// Takes note of a check that had begun at `began`.
+    /// Records the result of a check that started at `started_at`.
     pub fn note(&mut self, result: CheckResult, began: u64) {
         let well = result.code == 0;
         let report = &mut self.report;
@@ -46,7 +46,7 @@ impl HealthMonitor {
             report.health = Health::Healthy;
             return;
         }
-        // One that never was well may take its time.
+        // Failures during the start period do not count until the first success.
         if report.health == Health::Starting && self.in_start_period(began) {
             return;
         }
@@ -79,7 +79,8 @@ mod tests {
         HealthMonitor::new(check, 0)
     }
 
-    /// Notes codes of checks that begin each second, and tells what came of each.
+    /// Records one check per second with these exit codes. Returns the status and failure count
+    /// after each check.
     fn check(watch: &mut HealthMonitor, codes: &[i32]) -> String {
         let mut said = Vec::new();
         for (code, second) in codes.iter().zip(1..) {

@@ -7,23 +7,23 @@ use berth_model::guest::{GuestNics, GuestSpec};
 use std::fmt::Write as _;
 use std::fs;
 
-/// Names below /etc.
+/// File names under /etc.
 pub const NAMES: [&str; 3] = ["hostname", HOSTS, RESOLVER];
 const HOSTS: &str = "hosts";
 const RESOLVER: &str = "resolv.conf";
 
-/// What was written last of files that change with the container's networks.
+/// The last contents written to the files that depend on the container's networks.
 pub struct HostFiles {
-    /// What the container calls itself, as /etc/hosts has it.
+    /// The container's own names, as listed in /etc/hosts.
     names: String,
-    /// The lines before those of its own addresses.
+    /// The lines of /etc/hosts that precede the container's own addresses.
     others: String,
     hosts: String,
     resolver: String,
 }
 
 impl HostFiles {
-    /// Writes the files where [`crate::container`] mounts them from.
+    /// Writes the files to the directory from which [`crate::container`] mounts them.
     pub fn write(spec: &GuestSpec, nics: Option<&GuestNics>) -> Result<HostFiles, AgentError> {
         let names = if spec.domain_name.is_empty() {
             spec.hostname.clone()
@@ -40,7 +40,7 @@ impl HostFiles {
         Ok(HostFiles { names, others, hosts, resolver })
     }
 
-    /// The container has other NICs.
+    /// Updates the files and the DNS forwarder after the container's NICs have changed.
     pub fn follow(&mut self, nics: &GuestNics) -> Result<(), AgentError> {
         crate::resolver::forward_to(&nics.dns)?;
         let hosts = hosts(&self.others, &self.names, nics);
@@ -49,10 +49,11 @@ impl HostFiles {
     }
 }
 
-/// In place, for it is mounted. What the container wrote there itself stays.
+/// Rewrites a file in place, because it is bind-mounted. A file that the container has modified is
+/// left unchanged.
 fn rewrite(name: &str, known: &mut String, now: String) -> Result<(), AgentError> {
     let path = format!("{HOST_FILES}/{name}");
-    // It may have made it larger than this agent could hold.
+    // Compare the length first: the container may have made the file too large to read into memory.
     let is_as_long = fs::metadata(&path).is_ok_and(|there| there.len() == known.len() as u64);
     let is_ours = || fs::read(&path).is_ok_and(|there| there == known.as_bytes());
     if *known != now && is_as_long && is_ours() {

@@ -1,12 +1,14 @@
-//! Lifts the kernel's limits that scale with the size of the machine. In a small VM they would stop a container
-//! long before its own limits do. The memory behind them is charged to the container's cgroup.
+//! Raises the kernel limits that scale with the size of the VM. In a small VM they would stop a
+//! container long before its own limits do. The memory that these resources use is charged to the
+//! container's cgroup.
 
 use crate::power::say;
 use std::fs;
 
-/// About what a host with 64 GiB and systemd has. `--sysctl` overrides them.
+/// Roughly the values of a systemd host with 64 GiB of memory. `--sysctl` overrides them.
 const LIMITS: [(&str, &str); 22] = [
-    // The default refuses one allocation that is larger than the machine, even if it is never touched.
+    // The default refuses a single allocation larger than the VM's memory, even if it is never
+    // touched.
     ("vm/overcommit_memory", "1"),
     ("vm/max_map_count", "1048576"),
     ("fs/file-max", "9223372036854775807"),
@@ -20,7 +22,7 @@ const LIMITS: [(&str, &str); 22] = [
     ("net/ipv4/udp_mem", "1572864 2097152 3145728"),
     ("net/ipv4/tcp_max_syn_backlog", "4096"),
     ("net/ipv4/tcp_max_orphans", "262144"),
-    // These sockets are charged to no cgroup, so the limit stays lower: 4 MiB of them.
+    // TIME_WAIT sockets are not charged to any cgroup, so this limit stays lower: 4 MiB in total.
     ("net/ipv4/tcp_max_tw_buckets", "16384"),
     ("user/max_cgroup_namespaces", "262144"),
     ("user/max_ipc_namespaces", "262144"),
@@ -32,7 +34,7 @@ const LIMITS: [(&str, &str); 22] = [
     ("user/max_uts_namespaces", "262144"),
 ];
 
-/// A large machine keeps what is higher already.
+/// Raises each limit, unless its current value is already higher.
 pub fn lift() {
     let first = |text: &str| text.split_whitespace().next()?.parse::<u64>().ok();
     for (name, value) in LIMITS {

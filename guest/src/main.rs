@@ -49,14 +49,14 @@ fn main() {
         return;
     }
     if std::env::args_os().next().is_some_and(|program| program == modprobe::PROGRAM) {
-        // The kernel passes `-q -- NAME`, and no open files.
+        // The kernel runs modprobe with the arguments `-q -- NAME` and no open files.
         if let Ok(console) = std::fs::File::options().write(true).open("/dev/console") {
             let _errors_are_lost = rustix::stdio::dup2_stderr(console);
         }
         let name = std::env::args_os().next_back().unwrap_or_default();
         std::process::exit(i32::from(!modprobe::load(&name.to_string_lossy())));
     }
-    // On any other machine a power-off at the end would be a calamity.
+    // The agent ends with a power-off, so it must never run outside a container VM.
     if std::process::id() != 1 {
         eprintln!("berth-guest runs only as PID 1 of a container VM");
         std::process::exit(1);

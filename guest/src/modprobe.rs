@@ -1,12 +1,13 @@
-//! Loads kernel modules on demand. The files stay on the host, so they cost a guest neither memory nor boot time.
+//! Loads kernel modules on demand. The files stay on the host, so they cost a guest neither memory
+//! nor boot time.
 //!
 //! ```text
 //!  kernel ── /sbin/modprobe NAME ──► this program ── datagram ──► agent ── ReadModule ──► node
 //!                                     init_module ◄── datagram ── agent ◄── Module ───────┘
 //! ```
-//! Names that are not in the index fail at once, without the agent, which may be the process that waits. Requests
-//! are repeated, so a node that restarts or a migration only delays them. The sockets are in the initramfs, out of
-//! the container's reach.
+//! A name that is not in the index fails immediately, without involving the agent, because the
+//! agent itself may be blocked on this module request. Requests are retried, so a node restart or a
+//! migration only delays them. The sockets are in the initramfs, out of the container's reach.
 
 use crate::clock;
 use crate::error::{AgentError, ErrorContext as _};
@@ -19,29 +20,31 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::time::Duration;
 
-/// What the kernel runs: a link to the agent's own file.
+/// The helper that the kernel runs to load a module: a symlink to the agent's executable.
 pub const PROGRAM: &str = "/sbin/modprobe";
 /// The agent's socket.
 pub const RELAY: &str = "/run/modules";
-/// Lines `module NAME DEPENDENCY...` and `alias PATTERN NAME`. A pattern may end in `*`.
+/// The module index. Each line is `module NAME DEPENDENCY...` or `alias PATTERN NAME`. A pattern
+/// may end in `*`.
 const INDEX: &str = "/modules/index";
 const RETRY: Duration = Duration::from_secs(3);
-/// For one chunk.
+/// Timeout for fetching one chunk.
 const TIMEOUT_NS: u64 = 30_000_000_000;
 
-/// From now on the kernel can load modules.
+/// Creates the modprobe symlink, which lets the kernel load modules on demand.
 pub fn install() -> Result<(), AgentError> {
     fs::create_dir_all("/sbin")
         .and_then(|()| std::os::unix::fs::symlink("/init", PROGRAM))
         .during(|| format!("link {PROGRAM}"))
 }
 
-/// Where the process `pid` waits for chunks.
+/// Returns the path of the socket on which process `pid` receives chunks.
 pub fn socket_of(pid: u32) -> String {
     format!("{RELAY}.{pid}")
 }
 
-/// Loads the modules of this name or alias, after their dependencies. Returns whether one of them is loaded.
+/// Loads the modules that match a name or alias, after their dependencies. Returns whether at least
+/// one match is loaded.
 pub fn load(name: &str) -> bool {
     let index = fs::read_to_string(INDEX).unwrap_or_default();
     let mut is_loaded = false;
@@ -54,7 +57,8 @@ pub fn load(name: &str) -> bool {
     is_loaded
 }
 
-/// Dashes and underscores are the same in names and aliases; the index has underscores.
+/// Returns the modules that match a name or alias. Dashes and underscores are equivalent, and the
+/// index uses underscores.
 fn resolve<'a>(index: &'a str, name: &str) -> Vec<&'a str> {
     let name = name.replace('-', "_");
     let fits = |pattern: &str| {
@@ -71,7 +75,8 @@ fn resolve<'a>(index: &'a str, name: &str) -> Vec<&'a str> {
     modules.collect()
 }
 
-/// The index lists all of a module's dependencies, each after its own.
+/// Returns the module's dependencies followed by the module. The index lists all transitive
+/// dependencies in load order.
 fn load_order<'a>(index: &'a str, module: &'a str) -> Vec<&'a str> {
     let prefix = format!("module {module} ");
     let dependencies = index.lines().find_map(|line| line.strip_prefix(&prefix));
@@ -83,10 +88,11 @@ fn insert(module: &str) -> Result<(), AgentError> {
     if state.is_ok_and(|state| state.trim() == "live") {
         return Ok(());
     }
-    // The default table, and with it the limit of connections, scales with the machine's memory.
+    // The default hash table size, and with it the connection limit, scales with the VM's memory.
     let parameters = if module == "nf_conntrack" { c"hashsize=16384" } else { c"" };
     match rustix::system::init_module(&fetch(module)?, parameters) {
-        // A driver for hardware that the machine lacks; the module that names it works without.
+        // ENODEV comes from a driver for hardware that the VM lacks. Dependent modules work without
+        // it.
         Ok(()) | Err(Errno::EXIST | Errno::NODEV) => Ok(()),
         Err(error) => Err(error).during(|| format!("load module {module}")),
     }
@@ -111,7 +117,7 @@ fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u
     let mut deadline = clock::uptime_ns() + TIMEOUT_NS;
     while clock::uptime_ns() < deadline {
         socket.send_to(&codec::encode(&request), RELAY).during(|| &doing)?;
-        // The answer to an earlier, repeated request may come first.
+        // A response to an earlier, retried request may arrive first.
         let mut answers = std::iter::from_fn(|| {
             let length = socket.recv(&mut buffer).ok()?;
             codec::decode::<ModuleChunk>(&buffer[..length], 2 * MODULE_CHUNK_MAX).ok()

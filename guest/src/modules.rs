@@ -1,15 +1,17 @@
-//! The kernel modules in the initramfs. A list names module files, one a line, each after its dependencies.
+//! The kernel modules in the initramfs. A list file names one module file per line, in dependency
+//! order.
 //!
-//! The files take memory, so each is deleted once it is loaded or known not to be needed. All other modules come
-//! from the host, see [`crate::modprobe`].
+//! The files use memory, so each is deleted once it is loaded or known to be unneeded. All other
+//! modules come from the host: see [`crate::modprobe`].
 
 use crate::error::{AgentError, ErrorContext as _};
 use crate::power::say;
 use std::fs::{self, File};
 
-/// Every guest loads these while it boots.
+/// List of the modules that every guest loads at boot.
 pub const BOOT: &str = "/modules/order";
-/// The NFS client. Under TCG it takes a third of a boot, so only guests with an NFS volume load it.
+/// List of the NFS client's modules. Under TCG, loading them takes a third of the boot time, so
+/// only guests with an NFS volume do so.
 pub const NFS: &str = "/modules/nfs";
 
 pub fn load(list: &str) -> Result<(), AgentError> {
@@ -27,7 +29,7 @@ pub fn discard(list: &str) -> Result<(), AgentError> {
     consume(list, |_| Ok(()))
 }
 
-/// Calls `each` with every file of the list, deletes it, and leaves the list empty.
+/// Calls `each` for every file in the list and deletes that file, then empties the list.
 fn consume(list: &str, each: impl Fn(&str) -> Result<(), AgentError>) -> Result<(), AgentError> {
     let names = fs::read_to_string(list).during(|| format!("read {list}"))?;
     for name in names.lines().map(str::trim).filter(|line| !line.is_empty()) {

@@ -10,22 +10,23 @@
 
 use berth_wire::record::{HEADER, RecordEncoder, Stream};
 
-/// One record fits one buffer of the kernel's port driver, which holds 32 KiB.
+/// Maximum payload of a record, chosen so that a record fits in one 32 KiB buffer of the kernel's
+/// port driver.
 const PAYLOAD: usize = (32 << 10) - HEADER;
-/// Two full records and a bit.
+/// Maximum number of bytes buffered for the log port: room for three full records.
 const BUFFER: usize = 96 << 10;
 
 pub struct Output {
     encoder: RecordEncoder,
     buffer: Vec<u8>,
     start: usize,
-    /// Bytes of records taken in since the log began.
+    /// Total bytes of records accepted since the start of the log.
     accepted: u64,
     credit: u64,
 }
 
 impl Output {
-    /// For a new, empty log that may grow to `credit` bytes.
+    /// Creates the writer for a new, empty log that may grow to `credit` bytes.
     pub fn new(credit: u64) -> Output {
         Output {
             encoder: RecordEncoder::default(),
@@ -36,12 +37,12 @@ impl Output {
         }
     }
 
-    /// The log may grow to this many bytes. Credit once given is not taken back.
+    /// Lets the log grow to `upto` bytes. The credit never decreases.
     pub fn raise_credit(&mut self, upto: u64) {
         self.credit = self.credit.max(upto);
     }
 
-    /// How many bytes of the process's output may be taken in now.
+    /// Returns how many bytes of the process's output can be accepted.
     pub fn room(&self) -> usize {
         let credit =
             usize::try_from(self.credit.saturating_sub(self.accepted)).unwrap_or(usize::MAX);
@@ -49,12 +50,12 @@ impl Output {
         credit.min(buffer).saturating_sub(HEADER).min(PAYLOAD)
     }
 
-    /// Takes in output; at most [`Self::room`] bytes.
+    /// Appends an output record. `payload` must not exceed [`Self::room`] bytes.
     pub fn accept(&mut self, stream: Stream, time_ns: u64, payload: &[u8]) {
         self.append(stream, time_ns, payload);
     }
 
-    /// The last record. It is small and may go beyond the credit.
+    /// Appends the final exit record, which is small and may exceed the credit.
     pub fn accept_exit(&mut self, time_ns: u64, payload: &[u8]) {
         self.append(Stream::Exit, time_ns, payload);
     }
@@ -71,7 +72,7 @@ impl Output {
         self.accepted += (HEADER + payload.len()) as u64;
     }
 
-    /// Bytes that the log port should take.
+    /// Returns the bytes that have yet to be written to the log port.
     pub fn waiting(&self) -> &[u8] {
         &self.buffer[self.start..]
     }
@@ -80,7 +81,7 @@ impl Output {
         self.start += count;
     }
 
-    /// Bytes of records taken in so far.
+    /// Returns the total bytes of records accepted so far.
     pub fn accepted(&self) -> u64 {
         self.accepted
     }
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
     use berth_wire::record::RecordReader;
 
-    /// A process that always has more to say, and a port that takes it all.
+    /// Simulates a process with endless output and a port that never blocks.
     fn run(output: &mut Output, log: &mut Vec<u8>) {
         loop {
             let room = output.room();

@@ -1,4 +1,4 @@
-//! The end of the VM: power off, with the reason on the console.
+//! Powers off the VM, and prints the reason on the console.
 
 use crate::error::{AgentError, ErrorContext as _};
 use crate::root::{DELTA, ROOT};
@@ -7,8 +7,8 @@ use rustix::system::{RebootCommand, reboot};
 use std::fs::{self, File};
 use std::path::PathBuf;
 
-/// Syncs and cuts the power. Should the kernel refuse, PID 1 ends, which panics the kernel, and
-/// `panic=-1` on its command line ends the VM.
+/// Syncs the disks and powers off. If the kernel refuses, PID 1 aborts, which panics the kernel.
+/// `panic=-1` on the kernel command line then stops the VM.
 pub fn off(reason: &str) -> ! {
     say(&format!("power off: {reason}"));
     sync_disks().unwrap_or_else(|error| say(&error.text()));
@@ -18,25 +18,26 @@ pub fn off(reason: &str) -> ! {
     std::process::abort()
 }
 
-/// Flushes every mounted disk, and returns the first error. It does not use `sync`, which would wait
-/// for ever for an NFS server that is gone.
+/// Flushes every mounted disk, and returns the first error. Avoids `sync`, which would wait forever
+/// for an unreachable NFS server.
 pub fn sync_disks() -> Result<(), AgentError> {
     let volumes = fs::read_dir(VOLUMES).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut result = Ok(());
     for mounted in [ROOT, DELTA].map(PathBuf::from).into_iter().chain(volumes) {
-        // Where nothing is mounted there is nothing to write, or not even a directory.
+        // A missing mount point has nothing to flush.
         let Ok(directory) = File::open(&mounted) else { continue };
         result = result.and(rustix::fs::syncfs(&directory).during(|| "cannot flush a disk"));
     }
     result
 }
 
-/// A panic of the agent ends the VM. A crash does so by itself: the kernel panics without PID 1.
+/// Installs a panic hook that powers off the VM. A crash needs no hook, because the kernel panics
+/// when PID 1 dies.
 pub fn panic_means_power_off() {
     std::panic::set_hook(Box::new(|panic| off(&format!("the agent panicked: {panic}"))));
 }
 
-/// One line on the console, which the node keeps as a file.
+/// Prints one line on the console, which the node stores in a file.
 pub fn say(text: &str) {
     eprintln!("berth-guest: {text}");
 }

@@ -7,7 +7,7 @@ use berth_model::guest::StartFailure;
 use rustix::fs::{Access, FileType, access, stat};
 use rustix::io::Errno;
 
-/// The path to execute. Looks as the present user, from the present directory, below the present
+/// Returns the path to execute. The lookup uses the caller's current user, working directory and
 /// root.
 pub fn find(name: &str, environment: &[String]) -> Result<String, StartFailure> {
     if name.contains('/') {
@@ -21,19 +21,20 @@ pub fn find(name: &str, environment: &[String]) -> Result<String, StartFailure> 
     }
     let path = environment::value(environment, "PATH").unwrap_or_default();
     path.split(':')
-        // A relative directory could be anything that the working directory holds.
+        // Skip relative PATH entries, which would resolve in the working directory.
         .filter(|directory| directory.starts_with('/'))
         .map(|directory| format!("{}/{name}", directory.trim_end_matches('/')))
         .find(|candidate| executable(candidate).is_ok())
         .ok_or_else(|| failure(name, "executable file not found in $PATH", Errno::NOENT))
 }
 
-/// What a failed exec of an existing program says on its stderr.
+/// Formats the stderr message for a failed exec of an existing program.
 pub fn exec_failure(path: &str, error: &std::io::Error) -> String {
     format!("exec {path}: {}\n", plain(error))
 }
 
-/// The error, and whether it came from looking rather than from what was found.
+/// Checks that `path` is executable. On failure, returns the error and whether `stat` itself
+/// failed.
 fn executable(path: &str) -> Result<(), (Errno, bool)> {
     let status = stat(path).map_err(|errno| (errno, true))?;
     if FileType::from_raw_mode(status.st_mode) == FileType::Directory {

@@ -1,8 +1,9 @@
-//! DNS at 127.0.0.11, where Docker's embedded resolver is: a process that forwards queries over UDP and TCP to the
-//! container's name servers.
+//! A DNS forwarder at 127.0.0.11, the address of Docker's embedded resolver. It runs as a separate
+//! process, and forwards UDP and TCP queries to the container's name servers.
 //!
-//! Its sockets have other ports than 53, so a DNS server in the container can still bind 0.0.0.0:53. A socket
-//! lookup program hands them what is sent to 127.0.0.11:53, which needs no netfilter module.
+//! The forwarder's sockets use ports other than 53, so a DNS server in the container can still bind
+//! 0.0.0.0:53. A BPF socket lookup program steers traffic for 127.0.0.11:53 to those sockets,
+//! without any netfilter module.
 
 use crate::error::{AgentError, ErrorContext as _};
 use crate::syscalls::{self, bpf};
@@ -19,11 +20,12 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const PORT: u16 = 53;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
-/// The name servers, one a line. The agent writes it and the resolver reads it for each query.
+/// File with the name servers, one per line. The agent writes it, and the resolver reads it for
+/// each query.
 const SERVERS: &str = "/run/name-servers";
-/// For each server to answer, and for a TCP client to ask.
+/// Timeout for each server's response, and for a TCP client's next query.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Queries and connections in progress; more are dropped, and their clients try again.
+/// Maximum number of concurrent queries and connections. Excess work is dropped, and clients retry.
 const THREADS_MAX: usize = 64;
 const STACK: usize = 64 << 10;
 const UDP_MESSAGE_MAX: usize = 4096;
@@ -31,7 +33,7 @@ const DNS_HEADER: usize = 12;
 const SERVFAIL: u8 = 2;
 const REFUSED: u8 = 5;
 
-/// Starts the process. The loopback interface must be up.
+/// Starts the resolver process. The loopback interface must be up.
 pub fn start() -> Result<(), AgentError> {
     let doing = || "start the resolver at 127.0.0.11";
     let udp = UdpSocket::bind((ADDRESS, 0)).during(doing)?;
@@ -74,7 +76,8 @@ fn lookup_program(sockets: &OwnedFd) -> Vec<u64> {
     const SOCKET_ASSIGN: u32 = 124;
     const IS_MAP: u8 = 1;
     const PASS: u32 = 1;
-    // Register 6 keeps the context, 7 the socket; 10 points at the stack. All jumps go to the last two.
+    // r6 holds the context, r7 the socket, and r10 the stack frame pointer. All jumps target the
+    // last two instructions.
     let program = [
         (COPY, 6, 1, 0, 0),
         (LOAD_32, 2, 6, LOCAL_ADDRESS, 0),
@@ -103,7 +106,7 @@ fn lookup_program(sockets: &OwnedFd) -> Vec<u64> {
     program.map(encode).to_vec()
 }
 
-/// Drops the work if too much is in progress.
+/// Runs `work` on a new thread, or drops it if [`THREADS_MAX`] threads are busy.
 fn spawn(work: impl FnOnce() + Send + 'static) {
     static THREADS: AtomicUsize = AtomicUsize::new(0);
     let done = || THREADS.fetch_sub(1, Ordering::Relaxed);
@@ -132,7 +135,8 @@ fn serve_udp(socket: &UdpSocket, raw: &'static OwnedFd) {
     }
 }
 
-/// An IP packet from 127.0.0.11:53. The kernel fills in the IP length and checksum; that of UDP is optional.
+/// Builds a UDP packet from 127.0.0.11:53. The kernel fills in the IP length and checksum. The UDP
+/// checksum is optional and omitted.
 fn reply_packet(client: SocketAddrV4, answer: &[u8]) -> Vec<u8> {
     const TIME_TO_LIVE: u8 = 64;
     let ip = [0x45, 0, 0, 0, 0, 0, 0, 0, TIME_TO_LIVE, UDP, 0, 0];
@@ -154,7 +158,8 @@ fn servers() -> Vec<SocketAddr> {
     lines.lines().filter_map(|line| Some(SocketAddr::new(line.parse().ok()?, PORT))).collect()
 }
 
-/// The first useful answer, else SERVFAIL. `None` if `query` is too short to be one.
+/// Queries the servers in order. Returns the first answer that is not SERVFAIL or REFUSED, or else
+/// SERVFAIL. Returns `None` if `query` is shorter than a DNS header.
 fn resolve(
     query: &[u8],
     servers: &[SocketAddr],
@@ -211,7 +216,8 @@ fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// The response code that a client gets from servers that answer with these codes; 15 is no answer at all.
+    /// Returns the response code that a client gets from servers that answer with `codes`. Code 15
+    /// simulates a timeout.
     fn check(codes: &[u16]) -> u8 {
         let query = [0xab, 0xcd, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         let servers: Vec<SocketAddr> = codes.iter().map(|code| (ADDRESS, *code).into()).collect();

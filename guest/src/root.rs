@@ -13,11 +13,11 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::fs;
 use std::io::Write as _;
 
-/// All beside each other in the initramfs, so that each can be unmounted while the others stand.
+/// The mount points are siblings in the initramfs, so that each can be unmounted independently.
 pub const BASE: &str = "/base";
 pub const DELTA: &str = "/delta";
 pub const ROOT: &str = "/container";
-/// What the container wrote, over its base.
+/// The overlay's upper directory, which holds the container's writes.
 pub const UPPER: &str = "/delta/upper";
 /// Directory of the files that are mounted over the container's.
 pub const HOST_FILES: &str = "/delta/etc";
@@ -27,7 +27,7 @@ const EXIT: &str = "/delta/exit";
 
 /// The mounted disks.
 pub struct Root {
-    /// None at first: they are mounted once the root is.
+    /// Empty at first: volumes are mounted after the root.
     pub volumes: Volumes,
 }
 
@@ -40,7 +40,7 @@ impl Root {
         }
         mount(&base, BASE, "squashfs", MountFlags::RDONLY, c"")
             .during(|| "mount the base disk (squashfs)")?;
-        // What the container deletes is its datastore's again.
+        // `discard` returns the space of deleted files to the datastore.
         mount(&delta, DELTA, "ext4", MountFlags::NOATIME, c"discard")
             .during(|| "mount the delta disk (ext4)")?;
         for directory in [UPPER, "/delta/work", HOST_FILES] {
@@ -59,7 +59,8 @@ impl Root {
         Ok(Root { volumes: Volumes::default() })
     }
 
-    /// Writes down how the run ended, so that it is known even if no node ever hears it.
+    /// Records the exit status on the delta disk, so that it survives even if no node receives the
+    /// report.
     pub fn record_exit(&self, exit: &ExitStatus) -> Result<(), AgentError> {
         let cause = match exit.cause {
             ExitCause::Code(code) => format!("code={code}"),
@@ -72,9 +73,10 @@ impl Root {
         file.sync_all().during(|| "write the exit status to the delta disk")
     }
 
-    /// Flushes and unmounts the disks. It fails only if the flush does.
+    /// Flushes and unmounts the disks. Only a failed flush is an error.
     pub fn unmount(self) -> Result<(), AgentError> {
-        // A process that hangs at an NFS server keeps its own mounts, so an unmount may not flush.
+        // Flush explicitly: a process that hangs on an NFS server keeps its own mounts alive, so an
+        // unmount may not flush.
         let flushed = power::sync_disks();
         let volumes = self.volumes.unmount();
         let disks = [ROOT, DELTA, BASE].map(|target| {

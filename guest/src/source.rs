@@ -11,14 +11,14 @@ use rustix::io::Errno;
 use std::fmt;
 use std::io::IoSlice;
 
-/// Which source an event belongs to.
+/// Identifies the source of an epoll event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Token {
     Signals,
     Agent,
     Log,
     MemoryStall,
-    /// The container's cgroup has news.
+    /// The container's `cgroup.events` file has changed.
     Group,
     Modules,
     Process(ProcessNumber, End),
@@ -49,11 +49,11 @@ impl fmt::Display for Token {
     }
 }
 
-/// [`MAIN`], or the number that the node drew for a process beside it.
+/// Identifies a process: [`MAIN`], or the ID that the node allocated for an exec.
 pub type ProcessNumber = Option<u32>;
 pub const MAIN: ProcessNumber = None;
 
-/// What connects the agent with a process.
+/// One of the descriptors that connect the agent to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     Status,
@@ -65,7 +65,8 @@ pub enum End {
 const ENDS: [End; 4] = [End::Status, End::Stdout, End::Stderr, End::Stdin];
 
 impl Token {
-    /// As the kernel keeps it: the kind, the end, and the process's number above them.
+    /// Encodes the token as epoll user data: the kind in bits 0 to 3, the [`End`] in bits 4 to 7,
+    /// and the exec ID above.
     fn number(self) -> u64 {
         match self {
             Token::Signals => 0,
@@ -99,13 +100,12 @@ pub struct Source {
     fd: OwnedFd,
     pub readable: bool,
     pub writable: bool,
-    /// Events are only wanted after a call that would have blocked.
+    /// Whether events are requested only after a write that would have blocked.
     quiet: bool,
 }
 
 impl Source {
-    /// Registers the descriptor, which must not block. It counts as ready until a call says
-    /// otherwise.
+    /// Registers a non-blocking descriptor. It counts as ready until a call would block.
     pub fn register(poller: &Poller, token: Token, fd: OwnedFd) -> Result<Source, AgentError> {
         let flags = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
         epoll::add(&poller.0, &fd, EventData::new_u64(token.number()), flags)
@@ -113,8 +113,8 @@ impl Source {
         Ok(Source { fd, readable: true, writable: true, quiet: false })
     }
 
-    /// As [`Self::register`], but silent until [`Self::rearm`]: the log port has news after every
-    /// write, and each would wake the agent for nothing.
+    /// Like [`Self::register`], but delivers no events until [`Self::rearm`]. The log port raises
+    /// an event after every write, which would wake the agent needlessly.
     pub fn register_quiet(
         poller: &Poller,
         token: Token,
@@ -126,7 +126,7 @@ impl Source {
         Ok(Source { fd, readable: false, writable: true, quiet: true })
     }
 
-    /// Asks for one event when a quiet source that could not be written to can be again.
+    /// Requests one event for when a blocked quiet source becomes writable again.
     pub fn rearm(&self, poller: &Poller, token: Token) -> Result<(), AgentError> {
         if !self.quiet || self.writable {
             return Ok(());
@@ -141,7 +141,8 @@ impl Source {
         self.writable = true;
     }
 
-    /// Reads; `None` when there is nothing now. `Some(0)` is the end, or for a port an absent host.
+    /// Reads once. Returns `None` if the read would block. `Some(0)` means EOF or, for a port, a
+    /// disconnected host.
     pub fn read(&mut self, buffer: &mut [u8]) -> Result<Option<usize>, Errno> {
         if !self.readable {
             return Ok(None);
@@ -159,7 +160,8 @@ impl Source {
         }
     }
 
-    /// Reads until the buffer is full or there is nothing more now: of a port one call gives a page at most.
+    /// Reads until the buffer is full or a read would block. A port returns at most one page per
+    /// read.
     pub fn fill(&mut self, buffer: &mut [u8]) -> Result<Option<usize>, Errno> {
         let Some(mut filled) = self.read(buffer)? else { return Ok(None) };
         while filled > 0 && filled < buffer.len() {
@@ -171,7 +173,7 @@ impl Source {
         Ok(Some(filled))
     }
 
-    /// Writes; `None` when nothing can be written now.
+    /// Writes once. Returns `None` if the write would block.
     pub fn write(&mut self, bytes: &[u8]) -> Result<Option<usize>, Errno> {
         self.write_with(|fd| rustix::io::write(fd, bytes))
     }
@@ -207,10 +209,10 @@ impl AsFd for Source {
     }
 }
 
-/// How many events are taken at once; the rest come with the next call.
+/// Maximum number of events per wait. The next wait returns any others.
 const EVENTS: usize = 64;
 
-/// Waits for any of the sources.
+/// An epoll instance that waits for any of the sources.
 pub struct Poller(OwnedFd);
 
 impl Poller {
@@ -218,14 +220,16 @@ impl Poller {
         epoll::create(epoll::CreateFlags::CLOEXEC).map(Poller).during(|| "create an epoll instance")
     }
 
-    /// Watches a descriptor that only ever gives notice: nothing is read from or written to it.
+    /// Watches a descriptor for `EPOLLPRI` notifications only. The descriptor is never read or
+    /// written.
     pub fn add_notice(&self, token: Token, fd: &OwnedFd) -> Result<(), AgentError> {
         let flags = EventFlags::PRI | EventFlags::ET;
         epoll::add(&self.0, fd, EventData::new_u64(token.number()), flags)
             .during(|| format!("watch {token}"))
     }
 
-    /// Tokens of what became ready, after at most `timeout_ns`; `None` waits for ever.
+    /// Waits up to `timeout_ns`, or indefinitely for `None`. Returns the tokens of the sources that
+    /// became ready.
     pub fn wait(&self, timeout_ns: Option<u64>) -> Result<Vec<Token>, AgentError> {
         let timeout = timeout_ns.map(|ns| rustix::event::Timespec {
             tv_sec: (ns / 1_000_000_000) as i64,
@@ -246,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_buffer_is_filled_with_all_that_is_there() {
-        // Like a port, it gives no more at once than came at once.
+        // Like a port, a datagram socket returns at most one write per read.
         let (ours, theirs) = std::os::unix::net::UnixDatagram::pair().unwrap();
         ours.set_nonblocking(true).unwrap();
         let poller = Poller::new().unwrap();

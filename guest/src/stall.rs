@@ -22,14 +22,14 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
 
 const SECOND: u64 = 1_000_000_000;
-/// The kernel looks at stalls over this time; it takes at most 10 s.
+/// The PSI trigger window. The kernel's maximum is 10 s.
 const WINDOW_NS: u64 = 10 * SECOND;
-/// In microseconds: 2.5 s of stall in each 10 s.
+/// The PSI trigger, in microseconds: 2.5 s of full stall per 10 s window.
 const TRIGGER: &[u8] = b"full 2500000 10000000\0";
-/// Windows in a row after which the container is held to be lost.
+/// Number of consecutive stalled windows after which a process is killed.
 const ROUNDS: u32 = 3;
 
-/// Counts windows of stall that follow one another. Pure.
+/// Counts consecutive stalled windows. Performs no I/O.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Streak {
     rounds: u32,
@@ -37,8 +37,9 @@ struct Streak {
 }
 
 impl Streak {
-    /// One more window was spent stalled; whether that was the last that is borne. The kernel
-    /// gives at most one notice a window, so a gap of two means that there was progress.
+    /// Records a stalled window. Returns whether the streak has reached [`ROUNDS`]. The kernel
+    /// notifies at most once per window, so a gap of two windows means that the container made
+    /// progress.
     fn extend(&mut self, now_ns: u64) -> bool {
         let follows = now_ns.saturating_sub(self.latest_ns) < 2 * WINDOW_NS;
         self.rounds = if self.rounds > 0 && follows { self.rounds + 1 } else { 1 };
@@ -47,11 +48,11 @@ impl Streak {
     }
 }
 
-/// The kernel's promise to tell of stalls; it ends with the descriptor.
+/// A PSI trigger on the container's cgroup. Closing the descriptor removes the trigger.
 pub struct StallWatch {
     _trigger: rustix::fd::OwnedFd,
     streak: Streak,
-    /// A process was killed for want of memory.
+    /// Whether a process was killed because of memory stalls.
     pub killed: bool,
 }
 
@@ -66,7 +67,7 @@ impl StallWatch {
         Ok(StallWatch { _trigger: trigger, streak: Streak::default(), killed: false })
     }
 
-    /// The kernel told of a window of stall.
+    /// Handles the kernel's notification of a stalled window.
     pub fn woken(&mut self, now_ns: u64) {
         if !cgroup::memory_exhausted() {
             self.streak = Streak::default();
@@ -85,7 +86,7 @@ impl StallWatch {
         ));
         match rustix::process::kill_process(pid, Signal::KILL) {
             Ok(()) => self.killed = true,
-            // It ended meanwhile.
+            // The process has already exited.
             Err(rustix::io::Errno::SRCH) => {}
             Err(error) => say(&format!("cannot kill process {number}: {error}")),
         }

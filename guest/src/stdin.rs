@@ -6,13 +6,14 @@ use std::io::IoSlice;
 
 #[derive(Default)]
 pub struct Stdin {
-    /// Pieces as they came, none of them empty; of the first so many bytes are taken.
+    /// Received chunks, all non-empty. The first `start` bytes of the front chunk are already
+    /// consumed.
     queue: VecDeque<Vec<u8>>,
     start: usize,
     received: u64,
-    /// Bytes that the process took, or that nobody will take any more.
+    /// Total bytes that were written to the process or discarded.
     taken: u64,
-    /// The credit that the node was told last.
+    /// The credit that was last reported to the node.
     told: u64,
     ended: bool,
 }
@@ -33,18 +34,18 @@ impl Stdin {
         self.ended = true;
     }
 
-    /// Bytes to offer to the process.
+    /// Returns the unconsumed part of the front chunk.
     pub fn front(&self) -> &[u8] {
         self.queue.front().map(|piece| &piece[self.start..]).unwrap_or_default()
     }
 
-    /// The same with the pieces behind it, for one vectored write.
+    /// Returns up to 64 pending chunks, for one vectored write.
     pub fn pieces(&self) -> Vec<IoSlice<'_>> {
         let rest = self.queue.iter().skip(1).take(63).map(Vec::as_slice);
         [self.front()].into_iter().chain(rest).map(IoSlice::new).collect()
     }
 
-    /// The first `count` bytes of [`Self::pieces`].
+    /// Consumes the first `count` bytes of [`Self::pieces`].
     pub fn took(&mut self, count: usize) {
         self.start += count;
         self.taken += count as u64;
@@ -54,14 +55,15 @@ impl Stdin {
         }
     }
 
-    /// Nobody reads any more: what is here and what comes is dropped.
+    /// Discards all queued input and counts it as consumed. Used when the process does not read
+    /// stdin.
     pub fn discard(&mut self) {
         self.queue.clear();
         self.start = 0;
         self.taken = self.received;
     }
 
-    /// Whether the process should see the end now.
+    /// Whether the input has ended and is fully consumed, so that the process should see EOF.
     pub fn at_end(&self) -> bool {
         self.ended && self.queue.is_empty()
     }

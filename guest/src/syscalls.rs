@@ -14,11 +14,11 @@ use std::io::{Error, Result};
 /// Makes the allocator keep the memory of one channel window. Otherwise a stream's buffers are
 /// unmapped and faulted in again for every batch.
 pub fn keep_freed_memory() {
-    // SAFETY: it only sets a number, and no other thread allocates.
+    // SAFETY: the call only sets an allocator parameter, and no other thread allocates.
     unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, 1 << 20) };
 }
 
-/// A descriptor that is readable when a child changed state. SIGCHLD is blocked from here on.
+/// Blocks SIGCHLD and returns a signalfd that is readable when a child has changed state.
 pub fn child_signals() -> Result<OwnedFd> {
     // SAFETY: the set is initialised by sigemptyset before use, and the calls only read it.
     unsafe {
@@ -31,7 +31,7 @@ pub fn child_signals() -> Result<OwnedFd> {
     }
 }
 
-/// A descriptor that tells of every signal, all of which are blocked from here on.
+/// Blocks all signals and returns a signalfd that receives them.
 pub fn block_signals() -> Result<OwnedFd> {
     // SAFETY: the set is initialised by sigfillset before use, and the calls only read it.
     unsafe {
@@ -42,26 +42,26 @@ pub fn block_signals() -> Result<OwnedFd> {
     }
 }
 
-/// The number of the next signal that came on it.
+/// Reads the next signal from a signalfd and returns its number.
 pub fn next_signal(signals: &OwnedFd) -> Result<c_int> {
-    // struct signalfd_siginfo, which begins with the number.
+    // `struct signalfd_siginfo`, whose first field is the signal number.
     let mut told = [0; 128];
     rustix::io::read(signals, &mut told)?;
     let [a, b, c, d, ..] = told;
     Ok(c_int::from_ne_bytes([a, b, c, d]))
 }
 
-/// 0 in the child, its pid in the parent.
+/// Forks. Returns 0 in the child, and the child's PID in the parent.
 pub fn fork() -> Result<u32> {
-    // SAFETY: the caller has one thread, so the child finds no lock held by another.
+    // SAFETY: the caller is single-threaded, so the child inherits no lock held by another thread.
     let pid = unsafe { libc::fork() };
     u32::try_from(check(pid)?).map_err(Error::other)
 }
 
-/// Gives a new program the signals that it expects: none blocked, none ignored.
+/// Restores the signal state that a new program expects: no signal is blocked or ignored.
 pub fn reset_signals() {
-    // SAFETY: sets dispositions of this process only; 9, 19 and unknown numbers are refused
-    // harmlessly.
+    // SAFETY: changes only this process's dispositions. The calls for SIGKILL, SIGSTOP and unknown
+    // numbers fail harmlessly.
     unsafe {
         for signal in 1..=64 {
             libc::signal(signal, libc::SIG_DFL);
@@ -72,15 +72,16 @@ pub fn reset_signals() {
     }
 }
 
-/// Forks into new mount, pid, host name and IPC namespaces. 0 in the child, its pid in the parent.
+/// Forks into new mount, PID, UTS and IPC namespaces. Returns 0 in the child, and the child's PID
+/// in the parent.
 pub fn fork_into_namespaces() -> Result<u32> {
     let flags = libc::CLONE_NEWNS
         | libc::CLONE_NEWPID
         | libc::CLONE_NEWUTS
         | libc::CLONE_NEWIPC
         | libc::SIGCHLD;
-    // SAFETY: without CLONE_VM and with no stack given this is fork; the agent has one thread, so
-    // the child finds no lock held by another.
+    // SAFETY: without CLONE_VM and without a stack, this clone is a fork. The agent is
+    // single-threaded, so the child inherits no lock held by another thread.
     let pid = unsafe { libc::syscall(libc::SYS_clone, flags as c_ulong, 0, 0, 0, 0) };
     if pid < 0 {
         return Err(Error::last_os_error());
@@ -88,18 +89,18 @@ pub fn fork_into_namespaces() -> Result<u32> {
     u32::try_from(pid).map_err(Error::other)
 }
 
-/// Forks into the pid namespace that `container` runs in; the child is in all others where it was.
-/// 0 in the child, its pid as the caller numbers it in the parent.
+/// Forks into the PID namespace of `container`. The child's other namespaces are unchanged. Returns
+/// 0 in the child. The parent gets the child's PID in the parent's namespace.
 pub fn fork_for_exec(container: &impl AsFd) -> Result<u32> {
     let own = std::fs::File::open("/proc/self/ns/pid")?;
     enter_for_children(container)?;
-    // SAFETY: the agent has one thread, so the child finds no lock held by another.
+    // SAFETY: the agent is single-threaded, so the child inherits no lock held by another thread.
     let pid = unsafe { libc::fork() };
     let failure = Error::last_os_error();
     if pid == 0 {
         return Ok(0);
     }
-    // Later children belong to this namespace again, whatever became of this one.
+    // Restore the PID namespace for later children, even if the fork failed.
     enter_for_children(&own)?;
     if pid < 0 {
         return Err(failure);
@@ -107,34 +108,35 @@ pub fn fork_for_exec(container: &impl AsFd) -> Result<u32> {
     u32::try_from(pid).map_err(Error::other)
 }
 
-/// The pid namespace of children to come, by a process's descriptor or the namespace's own.
+/// Sets the PID namespace of future children. `namespace` is a pidfd or a namespace descriptor.
 fn enter_for_children(namespace: &impl AsFd) -> Result<()> {
     // SAFETY: touches neither memory nor descriptors of this process.
     check(unsafe { libc::setns(namespace.as_fd().as_raw_fd(), libc::CLONE_NEWPID) }).map(drop)
 }
 
-/// Enters the mount, host name, IPC and cgroup namespaces of a process, and its root.
+/// Enters the mount, UTS, IPC and cgroup namespaces of a process, and its root directory.
 pub fn enter_namespaces(container: &impl AsFd) -> Result<()> {
     let all = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC | libc::CLONE_NEWCGROUP;
     // SAFETY: touches neither memory nor descriptors of this process.
     check(unsafe { libc::setns(container.as_fd().as_raw_fd(), all) }).map(drop)
 }
 
-/// Enters a cgroup namespace whose root is the present cgroup.
+/// Enters a new cgroup namespace whose root is the current cgroup.
 pub fn unshare_cgroup() -> Result<()> {
     // SAFETY: touches neither memory nor descriptors of this process.
     check(unsafe { libc::unshare(libc::CLONE_NEWCGROUP) }).map(drop)
 }
 
-/// Closes every descriptor above stderr but those in `kept`: for the child of a fork, which forgets
-/// whatever else it owned.
+/// Closes every descriptor above stderr except `keep_open`. Only for a forked child, which must not
+/// use or drop the closed descriptors afterwards.
 pub fn close_all_but(kept: &[RawFd]) -> Result<()> {
     let mut kept: Vec<u32> = kept.iter().filter_map(|fd| u32::try_from(*fd).ok()).collect();
     kept.sort_unstable();
     let mut from = 3;
     for fd in kept.into_iter().chain([u32::MAX]) {
         if fd > from {
-            // SAFETY: the child goes on with the kept descriptors only and ends without destructors.
+            // SAFETY: the child uses only the kept descriptors afterwards, and exits without
+            // running destructors.
             let closed = unsafe { libc::syscall(libc::SYS_close_range, from, fd - 1, 0) };
             if closed < 0 {
                 return Err(Error::last_os_error());
@@ -153,7 +155,7 @@ pub fn close_others_at_exec() -> Result<()> {
     if outcome < 0 { Err(Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Becomes another program. Returns only if that failed.
+/// Calls `execve`. Returns only on failure.
 pub fn execute(path: &CString, arguments: &[CString], environment: &[CString]) -> Error {
     let pointers = |strings: &[CString]| {
         let mut pointers: Vec<_> = strings.iter().map(|string| string.as_ptr()).collect();
@@ -166,23 +168,24 @@ pub fn execute(path: &CString, arguments: &[CString], environment: &[CString]) -
     Error::last_os_error()
 }
 
-/// Has the kernel show `line`, words that each end in a zero byte, as this process's command line.
-/// Only root may.
+/// Sets this process's command line in /proc to `line`, a sequence of NUL-terminated arguments.
+/// Requires root.
 pub fn set_command_line(line: &'static [u8]) -> Result<()> {
     let start = line.as_ptr() as c_ulong;
     let end = start + line.len() as c_ulong;
-    // What the kernel holds must be in order after each step; the old line is on the stack, above all
-    // else.
+    // The kernel requires start <= end after each call. Set the start first, because the old
+    // command line is on the stack, above all other addresses.
     for (which, address) in [(libc::PR_SET_MM_ARG_START, start), (libc::PR_SET_MM_ARG_END, end)] {
-        // SAFETY: the kernel only notes the addresses; what they point to stays as long as the process.
+        // SAFETY: the kernel only stores the addresses, and the memory lives as long as the
+        // process.
         check(unsafe { libc::prctl(libc::PR_SET_MM, which as c_ulong, address, 0, 0) })?;
     }
     Ok(())
 }
 
-/// Ends this process at once, without destructors or buffers: for the child of a fork.
+/// Exits immediately, without running destructors or flushing buffers. Meant for a forked child.
 pub fn exit_now(code: c_int) -> ! {
-    // SAFETY: always allowed.
+    // SAFETY: `_exit` has no preconditions.
     unsafe { libc::_exit(code) }
 }
 
@@ -193,7 +196,8 @@ pub fn kill(pid: u32, signal: u8) -> Result<()> {
     check(unsafe { libc::kill(pid, c_int::from(signal)) }).map(drop)
 }
 
-/// Adds random bytes to the kernel's pool, counting each as eight bits, and reseeds from it.
+/// Adds random bytes to the kernel's entropy pool, credits eight bits per byte, and reseeds the
+/// CRNG.
 pub fn add_entropy(urandom: &impl AsFd, bytes: &[u8]) -> Result<()> {
     const RNDADDENTROPY: c_ulong = 0x4008_5203;
     const RNDRESEEDCRNG: c_ulong = 0x5207;
@@ -211,10 +215,10 @@ pub fn add_entropy(urandom: &impl AsFd, bytes: &[u8]) -> Result<()> {
     check(unsafe { libc::ioctl(fd, RNDRESEEDCRNG) }).map(drop)
 }
 
-/// Has the wall clock gain so many microseconds, or lose them, half a millisecond in each second. What is
-/// left of an earlier order is void.
+/// Slews the wall clock by `microseconds`, at 0.5 ms per second. Replaces any adjustment that is
+/// still in progress.
 pub fn slew_clock(microseconds: i64) -> Result<()> {
-    // SAFETY: a `struct timex` is numbers, for which all zeros are good.
+    // SAFETY: `struct timex` contains only integers, so all zeros is a valid value.
     let mut order: libc::timex = unsafe { std::mem::zeroed() };
     order.modes = libc::ADJ_OFFSET_SINGLESHOT;
     order.offset = microseconds;
@@ -222,16 +226,17 @@ pub fn slew_clock(microseconds: i64) -> Result<()> {
     check(unsafe { libc::adjtimex(&mut order) }).map(drop)
 }
 
-/// Has a mounted ext4 file system take up so many blocks of its disk. `mounted` is anything in it.
+/// Grows a mounted ext4 file system to `blocks` blocks. `mounted` is any open file on the file
+/// system.
 pub fn grow_file_system(mounted: &impl AsFd, blocks: u64) -> Result<()> {
     const EXT4_IOC_RESIZE_FS: c_ulong = 0x4008_6610;
-    // SAFETY: the kernel reads one number of 64 bits.
+    // SAFETY: the kernel reads one 64-bit integer.
     check(unsafe { libc::ioctl(mounted.as_fd().as_raw_fd(), EXT4_IOC_RESIZE_FS, &blocks) })
         .map(drop)
 }
 
-/// Has a mounted file system wait for what is being written to it, write all that it has, and take nothing
-/// more; or lets it go on. `mounted` is anything in it.
+/// Freezes or thaws a mounted file system. A freeze waits for writes in progress, flushes, and
+/// blocks new writes. `mounted` is any open file on the file system.
 pub fn freeze_file_system(mounted: &impl AsFd, frozen: bool) -> Result<()> {
     const FIFREEZE: c_ulong = 0xC004_5877;
     const FITHAW: c_ulong = 0xC004_5878;
@@ -240,18 +245,19 @@ pub fn freeze_file_system(mounted: &impl AsFd, frozen: bool) -> Result<()> {
     check(unsafe { libc::ioctl(mounted.as_fd().as_raw_fd(), call, 0) }).map(drop)
 }
 
-/// Unlocks the other end of a terminal's master and opens it.
+/// Unlocks and opens the slave side of a pseudoterminal.
 pub fn open_terminal_slave(master: &impl AsFd) -> Result<OwnedFd> {
     let master = master.as_fd().as_raw_fd();
     let unlocked: c_int = 0;
     // SAFETY: the kernel reads one int.
     check(unsafe { libc::ioctl(master, libc::TIOCSPTLCK, &unlocked) })?;
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
-    // SAFETY: takes its argument by value and returns a new descriptor, which nobody else owns.
+    // SAFETY: the ioctl takes its argument by value and returns a new descriptor that has no other
+    // owner.
     unsafe { Ok(OwnedFd::from_raw_fd(check(libc::ioctl(master, libc::TIOCGPTPEER, flags))?)) }
 }
 
-/// The number of a terminal: its name below /dev/pts.
+/// Returns a pseudoterminal's number, which is its name under /dev/pts.
 pub fn terminal_number(master: &impl AsFd) -> Result<u32> {
     let mut number: libc::c_uint = 0;
     // SAFETY: the kernel writes one unsigned int.

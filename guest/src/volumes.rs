@@ -28,16 +28,16 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// In the initramfs, with a directory for each volume.
+/// Directory in the initramfs that holds a mount point for each volume.
 pub const VOLUMES: &str = "/volumes";
 
-/// Where a volume is mounted for the container's process to take it.
+/// Returns the mount point of a volume, from which the container's process clones the mount.
 pub fn home(volume: VolumeId) -> PathBuf {
     Path::new(VOLUMES).join(volume.serial())
 }
 
-/// Opens what a mount with this subpath shows of the volume at `top`. No link leads out of the volume.
-/// Among pushed files, an absolute link refers to another pushed path.
+/// Opens `subpath` within the volume at `top`. Symlinks cannot escape the volume. Within pushed
+/// files, an absolute symlink refers to another pushed path.
 pub fn open_subpath(top: &Path, subpath: &str, is_files_volume: bool) -> Result<OwnedFd, Errno> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let pushed = subpath.strip_prefix(TREE).filter(|it| is_files_volume && it.starts_with('/'));
@@ -49,7 +49,7 @@ pub fn open_subpath(top: &Path, subpath: &str, is_files_volume: bool) -> Result<
     if subpath.is_empty() { Ok(top) } else { openat2(top, subpath, flags, Mode::empty(), resolve) }
 }
 
-/// Where and how the container mounts volumes, and what the fleet has of each.
+/// Returns the container's volume mounts, each with the fleet's record of the volume.
 pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, AgentError> {
     let mounts = spec.volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
@@ -65,7 +65,7 @@ pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, Agent
         .collect()
 }
 
-/// Each volume once, and whether the container writes it anywhere.
+/// Returns the distinct volumes, each with whether any of its mounts is writable.
 pub fn mounted(mounts: &[(VolumeMount, Box<Volume>)]) -> BTreeMap<VolumeId, (&Volume, bool)> {
     let mut mounted = BTreeMap::new();
     for (mount, volume) in mounts {
@@ -75,11 +75,11 @@ pub fn mounted(mounts: &[(VolumeMount, Box<Volume>)]) -> BTreeMap<VolumeId, (&Vo
     mounted
 }
 
-/// Those of one container that are disks.
+/// The container's disk volumes.
 #[derive(Default)]
 pub struct Volumes {
     disks: Vec<Disk>,
-    /// Processes that have file systems grow, or had.
+    /// Pidfds of the children that grow file systems. Some may have exited.
     growing: Vec<OwnedFd>,
 }
 
@@ -91,7 +91,8 @@ struct Disk {
 }
 
 impl Volumes {
-    /// If one fails, those before it are mounted all the same.
+    /// Mounts the disk volumes, and loads the NFS modules if needed. If a mount fails, the earlier
+    /// volumes stay mounted.
     pub fn mount(&mut self, spec: &GuestSpec, uevents: &mut Uevents) -> Result<(), AgentError> {
         for (volume, writes) in mounted(&mounts(spec)?).into_values() {
             match &volume.place {
@@ -104,8 +105,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// The volume's disk has this size now, or will in a moment: its file system is to fill it. That may
-    /// take a while, so a process of its own sees to it.
+    /// Grows a volume's file system to fill its disk, which has reached `size` or soon will. This
+    /// can be slow, so it runs in a child process.
     pub fn grow(&mut self, volume: VolumeId, size: Bytes) -> Result<(), AgentError> {
         // A volume is grown when it is mounted for writing, so a read-only volume can wait.
         let Some(disk) = self.disks.iter().find(|disk| disk.volume == volume && disk.writes) else {
@@ -125,15 +126,15 @@ impl Volumes {
         Ok(())
     }
 
-    /// Whether it is a disk that the container writes.
+    /// Whether `volume` is a disk that is mounted for writing.
     pub fn writes(&self, volume: VolumeId) -> bool {
         self.disks.iter().any(|disk| disk.volume == volume && disk.writes)
     }
 
-    /// What was written is on the disks afterwards. Says what could not be unmounted.
+    /// Unmounts the volumes, which flushes their writes. Returns the first error.
     pub fn unmount(self) -> Result<(), AgentError> {
         let stopped = self.growing.iter().try_for_each(|process| {
-            // The kernel ends the step that it is at; the next start goes on.
+            // The kernel completes the current resize step, and the next start resumes the resize.
             let _it_may_have_ended = pidfd_send_signal(process, Signal::KILL);
             await_end(process)
         });
@@ -157,7 +158,7 @@ impl Disk {
         fs::create_dir_all(&home).during(|| format!("create {}", home.display()))?;
         disk.mount_at(&home).during(|| format!("mount volume {} (ext4)", disk.name))?;
         if writes {
-            // Smaller than wanted, it still has what it had.
+            // Not fatal: the volume remains usable at its old size.
             disk.grow().unwrap_or_else(|trouble| say(&trouble.text()));
         }
         Ok(disk)
@@ -168,7 +169,7 @@ impl Disk {
             mount(&self.device, home, "ext4", flags | MountFlags::NOATIME, options)
         };
         if self.writes {
-            // What the container deletes is its datastore's again.
+            // `discard` returns the space of deleted files to the datastore.
             return attempt(MountFlags::empty(), c"discard");
         }
         match attempt(MountFlags::RDONLY, c"") {
@@ -179,10 +180,12 @@ impl Disk {
         }
     }
 
-    /// For the child of a fork: once the disk has the size, and after all who grow something already.
+    /// Waits for the `earlier` resize processes and for the disk to reach `size`, then grows the
+    /// file system. Runs in a forked child.
     fn grow_to(&self, size: Bytes, earlier: &[OwnedFd]) -> Result<(), AgentError> {
         let kept: Vec<_> = earlier.iter().map(|process| process.as_raw_fd()).collect();
-        // Of a pipe that is open here too, the container would not see the end.
+        // Close inherited descriptors: the container would not see EOF on a pipe that this child
+        // holds open.
         syscalls::close_all_but(&kept).during(|| "close the agent's descriptors")?;
         earlier.iter().try_for_each(await_end)?;
         let what = format!("the new size of volume {}", self.name);
@@ -190,7 +193,7 @@ impl Disk {
         self.grow()
     }
 
-    /// Has the file system fill its disk.
+    /// Grows the file system to fill its disk.
     fn grow(&self) -> Result<(), AgentError> {
         let growing = || format!("grow volume {}", self.name);
         let mut superblock = [0; SUPERBLOCK];
@@ -206,7 +209,7 @@ impl Disk {
         syscalls::grow_file_system(&mounted, room).during(growing)
     }
 
-    /// Of the device, in bytes.
+    /// Returns the size of the block device, in bytes.
     fn size(&self) -> Result<u64, AgentError> {
         const SECTOR: u64 = 512;
         let name = self.device.file_name().unwrap_or_default();
@@ -222,10 +225,10 @@ fn await_end(process: &OwnedFd) -> Result<(), AgentError> {
         .during(|| "wait for a volume to grow")
 }
 
-/// Length of ext4's superblock, and where it is.
+/// Both the size and the offset of the ext4 superblock, in bytes.
 const SUPERBLOCK: usize = 1024;
 
-/// How many blocks an ext4 file system has, and the bytes of each.
+/// Returns the block count and block size of an ext4 file system.
 fn extent(superblock: &[u8; SUPERBLOCK]) -> (u64, u64) {
     let number = |at: usize| {
         let [a, b, c, d] = [0, 1, 2, 3].map(|byte| superblock[at + byte]);

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Everything that one node should run or discard. What is not in it should not run there.
+/// All container VMs that one node should run or discard. A VM that is not listed must not run on
+/// that node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
     pub generation: Generation,
@@ -18,60 +19,63 @@ pub struct Assignment {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmOrder {
     pub epoch: Epoch,
-    /// Holds the container VM's directory.
+    /// The datastore that holds the container VM's directory.
     pub datastore: DatastoreId,
     pub want: Want,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Want {
-    /// Run it, and when it has exited say so and do not start it again under this epoch.
+    /// Run the VM. When it exits, report the exit and do not restart it in this epoch.
     Run(Box<RunOrder>),
-    /// As `Run`, but bring it to an end.
+    /// Like `Run`, but stop the VM.
     Stop { run: Box<RunOrder>, order: StopOrder },
-    /// End whatever runs at once, then delete its directory on the datastore.
+    /// Kill any running VM immediately, then delete its directory on the datastore.
     Discard,
-    /// As `Run`, with its processes halted.
+    /// Like `Run`, but with the container's processes frozen.
     Pause(Box<RunOrder>),
-    /// As `Run`, while it is moved to another host. Once it has moved it is not started here again.
+    /// Like `Run`, while the VM is live-migrated to another host. After the migration it is not
+    /// restarted on this host.
     Send { run: Box<RunOrder>, order: Box<MigrationOrder> },
-    /// Take it over from another host; then as `Run`. It is never started here.
+    /// Receive the VM by live migration from another host, then continue as for `Run`. The VM is
+    /// never booted on this host.
     Receive { run: Box<RunOrder>, order: Box<MigrationOrder> },
 }
 
-/// All that a node needs to start a container VM.
+/// Everything that a node needs to start a container VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunOrder {
     pub name: String,
     pub spec: Arc<ContainerSpec>,
-    /// A datastore that holds the image's base disk and that the host reaches.
+    /// A datastore that holds the image's base disk and is reachable from the host.
     pub image_datastore: DatastoreId,
-    /// The name of a CPU level, or one of QEMU's CPU models, and any flags.
+    /// The name of a CPU level or of a QEMU CPU model, followed by any flags.
     pub cpu_model: String,
-    /// The operating system's numbers of the NUMA nodes that cpu and memory are bound to, evenly.
+    /// OS indices of the NUMA nodes to which the VM's CPUs and memory are bound, in equal shares.
     pub numa: Vec<u16>,
-    /// Whose it is: a cell that lost its memory learns it from the node again.
+    /// The endpoint that owns the VM. A cell that has lost its state relearns the owner from the
+    /// node.
     pub endpoint: EndpointId,
-    /// It ran in an earlier incarnation of the cell: if nothing is left of the run, it is over, and
-    /// is not started a second time.
+    /// Whether the run started in an earlier incarnation of the cell. If so, and the node finds no
+    /// trace of the run, the run counts as ended and is not started again.
     pub ran: bool,
 }
 
-/// The step from one assignment to the next.
+/// The diff from one assignment to the next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentUpdate {
     pub generation: Generation,
-    /// The acknowledged generation that `set` and `unset` start from; `None` means from nothing,
-    /// and then `set` is the whole.
+    /// The acknowledged generation to which `set` and `unset` apply. `None` means a full update:
+    /// `set` is then the complete assignment.
     pub base: Option<Generation>,
     pub set: Vec<(ContainerId, VmOrder)>,
     pub unset: Vec<ContainerId>,
-    /// Digest of the whole that results, see [`Assignment::digest`].
+    /// Digest of the resulting assignment. See [`Assignment::digest`].
     pub digest: [u8; 32],
 }
 
-/// Why an update does not fit what a node holds. The answer to both kinds but `Older` is to ask
-/// for the whole.
+/// The reason why an update does not apply to a node's current assignment. For every variant except
+/// `Older`, the node should request the full assignment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateError {
     #[error("generation {} is older than {}, which is already applied", .offered.0, .held.0)]
@@ -95,7 +99,7 @@ impl Assignment {
         hash.finalize().into()
     }
 
-    /// The step from `base` (what the node has acknowledged, if anything) to `self`.
+    /// Returns the diff from `base`, the node's last acknowledged assignment if any, to `self`.
     pub fn update_from(
         &self,
         base: Option<&Assignment>,
@@ -117,7 +121,7 @@ impl Assignment {
         }
     }
 
-    /// The assignment after `update`; `self` stays as it was if the update does not fit.
+    /// Returns the assignment that results from applying `update`. `self` is not modified.
     pub fn updated(
         &self,
         update: &AssignmentUpdate,

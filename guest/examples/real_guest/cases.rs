@@ -65,7 +65,8 @@ pub fn shell(script: &str) -> GuestSpec {
     spec(&["sh", "-c", script])
 }
 
-/// Boots, says what a node says first, and hands over the spec.
+/// Boots a VM, waits for the guest agent, and sends it the time, entropy and `spec`, as a node
+/// does.
 pub fn boot(parts: &Parts, name: &str, spec: &GuestSpec) -> Outcome<Machine> {
     let mut machine = Machine::boot(parts, name, 256)?;
     ready(&mut machine)?;
@@ -121,7 +122,7 @@ pub fn start_failed(parts: &Parts, name: &str, spec: &GuestSpec) -> Outcome<Star
     Ok(failure)
 }
 
-/// Runs to the end: exit, stdout, stderr.
+/// Runs the container to completion. Returns its exit status, stdout and stderr.
 pub fn run(parts: &Parts, name: &str, spec: &GuestSpec) -> Outcome<(ExitStatus, String, String)> {
     let mut machine = boot(parts, name, spec)?;
     let exit = exited(&mut machine)?;
@@ -296,7 +297,7 @@ fn stdin(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// All of it within the credit, then the end.
+/// Sends `data` to the container's stdin within the flow-control credit, followed by EOF.
 fn send_stdin(machine: &mut Machine, data: &[u8]) -> Outcome<()> {
     let mut credit = STDIN_WINDOW as usize;
     let mut sent = 0;
@@ -322,8 +323,8 @@ fn terminal(parts: &Parts) -> Outcome<String> {
          until [ \"$line\" = quit ]; do read line && echo and $line; done; \
          cat > /dev/null; exit 6",
     );
-    // busybox's `read` fails alike when a trap interrupts it and at the end of input, so the loop
-    // ends by a word, and control-D is shown to `cat`.
+    // busybox's `read` returns the same failure for a trap and for EOF. The loop therefore ends on
+    // the word "quit", and Ctrl-D is tested with `cat`.
     spec.process.stdio = Stdio::Terminal { stdin: true, rows: 40, columns: 100 };
     let mut machine = boot(parts, "terminal", &spec)?;
     let has = |text: &'static str| {
@@ -341,7 +342,7 @@ fn terminal(parts: &Parts) -> Outcome<String> {
     machine.log_until("50 120", has("50 120"))?;
     machine.send(&HostToGuest::StdinData { bytes: b"quit\n".to_vec() })?;
     machine.log_until("and quit", has("and quit"))?;
-    // With a terminal the end of stdin has no effect, control-D on an empty line has.
+    // With a terminal, closing stdin has no effect. Ctrl-D on an empty line signals EOF.
     machine.send(&HostToGuest::StdinEof)?;
     machine.send(&HostToGuest::StdinData { bytes: vec![4] })?;
     check("cause", exited(&mut machine)?.cause, ExitCause::Code(6))?;
@@ -369,7 +370,8 @@ fn missing_programs(parts: &Parts) -> Outcome<String> {
 fn signals(parts: &Parts) -> Outcome<String> {
     let mut machine = boot(parts, "signals-kill", &spec(&["sleep", "1000"]))?;
     started(&mut machine)?;
-    // PID 1 of its namespace: without a handler nothing but SIGKILL is heard.
+    // The process is PID 1 of its namespace and has no handlers, so it ignores SIGTERM. SIGKILL
+    // ends it.
     machine.send(&HostToGuest::Signal { number: 15 })?;
     machine.send(&HostToGuest::SampleStats)?;
     let stats = machine.expect("stats", |message| match message {

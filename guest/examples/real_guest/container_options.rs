@@ -95,7 +95,8 @@ fn health(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// One that a pause caught in its middle is no failure, though its time ran out.
+/// A health check that is interrupted by a pause does not fail, even if its timeout expires during
+/// the pause.
 fn halted_check(parts: &Parts) -> Outcome<String> {
     let mut spec = spec(&["sleep", "1000"]);
     let patience = Duration::from_secs(5);
@@ -127,7 +128,7 @@ fn halted_check(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// More than the kernel has descriptors for, if nobody asks.
+/// Runs more concurrent execs than the kernel's default file descriptor limit would allow.
 fn many_beside(parts: &Parts) -> Outcome<String> {
     const COUNT: u32 = 300;
     let spec = spec(&["sleep", "1000"]);
@@ -168,7 +169,7 @@ fn offline_inspection(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// Nobody ends it: neither does the node say so, nor is it there.
+/// A timed halt ends by itself, with no message from the node and across a node restart.
 fn halt(parts: &Parts) -> Outcome<String> {
     let mut machine = boot(parts, "halt", &shell("while :; do echo on; sleep 0.1; done"))?;
     started(&mut machine)?;

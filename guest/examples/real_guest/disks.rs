@@ -1,4 +1,4 @@
-//! The disks that all machines share.
+//! Creates the disk images that all test VMs share.
 
 use crate::Outcome;
 use crate::machine::run;
@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// An empty file system.
+/// Creates a qcow2 disk with an empty ext4 file system.
 pub fn blank(disk: &Path, size: Bytes) -> Outcome<()> {
     let raw = disk.with_extension("raw");
     File::create(&raw)?.set_len(size.0)?;
@@ -17,7 +17,7 @@ pub fn blank(disk: &Path, size: Bytes) -> Outcome<()> {
     Ok(())
 }
 
-/// A base disk with the busybox of an unpacked package, and a blank delta disk.
+/// Creates a base disk with the busybox from the unpacked `package`, and a blank delta disk.
 pub fn make(work: &Path, package: &Path) -> Outcome<(PathBuf, PathBuf)> {
     let places = ["bin/busybox", "usr/bin/busybox"].map(|place| package.join(place));
     let busybox = places.iter().find(|place| place.is_file());

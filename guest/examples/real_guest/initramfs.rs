@@ -1,4 +1,4 @@
-//! An initramfs that no node would give a guest.
+//! Builds a deliberately broken initramfs.
 
 use crate::Outcome;
 use cpio::newc::{Builder, trailer};
@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{Cursor, Write as _};
 use std::path::Path;
 
-/// An archive that holds nothing but the agent.
+/// Writes an initramfs that contains only the guest agent.
 pub fn write_agent_alone(target: &Path, agent: &Path) -> Outcome<()> {
     let (mut archive, bytes) = (Cursor::new(Vec::new()), fs::read(agent)?);
     let size = u32::try_from(bytes.len())?;

@@ -77,7 +77,7 @@ fn node_restart(parts: &Parts) -> Outcome<String> {
     check("stdin received", stdin_received, 3)?;
     check("stdin credit", stdin_upto >= STDIN_WINDOW, true)?;
     machine.send(&HostToGuest::StdinData { bytes: b"lo\n".to_vec() })?;
-    // The end comes while no node is there.
+    // The process exits, but the node restarts before it handles the exit report.
     machine
         .log_until("got", |log| log.last().is_some_and(|record| record.stream == Stream::Exit))?;
     machine.restart_node()?;
@@ -103,7 +103,7 @@ fn log_credit(parts: &Parts) -> Outcome<String> {
     machine.log_until("its credit", |log| {
         log.iter().map(|r| r.payload.len()).sum::<usize>() > 99_000
     })?;
-    // The agent answers though the process is blocked.
+    // The guest agent responds even though the container's process is blocked on log credit.
     for _ in 0..20 {
         machine.send(&HostToGuest::SampleStats)?;
         machine

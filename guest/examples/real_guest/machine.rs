@@ -1,4 +1,4 @@
-//! One container VM: its QEMU, its disks, and the node's end of its ports.
+//! A test VM: the QEMU process, the disks, and the node's end of the virtio ports.
 
 use crate::qemu::{self, Devices, VolumeDisk};
 use crate::{Outcome, now};
@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// Nothing in a guest should take longer, however loaded this machine is.
+/// Timeout for any guest operation. It is generous, to allow for a heavily loaded host.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// What all machines share.
+/// Paths of the files that all test VMs share.
 #[derive(Clone)]
 pub struct Parts {
     pub work: PathBuf,
@@ -57,7 +57,7 @@ impl Machine {
         Machine::boot_with(parts, name, 256, Devices::AllButDelta, &[])
     }
 
-    /// Boots with nothing but the agent port.
+    /// Boots a VM whose only device is the agent port.
     pub fn boot_bare(parts: &Parts, name: &str) -> Outcome<Machine> {
         Machine::boot_with(parts, name, 128, Devices::AgentPort, &[])
     }
@@ -98,18 +98,19 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Seconds of CPU that QEMU has used: unlike the time on the wall, not a matter of who else is
-    /// busy.
+    /// Returns the CPU time that QEMU has used, in seconds. Unlike wall-clock time, it does not
+    /// depend on the host's load.
     pub fn cpu_seconds(&self) -> Outcome<f64> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.qemu.id()))?;
         let fields: Vec<&str> =
             stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<f64>().ok());
-        // utime and stime, in hundredths.
+        // utime and stime, in hundredths of a second.
         Ok((ticks(11).unwrap_or(0.0) + ticks(12).unwrap_or(0.0)) / 100.0)
     }
 
-    /// Drops the connection wherever it stands, and says hello on a new one.
+    /// Drops the connection to the guest agent, even mid-message, and starts the handshake on a new
+    /// connection.
     pub fn connect(&mut self) -> Outcome<()> {
         self.socket = None;
         let path = self.directory.join("agent");
@@ -137,7 +138,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Mebibytes of QEMU's memory that nobody shares.
+    /// Returns QEMU's private (unshared) memory, in MiB.
     pub fn private_mib(&self) -> Outcome<u64> {
         let rollup = fs::read_to_string(format!("/proc/{}/smaps_rollup", self.qemu.id()))?;
         let kib = |name: &str| {
@@ -147,7 +148,7 @@ impl Machine {
         Ok((kib("Private_Clean").unwrap_or(0) + kib("Private_Dirty").unwrap_or(0)) / 1024)
     }
 
-    /// Plugs the delta disk into the running machine.
+    /// Hot-plugs the delta disk into the running VM.
     pub fn plug_delta(&self) -> Outcome<()> {
         let device = format!(
             "{{\"driver\":\"virtio-blk-pci\",\"bus\":\"rp1\",\"drive\":\"delta\",\
@@ -156,7 +157,7 @@ impl Machine {
         self.command("device_add", &device)
     }
 
-    /// Gives the disk of the first volume another size while the machine runs.
+    /// Resizes the first volume's disk while the VM runs.
     pub fn resize_volume(&self, size: Bytes) -> Outcome<()> {
         let arguments = format!("{{\"node-name\":\"volume-0\",\"size\":{}}}", size.0);
         self.command("block_resize", &arguments)
@@ -167,7 +168,7 @@ impl Machine {
         control.set_read_timeout(Some(GUEST_TIMEOUT))?;
         writeln!(control, "{{\"execute\":\"qmp_capabilities\"}}")?;
         writeln!(control, "{{\"execute\":\"{command}\",\"arguments\":{arguments}}}")?;
-        // The greeting and two answers.
+        // Read the QMP greeting and the responses to both commands.
         let mut answers = String::new();
         let mut buffer = [0; 1024];
         while answers.matches("\"return\"").count() < 2 {
@@ -180,7 +181,7 @@ impl Machine {
         Ok(())
     }
 
-    /// As a node process that was killed and comes back: nothing is remembered.
+    /// Simulates a node that is killed and restarted: discards all protocol state and reconnects.
     pub fn restart_node(&mut self) -> Outcome<()> {
         self.endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
         self.heard.clear();
@@ -199,7 +200,7 @@ impl Machine {
         self.flush()
     }
 
-    /// Writes what the socket takes now.
+    /// Writes pending output until the socket would block.
     pub fn flush(&mut self) -> Outcome<()> {
         let Some(socket) = &mut self.socket else { return Ok(()) };
         loop {
@@ -215,7 +216,7 @@ impl Machine {
         }
     }
 
-    /// Reads and writes once.
+    /// Runs one round of I/O: flushes pending output and reads the socket once.
     pub fn turn(&mut self) -> Outcome<()> {
         self.flush()?;
         let Some(socket) = &mut self.socket else { return Err("not connected".into()) };
@@ -241,7 +242,7 @@ impl Machine {
         Ok(self.heard.pop_front())
     }
 
-    /// The first message that `wanted` makes something of; others are dropped.
+    /// Waits for the first message for which `select` returns `Some`. Earlier messages are dropped.
     pub fn expect<T>(
         &mut self,
         what: &str,
@@ -260,7 +261,7 @@ impl Machine {
         Err(format!("no {what}; console: {}", self.read("console.log")?).into())
     }
 
-    /// Waits until the log says so; everything in it so far.
+    /// Waits until the log satisfies `condition`, and returns all records so far.
     pub fn log_until(
         &mut self,
         what: &str,
@@ -297,7 +298,7 @@ impl Machine {
         Ok(fs::metadata(self.directory.join("log"))?.len())
     }
 
-    /// Acknowledges the end and waits for QEMU's.
+    /// Sends `PowerOff` to the guest agent and waits for QEMU to exit.
     pub fn power_off(mut self) -> Outcome<StoppedVm> {
         self.send(&HostToGuest::PowerOff)?;
         self.wait_off()
@@ -311,7 +312,7 @@ impl Machine {
                     format!("QEMU does not end; console: {}", self.read("console.log")?).into()
                 );
             }
-            // The end of the connection is the news.
+            // A closed connection means that QEMU is exiting.
             if self.turn().is_err() {
                 self.qemu.wait()?;
             }
@@ -331,7 +332,7 @@ impl Drop for Machine {
     }
 }
 
-/// The remains of a VM that has stopped.
+/// The disks and logs of a stopped VM.
 pub struct StoppedVm {
     directory: PathBuf,
     pub took: Duration,
@@ -342,12 +343,12 @@ impl StoppedVm {
         Ok(String::from_utf8_lossy(&fs::read(self.directory.join("console.log"))?).into_owned())
     }
 
-    /// A file of the delta disk, and whether the disk is clean.
+    /// Reads `file` from the delta disk. Also returns whether the file system is clean.
     pub fn delta(&self, file: &str) -> Outcome<(String, bool)> {
         look_into(&self.directory.join("delta.qcow2"), file)
     }
 
-    /// The same container starts again.
+    /// Boots the same container again, with the same delta disk.
     pub fn boot_again(self, parts: &Parts, volumes: &[VolumeDisk]) -> Outcome<Machine> {
         fs::remove_file(self.directory.join("log"))?;
         let qemu = qemu::command(parts, &self.directory, 256, Devices::All, volumes)?;
@@ -355,7 +356,7 @@ impl StoppedVm {
     }
 }
 
-/// A file of a disk that nobody uses, and whether the disk is clean.
+/// Reads `file` from a disk that is not in use. Also returns whether the file system is clean.
 pub fn look_into(disk: &Path, file: &str) -> Outcome<(String, bool)> {
     let raw = disk.with_extension("raw");
     run(Command::new("qemu-img").args(["convert", "-O", "raw"]).arg(disk).arg(&raw))?;
@@ -367,7 +368,7 @@ pub fn look_into(disk: &Path, file: &str) -> Outcome<(String, bool)> {
     Ok((String::from_utf8_lossy(&text.stdout).into_owned(), check.status.success() && recovered))
 }
 
-/// The bytes of one stream, in order.
+/// Concatenates the payloads of the records of `stream`.
 pub fn bytes_of(records: &[Record], stream: Stream) -> Vec<u8> {
     records
         .iter()

@@ -49,7 +49,7 @@ fn isolation(parts: &Parts) -> Outcome<String> {
     for hidden in ["/modules", "/base", "/delta", "/container", "/init"] {
         check(&format!("{hidden} in {out}"), out.contains(hidden), false)?;
     }
-    // Each for its own reason: a line that is missing for another one shows nothing.
+    // Check the exact error of each command: a failure for any other reason would prove nothing.
     for refused in [
         "cat: can't open '/n/agent': Operation not permitted",
         "dd: can't open '/n/disk': Operation not permitted",
@@ -116,7 +116,8 @@ fn network(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// Its container joins and leaves networks. Nobody else is on them, so it is asked what it has.
+/// The container joins and leaves networks. The networks have no peers to test against, so the
+/// container prints its own network configuration.
 fn nics(parts: &Parts) -> Outcome<String> {
     let mut spec = shell(
         "while read line; do ip -4 addr | awk '$1 == \"inet\" && $NF != \"lo\" { print $NF, $2 }'; \
@@ -195,7 +196,8 @@ fn nics(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// The server of QEMU's network renews an address; where there is none, it goes.
+/// The DHCP server of QEMU's user network renews the lease. If the lease names a nonexistent
+/// server, the address is removed on expiry.
 fn lease(parts: &Parts) -> Outcome<String> {
     let network = user_network();
     for (server, addresses) in [(2, "1\n"), (99, "0\n")] {
@@ -257,7 +259,7 @@ fn missing_disk(parts: &Parts) -> Outcome<String> {
 }
 
 fn bare_machine(parts: &Parts) -> Outcome<String> {
-    // As a node probes whether guests come up: an agent port and nothing else.
+    // The VM has only an agent port, like the VM that a node boots to probe whether guests start.
     let mut machine = Machine::boot_bare(parts, "bare_machine")?;
     check("standing", ready(&mut machine)?, GuestStatus::Idle)?;
     let took = machine.booted.elapsed();
@@ -310,8 +312,8 @@ fn idle_cost(parts: &Parts) -> Outcome<String> {
 }
 
 fn zombies(parts: &Parts) -> Outcome<String> {
-    // Orphans go to the container's init; when that ends, everything else is killed and output
-    // closes.
+    // Orphans are reparented to the container's PID 1. When PID 1 exits, all other processes are
+    // killed and the output streams close.
     let script = "(sleep 1000 &) ; (while :; do echo tick; sleep 0.1; done &) ; sleep 0.5; \
      exit 9";
     let (exit, out, _) = run(parts, "zombies", &shell(script))?;

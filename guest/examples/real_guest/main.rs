@@ -31,7 +31,7 @@ fn main() -> Outcome<()> {
     let assets = std::env::var_os("BERTH_ASSETS").map(PathBuf::from);
     let assets = assets.ok_or("BERTH_ASSETS is not set: `cargo xtask env` prints it")?;
     std::fs::create_dir_all(work)?;
-    // Disks name each other by path.
+    // qcow2 overlays refer to their backing files by path, so the path must be absolute.
     let work = std::fs::canonicalize(work)?;
     let (base, blank) = disks::make(&work, busybox.as_ref())?;
     let kernel = std::env::var_os("REAL_GUEST_KERNEL");
@@ -65,13 +65,13 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// How fast this machine's time stamp counter runs: a guest without hardware virtualisation reads
-/// the same one, and need not find out by itself.
+/// Measures the host's TSC frequency. A guest under TCG reads the same counter, so it can skip its
+/// own calibration.
 #[expect(unsafe_code, reason = "the instruction has no safe wrapper")]
 pub fn tsc_khz() -> u64 {
     static KHZ: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
     *KHZ.get_or_init(|| {
-        // SAFETY: every x86-64 processor has it.
+        // SAFETY: every x86-64 processor supports RDTSC.
         let count = || unsafe { std::arch::x86_64::_rdtsc() };
         let (begun, first) = (now(), count());
         while begun.elapsed() < Duration::from_millis(50) {

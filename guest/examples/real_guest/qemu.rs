@@ -8,7 +8,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// What a machine has from the start.
+/// The devices that a VM has at boot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Devices {
     All,
@@ -16,14 +16,14 @@ pub enum Devices {
     AgentPort,
 }
 
-/// A volume as a disk of the machine.
+/// A volume's disk, to attach to the VM.
 pub struct VolumeDisk {
     pub serial: String,
     pub path: PathBuf,
     pub writes: bool,
 }
 
-/// The command that boots a machine whose files are in `directory`.
+/// Builds the QEMU command for a VM whose files are in `directory`.
 pub fn command(
     parts: &Parts,
     directory: &Path,
@@ -87,7 +87,8 @@ pub fn command(
     Ok(qemu)
 }
 
-/// The best found for one virtual CPU without hardware virtualisation; guest/README.md says why.
+/// Returns the kernel command line, tuned for one vCPU under TCG. guest/README.md explains the
+/// options.
 fn kernel_command_line() -> String {
     let khz = tsc_khz();
     format!(

@@ -87,7 +87,7 @@ fn with(mounts: Vec<VolumeMount>, script: &str) -> GuestSpec {
     GuestSpec { volumes, ..shell(script) }
 }
 
-/// Runs to the end: stdout, stderr, and what is left.
+/// Runs the container to completion. Returns its stdout, its stderr and the stopped VM.
 fn finish(mut machine: Machine, spec: &GuestSpec) -> Outcome<(String, String, StoppedVm)> {
     ready(&mut machine)?;
     set_up(&mut machine, spec)?;
@@ -114,7 +114,8 @@ fn volume_outlives_container(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// As with Docker a container that empties its volume finds it empty when it starts again.
+/// As in Docker, a volume that a container has emptied is not refilled from the image when that
+/// container restarts.
 fn volume_is_filled_once(parts: &Parts) -> Outcome<String> {
     let home = make(parts, 1)?;
     let disks = [home.disk(true)];
@@ -141,7 +142,8 @@ fn volume_read_only(parts: &Parts) -> Outcome<String> {
     let (out, err, _) = finish(boot(false)?, &read)?;
     check(&err, (out.as_str(), err.contains("Read-only file system")), ("x\n", true))?;
 
-    // Its next writer is cut off, and a reader cannot repair what that leaves.
+    // Kill the VM of the next writer. A read-only mount cannot replay the journal that this leaves
+    // behind.
     let mut machine = boot(true)?;
     ready(&mut machine)?;
     let script = "echo y > /data/y; sync; echo up; sleep 1000";

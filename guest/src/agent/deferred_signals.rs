@@ -9,21 +9,23 @@
 use super::{Agent, Phase, SECOND, SIGKILL, STUCK_AFTER, log_failure};
 use crate::clock;
 
-/// After so long a process that has no handler wants none.
+/// Time that a program has to install its signal handlers. After that, signals are no longer
+/// deferred.
 const STARTUP_WINDOW: u64 = 30 * SECOND;
-/// Between two looks at whether a signal that waits would be heard.
+/// Interval between checks of whether a deferred signal can be delivered.
 const PAUSE: u64 = SECOND / 20;
 /// SIGKILL, SIGCONT and SIGSTOP need no handler.
 const ALWAYS_DELIVERED: [u8; 3] = [9, 18, 19];
-/// Signal 32 is the C library's own. Only the library keeps it for later, with all others, and only while it
-/// starts a process or a thread: afterwards the kernel drops what has no handler all the same.
+/// Mask bit of signal 32, which is reserved for the C library. Only the library blocks it, together
+/// with all other signals, and only while it starts a process or thread. Afterwards the kernel
+/// still drops signals without a handler, so such a mask must be ignored.
 const LIBC_SIGNAL: u64 = 1 << 31;
 
 /// Signals that wait for the main process to install handlers.
 #[derive(Debug, Default)]
 pub(super) struct DeferredSignals {
     signals: Vec<u8>,
-    /// By the uptime.
+    /// Time of the next check, as guest uptime in nanoseconds.
     next_look: u64,
     young_until: u64,
 }
@@ -33,13 +35,13 @@ impl DeferredSignals {
         (!self.signals.is_empty()).then_some(self.next_look)
     }
 
-    /// The main process has become its program.
+    /// Starts the startup window. Called once the main process has executed its program.
     pub fn program_began(&mut self, now: u64) {
         self.young_until = now + STARTUP_WINDOW;
         self.next_look = now;
     }
 
-    /// Of one kind one waits, as in the kernel.
+    /// Queues `signal`. As in the kernel, duplicates of a pending signal are merged.
     fn add(&mut self, signal: u8) {
         if !self.signals.contains(&signal) {
             self.signals.push(signal);
@@ -47,7 +49,8 @@ impl DeferredSignals {
         self.next_look = 0;
     }
 
-    /// Those that are in `heard`, which has a bit for each signal; the others go on waiting.
+    /// Removes and returns the signals that are deliverable under `mask`, which has one bit per
+    /// signal.
     fn take(&mut self, heard: u64) -> Vec<u8> {
         let signals = std::mem::take(&mut self.signals).into_iter();
         let (taken, waiting) = signals.partition(|signal| is_deliverable(*signal, heard));
@@ -57,7 +60,8 @@ impl DeferredSignals {
 }
 
 impl Agent {
-    /// To the main process as soon as it hears it, unless it is gone by then.
+    /// Sends a signal to the main process as soon as the process can receive it. The signal is
+    /// dropped if the process exits first.
     pub(super) fn signal(&mut self, number: u8) {
         if number == SIGKILL && matches!(self.phase, Phase::Running { .. }) {
             self.stuck_at = Some(clock::uptime_ns() + STUCK_AFTER);
@@ -66,7 +70,7 @@ impl Agent {
         self.pass_signals();
     }
 
-    /// Sends those of the signals that are heard by now.
+    /// Sends the deferred signals that have become deliverable.
     pub(super) fn pass_signals(&mut self) {
         let now = clock::uptime_ns();
         let (container, started) = match &self.phase {
@@ -94,19 +98,21 @@ impl Agent {
     }
 }
 
-/// Numbers that are no signal's are the kernel's to refuse.
+/// Invalid signal numbers count as deliverable, so that the kernel rejects them.
 fn is_deliverable(signal: u8, heard: u64) -> bool {
     let bit = u32::from(signal).checked_sub(1).and_then(|place| 1_u64.checked_shl(place));
     ALWAYS_DELIVERED.contains(&signal) || bit.is_none_or(|bit| heard & bit != 0)
 }
 
-/// Everything, if nobody can tell.
+/// Returns the mask of signals that are deliverable to `pid`. If its status is unreadable, all
+/// signals count as deliverable.
 fn deliverable_to(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
     status.map_or(u64::MAX, |status| masks(&status))
 }
 
-/// What a process keeps for later, ignores or has a handler for, by its `/proc/<pid>/status`.
+/// Parses `/proc/<pid>/status` and returns the mask of signals that the process blocks, ignores or
+/// catches.
 fn masks(status: &str) -> u64 {
     let of_line = |line: &str| {
         let (name, mask) = line.split_once(':')?;

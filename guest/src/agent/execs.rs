@@ -18,25 +18,26 @@ use berth_model::stream::OutputStream;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 
-/// How many there may be at once.
+/// Maximum number of concurrent execs.
 const EXECS_MAX: usize = 1000;
-/// Most output in one message: with its header it is one frame of the channel.
+/// Maximum output bytes per message. With its header, such a message fits in one channel frame.
 const PIECE: usize = 32_000;
-/// What of the channel's window output leaves to other messages.
+/// Part of the channel's window that exec output leaves free for other messages.
 const RESERVE: usize = 64 << 10;
-/// How long output is waited for that others hold open after the process has ended, as Docker does.
+/// How long to wait for output after the exec's process has exited, if other processes keep its
+/// pipes open. Docker does the same.
 const OUTPUT_TIMEOUT: u64 = 2 * SECOND;
-/// What the pipes of an ended process may still hold.
+/// Maximum number of bytes that the pipes of an exited process can still hold.
 const PIPE_REMAINDER_MAX: u64 = PIPE as u64 + (64 << 10);
 
 /// The state of one exec.
 pub(super) struct ExecProcess {
     process: Process,
     stdin: Stdin,
-    /// What output has cost so far, and may cost in all.
+    /// Output credit used so far. `upto` is the total credit granted.
     sent: u64,
     upto: u64,
-    /// Nobody listens: output is dropped.
+    /// The client has detached, so output is discarded.
     left: bool,
     /// The node was sent `Started`.
     started: bool,
@@ -45,9 +46,9 @@ pub(super) struct ExecProcess {
 
 struct Exit {
     cause: ExitCause,
-    /// After this no more output is waited for.
+    /// Deadline for waiting for further output.
     by: u64,
-    /// Bytes that are read after that at most.
+    /// Number of bytes that may still be read after the exit.
     rest: u64,
 }
 
@@ -77,7 +78,7 @@ impl Agent {
     }
 
     fn forward_to_exec(&mut self, exec: u32, say: ToExec) {
-        // One that has ended may be spoken to by a node that has not heard of it yet.
+        // The exec may already have exited without the node knowing yet.
         let Some(beside) = self.beside.get_mut(&exec) else { return };
         match say {
             ToExec::Start(_) | ToExec::Errand(_) => {}
@@ -115,7 +116,7 @@ impl Agent {
         Ok(())
     }
 
-    /// The node that had asked for them is gone.
+    /// Detaches all execs, because the node that started them has restarted.
     pub(super) fn detach_execs(&mut self) {
         self.beside.values_mut().for_each(ExecProcess::leave);
     }
@@ -126,7 +127,8 @@ impl Agent {
         }
         let by = clock::uptime_ns() + OUTPUT_TIMEOUT;
         for beside in self.beside.values_mut() {
-            // One that has ended may still have output to give, and its number another process.
+            // Skip execs that have already exited: they stay here until their output is drained,
+            // and their PID may have been reused.
             if beside.exit.is_none() && i64::from(beside.process.pid) == i64::from(pid) {
                 beside.exit = Some(Exit { cause, by, rest: PIPE_REMAINDER_MAX });
                 for end in [End::Status, End::Stdout, End::Stderr] {
@@ -183,7 +185,7 @@ impl Agent {
                 self.buffer.len()
             } else {
                 self.fill_channel();
-                // What waits already goes first.
+                // Queued messages are sent before new output.
                 let window = if self.unsent.is_empty() { self.endpoint.room() } else { 0 };
                 let credit = output_within(beside.upto.saturating_sub(beside.sent));
                 credit.min(window.saturating_sub(RESERVE)).min(self.buffer.len())
@@ -202,7 +204,8 @@ impl Agent {
         moved
     }
 
-    /// When one that has ended is waited for no longer, or a line that is not over.
+    /// Returns the earliest deadline of any exec: the end of the wait for output after an exit, or
+    /// for the rest of a partial line.
     pub(super) fn exec_deadline(&self) -> Option<u64> {
         let now = clock::uptime_ns();
         let exits = self.beside.values().filter_map(|beside| beside.exit.as_ref());
@@ -218,7 +221,8 @@ fn output_within(credit: u64) -> usize {
         .unwrap_or(usize::MAX)
 }
 
-/// Keeps those of whom `keep` says so, asked from number `first` on and then from the lowest.
+/// Like `BTreeMap::retain`, but visits the keys in order from `first` and then wraps around to the
+/// lowest key.
 fn retain_in_turn<T>(
     all: &mut BTreeMap<u32, T>,
     first: u32,
@@ -238,7 +242,7 @@ impl ExecProcess {
         self.stdin.end();
     }
 
-    /// What the child has to say of its start.
+    /// Polls for the child's start result.
     fn receive_start(&mut self, poller: &Poller) -> Option<Result<FromExec, StartFailure>> {
         match self.process.news(poller) {
             Ok(None) => None,
@@ -253,7 +257,7 @@ impl ExecProcess {
         }
     }
 
-    /// Some output; `None` if there is none now.
+    /// Reads output into `buffer`. Returns `None` if no output is available.
     fn read(&mut self, stream: OutputStream, buffer: &mut [u8]) -> Option<usize> {
         let ended = self.exit.is_some();
         let read = self.process.read_output(stream, buffer);
@@ -271,7 +275,7 @@ impl ExecProcess {
                 }
                 Some(count)
             }
-            // A terminal that nobody has open now.
+            // EIO means that no process has the terminal open at the moment.
             Err(Errno::IO) if !ended => {
                 open.readable = false;
                 None
@@ -306,7 +310,7 @@ impl ExecProcess {
             match pipe.write_vectored(&self.stdin.pieces()) {
                 Ok(None) => break,
                 Ok(Some(count)) => self.stdin.took(count),
-                // Nobody reads it any more.
+                // The process has closed its stdin.
                 Err(_) => {
                     self.process.stdin = None;
                     self.stdin.discard();
@@ -318,12 +322,13 @@ impl ExecProcess {
         moved
     }
 
-    /// How it ended, once nothing more is to come of it. `hurry`: the container ends.
+    /// Returns the exit cause once no more output is expected. `container_exiting` ends the wait as
+    /// soon as the output is idle.
     fn over(&self, carried: bool, hurry: bool) -> Option<ExitCause> {
         let exit = self.exit.as_ref()?;
         let late = clock::uptime_ns() >= exit.by;
         let dry = self.process.nothing_to_read();
-        // What is begun of a line comes in a moment.
+        // A buffered partial line is flushed shortly, so it counts as pending output.
         let quiet = !carried && self.process.deadline().is_none();
         let over =
             self.process.output_ended() || (late && (dry || exit.rest == 0)) || (hurry && quiet);

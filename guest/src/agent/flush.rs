@@ -21,11 +21,11 @@ const UNMOUNT_TIMEOUT: u64 = 2 * SECOND;
 
 #[derive(Default)]
 pub(super) struct Flush {
-    /// Empty once they are being unmounted.
+    /// The mounts to flush. Empty once the unmount has started.
     mounts: Vec<NfsMount>,
-    /// The pid of the current step, and its deadline by the uptime.
+    /// The PID of the child that runs the current step, and its deadline as guest uptime.
     child: Option<(u32, u64)>,
-    /// Why writes may be lost.
+    /// The reason why writes may have been lost.
     pub error: Option<String>,
 }
 
@@ -36,7 +36,8 @@ impl Flush {
             return flush;
         }
         let synced = spawn(&flush.descriptors(), || {
-            // First, because the servers may not answer. The agent repeats it, and reports errors.
+            // Sync local disks first, because the NFS servers may not respond. The agent repeats
+            // this sync and reports its errors.
             let _ = power::sync_disks();
             // This also covers submounts, but reports no errors.
             rustix::fs::sync();
@@ -74,7 +75,8 @@ impl Flush {
         super::log_failure(self.unmount());
     }
 
-    /// Whether a step has just timed out. The mounts then stay open, because closing them would block.
+    /// Returns whether a step has just timed out. The mounts then stay open, because closing them
+    /// would block.
     pub fn expire(&mut self) -> bool {
         let expired = self.child.take_if(|(_, deadline)| clock::uptime_ns() >= *deadline).is_some();
         if expired && !self.mounts.is_empty() {
@@ -105,7 +107,8 @@ impl Flush {
     }
 }
 
-/// Runs `work` in a child that has only these descriptors. Its result is the exit code.
+/// Runs `work` in a child that closes all descriptors except `keep_open`. The result of `work` is
+/// the child's exit code.
 pub(super) fn spawn(kept: &[RawFd], work: impl FnOnce() -> i32) -> Result<u32, AgentError> {
     let pid = syscalls::fork().during(|| "fork to flush writes")?;
     if pid == 0 {

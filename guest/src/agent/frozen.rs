@@ -23,24 +23,24 @@ pub(super) struct Frozen(BTreeMap<VolumeId, Freeze>);
 
 #[derive(Debug)]
 struct Freeze {
-    /// By the uptime.
+    /// Time of the thaw, as guest uptime in nanoseconds.
     until: u64,
-    /// Who is about to freeze it.
+    /// PID of the child that is still freezing the volume.
     child: Option<i32>,
 }
 
 impl Frozen {
-    /// When the next one is to go on.
+    /// Returns the time at which the next volume must be thawed.
     pub fn deadline(&self) -> Option<u64> {
         self.0.values().filter(|freeze| freeze.child.is_none()).map(|freeze| freeze.until).min()
     }
 
-    /// All are to go on as soon as they can.
+    /// Marks all volumes to be thawed as soon as possible.
     pub fn hurry(&mut self) {
         self.0.values_mut().for_each(|freeze| freeze.until = 0);
     }
 
-    /// Waits for children, too.
+    /// Thaws all volumes, after waiting for any child that is still freezing a volume.
     pub fn thaw_all(&mut self) {
         for (volume, freeze) in std::mem::take(&mut self.0) {
             if let Some(child) = freeze.child.and_then(Pid::from_raw) {
@@ -51,7 +51,7 @@ impl Frozen {
         }
     }
 
-    /// Takes out one that is to go on.
+    /// Removes and returns a volume whose freeze has expired.
     fn next_late(&mut self, now: u64) -> Option<VolumeId> {
         let late = |freeze: &Freeze| freeze.child.is_none() && freeze.until <= now;
         let volume = *self.0.iter().find(|(_, freeze)| late(freeze))?.0;
@@ -59,7 +59,8 @@ impl Frozen {
         Some(volume)
     }
 
-    /// Which volume this child was to freeze, and whether it is to stay so.
+    /// Records the exit of a freezing child. Returns its volume, and whether the volume should stay
+    /// frozen.
     fn child_ended(&mut self, child: i32, cause: ExitCause, now: u64) -> Option<(VolumeId, bool)> {
         let (volume, freeze) = self.0.iter_mut().find(|(_, it)| it.child == Some(child))?;
         let volume = *volume;
@@ -79,7 +80,7 @@ impl Frozen {
 }
 
 impl Agent {
-    /// For so long at most; not at all if that is zero.
+    /// Freezes `volume` for at most `seconds`. Zero thaws it.
     pub(super) fn freeze_volume(&mut self, volume: VolumeId, seconds: u16) {
         let until = match seconds {
             0 => 0,
@@ -87,7 +88,7 @@ impl Agent {
         };
         if let Some(freeze) = self.frozen.0.get_mut(&volume) {
             freeze.until = until;
-            // Else it is told once the child has ended, or once it goes on.
+            // Otherwise the node is notified when the child exits, or when the volume is thawed.
             if freeze.child.is_none() && until > 0 {
                 self.send_to_node(GuestToHost::VolumeFrozen { volume, frozen: true });
             }
@@ -113,7 +114,8 @@ impl Agent {
 
     pub(super) fn freezer_ended(&mut self, pid: i32, cause: ExitCause) {
         let failed = matches!(cause, ExitCause::Code(1..));
-        // One that came too late is thawed next, and told then.
+        // If the freeze completed after its timeout, the volume is thawed next and the node is
+        // notified then.
         match self.frozen.child_ended(pid, cause, clock::uptime_ns()) {
             Some((volume, frozen)) if frozen || failed => {
                 self.send_to_node(GuestToHost::VolumeFrozen { volume, frozen });
@@ -122,7 +124,7 @@ impl Agent {
         }
     }
 
-    /// Whether any was to go on.
+    /// Thaws one volume whose freeze has expired. Returns whether there was such a volume.
     pub(super) fn thaw_in_time(&mut self) -> bool {
         let Some(volume) = self.frozen.next_late(clock::uptime_ns()) else { return false };
         thaw(volume);
@@ -131,12 +133,13 @@ impl Agent {
     }
 }
 
-/// Has a child freeze it; answers with its number.
+/// Forks a child that freezes `volume`, and returns the child's PID.
 fn begin(volume: VolumeId) -> Result<i32, AgentError> {
     let forking = || format!("fork to freeze {volume}");
     let child = syscalls::fork().during(forking)?;
     if child == 0 {
-        // Of a pipe that is open here too, the container would not see the end.
+        // Close inherited descriptors: the container would not see EOF on a pipe that this child
+        // holds open.
         let frozen = syscalls::close_all_but(&[]).and_then(|()| set_frozen(volume, true));
         syscalls::exit_now(i32::from(frozen.is_err()));
     }
@@ -145,7 +148,7 @@ fn begin(volume: VolumeId) -> Result<i32, AgentError> {
 
 fn thaw(volume: VolumeId) {
     match set_frozen(volume, false) {
-        // It is not frozen: root in the container may thaw it, too.
+        // EINVAL means that the volume is not frozen. Root in the container may have thawed it.
         Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {}
         outcome => log_failure(outcome.during(|| format!("thaw {volume}"))),
     }
@@ -154,7 +157,7 @@ fn thaw(volume: VolumeId) {
 fn set_frozen(volume: VolumeId, frozen: bool) -> std::io::Result<()> {
     let mounted = File::open(home(volume))?;
     if frozen {
-        // What is written out before holds up nobody who writes.
+        // Sync before freezing, while writers can still proceed, to keep the freeze short.
         rustix::fs::syncfs(&mounted)?;
     }
     syscalls::freeze_file_system(&mounted, frozen)

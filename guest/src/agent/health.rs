@@ -13,14 +13,14 @@ use berth_model::container::health::{CheckResult, HealthCheck};
 use berth_model::guest::{ExitCause, GuestSpec, GuestToHost, ProcessSpec, Stdio};
 use std::time::Duration;
 
-/// Stands for the check among the processes beside the main one; nodes draw other numbers.
+/// Exec ID reserved for the health check. Nodes never allocate it.
 pub(super) const CHECK: u32 = u32::MAX;
 
 pub(super) struct Checks {
     process: ProcessSpec,
     timeout: Duration,
     watch: HealthMonitor,
-    /// By the uptime, when the next one begins.
+    /// Start time of the next check, as guest uptime in nanoseconds.
     next: u64,
     halted: bool,
     running: Option<Running>,
@@ -30,7 +30,7 @@ struct Running {
     process: Process,
     began: u64,
     began_ns: u64,
-    /// By the uptime, when it has taken too long.
+    /// Time at which the check times out, as guest uptime in nanoseconds.
     by: u64,
     late: bool,
     output: Vec<u8>,
@@ -38,7 +38,8 @@ struct Running {
 }
 
 impl Checks {
-    /// Of a container that has just started.
+    /// Creates the check state for a newly started container. Returns `None` if the container has
+    /// no health check.
     pub fn new(spec: &GuestSpec) -> Option<Checks> {
         let check = spec.health.clone()?;
         let process = ProcessSpec {
@@ -59,14 +60,15 @@ impl Checks {
         }
     }
 
-    /// When something is to happen though nothing becomes ready.
+    /// Returns the timeout of the running check, or else the start time of the next check. Returns
+    /// `None` while the container is frozen.
     pub fn deadline(&self) -> Option<u64> {
         let next = self.running.as_ref().map_or(self.next, |running| running.by);
         (!self.halted).then_some(next)
     }
 
-    /// The container's processes are halted, or go on: then an interval passes before the next check, as
-    /// with Docker.
+    /// Records that the container was frozen or thawed. As in Docker, a full interval passes
+    /// between a thaw and the next check.
     pub fn halt(&mut self, halted: bool) {
         if std::mem::replace(&mut self.halted, halted) == halted {
             return;
@@ -77,7 +79,7 @@ impl Checks {
         self.next = self.watch.next(clock::uptime_ns());
     }
 
-    /// Whether it was the check's process that ended.
+    /// Records the exit of `pid`. Returns whether it was the check's process.
     pub fn ended(&mut self, pid: i32, cause: ExitCause) -> bool {
         let Some(running) = &mut self.running else { return false };
         if i64::from(running.process.pid) != i64::from(pid) {
@@ -118,7 +120,8 @@ impl Checks {
 }
 
 impl Running {
-    /// How it ended, once that is known and its output is read.
+    /// Reads the check's output. Once the check has finished, returns its exit code and any start
+    /// error.
     fn carry(&mut self, poller: &Poller, buffer: &mut [u8]) -> Option<(i32, Option<String>)> {
         match self.process.news(poller) {
             Ok(None | Some(StartResult::Ready)) => {}
@@ -140,7 +143,7 @@ impl Running {
                 }
             }
         }
-        // What it left behind may hold its output open; that is not waited for.
+        // Descendants of the check may keep its output open, so do not wait for EOF.
         self.exit.map(|cause| (cause.code(), None))
     }
 }
@@ -193,7 +196,7 @@ impl Agent {
         true
     }
 
-    /// For a node that has just come.
+    /// Sends the current health report to a newly connected node.
     pub(super) fn send_health(&mut self) {
         if let Some(report) = self.checks.as_ref().map(Checks::report) {
             self.send_to_node(report);
@@ -218,7 +221,7 @@ mod tests {
             .spawn()
             .unwrap();
         let mut output = child.stdout.take().unwrap();
-        // By then it has a child.
+        // Once the shell has written a byte, it has forked its child.
         output.read_exact(&mut [0]).unwrap();
         let process = Process::outside(&child, CHECK, &Poller::new().unwrap());
         let check = HealthCheck {

@@ -56,7 +56,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Everything between the mounted root and the running child.
+    /// Performs all setup steps after the root is mounted, and starts the container's process.
     fn prepare_sandbox(
         &mut self,
         spec: &GuestSpec,
@@ -78,7 +78,7 @@ impl Agent {
         if spec.limits.memory.is_some() {
             match StallWatch::set(&self.poller) {
                 Ok(stalls) => self.stalls = Some(stalls),
-                // The kernel's own killer is still there.
+                // Not fatal: the kernel's OOM killer still enforces the limit.
                 Err(trouble) => say(&trouble.text()),
             }
         }
@@ -148,7 +148,7 @@ impl Agent {
         }
     }
 
-    /// Unmounts everything, frozen or not.
+    /// Thaws any frozen volumes and unmounts all file systems.
     fn leave(&mut self, root: Root) -> Result<(), AgentError> {
         self.frozen.thaw_all();
         root.unmount()
@@ -158,7 +158,7 @@ impl Agent {
         self.phase = Phase::Closed { standing, since: clock::uptime_ns() };
     }
 
-    /// Takes note of children that ended.
+    /// Reaps exited children.
     pub(super) fn reap(&mut self) -> Result<bool, AgentError> {
         match self.signals.read(&mut self.buffer) {
             Ok(None) => return Ok(false),
@@ -191,7 +191,8 @@ impl Agent {
             self.exec_exited(pid, cause);
             return Ok(());
         }
-        // Its last words come first: a process may have started and ended at once.
+        // Read the start result before handling the exit: a process may exit immediately after it
+        // starts.
         self.woken(Token::Process(MAIN, End::Status));
         while self.poll_container()? {}
         let starved = self.stalls.take().is_some_and(|stalls| stalls.killed);
@@ -208,7 +209,7 @@ impl Agent {
                 }
                 self.phase = Phase::Ending { container, root, exit, recorded: None };
             }
-            // A failed start has been dealt with.
+            // A failed start has already been reported.
             other @ (Phase::Idle
             | Phase::Starting { .. }
             | Phase::Ending { .. }
@@ -217,7 +218,8 @@ impl Agent {
         Ok(())
     }
 
-    /// A child does it, so that the agent can report an exit meanwhile.
+    /// Syncs the disks if a killed process is stuck. The sync runs in a child, so that the agent
+    /// can still report an exit.
     pub(super) fn flush_if_stuck(&mut self) {
         if self.stuck_at.take_if(|at| clock::uptime_ns() >= *at).is_some() {
             log_failure(flush::spawn(&[], || power::sync_disks().is_err().into()).map(drop));
@@ -232,11 +234,11 @@ impl Agent {
         }
     }
 
-    /// Once the output is in the log and NFS mounts are flushed: the exit record, the flush of the disks,
-    /// and the report.
+    /// Completes the container's exit once its output is logged and its NFS mounts are flushed:
+    /// writes the exit record, flushes the disks, and reports the exit to the node.
     pub(super) fn close_when_over(&mut self) -> Result<bool, AgentError> {
         let give_up = self.overdue();
-        // They ended with the main process, and are told of before it.
+        // Execs die with the main process, and their exits are reported first.
         if !self.beside.is_empty() && !give_up && matches!(self.phase, Phase::Ending { .. }) {
             return Ok(false);
         }
@@ -244,7 +246,8 @@ impl Agent {
             return Ok(false);
         };
         let Some(status) = *recorded else {
-            // A node takes a recorded exit for a clean one, so the record follows the NFS flush.
+            // The node treats a recorded exit as clean, so the record is written only after the NFS
+            // flush.
             if !container.output_ended() && !give_up || !self.flush.is_finished() {
                 return Ok(false);
             }

@@ -3,7 +3,7 @@
 //! ```text
 //!  Idle ── Setup ──► Starting ── Ready ──► Running ── exit ──► Ending ── flushed ──► Closed
 //!   │                   └─ failed, or died ──────────────────────────────────────────────► │
-//!   └─ PowerOff ─► power off                       PowerOff, or nobody there ─► power off ◄┘
+//!   └─ PowerOff ─► power off                     PowerOff, or linger timeout ─► power off ◄┘
 //! ```
 //!
 //! A warm-up passes through the same states without a log, and returns to Idle.
@@ -49,7 +49,7 @@ use rustix::fd::OwnedFd;
 use std::collections::{BTreeMap, VecDeque};
 
 const SECOND: u64 = 1_000_000_000;
-/// How long a power-off waits for the process to die and its output to go out.
+/// How long a power-off waits for the process to exit and for its output to be written.
 const POWER_OFF_TIMEOUT: u64 = 5 * SECOND;
 /// The disks are flushed if the process still exists this long after SIGKILL, because the node may
 /// then cut the power.
@@ -62,13 +62,13 @@ pub struct Agent {
     port: Source,
     /// Requests for kernel modules.
     modules: Source,
-    /// Opened by `Setup`: a machine that only shows that guests come up has none.
+    /// The log port, opened by `Setup`. A VM that only probes whether guests boot has no log port.
     log: Option<Source>,
     uevents: Uevents,
     endpoint: Endpoint,
     hosts_greeted: u64,
-    /// Messages that did not fit the channel's window; few, for most answer a node, and of the others only
-    /// the newest is kept.
+    /// Messages that did not fit in the channel's window. The queue stays short: most messages are
+    /// responses to the node, and of each other kind only the newest is kept.
     unsent: VecDeque<GuestToHost>,
     wall: WallClock,
     phase: Phase,
@@ -77,32 +77,33 @@ pub struct Agent {
     output: Output,
     stdin: Stdin,
     unheard: DeferredSignals,
-    /// By the numbers that their nodes drew.
+    /// Exec processes, by the ID that the node allocated.
     beside: BTreeMap<u32, ExecProcess>,
-    /// The first of them, or the next that there is, whose turn it is to be carried.
+    /// Round-robin cursor: the next pass over the execs starts at this ID, or at the next higher ID
+    /// in use.
     turn: u32,
-    /// Of a running container that is checked.
+    /// Health check state. Set while a container with a health check runs.
     checks: Option<Checks>,
     interfaces: Interfaces,
-    /// What the node said of NICs before the setup, which takes it.
+    /// NIC configuration that arrived before `Setup`, which consumes it.
     nics: Option<Box<GuestNics>>,
     host_files: Option<HostFiles>,
-    /// Of a container with a memory limit.
+    /// Watches for memory stalls. Set only for a container with a memory limit.
     stalls: Option<StallWatch>,
-    /// What the node wants the container to be, until it is so; and what tells.
+    /// The freezer state that the node requested, until the cgroup reaches that state.
     freezing: Option<bool>,
     paused: bool,
     /// The end of a temporary halt. The halt expires even if no node is connected.
     halted_until: Option<u64>,
-    /// Volumes that take no writes for a while.
+    /// Volumes that are temporarily frozen.
     frozen: Frozen,
     group: Option<OwnedFd>,
-    /// When to cut the power though something is not finished.
+    /// Deadline after which the VM powers off even if the shutdown is incomplete.
     power_off_by: Option<u64>,
-    /// When a killed process counts as stuck.
+    /// Time at which a process that was sent SIGKILL counts as stuck.
     stuck_at: Option<u64>,
     flush: Flush,
-    /// False in a shutdown of the host.
+    /// Whether to write the exit record to the log. False during a host shutdown.
     records_exit: bool,
     buffer: Vec<u8>,
 }
@@ -123,7 +124,7 @@ enum Phase {
         exit: ContainerExit,
         recorded: Option<ExitStatus>,
     },
-    /// Nothing runs and nothing is mounted.
+    /// No process is running and no file system is mounted.
     Closed {
         standing: GuestStatus,
         since: u64,
@@ -173,7 +174,8 @@ pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
         stuck_at: None,
         flush: Flush::default(),
         records_exit: true,
-        // Each transfer to or from a pipe costs two context switches, so one moves a whole pipe.
+        // Each transfer to or from a pipe costs two context switches, so the buffer holds a full
+        // pipe.
         buffer: vec![0; crate::container::PIPE],
     };
     loop {
@@ -226,7 +228,7 @@ impl Agent {
         }
     }
 
-    /// Moves everything on that can be; whether anything did.
+    /// Advances every component that is ready. Returns whether there was any progress.
     fn step(&mut self) -> Result<bool, AgentError> {
         let mut moved = self.receive_from_node()?;
         moved |= self.poll_container()?;
@@ -256,7 +258,7 @@ impl Agent {
         }
     }
 
-    /// When something is to happen though nothing becomes ready.
+    /// Returns the earliest timer deadline, which bounds the wait for I/O.
     fn deadline(&self) -> Option<u64> {
         let container = match &self.phase {
             Phase::Closed { since, .. } => self.linger_until(*since),
@@ -277,17 +279,18 @@ impl Agent {
             .min()
     }
 
-    /// The log does not record a failed flush, so the guest stays until a node has heard of it.
+    /// Returns when a closed guest powers off without a request. Returns `None` after a failed
+    /// flush: the log does not record the failure, so the guest must wait for a node to receive it.
     fn linger_until(&self, closed_at: u64) -> Option<u64> {
         self.flush.error.is_none().then_some(closed_at + LINGER_SECONDS * SECOND)
     }
 
-    /// Whether a power-off has waited long enough.
+    /// Whether the power-off deadline has passed.
     fn overdue(&self) -> bool {
         self.power_off_by.is_some_and(|by| clock::uptime_ns() >= by)
     }
 
-    /// Whether, and why, the power may go off now.
+    /// Returns the reason for powering off, or `None` if the VM must keep running.
     fn finished(&self) -> Option<&'static str> {
         const REQUESTED: &str = "requested by the node";
         if self.overdue() && self.flush.is_finished() {
@@ -307,7 +310,7 @@ impl Agent {
     }
 }
 
-/// What the node asked for and the kernel refused: worth a line on the console, not the VM.
+/// Logs a non-fatal error to the console, such as a node request that the kernel refused.
 fn log_failure(outcome: Result<(), AgentError>) {
     if let Err(trouble) = outcome {
         say(&trouble.text());

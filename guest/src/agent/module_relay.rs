@@ -1,5 +1,5 @@
-//! Passes requests for kernel modules from [`crate::modprobe`] to the node, and chunks back. It keeps no state:
-//! what is dropped here is asked for again.
+//! Relays kernel module requests from [`crate::modprobe`] to the node, and the node's chunks back.
+//! The relay is stateless: the requester retries if a message is dropped.
 
 use super::Agent;
 use crate::error::{AgentError, ErrorContext as _};

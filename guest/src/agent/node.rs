@@ -14,7 +14,7 @@ impl Agent {
         let mut moved = false;
         match self.port.fill(&mut self.buffer) {
             Ok(None) => {}
-            // The host end is away; an event tells when it is back.
+            // The host side is disconnected. An epoll event signals when it reconnects.
             Ok(Some(0)) => self.port.readable = false,
             Ok(Some(count)) => {
                 moved = true;
@@ -52,7 +52,7 @@ impl Agent {
             HostToGuest::Setup(spec) => self.set_up(&spec)?,
             HostToGuest::Rehearse(spec) => self.start_warm_up(&spec)?,
             HostToGuest::Clock { unix_ns } => {
-                // As long as nothing runs, nobody sees a jump.
+                // While the guest is idle, no process can observe a jump, so step the clock.
                 let idle = matches!(self.phase, Phase::Idle);
                 let kept =
                     if idle { clock::set_wall_ns(unix_ns) } else { self.wall.follow(unix_ns) };
@@ -68,7 +68,7 @@ impl Agent {
             }
             HostToGuest::Signal { number } => {
                 self.signal(number);
-                // A halted process would not hear it.
+                // End any temporary halt, because a frozen process cannot handle the signal.
                 self.halt(0);
             }
             HostToGuest::LogCredit { upto } => self.output.raise_credit(upto),
@@ -112,9 +112,10 @@ impl Agent {
     }
 
     fn begin_power_off(&mut self) {
-        // A process that writes to a frozen volume does not even die.
+        // Thaw volumes first: a process that is blocked writing to a frozen volume cannot be
+        // killed.
         self.frozen.hurry();
-        // An exiting process writes its open NFS files back.
+        // An exiting process flushes its open NFS files, which needs the longer timeout.
         let writes_nfs = self.container().is_some_and(|it| !it.nfs_mounts.is_empty());
         let timeout = if writes_nfs { FLUSH_SECONDS * SECOND } else { POWER_OFF_TIMEOUT };
         self.power_off_by.get_or_insert(clock::uptime_ns() + timeout);
@@ -136,7 +137,7 @@ impl Agent {
         }
     }
 
-    /// For so long at most; not at all if that is zero.
+    /// Freezes the container for at most `seconds`. Zero ends the halt.
     fn halt(&mut self, seconds: u16) {
         let until = (seconds > 0).then(|| clock::uptime_ns() + u64::from(seconds) * SECOND);
         let halted = std::mem::replace(&mut self.halted_until, until).is_some();
@@ -145,7 +146,7 @@ impl Agent {
         }
     }
 
-    /// Whether a halt was over that nobody ended.
+    /// Ends a halt whose timeout has expired. Returns whether it did.
     pub(super) fn end_halt(&mut self) -> bool {
         let over = self.halted_until.is_some_and(|until| clock::uptime_ns() >= until);
         if over {
@@ -165,7 +166,7 @@ impl Agent {
         self.poll_freezer();
     }
 
-    /// Tells the node once the container is as it wanted it.
+    /// Notifies the node once the cgroup has reached the requested freezer state.
     pub(super) fn poll_freezer(&mut self) {
         if let Some(frozen) = self.freezing.filter(|frozen| *frozen == cgroup::frozen()) {
             self.freezing = None;
@@ -183,7 +184,7 @@ impl Agent {
         }
         self.fill_channel();
         let mut moved = false;
-        // The port takes one frame per write.
+        // The port accepts one frame per write.
         while let outgoing @ [_, ..] = self.endpoint.outgoing() {
             match self.port.write(outgoing) {
                 Ok(None) => break,
@@ -200,7 +201,7 @@ impl Agent {
         moved
     }
 
-    /// Moves what is to be said into the channel, as far as it has room.
+    /// Moves queued messages into the channel while its window has room.
     pub(super) fn fill_channel(&mut self) {
         while let Some(message) = self.unsent.front() {
             match self.endpoint.send_whole(codec::encode(message)) {
@@ -214,7 +215,7 @@ impl Agent {
         }
     }
 
-    /// Where it stands, for a node that knows nothing.
+    /// Returns the guest's status, for a newly connected node.
     fn current_status(&self) -> GuestStatus {
         match &self.phase {
             Phase::Idle => GuestStatus::Idle,
@@ -230,7 +231,8 @@ impl Agent {
     }
 }
 
-/// Reports of health come whether or not a node takes them, and each has in it what the last ones had.
+/// Queues a message for the node. Health reports are produced even without a node, and each
+/// supersedes the previous report, so only the newest is kept.
 fn queue(unsent: &mut VecDeque<GuestToHost>, message: GuestToHost) {
     if matches!(message, GuestToHost::Health(_)) {
         unsent.retain(|waiting| !matches!(waiting, GuestToHost::Health(_)));

@@ -30,9 +30,9 @@ impl Agent {
                 Ok(Some(0)) => *source = None,
                 Ok(Some(count)) => {
                     self.output.accept(written, clock::wall_ns(), &self.buffer[..count]);
-                    // A pipe that gave less than asked is empty, and its next byte is an event.
-                    // Its end may have come with the event that led here, and be none any more:
-                    // so at the end it is read until it says that it is over, or not yet.
+                    // A short read means that the pipe is empty, and new data will raise an event.
+                    // EOF is different: its event may be the one just consumed. Once the process
+                    // has exited, keep reading until EOF or EAGAIN.
                     open.readable = count == room || terminal || ending;
                     moved = true;
                 }
@@ -97,7 +97,7 @@ impl Agent {
                 self.stdin.took(count);
                 true
             }
-            // Nobody reads it any more.
+            // The process has closed its stdin.
             Err(Errno::PIPE | Errno::IO) if !terminal => {
                 container.stdin = None;
                 true

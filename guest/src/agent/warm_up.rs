@@ -16,7 +16,7 @@ use crate::root::UPPER;
 use crate::stdin::Stdin;
 use berth_model::guest::{GuestSpec, GuestToHost};
 
-/// Where the kernel found the agent.
+/// Path of the agent's executable in the initramfs.
 const OWN_FILE: &str = "/init";
 
 impl Agent {
@@ -29,7 +29,7 @@ impl Agent {
         self.set_up(spec)
     }
 
-    /// Its disks are unmounted already.
+    /// Returns the agent to the idle state. The warm-up's disks must already be unmounted.
     pub(super) fn finish_warm_up(&mut self) {
         self.rehearsing = false;
         self.phase = Phase::Idle;

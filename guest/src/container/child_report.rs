@@ -19,10 +19,11 @@ pub enum ChildReport {
     Terminal(OwnedFd),
     /// A writable NFS mount, which the agent flushes after the exit.
     NfsMount(NfsMount),
-    /// The next thing is exec, which closes the socket.
+    /// The child's next step is exec, which closes the socket.
     Ready,
     Failed(StartFailure),
-    /// The child has closed the socket: after [`ChildReport::Ready`] it is what it was to become.
+    /// The child has closed the socket. After [`ChildReport::Ready`], this means that it has
+    /// executed its program.
     End,
 }
 
@@ -31,7 +32,7 @@ const NFS_MOUNT: u8 = b'N';
 const READY: u8 = b'R';
 const FAILED: u8 = b'F';
 
-/// What the child said next; `None` if it is still at work.
+/// Receives the child's next report. Returns `None` if no report is pending.
 pub fn receive(source: &mut Source) -> Result<Option<ChildReport>, AgentError> {
     if !source.readable {
         return Ok(None);
@@ -96,7 +97,8 @@ pub fn send_ready(socket: &OwnedFd) -> Result<(), AgentError> {
     send(socket, &[READY], SendFlags::empty()).map(drop).during(|| "report to the agent")
 }
 
-/// The agent learns of a failure that cannot be told from the end of the socket.
+/// Reports a start failure. If the send fails, the agent still detects a failure when the socket
+/// closes.
 pub fn send_failed(socket: &OwnedFd, failure: &StartFailure) {
     let mut bytes = vec![FAILED, failure.code];
     let most = failure.text.len().min(4000);

@@ -25,13 +25,14 @@ pub fn of(spec: &GuestSpec) -> impl Iterator<Item = FileCopy> {
     })
 }
 
-/// Call this while the delta disk is still mounted.
+/// Clones a detached mount of each copy. Call this while the delta disk is still mounted.
 pub fn take(spec: &GuestSpec) -> Result<Vec<DetachedCopy>, AgentError> {
     let mut copies = Vec::new();
     for copy in of(spec) {
         let mut source = format!("{COPIES}{}", copy.source);
         let is_missing = fs::symlink_metadata(&source).is_err();
-        // An inspection may be the one that makes the copy.
+        // During an offline inspection the copy may not exist yet, because the inspection may be
+        // about to create it.
         if is_missing && spec.visit {
             continue;
         } else if is_missing {
@@ -61,7 +62,8 @@ impl DetachedCopy {
     }
 }
 
-/// Only the time zone has a default. Returns its file.
+/// Writes the default content for a missing copy, and returns the file's path. Only the time zone
+/// files have defaults.
 fn write_default(copy: &FileCopy) -> Result<String, AgentError> {
     let (name, content) = match copy.source.as_str() {
         "/etc/localtime" => ("localtime", utc()),
@@ -78,7 +80,7 @@ fn write_default(copy: &FileCopy) -> Result<String, AgentError> {
     Ok(file)
 }
 
-/// UTC in the format TZif 2 (RFC 8536): no transitions, and one local time type.
+/// Returns UTC in TZif version 2 format (RFC 8536): no transitions, and one local time type.
 fn utc() -> Vec<u8> {
     let counts = [0_u32, 0, 0, 0, 1, 4].map(u32::to_be_bytes).concat();
     let block = [&b"TZif2"[..], &[0; 15], &counts, &[0; 6], b"UTC\0"].concat();

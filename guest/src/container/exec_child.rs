@@ -11,7 +11,8 @@ use berth_model::guest::{ProcessSpec, StartFailure};
 use rustix::fd::{AsRawFd as _, OwnedFd};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior, umask};
 
-/// Becomes the program in the namespaces of `main`, or says why not and ends.
+/// Executes the program in the namespaces of `main`. On failure, reports the error to the agent and
+/// exits.
 pub fn run(process: &ProcessSpec, main: &OwnedFd, given: ChildFds) -> ! {
     init::launch(prepare(process, main, &given), given, false)
 }

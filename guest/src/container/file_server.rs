@@ -18,9 +18,9 @@ use std::io::Write as _;
 use std::net::Ipv4Addr;
 
 const CONTROL: &str = "/proc/fs/nfsd";
-/// The locks of a client that dies are released after this time.
+/// The locks of a dead client are released after this time.
 const LEASE_SECONDS: &str = "20";
-/// After a restart, only earlier clients may open and lock files for this time.
+/// Grace period after a restart, during which only previous clients may open and lock files.
 const GRACE_SECONDS: &str = "30";
 const THREADS: &str = "8";
 /// The expiry time of cache entries, in Unix seconds.
@@ -58,7 +58,7 @@ fn start(spec: &GuestSpec, volume: VolumeId, link: StorageLink) -> Result<OwnedF
     for directory in [&exported, &clients] {
         fs::create_dir_all(directory).during(|| format!("create {directory}"))?;
     }
-    // Before any client can read a file that an interrupted push left half written.
+    // Recover files that an interrupted push left half written, before any client can read them.
     crate::operation::recover_files(&volumes::home(volume));
     mount_bind(volumes::home(volume), &exported).during(|| format!("mount {exported}"))?;
     mount("nfsd", CONTROL, "nfsd", MountFlags::empty(), c"").during(|| "mount nfsd")?;
@@ -88,7 +88,7 @@ fn start(spec: &GuestSpec, volume: VolumeId, link: StorageLink) -> Result<OwnedF
     Ok(signals)
 }
 
-/// Exports each path with its position as the file system ID. 0 is the NFS root.
+/// Exports each path with its index as the file system ID. ID 0 is the NFS root.
 fn export(paths: &[&str]) -> Result<(), AgentError> {
     for (clients, range, access) in [("writers", WRITERS, 0), ("readers", READERS, READ_ONLY)] {
         let addresses = range.addresses().map(Ipv4Addr::from);
@@ -102,7 +102,7 @@ fn export(paths: &[&str]) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// The kernel reads one entry from each write.
+/// Writes entries to one of the kernel's RPC caches. The kernel reads one entry per write.
 fn fill(cache: &str, entries: impl IntoIterator<Item = String>) -> Result<(), AgentError> {
     let path = format!("/proc/net/rpc/{cache}/channel");
     let mut file = OpenOptions::new().write(true).open(&path).during(|| format!("open {path}"))?;

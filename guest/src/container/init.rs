@@ -14,9 +14,9 @@ use rustix::process::{Resource, Rlimit, setrlimit, umask};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::ffi::CString;
 
-/// Exit code of a program that was found but could not be executed, as Docker has it.
+/// Docker's exit code for a program that was found but could not be executed.
 const EXEC_FAILED: i32 = 255;
-/// What Docker's daemon gives its containers.
+/// The open file limit that the Docker daemon sets for its containers.
 const OPEN_FILES: u64 = 1_048_576;
 
 pub(super) struct Program {
@@ -25,7 +25,7 @@ pub(super) struct Program {
     environment: Vec<CString>,
 }
 
-/// Becomes the container's program, or says why not and ends.
+/// Executes the container's program. On failure, reports the error to the agent and exits.
 pub fn run(spec: &GuestSpec, given: ChildFds) -> ! {
     if let Some((volume, link)) =
         storage_links(&spec.volumes).into_iter().find(|(_, link)| !link.is_client())
@@ -53,7 +53,7 @@ fn hold_namespaces(spec: &GuestSpec, given: ChildFds) -> ! {
     match ready {
         Ok(signals) => {
             drop(given.verdicts);
-            // SIGKILL ends it.
+            // Only SIGKILL ends this process.
             loop {
                 let _nobody_is_there_to_be_told = syscalls::next_signal(&signals);
             }
@@ -65,7 +65,8 @@ fn hold_namespaces(spec: &GuestSpec, given: ChildFds) -> ! {
     }
 }
 
-/// Tells the agent how it went, and goes on as the program if it can; `guarded` as its child.
+/// Reports the result of the setup to the agent and, on success, executes the program. With
+/// `with_init`, the program runs as a child of this process, which becomes its init.
 pub(super) fn launch(prepared: Result<Program, StartFailure>, given: ChildFds, guarded: bool) -> ! {
     let program = match prepared {
         Ok(program) => program,
@@ -78,7 +79,7 @@ pub(super) fn launch(prepared: Result<Program, StartFailure>, given: ChildFds, g
     if child_report::send_ready(&given.verdicts).is_err() {
         syscalls::exit_now(1);
     }
-    // Open until exec, or until this process ends without.
+    // Keep the report socket open until exec, or until this process exits.
     let _verdicts = if guarded {
         reaper::run(given.stdio.is_none(), given.verdicts)
             .unwrap_or_else(|_| syscalls::exit_now(EXEC_FAILED))
@@ -87,7 +88,7 @@ pub(super) fn launch(prepared: Result<Program, StartFailure>, given: ChildFds, g
     };
     syscalls::reset_signals();
     let error = syscalls::execute(&path, &program.arguments, &program.environment);
-    // The container counts as started; like Docker's, it says itself why it ends.
+    // The container counts as started, so, as in Docker, the error goes to its own stderr.
     let text = program::exec_failure(&program.path, &error);
     let _nobody_may_listen = rustix::io::write(rustix::stdio::stderr(), text.as_bytes());
     syscalls::exit_now(EXEC_FAILED)
@@ -99,10 +100,10 @@ impl From<AgentError> for StartFailure {
     }
 }
 
-/// The container's namespaces with its files in them.
+/// Sets up the container's namespaces and mounts its file systems.
 fn set_up_namespaces(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     cgroup::join()?;
-    // The container sees its own group as the root of all.
+    // Make the container's cgroup the root of the hierarchy that it sees.
     syscalls::unshare_cgroup().during(|| "enter a cgroup namespace")?;
     rustix::system::sethostname(spec.hostname.as_bytes()).during(|| "set the host name")?;
     let domain = if spec.domain_name.is_empty() { "(none)" } else { &spec.domain_name };
@@ -116,7 +117,8 @@ fn set_up_namespaces(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
 fn prepare(spec: &GuestSpec, given: &ChildFds) -> Result<Program, StartFailure> {
     let may_filter = |admin| spec.process.capabilities.contains(admin);
     if Capabilities::named("NET_ADMIN").is_some_and(may_filter) {
-        // The kernel loads all of netfilter on demand, except what `iptables-legacy` talks to.
+        // The kernel loads netfilter modules on demand, except for the modules that
+        // `iptables-legacy` uses.
         modprobe::load("ip_tables");
         modprobe::load("ip6_tables");
     }
@@ -133,12 +135,14 @@ fn prepare(spec: &GuestSpec, given: &ChildFds) -> Result<Program, StartFailure> 
     mounts::protect(spec)?;
     std::env::set_current_dir(directory).during(|| format!("chdir to cwd ({directory:?})"))?;
     let program = become_program(&spec.process, &account, &spec.hostname)?;
-    // Last, so that this process unmounts them if the start fails. That could block the agent.
+    // Send the mounts last, so that after a failed start this process unmounts them. An unmount
+    // could block the agent.
     child_report::send_nfs_mounts(&given.verdicts, &nfs_mounts)?;
     Ok(program)
 }
 
-/// The last steps, the same for every process: limits, user, program.
+/// Performs the final steps, common to all processes: sets limits, switches user and resolves the
+/// program.
 pub(super) fn become_program(
     process: &ProcessSpec,
     account: &Account,
@@ -164,7 +168,8 @@ pub(super) fn become_program(
     })
 }
 
-/// `console`: its terminal is the container's /dev/console too.
+/// Connects stdin, stdout and stderr to the pipes or to a new terminal. With `console`, the
+/// terminal also becomes the container's /dev/console.
 pub(super) fn connect_stdio(
     process: &ProcessSpec,
     given: &ChildFds,
@@ -185,7 +190,7 @@ pub(super) fn connect_stdio(
     if let Some(terminal) = &terminal {
         rustix::process::ioctl_tiocsctty(terminal).during(|| "set the controlling terminal")?;
     }
-    // The user must be able to open /dev/stdout and the like again.
+    // The user must be able to reopen /dev/stdin, /dev/stdout and /dev/stderr.
     let (uid, gid) = (Uid::from_raw(account.uid), Gid::from_raw(account.gid));
     let group = if terminal.is_some() { None } else { Some(gid) };
     for end in ends {
@@ -199,7 +204,7 @@ pub(super) fn connect_stdio(
     rustix::stdio::dup2_stderr(ends[2]).during(|| "connect stderr")
 }
 
-/// Whether this is /dev/null, which belongs to nobody.
+/// Whether `fd` is /dev/null, whose owner must not be changed.
 fn is_null(fd: &OwnedFd) -> Result<bool, AgentError> {
     let status = rustix::fs::fstat(fd.as_fd()).during(|| "stat stdio")?;
     Ok(status.st_rdev == rustix::fs::makedev(1, 3))

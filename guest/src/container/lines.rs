@@ -9,7 +9,8 @@
 
 use rustix::io::Errno;
 
-/// Short against a key press, long against what the kernel does between text and end.
+/// How long an incomplete line is buffered, in nanoseconds. Imperceptible when typing, but much
+/// longer than the kernel's gap between a line's text and its ending.
 const FLUSH_TIMEOUT: u64 = 5_000_000;
 /// The maximum length to buffer. Longer lines are not interactive text.
 const LINE_MAX: usize = 4096;
@@ -18,14 +19,15 @@ const LINE_MAX: usize = 4096;
 #[derive(Default)]
 pub struct LineBuffer {
     begun: Vec<u8>,
-    /// When `begun` is given out as it is, in the time of `now`.
+    /// Time at which `partial` is returned even if incomplete, on the same clock as `now`.
     by: u64,
     /// A reader is waiting for the rest of the line.
     awaited: bool,
 }
 
 impl LineBuffer {
-    /// Fills `buffer` as `read` would, which says `None` when there is nothing now.
+    /// Fills `buffer` by calling `read`, and holds back an incomplete line. Like `read`, returns
+    /// `None` if no data is available.
     pub fn read(
         &mut self,
         now: u64,
@@ -52,7 +54,7 @@ impl LineBuffer {
                     self.awaited = true;
                     return Ok(None);
                 }
-                // The end, or a failure, is told again.
+                // Return the buffered data first. The next read reports the EOF or error again.
                 Ok(Some(_) | None) | Err(_) if length > 0 => break,
                 nothing @ (Ok(Some(_) | None) | Err(_)) => return nothing,
             }
@@ -61,7 +63,7 @@ impl LineBuffer {
         Ok((length > 0).then_some(length))
     }
 
-    /// When to read again though nothing new is there.
+    /// Returns the time at which to read again to flush an incomplete line, even without new data.
     pub fn deadline(&self) -> Option<u64> {
         self.awaited.then_some(self.by)
     }
@@ -84,7 +86,8 @@ mod tests {
             Case { lines: LineBuffer::default(), answers: answers.iter().copied().collect() }
         }
 
-        /// What a reader with so much room gets; after the last answer there is nothing now.
+        /// Reads with a buffer of `room` bytes. Once the scripted results are used up, the source
+        /// has no data.
         fn read(&mut self, now: u64, room: usize) -> Result<Option<String>, Errno> {
             let mut buffer = vec![0; room];
             let answers = &mut self.answers;
@@ -121,7 +124,7 @@ mod tests {
         let mut case = Case::new(&[Ok(Some("$ "))]);
         assert_eq!(case.read(7, 100), Ok(None));
         assert_eq!(case.read(FLUSH_TIMEOUT, 100), Ok(None));
-        // Nobody takes it, so nothing is to be woken for.
+        // The reader has no buffer space, so no wake-up is needed.
         assert_eq!(case.read(7 + FLUSH_TIMEOUT, 0), Ok(None));
         assert_eq!(case.lines.deadline(), None);
         assert_eq!(case.read(7 + FLUSH_TIMEOUT, 1), Ok(Some("$".to_owned())));

@@ -42,38 +42,39 @@ use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open};
 use std::fs::File;
 
-/// What stdin and stdout of a process beside the main one hold: the fuller they get, the less often the
-/// processor goes from one process to the other.
+/// Capacity of an exec's stdin and stdout pipes. Larger pipes mean fewer context switches between
+/// the agent and the process.
 pub const PIPE: usize = 256 << 10;
 
 /// The descriptors that the child receives in addition to the spec.
 pub struct ChildFds {
     pub verdicts: OwnedFd,
-    /// stdin, stdout, stderr; `None` with a terminal, which the child makes itself.
+    /// stdin, stdout and stderr. `None` with a terminal, which the child allocates itself.
     pub stdio: Option<[OwnedFd; 3]>,
 }
 
-/// An open file on a volume's NFS mount. It keeps the mount after the container has exited.
+/// An open file on a volume's NFS mount. It keeps the mount alive after the container has exited.
 pub struct NfsMount {
     pub volume: String,
     pub file: OwnedFd,
 }
 
 pub struct Process {
-    /// In the agent's numbering.
+    /// The PID in the agent's PID namespace.
     pub pid: u32,
     number: ProcessNumber,
     verdicts: Option<Source>,
-    /// Once it has said that nothing but exec is left to do: its pid as the container numbers it.
+    /// The PID in the container's namespace. Set once the child has reported that it is about to
+    /// exec.
     ready: Option<u32>,
-    /// Carries everything if there is a terminal.
+    /// With a terminal, this is the master side and carries all output.
     pub stdout: Option<Source>,
     pub stderr: Option<Source>,
-    /// `None` if stdin is closed, or not yet there.
+    /// `None` if stdin is closed, or if the terminal has not been received yet.
     pub stdin: Option<Source>,
-    /// The writable ones of the main process.
+    /// The main process's writable NFS mounts.
     pub nfs_mounts: Vec<NfsMount>,
-    /// The sources of the main process's copies of pushed files.
+    /// Source paths of the pushed files that the main process mounts as copies.
     copies: Vec<String>,
     terminal: bool,
     lines: LineBuffer,
@@ -100,7 +101,7 @@ impl Process {
         Ok(Process { copies, ..Process::new(pid, MAIN, spec.process.stdio, ours, poller)? })
     }
 
-    /// Starts a process beside the main one.
+    /// Starts an exec process in this process's namespaces.
     pub fn start_beside(
         &self,
         number: u32,
@@ -112,7 +113,8 @@ impl Process {
         })
     }
 
-    /// Starts one that does what the agent can do itself.
+    /// Starts a child that performs a guest operation with the agent's own code, without executing
+    /// a program.
     pub fn start_errand(
         &self,
         number: u32,
@@ -137,7 +139,7 @@ impl Process {
         let main = pidfd_open(main, PidfdFlags::empty()).during(|| "find the container")?;
         let (ours, given) = connect(stdio)?;
         for pipe in ours.stdio[..2].iter().flatten() {
-            // One that stays smaller does, too.
+            // Best effort: a smaller pipe works too.
             let _ = fcntl_setpipe_size(pipe, PIPE);
         }
         let pid = syscalls::fork_for_exec(&main).during(|| "fork into the container")?;
@@ -180,7 +182,7 @@ impl Process {
         })
     }
 
-    /// What the child has said since the last call, if it ends the start.
+    /// Processes the child's pending reports. Returns the start result once it is known.
     pub fn news(&mut self, poller: &Poller) -> Result<Option<StartResult>, AgentError> {
         while let Some(verdicts) = &mut self.verdicts {
             let Some(verdict) = child_report::receive(verdicts)? else { return Ok(None) };
@@ -203,7 +205,8 @@ impl Process {
                     self.verdicts = None;
                     return Ok(Some(StartResult::Failed(failure)));
                 }
-                // As with Docker a process has started once its program runs, and not before.
+                // As in Docker, a process counts as started only once its program has been
+                // executed.
                 ChildReport::End if self.ready.is_some() => {
                     self.verdicts = None;
                     return Ok(Some(StartResult::Ready));
@@ -234,22 +237,23 @@ impl Process {
         }
     }
 
-    /// As the container numbers it; 0 if it was gone too soon to be asked for.
+    /// Returns the PID in the container's namespace, or 0 if the process exited before the PID
+    /// could be read.
     pub fn pid_inside(&self) -> u32 {
         self.ready.unwrap_or(0)
     }
 
-    /// Whether the process has a terminal, which hears no end of stdin.
+    /// Whether the process has a terminal. Closing stdin has no effect on a terminal.
     pub fn has_terminal(&self) -> bool {
         self.terminal
     }
 
-    /// Whether bytes for stdin have, or will have, somewhere to go.
+    /// Whether stdin is open, or will be once the terminal arrives.
     pub fn takes_stdin(&self) -> bool {
         self.stdin.is_some() || (self.wants_stdin && self.terminal && self.verdicts.is_some())
     }
 
-    /// Where a stream comes from; `None` once it was read to its end.
+    /// Returns the source of an output stream, which is `None` after EOF.
     pub fn output(&mut self, stream: OutputStream) -> &mut Option<Source> {
         match stream {
             OutputStream::Stdout => &mut self.stdout,
@@ -257,8 +261,8 @@ impl Process {
         }
     }
 
-    /// Reads output as [`Source::read`] does. What a terminal says comes in whole lines, if they are not
-    /// long in coming.
+    /// Reads output like [`Source::read`]. Terminal output is returned in whole lines, unless the
+    /// rest of a line is slow to arrive.
     pub fn read_output(
         &mut self,
         stream: OutputStream,
@@ -275,7 +279,7 @@ impl Process {
         if buffer.is_empty() { Ok(None) } else { source.read(buffer) }
     }
 
-    /// When output is to be read again though nothing new is there.
+    /// Returns the time at which a buffered partial line must be flushed, even without new output.
     pub fn deadline(&self) -> Option<u64> {
         self.lines.deadline()
     }
@@ -290,11 +294,11 @@ impl Process {
         syscalls::kill(self.pid, signal).during(|| format!("send signal {signal}"))
     }
 
-    /// Kills it, and all that it started and that stayed in its process group.
+    /// Kills the process and its whole process group.
     pub fn kill_with_group(&self) -> Result<(), AgentError> {
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         let pid = pid.ok_or_else(|| AgentError::new("there is no process to kill"))?;
-        // Itself first: in its first moments it has no group yet.
+        // Kill the process directly first: just after the fork it has no process group of its own.
         for killed in [kill_process(pid, Signal::KILL), kill_process_group(pid, Signal::KILL)] {
             match killed {
                 Ok(()) | Err(Errno::SRCH) => {}
@@ -304,12 +308,12 @@ impl Process {
         Ok(())
     }
 
-    /// As far as is known there is no output now.
+    /// Whether no output stream is marked as readable.
     pub fn nothing_to_read(&self) -> bool {
         [&self.stdout, &self.stderr].into_iter().flatten().all(|source| !source.readable)
     }
 
-    /// All output was read to its end.
+    /// Whether all output streams have reached EOF.
     pub fn output_ended(&self) -> bool {
         self.stdout.is_none() && self.stderr.is_none()
     }
@@ -317,7 +321,7 @@ impl Process {
 
 #[cfg(test)]
 impl Process {
-    /// Stands for one that runs outside of any container.
+    /// Wraps a child that runs outside any container, for tests.
     pub fn outside(child: &std::process::Child, number: u32, poller: &Poller) -> Process {
         let stdio = Stdio::Pipes { stdin: false };
         let (ours, _given) = connect(stdio).unwrap();
@@ -338,7 +342,8 @@ struct AgentFds {
     stdio: [Option<OwnedFd>; 3],
 }
 
-/// Makes what connects the agent with a process, and the process's ends of it.
+/// Creates the descriptors that connect the agent to a process. Returns the agent's ends and the
+/// child's ends.
 fn connect(stdio: Stdio) -> Result<(AgentFds, ChildFds), AgentError> {
     let flags = SocketFlags::CLOEXEC;
     let (verdicts, childs_verdicts) =
@@ -355,7 +360,7 @@ fn connect(stdio: Stdio) -> Result<(AgentFds, ChildFds), AgentError> {
     Ok((AgentFds { verdicts, stdio: ours }, ChildFds { verdicts: childs_verdicts, stdio: childs }))
 }
 
-/// Three pipes: our ends, which do not block, and the process's.
+/// Creates the three stdio pipes. Returns the agent's non-blocking ends and the child's ends.
 fn pipes(stdin: bool) -> Result<([Option<OwnedFd>; 3], [OwnedFd; 3]), AgentError> {
     let make = || pipe_with(PipeFlags::CLOEXEC).during(|| "create a pipe");
     let (stdout, childs_stdout) = make()?;

@@ -32,12 +32,12 @@ use std::path::Path;
 const NO_SUID_DEV_EXEC: MountFlags =
     MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
-/// The kernel's defaults for a tmpfs, in bytes and inodes, scale with the machine's memory. With these and a size
-/// of 100%, the container's memory limit comes first.
+/// Default inode limit of a tmpfs. The kernel's defaults for size and inodes scale with the VM's
+/// memory. With this limit and a size of 100%, the container reaches its memory limit first.
 const TMPFS_INODES: u64 = 8 << 20;
 const MOUNT_TABLE: &str = "/etc/mtab";
 
-/// Name, major, minor, permissions of the devices in /dev.
+/// Name, major number and minor number of each standard device in /dev.
 const DEVICES: [(&str, u32, u32); 6] = [
     ("null", 1, 3),
     ("zero", 1, 5),
@@ -56,8 +56,8 @@ const LINKS: [(&str, &str); 6] = [
     ("/dev/core", "/proc/kcore"),
 ];
 
-/// Makes the overlay the root of this namespace, with everything in it that a container expects.
-/// The caller is in a mount namespace of its own. Returns the writable NFS mounts.
+/// Makes the overlay the root of the mount namespace, and adds all mounts that a container expects.
+/// The caller must be in its own mount namespace. Returns the writable NFS mounts.
 pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     mount_change("/", private).during(|| "make mounts private")?;
@@ -80,7 +80,7 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
         all_devices()?;
     }
     devices()?;
-    // A full disk must not keep a container from starting.
+    // Not fatal: a full disk must not prevent a container from starting.
     docker_files(has_own_table).unwrap_or_else(|trouble| say(&trouble.text()));
     for (path, place) in outer_first(mount_points(spec, &volumes, &copies)) {
         match place {
@@ -93,11 +93,11 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     device_rules::requested(spec).iter().try_for_each(make_device)?;
     for (name, file) in host_files::NAMES.iter().zip(&files) {
         let path = format!("/etc/{name}");
-        // A bind mount of the file takes its place.
+        // A user's mount at this path takes precedence.
         if spec.volumes.iter().any(|text| Mount::read(text).path() == path) {
             continue;
         }
-        // It may be there in a volume that cannot be written.
+        // Create the file only if it is missing: /etc may be a read-only volume.
         if !Path::new(&path).exists() {
             make_file(&path)?;
         }
@@ -108,7 +108,7 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     Ok(nfs_mounts)
 }
 
-/// What is mounted at a path of the container, over the image's files.
+/// A mount that covers the image's files at a path in the container.
 enum MountSource<'a> {
     Tmpfs(&'a TmpfsMount),
     Directory,
@@ -130,7 +130,8 @@ fn mount_points<'a>(
     tmpfs.chain(own).chain(taken).chain(copies).collect()
 }
 
-/// Whatever is mounted at a path hides what is below it, so that comes later.
+/// Sorts mounts by path depth. A mount hides everything below its path, so parents must be mounted
+/// first.
 fn outer_first<T>(mut places: Vec<(&str, T)>) -> Vec<(&str, T)> {
     places.sort_by_key(|(path, _)| Path::new(path).components().count());
     places
@@ -142,7 +143,7 @@ fn mount_tmpfs(wanted: &TmpfsMount) -> Result<(), AgentError> {
     let mode = tmpfs_mode(wanted, there);
     if there.is_none() {
         make_directory(path)?;
-        // The next start finds it as this one has it.
+        // Give the mount point the same mode, because the next start inherits the mode from it.
         chmod(path, Mode::from_raw_mode(mode)).during(|| format!("set the mode of {path}"))?;
     }
     let (uid, gid) = wanted.owner;
@@ -158,13 +159,14 @@ fn mount_tmpfs(wanted: &TmpfsMount) -> Result<(), AgentError> {
         .during(|| format!("mount tmpfs {path}"))
 }
 
-/// `there` is that of the directory which it hides, if there is one.
+/// Returns the mode of a tmpfs. `existing_mode` is the mode of the directory that the tmpfs covers,
+/// if any.
 fn tmpfs_mode(wanted: &TmpfsMount, there: Option<u32>) -> u32 {
     let as_there = there.filter(|_| wanted.mode == TmpfsMount::MODE_AS_THERE);
     as_there.unwrap_or(wanted.mode) & 0o7777
 }
 
-/// Settings of the kernel, while they can still be written.
+/// Applies the container's sysctls. Call this before /proc/sys becomes read-only.
 pub fn set_kernel(spec: &GuestSpec) -> Result<(), AgentError> {
     for (name, value) in &spec.confinement.sysctls {
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
@@ -173,12 +175,13 @@ pub fn set_kernel(spec: &GuestSpec) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// What was asked for, or Docker's own.
+/// Returns the requested paths, or Docker's defaults if the spec has none.
 fn paths(asked: &Option<Vec<String>>, own: &[&'static str]) -> Vec<String> {
     asked.clone().unwrap_or_else(|| own.iter().map(|path| (*path).to_string()).collect())
 }
 
-/// What must come after everything else: hides and protects, at the end the root itself.
+/// Applies the read-only paths, the masked paths and, last, the read-only root. Call this after all
+/// other mounts.
 pub fn protect(spec: &GuestSpec) -> Result<(), AgentError> {
     for path in paths(&spec.confinement.read_only_paths, &READ_ONLY_PATHS) {
         let path = path.as_str();
@@ -197,7 +200,7 @@ pub fn protect(spec: &GuestSpec) -> Result<(), AgentError> {
                     .during(|| format!("mask {path}"))?;
             }
             Ok(_) => mount_bind_recursive("/dev/null", path).during(|| format!("mask {path}"))?,
-            // A kernel without it has nothing to hide.
+            // The path does not exist on this kernel, so there is nothing to mask.
             Err(_) => {}
         }
     }
@@ -205,7 +208,8 @@ pub fn protect(spec: &GuestSpec) -> Result<(), AgentError> {
         let flags = MountFlags::BIND | MountFlags::RDONLY;
         for name in host_files::NAMES {
             let path = format!("/etc/{name}");
-            // One that a tmpfs hides cannot be written either.
+            // The file is missing if a tmpfs covers /etc. The bind mount is then unreachable
+            // anyway.
             if Path::new(&path).exists() {
                 mount_remount(path.as_str(), flags, c"")
                     .during(|| format!("make {path} read-only"))?;
@@ -216,13 +220,13 @@ pub fn protect(spec: &GuestSpec) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Mounts `source` over `target`, which is made an empty file if missing.
+/// Bind-mounts `source` over `target`, and creates `target` as an empty file if it is missing.
 pub fn bind_file(source: &str, target: &str) -> Result<(), AgentError> {
     make_file(target)?;
     mount_bind_recursive(source, target).during(|| format!("bind {source} to {target}"))
 }
 
-/// Makes a directory and its parents, 0755 and root's, as Docker does.
+/// Creates a directory and its parents with mode 0755 and owner root, as Docker does.
 pub fn make_directory(path: &str) -> Result<(), AgentError> {
     fs::create_dir_all(path).during(|| format!("mkdir {path}"))
 }
@@ -242,7 +246,7 @@ fn kernel_file_systems(spec: &GuestSpec, is_privileged: bool) -> Result<(), Agen
         ("tmpfs", "/dev/shm", NO_SUID_DEV_EXEC, &shm),
     ];
     for (kind, target, flags, data) in mounts {
-        // /sys has the directory.
+        // sysfs already provides this mount point.
         if target != "/sys/fs/cgroup" {
             make_directory(target)?;
         }
@@ -251,9 +255,10 @@ fn kernel_file_systems(spec: &GuestSpec, is_privileged: bool) -> Result<(), Agen
     Ok(())
 }
 
-/// The guest kernel's devices, except those that the agent uses and those that [`devices`] creates.
+/// Creates nodes for all of the guest kernel's devices, except the agent's devices and the standard
+/// set that [`devices`] creates.
 fn all_devices() -> Result<(), AgentError> {
-    // Opening one of these loads its module.
+    // Opening any of these devices loads its module.
     let on_demand = [("fuse", 229), ("net/tun", 200), ("loop-control", 237)];
     let mut all =
         on_demand.map(|(name, minor)| (DeviceKind::Character, name.to_owned(), 10, minor)).to_vec();
@@ -295,7 +300,7 @@ fn devices() -> Result<(), AgentError> {
         let mode = Mode::from_raw_mode(0o666);
         mknodat(CWD, path.as_str(), FileType::CharacterDevice, mode, makedev(major, minor))
             .during(|| format!("create {path}"))?;
-        // The umask took some of it away.
+        // mknod applied the umask, so set the full mode.
         chmod(path.as_str(), mode).during(|| format!("set the mode of {path}"))?;
     }
     for (path, target) in LINKS {
@@ -304,12 +309,12 @@ fn devices() -> Result<(), AgentError> {
     Ok(())
 }
 
-/// A node that is there already stays, as with runc.
+/// Creates a device node. As in runc, an existing node is left unchanged.
 fn make_device(device: &Device) -> Result<(), AgentError> {
     let path = Path::new(&device.path);
     let (Some(parent), Some(major), Some(minor)) = (path.parent(), device.major, device.minor)
     else {
-        // Only a rule.
+        // The entry is only a device cgroup rule, without a node.
         return Ok(());
     };
     let kind = match device.kind {
@@ -324,8 +329,8 @@ fn make_device(device: &Device) -> Result<(), AgentError> {
     }
 }
 
-/// What Docker's init layer adds to every image, beside the host files. It replaces the image's
-/// `/etc/mtab`, but not one that the container wrote or removed.
+/// Creates the files that Docker's init layer adds to every image, apart from the host files.
+/// Replaces the image's `/etc/mtab`, unless the container has written or removed that file.
 fn docker_files(has_own_table: bool) -> Result<(), AgentError> {
     const MARKER: &str = "/.dockerenv";
     if fs::symlink_metadata(MARKER).is_err() {
@@ -343,7 +348,7 @@ fn docker_files(has_own_table: bool) -> Result<(), AgentError> {
     symlink("/proc/mounts", MOUNT_TABLE).during(|| format!("link {MOUNT_TABLE}"))
 }
 
-/// The host files as mounts that hang nowhere yet.
+/// Clones a detached mount of each host file.
 fn detached_host_files() -> Result<Vec<OwnedFd>, AgentError> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     host_files::NAMES
@@ -355,14 +360,14 @@ fn detached_host_files() -> Result<Vec<OwnedFd>, AgentError> {
         .collect()
 }
 
-/// Mounts what hangs nowhere yet.
+/// Attaches a detached mount at `target`.
 pub fn attach(mount: &OwnedFd, target: &str) -> Result<(), AgentError> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
     move_mount(mount, "", CWD, target, flags).during(|| format!("mount {target}"))
 }
 
-/// Makes an empty file if there is none, at the end of links if need be: images have
-/// /etc/resolv.conf lead to places that only a running system fills.
+/// Creates an empty file if `path` does not exist, following dangling symlinks. Some images link
+/// /etc/resolv.conf to a path that exists only on a running system.
 pub fn make_file(path: &str) -> Result<(), AgentError> {
     let mut target = Path::new(path).to_path_buf();
     for _ in 0..8 {
@@ -380,7 +385,7 @@ pub fn make_file(path: &str) -> Result<(), AgentError> {
     Err(AgentError::new(format!("create {path}: too many links")))
 }
 
-/// As the kernel takes options.
+/// Converts mount options to the C string that the kernel expects.
 pub fn c_string(text: String) -> Result<CString, AgentError> {
     CString::new(text).map_err(|_| AgentError::new("a mount option contains a zero byte"))
 }

@@ -17,16 +17,17 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long a server may take to answer: the mount itself would wait for ever.
+/// Timeout for the probe of the NFS server. The mount call itself would wait forever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// What a server knows its client by, beside the host name. That is the container's own affair, and a
-/// server takes two clients of one name for one that has started again, and drops the locks of the first.
+/// Module parameter that, together with the host name, identifies this client to NFS servers. Host
+/// names are chosen by the user and may collide. A server treats two clients with the same identity
+/// as one restarted client, and drops the first client's locks.
 const CLIENT: &str = "/sys/module/nfs/parameters/nfs4_unique_id";
 
 const FILE_SERVER_PROBE: Duration = Duration::from_secs(1);
 const FILE_SERVER_TIMEOUT_NS: u64 = 120_000_000_000;
-/// A client reconnects within the grace period of a restarted server, sees new files at once, and
-/// sees changed attributes within a second.
+/// Mount options for shared volumes. A client reconnects within the grace period of a restarted
+/// server, sees new files immediately, and sees changed attributes within a second.
 const SHARED_OPTIONS: &str = "timeo=50,retrans=2,actimeo=1,lookupcache=positive";
 
 /// Mounts the export at `home`.
@@ -53,7 +54,7 @@ pub fn mount_shared(
                 let text = format!("the file server of volume {name} does not respond: {error}");
                 return Err(AgentError::new(text));
             }
-            // The probe may have failed at once.
+            // The probe may fail immediately, so sleep to avoid a busy loop.
             let _interrupted = nanosleep(&Timespec { tv_sec: 0, tv_nsec: 100_000_000 });
         }
         mount_with(export, home, container, format!("{},{SHARED_OPTIONS}", options(export)))?;
@@ -80,11 +81,11 @@ fn mount_with(
 }
 
 fn options(export: &NfsExport) -> String {
-    // Behind the address translation of a host there is no low port to be had.
+    // `noresvport`, because the host's NAT does not preserve privileged source ports.
     format!("addr={},vers=4.{},noresvport,hard", export.server, export.minor)
 }
 
-/// Makes a directory of the export, which is mounted at `home`, unless it is there.
+/// Creates `directory` in the export that is mounted at `home`, unless it exists.
 pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), AgentError> {
     let mut path = home.to_path_buf();
     for part in directory.split('/') {
@@ -94,12 +95,12 @@ pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Agen
         }
         let made = for_owner(export, || {
             fs::create_dir(&path)?;
-            // A server that maps all users to one keeps it as that one's.
+            // Best effort: a server that squashes all users to one UID keeps that UID as the owner.
             let _the_server_has_the_last_word = chown(&path, Some(export.uid), Some(export.gid));
             Ok(())
         });
         match made {
-            // Another container was faster.
+            // Another container created the directory first.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             outcome => outcome.during(|| format!("create {directory} on {}", export.server))?,
         }
@@ -107,7 +108,8 @@ pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Agen
     Ok(())
 }
 
-/// Other containers that want to fill the directory wait until the file is closed.
+/// Locks the directory against other containers that want to populate it. The lock is held until
+/// the returned file is closed.
 pub fn lock(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
     let locking = || format!("lock {} on {}", name(directory), export.server);
     let file = open_lock_file(export, directory).during(locking)?;
@@ -115,14 +117,16 @@ pub fn lock(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
     Ok(file)
 }
 
-/// A file on the directory's file system. The directory may be readable only by the container's user.
+/// Opens a file on the directory's file system: the directory itself or, if only the container's
+/// user may read it, its lock file.
 pub fn open(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
     let opened = File::open(directory).or_else(|_| open_lock_file(export, directory));
     opened.during(|| format!("open {} on {}", name(directory), export.server))
 }
 
 fn open_lock_file(export: &NfsExport, directory: &Path) -> io::Result<File> {
-    // Beside the directory, because some programs need that to be empty.
+    // The lock file is next to the directory, not inside it, because some programs require an empty
+    // directory.
     let path = directory.with_file_name(format!(".{}.lock", name(directory)));
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
@@ -133,8 +137,8 @@ fn name(directory: &Path) -> std::ffi::os_str::Display<'_> {
     directory.file_name().unwrap_or_default().display()
 }
 
-/// Makes something as the owner that the export is to have, and as root if he may not: a server may listen
-/// to one of them only.
+/// Runs `make` as the export's configured owner, and retries as root if permission is denied. A
+/// server may accept only one of the two users.
 fn for_owner<T>(export: &NfsExport, make: impl Fn() -> io::Result<T>) -> io::Result<T> {
     act_as(Uid::from_raw(export.uid), Gid::from_raw(export.gid))?;
     let made = make();
@@ -145,7 +149,7 @@ fn for_owner<T>(export: &NfsExport, make: impl Fn() -> io::Result<T>) -> io::Res
     }
 }
 
-/// The real ids stay root's, which is the way back.
+/// Sets the effective IDs. The real IDs stay root, so that the process can switch back.
 fn act_as(user: Uid, group: Gid) -> io::Result<()> {
     set_thread_res_gid(Gid::ROOT, group, Gid::ROOT)?;
     set_thread_res_uid(Uid::ROOT, user, Uid::ROOT)?;

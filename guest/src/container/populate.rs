@@ -1,8 +1,8 @@
 //! Atomically populates an empty volume with the image's files at its mount path.
 //!
 //! ```text
-//!  .berth-fill ── copied and synced ──► .berth-filled ── entries moved up, owner and mode given ──► gone
-//!   └─ found by a later start: deleted      └─ found by a later start: the rest is done
+//!  .berth-fill ── copied and synced ──► .berth-filled ── entries moved up, owner and mode set ──► removed
+//!   └─ found by a later start: deleted      └─ found by a later start: remaining steps run
 //! ```
 //!
 //! The caller must ensure that no other process populates the volume concurrently.
@@ -20,7 +20,8 @@ const COPYING: &str = ".berth-fill";
 const COPIED: &str = ".berth-filled";
 const LOST: &str = "lost+found";
 
-/// Fills `volume` if it is empty, and brings an earlier filling to its end, even without an `image`.
+/// Populates `volume` from `image` if the volume is empty. Completes an interrupted run that had
+/// finished copying, even without an `image`.
 pub fn fill(image: Option<&Path>, volume: &Path) -> Result<(), AgentError> {
     let (begun, whole) = (volume.join(COPYING), volume.join(COPIED));
     if is_directory(&whole) {
@@ -51,17 +52,18 @@ fn move_up(whole: &Path, volume: &Path) -> Result<(), AgentError> {
     fs::remove_dir(whole).during(moving)
 }
 
-/// Gives the volume's own directory what another has beside its entries.
+/// Copies the metadata of `from`, such as owner and mode, to the volume's root directory.
 fn copy_metadata(from: &Path, volume: &Path) -> Result<(), AgentError> {
     let found = fs::symlink_metadata(from).during(|| format!("lstat {}", from.display()))?;
     match Properties::of_file(from, &found).set(volume) {
-        // An NFS server has the last word on what is its own.
+        // An NFS server may refuse to change the owner or mode.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         outcome => outcome.during(|| format!("set owner and mode of {}", volume.display())),
     }
 }
 
-/// A file as it is, and a directory with all that is in it. `names` are those of files that have several.
+/// Copies a file or a directory tree with its metadata. `hard_links` maps each inode with several
+/// links to its first copy.
 fn copy(
     from: &Path,
     to: &Path,
@@ -96,14 +98,15 @@ fn copy(
     Properties::of_file(from, &found).set(to).during(writing)
 }
 
-/// But for the `lost+found` of volumes that earlier releases formatted. One that cannot be read is not known to be.
+/// Whether `directory` is empty, ignoring the `lost+found` of volumes that earlier releases
+/// formatted. An unreadable directory counts as non-empty.
 fn is_empty(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| {
         entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST))
     })
 }
 
-/// Links lead who knows where.
+/// Does not follow symlinks, which could point anywhere.
 fn is_directory(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
 }
@@ -113,7 +116,8 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt as _;
 
-    /// An image's directory, and an empty volume beside it.
+    /// Creates an image directory and an empty volume. Returns their parent, the image and the
+    /// volume.
     fn places(name: &str) -> (PathBuf, PathBuf, PathBuf) {
         let top = std::env::temp_dir().join(format!("berth-fill-{name}-{}", std::process::id()));
         let (image, volume) = (top.join("image"), top.join("volume"));
@@ -127,7 +131,7 @@ mod tests {
         (top, image, volume)
     }
 
-    /// Paths with modes, links and texts.
+    /// Lists the paths under `top` with their modes, link targets and contents.
     fn tree(top: &Path) -> Vec<String> {
         let mut lines = Vec::new();
         let mut waiting = vec![top.to_path_buf()];
@@ -152,21 +156,21 @@ mod tests {
     fn a_filling_that_was_cut_off_anywhere_ends_as_one_that_was_not() {
         let steps: [fn(&Path, &Path); 6] = [
             |_, _| {},
-            // Half of it is copied.
+            // The copy is partial.
             |_, volume| {
                 fs::create_dir(volume.join(COPYING)).unwrap();
                 fs::write(volume.join(COPYING).join("file"), "te").unwrap();
             },
-            // All of it.
+            // The copy is complete, but not yet renamed.
             |image, volume| copy(image, &volume.join(COPYING), &mut BTreeMap::new()).unwrap(),
-            // It counts.
+            // The copy is committed by the rename.
             |image, volume| copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap(),
-            // A part is where it belongs.
+            // Some entries have been moved up.
             |image, volume| {
                 copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap();
                 fs::rename(volume.join(COPIED).join("file"), volume.join("file")).unwrap();
             },
-            // Nothing but the directory is left.
+            // Only the empty staging directory remains.
             |image, volume| {
                 copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap();
                 for name in ["file", "sub"] {

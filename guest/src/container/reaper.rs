@@ -9,22 +9,23 @@ use rustix::termios::tcsetpgrp;
 
 const SIGCHLD: i32 = 17;
 
-/// What Docker's engine calls this process.
+/// The name of the init process under Docker Engine.
 const NAME: &str = "/sbin/docker-init";
 
-/// Shows this process under that name, with the program's command line behind it. What it becomes later
-/// brings a name of its own.
+/// Sets this process's command line to Docker's init name, followed by the program's arguments. The
+/// forked child gets its own name when it executes the program.
 pub fn set_process_name(program: &[String]) {
     let words = [NAME, "--"].into_iter().chain(program.iter().map(String::as_str));
     let line: String = words.flat_map(|word| [word, "\0"]).collect();
-    // For as long as the process lives.
+    // Leaked, because the kernel refers to this memory for the lifetime of the process.
     if let Err(error) = syscalls::set_command_line(String::leak(line).as_bytes()) {
         say(&format!("set the name of the container's init process: {error}"));
     }
 }
 
-/// Returns in the process that becomes the program, with `verdicts`; the caller never returns.
-/// `terminal`: the program's group is the one that the keyboard's signals reach.
+/// Forks. Returns `reports` in the child, which then executes the program. The parent becomes init
+/// and never returns. With `terminal`, the child's process group becomes the foreground group and
+/// receives keyboard signals.
 pub fn run(terminal: bool, verdicts: OwnedFd) -> std::io::Result<OwnedFd> {
     let signals = syscalls::block_signals()?;
     let program = syscalls::fork()?;
@@ -35,7 +36,7 @@ pub fn run(terminal: bool, verdicts: OwnedFd) -> std::io::Result<OwnedFd> {
         }
         return Ok(verdicts);
     }
-    // The program's exec is to close the last of them.
+    // Close this copy, so that the child's exec closes the socket.
     drop(verdicts);
     loop {
         match syscalls::next_signal(&signals) {
@@ -44,14 +45,15 @@ pub fn run(terminal: bool, verdicts: OwnedFd) -> std::io::Result<OwnedFd> {
                     syscalls::exit_now(code);
                 }
             }
-            // It may have ended since; then the next signal says so.
+            // The program may already have exited. SIGCHLD then follows.
             Ok(signal) => drop(u8::try_from(signal).map(|signal| syscalls::kill(program, signal))),
             Err(_) => {}
         }
     }
 }
 
-/// The program's exit code once it has ended, as shells count.
+/// Reaps all exited children. Returns the program's exit code if it has exited, using the shell
+/// convention of 128 + signal.
 fn reap(program: u32) -> Option<i32> {
     let mut code = None;
     while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {

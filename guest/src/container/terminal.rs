@@ -1,4 +1,4 @@
-//! The process's terminal, of the container's own /dev/pts.
+//! Allocates a process's terminal from the container's own /dev/pts.
 
 use super::{ChildFds, child_report};
 use crate::error::{AgentError, ErrorContext as _};
@@ -7,8 +7,8 @@ use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-/// Makes a terminal, gives its master to the agent and returns the process's end. That of the main
-/// process is bound to /dev/console, as Docker does.
+/// Allocates a terminal, sends its master to the agent and returns its slave. With `console`, the
+/// slave is also bound to /dev/console, as Docker does for the main process.
 pub fn make(
     given: &ChildFds,
     rows: u16,
@@ -27,8 +27,8 @@ pub fn make(
     Ok(slave)
 }
 
-/// Sets the size; the kernel tells the foreground process by SIGWINCH. A size of nothing is left
-/// alone.
+/// Sets the terminal size, which makes the kernel send SIGWINCH to the foreground process. A size
+/// of 0x0 is ignored.
 pub fn resize(terminal: &impl AsFd, rows: u16, columns: u16) {
     if rows == 0 && columns == 0 {
         return;

@@ -1,7 +1,7 @@
 //! Mounts volumes into the container.
 //!
 //! ```text
-//!  take ──► the root is entered ──► look_at_image ──► each is mounted, and filled if it is empty ──► filled
+//!  take ──► the root is entered ──► open_image_paths ──► each is mounted, and populated if empty ──► filled
 //! ```
 //!
 //! Guarantees: the container sees only the mounted parts of a volume. A volume is populated from
@@ -23,32 +23,34 @@ use rustix::mount::{MountFlags, OpenTreeFlags, UnmountFlags, mount_remount, open
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// On the delta disk, once the container's volumes were offered what its image has.
+/// Marker file on the delta disk. It records that the container's volumes have been populated from
+/// the image.
 const FILLED: &str = "filled";
 
 #[derive(Default)]
 pub struct Volumes {
     pub mounts: Vec<DetachedVolume>,
     pub nfs_mounts: Vec<NfsMount>,
-    /// The delta disk, if it is yet to be told [`FILLED`].
+    /// The root of the delta disk, if the [`FILLED`] marker has yet to be written.
     delta: Option<OwnedFd>,
-    /// An inspection has no shared volumes, so it cannot populate them all.
+    /// An offline inspection mounts no shared volumes, so it cannot populate all volumes.
     is_inspection: bool,
-    /// Of NFS directories, which others may want to fill too.
+    /// Locks on NFS directories, which other containers may try to populate concurrently.
     _locks: Vec<File>,
 }
 
 /// A volume's detached mount, ready to be attached in the container.
 pub struct DetachedVolume {
     mount: VolumeMount,
-    /// A mount that hangs nowhere yet.
+    /// The detached mount.
     files: OwnedFd,
-    /// What the image has at the path, if the volume may take it.
+    /// The image's directory at the mount path, if the volume may be populated from it.
     image: Option<OwnedFd>,
 }
 
 impl Volumes {
-    /// From where the agent has mounted disks, and from NFS servers. Nothing stays there.
+    /// Clones a detached mount of each volume, from the agent's disk mounts or from NFS servers.
+    /// The original mounts are then removed from this namespace.
     pub fn take(spec: &GuestSpec) -> Result<Volumes, AgentError> {
         let wanted = mounts(spec)?;
         if wanted.is_empty() {
@@ -57,7 +59,7 @@ impl Volumes {
         let volumes = mounted(&wanted);
         let (mut locks, links) = (Vec::new(), storage_links(&spec.volumes));
         let mut nfs_mounts = Vec::new();
-        // In the order of ids, so that two containers never wait for each other.
+        // Lock in volume ID order, so that two containers cannot deadlock.
         for (volume, writes) in volumes.values() {
             if let VolumePlace::Nfs { export, directory } = &volume.place {
                 let (home, container) = (home(volume.id), &spec.container);
@@ -92,7 +94,8 @@ impl Volumes {
         Ok(Volumes { mounts, nfs_mounts, delta, is_inspection: spec.visit, _locks: locks })
     }
 
-    /// In the new root, before anything hides what the image has.
+    /// Opens the image's directory at each mount path. Call this in the new root, before any mount
+    /// covers those directories.
     pub fn look_at_image(&mut self) {
         if self.delta.is_none() {
             return;
@@ -103,7 +106,7 @@ impl Volumes {
         }
     }
 
-    /// Notes that all are mounted, and lets others have theirs.
+    /// Records that the volumes are populated, and releases the NFS locks.
     pub fn filled(self) -> Result<(), AgentError> {
         let Some(delta) = self.delta.as_ref().filter(|_| !self.is_inspection) else {
             return Ok(());
@@ -137,10 +140,11 @@ impl DetachedVolume {
         if !is_directory {
             return Ok(());
         }
-        // Through the descriptor the mount is not in the way. Without the dot it would be a link.
+        // The descriptor reaches the image's directory beneath the mount. The trailing dot resolves
+        // the /proc symlink.
         let image = self.image.as_ref();
         let image = image.map(|image| format!("/proc/self/fd/{}/.", image.as_raw_fd()));
-        // The image may have a link at the path.
+        // The mount path may be a symlink in the image.
         let volume = Path::new(path).canonicalize().during(|| format!("find {path}"))?;
         populate::fill(image.as_deref().map(Path::new), &volume).map_err(|trouble| {
             let text = trouble.text();
@@ -149,7 +153,8 @@ impl DetachedVolume {
     }
 }
 
-/// The volume, or a file or directory in it, as a detached mount. No link in `subpath` leads out of the volume.
+/// Clones the volume, or a file or directory in it, as a detached mount. Symlinks in `subpath`
+/// cannot escape the volume.
 fn detach(volume: &Volume, subpath: &str) -> Result<OwnedFd, AgentError> {
     let name = &volume.name;
     let source = match open_subpath(&source_path(volume), subpath, name == FILES_VOLUME) {
@@ -163,7 +168,7 @@ fn detach(volume: &Volume, subpath: &str) -> Result<OwnedFd, AgentError> {
         .during(|| format!("clone the mount of volume {name}"))
 }
 
-/// Where a volume's own directory is before it is taken.
+/// Returns the path of the volume's directory before [`Volumes::take`] detaches it.
 fn source_path(volume: &Volume) -> PathBuf {
     match &volume.place {
         VolumePlace::Disk { .. } => home(volume.id),

@@ -19,14 +19,15 @@ const RULE_PROTOCOL: u16 = 22;
 const METRIC_MTU: u16 = 2;
 const METRIC_ADVERTISED_MSS: u16 = 8;
 
-/// The container's init process inherits it, and configures storage NICs.
+/// Whether the device lacks segmentation offload. A static, so that the container's init process
+/// inherits it for configuring storage NICs.
 static LACKS_OFFLOAD: AtomicBool = AtomicBool::new(false);
 
 /// The routes that were added, as netlink messages.
 #[derive(Default)]
 pub struct LargeSegments(Vec<Vec<u8>>);
 
-/// Finds out whether the VM's network device needs this.
+/// Detects whether the VM's network device lacks TCP segmentation offload.
 pub fn detect(device: &str) {
     const VIRTIO_NET_F_HOST_TSO4: usize = 11;
     let features = std::fs::read(format!("/sys/class/net/{device}/device/features"));
@@ -95,7 +96,7 @@ impl LargeSegments {
     }
 }
 
-/// It comes just before the rule of the main table.
+/// Builds the policy rule. Its priority places it just before the main table's rule.
 fn rule() -> Vec<u8> {
     let priority = attribute(RULE_PRIORITY, &32_765_u32.to_ne_bytes());
     [header(0, 0, 0), priority, attribute(RULE_PROTOCOL, &[libc::IPPROTO_TCP as u8])].concat()

@@ -33,10 +33,10 @@ use std::net::Ipv4Addr;
 const UP: u32 = libc::IFF_UP as u32;
 const SIOCSIFNAME: c_ulong = 0x8923;
 
-/// Those towards networks, as they were set up last.
+/// The current configuration of the guest's network interfaces, excluding loopback.
 #[derive(Default)]
 pub struct Interfaces {
-    /// The machine's network device, once it was asked for.
+    /// Name of the VM's network device, once it has been looked up.
     device: Option<String>,
     nics: Vec<GuestNic>,
     /// The renewal state of leased addresses, by slot.
@@ -55,7 +55,8 @@ pub fn begin() -> Result<(), AgentError> {
     Ok(())
 }
 
-/// The one NIC of a machine that is on no network.
+/// Converts the spec's network to a single-NIC configuration. Used if the node has not sent
+/// `SetNics`.
 pub fn only(network: &GuestNetwork) -> GuestNics {
     let &GuestNetwork { mac, address, prefix, gateway, mtu, .. } = network;
     let mtu = u16::try_from(mtu).unwrap_or(0);
@@ -78,12 +79,13 @@ pub fn only(network: &GuestNetwork) -> GuestNics {
 }
 
 impl Interfaces {
-    /// The device, which all frames go through, whatever NIC they are of.
+    /// Returns the name of the network device, which carries the frames of all NICs.
     pub fn device(&self) -> Option<&str> {
         self.device.as_deref()
     }
 
-    /// Called before a process starts. If it may change the routes, a copy of them could go stale.
+    /// Call this before a process starts. If the process may change routes, disables large
+    /// segments, whose copy of the routes could become stale.
     pub fn admit(&mut self, process: &ProcessSpec) {
         if Capabilities::named("NET_ADMIN").is_some_and(|it| process.capabilities.contains(it)) {
             self.is_administered = true;
@@ -95,7 +97,7 @@ impl Interfaces {
         self.nics.iter().map(|nic| nic.slot).collect()
     }
 
-    /// There are these from now on, and no others. What stays as it is goes on undisturbed.
+    /// Reconciles the interfaces with `wanted`. Unchanged NICs are not disturbed.
     pub fn follow(&mut self, wanted: &[GuestNic], uevents: &mut Uevents) -> Result<(), AgentError> {
         let socket = socket()?;
         let device = match &self.device {
@@ -106,7 +108,7 @@ impl Interfaces {
         let (before, after) = (default_route_nic(&self.nics), default_route_nic(wanted));
         if before != after {
             if let Some(nic) = before {
-                // It may be gone already.
+                // The route may already have been removed.
                 let _ = remove_routes(&socket, &device, &nic);
             }
             self.nics.iter_mut().for_each(|nic| *nic = without_route(nic));
@@ -131,7 +133,7 @@ impl Interfaces {
             add_routes(&socket, &device, &nic)?;
         }
         self.nics = wanted.to_vec();
-        // External networks have a larger MTU.
+        // Skip external networks, which have a larger MTU.
         if !self.is_administered && wanted.iter().all(|nic| (1..=MTU).contains(&nic.mtu)) {
             let named = |nic: &GuestNic| {
                 (name(&device, nic.slot), GuestNic { mtu: nic.mtu.min(mtu), ..*nic })
@@ -171,7 +173,7 @@ impl Interfaces {
         }
     }
 
-    /// When the next lease needs attention.
+    /// Returns the time of the next lease renewal step.
     pub fn deadline(&self) -> Option<u64> {
         self.renewals.values().filter_map(Renewal::due).min()
     }
@@ -209,7 +211,7 @@ impl Interfaces {
     }
 }
 
-/// Finds the device and brings it up, for VLANs cannot be up without it.
+/// Finds the network device and brings it up, which its VLANs require.
 fn find(
     socket: &OwnedFd,
     wanted: &[GuestNic],
@@ -224,7 +226,7 @@ fn find(
     Ok(device)
 }
 
-/// The NIC of the default routes.
+/// Returns the NIC that has the default routes.
 fn default_route_nic(nics: &[GuestNic]) -> Option<GuestNic> {
     let found = nics.iter().find(|nic| nic.gateway.is_some() || nic.gateway6.is_some());
     found.map(|nic| GuestNic { lease: None, ..*nic })
@@ -234,20 +236,21 @@ fn without_route(nic: &GuestNic) -> GuestNic {
     GuestNic { gateway: None, gateway6: None, ..*nic }
 }
 
-/// But for the route, which is no matter of the interface, and for how long it has its address.
+/// Compares two NICs, ignoring their gateways and leases, which do not affect the interface.
 fn is_same(one: &GuestNic, other: &GuestNic) -> bool {
     let [one, other] = [one, other].map(|nic| GuestNic { lease: None, ..without_route(nic) });
     one == other
 }
 
-/// The device carries the frames of the first NIC, and those of VLANs, which it must not be smaller
-/// than: where the first has small frames, all have. 0 leaves the driver's.
+/// Returns the MTU for the device. The device carries the first NIC and all VLANs, and a VLAN's MTU
+/// cannot exceed the device's, so the first NIC's MTU caps all others. 0 keeps the driver's
+/// default.
 fn device_mtu(nics: &[GuestNic]) -> u16 {
     let first = nics.iter().find(|nic| nic.slot == 0);
     first.or_else(|| nics.iter().max_by_key(|nic| nic.mtu)).map_or(0, |nic| nic.mtu)
 }
 
-/// What the container calls the interface.
+/// Returns the interface name that the container sees.
 fn name(device: &str, slot: u8) -> String {
     if slot == 0 { device.to_owned() } else { format!("eth{slot}") }
 }
@@ -291,7 +294,7 @@ fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), AgentError>
             configure(socket, &name, nic)
         });
     if added.is_err() {
-        // Only one of the two names is there, and the next try is to find neither.
+        // The VLAN exists under only one of the two names. Remove it, so that a retry starts clean.
         let _ = [made, name].map(|name| calls::remove_vlan(socket, &name));
     }
     added
@@ -312,7 +315,7 @@ fn configure(socket: &OwnedFd, interface: &str, nic: &GuestNic) -> Result<(), Ag
         calls::add_address6(&socket6()?, number, address)
             .during(|| format!("set IPv6 address of interface {interface}"))?;
     }
-    // A failure affects only the switches and neighbours on an external network.
+    // Not fatal: a failure affects only the switches and neighbours on an external network.
     if let Err(error) = calls::send_frame(number, &announcement(nic)) {
         say(&format!("announce {}: {error}", nic.address));
     }
@@ -340,7 +343,8 @@ fn announcement(nic: &GuestNic) -> Vec<u8> {
     bytes
 }
 
-/// The device stays, for others may be on it, and only loses its addresses.
+/// Removes the NIC in `slot`. Slot 0 is the device itself, which may carry VLANs, so it only loses
+/// its addresses.
 fn remove(socket: &OwnedFd, device: &str, slot: u8) -> Result<(), AgentError> {
     if slot == 0 {
         without_ipv6(device);
@@ -355,7 +359,7 @@ fn take_address(socket: &OwnedFd, interface: &str) -> Result<(), AgentError> {
     set(socket, interface, call, "no address", |request| request.address(none))
 }
 
-/// What the kernel calls the interface.
+/// Returns the kernel's index of the interface.
 fn number(socket: &OwnedFd, interface: &str) -> Result<u32, AgentError> {
     netdevice::name_to_index(socket, interface).during(|| format!("find interface {interface}"))
 }
@@ -394,8 +398,8 @@ fn set_docker_sysctls() {
     write_if_there("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
 }
 
-/// Without an IPv6 address there is none to find by router advertisement either, as with Docker.
-/// Those that there are go.
+/// Disables IPv6 on the interface and removes its IPv6 addresses. As in Docker, an interface
+/// without an assigned address does not autoconfigure from router advertisements.
 fn without_ipv6(interface: &str) {
     write_if_there(&format!("/proc/sys/net/ipv6/conf/{interface}/disable_ipv6"), "1");
 }
@@ -410,7 +414,7 @@ fn with_ipv6(interface: &str) {
     }
 }
 
-/// A kernel without the setting has nothing to set.
+/// Writes a sysctl. A failure is only logged, because the kernel may lack the setting.
 fn write_if_there(path: &str, value: &str) {
     if let Err(error) = fs::write(path, value) {
         say(&format!("write {value} to {path}: {error}"));

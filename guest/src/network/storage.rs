@@ -1,7 +1,8 @@
 //! NICs on the storage networks of shared volumes.
 //!
-//! A client keeps each in its own network namespace, which only the NFS mount refers to. The
-//! container therefore does not see the NIC, and its routes and firewall rules cannot affect it.
+//! A client keeps each storage NIC in its own network namespace, which only the NFS mount refers
+//! to. The container therefore does not see the NIC, and cannot affect it with routes or firewall
+//! rules.
 
 use super::{Interfaces, LargeSegments, configure as configure_nic, set_mtu, socket, without_ipv6};
 use crate::error::{AgentError, ErrorContext as _};
@@ -24,7 +25,7 @@ impl Interfaces {
             self.device().ok_or_else(|| AgentError::new("the VM has no network device"))?;
         let socket = socket()?;
         calls::add_vlan(&socket, device, link.slot).during(|| "create a storage NIC")?;
-        // This fails if the device's MTU is smaller. The NIC then keeps that one.
+        // This fails if the device's MTU is smaller. The NIC then keeps the device's MTU.
         let _ = set_mtu(&socket, &name(link), MTU);
         self.bypass_vlan_filter(&socket, device)
     }

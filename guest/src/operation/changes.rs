@@ -8,7 +8,8 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-/// Made for every container, whatever its image; Docker does not count them either.
+/// Paths that are created in every container, regardless of the image. Docker does not report them
+/// as changes either.
 pub(super) const RUNTIME_PATHS: [&str; 11] = [
     ".dockerenv",
     "etc/mtab",
@@ -39,7 +40,7 @@ fn compare(upper: &Path, base: &Path) -> Result<Vec<FileChange>, AgentError> {
                 continue;
             }
             let found = entry.metadata().during(|| format!("lstat {}", entry.path().display()))?;
-            // A file of the image that was removed.
+            // An overlayfs whiteout marks a file that was removed from the image.
             let whiteout = found.file_type().is_char_device() && found.rdev() == 0;
             let known = fs::symlink_metadata(base.join(&below)).is_ok();
             let kind = match (whiteout, known) {
@@ -53,7 +54,7 @@ fn compare(upper: &Path, base: &Path) -> Result<Vec<FileChange>, AgentError> {
             }
         }
     }
-    // A directory that holds nothing but our own files has not changed.
+    // Do not report /etc as changed if it contains only runtime files.
     let empty = |change: &FileChange, all: &[FileChange]| {
         change.path == "/etc"
             && change.kind != ChangeKind::Deleted

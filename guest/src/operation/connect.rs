@@ -10,7 +10,8 @@ use std::path::Path;
 const RETRY: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 const BUFFER: usize = 256 << 10;
 
-/// Waits for the server. The node ends the operation if its client gives up.
+/// Connects to the socket, retrying until a server listens. There is no timeout: the node ends the
+/// operation if its client disconnects.
 pub fn connect(path: &Path) -> Result<UnixStream, AgentError> {
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let times = Timestamps { last_access: now, last_modification: now };
@@ -27,7 +28,7 @@ pub fn connect(path: &Path) -> Result<UnixStream, AgentError> {
     }
 }
 
-/// Returns when the server has closed the connection.
+/// Relays data in both directions until the server closes the connection.
 pub fn relay(
     socket: UnixStream,
     input: impl Read + Send + 'static,
@@ -43,7 +44,8 @@ pub fn relay(
     copy(&socket, out).during(|| "relay the response")
 }
 
-/// `io::copy` would splice, which locks the pipe while it waits for the socket.
+/// Copies through a buffer. `io::copy` would splice, which locks the pipe while it waits for the
+/// socket.
 fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER];
     loop {

@@ -32,7 +32,7 @@ pub fn pack(root: &Path, what: ExportScope, out: impl Write) -> Result<(), Agent
         }
         let found = match fs::symlink_metadata(&path) {
             Ok(found) => found,
-            // It went while we were on the way.
+            // The file was deleted during the walk.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error).during(|| format!("lstat {}", path.display())),
         };
@@ -56,7 +56,8 @@ pub fn pack(root: &Path, what: ExportScope, out: impl Write) -> Result<(), Agent
     packer.finish()
 }
 
-/// In the order of names, once taken from the end.
+/// Pushes the directory's entries onto the stack in reverse order, so that they are popped sorted
+/// by name.
 fn inside(
     directory: &Path,
     name: &[u8],
@@ -76,7 +77,8 @@ fn inside(
     Ok(())
 }
 
-/// Nothing of the image's directory of that name is in it.
+/// Whether overlayfs marks the directory as opaque, which hides the image's directory of the same
+/// name.
 fn is_opaque(directory: &Path) -> bool {
     let mut value = [0; 4];
     let length = rustix::fs::lgetxattr(directory, "trusted.overlay.opaque", &mut value[..]);

@@ -1,7 +1,8 @@
-//! Extracts an archive in a stopped container, whose inspection lacks some of its mounts.
+//! Extracts an archive into a stopped container. The offline inspection that does this lacks some
+//! of the container's mounts.
 //!
 //! Guarantees: no entry is written where a mount will hide it. An entry for a shared volume is
-//! collected for the API to forward, and one for a read-only mount or a tmpfs is refused.
+//! collected for the API to forward. An entry for a read-only mount or a tmpfs is refused.
 
 use super::unpack::{UnpackOptions, below, unpack_except};
 use crate::error::{AgentError, ErrorContext as _};
@@ -15,13 +16,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 const ADVICE: &str = "start the container, and copy again";
-/// What an entry may take in an archive beyond its content.
+/// Allowance for an entry's archive overhead, in addition to its content.
 const ENTRY_BYTES: u64 = 2048;
 
-/// Mount points without the image's links, and their access.
+/// Mount points, with the image's symlinks resolved, and the access to each.
 struct Mounts(Vec<(PathBuf, OfflineAccess)>);
 
-/// Returns the reply of `GuestOperation::UnpackOffline`.
+/// Extracts the archive and returns the reply to `GuestOperation::UnpackOffline`.
 pub fn unpack(
     input: impl Read,
     into: &Path,
@@ -84,7 +85,7 @@ pub fn unpack(
     Ok(reply)
 }
 
-/// Whether the image gives an empty volume files, or an owner other than root.
+/// Whether the image would give an empty volume any files, or an owner other than root.
 fn would_populate(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
         || fs::metadata(directory).is_ok_and(|found| (found.uid(), found.gid()) != (0, 0))
@@ -98,7 +99,7 @@ impl Mounts {
         Mounts(given.iter().map(follow).collect())
     }
 
-    /// Follows the links in the part of `path` that exists and that no absent mount hides.
+    /// Resolves symlinks in the part of `path` that exists and is not hidden by an absent mount.
     fn follow(&self, path: &Path) -> PathBuf {
         let mut real = PathBuf::new();
         for part in path.components() {
@@ -110,14 +111,16 @@ impl Mounts {
         real
     }
 
-    /// The innermost mount of `path`, if the inspection lacks it.
+    /// Returns the index of the innermost mount that contains `path`, if that mount is absent from
+    /// the inspection.
     fn covering(&self, path: &Path) -> Option<usize> {
         let around = self.0.iter().enumerate().filter(|(_, (point, _))| path.starts_with(point));
         let (mount, (_, access)) = around.max_by_key(|(_, (point, _))| point.as_os_str().len())?;
         (*access != OfflineAccess::Direct).then_some(mount)
     }
 
-    /// The absent mount that covers an entry's target, and the target's path in it.
+    /// Returns the absent mount that covers an entry's target, and the target's path within that
+    /// mount.
     fn absent(&self, target: &Path) -> Option<(usize, Vec<u8>)> {
         let real = self.follow(target.parent()?).join(target.file_name()?);
         let mount = self.covering(&real)?;
@@ -131,7 +134,8 @@ mod tests {
 
     const SHARED: OfflineAccess = OfflineAccess::Forwarded { is_new: false };
 
-    /// Copies one file into a root with the link `var/run` and these mounts. Returns where it went.
+    /// Copies one file into a test root that has the symlink `var/run` and several mounts. Returns
+    /// a description of the outcome.
     fn copy(name: &str, size: u64) -> String {
         let root = tempfile::tempdir().unwrap();
         let top = root.path().canonicalize().unwrap();

@@ -29,7 +29,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 pub use unpack::Properties;
 
-/// Code of a [`StartFailure`] whose path is not there.
+/// The [`StartFailure`] code for a path that does not exist.
 const MISSING: u8 = 127;
 const FAILED: u8 = 126;
 
@@ -49,12 +49,12 @@ pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], given: 
     if child_report::send_ready(&given.verdicts).is_err() {
         syscalls::exit_now(1);
     }
-    // No program follows: this is it.
+    // An operation never calls exec, so close the socket explicitly to signal the start.
     drop(given.verdicts);
     let code = match work() {
         Ok(()) => 0,
         Err(trouble) => {
-            // Nobody may listen.
+            // Best effort: the reader may have disconnected.
             let _ = std::io::stderr().write_all(trouble.text().as_bytes());
             1
         }
@@ -78,7 +78,7 @@ fn connect(main: &OwnedFd, given: &ChildFds) -> Result<(), AgentError> {
     syscalls::close_all_but(&kept).during(|| "close the agent's descriptors")
 }
 
-/// All that can fail before there is an answer.
+/// Runs the steps that can fail before any output is written, and returns the remaining work.
 fn prepare(
     operation: GuestOperation,
     main: &OwnedFd,
@@ -86,7 +86,7 @@ fn prepare(
 ) -> Result<Work, StartFailure> {
     let enter = || syscalls::enter_namespaces(main).during(|| "enter the container's namespaces");
     match operation {
-        // These two look from outside.
+        // These two operations run outside the container's namespaces.
         GuestOperation::Processes => {
             let found = processes::list(main)?;
             Ok(Box::new(move || write(&codec::encode(&found))))
@@ -118,7 +118,7 @@ fn prepare(
                 )
             }))
         }
-        // These look from outside too.
+        // These operations also run outside the container's namespaces.
         GuestOperation::Files(operation) => Ok(Box::new(move || {
             let (input, out) = (whole(rustix::stdio::stdin())?, whole(rustix::stdio::stdout())?);
             files::run(operation, &copies, input, out)
@@ -161,7 +161,7 @@ fn pack_whole(root: &'static str, what: export::ExportScope) -> Result<Work, Sta
     Ok(Box::new(move || export::pack(Path::new(root), what, whole(rustix::stdio::stdout())?)))
 }
 
-/// Without the buffer by lines that the standard library puts before it.
+/// Duplicates a stdio descriptor as a `File`, to bypass the standard library's line buffering.
 fn whole(end: BorrowedFd<'_>) -> Result<File, AgentError> {
     end.try_clone_to_owned().map(File::from).during(|| "duplicate stdio")
 }
@@ -171,7 +171,8 @@ fn write(bytes: &[u8]) -> Result<(), AgentError> {
     out.write_all(bytes).and_then(|()| out.flush()).during(|| "write the response")
 }
 
-/// From the container's root. A slash or dot at the end stays: it makes a link be followed.
+/// Makes `path` absolute, relative to the container's root. A trailing slash or dot is preserved,
+/// because it causes a symlink to be followed.
 fn absolute(path: &str) -> PathBuf {
     PathBuf::from(format!("/{}", path.trim_start_matches('/')))
 }
@@ -194,7 +195,7 @@ fn stat_path(path: &Path) -> Result<PathInfo, StartFailure> {
     })
 }
 
-/// Where a link leads to; if nothing is there, where that would be.
+/// Resolves a symlink. For a dangling link, returns the path that its target would have.
 fn follow(link: &Path) -> String {
     let end = std::fs::canonicalize(link).or_else(|_| {
         let next = std::fs::read_link(link)?;
@@ -203,7 +204,8 @@ fn follow(link: &Path) -> String {
     end.map(|end| end.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-/// As Docker names what an archive begins with: `/` for the root, `.` for a path that ends in one.
+/// Returns Docker's name for the top entry of an archive: the last path component, `/` for the
+/// root, or `.` for a path that ends in a dot.
 fn last_part(path: &Path) -> String {
     let text = path.to_string_lossy();
     match text.trim_end_matches('/').rsplit('/').next() {

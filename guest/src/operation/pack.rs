@@ -11,28 +11,31 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _}
 use std::path::{Path, PathBuf};
 use tar::{Builder, EntryType, Header, HeaderMode};
 
-/// What a name or link target may be long in a header; longer ones go before it.
+/// Maximum length of a name or link target in a tar header. Longer values go in a preceding GNU
+/// long-name entry.
 const SHORT: usize = 99;
 
-/// `name` is what `path` is called in the archive; nameless, only what is in it is there. What is mounted
-/// below `path` is an empty directory unless it is a volume: it is not the container's, or has no end.
+/// Archives `path` under `name`. With an empty `name`, only the directory's contents are archived.
+/// Mounts below `path` other than volumes are archived as empty directories, because they do not
+/// belong to the container or may be endless.
 pub fn pack(path: &Path, name: Vec<u8>, out: impl Write) -> Result<(), AgentError> {
     pack_all(vec![(path.to_path_buf(), name)], out)
 }
 
-/// The same for several paths on one file system, the last one first.
+/// Like [`pack`], for several paths on one file system. The paths are archived in reverse order.
 pub fn pack_all(mut waiting: Vec<(PathBuf, Vec<u8>)>, out: impl Write) -> Result<(), AgentError> {
     let mut packer = Packer::new(out);
-    // Depth first, each directory before what is in it, in the order of names.
+    // Walk depth first in name order, with each directory before its contents.
     let mut device = None;
     while let Some((path, name)) = waiting.pop() {
         let found = match fs::symlink_metadata(&path) {
             Ok(found) => found,
-            // It went while we were on the way.
+            // The file was deleted during the walk.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error).during(|| format!("lstat {}", path.display())),
         };
-        // One that a link at its top leads to, as a slash at the end asks for.
+        // Descend only into volumes and the file system of the first directory. With a trailing
+        // slash, that directory may be the target of a symlink.
         let is_here = found.is_dir()
             && (found.dev() == *device.get_or_insert(found.dev()) || is_volume(&path));
         let inside = is_here.then(|| fs::read_dir(&path));
@@ -56,16 +59,17 @@ pub fn pack_all(mut waiting: Vec<(PathBuf, Vec<u8>)>, out: impl Write) -> Result
     packer.finish()
 }
 
-/// Whether a directory is on a disk of its own or an NFS server's; the container's root is on neither.
+/// Whether a directory is on ext4 or NFS, and therefore on a volume. The container's root is an
+/// overlay.
 fn is_volume(directory: &Path) -> bool {
-    // The first is ext4's.
+    // 0xef53 is `EXT4_SUPER_MAGIC`.
     let kinds = [0xef53, NFS_SUPER_MAGIC];
     statfs(directory).is_ok_and(|found| kinds.contains(&found.f_type))
 }
 
 pub(super) struct Packer<W: Write> {
     builder: Builder<io::BufWriter<W>>,
-    /// First names of files that have several.
+    /// The first archived name of each file with several hard links, by device and inode.
     seen: BTreeMap<(u64, u64), Vec<u8>>,
     attributes: bool,
 }
@@ -76,7 +80,7 @@ impl<W: Write> Packer<W> {
         Packer { builder, seen: BTreeMap::new(), attributes: false }
     }
 
-    /// Keeps extended attributes too, capabilities among them.
+    /// Also archives extended attributes, including file capabilities.
     pub fn with_attributes(self) -> Self {
         Packer { attributes: true, ..self }
     }
@@ -86,7 +90,7 @@ impl<W: Write> Packer<W> {
         finished.during(|| "finish the archive")
     }
 
-    /// An empty file of this name.
+    /// Appends an empty file called `name`.
     pub fn mark(&mut self, name: &[u8]) -> io::Result<()> {
         let mut header = Header::new_gnu();
         header.set_mode(0o600);
@@ -133,16 +137,18 @@ impl<W: Write> Packer<W> {
             }
             self.seen.insert(file, name.to_vec());
         }
-        // Something else may have taken its place meanwhile.
+        // The file may have been replaced by a symlink or FIFO since it was examined.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-        // It may grow or shrink while it is read; the header has been given.
+        // The file may grow or shrink while it is read, so pad or truncate the data to the size in
+        // the header.
         let size = file.metadata()?.len();
         header.set_size(size);
         self.append(header, name, &[], file.chain(io::repeat(0)).take(size))
     }
 
-    /// Docker's names may begin with a slash, which the crate's own functions refuse.
+    /// Appends an entry by writing its header directly. Docker's names may begin with a slash,
+    /// which the tar crate's own functions refuse.
     fn append(
         &mut self,
         mut header: Header,
@@ -175,7 +181,8 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// As archives name them; the overlay's own are left out.
+/// Returns the file's extended attributes under their PAX names, excluding overlayfs's internal
+/// attributes.
 pub(super) fn attributes(path: &Path) -> Vec<(String, Vec<u8>)> {
     let mut names = vec![0; 16 << 10];
     let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);

@@ -1,7 +1,7 @@
-//! The container's processes: an image need not have `ps`.
+//! Lists the container's processes, because an image may lack `ps`.
 //!
-//! This process is in the container's pid namespace, so the kernel numbers them for it as the container
-//! does, in the cgroup's list as in the container's own /proc.
+//! This process is in the container's PID namespace, so both the cgroup's process list and the
+//! container's /proc show it the container's PIDs.
 
 use crate::error::{AgentError, ErrorContext as _};
 use crate::{account, cgroup, syscalls};
@@ -12,18 +12,19 @@ use rustix::fd::OwnedFd;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::fs;
 
-/// Of a command line, what is shown.
+/// Maximum number of command line bytes that are reported.
 const COMMAND_MAX: usize = 4096;
-/// How long a program may take to be loaded. One that shows no command line after that has none.
+/// How long to wait for a process to finish its exec. After that, an empty command line is reported
+/// as such.
 const LOADING: u64 = 1_000_000_000;
-/// Between two looks at one that is being loaded.
+/// Interval between reads of the command line of a process that is in the middle of an exec.
 const RETRY_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 1_000_000 };
 
 pub fn list(main: &OwnedFd) -> Result<Vec<ProcessInfo>, AgentError> {
     let uptime = crate::clock::uptime_ns();
     let pids = cgroup::processes();
     syscalls::enter_namespaces(main).during(|| "enter the container's namespaces")?;
-    // One that has ended meanwhile is left out.
+    // Skip processes that have exited in the meantime.
     let mut found: Vec<ProcessInfo> =
         pids.into_iter().filter_map(|pid| read_process(pid, uptime)).collect();
     let names = account::names().unwrap_or_default();
@@ -53,8 +54,8 @@ fn read_process(pid: u32, uptime: u64) -> Option<ProcessInfo> {
     Some(process)
 }
 
-/// Of a process that is just becoming another program the kernel shows none, and nothing tells when it
-/// does: only that the process ends can be waited for.
+/// Reads a process's command line. It is empty during an exec, and the kernel does not signal when
+/// the exec completes, so this function polls. Only the process's exit can be waited for.
 fn command_line(pid: u32) -> Option<Vec<u8>> {
     let by = crate::clock::uptime_ns() + LOADING;
     loop {
@@ -72,12 +73,12 @@ fn command_line(pid: u32) -> Option<Vec<u8>> {
     }
 }
 
-/// Reads a line of /proc/PID/stat; what is not in it stays empty.
+/// Parses a line of /proc/PID/stat. Fields that the line does not provide are left empty.
 fn parse(stat: &str, uptime: u64) -> Option<ProcessInfo> {
-    /// The kernel counts in hundredths of a second towards us.
+    /// Nanoseconds per /proc tick (`USER_HZ` is 100).
     const TICK: u64 = 10_000_000;
     const PAGE: u64 = 4096;
-    // The name may hold spaces and brackets.
+    // The name may contain spaces and parentheses.
     let (head, rest) = stat.rsplit_once(')')?;
     let name = head.split_once('(')?.1;
     let fields: Vec<&str> = rest.split_whitespace().collect();

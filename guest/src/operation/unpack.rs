@@ -16,12 +16,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 
-/// Most of a file that is written at once.
+/// Maximum number of bytes per write to a file.
 const PIECE: usize = 256 << 10;
 
 /// Options for extracting an archive.
 pub struct UnpackOptions {
-    /// A directory is never replaced by anything else, nor anything else by one.
+    /// Refuse to replace a directory with a non-directory, or the reverse.
     pub keep_kinds: bool,
     pub owner: Option<(u32, u32)>,
 }
@@ -41,7 +41,8 @@ pub fn unpack_except(
     let top = into.canonicalize().during(|| format!("find {}", into.display()))?;
     let locate = |name: &[u8]| {
         let name = Path::new(OsStr::from_bytes(name));
-        // A link on the way may lead elsewhere, and what is there must not make way either.
+        // A symlink in the path may lead outside the directory. Check before anything is written or
+        // removed.
         let stays =
             |path: &PathBuf| path == into || leads_into(&top, path.parent().unwrap_or(into));
         below(into, name).filter(stays).ok_or_else(|| {
@@ -71,7 +72,7 @@ pub fn unpack_except(
         let writing = || format!("write {}", target.display());
         fs::create_dir_all(target.parent().unwrap_or(into)).during(writing)?;
         if let Some(linked) = linked {
-            // It has the properties of the file's first name.
+            // A hard link shares the metadata of its target.
             fs::hard_link(linked, &target).during(writing)?;
             continue;
         }
@@ -87,7 +88,8 @@ pub fn unpack_except(
     archive.drain().map(drop).map_err(unreadable)
 }
 
-/// Whether a device can be used is not for its node to say: see [`crate::device_rules`].
+/// Creates the file for an entry. Device nodes are created freely, because [`crate::device_rules`]
+/// controls access to devices.
 fn create(target: &Path, entry: &TarEntry, data: impl Read) -> io::Result<()> {
     let node = |kind, major, minor| {
         mknodat(CWD, target, kind, Mode::RUSR | Mode::WUSR, makedev(major, minor))
@@ -103,7 +105,7 @@ fn create(target: &Path, entry: &TarEntry, data: impl Read) -> io::Result<()> {
         TarKind::Character { major, minor } => node(FileType::CharacterDevice, *major, *minor),
         TarKind::Block { major, minor } => node(FileType::BlockDevice, *major, *minor),
         TarKind::Fifo => node(FileType::Fifo, 0, 0),
-        // The caller makes these.
+        // The caller creates hard links.
         TarKind::Link(_) => Err(ErrorKind::InvalidInput.into()),
     }
 }
@@ -113,7 +115,8 @@ fn write_file(mut file: &File, size: u64, data: impl Read) -> io::Result<()> {
     let (mut data, mut length) = (BufReader::with_capacity(piece, data), 0);
     while let bytes @ [_, ..] = data.fill_buf()? {
         let count = bytes.len();
-        // ext4 journals the inode for every page that extends the file.
+        // Extend the file first: ext4 journals the inode for every page write that extends the
+        // file.
         if count >= PIECE / 4 {
             file.set_len(length + count as u64)?;
         }
@@ -124,10 +127,10 @@ fn write_file(mut file: &File, size: u64, data: impl Read) -> io::Result<()> {
     Ok(())
 }
 
-/// Of directories: whatever was made in them has changed it.
+/// Restores the times of directories, which changed when entries were created in them.
 fn set_times(directories: &[(PathBuf, Properties)], top: &Path) -> Result<(), AgentError> {
     for (directory, properties) in directories {
-        // It may have made way to something else since.
+        // A later entry may have replaced the directory.
         let there = fs::symlink_metadata(directory).is_ok_and(|found| found.is_dir());
         if there && leads_into(top, directory) {
             properties
@@ -156,13 +159,14 @@ fn remove_existing(
     }
 }
 
-/// Whether what there is of the path is in `top`; then the rest of it will be too.
+/// Whether the longest existing prefix of `path` resolves inside `top`. The remaining components
+/// will then be created inside `top` too.
 fn leads_into(top: &Path, path: &Path) -> bool {
     let there = path.ancestors().find(|part| fs::symlink_metadata(part).is_ok());
     there.and_then(|part| part.canonicalize().ok()).is_some_and(|part| part.starts_with(top))
 }
 
-/// `None` for a name that climbs out.
+/// Joins `name` to `into`, resolving `..` lexically. Returns `None` if the name escapes `into`.
 pub fn below(into: &Path, name: &Path) -> Option<PathBuf> {
     let mut target = into.to_path_buf();
     for part in name.components() {
@@ -242,7 +246,7 @@ mod tests {
         assert!(stands && done.unwrap_err().text().contains("outside of"));
     }
 
-    /// An archive of one file that claims so many bytes.
+    /// Builds an archive of one file whose header claims `size` bytes.
     fn file(name: &str, size: usize, bytes: &[u8]) -> Vec<u8> {
         let mut header = tar::Header::new_gnu();
         header.set_size(size as u64);
@@ -289,7 +293,7 @@ mod tests {
         assert_eq!((done.is_ok(), text.unwrap().as_str()), (true, "kept"));
     }
 
-    /// Entries without bytes: name, kind, where a link leads, and the second in which it was written.
+    /// Builds an archive of empty entries from (name, type, link target, mtime in seconds) tuples.
     fn entries(listed: &[(&str, tar::EntryType, &str, u64)]) -> tar::Builder<Vec<u8>> {
         let mut builder = tar::Builder::new(Vec::new());
         for (name, kind, target, modified) in listed {
@@ -320,7 +324,7 @@ mod tests {
         header.set_mode(0o4750);
         builder.append_data(&mut header, "dir/file", std::io::empty()).unwrap();
         let bytes = builder.into_inner().unwrap();
-        // The second time there is something in the way of each.
+        // The second pass must replace each existing entry.
         for _ in 0..2 {
             unpack(bytes.as_slice(), &top.join("in"), &rules).unwrap();
         }
@@ -329,7 +333,7 @@ mod tests {
             (found.file_type().is_fifo(), found.mode() & 0o7777, found.mtime())
         };
         let found = ["dir", "dir/pipe", "new/pipe", "dir/file"].map(of);
-        // Not every file system keeps attributes.
+        // Not every file system supports extended attributes, so compare with a control file.
         let note = |name: &str| {
             let mut value = [0u8; 10];
             let length = rustix::fs::lgetxattr(top.join(name), "user.note", &mut value[..]);
@@ -376,7 +380,8 @@ mod tests {
         let top = directory("unpack-variants");
         let rules =
             UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
-        // Without padding and end marks; then a link to itself, which leaves the file alone.
+        // The first archive has no padding or end marker. The second has a hard link to itself,
+        // which must leave the file unchanged.
         let mut header = tar::Header::new_old();
         header.as_old_mut().name[..9].copy_from_slice(b"a/../file");
         header.set_size(4);

@@ -13,7 +13,7 @@ pub const JUMP_ANY_BIT: u8 = 0x45;
 pub const JUMP_EQUAL: u8 = 0x15;
 pub const JUMP_UNEQUAL: u8 = 0x55;
 pub const LOAD_32: u8 = 0x61;
-/// Takes the room of two instructions.
+/// Loads a 64-bit immediate, and occupies two instruction slots.
 pub const SET_64: u8 = 0x18;
 pub const SET: u8 = 0xb7;
 pub const SHIFT_RIGHT: u8 = 0x77;
@@ -25,7 +25,7 @@ const PROGRAM_LOAD: c_int = 5;
 const PROGRAM_ATTACH: c_int = 8;
 const LINK_CREATE: c_int = 28;
 
-/// Opcode, registers, offset and immediate value.
+/// Encodes a BPF instruction from its opcode, registers, offset and immediate value.
 pub fn instruction(code: u8, target: u8, source: u8, offset: i16, value: u32) -> u64 {
     u64::from(code)
         | u64::from(target | source << 4) << 8
@@ -33,11 +33,11 @@ pub fn instruction(code: u8, target: u8, source: u8, offset: i16, value: u32) ->
         | u64::from(value) << 32
 }
 
-/// Loads a filter over device accesses and attaches it to a cgroup.
+/// Loads a device filter program and attaches it to a cgroup.
 pub fn attach_device_filter(cgroup: &impl AsFd, program: &[u64]) -> Result<()> {
     const TYPE_CGROUP_DEVICE: u32 = 15;
     const ATTACH_CGROUP_DEVICE: u32 = 6;
-    /// A nested engine may add filters. An access must then pass all of them.
+    /// Lets a nested container engine attach more filters. An access must then pass all of them.
     const ALLOW_MULTI: u32 = 2;
     let loaded = load(TYPE_CGROUP_DEVICE, 0, program)?;
     let attributes =
@@ -57,7 +57,7 @@ pub fn attach_socket_lookup(namespace: &impl AsFd, program: &[u64]) -> Result<Ow
     unsafe { call(LINK_CREATE, &attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
-/// A map from small numbers to sockets.
+/// Creates a sockmap from small integer keys to sockets.
 pub fn socket_map(sockets: &[(u8, &dyn AsFd)]) -> Result<OwnedFd> {
     const TYPE_SOCKMAP: u32 = 15;
     let entries = sockets.iter().map(|(key, _)| u32::from(*key) + 1).max().unwrap_or(1);
@@ -74,7 +74,7 @@ pub fn socket_map(sockets: &[(u8, &dyn AsFd)]) -> Result<OwnedFd> {
     Ok(map)
 }
 
-/// A descriptor as the kernel's structures and instructions hold it.
+/// Returns a descriptor as the `u32` that BPF attributes and instructions use.
 pub fn number(fd: &impl AsFd) -> u32 {
     fd.as_fd().as_raw_fd().cast_unsigned()
 }
@@ -90,7 +90,7 @@ fn load(kind: u32, attach_type: u32, program: &[u64]) -> Result<OwnedFd> {
     unsafe { call(PROGRAM_LOAD, &attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
-/// Two neighbouring 32-bit fields of `union bpf_attr`, on a little-endian machine.
+/// Packs two adjacent 32-bit fields of `union bpf_attr`, for a little-endian CPU.
 fn pair(first: u32, second: u32) -> u64 {
     u64::from(first) | u64::from(second) << 32
 }
@@ -99,7 +99,8 @@ fn pair(first: u32, second: u32) -> u64 {
 ///
 /// Each pointer in `attributes`, the start of a `union bpf_attr`, must be valid for the command.
 unsafe fn call(command: c_int, attributes: &[u64]) -> Result<RawFd> {
-    // SAFETY: the kernel reads the given size of the attributes; the caller answers for their pointers.
+    // SAFETY: the kernel reads only the given size of `attributes`, and the caller guarantees that
+    // the pointers in it are valid.
     let outcome = unsafe {
         libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes))
     };

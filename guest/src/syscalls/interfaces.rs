@@ -1,4 +1,4 @@
-//! System calls about network interfaces, their addresses and routes.
+//! System calls for network interfaces, addresses and routes.
 
 use super::check;
 use rustix::fd::{AsFd, AsRawFd as _, OwnedFd};
@@ -8,11 +8,11 @@ use std::io::{Error, Result};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 const SIOCDELRT: c_ulong = 0x890c;
-/// Flags of routes.
+/// Route flags: `RTF_UP` and `RTF_GATEWAY`.
 const UP: u16 = 1;
 const GATEWAY: u16 = 2;
 
-/// An argument of a network interface call: `struct ifreq`.
+/// The kernel's `struct ifreq`, the argument of the network interface ioctls.
 #[repr(C)]
 pub struct InterfaceRequest {
     name: [u8; 16],
@@ -20,7 +20,8 @@ pub struct InterfaceRequest {
 }
 
 impl InterfaceRequest {
-    /// With the name and the union zeroed. `None` if the name is too long.
+    /// Creates a request for `interface` with a zeroed union. Returns `None` if the name is too
+    /// long.
     pub fn new(interface: &str) -> Option<InterfaceRequest> {
         let mut request = InterfaceRequest { name: [0; 16], value: [0; 24] };
         let name = interface.as_bytes();
@@ -31,47 +32,46 @@ impl InterfaceRequest {
         Some(request)
     }
 
-    /// With an IPv4 socket address in the union.
+    /// Stores an IPv4 socket address in the union.
     pub fn address(mut self, address: Ipv4Addr) -> InterfaceRequest {
         self.value[..16].copy_from_slice(&socket_address(address));
         self
     }
 
-    /// With an Ethernet address in the union.
+    /// Stores an Ethernet address in the union.
     pub fn hardware_address(mut self, address: [u8; 6]) -> InterfaceRequest {
         self.value[..2].copy_from_slice(&libc::ARPHRD_ETHER.to_ne_bytes());
         self.value[2..8].copy_from_slice(&address);
         self
     }
 
-    /// With another name in the union, which is cut where it is too long.
+    /// Stores a new interface name in the union, truncated to 15 bytes.
     pub fn name(mut self, name: &str) -> InterfaceRequest {
         let length = name.len().min(15);
         self.value[..length].copy_from_slice(&name.as_bytes()[..length]);
         self
     }
 
-    /// With a number in the union: flags or MTU.
+    /// Stores an integer in the union: the flags or the MTU.
     pub fn number(mut self, number: u32) -> InterfaceRequest {
         self.value[..4].copy_from_slice(&number.to_ne_bytes());
         self
     }
 }
 
-/// Sets something of an interface.
+/// Issues one of the `SIOCSIF*` ioctls.
 pub fn set_interface(socket: &impl AsFd, call: c_ulong, request: &InterfaceRequest) -> Result<()> {
-    // SAFETY: the calls that set something read a whole `struct ifreq`, which is 40 bytes on 64-bit
-    // Linux.
+    // SAFETY: these ioctls read a whole `struct ifreq`, which is 40 bytes on 64-bit Linux.
     check(unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), call, request) }).map(drop)
 }
 
-/// Makes the interface `vlan<tag>` of those frames of `device` that have this tag.
+/// Creates the VLAN interface `vlan<tag>` on `device`.
 pub fn add_vlan(socket: &impl AsFd, device: &str, tag: u8) -> Result<()> {
     const ADD: c_int = 0;
     const SET_NAME_TYPE: c_int = 6;
-    /// `vlan5`, whatever the device is called.
+    /// Name type that yields `vlan5`, regardless of the device's name.
     const BY_TAG: c_int = 2;
-    // A container with the right to may have chosen other names.
+    // Set the name type every time, because a container with `CAP_NET_ADMIN` may have changed it.
     change_vlan(socket, SET_NAME_TYPE, device, BY_TAG)?;
     change_vlan(socket, ADD, device, tag.into())
 }
@@ -143,7 +143,7 @@ pub fn request(netlink: &OwnedFd, kind: u16, flags: c_int, body: &[u8]) -> Resul
     }
 }
 
-/// Adds a default route over `gateway`.
+/// Adds a default route via `gateway`.
 pub fn add_default_route(socket: &impl AsFd, gateway: Ipv4Addr) -> Result<()> {
     change_default_route(socket, libc::SIOCADDRT as c_ulong, gateway)
 }
@@ -173,8 +173,8 @@ fn change_default_route(socket: &impl AsFd, call: c_ulong, gateway: Ipv4Addr) ->
         rest: [0; 8],
     };
     const { assert!(size_of::<Route>() == 128 && std::mem::offset_of!(Route, rest) == 64) };
-    // SAFETY: the kernel reads a `struct rtentry` of 120 bytes; the fields behind the flags are
-    // zero, the device pointer among them.
+    // SAFETY: the kernel reads a `struct rtentry` of 120 bytes. All fields after the flags are
+    // zero, including the device pointer.
     check(unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), call, &route) }).map(drop)
 }
 
@@ -186,7 +186,7 @@ fn socket_address(address: Ipv4Addr) -> [u8; 16] {
     bytes
 }
 
-/// Gives the interface with this number an IPv6 address. `socket` is one of IPv6.
+/// Adds an IPv6 address to the interface with this index. `socket` must be an IPv6 socket.
 pub fn add_address6(
     socket: &impl AsFd,
     interface: u32,
@@ -205,8 +205,8 @@ pub fn add_address6(
     check(unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), call, &request) }).map(drop)
 }
 
-/// Adds a default route of IPv6 over `gateway`, which the interface with this number reaches.
-/// `socket` is one of IPv6.
+/// Adds an IPv6 default route via `gateway` on the interface with this index. `socket` must be an
+/// IPv6 socket.
 pub fn add_default_route6(socket: &impl AsFd, interface: u32, gateway: Ipv6Addr) -> Result<()> {
     change_default_route6(socket, libc::SIOCADDRT as c_ulong, interface, gateway)
 }
@@ -250,7 +250,7 @@ fn change_default_route6(
     check(unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), call, &route) }).map(drop)
 }
 
-/// What the socket sends goes out by this interface, and it hears nothing from others.
+/// Restricts the socket to sending and receiving on `interface` (`SO_BINDTODEVICE`).
 pub fn bind_to_interface(socket: &impl AsFd, interface: &str) -> Result<()> {
     let socket = socket.as_fd().as_raw_fd();
     let (level, option) = (libc::SOL_SOCKET, libc::SO_BINDTODEVICE);
@@ -261,10 +261,10 @@ pub fn bind_to_interface(socket: &impl AsFd, interface: &str) -> Result<()> {
     check(bound).map(drop)
 }
 
-/// Sends a whole Ethernet frame out of the interface with this number.
+/// Sends a raw Ethernet frame on the interface with this index.
 pub fn send_frame(interface: u32, frame: &[u8]) -> Result<()> {
     let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-    /// `struct sockaddr_ll`, of which only these count here.
+    /// `struct sockaddr_ll`, with only the fields that are needed here.
     #[repr(C)]
     struct Out {
         family: u16,

@@ -11,20 +11,20 @@ use std::fmt;
 /// The subject of a certificate within its cell. Displayed as `client/alice`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CertificateSubject {
-    /// `client`, `endpoint`, `node`, …: what `berth ca issue --role` takes.
+    /// The role as passed to `berth ca issue --role`, such as `client`, `endpoint` or `node`.
     pub role: String,
     pub id: String,
 }
 
 impl CertificateSubject {
-    /// Longest role or id, in bytes.
+    /// Maximum length of a role or ID, in bytes.
     const WORD_MAX: usize = 128;
 
     pub fn new(role: impl Into<String>, id: impl Into<String>) -> Self {
         Self { role: role.into(), id: id.into() }
     }
 
-    /// Whether a certificate could name it.
+    /// Whether the role and ID are valid in a certificate.
     pub fn is_well_formed(&self) -> bool {
         [&self.role, &self.id].into_iter().all(|word| {
             let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -39,27 +39,28 @@ impl fmt::Display for CertificateSubject {
     }
 }
 
-/// One certificate.
+/// Identifies a certificate by its subject (`holder`) and issue time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub holder: CertificateSubject,
-    /// By the clock of the authority's machine.
+    /// The issue time, by the clock of the certificate authority's host.
     pub issued_at: Timestamp,
 }
 
-/// Which of a holder's certificates count no longer.
+/// Revokes the certificates of one subject up to a point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocation {
-    /// Those that were issued up to then.
+    /// Certificates issued up to this time are revoked.
     pub at: Timestamp,
-    /// When the last of them has expired by itself, and this is forgotten.
+    /// The time by which all revoked certificates have expired. The revocation is then deleted.
     pub ends: Timestamp,
 }
 
-/// All that count no longer.
+/// All revocations, by subject.
 pub type Revocations = BTreeMap<CertificateSubject, Revocation>;
 
-/// The same as `berth-wire` takes it: by the holder's text, up to when their certificates are revoked.
+/// Converts revocations to the form that `berth-wire` uses: a map from the subject's text to the
+/// revocation time.
 pub fn by_name(revocations: &Revocations) -> BTreeMap<String, u64> {
     let entries = revocations.iter();
     entries.map(|(holder, revocation)| (holder.to_string(), revocation.at.0)).collect()

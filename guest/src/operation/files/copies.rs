@@ -10,7 +10,8 @@ use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// `delta` is laid out like a [`Store`]. A path that the archive lacks loses its copy.
+/// Updates the copies of `paths` from the archive in `input`. `delta` is laid out like a [`Store`].
+/// The copy of a path that is missing from the archive is removed.
 pub fn update(
     delta: &Path,
     paths: &[String],
@@ -44,7 +45,7 @@ struct Copies<'a> {
 }
 
 impl Copies<'_> {
-    /// Makes `copy`, which is the pushed `path`, equal to `new`. It consumes `new`.
+    /// Makes `copy`, the container's copy of the pushed `path`, equal to `new`. Consumes `new`.
     fn mirror(&self, new: &Path, copy: &Path, path: &str) -> io::Result<()> {
         let wanted = fs::symlink_metadata(new)?;
         let Ok(found) = fs::symlink_metadata(copy) else { return fs::rename(new, copy) };
@@ -78,7 +79,8 @@ impl Copies<'_> {
         set_owner_and_mode(copy, (wanted.uid(), wanted.gid()), wanted.mode())
     }
 
-    /// False for a file that is not mounted itself, and for a program that is running.
+    /// Rewrites a mounted file in place. Returns false if the file is not itself a mount source, or
+    /// is a running executable.
     fn try_overwrite(&self, new: &Path, path: &str) -> io::Result<bool> {
         if !self.mounted.iter().any(|source| source == path) {
             return Ok(false);

@@ -10,9 +10,9 @@
 //! ```
 //!
 //! Guarantees: a push changes nothing until its upload is complete. Without `force`, no operation
-//! overwrites or deletes what a container wrote. No operation writes through a symbolic link. After
-//! an interruption or on a full volume, each file is wholly old or wholly new, and a retry completes
-//! the operation.
+//! overwrites or deletes data that a container wrote. No operation writes through a symbolic link.
+//! After an interruption or on a full volume, each file is wholly old or wholly new, and a retry
+//! completes the operation.
 
 mod copies;
 mod overwrite;
@@ -31,7 +31,8 @@ use std::io::{BufWriter, Read, Write};
 use std::path::Path;
 use store::Store;
 
-/// `mounted` are the container's copies.
+/// Runs a file operation. `mounted` lists the pushed paths that the container has mounted as
+/// copies.
 pub fn run(
     operation: FilesOperation,
     mounted: &[String],
@@ -52,7 +53,8 @@ pub fn run(
 /// Finishes a rewrite that was interrupted on the volume at `directory`.
 pub fn recover(directory: &Path) {
     let store = Store::at(directory);
-    // Taking the lock does it. A failure is reported by the next operation that changes files.
+    // Taking the lock finishes the rewrite. A failure is reported by the next operation that
+    // changes files.
     if overwrite::is_unfinished(&store) {
         drop(store.lock());
     }

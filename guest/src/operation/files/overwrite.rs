@@ -1,8 +1,8 @@
-//! Rewrites a file in place. A container that mounts a single file holds its inode, and would not see
-//! a replacement.
+//! Rewrites a file in place. A container that mounts a single file holds its inode, and would not
+//! see a replacement.
 //!
-//! Guarantees: space is allocated first, so a full disk changes nothing. The new content is kept until
-//! the rewrite is complete, so the next holder of the store's lock can finish it.
+//! Guarantees: space is allocated first, so a full disk changes nothing. The new content is kept
+//! until the rewrite is complete, so the next holder of the store's lock can finish it.
 
 use super::store::Store;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -13,10 +13,11 @@ use std::os::unix::fs::{OpenOptionsExt as _, symlink};
 use std::path::Path;
 
 pub(super) const DATA: &str = "overwrite.data";
-/// A symbolic link whose text is the pushed path.
+/// A symlink whose target is the pushed path being rewritten.
 pub(super) const TARGET: &str = "overwrite.target";
 
-/// Gives the pushed file `path` the content and modification time of `new`, which it consumes.
+/// Overwrites the pushed file `path` with the content and modification time of `new`. Consumes
+/// `new`.
 pub fn overwrite(store: &Store, new: &Path, path: &str) -> io::Result<()> {
     let file = open(&store.locate(path).ok_or(io::ErrorKind::NotFound)?)?;
     match fallocate(&file, FallocateFlags::KEEP_SIZE, 0, new.metadata()?.len().max(1)) {
@@ -24,7 +25,7 @@ pub fn overwrite(store: &Store, new: &Path, path: &str) -> io::Result<()> {
         Err(error) => return Err(error.into()),
     }
     let target = store.directory.join(TARGET);
-    // An interruption may have left it.
+    // An interrupted rewrite may have left the link behind.
     let _ = fs::remove_file(&target);
     symlink(path, target)?;
     File::open(new)?.sync_all()?;
@@ -49,7 +50,7 @@ pub fn finish(store: &Store) -> io::Result<()> {
         file.sync_all()?;
     }
     fs::remove_file(data)?;
-    // Without the data it has no meaning.
+    // Best effort: the link is ignored without the data file.
     let _ = fs::remove_file(target);
     Ok(())
 }

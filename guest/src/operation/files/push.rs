@@ -15,22 +15,23 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// If the client does not know which files are mounted, smaller ones are rewritten in place.
+/// If the client does not know which files are mounted, files up to this size are rewritten in
+/// place.
 const IN_PLACE_MAX: u64 = 32 << 20;
-/// How many earlier pulls of one version are remembered.
+/// Maximum number of earlier pulls that are recorded for one file version.
 const ORIGINS_MAX: usize = 8;
 /// The space that an entry needs beyond its content: a partial block, and its records.
 const ENTRY_BYTES: u64 = 5 << 10;
-/// For the directories and small files of any push.
+/// Fixed allowance for the directories and small files that every push needs.
 const SPARE_BYTES: u64 = 64 << 10;
 
 /// A push whose upload is complete.
 pub(super) struct Push<'a> {
     store: &'a Store,
     pub plan: PushPlan,
-    /// `None` if nothing is uploaded.
+    /// `None` if the push uploads no files.
     staging: Option<Staging>,
-    /// As they were before this push.
+    /// The roots before this push.
     roots: Roots,
     index: Index,
     report: PushReport,
@@ -87,7 +88,7 @@ fn how_to_grow() -> String {
     format!("grow it with docker volume create --label berth.capacity=SIZE {FILES_VOLUME}")
 }
 
-/// Adds the remedy to the error of a volume that filled up after the check.
+/// Appends advice to an out-of-space error, for a volume that filled up after the space check.
 pub fn with_advice(error: AgentError) -> AgentError {
     match error.is_full() {
         true => {
@@ -134,7 +135,8 @@ impl<'a> Push<'a> {
         if staging.is_some() {
             store.announce(&roots, &index, &pending)?;
         } else if !plan.removed.is_empty() {
-            // It fails on a full volume, which the removals may be about to relieve.
+            // Best effort: this fails on a full volume, where the removals must still be able to
+            // free space.
             let _ = store.announce(&roots, &index, &pending);
         }
         Ok(Push { store, plan, staging, roots, index, report, _lock })
@@ -152,7 +154,7 @@ impl<'a> Push<'a> {
             let Some((file, found)) = self.store.find(&path) else { continue };
             let record = self.index.get(&path);
             let intact = record.filter(|record| record.is_intact(&file, &found));
-            // A push may have replaced it since the download.
+            // A push may have replaced the file since it was pulled.
             if intact.is_none_or(|record| record.version.has_content_of(&version))
                 && (record.is_some() || self.index.len() < FILES_MAX)
             {
@@ -169,7 +171,8 @@ impl<'a> Push<'a> {
         Ok(())
     }
 
-    /// The client cannot tell where links on the endpoint lead.
+    /// Drops changes to existing files under protected paths from the plan. This happens here
+    /// because the client cannot resolve symlinks on the endpoint.
     fn withhold(&mut self) {
         let (store, PushPlan { protected, files, removed, .. }) = (self.store, &mut self.plan);
         let mounts: Vec<String> =
@@ -195,7 +198,7 @@ impl<'a> Push<'a> {
                 return Ok(());
             }
             match if found.is_dir() { fs::remove_dir(&file) } else { fs::remove_file(&file) } {
-                // It has files that containers wrote.
+                // The directory contains files that containers wrote.
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
                 removed => removed.map(|()| self.report.removed += 1)?,
             }
@@ -227,7 +230,7 @@ impl<'a> Push<'a> {
         Ok(())
     }
 
-    /// Whether nothing is lost that only the endpoint has.
+    /// Whether the file can be replaced without losing data that exists only on the endpoint.
     fn may_replace(
         &self,
         path: &str,
@@ -239,7 +242,7 @@ impl<'a> Push<'a> {
                 let has_pulled = record.version.origins().any(|it| *it == version.origin);
                 record.is_intact(file, found) || has_pulled && record.is_pulled(file, found)
             }
-            // The parent of an earlier root.
+            // An unindexed directory outside the roots is just the parent of an earlier root.
             None => found.is_dir() && !is_pushed(&self.roots, path),
         };
         let replaces_directory = found.is_dir() && version.kind != FileKind::Directory;
@@ -256,7 +259,8 @@ impl<'a> Push<'a> {
         let (mut owner, mut mode) = ((version.uid, version.gid), version.mode);
         let same_kind = found.as_ref().filter(|found| kind(found) == version.kind);
         let last = self.index.get(path).filter(|_| !self.plan.force);
-        // Entry points often change the owners of their files, and rely on that.
+        // Keep the current owner and mode unless the client changed them. Container entrypoints
+        // often chown their files and rely on the result.
         if let Some((found, Record { version: last, .. })) = same_kind.zip(last) {
             owner = if version.edits_owner(last) { owner } else { (found.uid(), found.gid()) };
             mode = if version.edits_mode(last) { mode } else { found.mode() };

@@ -11,15 +11,15 @@ use std::path::PathBuf;
 
 const STAGING: &str = "staging";
 
-/// It is laid out like a [`Store`], and deleted on drop.
+/// A staging directory, laid out like a [`Store`]. It is deleted on drop.
 pub struct Staging {
     pub directory: PathBuf,
-    /// Locked, to show that the upload is alive.
+    /// Held locked to show that the upload is still in progress.
     _claim: File,
 }
 
 impl Staging {
-    /// Deletes what interrupted uploads left. The caller holds the store's lock.
+    /// Deletes the directories of interrupted uploads. The caller must hold the store's lock.
     pub fn sweep(store: &Store) {
         for entry in fs::read_dir(store.directory.join(STAGING)).into_iter().flatten().flatten() {
             let claim = File::open(entry.path());
@@ -30,7 +30,7 @@ impl Staging {
         }
     }
 
-    /// The caller holds the store's lock.
+    /// Creates and locks a new staging directory. The caller must hold the store's lock.
     pub fn create(store: &Store) -> Result<Staging, AgentError> {
         let create = || {
             let all = (0_u32..).map(|number| store.directory.join(format!("{STAGING}/{number}")));

@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 const ROOTS: &str = "roots.json";
 const INDEX: &str = "index.json";
 const PENDING: &str = "pending.json";
-/// Of the format of those files.
+/// Format version of the JSON files.
 const VERSION: u32 = 1;
-/// A larger source is not copied to each container.
+/// Maximum size of a bind source that is copied into each container.
 const SMALL_BYTES: u64 = 32 << 20;
 const SMALL_FILES: u64 = 2000;
 const LINKS_MAX: usize = 40;
@@ -56,10 +56,11 @@ impl Record {
         Record { version, ctime: Some((found.ctime(), found.ctime_nsec())) }
     }
 
-    /// Whether the file still has the content that a push gave it.
+    /// Whether the file still has the content of its last push.
     pub fn is_intact(&self, file: &Path, found: &Metadata) -> bool {
         self.ctime.is_some_and(|ctime| {
-            // A write in the clock tick of the push keeps the change time, and sets the other time to it.
+            // A write in the same clock tick as the push leaves ctime unchanged, but makes mtime
+            // equal to ctime.
             let is_untouched = ctime == (found.ctime(), found.ctime_nsec())
                 && ctime != (found.mtime(), found.mtime_nsec());
             is_untouched && kind(found) == self.version.kind
@@ -67,7 +68,7 @@ impl Record {
         })
     }
 
-    /// Whether the file has a container's content, and that is unchanged since a pull.
+    /// Whether the file was written by a container and is unchanged since it was pulled.
     pub fn is_pulled(&self, file: &Path, found: &Metadata) -> bool {
         self.ctime.is_none() && has_content(file, found, &self.version)
     }
@@ -78,7 +79,8 @@ impl Store {
         Store { directory: directory.to_owned(), tree: directory.join(TREE) }
     }
 
-    /// Excludes other changes until the result is dropped, and cleans up after interrupted ones.
+    /// Locks the store until the returned file is dropped, and cleans up after interrupted
+    /// operations.
     pub fn lock(&self) -> Result<File, AgentError> {
         let directory = File::open(&self.directory).during(|| "open the volume")?;
         flock(&directory, FlockOperation::LockExclusive).during(|| "lock the volume")?;
@@ -93,10 +95,11 @@ impl Store {
         self.read(ROOTS)
     }
 
-    /// Includes the pending changes that have reached their files. Otherwise the work of an interrupted
-    /// operation would look like a container's.
+    /// Reads the index, including pending changes that have already been applied to their files.
+    /// Otherwise an interrupted operation's writes would be mistaken for a container's.
     pub fn index(&self) -> Result<Index, AgentError> {
-        // First, because a save replaces the index before it deletes this.
+        // Read the pending file first, because a save replaces the index before it deletes that
+        // file.
         let pending: BTreeMap<String, Option<FileVersion>> = self.read(PENDING)?;
         let mut index: Index = self.read(INDEX)?;
         for (path, version) in pending {
@@ -116,7 +119,7 @@ impl Store {
         Ok(index)
     }
 
-    /// Records what is about to change, and makes the uploaded files durable.
+    /// Writes the pending changes as an intent record, and makes the uploaded files durable.
     pub fn announce(
         &self,
         roots: &Roots,
@@ -158,7 +161,7 @@ impl Store {
         .during(|| format!("read {name}"))
     }
 
-    /// The files are on the disk before the index that describes them.
+    /// Saves the roots and the index. File data is synced before the index that describes it.
     pub fn save(&self, roots: &Roots, index: &Index) -> Result<(), AgentError> {
         let new = |name: &str| self.directory.join(format!("{name}.new"));
         let save = || {
@@ -178,7 +181,8 @@ impl Store {
         save().during(|| "write the index")
     }
 
-    /// Where a pushed path is stored. `None` if it is invalid, or leads through a link or a file.
+    /// Returns where a pushed path is stored, or `None` if the path is invalid or passes through a
+    /// symlink or a file.
     pub fn locate(&self, path: &str) -> Option<PathBuf> {
         let file = self.tree.join(path.get(1..).filter(|_| is_valid_path(path))?);
         let mut parents = file.ancestors().skip(1).take_while(|parent| *parent != self.tree);
@@ -192,7 +196,7 @@ impl Store {
         Some((file, found))
     }
 
-    /// Visits `path` and all below it in the order of names, until `visit` returns false.
+    /// Visits `path` and its descendants in name order, until `visit` returns false.
     fn walk(
         &self,
         path: &str,
@@ -200,7 +204,7 @@ impl Store {
     ) -> Result<bool, AgentError> {
         let mut waiting = Vec::from_iter(self.locate(path));
         while let Some(file) = waiting.pop() {
-            // A container may have deleted it meanwhile.
+            // A container may have deleted the file during the walk.
             let Ok(found) = fs::symlink_metadata(&file) else { continue };
             let name = format!("/{}", file.strip_prefix(&self.tree).unwrap_or(&file).display());
             if !visit(name, &file, &found)? {
@@ -261,7 +265,7 @@ impl Store {
         Ok(BindSource::Found { path, is_small })
     }
 
-    /// Resolves links with the tree as the root.
+    /// Resolves the symlinks in `path`, treating the store's tree as the root.
     pub fn follow_links(&self, path: &str) -> Option<String> {
         let mut waiting: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
         let (mut done, mut links) = (Vec::new(), 0);
@@ -301,7 +305,8 @@ impl Store {
             })?;
         }
         let removed = index.keys().filter(|path| paths.iter().any(|top| is_within(path, top)));
-        // It fails on a full volume, which this removal may be about to relieve.
+        // Best effort: this fails on a full volume, where the removal must still be able to free
+        // space.
         let _ = self.announce(&roots, &index, &removed.map(|path| (path, None)).collect());
         for top in paths {
             if let Some((file, found)) = self.find(top) {
@@ -359,7 +364,7 @@ pub fn kind(found: &Metadata) -> FileKind {
     }
 }
 
-/// Whether a file has the kind and digest of `version`. A file that cannot be read has not.
+/// Whether a file has the kind and digest of `version`. Returns false for an unreadable file.
 pub fn has_content(file: &Path, found: &Metadata, version: &FileVersion) -> bool {
     let mut hash = Sha256::new();
     let read = match kind(found) {
@@ -379,7 +384,7 @@ pub fn remove_all(file: &Path, found: &Metadata) -> io::Result<()> {
 }
 
 pub fn set_owner_and_mode(file: &Path, (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
-    // This clears the set-user-ID bit, so it goes first.
+    // chown clears the set-user-ID bit, so it must precede chmod.
     lchown(file, Some(uid), Some(gid))?;
     match file.is_symlink() {
         true => Ok(()),

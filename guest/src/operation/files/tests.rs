@@ -1,4 +1,4 @@
-//! Pushes, removals and copies, in a temporary directory.
+//! Tests of pushes, removals and copies, in a temporary directory.
 
 use super::*;
 use berth_model::files::{BindSource, FileKind, FileState, FileVersion, PushPlan, PushReport};
@@ -39,7 +39,7 @@ impl Volume {
         fs::read_to_string(self.file(path)).unwrap()
     }
 
-    /// The request for a push of `/app`.
+    /// Builds the request for a push of `/app`.
     fn upload(&self, files: &[(&str, &str)], mut plan: PushPlan) -> Vec<u8> {
         let own = self.directory.path().metadata().unwrap();
         plan.roots.insert("/app".into());

@@ -21,15 +21,15 @@ fn archive() -> Vec<u8> {
         header.set_entry_type(kind);
         header.set_size(text.len() as u64);
         header.set_mode(0o755);
-        // A link leads where it wants.
+        // Set the link target directly, so that it can point anywhere.
         header.as_old_mut().linkname[..target.len()].copy_from_slice(target.as_bytes());
         builder.append_data(&mut header, name, text.as_bytes()).unwrap();
     }
     builder.into_inner().unwrap()
 }
 
-/// Recomputes the archive's header checksums. Returns `None` for a sparse file, because a few bytes
-/// can make one larger than the test host's disk.
+/// Recomputes the archive's header checksums. Returns `None` if the archive has a sparse file,
+/// because a few bytes can describe a file larger than the test host's disk.
 fn summed(input: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = input.to_vec();
     for block in bytes.chunks_exact_mut(BLOCK) {
@@ -38,7 +38,8 @@ fn summed(input: &[u8]) -> Option<Vec<u8>> {
         if header.entry_type().is_gnu_sparse() {
             return None;
         }
-        // Not text, and not the end either.
+        // Treat the block as a header unless it is nearly empty, like short file data and the end
+        // marker.
         if block.iter().filter(|byte| **byte != 0).count() > 8 {
             header.set_cksum();
             block.copy_from_slice(header.as_bytes());
@@ -60,7 +61,7 @@ fn archives() {
         Fuzz::new([archive()]).with_words(&["../", "/", "..", "up/", "dir/link", "in", "\0"]);
     fuzz.run(|input| -> Result<(), String> {
         let bytes = summed(input).ok_or("a file with holes")?;
-        // Twice, for what the first leaves is in the way of the second.
+        // Unpack twice, so that the second pass meets the files of the first.
         fs::create_dir(&into).unwrap();
         let done = rules.iter().try_for_each(|rules| unpack(bytes.as_slice(), &into, rules));
         let beside = fs::read_dir(&top).unwrap().count();

@@ -16,13 +16,13 @@ use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 
-/// Before the name of an attribute, in what an archive says of a file before it comes.
+/// Prefix of the PAX header records that hold extended attributes.
 const ATTRIBUTE: &[u8] = b"SCHILY.xattr.";
 
 pub struct Properties {
     owner: (u32, u32),
     attributes: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Links have none.
+    /// `None` for a symlink, which has no mode.
     mode: Option<u32>,
     /// Seconds since 1970 UTC.
     modified: Option<i64>,
@@ -30,7 +30,7 @@ pub struct Properties {
 
 impl Properties {
     pub fn of(entry: TarEntry, rules: &UnpackOptions) -> Properties {
-        // The reader cuts ids to 32 bits.
+        // The tar reader truncates IDs to 32 bits.
         let id = |id: u64| u32::try_from(id).unwrap_or(0);
         Properties {
             owner: rules.owner.unwrap_or((id(entry.uid), id(entry.gid))),
@@ -40,7 +40,7 @@ impl Properties {
         }
     }
 
-    /// Those of a file that is there.
+    /// Reads the metadata of an existing file.
     pub fn of_file(path: &Path, found: &Metadata) -> Properties {
         let attributes = pack::attributes(path).into_iter().filter_map(|(name, value)| {
             Some((name.as_bytes().strip_prefix(ATTRIBUTE)?.to_vec(), value))
@@ -53,7 +53,8 @@ impl Properties {
         }
     }
 
-    /// In this order, for a new owner takes away rights that the others give.
+    /// Applies the metadata to `target`. The owner is set first, because chown clears file
+    /// capabilities and the set-ID bits.
     pub fn set(&self, target: &Path) -> Result<()> {
         let (user, group) = self.owner;
         match lchown(target, Some(user), Some(group)) {
@@ -69,11 +70,12 @@ impl Properties {
         if let Some(mode) = self.mode {
             let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let file = rustix::fs::open(target, flags, Mode::empty())?;
-            // By its name it might be another one by now.
+            // Change the mode through the descriptor, because the path may have been replaced by
+            // another file.
             let path = format!("/proc/self/fd/{}", file.as_raw_fd());
             let mode = Mode::from_raw_mode(mode & 0o7777);
             match rustix::fs::chmod(path, mode) {
-                // A process that is confined to a volume has no /proc.
+                // A process that is chrooted into a volume has no /proc.
                 Err(Errno::NOENT) => rustix::fs::chmod(target, mode)?,
                 changed => changed?,
             }
